@@ -31,7 +31,7 @@ use dagmar_runs::{ArchivedRuns, History};
 use dagmar_runs::{Backend, Launch, Recovery};
 use dagmar_storage::CodeManifest;
 
-/// How often, and for how long, the archive of an ended run is waited for.
+/// The poll interval and limit when waiting for the archive of an ended run.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 const LOOKS_MAX: u32 = 500;
 
@@ -42,7 +42,7 @@ pub struct ClusterBackend {
     history: History,
     mirror: Option<Arc<Mirror>>,
     logs: Arc<dyn Logs>,
-    /// Has the projects of runs.
+    /// Holds the code snapshots of runs.
     blobs: Option<Blobs>,
     output: Option<Arc<WorkerLogs>>,
     backups: Option<Arc<Backups>>,
@@ -82,8 +82,8 @@ impl ClusterBackend {
         ClusterBackend { destinations: run_sinks.destinations().clone(), ..self }
     }
 
-    /// Checks the destinations of a run, and keeps removals of files away until it is in the state.
-    /// Every way to start a run comes through here.
+    /// Checks a run's destinations, and blocks blob deletion until the run is in the state. Every
+    /// way of starting a run goes through here.
     fn admit(&self, submission: &Submission) -> Result<Option<Beginning<'_>>, Error> {
         self.destinations.check(&submission.context)?;
         self.blobs
@@ -205,7 +205,7 @@ impl Backend for ClusterBackend {
             blobs.take_kept(&mut launch.submission)?;
         }
         let run = self.live.launch(&launch)?;
-        // The run is accepted, whether or not its warnings can be given.
+        // The run is accepted even if its warnings cannot be computed.
         let warnings = self.live.misfits(&run).unwrap_or_default();
         Ok(Started { warnings, ..Started::detached(run) })
     }

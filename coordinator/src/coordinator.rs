@@ -36,20 +36,19 @@ const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
 /// The source of a coordinator's log.
 pub enum Begin {
     Log(Box<OpenLog>),
-    /// The log of a new member, which waits until there is a cluster; None if it stops before.
+    /// A new member, which waits for a cluster before it opens a log.
     Settle(Newcomer),
 }
 
-/// The settings of a coordinator.
 pub struct CoordinatorConfig {
     pub begin: Begin,
     /// The other coordinators, with the directory of the log; None if this one is alone.
     pub peers: Option<(Arc<Roster>, Arc<Network>, PathBuf)>,
-    /// The silence of the leader after which another one is elected; None means the default.
+    /// The election timeout; `None` means the default.
     pub elect_after: Option<Span>,
     /// The worker in this process, if any.
     pub local_worker: Option<WorkerHello>,
-    /// How long a worker may be away before its leases end; None means the default.
+    /// How long a worker may be unreachable before its leases end; `None` means the default.
     pub lost_after: Option<Span>,
     /// Where ended runs are archived; None if the owner of the coordinator does that.
     pub history: Option<History>,
@@ -64,7 +63,7 @@ pub struct CoordinatorConfig {
 /// Set when the driver has ended, to the failure if there was one.
 type Ended = OnceLock<Option<String>>;
 
-/// A coordinator at work. Dropping it stops it; acknowledged data stays on disk.
+/// A running coordinator. Dropping it stops it; acknowledged data stays on disk.
 pub struct Coordinator {
     handle: Handle,
     ended: Arc<Ended>,
@@ -128,7 +127,7 @@ impl Coordinator {
         self.ended.get().cloned().flatten()
     }
 
-    /// Ends driver and disk, and waits for both.
+    /// Stops the driver and disk threads, and waits for both.
     pub fn stop(&mut self) {
         self.handle.stop();
         if let Some(driver) = self.driver.take()
@@ -174,7 +173,7 @@ fn drive<L: Links>(
     let now = clock::now();
     // Hosts that start together must not stand for election together.
     let seed = now.boot.0 ^ owner.replica.0;
-    // A local run begins its log with its submission; a daemon has nobody to wait for.
+    // A local run's log starts with its submission; a daemon does not wait for one.
     let waits_for_first = begins_with_command && local_worker.is_some();
     let config = MemberConfig {
         replica: ReplicaConfig { id: owner.replica, seed, boot_nonce: seed },

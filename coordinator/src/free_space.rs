@@ -1,4 +1,4 @@
-//! Room on the disk. New runs are refused while it is short, so that running ones can end.
+//! Free disk space. New runs are refused while it is low, so that running ones can finish.
 
 use std::path::Path;
 
@@ -16,10 +16,10 @@ pub struct Space {
 }
 
 impl Space {
-    /// Looks at the disk of a directory; None if the system does not say.
+    /// The space on a directory's disk; `None` if it cannot be determined.
     pub fn of(directory: &Path) -> Option<Space> {
         let found = rustix::fs::statvfs(directory).ok()?;
-        // Blocks for root alone are no part of the disk here, nor in the percentages of `df`.
+        // Like `df`, exclude the blocks reserved for root.
         let used = found.f_blocks.saturating_sub(found.f_bfree);
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         Some(Space { free: bytes(found.f_bavail), total: bytes(used + found.f_bavail) })

@@ -33,12 +33,12 @@ use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 use dagmar_runs::logs::Logs;
 
-/// Tries of a command whose entry a change of leader dropped, and of a submission whose staged
-/// parts another client took.
+/// The attempt limit for a command that a change of leader dropped, and for a submission whose
+/// staged parts another client consumed.
 pub(crate) const TRIES_MAX: u32 = 10;
-/// The pause before asking again for a submission whose graph is still being checked.
+/// The poll interval for a submission whose graph is still being verified.
 const LATER: Duration = Duration::from_millis(5);
-/// Entries of a story that wait for its reader.
+/// Run log entries buffered for a reader.
 const ENTRIES_MAX: usize = 256;
 
 /// The runs of the coordinator in this process.
@@ -81,7 +81,7 @@ impl LiveRuns {
         found.map_err(|stopped| self.stopped(stopped))?.ok_or_else(|| no_such_run(run))
     }
 
-    /// Reads facts about workers.
+    /// Runs a read about workers, with the current log time.
     pub(crate) fn look_at_workers<T: Send + 'static>(
         &self,
         look: impl FnOnce(&State, LogTime) -> T + Send + 'static,
@@ -171,13 +171,13 @@ pub(crate) fn stage(
     Ok(Ok(Payload::Staged(digest)))
 }
 
-/// One run as told by a copied state.
+/// The run log of one run in a copied state.
 pub(crate) fn story_of(state: State, begun: RunningTrials, run: &RunId) -> Result<RunLog, Error> {
     folded_story(state, begun, run, None)
 }
 
-/// The same, perhaps with equal frames folded where they are made: handing each frame to another
-/// thread costs more than folding.
+/// Like `story_of`, optionally folding identical frames in the producer: sending each frame to
+/// another thread costs more than folding.
 pub(crate) fn folded_story(
     state: State,
     begun: RunningTrials,
@@ -218,7 +218,7 @@ fn entries(
         Ok(())
     };
     let tell = move || {
-        // Without the error, the reader would take the entries so far for all, and archive them.
+        // Without the error, the reader would take a partial run log for complete, and archive it.
         if let Err(error) = isolated(send_all) {
             // The reader may have gone away.
             let _ = failures.send(Err(error));
@@ -238,14 +238,14 @@ pub(crate) fn summary(view: &RunView<'_>) -> RunSummary {
 /// The summary of a run, with at most `most` steps of its root.
 pub(crate) fn progress_of(view: &RunView<'_>, most: usize) -> Progress {
     let (steps, left_out) = match most {
-        // Often asked, and the driver has other things to do than to look at each step.
+        // A frequent query, so avoid visiting every step on the driver's thread.
         0 => (Vec::new(), view.root_len()),
         most => choose(view.root_steps(), most),
     };
     Progress { summary: summary(view), steps, left_out }
 }
 
-/// The record without parameters, which have no place in a list.
+/// The record without its parameters, which listings do not need.
 fn light_record(view: &RunView<'_>) -> RunRecord {
     let mut record = view.record();
     record.parameters_at_start.clear();
@@ -253,8 +253,8 @@ fn light_record(view: &RunView<'_>) -> RunRecord {
     record
 }
 
-/// The problem of a call that was under way when another coordinator took over. Clients repeat it,
-/// and the new leader finds out whether it took effect.
+/// The error for a call interrupted by a change of leader. Clients retry it, and the new leader
+/// determines whether it took effect.
 pub(crate) fn deposed() -> Error {
     Error::new(Code::Unreachable, "another coordinator leads now").with_help("the same again")
 }

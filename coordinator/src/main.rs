@@ -1,4 +1,4 @@
-//! The program `coordinator`: the coordinator daemon by itself.
+//! The standalone `coordinator` binary.
 
 use std::process::ExitCode;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 
-/// The effect of quarantine on a run, for people.
+/// The user-facing description of quarantine.
 pub(crate) const EFFECT: &str =
     "its conditions and sections are not evaluated, it sends no notifications and is not archived";
 

@@ -1,4 +1,4 @@
-//! The gate before all methods: finds out who calls, and asks the table of rights.
+//! The middleware in front of all methods: authenticates the caller and checks its role.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,11 +30,11 @@ use crate::grpc::quotas::{Permit, Quotas, Resource};
 use crate::grpc::watchdog::Watchdog;
 
 pub struct Gate {
-    /// The token for programs of this machine.
+    /// The token for clients on this machine.
     pub token: Token,
-    /// The cluster whose members are known here.
+    /// The cluster id.
     pub cluster: String,
-    /// Reads the tokens of programs.
+    /// Verifies API tokens.
     pub tokens: Arc<Tokens>,
     pub revocations: Arc<Revocations>,
     pub quotas: Quotas,
@@ -42,10 +42,10 @@ pub struct Gate {
     pub stall_timeout: Span,
 }
 
-/// Lets a request pass, with its [`Caller`] in the extensions, or answers it.
+/// Passes a request on with its [`Caller`] in the extensions, or rejects it.
 async fn guard(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) -> Response {
     gate.read_token(&mut request);
-    // A coordinator that has just started hears from the leader who was removed.
+    // A coordinator that has just started must first get the revocations from the leader.
     let asked = Instant::now();
     let mut admitted = gate.admit(&request);
     while is_early(&admitted) && asked.elapsed() < LEADER_WITHIN {
@@ -77,7 +77,7 @@ async fn guard(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) 
                 _ => tracing::info!(?address, path, "refused: {error}"),
             }
             let answer = refusal(&request, &error);
-            // Some programs take an answer for broken that comes before the end of their request.
+            // Some clients treat a response as broken if it arrives before their request ends.
             let rest = to_bytes(request.into_body(), STRANGE_BYTES_MAX);
             let _ = timeout(REST_WITHIN, rest).await;
             answer
@@ -89,19 +89,19 @@ fn is_early(admitted: &Result<Caller, Error>) -> bool {
     admitted.as_ref().is_err_and(|error| error.code == Code::Unreachable)
 }
 
-/// The most that a caller without a right can send: requests to join are far smaller. Otherwise
-/// strangers could fill the memory.
+/// The largest unauthenticated request, so that anonymous callers cannot exhaust memory. Join
+/// requests are far smaller.
 const STRANGE_BYTES_MAX: usize = 64 << 10;
 const STRANGER_SENDS_WITHIN: Duration = Duration::from_secs(10);
-/// How long the rest of a refused request is read. A stream may have no end.
+/// How long the rest of a rejected request is drained. A stream may never end.
 const REST_WITHIN: Duration = Duration::from_millis(100);
 
 fn bounded(request: Request) -> Request {
     request.map(|body| axum::body::Body::new(Limited::new(body, STRANGE_BYTES_MAX)))
 }
 
-/// Reads the whole request first. Strangers have no quota, so a request that stalls must not get as
-/// far as a handler, or a connection to the leader.
+/// Buffers the whole request first. Anonymous callers have no quota, so a stalled request must not
+/// tie up a handler or a connection to the leader.
 async fn serve_stranger(request: Request, next: Next) -> Response {
     let (head, body) = bounded(request).into_parts();
     let body = timeout(STRANGER_SENDS_WITHIN, to_bytes(body, usize::MAX)).await;
@@ -123,22 +123,22 @@ impl Gate {
         Gate { token, cluster, tokens, revocations, quotas: Quotas::default(), stall_timeout }
     }
 
-    /// Puts the gate before all methods and pages.
+    /// Installs the middleware in front of all routes.
     pub fn before(self, routes: Router) -> Routes {
         Routes::from(routes.layer(from_fn_with_state(Arc::new(self), guard)))
     }
 
-    /// The answer to a program of this machine that asks whether this process knows the token,
-    /// before it shows its own.
+    /// Answers the challenge with which a local client verifies that this process knows the token,
+    /// before the client reveals it.
     fn proof(&self, request: &Request) -> Option<HeaderValue> {
         let visitor = request.extensions().get::<Visitor>().filter(|visitor| visitor.is_local)?;
         let question = request.headers().get(QUESTION)?;
         HeaderValue::from_str(&self.token.proof(question.as_bytes(), visitor.here)).ok()
     }
 
-    /// Lets the token of a program stand for a certificate, for this call.
+    /// Treats an API token as a certificate for this call.
     fn read_token(&self, request: &mut Request) {
-        // Otherwise a program could get a certificate that outlives its token.
+        // Otherwise an API client could get a certificate that outlives its token.
         if request.uri().path() == roles::RENEW {
             return;
         }
@@ -166,7 +166,7 @@ impl Gate {
         }
     }
 
-    /// Lets the connection of a known caller stay, unless that member has too many.
+    /// Marks the connection as authenticated, unless the member is over its connection quota.
     fn introduce(&self, request: &Request, caller: &Caller) {
         let visitor = request.extensions().get::<Visitor>();
         let Some(visitor) = visitor.filter(|visitor| visitor.guest.is_stranger()) else { return };
@@ -211,7 +211,7 @@ impl Gate {
         };
         let caller = match self.caller(request) {
             Ok(caller) => caller,
-            // A newcomer may show the certificate of an earlier membership.
+            // A joining member may present the certificate of an earlier membership.
             Err(_) if right == roles::Right::Anybody => Caller::Nobody,
             Err(error) => return Err(error),
         };
@@ -235,7 +235,7 @@ impl Gate {
         if let Some(facts) = visitor.and_then(|visitor| visitor.certificate.as_deref()) {
             let caller = self.member(facts, now())?;
             let is_peer = matches!(&caller, Caller::Member(member) if member.role == Role::Peer);
-            // Another coordinator speaks for its caller, whose removal counts here, too.
+            // A forwarded call is made on behalf of its original caller, who may be revoked.
             return match Origin::read(request.headers()).filter(|_| is_peer) {
                 None => Ok(caller),
                 Some(Origin::Local) => Ok(Caller::Local),
@@ -251,9 +251,9 @@ impl Gate {
         }
     }
 
-    /// The holder of a certificate. The handshake has checked its signature, and not its time. The
-    /// time has begun, since an authority has signed: else one clock that went back would cut off
-    /// its coordinator from everybody.
+    /// Authenticates the holder of a certificate. The handshake has verified its signature, but not
+    /// its validity period. The start of that period is ignored: otherwise a clock that went back
+    /// would cut this coordinator off from everybody.
     fn member(&self, facts: &Facts, now: WallTime) -> Result<Caller, Error> {
         let off = |message: String| {
             Error::new(Code::Forbidden, message)
@@ -277,7 +277,7 @@ impl Gate {
         }
         match &facts.member {
             Some(member) if member.cluster == self.cluster => {
-                // Another authority may have signed a name that could not be revoked.
+                // An external CA may have signed a name that could not be revoked.
                 if !matches!(member.role, Role::Worker | Role::Peer) {
                     let refused = |error| Error { code: Code::Forbidden, ..error };
                     check_client_name(&member.name).map_err(refused)?;
@@ -293,7 +293,7 @@ impl Gate {
 }
 
 /// Pre-release builds sent only the user agent of their gRPC library. Other API clients may do the
-/// same, but those have a token for programs.
+/// same, but those have an API token.
 fn is_prerelease(request: &Request) -> bool {
     let text = |name| request.headers().get(name).and_then(|it| it.to_str().ok()).unwrap_or("");
     let agent = text(header::USER_AGENT);
@@ -317,7 +317,7 @@ fn nobody(request: &Request) -> Error {
         .with_help("dagmar token create ROLE --for PROGRAM    there, for `authorization: Bearer`")
 }
 
-/// The answer in the caller's protocol.
+/// An error response in the caller's protocol.
 fn refusal(request: &Request, error: &Error) -> Response {
     if is_grpc(request) {
         return to_status(error).into_http::<Body>().map(axum::body::Body::new);

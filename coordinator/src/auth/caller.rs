@@ -1,4 +1,4 @@
-//! The caller of a method, as the daemon's gate has found out.
+//! The authenticated caller of a method.
 
 use dagmar_common::context::Submitter;
 use dagmar_common::ids::WorkerId;
@@ -7,19 +7,19 @@ use tonic::Extensions;
 
 use crate::live_runs::commands::local_submitter;
 
-/// The source of a call. The gate puts it into the extensions of each request.
+/// The identity behind a call. The auth middleware adds it to the extensions of each request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A program of this machine that can read the coordinator's token.
+    /// A client on this machine that can read the coordinator's token.
     Local,
     /// The holder of a certificate.
     Member(MemberName),
-    /// Anybody else, for the few methods that ask for no certificate.
+    /// An anonymous caller, for the few methods that need no certificate.
     Nobody,
 }
 
 impl Caller {
-    /// The socket of a local run has no gate: only its user can open it.
+    /// The socket of a local run has no auth middleware: only its user can open it.
     pub fn of(extensions: &Extensions) -> Caller {
         extensions.get::<Caller>().cloned().unwrap_or(Caller::Local)
     }
@@ -36,7 +36,7 @@ impl Caller {
         }
     }
 
-    /// Whether the caller may speak for a worker.
+    /// Whether the caller may act as this worker.
     pub fn is_worker(&self, worker: WorkerId) -> bool {
         match self {
             Caller::Local => true,

@@ -1,4 +1,4 @@
-//! The token for programs of this machine, and the places where it lies.
+//! The token for clients on this machine, and where it is stored.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,13 @@ use dagmar_common::error::{Code, Error};
 const TOKEN: &str = "token";
 const TOKEN_BYTES: usize = 32;
 
-/// The token of a data directory, and the copy for other programs of this user.
+/// The token of a data directory, and its copy for this user's other processes.
 pub struct Access {
     token: Token,
     copy: PathBuf,
 }
 
-/// Reads the token of a data directory, or makes one, and names its file.
+/// Reads or creates the token of a data directory. Also returns its path.
 pub fn token(data: &Path) -> Result<(PathBuf, Token), Error> {
     let path = data.join(TOKEN);
     if !path.exists() {
@@ -26,7 +26,7 @@ pub fn token(data: &Path) -> Result<(PathBuf, Token), Error> {
 }
 
 impl Access {
-    /// Opens the token, and leaves a copy under the port.
+    /// Opens the token, and writes a copy that clients find by port.
     pub fn open(data: &Path, port: u16) -> Result<Access, Error> {
         let (path, token) = token(data)?;
         let copy = token_file(port)?;
@@ -46,7 +46,7 @@ impl Access {
 
 impl Drop for Access {
     fn drop(&mut self) {
-        // A copy that stays behind is replaced by the next coordinator on this port.
+        // A leftover copy is replaced by the next coordinator on this port.
         let _ = fs::remove_file(&self.copy);
     }
 }

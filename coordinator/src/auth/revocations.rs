@@ -1,4 +1,4 @@
-//! Members that were removed: the state keeps them, and every call and connection asks here.
+//! Revoked members. The list is replicated, and is checked for every call and connection.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -15,7 +15,7 @@ use crate::auth::authority::Latest;
 use crate::live_runs::{TRIES_MAX, deposed};
 use crate::raft::handle::{Handle, Stopped};
 
-/// A copy of the state's list, so that a call costs no question to the driver.
+/// A cache of the replicated list, so that calls need no round trip to the driver.
 pub struct Revocations {
     driver: Handle,
     latest: Arc<Latest>,
@@ -23,12 +23,12 @@ pub struct Revocations {
     members: RwLock<Option<BTreeMap<String, WallTime>>>,
 }
 
-/// How often a coordinator that may not lead reads the list again.
+/// How often the list is refreshed when there are several coordinators.
 const READ_EVERY: Duration = Duration::from_secs(3);
 
 impl Revocations {
-    /// Reads the list. One of several coordinators reads it again and again, because others may
-    /// change it, and for the first time when there is a leader.
+    /// Loads the list. With several coordinators, it is loaded once there is a leader and then
+    /// refreshed periodically, because the others may change it.
     pub fn open(
         driver: Handle,
         latest: Arc<Latest>,
@@ -50,7 +50,7 @@ impl Revocations {
         Ok(revocations)
     }
 
-    /// Whether the list was read.
+    /// Whether the list has been loaded.
     pub fn is_known(&self) -> bool {
         self.members.read().unwrap_or_else(PoisonError::into_inner).is_some()
     }
@@ -62,7 +62,7 @@ impl Revocations {
         Revocations { driver: Handle::new().0, latest, members }
     }
 
-    /// Makes the certificates of a member void. Returns when this is durable.
+    /// Revokes a member's certificates. Returns once that is durable.
     pub fn add(&self, member: &str) -> Result<(), Error> {
         let command =
             Command::RevokeMember { member: member.to_owned(), until: self.latest.or(now()) };
@@ -76,7 +76,7 @@ impl Revocations {
         Err(deposed())
     }
 
-    /// The time up to which certificates of this member are void.
+    /// The time up to which this member's certificates are revoked.
     pub fn until(&self, member: &str) -> Option<WallTime> {
         let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
         members.as_ref()?.get(member).copied()

@@ -1,4 +1,4 @@
-//! The table of rights: which role may call which method. What has no row, nobody may call.
+//! The roles that may call each method. A method without an entry is denied to everybody.
 
 use dagmar_common::member::Role::{self, Admin, Operator, Peer, Submitter, Viewer, Worker};
 
@@ -13,24 +13,22 @@ const WORKERS: &[Role] = &[Worker];
 const PEERS: &[Role] = &[Peer];
 const VIEWERS_AND_WORKERS: &[Role] = &[Viewer, Submitter, Operator, Admin, Worker];
 
-/// The callers of a method.
+/// Who may call a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// Without a certificate and without a token.
+    /// Needs neither a certificate nor a token.
     Anybody,
     Roles(&'static [Role]),
 }
 
 use Right::{Anybody, Roles};
 
-/// The method that signs the next certificate of its caller.
 pub const RENEW: &str = "/dagmar.v1.AccessService/Renew";
-/// The method that takes the output of a worker.
 pub const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
 /// The methods that need the shared store.
 pub const BLOBS: &str = "/dagmar.v1.BlobService/";
 
-/// Paths of gRPC methods, and of pages for HTTP.
+/// Keyed by gRPC method or HTTP path.
 const RIGHTS: &[(&str, Right)] = &[
     ("/dagmar.v1.RunService/Submit", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/ListRuns", Roles(VIEWERS)),
@@ -76,7 +74,7 @@ const RIGHTS: &[(&str, Right)] = &[
     ("/dagmar.v1.WorkerService/Lease", Roles(WORKERS)),
     (STORE_LOGS, Roles(WORKERS)),
     ("/dagmar.v1.WorkerService/FindRemoval", Roles(WORKERS)),
-    // The token that the request carries is checked by the method itself.
+    // The method itself verifies the join token in the request.
     ("/dagmar.v1.AccessService/Join", Anybody),
     (RENEW, Roles(&Role::ALL)),
     ("/dagmar.v1.AccessService/CreateToken", Roles(ADMINS)),
@@ -85,7 +83,7 @@ const RIGHTS: &[(&str, Right)] = &[
     ("/dagmar.v1.ClusterService/ListMembers", Roles(VIEWERS_AND_WORKERS)),
     ("/dagmar.v1.ClusterService/TransferLeadership", Roles(OPERATORS)),
     ("/dagmar.v1.ClusterService/RemoveCoordinator", Roles(ADMINS)),
-    // The parameters of all runs are in it.
+    // A backup contains the parameters of all runs.
     ("/dagmar.v1.ClusterService/GetBackup", Roles(ADMINS)),
     ("/dagmar.v1.PeerService/Greet", Roles(PEERS)),
     ("/dagmar.v1.PeerService/Admit", Roles(PEERS)),
@@ -95,7 +93,7 @@ const RIGHTS: &[(&str, Right)] = &[
     ("/grpc.health.v1.Health/Watch", Roles(VIEWERS_AND_WORKERS)),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Roles(VIEWERS)),
     ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Roles(VIEWERS)),
-    // A bare yes or no, for programs that watch over this one.
+    // Health checks reveal nothing but yes or no.
     ("/livez", Anybody),
     ("/readyz", Anybody),
     ("/metrics", Roles(VIEWERS)),
@@ -162,7 +160,7 @@ impl Right {
         }
     }
 
-    /// The least of the roles, for messages.
+    /// The least privileged of the roles, for error messages.
     pub fn least(self) -> Option<Role> {
         match self {
             Anybody => None,

@@ -1,4 +1,4 @@
-//! The daemon's end of TLS: its own certificate, and which visitors' certificates it believes.
+//! Server-side TLS: the coordinator's certificate, and which client certificates it trusts.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -20,8 +20,8 @@ use tokio_rustls::rustls::{
 
 use crate::auth::authority::Authority;
 
-/// Answers with a certificate of the authority, and asks for one without insisting. A certificate
-/// from outside in the data directory comes first, and its authorities are believed, too.
+/// Serves a certificate signed by the cluster's CA; client certificates are optional. An external
+/// certificate in the data directory takes precedence, and its CAs are trusted too.
 pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let fault = |error: &dyn fmt::Display| {
@@ -40,7 +40,7 @@ pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, E
         .map_err(|error| fault(&error))?;
     let (current, provider_of_own) = (Mutex::new(None), provider.clone());
     let own = OwnCertificate { authority, outside, provider: provider_of_own, current };
-    // A certificate that cannot be made is better known now than at the first visit.
+    // Fail at startup rather than on the first connection.
     own.get().map_err(|error| fault(&error))?;
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -51,10 +51,10 @@ pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, E
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// The certificate of this coordinator, which is made anew when it is due.
+/// This coordinator's certificate, renewed when it is due.
 struct OwnCertificate {
     authority: Arc<Authority>,
-    /// The file of a certificate that others renew; each connection reads it again.
+    /// An externally managed certificate, which is reloaded for each connection.
     outside: Option<PathBuf>,
     provider: Arc<CryptoProvider>,
     current: Mutex<Option<(Facts, Arc<CertifiedKey>)>>,
@@ -104,8 +104,8 @@ impl ResolvesServerCert for OwnCertificate {
     }
 }
 
-/// Accepts certificates also before and after their time, if they are signed: a refused handshake
-/// says no more than "bad certificate", and the gate behind it can say what is wrong.
+/// Accepts correctly signed certificates even outside their validity period. A failed handshake
+/// only says "bad certificate", whereas the auth middleware can explain the problem.
 #[derive(Debug)]
 struct AtAnyTime(Arc<dyn ClientCertVerifier>);
 

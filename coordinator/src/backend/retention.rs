@@ -43,7 +43,7 @@ impl Retention for ClusterBackend {
     }
 
     fn all_runs(&self) -> Result<Vec<RunSummary>, Error> {
-        // Live runs first: one that ends in between is then found twice, and not never.
+        // Live runs first, so that one that ends in between is found twice rather than missed.
         let live = self.live.list()?;
         Self::merge(live, &self.history()?)
     }
@@ -214,7 +214,7 @@ impl ClusterBackend {
         self.finish_collection(&garbage).map(|()| garbage.len())
     }
 
-    /// Deletes what runs have left on this coordinator, and has the workers do the same.
+    /// Deletes the data of runs from this coordinator, and has the workers do the same.
     fn purge(
         &self,
         runs: &BTreeSet<RunId>,

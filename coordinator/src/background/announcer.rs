@@ -20,10 +20,11 @@ use crate::live_runs::summary;
 use crate::raft::handle::{Handle, Stopped};
 use dagmar_integrations::sinks::notifier;
 
-/// The start of the subject of a note that all notifiers know of a run's end. The run follows.
+/// Key prefix of the leader note which records that all notifiers know of a run's end. The run
+/// number follows.
 const ANNOUNCED: &str = "announced ";
 
-/// Returns the queue of ended runs. The thread ends with it.
+/// Returns the queue of ended runs. The thread exits when the queue is dropped.
 pub fn start(
     driver: Handle,
     run_sinks: RunSinks,
@@ -104,7 +105,7 @@ impl Announcer {
     }
 }
 
-/// Keeps later leaders from announcing a run again that still waits for its archive.
+/// Keeps later leaders from announcing a run again while it waits to be archived.
 fn note(driver: &Handle, run: RunNo) {
     if driver.read(move |state| state.run(run).is_some()).unwrap_or(false)
         && let Err(error) = leader_state::write(driver, &subject(run), &Json::Null)

@@ -1,4 +1,4 @@
-//! The archiver: makes the records of ended runs durable, then lets the runs leave the state.
+//! The archiver: persists ended runs, then removes them from the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,20 +22,20 @@ use dagmar_daemon::panics::isolated;
 use dagmar_runs::archive::{self, Extras};
 use dagmar_runs::{History, index};
 
-/// The pause after the first failure to archive a run; it doubles with each further one.
+/// The initial backoff after a failure to archive a run. It doubles with each failure.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Short, because `retry` and `rm` of a run wait for its archive.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(8);
-/// The pause for archived runs that readers hold in the state. A retry waits until they leave.
+/// The poll interval for archived runs that readers hold in the state. A retry waits for them.
 const LEAVES_AFTER: Duration = Duration::from_millis(100);
 
-/// A queue of ended runs, served by a thread that ends with it.
+/// A queue of ended runs, served by a thread that exits when the queue is dropped.
 pub struct Archiver {
     ended: Sender<RunNo>,
 }
 
 impl Archiver {
-    /// `mirror` brings each archive to the other coordinators, if there are any.
+    /// `mirror` shares each archive with the other coordinators, if there are any.
     pub fn start(
         (history, mirror): (History, Option<Arc<Mirror>>),
         run_sinks: RunSinks,
@@ -60,7 +60,7 @@ struct Work {
     mirror: Option<Arc<Mirror>>,
     driver: Handle,
     run_sinks: RunSinks,
-    /// Archived runs that clients still read.
+    /// Archived runs that clients are still reading.
     written: BTreeSet<RunNo>,
 }
 
@@ -73,7 +73,7 @@ enum Attempt {
     Failed,
 }
 
-/// The runs that wait for an attempt, each with a backoff of its own.
+/// The runs that wait for an attempt, each with its own backoff.
 #[derive(Default)]
 struct Queue {
     due: BTreeSet<(Instant, RunNo)>,
@@ -82,7 +82,7 @@ struct Queue {
 }
 
 impl Queue {
-    /// A new leadership names runs again that are already waiting.
+    /// Idempotent, since a new term reports runs that are already queued.
     fn add(&mut self, run: RunNo, now: Instant) {
         self.pauses.entry(run).or_insert_with(|| {
             self.due.insert((now, run));
@@ -132,7 +132,7 @@ impl Work {
 
     fn archive(&mut self, run: RunNo) -> Result<Attempt, Stopped> {
         let name = move |state: &State| state.run(run).map(|view| view.run_id().clone());
-        // A new leadership asks again for runs that have left the state.
+        // A new term may report runs that have already left the state.
         let Some(id) = self.driver.read(name)? else { return Ok(Attempt::Done) };
         if !self.written.contains(&run) {
             if let Err(error) = isolated(|| self.write(&id)) {
@@ -154,7 +154,7 @@ impl Work {
             copied.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))?;
         let pipeline = state.find_run(run).map(|view| summary(&view).pipeline);
         let pipeline = &pipeline.unwrap_or_default();
-        // The output of steps is not in the archive: the last of it may still be on its way.
+        // Step output is not archived: the last of it may still be in transit.
         let extras = Extras { pipeline, code: Vec::new(), logs: None, sources: None };
         let run_log = folded_story(state, begun, run, Some(Folder::default()))?;
         let manifest = archive::write(&self.history, run_log, extras)?;

@@ -1,5 +1,5 @@
-//! The decider: evaluates conditions of steps, compiles sections that steps wrote, reads long
-//! lists, and proposes the answers.
+//! The evaluator: evaluates step conditions, compiles generated sections, reads large lists, and
+//! proposes the results.
 
 use std::io;
 
@@ -21,10 +21,11 @@ use crate::live_runs::stage;
 use crate::raft::handle::{Handle, Stopped};
 use dagmar_integrations::sinks::notifier;
 
-/// The beginning of the subject of a note that people were asked. The run and the ticket follow.
+/// Key prefix of the leader note which records that an approval notification was sent. The run and
+/// the ticket follow.
 const ASKED: &str = "asked ";
 
-/// A queue of open questions. Its thread starts with the first, because few runs have any.
+/// A queue of pending evaluations. Its thread starts lazily, because few runs have any.
 pub struct Decider {
     driver: Handle,
     texts: large::Read,
@@ -66,7 +67,7 @@ struct Work {
 }
 
 impl Work {
-    /// Answers all questions that are open at a time together, so that they share an entry.
+    /// Evaluates all pending questions as a batch, so that their results share a log entry.
     fn serve(&mut self, questions: &Receiver<Box<Question>>) -> Result<(), Stopped> {
         while let Ok(first) = questions.recv() {
             let all = std::iter::once(first).chain(questions.try_iter());
@@ -85,7 +86,7 @@ impl Work {
         Ok(())
     }
 
-    /// Tells the notifiers of the run and of this coordinator that a step waits for an approval,
+    /// Notifies the run's and the coordinator's notifiers that a step is waiting for approval,
     /// unless an earlier leader has done so.
     fn notify(&self, question: Box<Question>, message: String) -> Result<(), Stopped> {
         let look = move |state: &State| {
@@ -137,8 +138,8 @@ impl Work {
     }
 }
 
-/// Answers a question; None if only a person can. A list stands in the command, however long it is.
-/// A panic fails the step: an open question would go to the next leader, and panic there too.
+/// Evaluates a question; `None` if it needs a human. Lists are inlined, whatever their length. A
+/// panic fails the step: an unanswered question would go to the next leader and panic there too.
 pub fn answer(
     question: &Question,
     conditions: &mut Conditions,
@@ -158,7 +159,7 @@ fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> O
     let verdict = match asked {
         Asked::Approval { .. } => return None,
         Asked::Condition { when, parameters, states, fails } => {
-            // A condition names what it looks at.
+            // Load only the large values that the condition mentions.
             let parameters = large::resolve_scope(parameters, |name| when.contains(name), read);
             parameters.and_then(|parameters| {
                 let bindings = Bindings { parameters: &parameters, states, fails: *fails };

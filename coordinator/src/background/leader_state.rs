@@ -1,7 +1,7 @@
-//! Notes of a leader for later leaders, so that nothing is decided or told twice.
+//! Notes that a leader leaves for its successors, so that nothing is decided or reported twice.
 //!
-//! The replicated state keeps notes as texts beside the schedules. A note is no part of the text of
-//! its schedule, because the scheduler would then undo a change that a user makes meanwhile.
+//! The replicated state stores notes alongside the schedules. A note is separate from its schedule
+//! because the scheduler would otherwise overwrite a user's concurrent change.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunNo;
@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 use crate::grpc::schedules::keep;
 use crate::raft::handle::Handle;
 
-/// The beginning of the names of notes. Names of schedules have no spaces.
+/// The prefix of note names. Schedule names cannot contain spaces.
 const MARK: &str = "note ";
 
 pub fn is_note(name: &str) -> bool {

@@ -1,5 +1,4 @@
-//! Ended runs in the store that all coordinators share: the leader sends their archives there, and
-//! the others bring them here.
+//! Archives in the shared store: the leader uploads them, and the other coordinators fetch them.
 
 mod output;
 
@@ -28,12 +27,12 @@ use dagmar_runs::logs::Logs;
 use dagmar_runs::{History, index};
 use dagmar_storage::files;
 
-/// Marks with the names of archives, in the order in which runs ended.
+/// Markers that name archives, in the order in which their runs ended.
 const ENDED: &str = "ended";
 const RUNS: &str = "runs";
-/// Marks with the names of archives that were removed on request.
+/// Markers that name archives which were removed on request.
 const REMOVED: &str = "removed";
-/// How often new archives are looked for.
+/// The poll interval for new archives.
 pub const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// The clocks of two leaders may differ, and an archive may be stored late.
 const ORDER_WITHIN_MICROS: i64 = 3_600_000_000;
@@ -44,28 +43,28 @@ pub struct Mirror {
     runtime: Handle,
     /// None: there are no other coordinators.
     roster: Option<Arc<Roster>>,
-    /// None: the archives themselves have the output of their steps.
+    /// `None` if the archives themselves contain the step output.
     output: Option<Arc<SharedOutput>>,
     quarantine: Quarantine,
-    /// When the store was asked last.
+    /// When the store was last polled.
     asked: Mutex<Option<Instant>>,
-    /// Held while archives are brought, which takes long if the store is silent.
+    /// Held while archives are fetched, which can take long if the store is unresponsive.
     bringing: Mutex<()>,
-    /// The place of the last run that is known.
+    /// The `order` of the latest known marker.
     until: AtomicI64,
 }
 
-/// One generation of a run, with its place in the order of all.
+/// The marker of one generation of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Mark {
-    /// The end of the run, unless a clock went back: others read from the last mark on.
+    /// The run's end time, raised if a clock went back: readers resume from the last marker.
     order: i64,
     generation: u32,
     run: RunId,
 }
 
 impl Mirror {
-    /// A mirror that exchanges archives when it is told to.
+    /// A mirror that exchanges archives only on request.
     pub fn new(
         store: SharedStore,
         history: History,
@@ -117,7 +116,7 @@ impl Mirror {
         std::thread::Builder::new().name("mirror".to_owned()).spawn(work).map(|_| own)
     }
 
-    /// Whether this coordinator leads, and so has every archive.
+    /// Whether this coordinator has every archive: it is alone, or leads and has caught up.
     pub fn is_complete(&self) -> bool {
         !self.has_peers() || (self.leads_since().is_some() && self.catch_up().is_ok())
     }
@@ -126,7 +125,7 @@ impl Mirror {
         self.roster.is_some()
     }
 
-    /// Whether this coordinator has found that it cannot use the store.
+    /// Whether the store is known to be unavailable to this coordinator.
     pub fn is_away(&self) -> bool {
         self.roster.as_ref().is_some_and(|roster| roster.store_fault().is_some())
     }
@@ -139,7 +138,7 @@ impl Mirror {
         &self.store
     }
 
-    /// The output of a run, whether it lies here or in the store.
+    /// The output of a run, from the local disk or the store.
     pub fn output_of(&self, run: &RunId) -> Option<Arc<dyn Logs>> {
         self.output.as_ref().map(|output| output.of(run))
     }
@@ -150,7 +149,7 @@ impl Mirror {
         }
     }
 
-    /// Stores the archives that only this coordinator has, from the time when it was alone.
+    /// Uploads the archives that only this coordinator has, from before it had peers.
     fn offer(&self) -> Result<(), Error> {
         let marks = [ENDED, REMOVED].map(|folder| self.marks(folder));
         let marks = marks.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -180,12 +179,12 @@ impl Mirror {
         let all: Vec<_> = all.into_iter().map(name).collect();
         self.runtime.block_on(async {
             self.store.put_files(&all).await?;
-            // The mark comes last: whoever sees it finds the whole archive.
+            // The marker is written last, so whoever sees it finds the complete archive.
             self.store.put_marker(&format!("{ENDED}/{mark}")).await
         })
     }
 
-    /// Fetches what earlier leaders have stored, unless that was done since this one leads.
+    /// Fetches what earlier leaders have stored, once after this coordinator becomes leader.
     pub fn catch_up(&self) -> Result<(), Error> {
         let asked = *self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         match self.leads_since() {
@@ -273,7 +272,7 @@ impl Mirror {
                 let Some(mark) = Mark::parse(&name).filter(|mark| runs.contains(&mark.run)) else {
                     continue;
                 };
-                // The mark goes first: nobody looks for half an archive.
+                // Delete the marker first, so that nobody fetches a partial archive.
                 self.store.remove_file(&format!("{ENDED}/{name}")).await?;
                 let from = format!("{RUNS}/{}", mark.place());
                 for file in self.store.list_after(&from, "").await? {
@@ -297,13 +296,13 @@ impl Mark {
         Some(Mark { order, generation, run: RunId::new(parts.next()?) })
     }
 
-    /// The directory of the archive, among those of all runs.
+    /// The archive's directory, relative to the directory of all runs.
     fn place(&self) -> String {
         format!("{}/{}", self.run.as_str(), self.generation)
     }
 }
 
-/// The name of the mark, by which marks are sorted.
+/// The marker's file name, which is also its sort key.
 impl std::fmt::Display for Mark {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:020}-{}-{}", self.order, self.generation, self.run.as_str())
@@ -364,7 +363,7 @@ mod tests {
         let run = RunId::new("a-b-1");
         let fetched = Archive::newest(&follower.history, &run).unwrap().unwrap();
         fetched.verify().unwrap();
-        // Killed before it had written the line of the index.
+        // Simulate a crash before the index line was written.
         fs::remove_file(follower.history.index()).unwrap();
         follower.history.complete_index().unwrap();
         let listed = index::read(&follower.history).unwrap().runs;
@@ -375,7 +374,7 @@ mod tests {
         late.bring().unwrap();
         assert_eq!(names(&late.history), ["a-b-1"]);
 
-        // The clock of the leader was two hours ahead, and is right again.
+        // The leader's clock was two hours ahead, and has been corrected.
         let ahead = archived(&leader.history, "d", RunStatus::Failed);
         let ended = ahead.ended.map(|ended| WallTime(ended.0 + 2 * ORDER_WITHIN_MICROS));
         leader.send(&RunSummary { ended, ..ahead }).unwrap();

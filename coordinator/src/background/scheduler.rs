@@ -1,7 +1,6 @@
-//! The scheduler: submits runs that begin by themselves, at the moments of their schedules.
+//! The scheduler: submits runs when their schedules are due.
 //!
-//! The name of a run has its moment in it, so no change of leader and no restart makes a second
-//! one.
+//! A run's id contains its due time, so neither a change of leader nor a restart can duplicate it.
 
 mod past;
 
@@ -36,25 +35,25 @@ use dagmar_daemon::panics::isolated;
 pub use past::{Past, RECENT_MAX};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A run that begins later than this is told as late.
+/// A run that starts later than this is reported as late.
 pub const LATE_AFTER: Span = Span::from_secs(60);
-/// A moment that is older is left out.
+/// Older due times are skipped.
 const LATE_MAX: Span = Span::from_secs(24 * 3_600);
-/// A notice counts no more missed moments than this.
+/// The most missed runs that a notification counts.
 const MISSED_MAX: usize = 100;
-/// A schedule whose run could not begin is tried again after this time.
+/// The retry delay, in microseconds, for a schedule whose run could not start.
 const AGAIN_AFTER: i64 = 5 * 60 * 1_000_000;
 /// The length of [`stamp`].
 const STAMP_BYTES: usize = 13;
-/// The tag of runs that began by themselves, unless they have another.
+/// The default tag of scheduled runs.
 const TAG: &str = "scheduled";
 
-/// A scheduler at work. Its thread ends when this is dropped.
+/// A running scheduler. Dropping it stops its thread.
 pub struct Scheduler {
     _working: Sender<()>,
 }
 
-/// The parts of a coordinator that a scheduler needs.
+/// The scheduler's dependencies.
 pub struct Needs {
     pub driver: Handle,
     pub runs: Arc<dyn RunService>,
@@ -73,7 +72,7 @@ impl Scheduler {
     }
 }
 
-/// Reads the schedule in a message.
+/// Parses and validates the schedule in a message.
 pub fn times_of(message: &v1::Schedule) -> Result<Schedule, Error> {
     let times = message
         .cron
@@ -87,7 +86,7 @@ pub fn times_of(message: &v1::Schedule) -> Result<Schedule, Error> {
     }
 }
 
-/// A schedule of the cluster: its name, and the text that the replicated state keeps.
+/// A schedule's name, and its encoding in the replicated state.
 pub type Kept = (Arc<str>, Arc<[u8]>);
 
 pub fn all(driver: &Handle) -> Result<Vec<Kept>, Error> {
@@ -98,7 +97,7 @@ pub fn all(driver: &Handle) -> Result<Vec<Kept>, Error> {
     driver.read(list).map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
 }
 
-/// The manifests of the projects whose copies recurring runs get.
+/// The code snapshots that schedules refer to.
 pub fn projects(driver: &Handle) -> Result<Vec<Digest>, Error> {
     let project = |(_, kept): Kept| {
         let context = v1::Schedule::decode(&*kept).ok()?.submission?.context;
@@ -107,7 +106,7 @@ pub fn projects(driver: &Handle) -> Result<Vec<Digest>, Error> {
     Ok(all(driver)?.into_iter().filter_map(project).collect())
 }
 
-/// The name of the run that begins at this moment.
+/// The id of the run that is due at this time.
 pub fn run_at(name: &str, schedule: &Schedule, moment: WallTime) -> Option<RunId> {
     Some(RunId::new(&format!("{name}-{}", stamp(schedule, moment)?)))
 }
@@ -115,8 +114,8 @@ pub fn run_at(name: &str, schedule: &Schedule, moment: WallTime) -> Option<RunId
 /// An event for the notifier, and its text.
 type Notice = (&'static str, String);
 
-/// Decides about all moments up to `now`. `begin` gets the run of the latest moment unless that is
-/// too long ago, and returns the earlier run that is in its way.
+/// Handles all due times up to `now`. `begin` is called with the run of the latest one, unless that
+/// is too old, and returns the earlier run that blocks it, if any.
 fn decide(
     (message, schedule): (&v1::Schedule, &Schedule),
     past: &mut Past,
@@ -125,9 +124,9 @@ fn decide(
     begin: impl FnOnce(&RunId) -> Result<Option<RunId>, Error>,
 ) -> Result<Vec<Notice>, Error> {
     let named = |moment| Some((moment, run_at(&message.name, schedule, moment)?));
-    // No moment before the creation of the schedule is ever due.
+    // Nothing is due before the schedule was created.
     let now = now.max(past.created);
-    // A smaller step back is the usual difference between the clocks of two leaders.
+    // A smaller step back is ordinary clock skew between two leaders.
     if past.decided.since(now) > LATE_AFTER {
         past.decided = now;
         let early = past.begun.iter().copied().filter(|moment| *moment > now).filter_map(named);
@@ -161,7 +160,7 @@ fn decide(
     Ok(notices)
 }
 
-/// One notice for runs that never began, which are given with the last first.
+/// One notification for all missed runs, which are given latest first.
 fn missed(runs: &[RunId]) -> Option<Notice> {
     let which = match runs {
         [] => return None,
@@ -184,12 +183,12 @@ struct Work {
 #[derive(Default)]
 struct Agenda(HashMap<Arc<str>, Resting>);
 
-/// The text of a schedule, and the time in which nothing of it is due.
+/// An encoded schedule, and the period in which it is not due.
 type Resting = (Arc<[u8]>, Range<WallTime>);
 
 impl Agenda {
     /// Calls `begin` if the schedule is new, changed or due, or if the clock was set back. `begin`
-    /// returns the next moment.
+    /// returns the next due time.
     fn look(
         &mut self,
         (name, kept): Kept,
@@ -218,7 +217,7 @@ impl Work {
         }
     }
 
-    /// Begins all runs that are due.
+    /// Starts all runs that are due.
     fn look(&mut self) -> Result<(), Error> {
         let roster = self.needs.roster.as_ref();
         if roster.is_some_and(|roster| roster.leader() != Leader::LiveRuns) {
@@ -237,13 +236,13 @@ impl Work {
     }
 }
 
-/// The time of this host, unless it is far from the time that most coordinators have reached.
+/// This host's time, unless it is far from the time that a majority of coordinators has reached.
 fn trusted(own: WallTime, agreed: Option<WallTime>) -> WallTime {
     agreed.filter(|agreed| agreed.0.abs_diff(own.0) > LATE_AFTER.0).unwrap_or(own)
 }
 
 impl Needs {
-    /// Begins the run of the latest moment, tells of moments without a run, and returns the next.
+    /// Starts the latest due run, reports missed ones, and returns the next due time.
     fn begin_latest(&self, kept: &[u8], now: WallTime) -> Result<WallTime, Error> {
         let message = v1::Schedule::decode(kept)
             .map_err(|error| Error::new(Code::Damaged, format!("it cannot be read: {error}")))?;
@@ -264,7 +263,7 @@ impl Needs {
         Ok(next_time(&schedule, now).unwrap_or(WallTime(i64::MAX)))
     }
 
-    /// Begins a run, or returns the earlier run that is in its way.
+    /// Starts a run, or returns the earlier run that blocks it.
     fn begin(&self, message: &v1::Schedule, run: &RunId) -> Result<Option<RunId>, Error> {
         if !message.overlaps
             && let Some(earlier) = self.still_running(&message.name)?
@@ -288,7 +287,7 @@ impl Needs {
         Ok(None)
     }
 
-    /// An earlier run of this schedule that goes on.
+    /// An earlier run of this schedule that is still running.
     fn still_running(&self, name: &str) -> Result<Option<RunId>, Error> {
         let beginning = format!("{name}-");
         let look = move |state: &State| {
@@ -315,8 +314,8 @@ mod tests {
 
     const HOUR: i64 = 3_600_000_000;
 
-    /// Looks at a schedule at some hours since 1970, and returns what each look does. Runs are
-    /// removed at once, and at the hour `busy` an earlier run goes on.
+    /// Polls a schedule at the given hours since 1970, and returns what each poll does. Runs are
+    /// removed immediately, and an earlier run is still running at the hour `busy`.
     fn looks(cron: &str, hours: &[i64], busy: i64) -> Vec<String> {
         let (name, cron, time_zone) = ("n".to_owned(), cron.to_owned(), "UTC".to_owned());
         let message = v1::Schedule { name, cron, time_zone, ..v1::Schedule::default() };

@@ -96,7 +96,7 @@ pub(crate) fn expire(
     });
     let old: BTreeSet<RunId> = old.into_iter().map(|run| run.run_id).collect();
     history.remove(&old)?;
-    // Output that was written before the oldest remaining run began belongs to removed ones.
+    // Output written before the oldest remaining run started belongs to removed runs.
     let begins = young.iter().map(|run| run.submitted).chain(live.values().copied());
     let oldest = begins.fold(horizon, WallTime::min);
     output.remove_before(oldest)?;
@@ -119,7 +119,7 @@ mod tests {
     const WORKER: WorkerId = WorkerId(7);
     const DAY: i64 = 24 * 3_600 * 1_000_000;
 
-    /// A run with an archive that began and ended on these days.
+    /// An archived run that started and ended on these days.
     fn ended(history: &History, run: &str, began: i64, ended: i64) {
         let (submitted, ended) = (WallTime(began * DAY), Some(WallTime(ended * DAY)));
         let summary = RunSummary { submitted, ended, ..summary(run, RunStatus::Failed) };

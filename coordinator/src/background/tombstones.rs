@@ -1,5 +1,5 @@
-//! Notices for workers: what removed runs have left on them. Each worker asks for those that are
-//! new to it, so one that is away follows later.
+//! Tombstones that tell workers what to delete after runs are removed. Each worker fetches those it
+//! has not seen, so one that is offline catches up later.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -15,25 +15,25 @@ use tokio::sync::watch;
 use dagmar_daemon::clock;
 use dagmar_storage::files;
 
-/// Workers that were away for longer keep what they have.
+/// Workers that are offline for longer miss the deletion.
 const KEPT_FOR: Duration = Duration::from_secs(400 * 24 * 3_600);
 
-/// One removal of runs.
+/// The tombstone of one removal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notice {
     /// The attempts that have written output.
     pub attempts: BTreeSet<Fence>,
-    /// Files that no other run names.
+    /// Blobs that no other run references.
     pub blobs: BTreeSet<Digest>,
-    /// Output from before this time is that of other runs.
+    /// Output from before this time belongs to other runs.
     pub since: WallTime,
 }
 
-/// The notices of one coordinator: a file for each, named by its number.
+/// One coordinator's tombstones: a file for each, named by its number.
 #[derive(Debug)]
 pub struct Notices {
     directory: PathBuf,
-    /// Wakes those who tell workers that there is something to remove.
+    /// Wakes the tasks that notify workers of new tombstones.
     news: watch::Sender<()>,
 }
 
@@ -44,7 +44,7 @@ impl Notices {
         Ok(Notices { directory: directory.to_owned(), news: watch::Sender::new(()) })
     }
 
-    /// Adds a notice. Numbers are times, so those of a new data directory are higher, too.
+    /// Adds a tombstone. Numbers are timestamps, so they increase even across data directories.
     pub fn add(&self, notice: &Notice) -> Result<(), Error> {
         let now = u64::try_from(clock::wall().0).unwrap_or(0);
         let numbers = self.numbers()?;
@@ -60,7 +60,7 @@ impl Notices {
         Ok(())
     }
 
-    /// Has all workers ask.
+    /// Prompts all workers to fetch new tombstones.
     pub fn announce(&self) {
         self.news.send_replace(());
     }
@@ -69,7 +69,7 @@ impl Notices {
         self.news.subscribe()
     }
 
-    /// The first notice behind a number, with its own.
+    /// The first tombstone after `number`, with its own number.
     pub fn after(&self, number: u64) -> Result<Option<(u64, Notice)>, Error> {
         let Some(next) = self.numbers()?.range(number.saturating_add(1)..).next().copied() else {
             return Ok(None);
@@ -101,7 +101,7 @@ impl Notices {
 }
 
 impl Notice {
-    /// A line for each fact.
+    /// One line per item.
     fn encode(&self) -> String {
         let mut text = format!("since {}\n", self.since.0);
         // Writing to a string cannot fail.

@@ -1,4 +1,4 @@
-//! Commands of an operator on the data of a coordinator that does not run: restore and recover.
+//! Offline commands on a coordinator's data: restore and recover.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -20,12 +20,12 @@ use dagmar_daemon::clock;
 use dagmar_runs::History;
 use dagmar_storage::files;
 
-/// The backup while it is read, in the data directory.
+/// The temporary name of a downloaded backup in the data directory.
 const FETCHED: &str = "backup";
 /// Marks a new log that has not been compared with the ended runs of a store yet.
 const UNCOMPARED: &str = "restored";
 
-/// Refuses to make a new authority beside an old state: nobody could log in any more.
+/// Refuses to create a new CA for an old state: nobody could authenticate any more.
 pub fn need_authority(data: &Path) -> Result<(), Error> {
     if Authority::is_in(data) {
         return Ok(());
@@ -37,7 +37,7 @@ pub fn need_authority(data: &Path) -> Result<(), Error> {
         .with_help("coordinator init --data DIR    makes a new one; then all have to join again"))
 }
 
-/// Begins a new cluster with a backup from a file or from a store.
+/// Creates a new cluster from a backup in a file or a store.
 pub fn restore(from: &str, data: &Path) -> Result<(), Error> {
     let log = data.join("log");
     if !LocalStore::never_began(&log) {
@@ -79,7 +79,7 @@ fn finished(store: &SharedStore, data: &Path, runtime: &Runtime) -> Result<Finis
     Ok(Finished { archived, removed: mirror.removals()? })
 }
 
-/// Leaves the look into the store to the first start, which has its URL and its credentials.
+/// Defers the comparison to the first start, which has the store's URL and credentials.
 fn compare_later(data: &Path) -> Result<(), Error> {
     files::replace_durably(&data.join(UNCOMPARED), b"")
 }
@@ -125,7 +125,7 @@ fn no_backup(store: &str) -> Error {
         .with_detail("a coordinator with --store puts one there every few seconds")
 }
 
-/// Begins a new cluster with the log of a survivor.
+/// Creates a new cluster from the log of a surviving coordinator.
 pub fn recover(force: bool, data: &Path) -> Result<(), Error> {
     let log = data.join("log");
     if !force {

@@ -117,7 +117,7 @@ fn stall_timeout(text: &str) -> Result<Span, String> {
     span.ok_or_else(|| "at least 1s, such as 60s or 5m".to_owned())
 }
 
-/// Reads an address of this machine. Without a port it is the usual one, without a host all.
+/// Parses a listen address. The port defaults to the standard one, the host to all interfaces.
 fn own_address(text: &str) -> Result<SocketAddr, String> {
     // A number alone would be read as the four bytes of an address.
     let text = match text.strip_prefix(':').unwrap_or(text) {

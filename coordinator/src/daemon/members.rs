@@ -1,4 +1,4 @@
-//! A coordinator that is one of several: its start, and its farewell.
+//! Startup and shutdown of a coordinator that has peers.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -30,11 +30,11 @@ use crate::raft::store::LocalStore;
 use crate::worker_logs::WorkerLogs;
 use dagmar_runs::History;
 
-/// How long a leader that stops waits for the next one.
+/// How long a stopping leader waits for its successor.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
 
-/// The parts of a daemon that know the other coordinators.
+/// The parts of a daemon that deal with its peers.
 pub struct Members {
     pub roster: Arc<Roster>,
     network: Arc<Network>,
@@ -67,7 +67,7 @@ impl Members {
         Ok((None, Begin::Log(Box::new(log))))
     }
 
-    /// Opens the log of a member, or sets out to find a cluster for it.
+    /// Opens a member's log, or prepares to find a cluster for it.
     fn open(
         data: &Path,
         (arguments, store): (&CoordinatorArguments, Option<SharedStore>),
@@ -118,19 +118,19 @@ impl Members {
         Forward { roster: self.roster.clone(), network: self.network.clone() }.before(routes)
     }
 
-    /// Ends the search of an empty coordinator for its cluster.
+    /// Cancels an empty coordinator's search for its cluster.
     pub fn stop(&self) {
         self.stops.store(true, Ordering::Relaxed);
     }
 
-    /// Hands the leadership to another member, so that nobody has to miss this one first.
+    /// Transfers leadership to another member, so that the cluster need not wait for a timeout.
     pub async fn hand_over(&self, driver: &Handle) {
         let began = Instant::now();
         let others = || self.roster.members().into_iter().filter(|it| !it.is_leader);
         let next = others().find(|it| it.is_voter && it.is_reachable);
         let Some(next) = next.filter(|_| self.roster.leader() == Leader::LiveRuns) else { return };
         tracing::info!(to = next.address.map(tracing::field::display), "hands the leadership over");
-        // A driver that has stopped leads nobody.
+        // A stopped driver has no leadership to transfer.
         let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
         while self.roster.leader() == Leader::LiveRuns && began.elapsed() < HANDED_OVER_WITHIN {
             tokio::time::sleep(BETWEEN_LOOKS).await;
@@ -164,7 +164,8 @@ pub fn share(
     Ok((mirror.map_err(|error| no_thread(&error))?, backups))
 }
 
-/// Gives `coordinator join` its list of members. The newcomer stands last, and so founds nothing.
+/// Builds the member list for `coordinator join`. The new member is last, so it never bootstraps a
+/// cluster.
 pub fn with_list(arguments: &CoordinatorArguments) -> Result<CoordinatorArguments, Error> {
     let mut listed = arguments.clone();
     if let Some(CoordinatorAction::Join { through, own }) = &arguments.action {
@@ -180,7 +181,7 @@ pub fn with_list(arguments: &CoordinatorArguments) -> Result<CoordinatorArgument
 
 /// The address at which another coordinator reaches this one.
 fn seen_from(other: &Address, listen: SocketAddr) -> Result<Address, Error> {
-    // The socket sends nothing: the system only chooses the address with which it would.
+    // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
     let socket = UdpSocket::bind((listen.ip(), 0));
     let own = socket.and_then(|it| it.connect(other.to_string()).and_then(|()| it.local_addr()));
     let own = own.map_err(|error| {
@@ -191,7 +192,7 @@ fn seen_from(other: &Address, listen: SocketAddr) -> Result<Address, Error> {
     Address::parse(&SocketAddr::new(own.ip().to_canonical(), listen.port()).to_string())
 }
 
-/// Refuses a member without the things that all of them share.
+/// Checks that a member has what all coordinators of a cluster must share.
 pub fn check(arguments: &CoordinatorArguments) -> Result<(), Error> {
     if arguments.members.is_empty() {
         return Ok(());

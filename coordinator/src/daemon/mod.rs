@@ -55,26 +55,26 @@ use crate::grpc::connections::{self, Connection};
 pub use arguments::{CoordinatorAction, CoordinatorArguments};
 use members::Members;
 
-/// Names the address that is served: a port that the system chose is known only here.
+/// The file with the listen address: the only way to learn a port that the kernel chose.
 const ADDRESS: &str = "address";
-/// The URL and the name of the shared store that was in use last.
+/// The file with the URL and name of the shared store that was used last.
 const STORE: &str = "store";
-/// How often the daemon looks whether its driver still works.
+/// How often the daemon checks that its driver is still running.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// A caller that answers no ping has gone.
+/// A caller that does not answer pings is disconnected.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(20);
-/// Calls at the same time over one connection.
+/// Concurrent calls per connection.
 pub(crate) const STREAMS_MAX: u32 = 256;
 /// Threads for blocking work, started on demand: several times the quota of one client, so that
 /// the others are served while it uses all of that.
 const BLOCKING_THREADS_MAX: usize = 2_048;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// Calls that a client gave up before they were served; a client with more is cut off.
+/// Calls that a client may reset before they are accepted; beyond that it is disconnected.
 const RESETS_MAX: usize = 20;
 
-/// Makes an authority, or serves until SIGTERM or SIGINT.
+/// Runs a subcommand, or serves until SIGTERM or SIGINT.
 pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     arguments.log.init();
     dagmar_daemon::raise_open_file_limit();
@@ -107,7 +107,7 @@ fn perform(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> {
     }
 }
 
-/// Says that the service can be used. One of several coordinators can do nothing alone.
+/// Reports readiness. A coordinator with peers is only listening: it cannot serve without them.
 fn tell(address: SocketAddr, data: &Path, is_alone: bool) {
     let what = match is_alone {
         true => "serves clients and workers",
@@ -203,7 +203,7 @@ fn router(
     })
 }
 
-/// Starts the threads that no client asks for anything.
+/// Starts the sweeper and the scheduler.
 fn work_by_itself(
     backend: crate::ClusterBackend,
     (driver, runs, roster): (&Handle, &Arc<dyn RunService>, &Option<Arc<Roster>>),
@@ -217,8 +217,8 @@ fn work_by_itself(
     Ok((sweeper, scheduler.map_err(|error| no_thread(&error))?))
 }
 
-/// The network threads, which end with the process: other threads wait for the store on them until
-/// then, and would panic if the runtime were shut down.
+/// A runtime that is never shut down: other threads use it to access the store until the process
+/// exits, and would panic otherwise.
 fn lasting_runtime() -> Result<&'static Runtime, Error> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build();
@@ -262,8 +262,8 @@ fn had_to_stop(why: String) -> Error {
         .with_help("make room if its disk is full, and start it again: every run goes on")
 }
 
-/// Opens the store that all hosts share, if there is one, and tries it out. One that was in use
-/// before may be away: steps then wait for it, and everything else works.
+/// Opens and probes the shared store, if there is one. A store that was used before may be
+/// unavailable: steps then wait for it, and everything else works.
 async fn open_store(
     arguments: &CoordinatorArguments,
     cluster: &str,
@@ -293,7 +293,7 @@ async fn open_store(
     Ok(Some(crate::grpc::blobs::Shared { store, name }))
 }
 
-/// The refusal of an empty directory to which nothing is mounted yet.
+/// The error for a different store at the same URL, typically an empty mount point.
 fn another_store(url: &str, note: &Path) -> Error {
     Error::new(Code::Storage, format!("{url} is not the store that was there before"))
         .with_detail("the files of earlier runs are not in it")
@@ -301,7 +301,7 @@ fn another_store(url: &str, note: &Path) -> Error {
         .with_help(format!("rm {}    begins with what is there now", note.display()))
 }
 
-/// The limits of every connection.
+/// A server with the per-connection limits.
 fn server() -> Server {
     Server::builder()
         .accept_http1(true)
@@ -338,7 +338,7 @@ async fn driver_ended(coordinator: &Coordinator) {
     }
 }
 
-/// Adds what clients without our files need: the description of all methods, and the health.
+/// Adds gRPC reflection and health checks, for clients without our `.proto` files.
 fn for_strangers(routes: Routes) -> Result<Routes, Error> {
     let fault = |error: tonic_reflection::server::Error| {
         Error::new(Code::Internal, format!("the methods cannot be described: {error}"))
@@ -355,8 +355,7 @@ fn for_strangers(routes: Routes) -> Result<Routes, Error> {
         .add_service(health))
 }
 
-/// Listens on the address, and on loopback if the address is another: programs of this machine find
-/// their coordinator there.
+/// Listens on the address, and also on loopback, where local clients look for the coordinator.
 fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Error> {
     let bind = |address: SocketAddr| {
         let listener = TcpListener::bind(address);
@@ -371,7 +370,7 @@ fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Error> 
     Ok((address, listeners))
 }
 
-/// The address for other machines; None if this one alone is served.
+/// The address for other machines; `None` if only this machine is served.
 fn elsewhere(public: Option<&Address>, address: SocketAddr) -> Option<String> {
     if let Some(public) = public {
         return Some(public.to_string());
@@ -379,7 +378,7 @@ fn elsewhere(public: Option<&Address>, address: SocketAddr) -> Option<String> {
     if !address.ip().is_unspecified() {
         return Some(address).filter(|it| !it.ip().is_loopback()).map(|it| it.to_string());
     }
-    // The socket sends nothing: the system only chooses the address with which it would.
+    // Connecting a UDP socket sends nothing; it only makes the kernel choose a source address.
     let route = || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect((Ipv4Addr::new(198, 51, 100, 1), PORT))?;
@@ -405,7 +404,7 @@ fn cannot_listen(address: SocketAddr, cause: &std::io::Error) -> Error {
     }
 }
 
-/// Closes a directory that was there before. One with files of others is not ours to close.
+/// Makes an existing directory private. Refuses if it contains unrelated files.
 fn close(data: &Path) -> Result<(), Error> {
     let fault = |error| Error::storage("close", data, &error);
     if fs::metadata(data).map_err(fault)?.permissions().mode() & 0o077 == 0 {
@@ -431,7 +430,7 @@ fn no_thread(error: &std::io::Error) -> Error {
         .with_help("fewer processes of this user, or a higher `ulimit -u`")
 }
 
-/// Creates the data directory, closed to others, and returns its full name.
+/// Creates the private data directory, and returns its canonical path.
 fn prepare(arguments: &CoordinatorArguments) -> Result<PathBuf, Error> {
     members::check(arguments)?;
     let data = &arguments.data;

@@ -1,4 +1,4 @@
-//! The coordinator as monitoring systems see it: whether it lives and is ready, and its figures.
+//! Liveness, readiness and metrics endpoints.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,14 +24,14 @@ use crate::raft::peers::{Leader, Roster};
 
 /// A driver that takes longer to answer a read is not ready.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-/// Upper ends of the ranges in which writes are counted, in seconds.
+/// Histogram buckets for write latency, in seconds.
 const WRITES: [f64; 9] = [0.000_3, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0];
-/// Kinds of requirements in the figures; a monitoring system keeps each of them for long.
+/// Limits the label cardinality of the queue metric, since monitoring systems retain each series.
 const KINDS_MAX: usize = 100;
 /// The text format of Prometheus.
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The figures of this process, which the whole crate counts into.
+/// Installs the global metrics recorder.
 pub fn record() -> Result<PrometheusHandle, Error> {
     let writes = Matcher::Full(WRITE_SECONDS.to_owned());
     let builder = PrometheusBuilder::new().set_buckets_for_metric(writes, &WRITES);
@@ -59,7 +59,7 @@ pub fn routes(
 ) -> Router {
     let observed = Observed { driver, data: data.to_owned(), figures, roster };
     Router::new()
-        // An answer is all there is to say: a process whose driver ended would end too.
+        // Responding is proof enough: the process exits when its driver ends.
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
         .route("/metrics", get(figures_now))
@@ -79,7 +79,7 @@ async fn ready(State(observed): State<Observed>) -> impl IntoResponse {
         }
     }
     match observed.ask(|_| ()).await {
-        // An answer proves that this coordinator has all that the leader had a moment ago.
+        // A successful read proves that this coordinator has caught up with the leader.
         Some(_) if observed.has_vote() => (StatusCode::OK, "ok\n"),
         Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "this coordinator has no vote yet\n"),
         None => (StatusCode::SERVICE_UNAVAILABLE, "the log does not answer\n"),
@@ -98,8 +98,8 @@ async fn figures_now(State(observed): State<Observed>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, TEXT)], observed.figures.render() + &queue)
 }
 
-/// The steps that wait for workers, one line for each kind of requirement. A recorder would go on
-/// to name kinds that no step has any more.
+/// The steps waiting for workers, one line per kind of requirement. Rendered by hand, because a
+/// recorder would keep reporting kinds that no step has any more.
 fn queue_text(demand: &[Demand]) -> String {
     let mut text = String::from("# TYPE dagmar_queue_steps gauge\n");
     let joined = |all: Vec<String>| all.join(",");
@@ -118,7 +118,7 @@ fn queue_text(demand: &[Demand]) -> String {
             ("labels", joined(requires.iter().map(|(key, it)| format!("{key}={it}")).collect())),
         ];
         let labels = labels.iter().filter(|(_, value)| !value.is_empty());
-        // Rust writes quotes, backslashes and line ends as Prometheus reads them.
+        // `Debug` escapes quotes, backslashes and newlines the way Prometheus expects.
         let labels = joined(labels.map(|(name, value)| format!("{name}={value:?}")).collect());
         text += &format!("dagmar_queue_steps{{{labels}}} {}\n", kind.steps);
     }
@@ -144,7 +144,7 @@ impl Observed {
         question: impl FnOnce(&Coordinated) -> T + Send + 'static,
     ) -> Option<T> {
         if self.roster.as_ref().is_some_and(|roster| roster.leader() == Leader::Unknown) {
-            // The question would wait for a leader, and its thread, too.
+            // The read would block a thread until there is a leader.
             return None;
         }
         let driver = self.driver.clone();

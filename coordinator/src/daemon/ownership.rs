@@ -1,5 +1,5 @@
-//! The owner of a data directory in which root has run a command: the service has to open all of
-//! its files afterwards.
+//! Fixes file ownership after root has run a command in a data directory, so that the service can
+//! still open all of its files.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -18,7 +18,7 @@ use crate::auth::authority;
 
 /// The user of the shipped systemd unit.
 const SERVICE_USER: &str = "dagmar";
-/// Entries of a data directory before its first start, besides the authority.
+/// What a data directory may contain before its first start, besides the CA.
 const BEFORE_FIRST_START: [&str; 4] = [".gitignore", "lost+found", "token", CERTIFICATE];
 
 /// The user who gets the files that root leaves in a data directory.

@@ -1,4 +1,4 @@
-//! `dagmar.v1.AccessService`: tokens for newcomers, and certificates for members.
+//! `dagmar.v1.AccessService`: tokens and member certificates.
 
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ use crate::auth::authority::{Admission, Authority, Grant, check_client_name, is_
 use crate::auth::caller::Caller;
 use crate::auth::revocations::Revocations;
 
-/// The usual and the longest time in which a token can be used.
+/// The default and maximum lifetime of a join token.
 const TOKEN_LIFETIME: Span = Span::from_secs(3_600);
 const TOKEN_LIFETIME_MAX: Span = Span::from_secs(30 * 24 * 3_600);
-/// Anybody may send such a request.
+/// Small, because these requests can be unauthenticated.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 const TOKEN_USES_MAX: u32 = 10_000;
-/// The same for the token of a program.
+/// The default and maximum lifetime of an API token.
 const PROGRAM_LIFETIME: Span = Span::from_secs(90 * 24 * 3_600);
 const PROGRAM_LIFETIME_MAX: Span = Span::from_secs(366 * 24 * 3_600);
 
@@ -32,11 +32,11 @@ pub struct Access {
     revocations: Arc<Revocations>,
     /// Where other machines reach this coordinator; None if they cannot.
     address: Option<String>,
-    /// The store in which several coordinators tell each other of used tokens.
+    /// The store through which coordinators share which tokens were used.
     shared: Option<SharedStore>,
 }
 
-/// The names of used tokens in the store.
+/// The store's directory of used tokens.
 const USED: &str = "tokens";
 
 impl Access {
@@ -51,7 +51,7 @@ impl Access {
     }
 
     fn for_program(&self, role: Role, name: String, until: WallTime) -> Result<String, Error> {
-        // Headers of HTTP have no @ in a token.
+        // `@` is not allowed in an HTTP bearer token.
         if !is_name(&name) || name.contains('@') {
             let message = format!("\"{}\" cannot be a program's name", shown(&name));
             return Err(Error::new(Code::Usage, message)
@@ -68,7 +68,7 @@ impl Access {
         Ok(self.authority.tokens.for_program(&program, (from, until)))
     }
 
-    /// Learns which tokens were used at other coordinators, and tells them of those used here.
+    /// Synchronizes the used tokens with the other coordinators.
     async fn compare_tokens(&self) -> Result<(), Status> {
         let Some(shared) = &self.shared else { return Ok(()) };
         let known = shared.list_after(USED, "").await.map_err(|it| to_status(&it))?;
@@ -97,7 +97,7 @@ impl AccessService for Access {
         };
         self.compare_tokens().await?;
         let certificate = blocking(&self.authority, sign).await?;
-        // The others know before the newcomer has its certificate.
+        // The others must know of the use before the new member gets its certificate.
         self.compare_tokens().await?;
         let authority = self.authority.text().to_owned();
         Ok(Response::new(v1::JoinResponse { certificate, authority }))
@@ -114,7 +114,7 @@ impl AccessService for Access {
         let request = request.into_inner().signing_request;
         let after = self.revocations.until(&member.name);
         let sign = move |authority: &Authority| {
-            // A member that was removed and came back has a later certificate, and keeps one.
+            // A member that rejoined after a revocation needs a start time after it.
             authority.sign(&request, (member.role, &member.name), after, now())
         };
         let certificate = blocking(&self.authority, sign).await?;

@@ -35,18 +35,18 @@ use crate::grpc::checkpoints;
 use dagmar_daemon::clock;
 use dagmar_storage::files;
 
-/// The folder of the shared store with notes on results.
+/// The shared store's directory of cached results.
 const RESULTS: &str = "results";
 
 /// A store that all hosts of the cluster use.
 #[derive(Clone, Debug)]
 pub struct Shared {
     pub store: SharedStore,
-    /// The name that the store holds.
+    /// The identity recorded in the store.
     pub name: String,
 }
 
-/// The service on top of a store of blobs.
+/// The gRPC service on top of a blob store.
 #[derive(Clone)]
 pub struct Blobs {
     store: Arc<BlobStore>,
@@ -81,7 +81,7 @@ impl Blobs {
         BlobServiceServer::new(self)
     }
 
-    /// Reads the texts of large values. For threads outside of the runtime.
+    /// Reads the texts of large values. Call it outside the async runtime.
     pub fn texts(&self) -> large::Read {
         let blobs = self.clone();
         Arc::new(move |text| {
@@ -90,19 +90,19 @@ impl Blobs {
         })
     }
 
-    /// Finds the files of blobs. For threads outside of the runtime.
+    /// Locates the files of blobs. Call it outside the async runtime.
     pub fn locator(&self) -> Arc<BlobLocator> {
         let blobs = self.clone();
         Arc::new(move |blob| blobs.bring(blob).and_then(|()| blobs.store.locate(blob)))
     }
 
-    /// Reads a blob. For threads outside of the runtime.
+    /// Reads a blob. Call it outside the async runtime.
     pub fn read(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         self.bring(blob)?;
         self.store.content(blob)
     }
 
-    /// Opens a blob. For threads outside of the runtime.
+    /// Opens a blob. Call it outside the async runtime.
     pub fn open_file(&self, blob: Digest) -> Result<File, Error> {
         self.bring(blob)?;
         self.store.read(blob)
@@ -117,7 +117,7 @@ impl Blobs {
         }
     }
 
-    /// The blobs that nobody has needed for [`BLOB_RETENTION`]. For threads outside of the runtime.
+    /// The blobs unused for [`BLOB_RETENTION`]. Call it outside the async runtime.
     pub fn old(&self, now: WallTime) -> Result<Vec<Digest>, Error> {
         let before = clock::system(now) - BLOB_RETENTION;
         checkpoints::forget(&self.store, before)?;
@@ -128,7 +128,7 @@ impl Blobs {
         self.shared.is_some()
     }
 
-    /// Those of the blobs that are there, each with its bytes. For threads outside of the runtime.
+    /// The sizes of those blobs that exist. Call it outside the async runtime.
     pub fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
         match &self.shared {
             Some(shared) => self.runtime.block_on(shared.store.sizes(blobs)),
@@ -136,7 +136,7 @@ impl Blobs {
         }
     }
 
-    /// The blobs that nobody has stored since this time. For threads outside of the runtime.
+    /// The blobs last stored before this time. Call it outside the async runtime.
     pub fn older_than(&self, before: SystemTime) -> Result<Vec<Digest>, Error> {
         match &self.shared {
             Some(shared) => self.runtime.block_on(shared.store.older_than(before)),
@@ -144,7 +144,7 @@ impl Blobs {
         }
     }
 
-    /// Removes blobs for good. For threads outside of the runtime.
+    /// Deletes blobs permanently. Call it outside the async runtime.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
         self.removed_of_late().push((Instant::now(), blobs.to_vec()));
         if let Some(shared) = &self.shared {
@@ -153,8 +153,8 @@ impl Blobs {
         self.store.remove(blobs)
     }
 
-    /// Those of the blobs that nobody has stored or asked for since this time: a run that is about
-    /// to name one relies on it already. A shared store does not know who asks.
+    /// Filters out the blobs that were stored or queried since `time`: a run about to be submitted
+    /// already relies on them. A shared store does not track queries.
     pub fn unneeded_since(
         &self,
         time: WallTime,
@@ -167,12 +167,12 @@ impl Blobs {
         blobs.into_iter().filter(is_unneeded).collect()
     }
 
-    /// Removes copies of blobs of the shared store.
+    /// Removes local copies of the shared store's blobs.
     pub fn forget_copies(&self, blobs: &[Digest]) -> Result<(), Error> {
         if self.shared.is_some() { self.store.remove(blobs) } else { Ok(()) }
     }
 
-    /// Removes the notes on results of these runs. For threads outside of the runtime.
+    /// Removes the cached results of these runs. Call it outside the async runtime.
     pub fn forget_results(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         let notes = self.results();
         let fault = |error| Error::storage("clean up", &notes.path(""), &error);
@@ -202,8 +202,7 @@ impl Blobs {
         self.shared.as_ref().map(|shared| &shared.store).filter(|store| !store.is_private())
     }
 
-    /// Brings a note of the shared store. One that cannot be read is as good as none: its step
-    /// runs.
+    /// Fetches a cache entry from the shared store. An unreadable entry is a cache miss.
     async fn find_shared(&self, store: &SharedStore, name: &str) {
         let (path, notes) = (self.results().path(name), self.results());
         let made = std::fs::create_dir_all(notes.path(""));
@@ -222,8 +221,8 @@ impl Blobs {
     }
 }
 
-/// Sends blobs from the time without this shared store to it, before the directory becomes a cache
-/// that forgets them.
+/// Uploads the blobs that predate this shared store, before the directory becomes a cache that may
+/// evict them.
 fn hand_over(directory: &Path, shared: &Shared, runtime: &Handle) -> Result<(), Error> {
     let note = directory.with_extension("shared");
     if shared.store.is_private()
@@ -240,7 +239,7 @@ fn hand_over(directory: &Path, shared: &Shared, runtime: &Handle) -> Result<(), 
     files::replace(&note, shared.name.as_bytes())
 }
 
-/// A fault of the store for a reader on another machine, who would take `this host` for that one.
+/// Adds the host name to a store error, since `this host` would mislead a remote reader.
 fn of_this_host(error: Error) -> Status {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     to_status(&error.with_detail(format!("this has happened to the coordinator on {host}")))
@@ -392,7 +391,7 @@ async fn put(
     Ok(came)
 }
 
-/// A disk that is full now has room later, so workers keep their files and try again.
+/// Marks a full disk as transient, so that workers keep their files and retry.
 fn may_pass(error: Error, store: &BlobStore) -> Error {
     match error.code == Code::Storage && free_space::check(store.root()).is_err() {
         true => Error { code: Code::Busy, ..error },
@@ -467,7 +466,7 @@ mod tests {
         writer.commit().unwrap();
         let ended = clock::wall();
         assert_eq!(blobs.unneeded_since(ended, [blob]), [blob]);
-        // Another run is about to begin, and is told that the file is here.
+        // A run about to be submitted is told that the file exists.
         assert!(blobs.store.renew(blob));
         assert_eq!(blobs.unneeded_since(ended, [blob]), []);
     }

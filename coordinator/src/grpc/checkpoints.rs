@@ -1,6 +1,6 @@
-//! Notes of what steps have kept for their next attempts: a small file for each step.
+//! Checkpoint records: a small file per step that names what its next attempt resumes from.
 //!
-//! A file for each run has all lists that were ever noted, so that their files can go with the run.
+//! A file per run has every listing ever recorded, so that their blobs can be deleted with the run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,7 +26,7 @@ fn file_of(store: &BlobStore, run: &str) -> PathBuf {
     folder_of_runs(store).join(Digest::of(run.as_bytes()).to_string())
 }
 
-/// Notes a list of files, unless a later lease has noted one already.
+/// Records a listing, unless a later lease has already recorded one.
 pub fn keep(
     store: &BlobStore,
     key: Digest,
@@ -61,13 +61,13 @@ fn remember(store: &BlobStore, run: &str, list: Digest) -> Result<(), Error> {
     written.map_err(|error| Error::storage("write", &path, &error))
 }
 
-/// All lists that were ever noted for a run.
+/// All listings ever recorded for a run.
 pub fn ever_of(store: &BlobStore, run: &RunId) -> Result<Vec<Digest>, Error> {
     let text = files::read_if_exists(&file_of(store, run.as_str()))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&text).lines().filter_map(Digest::from_hex).collect())
 }
 
-/// Removes all notes of these runs.
+/// Removes all records of these runs.
 pub fn forget_runs(store: &BlobStore, runs: &BTreeSet<RunId>) -> Result<(), Error> {
     of(store, |run| runs.contains(run)).iter().try_for_each(|(_, path)| remove(path))?;
     runs.iter().try_for_each(|run| remove(&file_of(store, run.as_str())))
@@ -82,20 +82,20 @@ fn remove(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// The last note, with the fence of its lease.
+/// The latest listing, with the fence of its lease.
 pub fn find(store: &BlobStore, key: Digest) -> Result<Option<(u64, Digest)>, Error> {
     let text = files::read_if_exists(&folder(store).join(key.to_string()))?.unwrap_or_default();
     Ok(read(&String::from_utf8_lossy(&text)).map(|(fence, list, _)| (fence, list)))
 }
 
-/// Reads `FENCE LIST RUN`. Notes of earlier releases name no run.
+/// Parses `FENCE LIST RUN`. Records of earlier releases have no run.
 fn read(text: &str) -> Option<(u64, Digest, &str)> {
     let mut words = text.splitn(3, ' ');
     let (fence, list) = (words.next()?.parse().ok()?, Digest::from_hex(words.next()?)?);
     Some((fence, list, words.next().unwrap_or_default()))
 }
 
-/// The lists of some runs, with the files of their notes.
+/// The current listings of the selected runs, with the paths of their records.
 pub fn of(store: &BlobStore, is_wanted: impl Fn(&RunId) -> bool) -> Vec<(Digest, PathBuf)> {
     let notes = fs::read_dir(folder(store)).into_iter().flatten().flatten();
     let list = |path: PathBuf| {
@@ -106,7 +106,7 @@ pub fn of(store: &BlobStore, is_wanted: impl Fn(&RunId) -> bool) -> Vec<(Digest,
     notes.filter_map(|note| list(note.path())).collect()
 }
 
-/// Removes notes from before this time. Their steps have ended, or began anew elsewhere.
+/// Removes records from before this time. Their steps have ended, or restarted elsewhere.
 pub fn forget(store: &BlobStore, before: SystemTime) -> Result<(), Error> {
     let folders = [folder(store), folder_of_runs(store)].map(fs::read_dir);
     for entry in folders.into_iter().flatten().flatten().flatten() {

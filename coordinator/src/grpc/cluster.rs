@@ -1,4 +1,4 @@
-//! `dagmar.v1.ClusterService`: what a cluster has to do, and who its coordinators are.
+//! `dagmar.v1.ClusterService`: cluster status, membership and backups.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -35,9 +35,9 @@ pub struct ClusterStatus {
     started: WallTime,
     /// The coordinators of the cluster; None if this one is alone.
     roster: Option<Arc<Roster>>,
-    /// The data directory, for backups on their way to clients.
+    /// The data directory, where backups are staged for download.
     data: PathBuf,
-    /// Backups that clients have asked for.
+    /// Counts requested backups.
     backups: AtomicU64,
 }
 
@@ -63,7 +63,7 @@ impl ClusterStatus {
         })
     }
 
-    /// Refuses a removal after which the coordinators that answer are no majority.
+    /// Refuses a removal that would leave the reachable coordinators without a majority.
     fn check_majority(&self, leaving: ReplicaId) -> Result<(), Status> {
         let Some(roster) = &self.roster else { return Ok(()) };
         let (own, members) = (roster.own(), roster.members().into_iter());
@@ -131,7 +131,7 @@ impl ClusterService for ClusterStatus {
             return refused("this coordinator has no vote yet, or cannot be reached");
         }
         if !member.is_leader {
-            // A driver that has stopped leads nobody.
+            // A stopped driver has no leadership to transfer.
             let transfer = DriverInput::Peer(PeerInput::Transfer(member.replica));
             let _ = self.handle.send(transfer);
         }
@@ -191,12 +191,12 @@ fn backup_pieces(
     std::iter::from_fn(move || next().transpose())
 }
 
-/// Writes a backup to a file without a name, which is gone however its stream ends.
+/// Writes a backup to an unlinked file, which disappears however its stream ends.
 fn open_backup(handle: &Handle, aside: &Path) -> Result<File, Error> {
     let opened = backup::take(handle, aside).and_then(|(_, path)| {
         File::open(&path).map_err(|error| Error::storage("read", &path, &error))
     });
-    // A file that stays only takes space.
+    // A leftover file only wastes space.
     let _ = fs::remove_dir_all(aside);
     opened
 }

@@ -1,4 +1,4 @@
-//! Connections of callers that nobody knows yet: each address may have so many, and no more.
+//! A per-address limit on unauthenticated connections.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use rustix::net::{Shutdown, shutdown};
 
 use super::quotas::Permit;
 
-/// A flood from one machine leaves room for everybody else.
+/// Per address, so that a flood from one machine does not lock out the others.
 const GUESTS_MAX: usize = 256;
 
 #[derive(Clone, Default)]
@@ -19,11 +19,11 @@ pub struct Guests(Arc<Mutex<Places>>);
 #[derive(Debug, Default)]
 struct Places {
     entered: u64,
-    /// The number and the socket of each guest, the oldest first.
+    /// The number and socket of each unauthenticated connection, oldest first.
     taken: HashMap<IpAddr, VecDeque<(u64, OwnedFd)>>,
 }
 
-/// The place of one connection. The first call with a right frees it, and so does the end.
+/// One connection's slot, released by its first authenticated call or when it closes.
 #[derive(Debug)]
 pub struct Guest {
     address: IpAddr,
@@ -34,8 +34,8 @@ pub struct Guest {
 }
 
 impl Guests {
-    /// Takes a place for a connection. If its address has too many, the oldest one ends: callers
-    /// with a right show it at once, so a flood from their own address does not lock them out.
+    /// Takes a slot. If the address is at its limit, its oldest connection is closed: legitimate
+    /// callers authenticate immediately, so a flood from their own address does not lock them out.
     pub fn enter(&self, address: IpAddr, socket: OwnedFd) -> Guest {
         let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         places.entered += 1;
@@ -44,7 +44,7 @@ impl Guests {
         if taken.len() == GUESTS_MAX
             && let Some((_, oldest)) = taken.pop_front()
         {
-            // A connection that has ended by itself cannot be ended again.
+            // The connection may already be closed.
             let _ = shutdown(oldest, Shutdown::Both);
         }
         taken.push_back((number, socket));
@@ -63,7 +63,7 @@ impl Guest {
         !self.is_known.load(Ordering::Relaxed)
     }
 
-    /// Notes that the caller has shown who it is. The connection counts against `permit` instead.
+    /// Marks the connection as authenticated. From now on it counts against `permit` instead.
     pub fn introduce(&self, permit: Option<Permit>) {
         self.permit.get_or_init(|| permit);
         if self.is_known.swap(true, Ordering::Relaxed) {
@@ -111,7 +111,7 @@ mod tests {
         let (_oldest, mut oldest_ended) = enter(one);
         let mut flood: Vec<_> = (2..GUESTS_MAX).map(|_| enter(one)).collect();
         known.introduce(None);
-        // The place of the known caller is free.
+        // The authenticated caller's slot is free.
         flood.push(enter(one));
         assert!(!oldest_ended());
         flood.push(enter(one));

@@ -1,4 +1,4 @@
-//! The connections of a daemon: TLS for other machines, and plain text too for this one.
+//! Accepts connections: TLS from anywhere, and plaintext from this machine only.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,13 +24,13 @@ use crate::grpc::connection_limits::{Guest, Guests};
 
 /// Connections that wait for the server.
 const WAITING_MAX: usize = 64;
-/// Connections at the same time, of all callers.
+/// Concurrent connections, over all callers.
 const CONNECTIONS_MAX: usize = 10_000;
-/// The time for the first byte, and for the whole handshake.
+/// The deadline for the first byte and the whole handshake.
 const GREETED_WITHIN: Duration = Duration::from_secs(5);
-/// The time for the first call that shows who the caller is.
+/// The deadline for the first authenticated call.
 const KNOWN_WITHIN: Duration = Duration::from_secs(30);
-/// How often a connection is asked whether it may stay.
+/// How often a connection is checked for whether it must close.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 /// The pause after a failure to accept, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -40,17 +40,17 @@ const HANDSHAKE: u8 = 0x16;
 const PLAIN_TEXT: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\n\
     connection: close\r\n\r\nThis port speaks TLS: https://\n";
 
-/// The facts about a connection before its first request.
+/// What is known about a connection before its first request.
 #[derive(Clone, Debug)]
 pub struct Visitor {
     pub address: SocketAddr,
-    /// The address of this coordinator that the visitor has called.
+    /// The local address of the connection.
     pub here: SocketAddr,
     /// Both ends are loopback addresses.
     pub is_local: bool,
-    /// The certificate that the visitor showed. Its signature is checked, its time is not.
+    /// The client certificate. Its signature is verified, its validity period is not.
     pub certificate: Option<Arc<Facts>>,
-    /// The place that the connection takes until its caller is known.
+    /// The slot that the connection occupies until it is authenticated.
     pub guest: Arc<Guest>,
     pub calls: OpenCalls,
 }
@@ -73,12 +73,12 @@ pub struct Connection {
     visitor: Visitor,
     revocations: Arc<Revocations>,
     since: Instant,
-    /// The next look at whether the visitor may stay.
+    /// The timer for the next `may_stay` check.
     look: Pin<Box<Sleep>>,
     _place: OwnedSemaphorePermit,
 }
 
-/// The daemon's end of every new connection.
+/// Accepts new connections and performs their handshakes.
 #[derive(Clone)]
 struct Door {
     tls: TlsAcceptor,
@@ -88,7 +88,7 @@ struct Door {
     accepted: mpsc::Sender<io::Result<Connection>>,
 }
 
-/// Accepts connections until the receiver is dropped. No visitor holds up another.
+/// Accepts connections until the receiver is dropped. Handshakes run concurrently.
 pub fn accept(
     listeners: Vec<std::net::TcpListener>,
     tls: &TlsAcceptor,
@@ -127,7 +127,7 @@ impl Door {
             tokio::spawn(async move {
                 let greeting = door.greet(stream, address, (place, guest));
                 match timeout(GREETED_WITHIN, greeting).await {
-                    // A server that has ended takes no more.
+                    // The server may have stopped.
                     Ok(Ok(connection)) => drop(door.accepted.send(Ok(connection)).await),
                     Ok(Err(error)) => tracing::debug!(%address, %error, "a visitor was refused"),
                     Err(_) => tracing::debug!(%address, "a visitor said nothing"),
@@ -142,7 +142,7 @@ impl Door {
         address: SocketAddr,
         (place, guest): (OwnedSemaphorePermit, Guest),
     ) -> io::Result<Connection> {
-        // Else each small message waits for the acknowledgement of the one before.
+        // Otherwise each small message waits for the previous one to be acknowledged.
         stream.set_nodelay(true)?;
         let here = stream.local_addr()?;
         let is_local =
@@ -180,7 +180,8 @@ impl Connection {
         Connection { stream: Box::new(stream), visitor, revocations, since, look, _place: place }
     }
 
-    /// Half a request would otherwise keep its place for ever, and an unread response its buffers.
+    /// Without this, a partial request would hold its slot forever, and an unread response its
+    /// buffers.
     fn may_stay(&self) -> bool {
         let is_known = !self.visitor.guest.is_stranger() || self.since.elapsed() < KNOWN_WITHIN;
         let certificate = self.visitor.certificate.as_deref();

@@ -1,4 +1,4 @@
-//! `dagmar.v1.PictureService`: timelines and graphs of runs, as the page shows them.
+//! `dagmar.v1.PictureService`: timelines and graphs of runs, for the web UI.
 
 use dagmar_diagram::{SvgLinks, draw};
 use dagmar_proto::convert::{timeline_question, timeline_response};

@@ -1,5 +1,4 @@
-//! Calls for the leader: a coordinator that does not lead forwards them, with the name of their
-//! caller.
+//! Followers forward leader-only calls to the leader, along with the caller's identity.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,19 +24,19 @@ use crate::auth::roles;
 use crate::grpc::leader_streams::{ALONE_AFTER, while_led};
 use crate::raft::peers::{Leader, Network, Roster};
 
-/// Names the caller of a forwarded call; believed from other coordinators only.
+/// Identifies the caller of a forwarded call. Trusted only from other coordinators.
 const CALLER: &str = "dagmar-caller";
-/// How often a call was forwarded.
+/// How many times a call has been forwarded.
 const HOPS: &str = "dagmar-hops";
 /// The second coordinator on the way may reach a leader that the first cannot.
 const HOPS_MAX: usize = 2;
 /// How long a call waits for a leader. An election takes one or two seconds.
 pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(5);
 pub(crate) const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
-/// Without a leader for so long, another coordinator is asked for the way.
+/// After this long without a leader, the call is routed through another coordinator.
 const DETOUR_AFTER: Duration = Duration::from_secs(2);
 
-/// The caller of a forwarded call, as the first coordinator found out.
+/// The caller of a forwarded call, as authenticated by the first coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
     Local,
@@ -52,7 +51,7 @@ pub struct Forward {
 }
 
 impl Forward {
-    /// Puts the forwarding before methods that only the leader can answer.
+    /// Installs the forwarding middleware.
     pub fn before(self, routes: Router) -> Router {
         routes.layer(from_fn_with_state(self, forward))
     }
@@ -64,18 +63,18 @@ impl Forward {
             || (path.starts_with(roles::BLOBS) && self.roster.store_fault().is_some())
     }
 
-    /// Waits for a leader that answers; the reason if there is none for too long.
+    /// Waits for a reachable leader, up to a timeout.
     async fn leader(&self, hops: usize) -> Result<Place, Error> {
         let asked = Instant::now();
         let mut why = no_leader();
         while asked.elapsed() < LEADER_WITHIN {
             match self.roster.leader() {
                 Leader::LiveRuns => return Ok(Place::LiveRuns),
-                // The sender hears of the new leader in a moment, too.
+                // The sender will learn of the new leader shortly.
                 Leader::At(_) if hops >= HOPS_MAX => return Err(no_leader()),
                 Leader::At(address) => match self.network.for_client(&address).await {
                     Ok(channel) => return Ok(Place::At(channel)),
-                    // The others elect the next one in a moment.
+                    // A new leader will be elected shortly.
                     Err(error) => why = gone(&error.message),
                 },
                 Leader::Unknown if hops == 0 && asked.elapsed() > DETOUR_AFTER => {
@@ -90,7 +89,7 @@ impl Forward {
         Err(why)
     }
 
-    /// A coordinator that answers and may know the leader.
+    /// A reachable coordinator that may know the leader.
     async fn another(&self) -> Option<Channel> {
         let members = self.roster.members().into_iter();
         let others = members.filter(|it| it.replica != self.roster.own() && it.is_reachable);
@@ -144,7 +143,7 @@ async fn forward(State(forward): State<Forward>, request: Request, next: Next) -
     let answered = match forward.leader(hops).await {
         Ok(Place::LiveRuns) => tokio::select! {
             done = next.run(request) => Ok(done.map(|it| while_led(forward.roster.clone(), it))),
-            // Without the others, this coordinator never learns what became of the call.
+            // Cut off from its peers, this coordinator would never learn the outcome.
             () = forward.roster.misses_leader(ALONE_AFTER) => Err(no_leader()),
         },
         Ok(Place::At(leader)) => send(leader, request, hops).await,
@@ -167,8 +166,8 @@ impl Origin {
         Origin::from(request.headers(), request.extensions().get::<Caller>(), facts)
     }
 
-    /// The caller that was let in, with the certificate of who called here: that may be another
-    /// coordinator, which has named the caller.
+    /// The original caller: the one named in the headers if the certificate is a coordinator's,
+    /// otherwise the authenticated one.
     fn from(headers: &HeaderMap, caller: Option<&Caller>, certificate: Option<&Facts>) -> Origin {
         let is_peer =
             |facts: &&Facts| facts.member.as_ref().is_some_and(|member| member.role == Role::Peer);
@@ -190,7 +189,7 @@ impl Origin {
             }
             Origin::Member(_) | Origin::Nobody => "nobody".to_owned(),
         };
-        // Names of members are plain letters.
+        // Member names are ASCII.
         HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("nobody"))
     }
 
@@ -241,7 +240,7 @@ mod tests {
         let caller = |facts: &Facts| Caller::Member(facts.member.clone().unwrap());
         let origin = Origin::from(&headers, Some(&caller(&anna)), Some(&peer));
         assert_eq!(origin, Origin::Member(anna.clone()));
-        // Only coordinators can speak for a caller.
+        // Only coordinators can call on behalf of others.
         let bob = facts(Role::Viewer, "bob");
         let origin = Origin::from(&headers, Some(&caller(&bob)), Some(&bob));
         assert_eq!(origin, Origin::Member(bob));

@@ -1,5 +1,5 @@
-//! Answers that last, such as the changes of a run. They end when this coordinator has lost the
-//! others: it would not hear of a change any more, and another one can go on.
+//! Ends long-lived response streams when this coordinator loses its quorum: it would see no more
+//! changes, and the client can resume at another coordinator.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use crate::raft::peers::Roster;
 /// Longer than an election takes.
 pub const ALONE_AFTER: Duration = Duration::from_secs(4);
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
-/// The status of gRPC for a server that cannot be used at the moment.
+/// The gRPC status code `UNAVAILABLE`.
 const UNAVAILABLE: HeaderValue = HeaderValue::from_static("14");
 
-/// Ends an answer if there is no leader for too long.
+/// Ends a response if there is no leader for too long.
 pub fn while_led(roster: Arc<Roster>, answer: Body) -> Body {
     let alone = async move { roster.misses_leader(ALONE_AFTER).await };
     Body::new(Led { answer, alone: Box::pin(alone), has_ended: false })

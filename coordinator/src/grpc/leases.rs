@@ -1,4 +1,4 @@
-//! `dagmar.v1.WorkerService`, the lease stream: workers dial in, and the driver hears them.
+//! The lease stream of `dagmar.v1.WorkerService`, which connects workers to the driver.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ use crate::auth::caller::Caller;
 use crate::raft::handle::Handle;
 use crate::raft::worker_links::Links;
 
-/// Messages of all workers that wait for the driver; their senders wait then.
+/// Messages from all workers queued for the driver. Senders block beyond that.
 const ARRIVALS_MAX: usize = 4_096;
 /// Messages that wait for one worker. A worker that falls behind further loses its stream, and its
 /// next hello repairs what it missed.
@@ -47,7 +47,7 @@ pub fn worker_streams(handle: Handle) -> (WorkerStreams, Arc<WorkerDoor>) {
 pub struct WorkerStreams {
     arrivals: mpsc::Receiver<Arrival>,
     outgoing: HashMap<StreamNo, Outgoing>,
-    /// Streams that were lost on sending.
+    /// Streams that were closed because a send failed.
     closed: Vec<StreamNo>,
 }
 
@@ -71,7 +71,7 @@ impl Links for WorkerStreams {
     }
 
     fn close_all(&mut self) {
-        // Streams that were opened and not looked at yet end with their senders, too.
+        // Dropping their senders also ends the streams that were opened but not yet seen.
         while self.arrivals.try_recv().is_ok() {}
         self.outgoing.clear();
         self.closed.clear();
@@ -86,7 +86,7 @@ impl Links for WorkerStreams {
                     arrived.push((stream, FromStream::Opened));
                 }
                 Ok(Arrival::Stream(stream, event)) => {
-                    // Events of a stream that was closed here are void.
+                    // Ignore events of a stream that was closed on this side.
                     if self.outgoing.contains_key(&stream) {
                         if matches!(event, FromStream::Closed) {
                             self.outgoing.remove(&stream);
@@ -114,8 +114,8 @@ pub struct WorkerDoor {
 pub type Responses = Pin<Box<dyn Stream<Item = Result<v1::LeaseResponse, Status>> + Send>>;
 
 impl WorkerDoor {
-    /// Serves one lease stream until either end closes it. A worker that is refused gets the reason
-    /// as the last thing on it.
+    /// Serves one lease stream until either end closes it. A rejected worker gets the reason as the
+    /// last message.
     pub async fn lease(
         self: &Arc<Self>,
         caller: Caller,
@@ -129,7 +129,7 @@ impl WorkerDoor {
             tokio::spawn(async move {
                 if let Err(error) = door.read(stream, &caller, requests).await {
                     tracing::warn!(?caller, "a worker's stream is closed: {error}");
-                    // Before the stream is closed, else it would end without the reason.
+                    // Sent before the stream is closed, or the reason would be lost.
                     let _ = refusal.send(Err(to_status(&error))).await;
                 }
                 door.tell(Arrival::Stream(stream, FromStream::Closed)).await;
@@ -187,7 +187,7 @@ fn responses(
     Box::pin(ReceiverStream::new(messages).map(respond).chain(tokio_stream::iter(refusal)))
 }
 
-/// Refuses a worker that speaks another version, or for another worker.
+/// Rejects a worker with another protocol version, or one that claims another worker's id.
 fn check(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
     if hello.protocol_version != PROTOCOL {
         let (theirs, ours) = (shown(&hello.program_version), env!("CARGO_PKG_VERSION"));

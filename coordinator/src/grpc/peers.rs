@@ -1,4 +1,4 @@
-//! `dagmar.v1.PeerService`: the other coordinators of a cluster, for the driver.
+//! `dagmar.v1.PeerService`: passes messages from other coordinators to the driver.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::raft::handle::{DriverInput, Handle};
 use crate::raft::peers::{Greeting, PeerInput, Peers, Roster, cluster_of, receive};
 use dagmar_daemon::clock;
 
-/// Answers to the sender of a snapshot: which chunks are there, and that it is durable.
+/// Responses to the sender of a snapshot: which chunks exist, and that it is durable.
 const ANSWERS_MAX: usize = 2;
-/// A message of consensus, or a chunk of a snapshot.
+/// Fits a Raft message or a snapshot chunk.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 pub struct PeerGrpc {
@@ -33,7 +33,7 @@ pub struct PeerGrpc {
     log: PathBuf,
     /// Where clients and workers reach this coordinator, if others use another address.
     public: Option<Address>,
-    /// Held while a snapshot comes in: one at a time.
+    /// Held while a snapshot is received, so that there is one at a time.
     receives: Arc<Mutex<()>>,
 }
 

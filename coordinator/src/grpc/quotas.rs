@@ -6,17 +6,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::member::{MemberName, Role};
 
-/// Streams of a person or a program; more are refused. A terminal that follows a run has two.
+/// Open streams per client; more are refused. A terminal that follows a run has two.
 const CLIENT_STREAMS_MAX: usize = 200;
-/// Other calls of a person or a program; more are refused. One connection carries no more.
+/// Other calls per client; more are refused. Equal to the limit of one connection.
 const CLIENT_CALLS_MAX: usize = crate::daemon::STREAMS_MAX as usize;
-/// Connections of a person or a program; more are closed soon, like those of unknown callers.
+/// Connections per client; more are soon closed, like unauthenticated ones.
 const CLIENT_CONNECTIONS_MAX: usize = 512;
-/// Each of the three for a worker, which has a connection for every step that transfers files.
+/// All three limits for a worker, which has a connection for every step that transfers files.
 const WORKER_MAX: usize = 2_048;
 
-/// The things that are counted. Streams count apart, so that a member at that limit can still ask
-/// questions and cancel runs.
+/// What a quota counts. Streams are counted separately, so that a member at that limit can still
+/// query and cancel runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Resource {
     Stream,

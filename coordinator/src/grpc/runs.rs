@@ -31,7 +31,7 @@ use dagmar_daemon::panics::isolated;
 
 /// The largest submission, graph included; the transport refuses larger ones.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
-/// Entries of a story in one message. Folded items count, too: a reader that needs only the graph
+/// Run log entries per message. Folded items count too, because a reader that needs only the graph
 /// waits for the first entries.
 const ENTRIES_PER_MESSAGE: usize = 256;
 /// The size of one piece of a graph.
@@ -42,7 +42,7 @@ const PROGRESS_STEPS_MAX: usize = 1_000;
 /// Concurrent calls that hold large parts of run logs in memory. Further ones wait.
 const ANALYSES_MAX: usize = 2;
 
-/// The longest comment of an approval, with the name of who gives it.
+/// The longest approval comment, including the approver's name.
 const APPROVAL_BYTES_MAX: usize = 1 << 10;
 
 /// The gRPC service on top of any [`RunService`].
@@ -60,12 +60,12 @@ impl RunGrpc {
         RunServiceServer::new(RunGrpc::new(runs)).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
-    /// The service for pictures of the same runs.
+    /// The diagram service for the same runs.
     pub fn pictures(runs: Arc<dyn RunService>) -> PictureServiceServer<RunGrpc> {
         PictureServiceServer::new(RunGrpc::new(runs))
     }
 
-    /// Runs a question on a thread that may block.
+    /// Runs a query on the blocking pool.
     pub(crate) async fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
@@ -209,7 +209,7 @@ impl run_service_server::RunService for RunGrpc {
             ends_with_step: request.ends_with_step,
             from: request.offset,
         };
-        // Offsets are counted here: streams of steps are mixed, and each attempt has its own.
+        // Offsets are tracked here, per attempt, because the output of steps is interleaved.
         let (mut offsets, from) = (HashMap::new(), request.offset);
         let run = run_id(&request.run_id)?;
         let (pieces, open) = self.subscribe(move |runs| runs.logs(&run, question)).await?;

@@ -1,4 +1,4 @@
-//! `dagmar.v1.ScheduleService`: runs that begin by themselves.
+//! `dagmar.v1.ScheduleService`: creates, lists and removes schedules.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_integrations::destinations::Destinations;
 
-/// Room for the moment in the name of a run.
+/// Leaves space for the timestamp in a run id.
 const NAME_BYTES_MAX: usize = 40;
 
 pub struct Schedules(Arc<Kept>);
@@ -86,7 +86,7 @@ impl Kept {
         self.destinations.check(&run.context)?;
         graph::decode(&request.graph).map_err(|error| malformed(error.to_string()))?;
         let now = clock::wall();
-        // With the same times, a schedule keeps its past.
+        // A schedule keeps its history if its times do not change.
         let same = self.all()?.into_iter().find(|known| {
             (&known.name, &known.cron, &known.time_zone)
                 == (&wanted.name, &wanted.cron, &wanted.time_zone)
@@ -126,7 +126,7 @@ impl Kept {
     }
 }
 
-/// The last times at which a run was due, the latest first.
+/// The most recent due times, latest first.
 fn recent(
     name: &str,
     times: &Schedule,

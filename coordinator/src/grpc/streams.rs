@@ -27,8 +27,8 @@ pub type Messages<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 /// Streams an iterator whose `next` may block on the disk. A thread is taken for one message at a
 /// time, and only when there is capacity for that message. The first error ends the stream.
 ///
-/// `request` holds the call's place within its caller's limit. The place stays taken until the last
-/// read has returned, so that cancelled calls cannot pile up reads.
+/// `request` holds the call's quota permit until the last read has returned, so that cancelled
+/// calls cannot pile up reads.
 pub(crate) fn on_demand<M: Send + 'static>(
     request: Extensions,
     mut messages: impl Iterator<Item = Result<M, Error>> + Send + 'static,

@@ -9,7 +9,7 @@ use dagmar_proto::convert::{named_value, submitted_context};
 use dagmar_proto::v1;
 use prost::Message as _;
 
-/// The name of the source in messages, since the text has no file here.
+/// The source name in diagnostics, since the text has no file here.
 const NAME: &str = "pipeline.yaml";
 
 /// Validates the context and records the submitter in it, and replaces a pipeline by its graph and
@@ -72,7 +72,7 @@ struct GraphCondition {
 
 /// Checks the part of a graph that `apply` cannot check, because it runs no third-party code.
 fn check_graph(graph: &[u8]) -> Result<(), Error> {
-    // `apply` refuses bytes that are no graph, with a better message.
+    // `apply` rejects a malformed graph with a better message.
     let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else { return Ok(()) };
     check_conditions(conditions.iter().filter_map(|it| it.when.as_deref())).map_err(|why| {
         Error::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")

@@ -53,7 +53,7 @@ pub struct Watchdog {
     pub connection: OpenCalls,
 }
 
-/// A call, for as long as its handler runs or any of its data is in memory.
+/// Lives as long as the call's handler runs or any of its data is in memory.
 struct Call {
     request: Mutex<Half>,
     response: Mutex<Half>,
@@ -70,7 +70,7 @@ struct Half {
     body: Body,
     /// The part of a frame that has not been passed on yet.
     rest: Bytes,
-    /// Set while the next move is up to the client.
+    /// Set while waiting for the client.
     waits_since: Option<Instant>,
     waker: Option<Waker>,
 }
@@ -93,7 +93,7 @@ impl Watchdog {
             Body::new(RequestBody { call: call.clone(), may_idle })
         });
         tokio::spawn(self.watch(Arc::downgrade(&call)));
-        // Blocking work goes on when a client cancels its call, so the handler keeps the permit.
+        // Blocking work continues when a client cancels its call, so the handler keeps the permit.
         let handler = tokio::spawn(async move {
             next.run(request).await.map(|body| {
                 let waits_since = Some(Instant::now());
@@ -149,7 +149,7 @@ type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
 struct RequestBody {
     call: Arc<Call>,
-    /// Whether the client may be silent for any time.
+    /// Whether the client may be idle indefinitely.
     may_idle: bool,
 }
 
@@ -252,7 +252,7 @@ fn last_frame(status: &Status, is_grpc: bool) -> Result<Frame<Bytes>, axum::Erro
     Err(axum::Error::new(status.clone()))
 }
 
-/// Data that keeps its call alive while it lies in the send buffers of the server.
+/// Data that keeps its call alive while it is in the server's send buffers.
 struct Chunk {
     data: Bytes,
     _call: Arc<Call>,

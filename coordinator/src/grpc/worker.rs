@@ -23,7 +23,6 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Acknowledgements that wait for a worker.
 const ACKNOWLEDGEMENTS_MAX: usize = 16;
 
-/// The service that worker daemons call.
 pub struct Workers {
     leases: Arc<WorkerDoor>,
     logs: Arc<WorkerLogs>,
@@ -87,7 +86,7 @@ impl WorkerService for Workers {
     }
 }
 
-/// The worker that a message names, if it is the one that calls.
+/// Parses the worker id in a message, and checks that it is the caller's.
 fn own(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Status> {
     let worker = worker_id(worker).map_err(malformed)?;
     match caller.is_worker(worker) {
@@ -145,7 +144,7 @@ async fn store(
     }
 }
 
-/// Touches the disk where blocking is allowed.
+/// Runs disk I/O on the blocking pool.
 pub(crate) async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
     store: &Arc<S>,
     work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,

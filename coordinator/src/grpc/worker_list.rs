@@ -1,4 +1,4 @@
-//! `dagmar.v1.WorkerListService`: the workers of a cluster, and how one is taken out of service.
+//! `dagmar.v1.WorkerListService`: lists, drains and removes workers.
 
 use std::sync::Arc;
 
@@ -17,7 +17,6 @@ use tonic::{Request, Response, Status};
 use crate::auth::revocations::Revocations;
 use crate::live_runs::LiveRuns;
 
-/// The service for operators.
 pub struct WorkerList {
     here: Arc<LiveRuns>,
     revocations: Arc<Revocations>,
@@ -31,7 +30,7 @@ impl WorkerList {
         WorkerListServiceServer::new(WorkerList { here: Arc::new(here), revocations })
     }
 
-    /// Runs a question on a thread that may block.
+    /// Runs a query on the blocking pool.
     async fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&LiveRuns) -> Result<T, Error> + Send + 'static,
@@ -43,7 +42,7 @@ impl WorkerList {
         answer.map_err(|error| to_status(&error))
     }
 
-    /// Proposes a command about a worker that is there, and returns the worker.
+    /// Proposes a command for an existing worker, and returns its id.
     async fn command(
         &self,
         id: &[u8],

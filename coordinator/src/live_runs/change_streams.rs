@@ -1,4 +1,4 @@
-//! The changes of a run, for people: each event is looked up in the state.
+//! Streams of a run's changes for clients. Each event is resolved against the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub fn watch(here: &LiveRuns, run: &RunId, detail: Detail) -> Result<Receiver<Ch
     Ok(receiver)
 }
 
-/// Like [`watch`], but first tells again what changed after an entry of the log.
+/// Like [`watch`], but first replays the changes after a log index.
 pub fn watch_after(
     here: &LiveRuns,
     run: &RunId,
@@ -43,7 +43,7 @@ pub fn watch_after(
     after: LogIndex,
 ) -> Result<Receiver<Change>, Error> {
     let number = here.look(run, |view| view.number())?;
-    // Subscribing comes before the copy: a change in between is known by its index, and told once.
+    // Subscribe before copying. A change in between is deduplicated by its index.
     let watched = here.handle.watch(Interest::Run(number)).map_err(|it| here.stopped(it))?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let mut watcher = Watcher::new(here.clone(), run.clone(), number, detail, changes);
@@ -110,7 +110,7 @@ struct Watcher {
     backing_off: BTreeSet<Place>,
     /// The attempt that a node is leased for, if it is not the first.
     retried: BTreeMap<Place, u32>,
-    /// Changes up to this entry of the log were told before.
+    /// Changes up to this log index have already been sent.
     told: LogIndex,
     /// Each change is looked up in the state, the last ones after the run's end.
     _hold: Hold,
@@ -143,7 +143,7 @@ impl Watcher {
         Watcher { here, run, number, detail, changes, backing_off, retried, told, _hold }
     }
 
-    /// Tells the end of a run that has ended, else watches it.
+    /// Sends the end of a run that has ended, and otherwise watches it.
     fn run_to(self, end: Option<Change>, watched: &Receiver<Watched>) {
         match end {
             Some(end) => drop(self.tell(end)),
@@ -210,7 +210,8 @@ impl Watcher {
         }
     }
 
-    /// Whether a lost attempt begins again. The failure before it was reported when it first began.
+    /// Whether a lost attempt is restarting. The preceding failure was reported when it first
+    /// started.
     fn is_again(&mut self, place: Place, status: NodeStatus, attempt: u32) -> bool {
         if attempt <= 1 {
             return false;

@@ -26,7 +26,7 @@ use dagmar_daemon::clock;
 use dagmar_runs::Launch;
 use dagmar_runs::explain;
 
-/// Steps that wait for an approval, as an error names them.
+/// How many pending approvals an error message lists.
 const APPROVALS_NAMED_MAX: usize = 5;
 
 /// The operating system user of this process.
@@ -35,7 +35,7 @@ pub fn local_submitter() -> Submitter {
 }
 
 impl LiveRuns {
-    /// The step that an answer of a person belongs to.
+    /// Finds the pending approval that a response refers to.
     fn asked_for(&self, run: &RunId, answer: &Approval) -> Result<ask::PendingApproval, Error> {
         let id = run.clone();
         let look = move |state: &State| Some(ask::approvals(state, state.find_run(&id)?.number()));
@@ -49,7 +49,7 @@ impl LiveRuns {
         }
     }
 
-    /// Sentences about workers that are here and cannot work at the moment.
+    /// Reasons for workers that are connected but currently unable to work.
     fn host_faults(&self) -> Result<Vec<Reason>, Error> {
         let faults = self.logs.host_faults();
         if faults.is_empty() {
@@ -73,7 +73,7 @@ impl LiveRuns {
         })
     }
 
-    /// The sentence about a quarantined run.
+    /// The reason to show for a quarantined run.
     fn quarantined(&self, run: &RunId) -> Option<Reason> {
         self.handle.quarantine().contains(run).then(|| Reason {
             path: "".into(),
@@ -88,7 +88,7 @@ impl LiveRuns {
         change_streams::follow(self, detail)
     }
 
-    /// Begins the next generation of a run; `steps` comes from a
+    /// Starts the next generation of a run. `steps` comes from a
     /// [`Plan`](dagmar_coordinator_core::retry::Plan).
     pub fn import(
         &self,
@@ -188,7 +188,7 @@ impl RunAccess for LiveRuns {
         story_of(state, begun, run)
     }
 
-    /// Reads the state itself: the page asks again and again, also about large runs.
+    /// Reads the state directly, because the web UI polls this even for large runs.
     fn timeline(&self, run: &RunId, question: &TimelineQuery) -> Result<Timeline, Error> {
         let (state, begun) =
             self.handle.copy_of_run(run).map_err(|stopped| self.stopped(stopped))?;
@@ -224,7 +224,7 @@ impl RunAccess for LiveRuns {
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         if self.handle.quarantine().contains(run) {
-            // Closing steps would wait for their conditions for ever.
+            // Closing steps would wait for their conditions forever.
             return self.leave(run, request, reason);
         }
         let (run, reason) = (run.clone(), reason.to_owned());
@@ -232,7 +232,7 @@ impl RunAccess for LiveRuns {
     }
 
     fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
-        // The second cancel ends closing steps. In one entry with the first, none of them begins.
+        // The second cancel ends closing steps. Both share a log entry, so none of them starts.
         let cancel = |request| Command::Cancel {
             request: RequestId(request),
             run: run.clone(),
@@ -259,7 +259,7 @@ impl RunAccess for LiveRuns {
                 ))
                 .with_help(format!("dagmar why {run}")));
         };
-        // Each step is a request of its own, with the same id when the client repeats all.
+        // Each step is a separate request, whose id is stable if the client retries the call.
         for (place, path) in (0..).zip(steps) {
             let request = RequestId(request.0.wrapping_add(place));
             let later =
@@ -285,7 +285,7 @@ impl RunAccess for LiveRuns {
                 at: clock::wall(),
             });
             let reply = self.handle.propose(command).map_err(|stopped| self.stopped(stopped))?;
-            // Dropped: another person was faster, or a change of leader lost the answer.
+            // Dropped: somebody else responded first, or a change of leader lost the response.
             if reply != Reply::Dropped {
                 return Ok(approval.path);
             }
@@ -323,7 +323,7 @@ impl RunAccess for LiveRuns {
     }
 }
 
-/// The problem of an answer that belongs to no step, or to any of several.
+/// The error for an approval that matches no step, or several.
 fn which_approval(run: &RunId, answer: &Approval, open: &[ask::PendingApproval]) -> Error {
     let what = match (&answer.path, open) {
         (Some(path), _) => format!("{run}/{path} waits for no approval"),

@@ -1,4 +1,4 @@
-//! The runs of a log at rest: its replay, without a leader and without starting anything.
+//! The runs of an inactive log, replayed without a leader and without starting anything.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -25,7 +25,7 @@ use dagmar_runs::logs::Logs;
 pub struct InterruptedRuns {
     /// The state; a mutex, because freezing needs `&mut`.
     state: Mutex<State>,
-    /// The attempts that had begun, as far as the worker's records tell.
+    /// The attempts that had started, according to the worker's records.
     begun: RunningTrials,
     logs: Arc<dyn Logs>,
 }
@@ -58,7 +58,7 @@ impl InterruptedRuns {
         Ok(InterruptedRuns { state: Mutex::new(state), begun, logs })
     }
 
-    /// The leases of attempts that may not run twice, or not beside themselves.
+    /// The leases of non-idempotent and exclusive attempts.
     pub fn guarded_leases(&self) -> Vec<Fence> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).guarded_leases()
     }

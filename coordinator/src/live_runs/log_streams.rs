@@ -1,7 +1,7 @@
-//! The output of a live run: what there is now, or all of it until the run or a step ends.
+//! The output of a live run: either what exists now, or followed until the run or a step ends.
 //!
-//! The state is copied once, for the attempts that there are. From then on the run's events name
-//! the steps that changed, and only these are looked up.
+//! The state is copied once, to find the existing attempts. After that, only the steps named by the
+//! run's events are looked up.
 
 mod merge;
 
@@ -26,8 +26,8 @@ use dagmar_daemon::spawn_thread;
 use dagmar_runs::logs::{self, PIECES_MAX};
 use merge::Merge;
 
-/// The pause between two looks at the output of running attempts. Such a look asks the worker's
-/// segments, never the state.
+/// The poll interval for the output of running attempts. Polling reads the worker's segments, never
+/// the state.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 pub fn logs(
@@ -37,7 +37,7 @@ pub fn logs(
 ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
     let number = here.look(run, |view| view.number())?;
     let hold = here.handle.hold(number);
-    // Subscribing comes before the first read: a change in between is then seen twice, not never.
+    // Subscribe before the first read, so that a change in between is seen twice, not missed.
     let events = here.handle.watch(Interest::Run(number)).map_err(|it| here.stopped(it))?;
     let (pieces, receiver) = bounded(PIECES_MAX);
     let mut follower = Follower {
@@ -51,7 +51,7 @@ pub fn logs(
         has_step_ended: false,
         _hold: hold,
     };
-    // Read before the answer: a run may have left the state for the archives right before the hold.
+    // Read before responding: the run may have been archived just before the hold was taken.
     let has_ended = follower.list()?;
     let tell = move || {
         let followed = isolated(|| match follower.run(&events, has_ended) {
@@ -76,14 +76,14 @@ struct Follower {
     /// Attempts whose output is not sent completely.
     open: BTreeMap<Name, Open>,
     finished: BTreeSet<Name>,
-    /// Whether the step with which the answer ends had ended in the last copy of the state.
+    /// Whether the followed step had ended in the last copy of the state.
     has_step_ended: bool,
     _hold: Hold,
 }
 
-/// The path of a step, the number of an attempt, and the entry that granted it. The number is not
-/// enough: a lost attempt and the one that replaces it have the same. Attempts of earlier
-/// generations come first, whose entries stand in another log.
+/// A step's path, an attempt number, and the log entry that granted it. The number is not enough: a
+/// lost attempt and its replacement share it. Attempts of earlier generations, whose entries are in
+/// another log, sort first.
 type Name = (Arc<str>, u32, LogIndex);
 
 struct Open {
@@ -103,14 +103,14 @@ impl From<Error> for Ended {
     }
 }
 
-/// The result of one look at an attempt.
+/// The result of polling an attempt.
 #[derive(PartialEq, Eq)]
 enum Look {
     /// There was new output.
     News,
     /// There was no new output.
     Nothing,
-    /// The attempt has ended, and the place of its output is about to be recorded.
+    /// The attempt has ended, and the location of its output is about to be recorded.
     Ending,
     /// All output is sent.
     Finished,
@@ -152,8 +152,8 @@ impl Follower {
     fn list(&mut self) -> Result<bool, Error> {
         let copied = self.here.handle.copy_of_run(&self.run);
         let (state, _) = copied.map_err(|stopped| self.here.stopped(stopped))?;
-        // Without the knowledge of what has begun, attempts that wait for cpus on their worker
-        // count as running: they may begin at any moment, without an event.
+        // The copy does not know which attempts have started, so those waiting for CPUs on their
+        // worker count as running: they may start at any moment, without an event.
         let view = state.run(self.number).ok_or_else(|| no_such_run(&self.run))?;
         for entry in view.node_records() {
             spread::<Error>(entry, &mut |entry| {
@@ -211,7 +211,7 @@ impl Follower {
         Ok(has_ended)
     }
 
-    /// Whether this is the end of the step that is followed, or of a part of the run around it.
+    /// Whether this is the end of the followed step, or of something that encloses it.
     fn ends_answer(&self, path: &str, status: NodeStatus) -> bool {
         let asked = self.question.path.as_ref().filter(|_| self.question.ends_with_step);
         status.has_ended() && asked.is_some_and(|asked| is_inside(asked, path))
@@ -263,7 +263,7 @@ impl Follower {
     }
 }
 
-/// Sends the output of an attempt from where the last look stopped, live or from its record.
+/// Sends an attempt's output from where the last poll stopped, live or from its record.
 fn look(
     here: &LiveRuns,
     merge: &mut Merge<'_>,

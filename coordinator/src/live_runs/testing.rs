@@ -1,4 +1,4 @@
-//! Stand-ins for the surroundings of the services, for tests.
+//! Test doubles and fixtures.
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, NodeKind, SectionBuilder, encode};
@@ -31,7 +31,6 @@ pub(crate) fn stubs(names: &[&str]) -> Graph {
     Graph { name: "s".into(), sections: vec![section.finish()], ..Graph::default() }
 }
 
-/// A source of output without any output.
 pub(crate) struct NoLogs;
 
 impl Logs for NoLogs {

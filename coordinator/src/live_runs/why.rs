@@ -1,4 +1,4 @@
-//! The reasons of the state machine as sentences.
+//! Renders the state machine's reasons as sentences.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use dagmar_common::record::{NodeStatus, follow};
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::ask::{Reason, UnschedulableReason};
 
-/// Whether the run is live or at rest.
+/// Whether the run is live or interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
     Moving,
     AtRest,
 }
 
-/// The holders of locks that local runs share beside their coordinators, as `RUN/STEP`.
+/// Looks up the holders, as `RUN/STEP`, of the locks that local runs share across coordinators.
 #[derive(Clone, Copy)]
 pub struct Holders<'a> {
     pub of_mutex: &'a dyn Fn(&str) -> Option<String>,
@@ -48,7 +48,7 @@ pub fn sentences(
         };
         match reason {
             Reason::NoSuchStep => None,
-            // In a pause neither workers nor queues hold a ready step back.
+            // While the run is paused, neither workers nor queues are what blocks a ready step.
             Reason::Behind { .. } | Reason::BehindRuns { .. } if is_paused => None,
             Reason::Needs { .. } if is_paused => {
                 let sentence = "it is ready, and waits for the end of the pause".to_owned();
@@ -60,7 +60,7 @@ pub fn sentences(
     reasons.into_iter().filter_map(tell).collect()
 }
 
-/// The line for a run on a cluster without workers; `any` of them have joined it before.
+/// The message for a cluster without connected workers. `any` is whether one has ever joined.
 pub fn nobody(any: bool) -> String {
     match any {
         true => "no worker is connected now; the run waits until one is back",
@@ -108,7 +108,7 @@ fn told(
                 }
                 _ => false,
             };
-            // A worker that lacks a secret was told what to do.
+            // A worker that lacks a secret has already been given instructions.
             let is_hopeless =
                 |lack: &UnschedulableReason| lack.is_permanent() && !lacks_secret(lack);
             if !workers.is_empty() && workers.iter().all(|(_, lack)| is_hopeless(lack)) {

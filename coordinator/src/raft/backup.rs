@@ -1,4 +1,4 @@
-//! Backups of the state: files of one snapshot each, in the store that all coordinators share.
+//! Backups of the state: one snapshot file each, in the shared store.
 
 use std::fs;
 use std::io;
@@ -21,7 +21,7 @@ use dagmar_daemon::clock;
 
 /// The directory of backups in the store.
 const BACKUPS: &str = "backups";
-/// The pause between two backups, during which work can get lost with all disks.
+/// The backup interval, which bounds the work lost if all disks fail.
 const EVERY: Duration = Duration::from_secs(5);
 /// A large state is written less often, so that backups take a small part of the time.
 const PAUSE_PER_WORK: u32 = 20;
@@ -32,7 +32,7 @@ pub fn take(driver: &Handle, directory: &Path) -> Result<(LogIndex, PathBuf), Er
     let stopped =
         |error: crate::raft::handle::Stopped| Error::new(Code::Interrupted, error.to_string());
     let frozen = driver.freeze().map_err(stopped)?;
-    // A restored state begins another log, so the term and the members do not matter.
+    // A restored state starts a new log, so the term and the members do not matter.
     let (index, term) = (frozen.last_applied(), BOOTSTRAP.1);
     let meta = SnapshotMeta { index, term, ..SnapshotMeta::default() };
     let snapshots = LocalSnapshots::new(directory, ClusterId::default());
@@ -48,7 +48,7 @@ pub struct Backups {
     pub store: SharedStore,
     pub driver: Handle,
     pub runtime: Runtime,
-    /// Local files on their way to the store. One backup at a time has the directory.
+    /// The staging directory for uploads, locked by one backup at a time.
     pub scratch: Mutex<PathBuf>,
     /// Whether this coordinator leads.
     pub leads: Box<dyn Fn() -> bool + Send + Sync>,
@@ -105,14 +105,14 @@ impl Backups {
             }
             Ok(index)
         });
-        // The next backup would write over it; until then it only takes room.
+        // A leftover only wastes space until the next backup overwrites it.
         let _ = fs::remove_dir_all(&*scratch);
         stored
     }
 }
 
-/// The name of a backup: `ORDER-ENTRY-TIME`. The order is the time, unless a clock went back: each
-/// backup stands behind the last one.
+/// The name of a backup: `ORDER-ENTRY-TIME`. The order is the time, raised if a clock went back, so
+/// that each backup sorts after the previous one.
 fn name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
     let last = last.and_then(|name| name.split('-').next()?.parse().ok());
     let order = last.map_or(now.0, |last: i64| now.0.max(last.saturating_add(1)));

@@ -14,7 +14,7 @@ use crate::raft::store::{Store, StoreError};
 /// The capacity of the queue; the driver hands over one write and waits for its end before the
 /// next.
 const ORDERS_MAX: usize = 4;
-/// The time of each durable write, as a histogram for monitoring systems.
+/// The histogram of durable write latency.
 pub const WRITE_SECONDS: &str = "dagmar_log_write_seconds";
 /// The longest time after a write until the watermark is fsynced too, however many writes follow.
 const WATERMARK_AFTER: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ impl Disk {
     pub fn start(log: Log, driver: Handle) -> std::io::Result<Disk> {
         let (orders, wanted) = bounded::<Order>(ORDERS_MAX);
         let work = move || {
-            // No order is served after an error: what the disk holds then is not known.
+            // Stop at the first error: the disk's contents are unknown after it.
             if let Err(error) = serve(log, &wanted, &driver) {
                 // A driver that has stopped needs no report.
                 let _ = driver.send(DriverInput::Broken(error.to_string()));

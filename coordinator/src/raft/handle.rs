@@ -37,13 +37,13 @@ pub enum DriverInput {
     Watch(Interest, Sender<Watched>, Weak<()>),
     /// The write with this token is durable.
     Persisted(dagmar_replica::Token),
-    /// A snapshot is durable; the log before it may go.
+    /// A snapshot is durable, so the log before it can be truncated.
     Snapshotted(Snapshotted),
     /// The disk failed; the replica stops at once and reports the reason.
     Broken(String),
     /// Something from or about another member.
     Peer(PeerInput),
-    /// Old entries of the log must go as soon as a snapshot can stand for them.
+    /// Compact the log as soon as a snapshot covers its old entries.
     CleanLog,
     /// A link has received something; the driver fetches it.
     Wake,
@@ -77,7 +77,7 @@ pub enum Interest {
 #[derive(Clone, Debug)]
 pub enum Watched {
     Event(RunEvent),
-    /// Events were dropped because the watcher fell behind: read the state, then go on.
+    /// Events were dropped because the watcher fell behind. Read the state again, then continue.
     Reset {
         missed: u64,
     },
@@ -114,7 +114,7 @@ pub struct Handle {
     quarantine: Quarantine,
 }
 
-/// Runs that clients read, with the number of their clients.
+/// The number of holds on each run.
 type Holds = Arc<Mutex<BTreeMap<RunNo, usize>>>;
 
 /// A client's hold on a run, which keeps the run in the state after its end.
@@ -181,7 +181,7 @@ impl Handle {
         self.look(move |state, _| look(state))
     }
 
-    /// Like [`read`](Self::read), with the leased attempts that have begun.
+    /// Like [`read`](Self::read), with the leased attempts that have started.
     pub fn read_with_begun<T, F>(&self, look: F) -> Result<T, Stopped>
     where
         T: Send + 'static,
@@ -195,7 +195,7 @@ impl Handle {
         T: Send + 'static,
         F: FnOnce(&State, &dyn Fn() -> RunningTrials) -> T + Send + 'static,
     {
-        // One kind of channel for all answers: fifty kinds would make the program 0.7 MB larger.
+        // One channel type for all reads: fifty instantiations would add 0.7 MB to the binary.
         let (answer, reply) = bounded::<Result<Box<dyn Any + Send>, Panicked>>(1);
         let is_isolated = panics::is_isolated();
         let look = move |state: &State, begun: &dyn Fn() -> RunningTrials| {
@@ -211,7 +211,7 @@ impl Handle {
         found.downcast().map(|found| *found).map_err(|_| Stopped)
     }
 
-    /// Copies one run (copy-on-write), for reads that take long, with the attempts that have begun.
+    /// Copies one run (copy-on-write) for slow reads, along with the attempts that have started.
     pub fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Stopped> {
         // A read goes first, so that the copy holds everything acknowledged before.
         let begun = self.read_with_begun(|_, begun| begun.clone())?;
@@ -252,7 +252,7 @@ impl Handle {
         self.holds.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&run)
     }
 
-    /// Lets all entries leave the log that the state does not need any more.
+    /// Compacts the log, dropping all entries that the state no longer needs.
     pub fn clean_log(&self) -> Result<(), Stopped> {
         self.send(DriverInput::CleanLog)
     }

@@ -23,7 +23,7 @@ pub struct OpenLog {
     pub owner: Owner,
     pub recovered: Recovered,
     pub state: State,
-    /// Whether the first entry waits for a command. A new log begins with its submission.
+    /// Whether the first entry waits for a command. A new log starts with its submission.
     pub begins_with_command: bool,
 }
 

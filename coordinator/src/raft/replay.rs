@@ -16,7 +16,7 @@ use crate::raft::store::{SnapshotStore, StoreError, read_file};
 /// Chunks that are read from a snapshot's file and wait to be restored.
 const CHUNKS_AHEAD_MAX: usize = 4;
 
-/// Decodes the batches of `log` after `base`; empty entries of consensus are left out.
+/// Decodes the batches of `log` after `base`, skipping Raft's empty entries.
 pub fn decoded(
     log: &[LogEntry],
     base: LogIndex,
@@ -34,7 +34,7 @@ pub fn decoded(
 pub enum RestoreFailure {
     #[error("{0}")]
     Store(StoreError),
-    /// The file is intact, and its contents are no valid state.
+    /// The file is intact, but its contents are not a valid state.
     #[error("{0}")]
     State(RestoreError),
 }

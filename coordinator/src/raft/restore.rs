@@ -1,4 +1,4 @@
-//! A new cluster from what is left of an old one: from a backup, or from the disk of a survivor.
+//! Disaster recovery: creates a new cluster from a backup, or from a surviving coordinator's log.
 
 use std::fs;
 use std::path::Path;
@@ -24,7 +24,7 @@ use dagmar_daemon::clock;
 /// The name in `paused by …`.
 const PAUSED_BY: &str = "a restore, since a step with `idempotent: false` may have run";
 
-/// The runs that the old cluster is known to have finished, also after its backup.
+/// The runs that the old cluster is known to have finished, including those after its backup.
 #[derive(Default)]
 pub struct Finished {
     pub archived: Vec<RunSummary>,
@@ -32,7 +32,7 @@ pub struct Finished {
     pub removed: Vec<(RunId, u32)>,
 }
 
-/// The state that a new cluster begins with.
+/// A summary of the restored state.
 pub struct Restored {
     pub live_runs: usize,
     /// Paused runs, each with the steps that may have run and must not run twice.
@@ -43,7 +43,7 @@ pub struct Restored {
     pub at: Option<WallTime>,
 }
 
-/// Makes the log of a new cluster in `log` from a backup.
+/// Creates the log of a new cluster in `log` from a backup.
 pub fn from_backup(file: &Path, log: &Path, finished: &Finished) -> Result<Restored, Error> {
     if prerelease::wrote(file) {
         return Err(prerelease::error(&format!("the backup {}", file.display())));
@@ -56,8 +56,8 @@ pub fn from_backup(file: &Path, log: &Path, finished: &Finished) -> Result<Resto
     begin(state, None, log, finished)
 }
 
-/// Makes a new cluster of the one coordinator whose log this is. Entries that were not known to be
-/// committed count too: others may have acknowledged them.
+/// Turns a survivor's log into a new single-member cluster. Entries not known to be committed are
+/// applied too, since others may have acknowledged them.
 pub fn from_survivor(log: &Path, aside: &Path, finished: &Finished) -> Result<Restored, Error> {
     let (recovered, mut state) = look(log).map_err(|error| unusable(&error))?;
     let (mut at, mut applied) = (None, Applied::default());
@@ -70,8 +70,8 @@ pub fn from_survivor(log: &Path, aside: &Path, finished: &Finished) -> Result<Re
     begin(state, at, log, finished)
 }
 
-/// Writes the state as the beginning of a log with one member. No worker of the old cluster keeps
-/// its steps, since that cluster may still run somewhere.
+/// Writes the state as the base of a new single-member log. Workers of the old cluster lose their
+/// steps, since that cluster may still be running somewhere.
 fn begin(
     mut state: State,
     at: Option<WallTime>,
@@ -121,11 +121,11 @@ fn apply(state: &mut State, commands: Vec<Command>) -> Position {
     position
 }
 
-/// The workers that get no steps, under the ids that they have on their own disks.
+/// The draining workers, under the ids that they have on their own disks.
 fn drained(state: &State) -> Vec<WorkerHello> {
     let workers = state.workers().filter(|worker| worker.drains && !worker.is_removed);
     let hellos = workers.map(|worker| WorkerHello {
-        // The same mapping leads there and back.
+        // The mapping is its own inverse.
         worker: state.id_here(worker.id),
         incarnation: worker.incarnation,
         name: worker.name.to_string(),
@@ -141,7 +141,7 @@ impl Finished {
             state.mark_archived_after_backup((&run.run_id, run.generation), run.status, times);
         }
         for (run, generation) in &self.removed {
-            // How and when such a run ended is removed with it.
+            // The status and times of a removed run are no longer known.
             state.mark_archived_after_backup(
                 (run, *generation),
                 RunStatus::Cancelled,

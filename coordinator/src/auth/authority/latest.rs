@@ -1,4 +1,4 @@
-//! The latest time at which this coordinator signed something, for the day its clock goes back.
+//! The time of this coordinator's latest signature, kept in case its clock goes back.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -10,7 +10,7 @@ use dagmar_storage::files;
 
 const FILE: &str = "authority.latest";
 
-/// Removals are later than this time, so that they make void what was signed before.
+/// Revocations are never dated before this time, so they cover everything signed earlier.
 pub struct Latest {
     path: PathBuf,
     at: Mutex<WallTime>,
@@ -24,7 +24,7 @@ impl Latest {
         Ok(Latest { path, at: Mutex::new(at) })
     }
 
-    /// Notes the time before something is signed.
+    /// Records the time. Call it before signing.
     pub fn note(&self, now: WallTime) -> Result<(), Error> {
         let mut at = self.at.lock().unwrap_or_else(PoisonError::into_inner);
         if *at < now {

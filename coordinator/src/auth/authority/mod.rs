@@ -1,4 +1,4 @@
-//! The authority of a cluster: it signs the certificates of all members, and makes tokens.
+//! The cluster's certificate authority (CA): signs member certificates and issues tokens.
 
 mod latest;
 mod names;
@@ -30,7 +30,7 @@ pub use latest::Latest;
 pub use names::{check_client_name, is_coordinator_name};
 pub use tokens::{Admission, Admitted, Grant, Tokens};
 
-/// The files of the authority in a data directory. Other coordinators of the cluster get copies.
+/// The CA's files in a data directory. The other coordinators of the cluster get copies.
 const CERTIFICATE: &str = "authority.pem";
 const KEY: &str = "authority.key";
 pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
@@ -39,14 +39,14 @@ pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
 const BEGINS_EARLY: Span = Span::from_secs(3_600);
 const MEMBER_LIFETIME: Span = Span::from_secs(365 * 24 * 3_600);
 const AUTHORITY_LIFETIME: Span = Span::from_secs(20 * 365 * 24 * 3_600);
-/// Certificates count in whole seconds.
+/// Certificate times have a resolution of one second.
 const SECOND: Span = Span::from_secs(1);
 const ID_BYTES: usize = 8;
 
 pub struct Authority {
-    /// The id of the cluster, in the name of the authority and of every member.
+    /// The cluster id, which is part of the name of the CA and of every member.
     cluster: String,
-    /// The certificate in PEM, as the file has it.
+    /// The certificate in PEM, as stored in the file.
     text: String,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
@@ -54,26 +54,26 @@ pub struct Authority {
     pub latest: Arc<Latest>,
 }
 
-/// The certificates and the key with which a coordinator answers.
+/// A coordinator's TLS certificate chain and key.
 pub struct ServerIdentity {
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
 }
 
 impl Authority {
-    /// Opens the authority in a data directory, or makes it.
+    /// Opens the CA in a data directory, creating it if necessary.
     pub fn open(data: &Path) -> Result<Authority, Error> {
         let (certificate, key) = (data.join(CERTIFICATE), data.join(KEY));
         if !certificate.exists() {
             let fault = |error: io::Error| Error::storage("lock", data, &error);
-            // Two that begin at once must not mix their keys.
+            // Two coordinators that start concurrently must not mix their keys.
             let directory = File::open(data).map_err(fault)?;
             directory.lock().map_err(fault)?;
             if !certificate.exists() {
                 make(&certificate, &key)?;
             }
         }
-        // Files that were copied here just now would be empty after a loss of power.
+        // Freshly copied files could be empty after a power loss.
         sync_all(&[certificate.clone(), key.clone(), data.to_owned()])?;
         let read = |path: &PathBuf| {
             std::fs::read_to_string(path).map_err(|error| Error::storage("read", path, &error))
@@ -93,7 +93,7 @@ impl Authority {
         Ok(Authority { cluster: member.cluster, text, certificate: der, issuer, tokens, latest })
     }
 
-    /// Whether a data directory has an authority.
+    /// Whether a data directory contains a CA.
     pub fn is_in(data: &Path) -> bool {
         data.join(CERTIFICATE).exists()
     }
@@ -106,19 +106,19 @@ impl Authority {
         &self.certificate
     }
 
-    /// The certificate of the authority, in PEM.
+    /// The CA certificate in PEM.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// A token that lets newcomers in.
+    /// Issues a join token.
     pub fn token(&self, grant: Grant) -> Result<String, Error> {
         let nonce = random()?;
         Ok(self.tokens.make(&authority_hash(&self.certificate), grant, &nonce))
     }
 
-    /// Admits the holder of a token, and signs its certificate. `name` counts for people only:
-    /// a worker gets an id that no other has.
+    /// Redeems a join token and signs the holder's certificate. The requested name is ignored for
+    /// workers, which get a unique id.
     pub fn admit(&self, admission: &Admission<'_>, now: WallTime) -> Result<String, Error> {
         let request = signing_request(admission.signing_request)?;
         let key = Digest::of(request.der_bytes());
@@ -129,8 +129,8 @@ impl Authority {
         self.sign(admission.signing_request, (role, &name), after, now)
     }
 
-    /// Signs a member's certificate, which is returned in PEM. The time begins behind `after`:
-    /// earlier certificates of a removed member are void.
+    /// Signs a member's certificate and returns it in PEM. It becomes valid later than `after`, the
+    /// time up to which the member's certificates are revoked.
     pub fn sign(
         &self,
         request: &[u8],
@@ -165,11 +165,11 @@ impl Authority {
     }
 }
 
-/// A removal that is later than this in the future comes from a clock that was off.
+/// A revocation further in the future than this was dated by a wrong clock.
 const WAIT_MAX: Span = Span::from_secs(2);
 
-/// Certificates begin behind the removal of their member, and count in seconds: one of this very
-/// moment would begin in the future.
+/// Waits out the second of the revocation. A new certificate must start after it and has a
+/// resolution of one second, so it would otherwise not be valid yet.
 fn wait_behind(removal: WallTime, now: WallTime) -> Result<(), Error> {
     let wait = removal.plus(SECOND).since(now);
     if wait > WAIT_MAX {
@@ -182,7 +182,7 @@ fn wait_behind(removal: WallTime, now: WallTime) -> Result<(), Error> {
     Ok(())
 }
 
-/// Makes the authority of a new cluster. The key is there before the certificate that needs it.
+/// Creates the CA of a new cluster. The key is written before the certificate that needs it.
 fn make(certificate: &Path, key: &Path) -> Result<(), Error> {
     let keys = KeyPair::generate().map_err(|error| unsigned(&error))?;
     let name = names::AUTHORITY.to_owned();
@@ -201,7 +201,7 @@ fn early(now: WallTime) -> WallTime {
     WallTime(now.0.saturating_sub_unsigned(BEGINS_EARLY.0))
 }
 
-/// The contents of a certificate: who, and when. Addresses change, so none is in it.
+/// A certificate's identity and validity period. It contains no address, since those change.
 fn parameters(
     member: &MemberName,
     from: WallTime,
@@ -231,8 +231,8 @@ fn parameters(
     Ok(parameters)
 }
 
-/// Checks a request for a certificate, and returns its key. The request may be signed with another
-/// hash than the one that is usual for such keys.
+/// Verifies a certificate signing request and returns its public key. The request may be signed
+/// with a hash that is not the default for that key type.
 fn signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
     let invalid = |error: &rcgen::Error| {
         Error::new(Code::Usage, format!("the request for a certificate is not valid: {error}"))
@@ -248,7 +248,7 @@ fn unsigned(error: &rcgen::Error) -> Error {
     Error::new(Code::Internal, format!("the certificate cannot be signed: {error}"))
 }
 
-/// A new id in hexadecimal digits.
+/// A random id in hexadecimal.
 fn random() -> Result<String, Error> {
     let mut bytes = [0_u8; ID_BYTES];
     getrandom::fill(&mut bytes).map_err(|error| {

@@ -1,16 +1,16 @@
-//! Names that people and programs may have. Revocation goes by name, so they must never share one
-//! with a coordinator or a worker.
+//! Valid names for users and API clients. Revocation is by name, so they must never share one with
+//! a coordinator or a worker.
 
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::member::is_name;
 
 /// The name in the certificate of every coordinator.
 pub(super) const COORDINATOR: &str = "coordinator";
-/// The name in the certificate of the authority itself.
+/// The name in the CA certificate.
 pub(super) const AUTHORITY: &str = "authority";
 const WORKER_ID_DIGITS: usize = 32;
 
-/// Refuses a name that a person or a program cannot have.
+/// Rejects an invalid or reserved name for a user or an API client.
 pub fn check_client_name(name: &str) -> Result<(), Error> {
     let reason = if !is_name(name) {
         "a name has up to 64 letters, digits, `-`, `_`, `.` and `@`"

@@ -1,4 +1,4 @@
-//! Tests of certificates and tokens, with the clock as a value.
+//! Tests of certificates and tokens, with an injected clock.
 #![allow(clippy::unwrap_used)]
 
 use dagmar_common::time::Span;
@@ -42,7 +42,7 @@ fn a_certificate_names_its_member_and_begins_early() {
     assert_eq!(member.cluster, authority.cluster());
     assert_eq!(facts.from.plus(HOUR), NOW);
     assert_eq!(facts.until.since(NOW), MEMBER_LIFETIME);
-    // The same authority is there after a restart.
+    // The CA survives a restart.
     assert_eq!(Authority::open(scratch.path()).unwrap().certificate(), authority.certificate());
 }
 
@@ -103,7 +103,7 @@ fn a_token_lets_one_newcomer_in() {
     let text = token(&authority, Role::Worker, 1);
     let first = request();
     let joined = join(&authority, &text, &first, NOW).unwrap();
-    // An answer that was lost is given again, and to nobody else, also after a restart.
+    // A lost response is repeated, but only to the same key, even after a restart.
     assert_eq!(join(&authority, &text, &first, NOW), Ok(joined));
     for authority in [&authority, &Authority::open(scratch.path()).unwrap()] {
         let other = join(authority, &text, &request(), NOW).unwrap_err();
@@ -134,7 +134,7 @@ fn a_removed_worker_does_not_come_back_with_its_token() {
     let authority = Authority::open(scratch.path()).unwrap();
     let (text, request) = (token(&authority, Role::Worker, 1), request());
     let worker = join(&authority, &text, &request, NOW).unwrap().member.unwrap().name;
-    // A worker is removed by its own name, whatever it says to be called.
+    // A worker is revoked by its id, whatever name it claims.
     let removed = &|name: &str| (name == worker).then_some(NOW);
     let admission = Admission { token: &text, signing_request: &request, name: "else", removed };
     assert!(authority.admit(&admission, NOW).is_err());

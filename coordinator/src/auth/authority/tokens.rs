@@ -1,4 +1,4 @@
-//! Tokens that let newcomers into a cluster: signed, not stored, until one is used.
+//! Join tokens and API tokens. They are signed, not stored; only uses of join tokens are recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -15,47 +15,47 @@ use dagmar_common::time::WallTime;
 
 use super::check_client_name;
 
-/// The first word of tokens for newcomers.
+/// The prefix of join tokens.
 const JOINS: &str = "dagmar1";
 
 /// Lines `NONCE KEY`: a use of a token, and the key that was certified for it.
 const USED: &str = "tokens.used";
 
-/// The request of a newcomer.
+/// A request to join the cluster.
 pub struct Admission<'a> {
     pub token: &'a str,
     pub signing_request: &'a [u8],
     pub name: &'a str,
-    /// Tells when a member of this name was removed, if ever.
+    /// Returns when a member of this name was revoked, if ever.
     pub removed: &'a dyn Fn(&str) -> Option<WallTime>,
 }
 
-/// A newcomer whose token was good.
+/// A new member whose token was accepted.
 pub struct Admitted {
     pub role: Role,
     pub name: String,
-    /// When an earlier member of the name was removed.
+    /// When an earlier member of the same name was revoked.
     pub after: Option<WallTime>,
 }
 
 pub struct Tokens {
     secret: hmac::Key,
     path: PathBuf,
-    /// By the nonce of the token.
+    /// The certified keys, by token nonce.
     used: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
-/// The rights that a token gives.
+/// What a join token permits.
 #[derive(Clone, Copy, Debug)]
 pub struct Grant {
     pub role: Role,
     pub until: WallTime,
-    /// How many newcomers it lets in.
+    /// How many members may join with it.
     pub uses: u32,
 }
 
 impl Tokens {
-    /// `seed` is known to the coordinators of this cluster alone.
+    /// `seed` is a secret of this cluster's coordinators.
     pub fn open(data: &Path, seed: Digest) -> Result<Tokens, Error> {
         let path = data.join(USED);
         let text = dagmar_storage::files::read_if_exists(&path)?.unwrap_or_default();
@@ -68,7 +68,7 @@ impl Tokens {
         Ok(Tokens { secret, path, used: Mutex::new(used) })
     }
 
-    /// The text has the claims in the open: whoever finds a token sees what it is for.
+    /// The claims are in plain text, so whoever finds a token can see what it is for.
     pub fn make(&self, authority: &str, grant: Grant, nonce: &str) -> String {
         let Grant { role, until, uses } = grant;
         let until = until.0 / 1_000_000;
@@ -76,14 +76,15 @@ impl Tokens {
         self.sign(&claims)
     }
 
-    /// A token for a program, which shows it with each call. It says what a certificate says.
+    /// Issues an API token, which a client sends with each call. It has the claims of a
+    /// certificate.
     pub fn for_program(&self, program: &MemberName, (from, until): (WallTime, WallTime)) -> String {
         let MemberName { role, name, .. } = program;
-        // The name comes last, since dots can be in it.
+        // The name comes last because it can contain dots.
         self.sign(&format!("{OF_PROGRAMS}.{role}.{}.{}.{name}", from.0, until.0))
     }
 
-    /// The contents of a program's token; None if it was not made for this cluster.
+    /// The claims of an API token; `None` if it was not issued for this cluster.
     pub fn program(&self, cluster: &str, token: &str) -> Option<Facts> {
         let claims = self.verified(token)?.strip_prefix(OF_PROGRAMS)?.strip_prefix('.')?;
         let [role, from, until, name] = claims.splitn(4, '.').collect::<Vec<_>>()[..] else {
@@ -99,16 +100,15 @@ impl Tokens {
         format!("{claims}.{}", hex(hmac::sign(&self.secret, claims.as_bytes()).as_ref()))
     }
 
-    /// The part of a token that its signature covers.
+    /// Verifies a token's signature and returns the signed part.
     fn verified<'a>(&self, token: &'a str) -> Option<&'a str> {
         let (claims, tag) = token.rsplit_once('.')?;
         hmac::verify(&self.secret, claims.as_bytes(), &unhex(tag)?).ok()?;
         Some(claims)
     }
 
-    /// Uses a token for the holder of `key`, and returns the role that it gives. The same holder
-    /// may use it again under the same name, unless that was removed: the first answer may have
-    /// been lost.
+    /// Redeems a token for the holder of `key`. The first response may be lost, so the same holder
+    /// may redeem it again under the same name, unless that name was revoked.
     pub fn spend(
         &self,
         admission: &Admission<'_>,
@@ -135,7 +135,7 @@ impl Tokens {
             // Workers are named by their keys, so that a repeated request gets the same name.
             Role::Worker | Role::Peer => (format!("{key:.32}"), key.to_string()),
             _ => {
-                // Before the token is spent, so that the newcomer can try another name.
+                // Checked before the token is spent, so that the caller can try another name.
                 check_client_name(name)?;
                 let named = Digest::of(format!("{key} {name}").as_bytes());
                 (name.to_owned(), named.to_string())
@@ -164,7 +164,7 @@ impl Tokens {
         all.map(|(nonce, key)| format!("{nonce}-{key}")).collect()
     }
 
-    /// Notes uses at another coordinator, which keeps them.
+    /// Adds uses from another coordinator, which is responsible for persisting them.
     pub fn learn<'a>(&self, uses: impl Iterator<Item = &'a str>) {
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         for (nonce, key) in uses.filter_map(|one| one.split_once('-')) {

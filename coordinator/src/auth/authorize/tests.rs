@@ -1,4 +1,4 @@
-//! Every method with every role, and what a certificate outside of its time is told.
+//! Tests every method with every role, and certificates outside their validity period.
 #![allow(clippy::unwrap_used)]
 
 use std::fmt::Write as _;
@@ -16,8 +16,8 @@ use crate::grpc::connection_limits::Guests;
 
 const DAY: Span = Span::from_secs(24 * 3_600);
 
-/// The rights as people read them: `n` nobody, `v` viewer, `s` submitter, `o` operator, `a` admin,
-/// `w` worker, `p` peer.
+/// The expected permissions: `n` nobody, `v` viewer, `s` submitter, `o` operator, `a` admin, `w`
+/// worker, `p` peer.
 const RIGHTS: &str = "
 /dagmar.v1.AccessService/CreateToken     ....a..
 /dagmar.v1.AccessService/Join            nvsoawp
@@ -74,7 +74,7 @@ const RIGHTS: &str = "
 /dagmar.v1.WorkerService/StoreLogs       .....w.
 ";
 
-/// The paths of all methods that the coordinator has, from the files that define them.
+/// The paths of all methods, from the protobuf descriptors.
 fn methods() -> Vec<String> {
     let files = FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
     let mut methods = Vec::new();
@@ -93,7 +93,7 @@ fn facts(role: Role, cluster: &str, from: WallTime) -> Facts {
     Facts { member: Some(member), from, until: from.plus(DAY) }
 }
 
-/// The same certificate for a member that was removed.
+/// The same certificate for a revoked member.
 fn of_bob(mut facts: Facts) -> Facts {
     facts.member.as_mut().unwrap().name = "bob".to_owned();
     facts
@@ -104,12 +104,12 @@ fn tokens() -> Arc<Tokens> {
     Arc::new(Tokens::open(nowhere, dagmar_common::ids::Digest::of(b"seed")).unwrap())
 }
 
-/// The answer of a server behind the gate: None if the request reached it.
+/// Sends a request through the middleware; `None` if it reached the server.
 async fn ask(path: &str, certificate: Option<Facts>, token: Option<&str>) -> Option<Error> {
     ask_for(path, certificate, token, None).await
 }
 
-/// The same where the request names another caller.
+/// Like `ask`, on behalf of a forwarded caller.
 async fn ask_for(
     path: &str,
     certificate: Option<Facts>,

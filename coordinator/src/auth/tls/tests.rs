@@ -1,4 +1,4 @@
-//! Handshakes with certificates of the cluster's own authority, and of one from outside.
+//! Tests of handshakes with certificates from the cluster's CA and from an external one.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// Writes a certificate of an authority that knows nothing of Dagmar.
+/// Writes a certificate signed by an external CA.
 fn write(path: &Path, authority: &(String, Issuer<'static, KeyPair>), name: SanType) {
     let key = KeyPair::generate().unwrap();
     let mut parameters = CertificateParams::default();
@@ -28,7 +28,7 @@ fn outside() -> (String, Issuer<'static, KeyPair>) {
     (text, Issuer::new(parameters, key))
 }
 
-/// The member in the certificate that a visitor shows, as the coordinator understands it.
+/// Connects with a client certificate, and returns the member that the coordinator sees.
 async fn visit(data: &Path, visitor: &Path) -> Result<String, Error> {
     let authority = Arc::new(Authority::open(data).unwrap());
     let tls = acceptor(data, authority)?;
@@ -57,7 +57,7 @@ async fn certificates_of_another_authority_work_if_both_ends_have_them() {
     write(&file, &authority, SanType::URI(anna.try_into().unwrap()));
     assert_eq!(visit(server.path(), &file).await.as_deref(), Ok(anna));
     assert!(Certificate::read(&file).unwrap().is_from_outside());
-    // A coordinator of somebody else is not believed.
+    // A coordinator with a different CA is not trusted.
     write(&server.path().join(CERTIFICATE), &outside(), host);
     let refused = visit(server.path(), &file).await.unwrap_err();
     assert!(refused.message.contains("belongs to another cluster"), "{refused}");

@@ -1,4 +1,4 @@
-//! Tests of the archiver: a run that fails is tried again, and holds up no other.
+//! Tests of the archiver: a run that fails is retried and blocks no other.
 #![allow(clippy::unwrap_used)]
 
 use dagmar_common::ids::{LogIndex, Term};
@@ -20,7 +20,7 @@ fn each_run_has_a_backoff_of_its_own() {
     for other in (2..8).map(RunNo) {
         assert_eq!(queue.pop_due(now), Some(bad));
         queue.attempted(bad, Attempt::Failed, now);
-        // Neither a new run nor a new leadership brings the failed one forward.
+        // Neither a new run nor a new term shortens the failed run's backoff.
         queue.add(bad, now);
         queue.add(other, now);
         assert_eq!(queue.pop_due(now), Some(other));

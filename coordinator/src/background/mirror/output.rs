@@ -29,12 +29,12 @@ use dagmar_runs::logs::{LiveOutput, Logs};
 use dagmar_storage::files;
 
 const OUTPUT: &str = "output";
-/// A pack of this size takes no further attempt, and a chunk no further text.
+/// Packs and chunks are closed when they reach these sizes.
 const PACK_BYTES: usize = 8 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
-/// The packs that one reader keeps in memory; the oldest goes first.
+/// The size of one reader's pack cache. The oldest pack is evicted first.
 const OPEN_BYTES_MAX: usize = 64 << 20;
-/// The pause before another look at a run whose output is not all there; it doubles.
+/// The initial backoff for a run whose output is incomplete. It doubles each time.
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
@@ -46,7 +46,7 @@ pub struct SharedOutput {
     logs: Arc<WorkerLogs>,
     runtime: Handle,
     ended: Sender<RunId>,
-    /// Runs that are being removed. Held while a pack is stored, so that none comes afterwards.
+    /// Runs being removed. Locked while a pack is uploaded, so that none appears after a removal.
     forgotten: Mutex<BTreeSet<RunId>>,
 }
 
@@ -66,7 +66,7 @@ impl SharedOutput {
         std::thread::Builder::new().name("output".to_owned()).spawn(work).map(|_| own)
     }
 
-    /// Tells of a run that has a new archive here.
+    /// Queues a run that has a new local archive.
     pub fn offer(&self, run: &RunId) {
         // The thread ends only with the process.
         let _ = self.ended.send(run.clone());
@@ -113,7 +113,8 @@ impl SharedOutput {
         }
     }
 
-    /// Stores what is here of a run and not there; true if the store has all of its output then.
+    /// Uploads the local output of a run that the store lacks. Returns whether the store now has
+    /// all of it.
     fn send(&self, run: &RunId) -> Result<bool, Error> {
         let archives = Archive::all(&self.history, run)?;
         let note = self.history.runs().join(format!("{run}/.output-{}", archives.len()));
@@ -195,7 +196,7 @@ fn places(archives: &[Archive]) -> Result<BTreeMap<Fence, LogPlace>, Error> {
     Ok(places)
 }
 
-/// The output of one run for one call: from this disk, else from the store.
+/// Reads one run's output for one call, from the local disk or else from the store.
 struct Reader {
     shared: Arc<SharedOutput>,
     run: RunId,
@@ -206,7 +207,7 @@ struct Reader {
 struct Pack {
     fences: Fences,
     bytes: Vec<u8>,
-    /// In the order of their fences.
+    /// Sorted by fence.
     chunks: Vec<(Fence, Range<usize>)>,
 }
 

@@ -1,4 +1,4 @@
-//! A bounded queue and a thread for each destination, so that a silent one delays only itself.
+//! A bounded queue and a thread per destination, so that an unresponsive one delays only itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_daemon::panics;
 
-/// The pauses before further attempts.
+/// The backoff schedule.
 const PAUSES: [Duration; 5] = [
     Duration::from_secs(1),
     Duration::from_secs(10),
@@ -17,7 +17,7 @@ const PAUSES: [Duration; 5] = [
     Duration::from_secs(600),
     Duration::from_secs(3600),
 ];
-/// Deliveries that wait for one destination. Further ones are dropped with a warning.
+/// The queue capacity per destination. Further deliveries are dropped with a warning.
 const WAITING_MAX: usize = 10_000;
 /// With this many queues, further URLs of runs share one for each host. Submitters can invent any
 /// number of URLs, but the allow-list limits their hosts.

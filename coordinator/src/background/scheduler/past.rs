@@ -1,4 +1,4 @@
-//! The past of a schedule: the moments about which a leader has decided.
+//! The history of a schedule: the due times that a leader has handled.
 
 use dagmar_common::error::Error;
 use dagmar_common::schedule::Schedule;
@@ -11,16 +11,16 @@ use serde_json::{Value as Json, json};
 use crate::background::leader_state;
 use crate::raft::handle::Handle;
 
-/// The last due times of a schedule that a list tells: two weeks of nights.
+/// How many recent due times a listing shows: two weeks of nightly runs.
 pub const RECENT_MAX: usize = 14;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Past {
-    /// The creation of the schedule, which tells it from an earlier one of the same name.
+    /// When the schedule was created. Distinguishes it from an earlier one of the same name.
     pub created: WallTime,
-    /// Each moment up to this time has had its run, or was told as missed.
+    /// Every due time up to this one has had its run, or was reported as missed.
     pub decided: WallTime,
-    /// The last moments that got a run. People may have removed these runs since.
+    /// The latest due times that got a run. These runs may have been removed since.
     pub begun: Vec<WallTime>,
 }
 
@@ -52,7 +52,7 @@ impl Past {
         leader_state::write(driver, &Past::subject(name), &note)
     }
 
-    /// The moments up to `now` that wait for a decision, the latest first.
+    /// The unhandled due times up to `now`, latest first.
     pub fn open(&self, schedule: &Schedule, now: WallTime) -> impl Iterator<Item = WallTime> {
         let latest = move |until| latest_time(schedule, self.decided, until);
         std::iter::successors(latest(now), move |moment| latest(WallTime(moment.0 - 1)))

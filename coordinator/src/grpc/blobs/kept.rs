@@ -1,4 +1,4 @@
-//! The files of runs that no run log names: kept folders, and the files of failed attempts.
+//! Files that no run log references: checkpoints, and the files of failed attempts.
 
 use std::collections::BTreeSet;
 
@@ -16,19 +16,19 @@ impl Blobs {
         checkpoints::of(&self.store, is_selected).into_iter().map(|(listing, _)| listing).collect()
     }
 
-    /// The listings of all checkpoints of a run, and of the files of its failed attempts. For
-    /// threads outside of the runtime.
+    /// The listings of all checkpoints of a run, and of the files of its failed attempts. Call it
+    /// outside the async runtime.
     pub fn all_checkpoints(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
         let listings = checkpoints::ever_of(&self.store, run)?.into_iter().chain(self.marked(run)?);
         Ok(listings.collect::<BTreeSet<_>>().into_iter().collect())
     }
 
-    /// Notes the folders that a sent run brings along. Notes of this cluster's own leases win.
+    /// Records the checkpoints of a transferred run. Those from this cluster's own leases win.
     pub fn take_kept(&self, submission: &mut Submission) -> Result<(), Error> {
         let run = submission.run.as_str();
         let Some(transfer) = &mut submission.context.transfer else { return Ok(()) };
         for (key, list) in transfer.checkpoints.drain(..).filter_map(|it| it.key.zip(it.listing)) {
-            // A note of anything but a list would stop each removal of files.
+            // A record that points to anything but a listing would break every later deletion.
             DataFile::listed(&self.read(list)?)?;
             self.runtime.block_on(self.mark_kept(run, list))?;
             checkpoints::keep(&self.store, key, (run, 0), Some(list))?;
@@ -36,7 +36,7 @@ impl Blobs {
         Ok(())
     }
 
-    /// Removes the notes on these files.
+    /// Removes the checkpoint records of these runs.
     pub fn forget_kept(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         checkpoints::forget_runs(&self.store, runs)?;
         let Some(store) = self.shared_results() else { return Ok(()) };
@@ -49,13 +49,13 @@ impl Blobs {
         Ok(())
     }
 
-    /// Tells the other coordinators of a list, since any of them may remove the run.
+    /// Shares a listing with the other coordinators, since any of them may remove the run.
     pub(crate) async fn mark_kept(&self, run: &str, list: Digest) -> Result<(), Error> {
         let Some(store) = self.shared_results() else { return Ok(()) };
         store.put_marker(&format!("{}/{list}", marks_of(run))).await
     }
 
-    /// The lists of a run that all coordinators have noted.
+    /// The listings of a run that any coordinator has recorded.
     fn marked(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
         let Some(store) = self.shared_results() else { return Ok(Vec::new()) };
         let names = self.runtime.block_on(store.list_after(&marks_of(run.as_str()), ""))?;
@@ -63,7 +63,7 @@ impl Blobs {
     }
 }
 
-/// The folder of the shared store with a mark for each list of a run.
+/// The shared store's directory with a marker for each listing of a run.
 fn marks_of(run: &str) -> String {
     format!("kept/{}", Digest::of(run.as_bytes()))
 }

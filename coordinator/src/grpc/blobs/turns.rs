@@ -1,4 +1,4 @@
-//! The turns that removals of blobs and beginnings of runs take, so that no run begins without its
+//! Mutual exclusion between deleting blobs and starting runs, so that no run starts without its
 //! files.
 
 use std::collections::HashSet;
@@ -13,22 +13,22 @@ use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use super::Blobs;
 use dagmar_runs::blobs::each_of_project;
 
-/// Longer than a client takes from its question for missing blobs to its submission.
+/// Longer than a client takes between querying for missing blobs and submitting.
 const REMEMBERED_FOR: Duration = Duration::from_secs(3 * 3600);
 
 #[derive(Default)]
 pub struct Turns {
-    /// The number of beginnings. The lock is fair: a run waits for one turn of a removal at most.
+    /// Counts started runs. The lock is fair: a run waits for at most one batch of deletions.
     begun: RwLock<AtomicU64>,
     removed: Mutex<Vec<(Instant, Vec<Digest>)>>,
 }
 
-/// The turn of a run that begins. No `rm` removes a blob meanwhile.
+/// Held while a run starts. No `rm` deletes a blob meanwhile.
 pub type Beginning<'a> = RwLockReadGuard<'a, AtomicU64>;
 
 impl Blobs {
-    /// Takes a turn for a run with this code snapshot, and refuses a project that has lost files since
-    /// its upload. For threads outside of the runtime.
+    /// Blocks deletions while a run with this code snapshot starts. Fails if the snapshot has lost
+    /// files since its upload. Call it outside the async runtime.
     pub fn turn_to_begin(&self, snapshot: Option<Digest>) -> Result<Beginning<'_>, Error> {
         let turn = self.turns.begun.blocking_read();
         turn.fetch_add(1, Ordering::Relaxed);
@@ -51,15 +51,15 @@ impl Blobs {
             .with_help("the same again    sends the files again"))
     }
 
-    /// Takes a turn in which no run begins, with the number of beginnings so far. For threads
-    /// outside of the runtime.
+    /// Blocks runs from starting, and returns how many have started so far. Call it outside the
+    /// async runtime.
     pub fn turn_to_remove(&self) -> (RwLockWriteGuard<'_, AtomicU64>, u64) {
         let turn = self.turns.begun.blocking_write();
         let begun = turn.load(Ordering::Relaxed);
         (turn, begun)
     }
 
-    /// Removed blobs that a client may still take for stored, with the times of their removal.
+    /// Recently deleted blobs that a client may still believe to exist, with their deletion times.
     pub(crate) fn removed_of_late(&self) -> MutexGuard<'_, Vec<(Instant, Vec<Digest>)>> {
         let mut removed = self.turns.removed.lock().unwrap_or_else(PoisonError::into_inner);
         removed.retain(|(at, blobs)| !blobs.is_empty() && at.elapsed() < REMEMBERED_FOR);

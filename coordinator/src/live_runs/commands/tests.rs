@@ -49,8 +49,7 @@ fn apply(state: &mut State, command: Command) -> Reply {
     applied.replies.remove(0)
 }
 
-/// A coordinator without a disk. Each command passes through `meddle`, which may answer in its
-/// place.
+/// A coordinator without a disk. `meddle` sees each command first, and may intercept it.
 fn serve(
     mut meddle: impl FnMut(&mut State, &Command) -> Option<Reply> + Send + 'static,
 ) -> (LiveRuns, JoinHandle<State>) {

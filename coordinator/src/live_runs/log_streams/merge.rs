@@ -1,4 +1,4 @@
-//! The merge of the output of several steps by the time at which it was written.
+//! Merges the output of several steps by timestamp.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -28,7 +28,7 @@ use dagmar_daemon::clock;
 
 pub use self::snapshotting::Snapshotting;
 
-/// The time until a watcher that fell behind is tried again.
+/// The retry interval for resetting a watcher that fell behind.
 const REMIND_AFTER: Duration = Duration::from_millis(10);
 
 /// A member whose clients are channels, and whose reads are closures.
@@ -56,7 +56,7 @@ pub struct Parts<L> {
     pub archiver: Option<Archiver>,
     pub decider: Decider,
     pub quarantine: Quarantine,
-    /// Whether to write nothing before the first command; a new log begins with that command.
+    /// Whether to write nothing until the first command, with which a new log then starts.
     pub waits_for_first: bool,
     pub links: L,
     /// The other coordinators; None if this one is alone.
@@ -90,7 +90,7 @@ impl<L: Links> Driver<L> {
     }
 
     fn serve(&mut self) -> Result<(), DriverError> {
-        // Reads and watchers do not begin a log: if the process died between its first two writes,
+        // Reads and watchers do not create a log: if the process died between its first two writes,
         // a log without a run would be left.
         while self.parts.waits_for_first && !self.parts.member.has_proposals() && !self.stopping {
             match self.inputs.recv() {
@@ -280,7 +280,7 @@ impl<L: Links> Driver<L> {
     }
 }
 
-/// Passes on what comes from or about another member.
+/// Passes a peer event to the member.
 fn hear(member: &mut DriverMember, input: PeerInput) {
     match input {
         PeerInput::Message(from, bytes) => member.from_peer(from, &bytes),

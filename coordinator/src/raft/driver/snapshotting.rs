@@ -1,4 +1,4 @@
-//! The threads that pack and write a snapshot while the driver goes on.
+//! The threads that serialize and write a snapshot while the driver continues.
 
 use std::io;
 
@@ -36,8 +36,8 @@ impl Snapshotting {
             let _ = driver.send(answer);
         };
         if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work) {
-            // The store went with the closure: this process takes no more snapshots, and its log
-            // grows until the next start.
+            // The store was dropped with the closure, so this process takes no more snapshots and
+            // its log grows until the next start.
             tracing::error!("no thread for a snapshot: {error}");
         }
     }
@@ -85,7 +85,7 @@ impl Iterator for Chunks {
                 Some(chunk)
             }
             Ok(None) => None,
-            // Half a snapshot must never be taken for a whole one.
+            // A partial snapshot must never be mistaken for a complete one.
             Err(_) => panic!("a snapshot could not be packed to its end"),
         }
     }

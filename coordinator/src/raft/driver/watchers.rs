@@ -1,4 +1,4 @@
-//! The watchers of events, found by the run that they watch; one that falls behind is reset.
+//! Event subscribers, indexed by run. One that falls behind is reset.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -51,7 +51,7 @@ impl Watchers {
         if let Some(several) = self.of_run.get_mut(run) {
             self.is_behind |= tell(several, event);
             if is_end {
-                // The stream ends with the run, unless the watcher has to hear of a reset first.
+                // The stream ends with the run, unless the watcher is still owed a reset.
                 several.retain(|watcher| watcher.behind > 0);
             }
             if several.is_empty() {
@@ -73,7 +73,7 @@ impl Watchers {
         }
     }
 
-    /// Resets the watchers that fell behind and have room again; true while some are left.
+    /// Resets lagging watchers that have capacity again. Returns whether any are still behind.
     pub fn remind(&mut self) -> bool {
         if std::mem::take(&mut self.is_behind) {
             let others = [&mut self.of_ends, &mut self.of_all];
@@ -86,7 +86,7 @@ impl Watchers {
     }
 }
 
-/// Tells all watchers, removes those that have gone away, and returns whether any is behind.
+/// Sends an event to all watchers, drops disconnected ones, and returns whether any is behind.
 fn tell(several: &mut Vec<Watcher>, event: &RunEvent) -> bool {
     let mut is_behind = false;
     several.retain_mut(|watcher| {
@@ -112,7 +112,7 @@ impl Watcher {
         self.offer(Watched::Reset { missed }, missed)
     }
 
-    /// Sends without blocking; if there is no room, counts `missed` events as dropped.
+    /// Sends without blocking. If the channel is full, counts `missed` events as dropped.
     fn offer(&mut self, what: Watched, missed: u64) -> bool {
         match self.events.try_send(what) {
             Ok(()) => true,

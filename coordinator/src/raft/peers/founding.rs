@@ -1,4 +1,5 @@
-//! The way of an empty coordinator into a cluster: it founds one with the others, or joins theirs.
+//! Cluster bootstrap: an empty coordinator either forms a new cluster with its peers, or joins
+//! theirs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,27 +20,27 @@ use crate::raft::opening::{OpenError, OpenLog, random};
 use crate::raft::store::Owner;
 use dagmar_storage::files;
 
-/// The file with the id of a disk, in the directory of the log. A wiped disk gets another id, and
-/// with it becomes another member: the old one may have voted.
+/// The file with the storage id, in the log directory. A wiped disk gets a new id and so becomes a
+/// new member, because the old one may have voted.
 const IDENTITY: &str = "identity";
 const BETWEEN_LOOKS: Duration = Duration::from_millis(50);
 const NOWHERE: &str = "no address in --members leads to this coordinator";
-/// Hosts that start together wait for each other only for a moment.
+/// Waiting is logged only after this delay, since hosts that start together wait briefly.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
 
 /// The next step of an empty coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     Wait(String),
-    /// All are empty, and this one is the first in the list: it founds a cluster of all.
+    /// All are empty, and this one is first in the list, so it bootstraps the cluster.
     Found(Vec<ReplicaId>),
-    /// The cluster has this member, and sends it everything.
+    /// The cluster already lists this member, and will replicate to it.
     Join(ClusterId),
-    /// The coordinator there belongs to a cluster that does not know this member.
+    /// Request admission from this coordinator, whose cluster does not list this member.
     Ask(Address),
 }
 
-/// The id of a disk without a log, which is durable before anybody hears of it.
+/// Reads or creates the storage id. It is durable before any peer learns of it.
 pub fn identity(log: &Path) -> Result<StorageId, Error> {
     let path = log.join(IDENTITY);
     let known = files::read_if_exists(&path)?
@@ -59,7 +60,7 @@ pub fn member_of(storage: StorageId) -> ReplicaId {
     ReplicaId(((storage.0 >> 64) as u64).max(1))
 }
 
-/// An empty coordinator on its way into a cluster.
+/// An empty coordinator that is looking for its cluster.
 pub struct Newcomer {
     pub log: PathBuf,
     pub storage: StorageId,
@@ -74,8 +75,8 @@ pub struct Newcomer {
 }
 
 impl Newcomer {
-    /// Waits until there is a cluster, and returns the beginning of its log. None if the process
-    /// stops before.
+    /// Waits until there is a cluster, and returns its initial log; `None` if the process is
+    /// stopped first.
     pub fn settle(self) -> Result<Option<OpenLog>, OpenError> {
         let own = self.roster.own();
         let owner = |cluster| Owner { cluster, replica: own, storage: self.storage };
@@ -115,8 +116,8 @@ impl Newcomer {
 }
 
 impl Newcomer {
-    /// Founds nothing while there is something to restore: the new cluster would write its backups
-    /// over the old ones.
+    /// Prevents a bootstrap while there is a backup to restore: the new cluster would overwrite the
+    /// old backups.
     fn respect_backups(&self, step: Step) -> Step {
         let (Step::Found(_), Some(store)) = (&step, &self.store) else { return step };
         match self.network.runtime().block_on(backup::newest(store)) {
@@ -132,8 +133,8 @@ impl Newcomer {
     }
 }
 
-/// Decides by the answers of all places. Only the first in the list founds a cluster, so that there
-/// are never two.
+/// Decides from the responses of all addresses. Only the first in the list bootstraps, so that
+/// there are never two clusters.
 fn next(own: &Greeting, places: &[Address], heard: &[(Address, Result<Greeting, String>)]) -> Step {
     let answers = heard.iter().filter_map(|(place, answer)| Some((place, answer.as_ref().ok()?)));
     let settled = answers.clone().filter_map(|(place, it)| Some((place, it, it.cluster?)));
@@ -145,7 +146,7 @@ fn next(own: &Greeting, places: &[Address], heard: &[(Address, Result<Greeting, 
     let is_found = answers.clone().any(|(_, greeting)| greeting.process == own.process);
     if let Some((place, ..)) = settled.clone().find(|(_, greeting, _)| !greeting.members.is_empty())
     {
-        // The others could not send it anything.
+        // If no listed address leads here, the others could not reach this member.
         return if is_found { Step::Ask(place.clone()) } else { Step::Wait(NOWHERE.to_owned()) };
     }
     // A member that has just joined knows nobody yet.
@@ -216,7 +217,7 @@ mod tests {
     fn a_cluster_that_one_of_them_knows_is_joined() {
         let founder = Some(greeting(1, Some(9), &[1, 2, 3]));
         check(2, &[founder.clone(), None, None], Step::Join(ClusterId(9)));
-        // The first has lost its disk: it must not found another cluster.
+        // The first has lost its disk: it must not bootstrap another cluster.
         let joining = Some(greeting(2, Some(9), &[]));
         let member = Some(greeting(3, Some(9), &[1, 2, 3]));
         let own = Some(greeting(4, None, &[]));

@@ -1,5 +1,5 @@
-//! The care of a leader for the membership: new members get a vote, and replace those whose disk is
-//! gone.
+//! Membership maintenance by the leader: promotes new members, and removes those whose disk was
+//! replaced.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ const STORE_TRIED_EVERY: Duration = Duration::from_secs(2);
 /// The file with the addresses of all members, beside the log.
 const MEMBERS: &str = "members";
 
-/// Looks after the membership for as long as the driver lives.
+/// Maintains the membership for as long as the driver lives.
 pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
     let (mut was_removed, mut compared, mut is_current) = (false, Comparison::Equal, false);
     let places = log.with_file_name(MEMBERS);
@@ -61,7 +61,7 @@ pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
         if let Some((next, why)) = fitter(&members) {
             let to = next.address.as_ref().map(tracing::field::display);
             tracing::warn!(to, "hands the leadership over, since {why}");
-            // A driver that has stopped leads nobody.
+            // A stopped driver has no leadership to transfer.
             let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
             continue;
         }
@@ -77,7 +77,7 @@ pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
                 continue;
             }
         }
-        // The next look finds what is left to do.
+        // Whatever remains is retried in the next iteration.
         for change in due(&members) {
             match Peers::change(&driver, change).await {
                 Some(Ok(())) => tracing::info!(?change, "the membership changes"),
@@ -88,8 +88,8 @@ pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
     }
 }
 
-/// Reads the addresses of the members. A file that cannot be read is as good as none: members also
-/// tell each other where they are.
+/// Loads the members' addresses. An unreadable file counts as empty, since members also exchange
+/// their addresses.
 fn recall(places: &Path) -> BTreeMap<ReplicaId, Address> {
     let text = files::read_if_exists(places).ok().flatten().unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
@@ -100,15 +100,15 @@ fn recall(places: &Path) -> BTreeMap<ReplicaId, Address> {
     text.lines().filter_map(place).collect()
 }
 
-/// Keeps the addresses for the next start. A member whose disk is gone is known by nothing else if
-/// all coordinators were restarted.
+/// Saves the addresses for the next start. After all coordinators restart, nothing else identifies
+/// a member whose disk is gone.
 fn note(places: &Path, addresses: &BTreeMap<ReplicaId, Address>) -> bool {
     let lines = addresses.iter().map(|(replica, address)| format!("{} {address}\n", replica.0));
     let written = files::replace(places, lines.collect::<String>().as_bytes());
     written.inspect_err(|error| tracing::debug!("{error}")).is_ok()
 }
 
-/// Reports a difference between the states, and stops this member if it is the one that is wrong.
+/// Reports a state divergence, and stops this member if it is the one that diverged.
 fn tell(found: Comparison, driver: &Handle) {
     match found {
         Comparison::Equal => {}
@@ -123,14 +123,14 @@ fn tell(found: Comparison, driver: &Handle) {
     }
 }
 
-/// Whether the rules in the log have this level.
+/// Whether the replicated state is at this rule level.
 async fn is_at(level: u32, driver: &Handle) -> bool {
     let driver = driver.clone();
     let look = move || driver.read(|state| state.level());
     tokio::task::spawn_blocking(look).await.is_ok_and(|found| found.is_ok_and(|it| it == level))
 }
 
-/// The member that should lead because the leader can take no runs, and the reason.
+/// A member that should take over because the leader cannot accept runs, and the reason.
 fn fitter(members: &[Seen]) -> Option<(&Seen, &str)> {
     let why = members.iter().find(|member| member.is_leader).and_then(handicap)?;
     let may_lead = |it: &&Seen| it.is_voter && it.is_reachable && handicap(it).is_none();
@@ -142,7 +142,7 @@ fn handicap(member: &Seen) -> Option<&str> {
     is_full.or(member.report.store_fault.as_deref())
 }
 
-/// Notes whether this coordinator can use the store, for as long as the process lives.
+/// Monitors whether this coordinator can use the store, for as long as the process lives.
 pub async fn watch_store(store: SharedStore, roster: Arc<Roster>) {
     loop {
         // One request that fails is no reason to move the leadership.
@@ -160,9 +160,9 @@ pub async fn watch_store(store: SharedStore, roster: Arc<Roster>) {
     }
 }
 
-/// The next step for each new member: first the old member of its address goes, then the new one
-/// gets its vote. A learner that has not answered at its address yet waits: with a vote, nobody
-/// could tell it from the old one.
+/// The next change for each learner: remove the old member at its address, then promote it. A
+/// learner that has not responded at its address waits: as a voter, it would be indistinguishable
+/// from the old member.
 fn due(members: &[Seen]) -> Vec<MembershipChange> {
     let newcomers = members.iter().filter(|member| !member.is_voter && member.is_reachable);
     let next = |newcomer: &Seen| {
@@ -215,7 +215,7 @@ mod tests {
         let (old, new) = ((3, "c3", true, false), (4, "c3", false, true));
         check(&[one, two, old, new], &[MembershipChange::Remove(ReplicaId(3))]);
         check(&[one, two, new], &[MembershipChange::Promote(ReplicaId(4))]);
-        // The disk was wiped twice, and the first new member never got its vote.
+        // The disk was wiped twice, and the first new member was never promoted.
         let newest = (5, "c3", false, true);
         check(
             &[one, two, (4, "c3", false, false), newest],
@@ -229,7 +229,7 @@ mod tests {
             ((1, "c1", true, true), (2, "c2", true, true), (3, "c3", true, false));
         check(&[one, two, old, (4, "", false, false)], &[]);
         check(&[one, two, old, (4, "c3", false, false)], &[]);
-        // One that does not answer holds up no other.
+        // An unreachable learner blocks no other.
         let (dead, new) = ((4, "c4", false, false), (5, "c5", false, true));
         check(&[one, two, dead, new], &[MembershipChange::Promote(ReplicaId(5))]);
     }

@@ -1,4 +1,4 @@
-//! The other coordinators of a cluster: who they are, and the driver's end of what they say.
+//! The other coordinators of a cluster, and the driver's connections to them.
 
 mod founding;
 mod keeper;
@@ -32,11 +32,11 @@ pub use network::Network;
 pub use roster::{Comparison, Greeting, Leader, Report, Roster, Seen};
 pub use snapshot::{cluster_of, receive};
 
-/// Messages that wait for one member; more are dropped, and consensus sends them again.
+/// Messages queued per member. More are dropped, and Raft resends them.
 const WAITING_MAX: usize = 1_024;
-/// Messages on their way into the stream.
+/// The buffer of the gRPC request stream.
 const ON_THE_WAY_MAX: usize = 16;
-/// The pause after a stream that broke.
+/// The delay before a broken stream is reopened.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// An event from or about another member.
@@ -48,9 +48,9 @@ pub enum PeerInput {
     SnapshotSent(ReplicaId, bool),
     /// A change of the membership, and where to answer.
     Change(MembershipChange, Sender<Result<Proposed, ChangeError>>),
-    /// Hands the leadership to another member.
+    /// Transfers leadership to another member.
     Transfer(ReplicaId),
-    /// Most voters made something else of the entries up to this one.
+    /// This member's state differs from the majority's at or before this index.
     Differs(LogIndex),
 }
 
@@ -72,7 +72,7 @@ pub struct Peers {
     pub cluster: ClusterId,
     streams: BTreeMap<ReplicaId, mpsc::Sender<Bytes>>,
     noted: Option<(Standing, Membership)>,
-    /// The last check that the roster has.
+    /// The last checksum passed to the roster.
     checked: Option<Check>,
 }
 
@@ -87,7 +87,7 @@ impl Peers {
         Peers { roster, network, driver, log, cluster, streams, noted: None, checked: None }
     }
 
-    /// Notes who leads, and who the members are, for the rest of the process.
+    /// Publishes the leader and the membership to the rest of the process.
     pub fn note(&mut self, standing: Standing, membership: &Membership) {
         let is_known =
             |(known, members): &(Standing, Membership)| *known == standing && members == membership;
@@ -97,7 +97,7 @@ impl Peers {
         }
     }
 
-    /// Passes on what this member made of its last entries.
+    /// Publishes this member's recent state checksums.
     pub fn compare(&mut self, checks: &VecDeque<Check>) {
         if self.checked != checks.back().copied() {
             self.checked = checks.back().copied();
@@ -105,7 +105,7 @@ impl Peers {
         }
     }
 
-    /// Sends a message, or loses it.
+    /// Sends a message, best effort.
     pub fn send(&mut self, message: Outgoing) {
         let Outgoing { to, snapshot, bytes } = message;
         if let Some(meta) = snapshot {
@@ -132,7 +132,7 @@ impl Peers {
             let stream = self.open(to);
             self.streams.insert(to, stream);
         }
-        // Consensus sends again what does not arrive.
+        // Raft resends lost messages.
         let _ = self.streams.get(&to).map(|stream| stream.try_send(bytes.into()));
     }
 
@@ -151,7 +151,7 @@ impl Peers {
     }
 }
 
-/// The messages to one member, in one stream after another.
+/// The message stream to one member, reopened whenever it breaks.
 struct Stream {
     to: ReplicaId,
     head: v1::ExchangeHead,
@@ -169,7 +169,7 @@ impl Stream {
                 return;
             }
             tokio::time::sleep(PAUSE).await;
-            // These are old; consensus knows what the other needs.
+            // These are stale, and Raft resends what the peer needs.
             while self.waiting.try_recv().is_ok() {}
         }
     }

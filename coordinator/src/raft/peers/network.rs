@@ -1,4 +1,4 @@
-//! Calls to other coordinators, each with a certificate of this one.
+//! Calls to other coordinators, authenticated with this one's certificate.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 use super::roster::{Greeting, Report, Roster};
 use crate::auth::authority::Authority;
 
-/// How often all others are greeted, before this member has a cluster and after.
+/// The interval between greetings, before and after this member has a cluster.
 const GREETS_EVERY: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 /// Connections to one coordinator for calls of clients.
 const CLIENT_LANES: usize = 16;
@@ -30,9 +30,9 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 pub struct Network {
     authority: Arc<Authority>,
     runtime: Handle,
-    /// Connections for short calls and for those of clients, each in one of the lanes.
+    /// Connections by address and lane: lane 0 for short peer calls, the rest for forwarded calls.
     channels: Mutex<BTreeMap<(Address, usize), Channel>>,
-    /// Calls of clients so far.
+    /// Counts forwarded calls.
     forwarded: AtomicUsize,
 }
 
@@ -45,9 +45,9 @@ impl Network {
         &self.runtime
     }
 
-    /// A connection for the call of a client, over which the other one has just answered: a call
-    /// that was sent cannot be sent again. Several connections take turns: each has room for some
-    /// hundred calls, and one that follows a run stays for long.
+    /// A connection for a forwarded call, probed first because a call cannot be resent. Connections
+    /// are used round-robin: each carries a few hundred calls, and calls that follow a run are
+    /// long-lived.
     pub async fn for_client(&self, address: &Address) -> Result<Channel, Error> {
         let lane = 1 + self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES;
         let channel = self.shared(address, lane)?;
@@ -70,7 +70,7 @@ impl Network {
         Ok(channel)
     }
 
-    /// A connection of its own, which no other call holds up.
+    /// A dedicated connection, which no other call can block.
     pub fn channel(&self, address: &Address) -> Result<Channel, Error> {
         // Connections are opened within the runtime.
         let _runtime = self.runtime.enter();
@@ -84,7 +84,7 @@ impl Network {
         })
     }
 
-    /// Asks the leader to make this coordinator a member. For threads outside of the runtime.
+    /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.
     pub fn ask_for_admission(&self, through: &Address, own: ReplicaId) -> Result<(), Error> {
         let mut service = PeerServiceClient::new(self.shared(through, 0)?);
         let asked = service.admit(v1::AdmitRequest { replica_id: own.0 });
@@ -99,7 +99,7 @@ impl Network {
         }
     }
 
-    /// Greets all places again and again, for as long as the process lives.
+    /// Greets all known addresses periodically, for as long as the process lives.
     pub async fn greet_all(self: Arc<Self>, roster: Arc<Roster>) {
         loop {
             let mut greetings = JoinSet::new();

@@ -13,7 +13,7 @@ use dagmar_replica::{Membership, Role};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// The part of an answer in which a coordinator tells of itself.
+/// The status that a coordinator reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Where clients and workers reach it, if other coordinators use another address.
@@ -24,7 +24,7 @@ pub struct Report {
     pub store_fault: Option<String>,
     /// The time on its clock.
     pub clock: Option<WallTime>,
-    /// The highest level of rules that its program knows.
+    /// The highest rule level that its binary supports.
     pub level: u32,
     pub checks: Vec<Check>,
 }
@@ -32,7 +32,7 @@ pub struct Report {
 /// The answer of one coordinator to a greeting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Greeting {
-    /// The random number of its process.
+    /// A random id of its process.
     pub process: u128,
     pub replica: ReplicaId,
     /// None if it belongs to no cluster yet.
@@ -42,12 +42,12 @@ pub struct Greeting {
     pub report: Report,
 }
 
-/// Everything that this process knows of the others. The log has ids only: addresses change, and
-/// each member finds them out anew.
+/// What this process knows about its peers. The log has only ids: addresses change, so each member
+/// discovers them itself.
 pub struct Roster {
     process: u128,
     own: ReplicaId,
-    /// The highest level of rules that this program knows.
+    /// The highest rule level that this binary supports.
     level: u32,
     known: Mutex<Known>,
     /// Whether this member knows a leader.
@@ -63,12 +63,12 @@ struct Known {
     leader: Option<ReplicaId>,
     /// Since when this member leads.
     leads_since: Option<Instant>,
-    /// All places of coordinators, each with its last answer, or the reason why there was none.
+    /// The last response or error from each coordinator address.
     heard: BTreeMap<Address, Result<Greeting, String>>,
     addresses: BTreeMap<ReplicaId, Address>,
-    /// The highest level that each member has named.
+    /// The highest rule level that each member has reported.
     levels: BTreeMap<ReplicaId, u32>,
-    /// Hashes of what this member made of its last entries.
+    /// This member's recent state checksums.
     checks: Vec<Check>,
     /// Why this member cannot use the shared store.
     store_fault: Option<String>,
@@ -86,13 +86,13 @@ impl Known {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
     Equal,
-    /// Some voter made something else of the entries up to this one, and no majority decides.
+    /// The voters' states differ at or before this index, and there is no majority.
     Differ(LogIndex),
     /// Most voters agree with each other, and not with this member.
     WrongHere(LogIndex),
 }
 
-/// The coordinator to which a call belongs.
+/// Where leader-only calls must go.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leader {
     LiveRuns,
@@ -100,16 +100,16 @@ pub enum Leader {
     Unknown,
 }
 
-/// A coordinator as people see it.
+/// The status of a member, as seen from this coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
     pub replica: ReplicaId,
     pub address: Option<Address>,
     pub is_leader: bool,
     pub is_voter: bool,
-    /// Whether it was the one that answered at its address, when that was last greeted.
+    /// Whether this member answered the last greeting sent to its address.
     pub is_reachable: bool,
-    /// As in its last answer.
+    /// From its last response.
     pub report: Report,
 }
 
@@ -129,12 +129,12 @@ impl Roster {
         self.lock().cluster
     }
 
-    /// Notes that this member belongs to a cluster now.
+    /// Records the cluster that this member now belongs to.
     pub fn belongs_to(&self, cluster: ClusterId) {
         self.lock().cluster = Some(cluster);
     }
 
-    /// Notes the membership and the role of this member, as its log has them.
+    /// Records the membership and this member's role.
     pub fn stands(&self, role: Role, membership: &Membership) {
         let mut known = self.lock();
         known.membership = membership.clone();
@@ -152,17 +152,17 @@ impl Roster {
         self.is_led.send_if_modified(|before| std::mem::replace(before, is_led) != is_led);
     }
 
-    /// Returns when this member has known no leader for so long.
+    /// Returns once this member has been without a leader for `most`.
     pub async fn misses_leader(&self, most: Duration) {
         let mut is_led = self.is_led.subscribe();
-        // The sender lives as long as this roster, so there is always an answer.
+        // The sender lives as long as this roster, so waiting cannot fail.
         while is_led.wait_for(|is_led| !is_led).await.is_ok()
             && timeout(most, is_led.wait_for(|is_led| *is_led)).await.is_ok()
         {}
     }
 
-    /// The highest levels of rules that this program and all members know. A member that has not
-    /// named any has at least the version before this one.
+    /// The highest rule levels supported by this binary and by all members. A member that has
+    /// reported none is assumed to run the previous version.
     pub fn levels(&self) -> Levels {
         let known = self.lock();
         let members = known.membership.voters.iter().chain(&known.membership.learners);
@@ -171,12 +171,12 @@ impl Roster {
         Levels { own: self.level, common: levels.fold(self.level, u32::min) }
     }
 
-    /// Notes what this member made of its last entries.
+    /// Records this member's recent state checksums.
     pub fn made(&self, checks: Vec<Check>) {
         self.lock().checks = checks;
     }
 
-    /// Compares what the voters made of the same entries.
+    /// Compares the voters' checksums at the same indexes.
     pub fn comparison(&self) -> Comparison {
         let known = self.lock();
         let voters = &known.membership.voters;
@@ -209,7 +209,7 @@ impl Roster {
         self.lock().store_fault = why;
     }
 
-    /// The latest time that has come on the clocks of most voters; None if too few have answered.
+    /// The latest time that a majority of voters' clocks has reached; `None` if too few responded.
     pub fn agreed_time(&self) -> Option<WallTime> {
         let voters = self.members().into_iter().filter(|member| member.is_voter);
         let mut clocks: Vec<_> = voters.map(|voter| voter.report.clock).collect();
@@ -221,7 +221,7 @@ impl Roster {
         self.lock().leads_since
     }
 
-    /// Notes the answer from one place.
+    /// Records the response from one address.
     pub fn hears(&self, place: &Address, answer: Result<Greeting, String>) {
         let mut known = self.lock();
         if let Ok(greeting) = &answer {
@@ -236,11 +236,11 @@ impl Roster {
         known.heard.insert(place.clone(), answer);
     }
 
-    /// Notes the address of a member that has not answered there yet.
+    /// Records the address of a member that has not responded there yet.
     pub fn learn(&self, replica: ReplicaId, address: Address) {
         let mut known = self.lock();
         known.learn(replica, &address);
-        // The member itself says so.
+        // The member's own claim overrides any known address.
         known.addresses.insert(replica, address);
     }
 
@@ -251,7 +251,7 @@ impl Roster {
         members.map(|(replica, address)| (*replica, address.clone())).collect()
     }
 
-    /// Notes where members were before this process began. News since then counts more.
+    /// Adds the addresses saved by an earlier process. Newer information takes precedence.
     pub fn recall(&self, addresses: impl IntoIterator<Item = (ReplicaId, Address)>) {
         let mut known = self.lock();
         addresses.into_iter().for_each(|(replica, address)| known.learn(replica, &address));
@@ -266,7 +266,7 @@ impl Roster {
         known.heard.iter().find(|(_, answer)| is_own(answer)).map(|(place, _)| place.clone())
     }
 
-    /// The last answer of each place.
+    /// The last response from each address.
     pub fn heard(&self) -> Vec<(Address, Result<Greeting, String>)> {
         self.lock().heard.clone().into_iter().collect()
     }
@@ -298,7 +298,7 @@ impl Roster {
         Greeting { process, replica, cluster, members, report }
     }
 
-    /// Whether this was a member, and all others that answer know nothing of it.
+    /// Whether this member was removed, according to its own log or to all peers that respond.
     pub fn is_removed(&self) -> bool {
         let known = self.lock();
         if !known.membership.contains(self.own) {

@@ -22,13 +22,13 @@ use super::{Network, ReceivedSnapshot, Roster};
 use crate::raft::replay;
 use crate::raft::store::{CHUNK_BYTES_MAX, LocalSnapshots, SnapshotStore};
 
-/// The way back to the sender of a snapshot.
+/// The response channel to the sender of a snapshot.
 pub type Answers = mpsc::Sender<Result<v1::StoreSnapshotResponse, Status>>;
 
 /// Chunks that are read ahead of the network.
 const CHUNKS_AHEAD_MAX: usize = 4;
 
-/// A snapshot on its way to another member.
+/// An outgoing snapshot transfer.
 pub struct Sending {
     pub network: Arc<Network>,
     pub roster: Arc<Roster>,
@@ -50,7 +50,7 @@ impl Sending {
             announcement: self.announcement.clone(),
             ..<_>::default()
         };
-        // The channel has room for this message, and its receiver is right here.
+        // Cannot fail: the channel is empty and its receiver is alive.
         let _ = pieces.try_send(first);
         let mut service = PeerServiceClient::new(channel);
         let answers = service.store_snapshot(ReceiverStream::new(stream)).await;
@@ -89,7 +89,7 @@ impl Sending {
             }
         };
         if self.meta.index == BOOTSTRAP.0 {
-            // A new cluster begins with an empty state, of which there is no file.
+            // A new cluster starts with an empty state, which has no snapshot file.
             let mut state = State::new();
             let mut each = |chunk: &[u8]| each(chunk).map_err(io::Error::other);
             state.freeze().write(&mut each).map_err(|error| error.to_string())?;
@@ -108,8 +108,8 @@ pub fn cluster_of(head: &v1::ExchangeHead) -> Option<ClusterId> {
     Some(ClusterId(u128::from_be_bytes(id)))
 }
 
-/// Makes a snapshot durable beside the log, and restores its state. Tells its sender first which
-/// chunks are there already. For threads that may block.
+/// Stores a snapshot durably beside the log, and restores its state. First tells the sender which
+/// chunks already exist. Blocks the thread.
 pub fn receive(
     log: &Path,
     first: v1::StoreSnapshotRequest,

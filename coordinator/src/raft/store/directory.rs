@@ -11,7 +11,7 @@ pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
         .map_err(StoreError::io("fsync", directory))
 }
 
-/// Makes the name of a directory durable, which stands in the directory above it.
+/// Makes a directory's own entry durable by syncing its parent.
 pub(super) fn sync_name(directory: &Path) -> Result<(), StoreError> {
     let above = directory.parent().filter(|above| !above.as_os_str().is_empty());
     above.map_or(Ok(()), sync)

@@ -1,4 +1,4 @@
-//! The errors of a store, each with what to do about it.
+//! Store errors, each with advice for the operator.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,8 +26,8 @@ pub enum StoreError {
     NotHeld { asked: u64, held: u64 },
 }
 
-/// The advice for a damaged log. Repairing a part of it is no option: the rest would forget what
-/// was promised.
+/// The advice for a damaged log. A partial repair is unsafe: the replica would forget what it has
+/// acknowledged.
 const RESTORE: &str = "keep a copy of the directory; then restore it from a backup, or, where \
     other replicas are alive, remove this one and add a new one with an empty directory";
 

@@ -1,4 +1,4 @@
-//! The file beneath redb, which closing leaves as the last commit did.
+//! The file backend for redb. Closing it leaves the file as of the last commit.
 
 use std::fs::File;
 use std::io;
@@ -16,8 +16,8 @@ use redb::StorageBackend;
 #[derive(Clone, Debug)]
 pub(super) struct LogBytes {
     file: Arc<File>,
-    /// Whether the file has no name yet. Nothing can have been acknowledged before it has one, so
-    /// its fsyncs are put off until then.
+    /// Whether the file still has its temporary name. Nothing is acknowledged before it is renamed,
+    /// so fsyncs are deferred until then.
     unborn: Arc<AtomicBool>,
     closed: Arc<AtomicBool>,
     /// The operations on the file, for tests that replay part of them.

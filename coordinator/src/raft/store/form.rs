@@ -1,7 +1,7 @@
-//! The stored forms of the log, its snapshots and its watermark; no other file knows them.
+//! The on-disk formats of the log, its snapshots and its watermark. No other file knows them.
 //!
-//! Numbers are little-endian. A version that was ever written is frozen: a change is a new version
-//! beside it, and the golden bytes below stay.
+//! Numbers are little-endian. A version is frozen once it has been written: a change adds a new
+//! version, and the golden bytes below stay.
 
 use bytes::Bytes;
 use dagmar_common::envelope::{self, EnvelopeError, Kind};
@@ -25,7 +25,7 @@ pub struct Owner {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LogState {
     pub(super) hard_state: HardState,
-    /// The number of writes so far; unlike an index it never goes back.
+    /// The number of writes so far. Unlike an index, it never decreases.
     pub(super) sequence: u64,
     /// The log holds all entries from `first` to `last`, or it is damaged. `last` before `first`
     /// means none.
@@ -33,7 +33,7 @@ pub(super) struct LogState {
     pub(super) last: LogIndex,
 }
 
-/// The owner of a log, and the snapshot on which the log stands.
+/// The owner of a log, and its base snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Foundation {
     pub(super) owner: Owner,
@@ -72,8 +72,7 @@ pub(super) trait Form: Sized {
     fn opened(bytes: &[u8]) -> Result<Self, EnvelopeError> {
         let (_, body) = envelope::open(Self::KIND, VERSION, bytes)?;
         let mut reader = Reader(body);
-        // The envelope is intact and the body is not: a program changed the form without raising
-        // the version.
+        // A valid envelope with an invalid body: the format changed without a version bump.
         Self::read(&mut reader).filter(|_| reader.0.is_empty()).ok_or(EnvelopeError::Foreign)
     }
 }

@@ -41,7 +41,7 @@ pub struct Looked {
 }
 
 impl LocalStore {
-    /// The file that says how far the log in `directory` has come.
+    /// The path of the watermark file of the log in `directory`.
     pub fn watermark(directory: &Path) -> std::path::PathBuf {
         directory.join(super::watermark::NAME)
     }
@@ -58,8 +58,8 @@ impl LocalStore {
         if directory.join(super::log::NAME).exists() {
             return Err(StoreError::Exists { path: directory.into() });
         }
-        // The watermark comes before the log has its name, since a log without a watermark counts
-        // as damaged.
+        // Create the watermark before the log is renamed into place, since a log without a
+        // watermark counts as damaged.
         let start = Watermark { storage: owner.storage, sequence: 0, last: base.index };
         let mut watermark = WatermarkFile::create(directory, start)?;
         let foundation = Foundation { owner, base: base.clone() };
@@ -101,8 +101,8 @@ impl LocalStore {
         let found = contents.entries.len();
         let (recovered, has_snapshot) = together(directory, contents, newest)?;
         if recovered.entries.len() < found || log.state().last < recovered.base.index {
-            // The process died after a leader's snapshot was durable and before the log stood on
-            // it.
+            // The process died after a leader's snapshot was durable, but before the log was
+            // rebased.
             let (snapshot, hard_state) = (Some(recovered.base.clone()), recovered.hard_state);
             let install =
                 Persist { token: Token::UNSOLICITED, snapshot, entries: vec![], hard_state };
@@ -113,7 +113,7 @@ impl LocalStore {
         Ok(Opened { store, snapshots, owner, recovered, has_snapshot })
     }
 
-    /// Reads a store without changing it, beside other readers; the lock is released on return.
+    /// Reads a store under a shared lock, without changing it. The lock is released on return.
     pub fn look(directory: &Path) -> Result<Looked, StoreError> {
         if !directory.join(super::log::NAME).exists() {
             return Err(StoreError::NoLog { path: directory.into() });

@@ -1,5 +1,5 @@
-//! The lock on a store's directory: one owner at a time, whose pid is known to others; readers
-//! share it.
+//! The lock on a store's directory: exclusive for the owner, whose pid is recorded, and shared for
+//! readers.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -13,7 +13,7 @@ use super::error::StoreError;
 
 const NAME: &str = "lock";
 /// How long to wait for a lock. A process killed a moment ago may not be gone yet, and a child
-/// shares its parent's files until it has begun.
+/// shares its parent's files until it execs.
 const PATIENCE: Duration = Duration::from_millis(200);
 const BETWEEN_TRIES: Duration = Duration::from_millis(5);
 

@@ -89,7 +89,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Gives a new file the name of the log.
+    /// Renames a new file into place as the log.
     fn named(self, directory: &Path) -> Result<Self, StoreError> {
         let unborn = directory.join(UNBORN);
         // 1. The bytes, 2. the name, 3. the directory with the name: durable in this order.
@@ -259,7 +259,7 @@ fn start(bytes: impl StorageBackend, path: &Path) -> Result<Database, StoreError
     builder.create_with_backend(bytes).map_err(|error| engine(path, error))
 }
 
-/// Refuses an empty file, in which redb would begin a new log.
+/// Rejects an empty file, in which redb would create a new database.
 fn refuse_nothing(path: &Path, length: u64) -> Result<(), StoreError> {
     if length == 0 { Err(StoreError::corrupt(path, "it is empty")) } else { Ok(()) }
 }

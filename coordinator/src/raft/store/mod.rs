@@ -26,7 +26,7 @@ use dagmar_replica::durable::EntryKind;
 use dagmar_replica::{LogEntry, Persist, Recovered, SnapshotMeta, Token};
 
 /// The log of one replica. After its first error a store refuses everything: whether that write is
-/// durable is not known, and asking the disk again can get a lie for an answer.
+/// durable is unknown, and a repeated fsync may falsely report success.
 pub trait Store: Send {
     /// Writes everything in one transaction; durable when this returns.
     fn persist(&mut self, persist: &Persist) -> Result<(), StoreError>;
@@ -48,7 +48,7 @@ pub trait SnapshotStore: Send {
         chunks: &mut dyn Iterator<Item = Vec<u8>>,
     ) -> Result<(), StoreError>;
 
-    /// Passes each chunk to `each`, in order. The chunks count only if this returns without error.
+    /// Passes each chunk to `each`, in order. The chunks are valid only if this returns `Ok`.
     fn load(
         &self,
         meta: &SnapshotMeta,

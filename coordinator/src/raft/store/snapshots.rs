@@ -1,8 +1,8 @@
-//! Snapshots as files: chunks in envelopes, the head last, two of them kept.
+//! Snapshot files. The latest two are kept.
 //!
-//! A file is chunks, then the head, then the head's length in eight bytes. Its name tells its
-//! position in the log, and is given only when everything is durable: a file with such a name that
-//! cannot be read is damaged, never unfinished.
+//! A file consists of chunks in envelopes, then the head, then the head's length in eight bytes. It
+//! gets its name, which encodes its log position, only once it is durable. An unreadable file with
+//! such a name is therefore damaged, never unfinished.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -74,8 +74,8 @@ impl LocalSnapshots {
         self.begin(meta, false)?.finish(chunks)
     }
 
-    /// Begins a snapshot. If `goes_on`, the whole chunks of an earlier beginning in this process
-    /// stay.
+    /// Starts a snapshot. With `goes_on`, keeps the complete chunks of an earlier attempt in this
+    /// process.
     pub fn begin(&self, meta: &SnapshotMeta, goes_on: bool) -> Result<Unfinished<'_>, StoreError> {
         let is_first = !self.directory.exists();
         std::fs::create_dir_all(&self.directory)
@@ -100,7 +100,7 @@ impl LocalSnapshots {
         Ok(begun)
     }
 
-    /// Removes all but the last snapshots.
+    /// Removes all but the latest snapshots.
     fn remove_old(&self) -> Result<(), StoreError> {
         let places = self.places()?;
         for place in places.iter().take(places.len().saturating_sub(KEPT)) {
@@ -116,7 +116,6 @@ impl LocalSnapshots {
         Ok(())
     }
 
-    /// The file of a snapshot.
     pub fn file(&self, meta: &SnapshotMeta) -> PathBuf {
         self.path((meta.index, meta.term))
     }
@@ -168,19 +167,19 @@ pub struct Unfinished<'a> {
     snapshots: &'a LocalSnapshots,
     path: PathBuf,
     file: File,
-    /// Counts the chunks that are there.
+    /// Covers the chunks written so far.
     head: SnapshotHead,
     /// Whether the directory is new.
     is_first: bool,
 }
 
 impl Unfinished<'_> {
-    /// The number of chunks that are there already.
+    /// The number of chunks already written.
     pub fn chunks(&self) -> u32 {
         self.head.chunks
     }
 
-    /// Counts the chunks of an earlier beginning, and cuts off the rest.
+    /// Counts the complete chunks of an earlier attempt, and truncates the rest.
     fn find_whole_chunks(&mut self) -> io::Result<()> {
         let (mut whole, mut sealed) = (0, Vec::new());
         let mut reader = BufReader::with_capacity(1 << 16, &self.file);
@@ -194,7 +193,7 @@ impl Unfinished<'_> {
         self.file.seek(SeekFrom::Start(whole)).map(|_| ())
     }
 
-    /// Writes the other chunks; the snapshot is durable when this returns.
+    /// Writes the remaining chunks. The snapshot is durable when this returns.
     pub fn finish(
         mut self,
         chunks: &mut dyn Iterator<Item = io::Result<Vec<u8>>>,
@@ -258,8 +257,7 @@ impl SnapshotStore for LocalSnapshots {
     }
 }
 
-/// Reads the chunks of a snapshot's file, wherever it is. They count only if this returns without
-/// error.
+/// Reads the chunks of a snapshot file at any path. They are valid only if this returns `Ok`.
 pub fn read_file(
     path: &Path,
     each: &mut dyn FnMut(&[u8]) -> Result<(), String>,
@@ -308,7 +306,7 @@ fn head_of(file: &File, path: &Path) -> Result<(SnapshotHead, u64), StoreError> 
     Ok((head, start))
 }
 
-/// The digest is a chain, so that the order counts and nothing is held in memory.
+/// The digest is chained, so that it depends on the order and needs no buffering.
 fn add(head: &mut SnapshotHead, chunk: &[u8]) {
     head.chunks += 1;
     head.bytes += chunk.len() as u64;
