@@ -1,4 +1,4 @@
-//! How long a replica takes to come back with a million nodes and 64 MiB of log behind them.
+//! Measures the restart time of a replica with a million-node snapshot and 64 MiB of log after it.
 //!
 //! `cargo run --release -p dagmar-coordinator --example restart -- DIRECTORY`
 
@@ -32,7 +32,7 @@ const WORKER: WorkerId = WorkerId(1);
 const NODES: u32 = 1_000_000;
 const LAYER: u32 = 1_000;
 const LOG_BYTES: usize = 64 << 20;
-/// Entries that one transaction of the store holds here; nobody waits for them.
+/// Entries per transaction. Commit latency does not matter here.
 const ENTRIES: usize = 64;
 const RESTARTS: usize = 3;
 
@@ -77,13 +77,13 @@ fn measure(directory: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// On a processor, by all threads: the machine may be busy.
+/// CPU time of all threads, which is meaningful even on a busy machine.
 fn cpu() -> Duration {
     let now = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-/// Writes the snapshot and the log behind it.
+/// Writes the snapshot and the log after it.
 fn write(directory: &Path) -> anyhow::Result<()> {
     let (mut log, mut snapshots) = Log::begin(directory)?;
     log.submit(1)?;
@@ -119,7 +119,7 @@ fn write(directory: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A leader and its log, without the agreement between them.
+/// A leader's state and log, without Raft.
 struct Log {
     store: LocalStore,
     base: SnapshotMeta,
@@ -159,7 +159,7 @@ impl Log {
         Ok(self.store.persist(&persist)?)
     }
 
-    /// A run of [`NODES`] no-ops in layers, staged and begun.
+    /// Stages and starts a run of [`NODES`] no-ops in layers.
     fn submit(&mut self, number: u32) -> anyhow::Result<()> {
         let bytes = graph::encode(&layers(number));
         let (part, digest, total) = (StagedPart::Graph, Digest::of(&bytes), bytes.len() as u64);
@@ -185,7 +185,7 @@ impl Log {
         Ok(())
     }
 
-    /// All that was started ends well; false if nothing was.
+    /// Reports success for all started trials; false if there were none.
     fn hop(&mut self) -> anyhow::Result<bool> {
         let starts = self.out.effects.iter().filter_map(|effect| match effect {
             Effect::Start { fence, .. } => Some(outcome(*fence)),

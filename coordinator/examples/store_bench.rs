@@ -35,7 +35,7 @@ fn measure(directory: &Path, commits: usize) -> anyhow::Result<()> {
     for bytes in [512, 64 << 10] {
         let data = vec![7; bytes];
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-        // In turn, so that whatever else the machine does falls on both.
+        // Alternate, so that other load on the machine affects both equally.
         for _ in 0..commits {
             let persist = propose(&mut replica, &data)?;
             ours.push(timed(|| store.persist(&persist))?);

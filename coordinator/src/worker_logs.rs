@@ -1,4 +1,4 @@
-//! The output of tasks on worker daemons: their log segments, byte for byte, a directory a worker.
+//! Task output from worker daemons: exact copies of their log segments, in a directory per worker.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -21,22 +21,21 @@ use dagmar_daemon::clock;
 use dagmar_runs::logs::{LiveOutput, Logs};
 use dagmar_storage::files;
 
-/// The file that names a worker's removed segments.
+/// The file that lists a worker's removed segments.
 const REMOVED: &str = "removed";
-/// The file with the number of the last removal that a worker has followed.
+/// The file with the number of the last removal that a worker has applied.
 const FOLLOWED: &str = "followed";
 /// How long a reader waits for output that its worker has written and not yet sent.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(2);
-/// Attempts whose chunks are remembered for followers; the oldest are forgotten first, and are
-/// then searched for.
+/// The size of the in-memory index of attempts. The oldest are evicted, and then found by search.
 const ATTEMPTS_MAX: usize = 100_000;
-/// About how much one look at a running attempt returns.
+/// The approximate size of one read from a running attempt.
 const PIECE_BYTES: u64 = 64 << 10;
 
-/// The segments of all workers, and where the attempts of late lie in them.
+/// The segments of all workers, and an index of recent attempts in them.
 pub struct WorkerLogs {
     root: PathBuf,
-    /// Tells workers what they have to remove.
+    /// Tombstones that tell workers what to delete.
     pub notices: Notices,
     inner: Mutex<Inner>,
     grown: Condvar,
@@ -44,15 +43,15 @@ pub struct WorkerLogs {
 
 #[derive(Default)]
 struct Inner {
-    /// The bytes of each segment in whole chunks. A file may have more after a crash.
+    /// The length of each segment's complete chunks. A file may be longer after a crash.
     lengths: HashMap<(WorkerId, u32), u64>,
-    /// For each attempt its segment and chunks.
+    /// The segment and chunks of each attempt.
     attempts: BTreeMap<Fence, Chunks>,
-    /// Why workers cannot start steps, or cannot store their files, at the moment.
+    /// Why workers currently cannot start steps or store their files.
     faults: BTreeMap<WorkerId, String>,
-    /// Attempts of removed runs, whose output may still be on its way.
+    /// Attempts of removed runs, whose output may still be in transit.
     blanked: BTreeSet<Fence>,
-    /// Older output is that of runs that were removed for their age.
+    /// Older output belongs to expired runs.
     horizon: Option<WallTime>,
 }
 
@@ -70,8 +69,8 @@ impl WorkerLogs {
         Ok(WorkerLogs { root: root.to_owned(), notices, inner, grown })
     }
 
-    /// The length of each segment of one worker. The first look after a start reads the segments,
-    /// so that followers find what was written before.
+    /// The length of each segment of one worker. The first call after a start indexes the segments,
+    /// so that followers find earlier output.
     pub fn stored(&self, worker: WorkerId) -> Result<Vec<(u32, u64)>, Error> {
         let directory = self.directory(worker);
         let fault = |error| Error::storage("read", &directory, &error);
@@ -84,8 +83,8 @@ impl WorkerLogs {
         Ok(stored)
     }
 
-    /// Adds whole chunks behind what is there, and returns the segment's new length. Bytes from
-    /// beyond the end are refused: the worker starts again from what is stored.
+    /// Appends complete chunks, and returns the segment's new length. An offset beyond the end is
+    /// rejected, and the worker resumes from what is stored.
     pub fn append(
         &self,
         worker: WorkerId,
@@ -98,7 +97,7 @@ impl WorkerLogs {
         let mut inner = self.lock();
         let length = if path.exists() { inner.length(&directory, worker, number)? } else { 0 };
         if offset < length {
-            // The same bytes have come directly, and through another coordinator.
+            // A duplicate: the same bytes arrived directly and through another coordinator.
             return Ok(length);
         }
         if offset != length {
@@ -128,7 +127,7 @@ impl WorkerLogs {
         Ok(length)
     }
 
-    /// Notes why a worker cannot work; empty: it can.
+    /// Records why a worker cannot work. An empty string clears the fault.
     pub fn note_fault(&self, worker: WorkerId, why: String) {
         let faults = &mut self.lock().faults;
         match why.is_empty() {
@@ -137,8 +136,8 @@ impl WorkerLogs {
         };
     }
 
-    /// Removes segments that were last written before `time`. Their lengths are noted, or a worker
-    /// that still has them would send them again.
+    /// Removes segments last written before `time`. Their lengths are recorded, or a worker that
+    /// still has them would send them again.
     pub fn remove_before(&self, time: WallTime) -> Result<(), Error> {
         self.lock().horizon = Some(time);
         self.notices.announce();
@@ -161,8 +160,8 @@ impl WorkerLogs {
         Ok(())
     }
 
-    /// Blanks the output of attempts for good. Segments that were last written before `since` have
-    /// none of it.
+    /// Permanently redacts the output of attempts. Segments last written before `since` are
+    /// skipped.
     pub fn blank(&self, attempts: &BTreeSet<Fence>, since: SystemTime) -> Result<(), Error> {
         let fault = |error| Error::storage("clean up", &self.root, &error);
         {
@@ -175,7 +174,7 @@ impl WorkerLogs {
         for worker in fs::read_dir(&self.root).map_err(fault)? {
             let directory = worker.map_err(fault)?.path();
             for number in segments_in(&directory).map_err(fault)? {
-                // No worker adds to the segment meanwhile.
+                // Keeps workers from appending to the segment meanwhile.
                 let _inner = self.lock();
                 let blanked = dagmar_storage::segments::redact(&directory, number, attempts, since);
                 blanked.map_err(|error| unreadable(&directory, &error))?;
@@ -189,7 +188,7 @@ impl WorkerLogs {
         self.lock().horizon
     }
 
-    /// The next removal that a worker has to follow; `done` is the last one that it has followed.
+    /// The next removal that a worker must apply; `done` is the last one that it has applied.
     pub fn next_removal(
         &self,
         worker: WorkerId,
@@ -213,7 +212,7 @@ impl WorkerLogs {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Every change is whole before anything can panic.
+        // Every change is complete before anything can panic.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -239,7 +238,7 @@ impl Logs for WorkerLogs {
         };
         let directory = self.directory(worker);
         let read = if place.is_cut() {
-            // The worker was lost before it could say where the output lies.
+            // The worker was lost before it could report the output's location.
             dagmar_storage::segments::search(&directory, place.fence, visit)
         } else {
             dagmar_storage::segments::read(&directory, place.fence, place, visit)
@@ -247,7 +246,7 @@ impl Logs for WorkerLogs {
         read.map_err(|error| unreadable(&directory, &error))
     }
 
-    /// Running attempts that have written nothing are there too: their output may come any moment.
+    /// A running attempt without output still counts as present: its output may arrive any moment.
     fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
         let mut live = LiveOutput { pieces: Vec::new(), next: from };
         let (worker, segment, ranges) = match self.lock().attempts.get(&fence) {
@@ -277,8 +276,7 @@ impl Logs for WorkerLogs {
 }
 
 impl WorkerLogs {
-    /// Reads the output of an attempt if that needs no waiting and no search through segments; else
-    /// false.
+    /// Reads an attempt's output without waiting or scanning segments. Returns false if it cannot.
     pub fn read_at_hand(
         &self,
         place: &LogPlace,
@@ -297,8 +295,8 @@ impl WorkerLogs {
         }
     }
 
-    /// The worker whose segments hold an attempt's output. Waits shortly for output that its
-    /// outcome has overtaken.
+    /// The worker whose segments hold an attempt's output. Waits briefly, since the outcome may
+    /// arrive before the output.
     fn worker_of(&self, place: &LogPlace) -> Result<Option<WorkerId>, Error> {
         let known = self.lock().worker_of(place);
         if let Some(worker) = known {
@@ -314,7 +312,7 @@ impl WorkerLogs {
         Ok(inner.worker_of(place))
     }
 
-    /// Looks through all workers: the chunk at a place carries the fence of its attempt.
+    /// Searches all workers. Each chunk carries the fence of its attempt.
     fn search(&self, place: &LogPlace) -> Result<Option<WorkerId>, Error> {
         let fault = |error| Error::storage("read", &self.root, &error);
         for entry in fs::read_dir(&self.root).map_err(fault)? {
@@ -365,7 +363,7 @@ impl Inner {
         }
     }
 
-    /// The worker of an attempt and the place of its chunks, also if no outcome has named one.
+    /// An attempt's worker and the location of its chunks, even if no outcome has reported one.
     fn find(&self, place: &LogPlace) -> Option<(WorkerId, LogPlace)> {
         let worker = self.worker_of(place)?;
         let Chunks { segment, ranges, .. } = self.attempts.get(&place.fence)?;
@@ -393,7 +391,7 @@ fn removed(directory: &Path) -> Result<Vec<(u32, u64)>, Error> {
     Ok(text.lines().filter_map(segment).collect())
 }
 
-/// Writes behind the whole chunks of a segment; a torn one from before a crash is cut off.
+/// Writes after a segment's complete chunks, truncating one that a crash has torn.
 fn write_at(path: &Path, offset: u64, bytes: &[u8]) -> std::io::Result<()> {
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
     file.set_len(offset)?;

@@ -61,7 +61,7 @@ impl Links for NoWorkers {
     }
 }
 
-/// Starts a coordinator whose state remembers so many runs, which have no archive any more.
+/// Starts a coordinator whose state remembers `earlier_runs` runs that have no archive any more.
 fn coordinator(data: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
     let mut log = OpenLog::open_or_begin(&data.join("log"))?;
     for number in 0..earlier_runs {
@@ -95,7 +95,7 @@ fn submission(number: u128, step: &str) -> Command {
     })
 }
 
-/// The least that one of several runs allocates; others may pay for the growth of a table.
+/// The minimum that one of several runs allocates; the others may pay for a table's growth.
 fn bytes_of_a_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<usize> {
     let data = tempfile::tempdir()?;
     let coordinator = coordinator(data.path(), earlier_runs)?;

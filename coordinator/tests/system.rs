@@ -1,4 +1,5 @@
-//! Snapshots under `strace`: durable before they get their names, and before the log is cut.
+//! Checks with `strace` that snapshots are durable before they are renamed and the log is
+//! truncated.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Client of runs elsewhere: of another process, over its socket, or of a coordinator.
+//! The client of a coordinator, or of the socket of the process that owns a local run.
 
 mod access;
 mod cluster;
@@ -44,7 +44,7 @@ use dagmar_storage::CodeManifest;
 use super::socket::Address;
 use follow::{Changes, Output};
 
-/// Largest accepted answer.
+/// The largest accepted response.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// Messages buffered for a slow reader of a stream.
 const WAITING_MAX: usize = 1_024;
@@ -52,7 +52,7 @@ const WAITING_MAX: usize = 1_024;
 const PATIENCE: Duration = Duration::from_secs(2);
 const BETWEEN_TRIES: Duration = Duration::from_millis(20);
 
-/// Time limit of a query. Owners answer from memory, so a slower one hangs.
+/// Time limit of a query. Owners answer from memory, so one that takes longer is hung.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 /// Time limit of a submission: a graph of a million steps takes a while to verify.
 const SUBMITTED_WITHIN: Duration = Duration::from_secs(300);
@@ -62,7 +62,7 @@ const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time limit of a removal, for which the coordinator may have to read all of its archives.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// How often a request is repeated while the coordinator is away: for some five seconds.
+/// How many times a request is retried while the coordinator is unreachable: about five seconds.
 const REPEATS: usize = 6;
 
 /// A connection to the owner of a live run, or to a coordinator.
@@ -75,7 +75,7 @@ pub struct Client {
     notices: Notices,
 }
 
-/// The server of a request, for the error if there is no answer.
+/// The server and time limit of requests, for error messages.
 #[derive(Clone)]
 struct Request {
     server: Server,
@@ -115,7 +115,7 @@ impl Client {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Connects to the leader anew, for this client and all its clones. Else all stays as it is.
+    /// Reconnects this client and its clones to the leader. On failure, keeps the old connection.
     fn connect_anew(&self) {
         let Server::Coordinator(places, credentials) = &self.asked.server else { return };
         if let Ok(connection) = self.runtime.block_on(open(places, credentials)) {
@@ -207,7 +207,7 @@ impl Client {
 async fn open(places: &Places, credentials: &Credentials) -> Result<Connection, Error> {
     match places.all().len() {
         1 => connection::connect(places, credentials).await,
-        // One of them may be cut off from the others.
+        // One of several coordinators may be cut off from the others.
         _ => connection::connect_to_leader(places, credentials).await,
     }
 }
@@ -216,7 +216,7 @@ impl Request {
     /// Converts a status; a broken connection means that the server has gone.
     fn told(&self, status: &tonic::Status) -> Error {
         let error = from_status(status);
-        // The disk of a coordinator may have failed. The others go on.
+        // A coordinator's disk may have failed while the others continue.
         let has_stopped =
             matches!(self.server, Server::Coordinator(..)) && error.code == Code::Interrupted;
         if !is_broken(status) && !has_stopped {
@@ -312,7 +312,7 @@ impl Client {
             reason: reason.to_owned(),
             goes_on,
         };
-        // The coordinator knows the request again.
+        // Safe to retry: the coordinator recognizes the request id.
         let cancelled = self.ask_patiently(REPEATS, || {
             let request = request.clone();
             self.ask(|mut service| async move { service.cancel_run(request).await })
@@ -357,7 +357,7 @@ impl RunService for Client {
             Some(Reuse::Transferred(steps)) => message.transferred = Some(steps.into()),
             None => {}
         }
-        // The coordinator recognizes the request id, so a repeat makes no second run.
+        // The coordinator recognizes the request id, so a retry creates no second run.
         let v1::SubmitResponse { run_id, warnings, plan } = self.ask_patiently(REPEATS, || {
             let message = message.clone();
             let submit =

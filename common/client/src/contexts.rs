@@ -9,8 +9,7 @@ use dagmar_common::member::is_name;
 
 const EXTENSION: &str = "pem";
 
-/// The cluster that a text means, by its name or by addresses of coordinators, and what to show to
-/// it.
+/// Resolves a context name or a list of coordinator addresses to a cluster and its credentials.
 pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credentials), Error> {
     let directory = directory()?;
     if is_name(text) {
@@ -42,7 +41,7 @@ pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credential
     Ok((places, Credentials::Token(token)))
 }
 
-/// The place for the certificate of a new context.
+/// The path for the certificate of a new context.
 pub fn place(name: &str) -> Result<PathBuf, Error> {
     if !is_name(name) {
         let message = format!("\"{}\" cannot be the name of a cluster", shown(name));
@@ -66,7 +65,7 @@ fn directory() -> Result<PathBuf, Error> {
     Ok(configuration_home()?.join("dagmar").join("contexts"))
 }
 
-/// The directory in which programs keep what this user has set.
+/// The user's XDG configuration directory.
 pub fn configuration_home() -> Result<PathBuf, Error> {
     let set = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let home = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")));

@@ -11,7 +11,7 @@ const ADDRESS_BYTES_MAX: usize = 107;
 /// A path to a socket that fits into an address, valid as long as this value lives.
 pub struct Address {
     path: PathBuf,
-    /// The socket's directory, which a long path is replaced by.
+    /// The socket's directory. A long path is shortened by going through this descriptor.
     _directory: Option<File>,
 }
 

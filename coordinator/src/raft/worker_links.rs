@@ -7,15 +7,15 @@ use dagmar_member::FromStream;
 
 /// The transport of worker messages. When something arrives, the transport wakes the driver.
 pub trait Links {
-    /// A new leadership has given the worker in this process a session on this stream.
+    /// A new term has given the in-process worker a session on this stream.
     fn born_ready(&mut self, stream: StreamNo, session: Session);
 
     fn send(&mut self, stream: StreamNo, message: Sequenced<ToWorker>);
 
     fn close(&mut self, stream: StreamNo);
 
-    /// Closes all streams, because this replica does not lead any more. A coordinator that is alone
-    /// always leads.
+    /// Closes all streams, because this replica is no longer the leader. A single coordinator
+    /// always is.
     fn close_all(&mut self) {}
 
     /// Transmits what was sent, and appends what came back, in order. An error ends the driver.

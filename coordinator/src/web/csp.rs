@@ -1,11 +1,11 @@
-//! The policy with which browsers run no script but those of the page.
+//! The web UI's Content Security Policy.
 
 use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use dagmar_common::ids::Digest;
 
-/// Allows the files beside the page, calls to the same server, and one script in the page itself.
+/// Allows same-origin scripts, styles and calls, and one inline script.
 pub fn header(script: &str) -> HeaderValue {
     let hash = STANDARD.encode(Digest::of(script.as_bytes()).0);
     let policy = format!(

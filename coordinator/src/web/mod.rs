@@ -1,4 +1,4 @@
-//! HTTP for people and scripts: the page, and every method of the API in JSON.
+//! The HTTP endpoints: the web UI, and every API method as JSON.
 
 mod csp;
 
@@ -13,7 +13,7 @@ use axum::routing::get;
 use dagmar_proto::json;
 use tonic::body::Body;
 
-/// The modules of the page, by the names under which they import each other.
+/// The web UI's JavaScript modules, by import name.
 const MODULES: [(&str, &str); 16] = [
     ("preact", include_str!("../../../web/vendor/preact.js")),
     ("preact/hooks", include_str!("../../../web/vendor/hooks.js")),
@@ -35,11 +35,11 @@ const MODULES: [(&str, &str); 16] = [
 const STYLE: &str = include_str!("../../../web/src/style.css");
 const PAGE: &str = include_str!("../../../web/src/page.html");
 
-/// The paths of the page, which show nothing of any run.
+/// Paths of static assets, which reveal nothing about any run.
 const ROOT: &str = "/";
 const STYLE_PATH: &str = "/page/style.css";
 const PICTURE_PATH: &str = "/page/picture.css";
-/// The description of the API, which is the same in every cluster, too.
+/// The OpenAPI document, which is also the same in every cluster.
 const OPENAPI_PATH: &str = "/openapi.json";
 const MODULE_PATH: &str = "/page/";
 
@@ -68,7 +68,7 @@ const METHODS: [&str; 21] = [
     "WorkerListService/ListWorkers",
 ];
 
-/// The page with the table of its modules.
+/// The HTML page with its import map, and the matching CSP header.
 static WHOLE: LazyLock<(String, HeaderValue)> = LazyLock::new(|| {
     let path = |name: &str| format!(".{}", path_of(name)).into();
     let imports: serde_json::Map<_, _> =
@@ -83,18 +83,18 @@ fn path_of(module: &str) -> String {
     format!("{MODULE_PATH}{}.js", module.trim_start_matches("page/").replace('/', "-"))
 }
 
-/// Whether a path belongs to the page. Anybody may read it: it is the same in every cluster.
+/// Whether a path is a static asset. These are public, since they are the same in every cluster.
 pub fn is_page(path: &str) -> bool {
     [ROOT, STYLE_PATH, PICTURE_PATH, OPENAPI_PATH].contains(&path)
         || MODULES.iter().any(|(name, _)| path_of(name) == path)
 }
 
-/// Whether a path is that of a method which the web UI calls.
+/// Whether the web UI calls the method at this path.
 pub fn is_ui_method(path: &str) -> bool {
     path.strip_prefix("/dagmar.v1.").is_some_and(|method| METHODS.contains(&method))
 }
 
-/// Serves the page beside the methods, and lets these be called in JSON, too.
+/// Adds the web UI to the methods, and makes them callable as JSON.
 pub fn serve(methods: Router) -> Router {
     let mut pages = Router::new()
         .route(ROOT, get(async || page()))
@@ -128,7 +128,7 @@ fn page() -> Response {
     response
 }
 
-/// A file that browsers ask for again each time, since it changes with the program.
+/// A file that browsers must revalidate, since it changes with the binary.
 fn file(kind: &'static str, text: &'static str) -> Response {
     let headers = [
         (header::CONTENT_TYPE, format!("{kind}; charset=utf-8")),

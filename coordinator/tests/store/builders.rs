@@ -83,7 +83,7 @@ impl Pair {
     }
 }
 
-/// The parts from which a replica would start, or the error.
+/// What a replica would recover, or the error.
 pub fn contents(path: &Path) -> Result<(Recovered, Vec<u8>), String> {
     use dagmar_coordinator::raft::store::SnapshotStore;
     let opened = LocalStore::open(path).map_err(|error| error.to_string())?;

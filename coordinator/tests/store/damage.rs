@@ -1,4 +1,4 @@
-//! Tests of damage, bit by bit and cut by cut: each is detected, or changes nothing.
+//! Tests of bit flips and truncations: each is either detected or harmless.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,14 +12,14 @@ use crate::builders::{Pair, contents, copy, dir_in_memory};
 /// The distance between damaged bytes in padding; `DAGMAR_EVERY_BIT=1` damages all of them, and all
 /// bits elsewhere.
 const STRIDE: usize = 97;
-/// The length of a run of equal bytes from which on they count as padding.
+/// The number of equal bytes in a row beyond which they count as padding.
 const EQUALS: usize = 16;
 /// The header of redb with its two commit slots, in which every single bit is flipped.
 const HEAD_BYTES: usize = 320;
 /// The bit of redb's header that selects the newer commit. No checksum of redb covers it, so only a
 /// watermark that is up to date shows that it was flipped.
 const SLOT_SELECTOR: (usize, usize) = (9, 0);
-/// The distance between cuts of a log; `DAGMAR_EVERY_BIT=1` cuts at every length.
+/// The distance between truncation points; `DAGMAR_EVERY_BIT=1` truncates at every length.
 const CUTS_STRIDE: usize = 131;
 /// The size of a watermark in its envelope; a shorter file has no whole slot.
 const SLOT_BYTES: usize = 48;
@@ -48,7 +48,7 @@ fn flipped(bytes: &[u8], at: usize, bit: usize) -> Vec<u8> {
     damaged
 }
 
-/// Flips bits and cuts one file; returns how many of each were detected.
+/// Flips bits in one file and truncates it; returns how many of each were detected.
 fn damage(
     temp: &TempDir,
     file: &str,
@@ -120,7 +120,7 @@ fn a_log_with_a_flipped_bit_or_a_cut_is_refused_or_means_the_same() {
     assert!(cuts > 500, "only {cuts} were found out");
 }
 
-/// The watermark is synced only now and then, so a power failure can leave it older than the log.
+/// The watermark is synced only periodically, so a power loss can leave it older than the log.
 #[test]
 fn one_bit_alone_can_hide_an_entry_from_an_older_watermark() {
     let temp = dir_in_memory();
@@ -160,7 +160,7 @@ fn a_snapshot_with_a_flipped_bit_or_a_cut_is_refused() {
 fn a_watermark_with_a_flipped_bit_or_a_cut_hides_nothing() {
     let temp = dir_in_memory();
     let (flips, cuts) = damage(&temp, "highest_durable", of_all, 1);
-    // One intact slot is enough to know how far the log had come.
+    // One intact slot is enough to know the log's furthest position.
     assert_eq!((flips, cuts), (0, SLOT_BYTES));
     let (killed, probe) = (temp.path().join("killed"), temp.path().join("probe"));
     copy(&killed, &probe);
@@ -168,7 +168,7 @@ fn a_watermark_with_a_flipped_bit_or_a_cut_hides_nothing() {
     assert!(contents(&probe).unwrap_err().contains("missing"));
 }
 
-/// Nothing inside the log can tell this, which is why every write updates the watermark.
+/// Nothing inside the log can detect this, which is why every write updates the watermark.
 #[test]
 fn the_one_bit_that_chooses_between_the_last_two_commits_is_found_out() {
     let temp = dir_in_memory();

@@ -1,4 +1,4 @@
-//! Tests of what a store keeps over a restart, and what it refuses.
+//! Tests of what a store preserves across a restart, and what it rejects.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Tests with SIGKILL at random moments: everything acknowledged before is there after.
+//! Tests with SIGKILL at random times: every acknowledged write survives.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::builders::contents;
 use crate::writer::writer;
 
-/// The number of kills; `DAGMAR_KILLS=500` takes longer and sees more.
+/// The number of kills; `DAGMAR_KILLS=500` takes longer and covers more.
 const ROUNDS: u64 = 20;
 
 /// Kills the writer a moment after it has printed this many entries; returns the last number

@@ -23,7 +23,7 @@ pub fn wall_time(stamp: &prost_types::Timestamp) -> WallTime {
     WallTime(micros.saturating_add(i64::from(stamp.nanos) / 1_000))
 }
 
-/// The same for the times of files. Times before 1970 count as 1970.
+/// Converts to a file time. Times before 1970 are clamped to 1970.
 pub fn system_time(stamp: &prost_types::Timestamp) -> SystemTime {
     let micros = u64::try_from(wall_time(stamp).0).unwrap_or(0);
     SystemTime::UNIX_EPOCH + Duration::from_micros(micros)
@@ -94,7 +94,7 @@ pub(super) fn values(pairs: &[(Arc<str>, Value)]) -> Vec<v1::NamedValue> {
     pairs.iter().map(|(key, value)| named_value(key, value)).collect()
 }
 
-/// Normalises the JSON, because clients may write it in any form.
+/// Normalizes the JSON, because clients may format it in any way.
 pub(super) fn values_back(pairs: Vec<v1::NamedValue>) -> Result<Vec<(Arc<str>, Value)>, Malformed> {
     pairs
         .into_iter()

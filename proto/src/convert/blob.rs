@@ -1,4 +1,4 @@
-//! Blobs on the wire: how they are cut into pieces, and what a piece holds.
+//! Splits blobs into pieces for the wire, and decodes those pieces.
 
 use std::io::{self, Read};
 

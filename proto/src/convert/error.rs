@@ -1,4 +1,4 @@
-//! Conversion of problems to gRPC statuses: a standard code, our message, and the whole problem in
+//! Conversion of errors to gRPC statuses: a standard code, our message, and the complete error in
 //! the details.
 
 use dagmar_common::error::{Code, Error};
@@ -44,14 +44,14 @@ pub fn to_status(error: &Error) -> Status {
     Status::with_details(code, error.message.clone(), rich.encode_to_vec().into())
 }
 
-/// Whether a connection broke, as opposed to an answer, which always carries its problem.
+/// Whether the connection broke. An error from the server always has details.
 pub fn is_broken(status: &Status) -> bool {
     use tonic::Code::{Cancelled, Internal, Unavailable, Unknown};
     let is_broken = matches!(status.code(), Cancelled | Internal | Unavailable | Unknown);
     is_broken && status.details().is_empty()
 }
 
-/// Extracts the problem from a status, or makes one from its code and message.
+/// Extracts the error from a status, or builds one from its code and message.
 pub fn from_status(status: &Status) -> Error {
     let carried = RichStatus::decode(status.details()).ok().and_then(|rich| {
         let detail = rich.details.into_iter().find(|detail| detail.type_url == ERROR_URL)?;
@@ -129,7 +129,7 @@ mod tests {
     fn a_status_of_somebody_else_is_a_problem_too() {
         let error = from_status(&Status::unavailable("gone"));
         assert_eq!(error, Error::new(Code::Unreachable, "gone"));
-        // The words of the library when a server dies during a call.
+        // What tonic reports when a server dies during a call.
         let error = from_status(&Status::unknown("transport error"));
         assert_eq!(error.code, Code::Unreachable);
     }

@@ -1,4 +1,4 @@
-//! Conversion of questions for lists of runs.
+//! Conversion of run list queries.
 
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::list::{ListRunsQuery, Page};
@@ -7,7 +7,7 @@ use super::Malformed;
 use super::basics::{duration, run_status, run_status_back, timestamp, wall_time};
 use crate::v1;
 
-/// The runs on a page, unless the client asks for another number.
+/// The default page size.
 const RUNS: u32 = 100;
 const RUNS_MAX: u32 = 1_000;
 

@@ -1,4 +1,4 @@
-//! Trials to start on the wire: tasks and parameters that trials share travel once a stream.
+//! Encoding of trials to start. Shared tasks and parameters are sent once per stream.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub struct StartEncoder {
 }
 
 impl StartEncoder {
-    /// The bytes of a message, for a file.
+    /// Encodes to bytes, for storing in a file.
     pub fn encode_bytes(&mut self, starts: &[Start]) -> Vec<u8> {
         self.encode(starts).encode_to_vec()
     }
@@ -80,7 +80,7 @@ impl StartEncoder {
         })
     }
 
-    /// The scopes below come first: a definition refers to what stands before it.
+    /// Underlying scopes come first, since a definition refers only to earlier ones.
     fn scope(&mut self, scope: &Arc<Scope>, entries: &mut Vec<v1::StartEntry>) -> u32 {
         if let Some(slot) = self.scopes.find(scope) {
             return slot;
@@ -94,11 +94,11 @@ impl StartEncoder {
     }
 }
 
-/// Values by identity. An entry keeps its value alive, so no other value has the same address.
+/// Values keyed by pointer. An entry keeps its value alive, so its address is not reused.
 struct Slots<T> {
     by_address: HashMap<usize, u32>,
     entries: Vec<(Arc<T>, bool)>,
-    /// The entry that is looked at next when a slot is needed.
+    /// The clock hand: the next candidate for eviction.
     hand: usize,
 }
 
@@ -237,7 +237,7 @@ impl StartDecoder {
     }
 }
 
-/// The next free slot, or one that is defined already.
+/// Defines the next free slot, or redefines an existing one.
 fn put<T>(slots: &mut Vec<T>, slot: u32, value: T) -> Result<(), Malformed> {
     let slot = slot as usize;
     if slot == slots.len() && slot < SLOTS {

@@ -8,7 +8,7 @@ use super::Malformed;
 use super::basics::{node_status, node_status_back, timestamp, values, values_back, wall_time};
 use crate::v1;
 
-/// The rows on a page, unless the client asks for another number.
+/// The default page size.
 const ROWS: u32 = 200;
 const ROWS_MAX: u32 = 1_000;
 
@@ -38,7 +38,7 @@ pub fn timeline_back(response: v1::GetTimelineResponse) -> Result<Timeline, Malf
     Ok(Timeline { rows, total: response.total })
 }
 
-/// Values are many, so only a single step brings them: the row at `path`.
+/// Values can be large, so only the row at `path` includes them.
 pub fn timeline_response(
     summary: &RunSummary,
     timeline: &Timeline,

@@ -1,4 +1,4 @@
-//! The lease stream on the wire: each message as the lease protocol thinks it, and back.
+//! Conversion between the lease protocol's messages and their wire format.
 
 use std::sync::Arc;
 
@@ -131,7 +131,7 @@ pub fn worker_id_bytes(worker: WorkerId) -> Vec<u8> {
     worker.0.to_be_bytes().to_vec()
 }
 
-/// Any other length than 16 bytes is malformed.
+/// Any length other than 16 bytes is malformed.
 pub fn worker_id(bytes: &[u8]) -> Result<WorkerId, Malformed> {
     let bytes = bytes.try_into().map_err(|_| Malformed("worker_id"))?;
     Ok(WorkerId(u128::from_be_bytes(bytes)))
@@ -294,7 +294,7 @@ fn outcome_back(message: v1::Outcome) -> Result<Outcome, Malformed> {
     })
 }
 
-/// Refuses another spelling than ours: outcomes are compared by their digests.
+/// Rejects non-canonical JSON, because outcomes are compared by their digests.
 pub(super) fn checked_value(text: &str) -> Result<Value, Malformed> {
     let value = super::basics::json(text)?;
     if value.spelled() == text { Ok(value) } else { Err(Malformed("json (canonical)")) }

@@ -1,4 +1,4 @@
-//! A gRPC codec for messages whose type is known at run time only.
+//! A gRPC codec for messages whose type is known only at run time.
 
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};

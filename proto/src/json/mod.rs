@@ -1,4 +1,4 @@
-//! JSON over HTTP for every method: a message in JSON becomes a gRPC call, and its answer JSON.
+//! JSON over HTTP for every method: transcodes requests to gRPC calls, and responses back.
 
 mod codec;
 mod openapi;
@@ -21,18 +21,18 @@ use codec::Messages;
 
 const JSON: &str = "application/json";
 const GRPC: &str = "application/grpc";
-/// The type of answers with many messages, one on each line.
+/// The content type of streamed responses, with one message per line.
 const LINES: &str = "application/x-ndjson";
-/// The largest request; larger graphs come over gRPC.
+/// The largest request. Larger graphs must be sent over gRPC.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// The description of all methods for generators of clients.
+/// The OpenAPI document, for client generators.
 pub fn openapi() -> serde_json::Value {
     POOL.as_ref().map(openapi::describe).unwrap_or_default()
 }
 
-/// Whether a request is a method call that wants JSON: every call but those of gRPC.
+/// Whether a request is a JSON call: any POST that is not gRPC.
 pub fn is_call<B>(request: &Request<B>) -> bool {
     request.method() == Method::POST && !is_of_type(request.headers(), GRPC)
 }
@@ -42,8 +42,8 @@ fn is_of_type(headers: &HeaderMap, kind: &str) -> bool {
     given.is_some_and(|given| given.as_bytes().starts_with(kind.as_bytes()))
 }
 
-/// Makes the call that a request describes, and answers in JSON. The service sees the extensions of
-/// the request, and none of its headers.
+/// Makes the call that a request describes, and responds in JSON. The service sees the request's
+/// extensions, but none of its headers.
 pub async fn answer<S>(request: Request<Body>, service: S) -> Response<Body>
 where
     S: GrpcService<Body>,
@@ -53,7 +53,7 @@ where
     call(request, service).await.unwrap_or_else(|status| refusal(&from_status(&status)))
 }
 
-/// A problem as the whole answer.
+/// An error response.
 pub fn refusal(error: &Error) -> Response<Body> {
     let status = match to_status(error).code() {
         tonic::Code::InvalidArgument => StatusCode::BAD_REQUEST,
@@ -86,7 +86,7 @@ where
     let method = find(path).ok_or_else(|| {
         to_status(&Error::new(Code::Newer, format!("there is no method {}", shown(path))))
     })?;
-    // Browsers send other types for any site, without asking this server first.
+    // Prevents CSRF: browsers send other content types cross-origin without a preflight.
     if !is_of_type(&head.headers, JSON) {
         let error = Error::new(Code::Usage, format!("the request is not said to be {JSON}"));
         return Err(to_status(&error.with_help(format!("curl -H 'content-type: {JSON}'"))));
@@ -119,7 +119,7 @@ where
     }
 }
 
-/// The method at `/dagmar.v1.RunService/ListRuns`.
+/// Finds the method at a path such as `/dagmar.v1.RunService/ListRuns`.
 fn find(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     let service = POOL.as_ref()?.get_service_by_name(service)?;
@@ -127,7 +127,7 @@ fn find(path: &str) -> Option<MethodDescriptor> {
     service.methods().find(|method| method.name() == name && !method.is_client_streaming())
 }
 
-/// One line of JSON. Numbers of 64 bits stay numbers: none of ours is beyond those of JavaScript.
+/// One line of JSON. 64-bit integers stay numbers, since ours fit in those of JavaScript.
 fn text(message: &DynamicMessage) -> Vec<u8> {
     let options = SerializeOptions::new().stringify_64_bit_integers(false);
     let mut line = Vec::new();
@@ -141,7 +141,7 @@ fn text(message: &DynamicMessage) -> Vec<u8> {
     line
 }
 
-/// The last line of an answer that breaks off.
+/// The last line of a stream that fails.
 fn failure(status: &Status) -> Vec<u8> {
     let error = from_status(status).to_json();
     format!("{}\n", serde_json::json!({ "error": error })).into_bytes()

@@ -1,4 +1,4 @@
-//! The OpenAPI description of all methods, made from their definitions and comments.
+//! The OpenAPI document, generated from the protobuf definitions and their comments.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +71,7 @@ struct Schemas {
 }
 
 impl Schemas {
-    /// Refers to a message, and describes it if nobody has yet.
+    /// A reference to a message's schema, which is added on first use.
     fn reference(&mut self, message: &MessageDescriptor) -> Value {
         let name = message.full_name();
         match name {
@@ -124,7 +124,7 @@ fn words(kind: &EnumDescriptor) -> Value {
     json!({ "type": "string", "enum": names })
 }
 
-/// The comment before a definition; `path` is its place in the file, as compilers count it.
+/// The leading comment of a definition. `path` is its `SourceCodeInfo` location path.
 fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let source = file.file_descriptor_proto().source_code_info.as_ref();
     let found = source.and_then(|source| source.location.iter().find(|it| it.path == path));

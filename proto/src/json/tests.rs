@@ -1,4 +1,4 @@
-//! Tests of calls in JSON, with a service that repeats what it hears.
+//! Tests of JSON calls against a stub service.
 
 use std::convert::Infallible;
 
@@ -62,7 +62,7 @@ fn every_method_without_a_request_stream_is_described() {
     let run = &schemas["dagmar.v1.RunSummary"]["properties"];
     assert_eq!(run["submitTime"]["format"], "date-time");
     assert_eq!(run["status"]["enum"][3], "RUN_STATUS_FAILED");
-    // Every reference leads somewhere.
+    // Every reference resolves.
     let text = all.to_string();
     for part in text.split("#/components/schemas/").skip(1) {
         let name = part.split('"').next().unwrap();

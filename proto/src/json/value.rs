@@ -1,4 +1,4 @@
-//! JSON values as a source of messages.
+//! Deserializes protobuf messages from JSON.
 
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde::de::value::{MapDeserializer, SeqDeserializer};
@@ -6,7 +6,7 @@ use serde::de::{Deserializer, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::{Error, Value};
 
-/// Reads a message in the JSON form of Protocol Buffers. No text at all is an empty message.
+/// Parses a message in the protobuf JSON mapping. Empty input is an empty message.
 pub fn read(kind: MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Error> {
     if text.is_empty() {
         return Ok(DynamicMessage::new(kind));
@@ -14,8 +14,8 @@ pub fn read(kind: MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Erro
     DynamicMessage::deserialize(kind, Plain(serde_json::from_slice(text)?))
 }
 
-/// A value whose numbers are plain ones. With `arbitrary_precision`, those of serde_json are maps
-/// for readers that accept several types.
+/// A value that presents numbers as numbers. With `arbitrary_precision`, serde_json presents them
+/// as maps to `deserialize_any`.
 struct Plain(Value);
 
 impl<'de> Deserializer<'de> for Plain {

@@ -1,4 +1,4 @@
-//! Tokens for newcomers, asked from a coordinator.
+//! Calls to `AccessService`: tokens and members.
 
 use dagmar_common::error::Error;
 use dagmar_common::member::Role;
@@ -16,7 +16,7 @@ impl Client {
         self.ask(|_| async move { service.remove_member(request).await }).map(|_| ())
     }
 
-    /// Makes a token for `uses` newcomers, or for a program.
+    /// Creates a join token for `uses` members, or an API token for `program`.
     pub fn create_token(
         &self,
         role: Role,

@@ -1,4 +1,4 @@
-//! The coordinators of a cluster, as one of them knows them.
+//! Calls to `ClusterService`: coordinators and backups.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
 use crate::Client;
 
 impl Client {
-    /// Lists the coordinators; none if the one that is asked is alone.
+    /// Lists the coordinators. Empty if there is only one.
     pub fn members(&self) -> Result<Vec<v1::Coordinator>, Error> {
         let mut service = ClusterServiceClient::new(self.connection());
         let request = v1::ListMembersRequest {};

@@ -1,4 +1,4 @@
-//! Followers of runs: when their coordinator goes away, they wait for it, and then go on.
+//! Streams of a run's changes and output, which resume after a coordinator becomes unreachable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ type Opened<M> = Result<Response<Streaming<M>>, Status>;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The pauses together. A coordinator that starts again needs seconds, and its host a minute.
+/// The total backoff. A coordinator needs seconds to restart, and its host a minute.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The pauses before a coordinator that is away is asked again.
+/// The backoff between attempts to reach a coordinator.
 #[derive(Debug)]
 pub struct Pauses {
     next: Duration,
@@ -35,7 +35,7 @@ pub struct Pauses {
 }
 
 impl Pauses {
-    /// No pauses for the owner of a local run: once it is gone, it does not come back.
+    /// No retries for the owner of a local run: once it is gone, it does not come back.
     fn of(server: &Server) -> Pauses {
         let left = match server {
             Server::Coordinator(..) => PATIENCE,
@@ -56,27 +56,27 @@ impl Iterator for Pauses {
     }
 }
 
-/// The position of a follower, from which another stream can go on.
+/// A consumer of a stream, which tracks its position so that a new stream can resume there.
 pub trait Follower: Send + 'static {
     type Message: Send + 'static;
     type News: Send + 'static;
-    /// Whether people hear that the coordinator is away. One of several followers is enough.
+    /// Whether to notify the user of outages. One of several followers is enough.
     const TELLS: bool;
 
     fn open(&mut self, service: Service) -> impl Future<Output = Opened<Self::Message>>;
 
-    /// None if the follower knows the message already, or cannot read it.
+    /// `None` if the message is a duplicate or invalid.
     fn take(&mut self, message: Self::Message) -> Option<Self::News>;
 
-    /// Whether a stream that ends now has told everything.
+    /// Whether the stream is complete if it ends now.
     fn is_over(&self) -> bool;
 
     fn failed(&self, error: Error) -> Option<Self::News>;
 }
 
 impl Client {
-    /// Asks again while the coordinator is away, `most` times. The request must be one that can be
-    /// repeated.
+    /// Retries up to `most` times while the coordinator is unreachable. The request must be
+    /// idempotent.
     pub(super) fn ask_patiently<M>(
         &self,
         most: usize,
@@ -96,8 +96,8 @@ impl Client {
         }
     }
 
-    /// Forwards the news of a stream from a thread of its own. If the server is gone for good, they
-    /// end early; readers notice that the last one is missing.
+    /// Forwards a stream from a dedicated thread. If the server is permanently gone, the channel
+    /// closes early, and readers notice that the last message is missing.
     pub(super) fn follow<F: Follower>(&self, mut follower: F) -> Result<Receiver<F::News>, Error> {
         let stream = match self.ask(|service| follower.open(service)) {
             // A coordinator may die right after it has accepted the run.
@@ -107,7 +107,7 @@ impl Client {
             opened => opened?,
         };
         if let Server::Coordinator(places, credentials) = &self.asked.server {
-            // Whichever of them is left when another dies can go on with this stream.
+            // Learn the other coordinators now, so that the stream can fail over to them.
             let (places, credentials) = (places.clone(), credentials.clone());
             let connection = self.connection();
             self.runtime.spawn(async move {
@@ -124,8 +124,8 @@ impl Client {
         }
     }
 
-    /// Waits for a coordinator, and opens the stream there. The owner of a local run does not come
-    /// back, so its `error` stays.
+    /// Waits for a coordinator and reopens the stream. The owner of a local run does not come back,
+    /// so its `error` is returned.
     fn open_again<F: Follower>(
         &self,
         follower: &mut F,
@@ -167,7 +167,7 @@ impl Client {
                 Ok(None) => (Error::new(Code::Unreachable, "the stream ended early"), true),
                 Err(status) => {
                     let error = self.asked.told(&status);
-                    // A coordinator that stops in order says so.
+                    // A coordinator that shuts down gracefully reports `Interrupted`.
                     let is_away = is_broken(&status) || error.code == Code::Interrupted;
                     (error, is_away)
                 }
@@ -176,7 +176,7 @@ impl Client {
             match again {
                 Ok(next) => stream = next,
                 Err(error) => {
-                    // A reader that has gone needs no reason.
+                    // The reader may have gone away.
                     let _ = follower.failed(error).map(|news| sender.send(news));
                     return;
                 }
@@ -189,15 +189,15 @@ impl Client {
 pub struct Changes {
     run: RunId,
     detail: Detail,
-    /// The highest entry of the log with a change that was told; None: changes from now on.
+    /// The highest log index of a delivered change; `None` means changes from now on.
     last: Option<LogIndex>,
-    /// The changes of that entry.
+    /// The changes already delivered for that index.
     told: Vec<(Arc<str>, NodeStatus, u32)>,
     has_ended: bool,
 }
 
 impl Changes {
-    /// All changes from the beginning of the run on, or from now on.
+    /// Follows from the start of the run, or from now on.
     pub fn of(run: &RunId, detail: Detail, from_begin: bool) -> Changes {
         let last = from_begin.then_some(LogIndex(0));
         Changes { run: run.clone(), detail, last, told: Vec::new(), has_ended: false }
@@ -213,7 +213,7 @@ impl Follower for Changes {
         let request = v1::WatchRunRequest {
             run_id: self.run.as_str().to_owned(),
             everything: self.detail == Detail::Everything,
-            // Other changes of the last entry may not have come yet.
+            // Other changes of the last entry may not have arrived yet.
             after_index: self.last.map(|last| last.0),
         };
         service.watch_run(request).await
@@ -245,19 +245,19 @@ impl Follower for Changes {
     }
 }
 
-/// A follower of the output of a run, which each stream tells from its beginning.
+/// A follower of a run's output. Each new stream replays it from the start.
 pub struct Output {
     run: RunId,
     question: LogQuery,
     heard: BTreeMap<Attempt, Heard>,
-    /// The part of the current stream that an earlier one has told.
+    /// What the current stream has yet to repeat of the output already delivered.
     known: BTreeMap<Attempt, Heard>,
 }
 
 type Attempt = (Arc<str>, u32);
 
-/// The output of one attempt: its bytes, and how often its end was told. A lost attempt and the one
-/// that replaces it have the same number.
+/// The delivered output of one attempt: bytes, and end markers. There can be several of those,
+/// since a lost attempt and its replacement have the same number.
 #[derive(Clone, Copy, Debug, Default)]
 struct Heard {
     bytes: usize,
@@ -313,7 +313,7 @@ impl Follower for Output {
         self.news(LogFragment::from(message)).map(Ok)
     }
 
-    /// Only a stream that has told everything ends without an error.
+    /// Only a complete stream ends without an error.
     fn is_over(&self) -> bool {
         true
     }

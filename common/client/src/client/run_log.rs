@@ -1,4 +1,4 @@
-//! A whole run, or its timeline, as it comes over the wire.
+//! Fetches the run log or the timeline of a run.
 
 use bytes::Bytes;
 use dagmar_api::RunLog;
@@ -49,7 +49,7 @@ impl Client {
         Ok(RunLog { record, graph: Bytes::from(graph), entries: Box::new(entries) })
     }
 
-    /// Asks page by page, since a server answers with so many rows and no more.
+    /// Fetches page by page, since the server limits the rows per response.
     pub(super) fn read_timeline(
         &self,
         run: &RunId,

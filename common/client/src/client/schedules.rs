@@ -1,4 +1,4 @@
-//! Calls about runs that a cluster begins by itself.
+//! Calls to `ScheduleService`.
 
 use dagmar_common::error::Error;
 use dagmar_common::time::WallTime;
@@ -9,7 +9,7 @@ use dagmar_proto::v1::schedule_service_client::ScheduleServiceClient;
 use crate::Client;
 
 impl Client {
-    /// Returns the next time of the schedule.
+    /// Returns the schedule's next due time.
     pub fn set_schedule(&self, schedule: v1::Schedule) -> Result<Option<WallTime>, Error> {
         let mut service = ScheduleServiceClient::new(self.connection());
         let request = v1::SetScheduleRequest { schedule: Some(schedule) };

@@ -1,4 +1,4 @@
-//! The way of files to the coordinator, only those that it does not have yet, and back.
+//! Uploads and downloads blobs, skipping those that the other side already has.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,22 +19,22 @@ use dagmar_storage::{BlobStore, CodeManifest, ManifestContent, hash};
 use super::malformed;
 use crate::Client;
 
-/// Pieces that wait for the network.
+/// Pieces buffered for the network.
 const PIECES_MAX: usize = 4;
-/// The coordinator may have to ask a bucket, and that one may fail for a minute.
+/// The coordinator may have to query a bucket, which can be unavailable for a minute.
 const FOUND_WITHIN: Duration = Duration::from_secs(120);
-/// Time limit of all files together. A connection that breaks is noticed much earlier.
+/// Time limit of a whole upload. A broken connection is noticed much earlier.
 const SENT_WITHIN: Duration = Duration::from_secs(3_600);
-/// Uploads for one set of files, if `rm` removes some of the files meanwhile.
+/// Upload attempts for one set of files, in case `rm` deletes some of them meanwhile.
 const ROUNDS_MAX: u32 = 3;
 
 /// Blobs that one request downloads.
 const FETCH_BATCH: usize = 10_000;
 
-/// Files that changed and are named in a message.
+/// How many changed files an error message lists.
 const NAMED_MAX: usize = 5;
 
-/// Paths, and how much of each file counts.
+/// The path of each blob, and how many bytes to read from it.
 type Files = BTreeMap<Digest, (PathBuf, u64)>;
 
 impl Client {
@@ -129,7 +129,7 @@ impl Client {
             let put = |_| async move { service.put_blobs(pieces).await };
             let answer = self.ask_within(SENT_WITHIN, put);
             match reader.join() {
-                // A file that cannot be read explains the answer, whatever it is.
+                // A read error takes precedence, since it explains whatever the response is.
                 Ok(read) => read.and(answer.map(|answer| answer.has_removed)),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
@@ -141,7 +141,8 @@ fn open((path, size): &(PathBuf, u64)) -> io::Result<impl Read> {
     Ok(File::open(path)?.take(*size))
 }
 
-/// Reads missing blobs until the receiver has gone. The one that is no file is the manifest.
+/// Reads missing blobs until the receiver is dropped. The blob that is not in `files` is the
+/// manifest.
 fn read(
     missing: &[Digest],
     files: &Files,
@@ -151,7 +152,7 @@ fn read(
     for blob in missing {
         let Some(file) = files.get(blob) else {
             for piece in blob_pieces(*blob, manifest).flatten() {
-                // The answer says why nothing more is wanted.
+                // If the receiver is gone, the response says why.
                 let _ = sender.blocking_send(piece);
             }
             continue;

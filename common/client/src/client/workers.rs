@@ -1,4 +1,4 @@
-//! The workers of a cluster, asked from its coordinator.
+//! Calls about the workers and the status of a cluster.
 
 use dagmar_common::error::Error;
 use dagmar_proto::v1;
@@ -14,12 +14,12 @@ impl Client {
         self.ask(|_| async move { service.list_workers(request).await }).map(|it| it.workers)
     }
 
-    /// The steps that wait for a worker, by what they ask for.
+    /// The steps waiting for a worker, grouped by their requirements.
     pub fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Error> {
         self.queue_by(false)
     }
 
-    /// The same; with `by_time_limit`, steps with different time limits are counted apart.
+    /// Like [`queue`](Self::queue), optionally also grouped by time limit.
     pub fn queue_by(&self, by_time_limit: bool) -> Result<Vec<v1::WaitingSteps>, Error> {
         let mut service = WorkerListServiceClient::new(self.connection());
         let request = v1::GetQueueRequest { by_time_limit };

@@ -1,11 +1,11 @@
-//! The address of a coordinator, as people type it.
+//! Parsing of coordinator addresses.
 
 use std::fmt;
 use std::net::IpAddr;
 
 use dagmar_common::error::{Code, Error, shown};
 
-/// The port on which a coordinator serves unless another is given.
+/// The default port of a coordinator.
 pub const PORT: u16 = 7420;
 
 /// A host and a port.
@@ -17,12 +17,12 @@ pub struct Address {
 }
 
 impl Address {
-    /// Reads `HOST`, `HOST:PORT`, `[IPV6]:PORT`, also behind `http://`.
+    /// Parses `HOST`, `HOST:PORT` or `[IPV6]:PORT`, optionally prefixed with `http://`.
     pub fn parse(text: &str) -> Result<Address, Error> {
         let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
         let (host, port) = match bare.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((host, "")) => (host, None),
-            // Anything but a port behind the bracket is no port either.
+            // Anything after the bracket must parse as a port.
             Some((host, port)) => (host, Some(port.strip_prefix(':').unwrap_or(port))),
             None if bare.parse::<std::net::Ipv6Addr>().is_ok() => (bare, None),
             None => match bare.rsplit_once(':') {

@@ -1,4 +1,4 @@
-//! Certificates of members: the file that holds one with its key, and the facts in it.
+//! Member certificates: the file that holds one with its key, and its claims.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -14,28 +14,28 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{Places, private_file};
 
-/// The name of this file in a daemon's data directory.
+/// The name of the certificate file in a daemon's data directory.
 pub const CERTIFICATE: &str = "certificate.pem";
-/// The first line of the file, which readers of PEM skip.
+/// The prefix of the file's first line, which PEM parsers skip.
 const ADDRESS: &str = "address: ";
-/// The age at which a certificate is replaced.
+/// The age at which a certificate is renewed.
 const RENEWED_AFTER: Span = Span::from_secs(30 * 24 * 3_600);
 
-/// A certificate with the certificates that it leads to, and its key.
+/// A certificate chain and its private key.
 #[derive(Debug)]
 pub struct Certificate {
-    /// The coordinators of the cluster, as far as this member knows them.
+    /// The known addresses of the cluster's coordinators.
     pub places: Option<Places>,
-    /// First the member's own, then those of its authorities.
+    /// The member's own certificate, then those of its CAs.
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
     pub facts: Facts,
 }
 
-/// The contents of a certificate.
+/// The identity and validity period in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Facts {
-    /// None in a certificate that was not made for Dagmar.
+    /// `None` if the certificate was not issued for Dagmar.
     pub member: Option<MemberName>,
     pub from: WallTime,
     pub until: WallTime,
@@ -64,7 +64,7 @@ impl Certificate {
         })
     }
 
-    /// Writes what a coordinator has signed, for this user alone.
+    /// Writes a signed certificate and its key to a private file.
     pub fn write(path: &Path, places: &Places, signed: [&str; 2], key: &str) -> Result<(), Error> {
         let [certificate, authority] = signed;
         let text = format!("{ADDRESS}{}\n{certificate}{authority}{key}", places.list());
@@ -75,24 +75,24 @@ impl Certificate {
         private_file(path, &text)
     }
 
-    /// Whether another authority than a cluster's has signed it, which then also renews it.
+    /// Whether it was signed by an external CA, which is then also responsible for renewing it.
     pub fn is_from_outside(&self) -> bool {
         let authority = self.chain.last().and_then(|authority| Facts::of(authority));
         authority.is_none_or(|authority| authority.member.is_none())
     }
 
-    /// A request for the next certificate, with the same key.
+    /// A signing request for a renewal, with the same key.
     pub fn signing_request(&self) -> Result<Vec<u8>, Error> {
         signing_request(&self.key_pair()?)
     }
 
-    /// Replaces the file by the next certificate of the same key.
+    /// Replaces the file with a renewed certificate for the same key.
     pub fn replace(&self, path: &Path, places: &Places, signed: [&str; 2]) -> Result<(), Error> {
         Certificate::write(path, places, signed, &self.key_pair()?.serialize_pem())
     }
 
-    /// Notes coordinators that the file at `path` does not name yet, so that any of them may be
-    /// away the next time.
+    /// Adds new coordinator addresses to the file at `path`, so that the next connection does not
+    /// depend on any one of them.
     pub fn remember(path: &Path, places: &Places) -> Result<(), Error> {
         let known = Certificate::read(path)?.places.map_or_else(Vec::new, |known| known.all());
         if places.all().iter().all(|place| known.contains(place)) {
@@ -123,7 +123,7 @@ pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, Error> {
 }
 
 impl Facts {
-    /// None if these bytes are no X.509 certificate.
+    /// `None` if the bytes are not an X.509 certificate.
     pub fn of(der: &[u8]) -> Option<Facts> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let names = certificate.subject_alternative_name().ok().flatten();
@@ -138,13 +138,13 @@ impl Facts {
         Some(Facts { member, from: time(from), until: time(until) })
     }
 
-    /// Whether the certificate is old enough to be replaced.
+    /// Whether the certificate is due for renewal.
     pub fn is_due(&self, now: WallTime) -> bool {
         now.since(self.from) > RENEWED_AFTER
     }
 
-    /// Refuses a certificate whose time is over by the clock of this machine. Its time has begun in
-    /// any case, since somebody has signed it.
+    /// Rejects a certificate that has expired by this machine's clock. The start of its validity is
+    /// not checked: it has been signed, so that time has passed.
     pub fn check(&self, now: WallTime) -> Result<(), Error> {
         if now > self.until {
             let message = format!("the certificate ended at {}", self.until.rfc3339());

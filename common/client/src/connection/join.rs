@@ -1,4 +1,4 @@
-//! The way into a cluster: a token becomes a certificate, which is renewed in time.
+//! Joining a cluster: exchanges a token for a certificate, and renews that before it expires.
 
 use std::path::Path;
 
@@ -17,8 +17,8 @@ use dagmar_proto::v1::access_service_client::AccessServiceClient;
 const PREFIX: &str = "dagmar1.";
 const PARTS: usize = 7;
 
-/// The right to join a cluster once. The text has the hash of the cluster's authority, so that the
-/// secret goes to no other.
+/// A token for joining a cluster. It contains the hash of the cluster's CA, so that it is never
+/// sent to another cluster.
 #[derive(Clone)]
 pub struct JoinToken {
     text: String,
@@ -43,19 +43,19 @@ impl JoinToken {
         Digest::of(self.text.as_bytes())
     }
 
-    /// The role that the newcomer gets, as the token says in the open.
+    /// The role that the token claims to grant.
     pub fn role(&self) -> Option<Role> {
         Role::from_word(self.text.split('.').nth(2)?)
     }
 
-    /// Whether the certificate is one of the cluster that the token is for.
+    /// Whether the certificate belongs to the token's cluster.
     pub fn is_for(&self, certificate: &Certificate) -> bool {
         let mut authorities = certificate.chain.iter().skip(1);
         authorities.any(|authority| tls::authority_hash(authority) == self.authority)
     }
 }
 
-/// The key of a newcomer. Repeats of one request have to use the same: a token works once.
+/// A new member's key. Retries must use the same one, because a token use is bound to a key.
 pub struct NewKey(KeyPair);
 
 impl NewKey {
@@ -85,7 +85,7 @@ pub async fn join(
     Certificate::write(path, places, signed, &key.0.serialize_pem())
 }
 
-/// Connects to the first place that answers; else the reason why the first one does not.
+/// Connects to the first address that responds, or returns the first address's error.
 async fn connect(places: &Places, token: &JoinToken) -> Result<Connection, Error> {
     let mut first = None;
     for address in places.all() {
@@ -101,7 +101,7 @@ async fn connect(places: &Places, token: &JoinToken) -> Result<Connection, Error
     Err(first.unwrap_or_else(|| silent(&places.first())))
 }
 
-/// Replaces the certificate at `path` if it is old enough. The key stays.
+/// Renews the certificate at `path` if it is due, keeping its key.
 pub async fn renew_if_due(
     places: &Places,
     path: &Path,

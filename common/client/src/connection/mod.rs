@@ -1,4 +1,4 @@
-//! The client's end of a connection to a coordinator: its address, its credentials, the channel.
+//! Client connections to a coordinator: addresses, credentials and channels.
 
 mod address;
 mod certificate;
@@ -42,16 +42,17 @@ pub use token::{
 /// A channel whose every call carries the token, if there is one.
 pub type Connection = InterceptedService<Channel, Authorization>;
 
-/// A header on answers that came from the leader through another coordinator, and on uploads of
-/// output that ask to go the same way.
+/// A header on responses that were forwarded from the leader, and on output uploads that ask to be
+/// forwarded.
 pub const FORWARDED: &str = "dagmar-forwarded";
 
-/// Tells this build from pre-release builds, which sent only the name of their gRPC library.
+/// Distinguishes this build from pre-release builds, which sent only the name of their gRPC
+/// library.
 pub const USER_AGENT: &str = concat!("dagmar/", env!("CARGO_PKG_VERSION"));
 
-/// Longer than the limits of the TLS connector, which explains what was too slow.
+/// Longer than the TLS connector's timeouts, whose errors are more specific.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(4_800);
-/// The lead of one place over the next.
+/// The delay between connection attempts to successive addresses.
 const HEAD_START: Duration = Duration::from_millis(200);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(10);
@@ -59,13 +60,13 @@ const KEEPALIVE_WITHIN: Duration = Duration::from_secs(10);
 /// unread streams would block every other call on a connection that several callers share.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
-/// The proof that a caller shows to a coordinator.
+/// How a caller authenticates to a coordinator.
 #[derive(Clone, Debug)]
 pub enum Credentials {
-    /// For plain text on loopback.
+    /// For plaintext on loopback.
     Token(Token),
-    /// The file with a certificate, for TLS. Each connection reads it again, so that a new
-    /// certificate needs no new process.
+    /// A certificate file, for TLS. It is reloaded for each connection, so a renewal needs no
+    /// restart.
     Certificate(PathBuf),
 }
 
@@ -87,13 +88,13 @@ pub fn authorized(channel: Channel, token: Option<Token>) -> Connection {
     InterceptedService::new(channel, Authorization(token))
 }
 
-/// A connection to a coordinator, in plain text or over TLS.
+/// A plaintext or TLS connection to a coordinator.
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Connects to the first place that answers, or says within seconds why that is not possible. A
-/// connection that breaks later is opened again in the same way.
+/// Connects to the first address that responds, or fails within seconds. A connection that breaks
+/// later is reopened in the same way.
 pub async fn connect(places: &Places, with: &Credentials) -> Result<Connection, Error> {
     let token = match with {
         Credentials::Token(token) => Some(token.clone()),
@@ -126,8 +127,8 @@ pub async fn connect_to_leader(places: &Places, with: &Credentials) -> Result<Co
     Ok(connection)
 }
 
-/// Connects to the leader that the coordinator at `address` names. Where the leader cannot be
-/// reached, that coordinator forwards calls to it.
+/// Connects to the leader according to the coordinator at `address`. If the leader is unreachable,
+/// that coordinator forwards calls to it.
 async fn leader_behind(
     address: &Address,
     connection: Connection,
@@ -144,7 +145,7 @@ async fn leader_behind(
     Some(leading)
 }
 
-/// Connects to one coordinator. A connection that breaks later may be opened at any of the places.
+/// Connects to one coordinator. If the connection breaks, it may be reopened at any address.
 async fn connect_at(
     address: &Address,
     places: &Places,
@@ -156,10 +157,10 @@ async fn connect_at(
     Ok(connection)
 }
 
-/// Learns the places of all coordinators from one of them, and returns that of the leader.
+/// Learns the addresses of all coordinators from one of them, and returns the leader's.
 pub async fn learn(places: &Places, with: &Credentials, from: Connection) -> Option<Address> {
     let asked = ClusterServiceClient::new(from).list_members(v1::ListMembersRequest {}).await;
-    // A coordinator that is alone has none.
+    // A single coordinator lists no members.
     let members = asked.map_or_else(|_| Vec::new(), |answer| answer.into_inner().members);
     let is_usable = |address: &Address| match with {
         Credentials::Token(_) => address.is_loopback(),
@@ -172,7 +173,7 @@ pub async fn learn(places: &Places, with: &Credentials, from: Connection) -> Opt
     members.iter().find(|member| member.is_leader).and_then(address)
 }
 
-/// Tries one place after another, each with a small lead: one that hangs holds up nobody.
+/// Races the addresses with staggered starts, so that one that hangs does not block the others.
 async fn open_any(places: &Places, with: &Credentials) -> Result<Box<dyn Stream>, Error> {
     let mut attempts = JoinSet::new();
     for (place, address) in (0..).zip(places.all()) {
@@ -193,7 +194,7 @@ async fn open_any(places: &Places, with: &Credentials) -> Result<Box<dyn Stream>
             Err(error) => drop(failures.insert(place, error)),
         }
     }
-    // The first place is the one that the caller has named.
+    // Report the error of the first address, which is the one that the caller named.
     let first = failures.into_values().next();
     Err(first.unwrap_or_else(|| silent(&places.first())))
 }
@@ -214,13 +215,13 @@ async fn open(address: &Address, with: &Credentials) -> Result<Box<dyn Stream>, 
     }
 }
 
-/// Trusts the authorities that have signed our own certificate.
+/// Trusts the CAs that signed our own certificate.
 fn own_cluster(address: &Address, certificate: Certificate) -> Result<ClientConfig, Error> {
     let authorities = certificate.chain.iter().skip(1).cloned().collect();
     tls::config(tls::Trust::Authorities(authorities), address, Some(certificate))
 }
 
-/// A channel between two coordinators, which connects when it is used. Each connection shows a
+/// A channel between two coordinators, which connects lazily. Each connection presents a
 /// certificate from `identity`.
 pub fn peer(
     address: &Address,
@@ -237,7 +238,7 @@ pub fn peer(
     Ok(endpoint(address)?.connect_with_connector_lazy(connector))
 }
 
-/// A channel to a coordinator whose authority only its hash tells.
+/// A channel to a coordinator whose CA is known only by its hash.
 async fn channel(address: &Address, config: ClientConfig) -> Result<Channel, Error> {
     let to = address.clone();
     let connector = tower::service_fn(move |_| {
@@ -263,7 +264,7 @@ fn endpoint(address: &Address) -> Result<Endpoint, Error> {
 
 fn unreachable(address: &Address, error: &(dyn std::error::Error + 'static)) -> Error {
     let causes = || std::iter::successors(Some(error), |error| error.source());
-    // The connector for TLS explains its errors itself.
+    // The TLS connector's errors already have an explanation.
     if let Some(error) = causes().find_map(|cause| cause.downcast_ref::<Error>()) {
         return error.clone();
     }
@@ -273,7 +274,7 @@ fn unreachable(address: &Address, error: &(dyn std::error::Error + 'static)) -> 
     }
 }
 
-/// The problem of an address to which no connection can be made.
+/// The error for an address that cannot be connected to.
 fn nobody(address: &Address, cause: &io::Error) -> Error {
     let error = Error::new(Code::Unreachable, format!("no coordinator answers at {address}"));
     let error = error.with_detail(describe_io_error(cause));
@@ -286,7 +287,7 @@ fn nobody(address: &Address, cause: &io::Error) -> Error {
     }
 }
 
-/// The problem of an address where connections are accepted and nothing comes.
+/// The error for an address that accepts connections but does not respond.
 fn silent(address: &Address) -> Error {
     let message = format!("{address} accepts connections and does not answer");
     Error::new(Code::Unreachable, message)
@@ -294,7 +295,7 @@ fn silent(address: &Address) -> Error {
         .with_help("the same again, or another port")
 }
 
-/// Replaces a file that only its owner may read. Readers see the old content or the new one.
+/// Atomically replaces a file that only its owner may read.
 pub fn private_file(path: &Path, text: &str) -> Result<(), Error> {
     let written = || {
         let file = AtomicFile::create_private(path)?;

@@ -1,4 +1,4 @@
-//! The coordinators of one cluster: a caller that loses one goes on with another.
+//! The addresses of a cluster's coordinators, for failover.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,13 +7,12 @@ use dagmar_common::error::Error;
 
 use super::Address;
 
-/// Addresses of which each leads into the same cluster, the one to try first in front. Clones share
-/// the list.
+/// The addresses of one cluster, in the order in which to try them. Clones share the list.
 #[derive(Clone, Debug)]
 pub struct Places(Arc<Mutex<Vec<Address>>>);
 
 impl Places {
-    /// Reads one address, or several with commas between them.
+    /// Parses a comma-separated list of addresses.
     pub fn parse(text: &str) -> Result<Places, Error> {
         let all = text.split(',').map(|part| Address::parse(part.trim()));
         all.collect::<Result<_, _>>().map(|all| Places(Arc::new(Mutex::new(all))))
@@ -21,11 +20,11 @@ impl Places {
 
     /// The address to try first.
     pub fn first(&self) -> Address {
-        // A list is never empty: it begins with one address, and only grows.
+        // The list is never empty: it starts with at least one address, and only grows.
         self.lock()[0].clone()
     }
 
-    /// All addresses as [`Places::parse`] reads them.
+    /// All addresses, in the format of [`Places::parse`].
     pub fn list(&self) -> String {
         let all: Vec<String> = self.all().iter().map(Address::to_string).collect();
         all.join(",")
@@ -35,14 +34,14 @@ impl Places {
         self.lock().clone()
     }
 
-    /// Puts an address in front, because it has answered or because it leads.
+    /// Moves an address to the front, because it has responded or is the leader's.
     pub fn prefer(&self, address: &Address) {
         let mut all = self.lock();
         all.retain(|known| known != address);
         all.insert(0, address.clone());
     }
 
-    /// Adds the addresses that are new here, behind the others.
+    /// Appends the addresses that are not known yet.
     pub fn learn(&self, addresses: impl IntoIterator<Item = Address>) {
         let mut all = self.lock();
         for address in addresses {

@@ -1,7 +1,7 @@
-//! The client's end of plain text on loopback: the first words show what serves there.
+//! Plaintext connections on loopback, which start with a challenge to the server.
 //!
-//! Any user of this machine can listen on a port that is free for a moment. So a coordinator proves
-//! that it knows the token before it is shown.
+//! Any user of this machine can listen on a port that is briefly free. A coordinator must therefore
+//! prove that it knows the token before the client sends it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,26 +14,26 @@ use tokio::time::timeout;
 
 use super::{Address, Token, nobody, silent};
 
-/// The header of a request with random text.
+/// The request header with the random challenge.
 pub const QUESTION: &str = "dagmar-question";
-/// The header of the answer, with the [proof](Token::proof) for that text.
+/// The response header with the [proof](Token::proof) for the challenge.
 pub const PROOF: &str = "dagmar-proof";
 
 const GREETED_WITHIN: Duration = Duration::from_secs(3);
 const ANSWER: &str = "HTTP/1.1 200 ";
 const ANSWER_BYTES_MAX: u64 = 4 << 10;
 
-/// The program that answers at an address.
+/// What is listening at an address.
 enum Found {
-    /// One that knows the token.
+    /// A coordinator that knows the token.
     Coordinator(SocketAddr),
-    /// One that answers like a coordinator and does not know the token.
+    /// A server that responds like a coordinator, but does not know the token.
     Stranger,
     Other,
 }
 
-/// Finds out whether a coordinator with this token answers, and at which of the addresses of a
-/// name; or says within seconds what does.
+/// Verifies that a coordinator with this token is listening, and returns the resolved address.
+/// Otherwise fails within seconds, saying what is there instead.
 pub async fn greet(address: &Address, token: &Token) -> Result<SocketAddr, Error> {
     match timeout(GREETED_WITHIN, ask(address, token)).await {
         Ok(Ok(Found::Coordinator(there))) => Ok(there),
@@ -66,7 +66,7 @@ async fn ask(address: &Address, token: &Token) -> io::Result<Found> {
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     match stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await {
-        // A program that is no server for HTTP may break off.
+        // A server that does not speak HTTP may reset the connection.
         Err(error) if error.kind() != io::ErrorKind::ConnectionReset => return Err(error),
         _ => {}
     }
@@ -87,7 +87,7 @@ mod tests {
 
     use super::*;
 
-    /// Greets a program with this answer. Its proof is for the address `called`, or its own.
+    /// Challenges a server that sends `answer`. Its proof is for the address `called`, or its own.
     async fn greeted(called: Option<&str>, answer: &str) -> Result<SocketAddr, Error> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let there = listener.local_addr().unwrap();

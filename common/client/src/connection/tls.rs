@@ -1,4 +1,4 @@
-//! The client's end of TLS: which coordinator is trusted, and what went wrong, in words.
+//! Client-side TLS: which coordinators are trusted, and explanations of handshake errors.
 
 use std::io;
 use std::sync::Arc;
@@ -26,33 +26,33 @@ use tokio_rustls::rustls::{
 use super::certificate::clock_is_off;
 use super::{Address, Certificate, nobody, silent};
 
-/// The name in the certificate of every coordinator: a cluster's authority signs for nobody else,
-/// and addresses change.
+/// The name in every coordinator's certificate. A fixed name suffices because a cluster's CA issues
+/// it to nobody else, and addresses change.
 pub const SERVER_NAME: &str = "coordinator.dagmar";
 
 const CONNECTED_WITHIN: Duration = Duration::from_millis(2_500);
 const GREETED_WITHIN: Duration = Duration::from_millis(2_000);
 
-/// Lets all of this process use one library for cryptography. Must come before the first use.
+/// Installs the process-wide crypto provider. Call it before the first use of TLS.
 pub fn choose_cryptography() {
-    // An error means that the choice was made before.
+    // An error means that one is already installed.
     let _ = aws_lc_rs::default_provider().install_default();
 }
 
-/// Whose coordinators are trusted.
+/// Which CAs are trusted.
 #[derive(Clone, Debug)]
 pub enum Trust {
     Authorities(Vec<CertificateDer<'static>>),
-    /// The authority with this hash, which the coordinator shows itself.
+    /// The CA with this hash, whose certificate the coordinator presents.
     Hash(String),
 }
 
-/// The hash of an authority, as tokens have it.
+/// The hash of a CA certificate, as it appears in tokens.
 pub fn authority_hash(certificate: &[u8]) -> String {
     format!("{:.32}", Digest::of(certificate))
 }
 
-/// A configuration that shows `certificate`, if there is one.
+/// A configuration that presents `certificate`, if there is one.
 pub fn config(
     trust: Trust,
     address: &Address,
@@ -81,12 +81,12 @@ pub fn config(
     Ok(config)
 }
 
-/// Connects, or says within five seconds why that is not possible.
+/// Connects, or fails within five seconds.
 pub async fn open(address: &Address, config: ClientConfig) -> Result<TlsStream<TcpStream>, Error> {
     let connected = timeout(CONNECTED_WITHIN, TcpStream::connect((&*address.host, address.port)));
     let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = connected.map_err(|error| nobody(address, &error))?;
-    // Else each small message waits for the acknowledgement of the one before.
+    // Otherwise each small message waits for the previous one to be acknowledged.
     stream.set_nodelay(true).map_err(|error| nobody(address, &error))?;
     let Ok(name) = ServerName::try_from(SERVER_NAME) else { unreachable!("a plain name") };
     let greeted =
@@ -97,7 +97,7 @@ pub async fn open(address: &Address, config: ClientConfig) -> Result<TlsStream<T
     }
 }
 
-/// Explains a handshake that failed.
+/// Explains a failed handshake.
 fn refused(address: &Address, error: &io::Error) -> Error {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
     let time = |time: &UnixTime| WallTime((time.as_secs() as i64).saturating_mul(1_000_000));
@@ -127,7 +127,7 @@ fn refused(address: &Address, error: &io::Error) -> Error {
 #[derive(Debug)]
 struct Verifier {
     trust: Trust,
-    /// The host of the address, which certificates from outside name.
+    /// The host name, which external certificates are checked against.
     host: Option<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
     provider: Arc<CryptoProvider>,
@@ -168,7 +168,8 @@ impl ServerCertVerifier for Verifier {
         let verify = |name: &ServerName<'_>| {
             let at = |time| verifier.verify_server_cert(certificate, shown, name, ocsp, time);
             match at(now) {
-                // A certificate that is signed has begun: the clock here is behind.
+                // The certificate has been signed, so "not yet valid" means that our clock is
+                // behind.
                 Err(TlsError::InvalidCertificate(CertificateError::NotValidYetContext {
                     not_before,
                     ..

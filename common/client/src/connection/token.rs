@@ -13,16 +13,16 @@ use tonic::metadata::{Ascii, MetadataValue};
 
 use super::{Address, nobody};
 
-/// Names a file with the token; it comes before every other place.
+/// Names a token file, which takes precedence over the default location.
 const VARIABLE: &str = "DAGMAR_TOKEN_FILE";
 
-/// The first word of the tokens that programs show with their calls by HTTP.
+/// The prefix of API tokens, which clients send with HTTP calls.
 pub const OF_PROGRAMS: &str = "dagmar-program";
 
-/// No token is longer.
+/// The size limit of a token file.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 
-/// The secret of a coordinator's callers.
+/// The bearer token of a coordinator's local callers.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(MetadataValue<Ascii>);
 
@@ -50,8 +50,8 @@ impl Token {
         })
     }
 
-    /// The token for a coordinator on this machine: from the file that was named, else from where
-    /// the coordinator leaves it for its own user.
+    /// The token for a coordinator on this machine: from the named file, or else from where the
+    /// coordinator writes it for its own user.
     pub fn find(address: &Address, named: Option<&Path>) -> Result<Token, Error> {
         if !address.is_loopback() {
             return Err(no_certificate(address));
@@ -76,8 +76,8 @@ impl Token {
         self.0.clone()
     }
 
-    /// The answer to a random question, which only a holder of the token can give. It names the
-    /// address that was called, so that nobody can pass the question on to the coordinator.
+    /// The response to a challenge, which only a holder of the token can compute. It covers the
+    /// address that was called, so that an impostor cannot relay the challenge to the coordinator.
     pub fn proof(&self, question: &[u8], address: SocketAddr) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_encoded_bytes());
         let mut context = hmac::Context::with_key(&key);
@@ -88,7 +88,7 @@ impl Token {
         context.sign().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Whether a call's header is this token. Takes equally long wherever they differ.
+    /// Compares a call's header with this token, in constant time.
     pub fn is(&self, theirs: &[u8]) -> bool {
         let ours = self.0.as_encoded_bytes();
         let differences = ours.iter().zip(theirs).fold(0, |sum, (a, b)| sum | (a ^ b));
@@ -96,12 +96,12 @@ impl Token {
     }
 }
 
-/// The file that the caller names, or the environment.
+/// The token file named by the caller or by the environment.
 pub fn named_file(named: Option<&Path>) -> Option<PathBuf> {
     named.map(Path::to_owned).or_else(|| std::env::var_os(VARIABLE).map(PathBuf::from))
 }
 
-/// The problem of a caller that has not joined the cluster of another machine.
+/// The error for a caller that has not joined a remote cluster.
 pub fn no_certificate(address: &Address) -> Error {
     Error::new(Code::Forbidden, format!("there is no certificate for {address}"))
         .with_detail("coordinators on other machines know their members by certificates")
@@ -131,7 +131,7 @@ pub fn read_text(path: &Path) -> Result<String, Error> {
     Ok(text)
 }
 
-/// Where a coordinator on this machine leaves its token for other programs of its user.
+/// Where a coordinator on this machine writes its token for its user's other processes.
 pub fn token_file(port: u16) -> Result<PathBuf, Error> {
     Ok(runtime_directory()?.join(format!("{port}.token")))
 }

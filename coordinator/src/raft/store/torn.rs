@@ -1,5 +1,4 @@
-//! Tests of crashes in the middle of a commit, at every point and with every possible loss of
-//! writes.
+//! Tests of crashes during a commit, at every point and with every possible loss of writes.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
@@ -15,9 +14,9 @@ use super::local::LocalStore;
 use super::{Owner, SnapshotStore, Store};
 
 const OWNER: Owner = Owner { cluster: ClusterId(7), replica: ReplicaId(1), storage: StorageId(9) };
-/// The unit that a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
-/// The most subsets of unsynced writes that are tried.
+/// The maximum number of subsets of unsynced writes to try.
 const SUBSETS_MAX: u64 = 64;
 
 /// A directory in memory; the only loss of power is the simulated one.
@@ -39,7 +38,7 @@ fn entries(first: u64, term: u64, lengths: &[usize]) -> Persist {
     Persist { token: Token::UNSOLICITED, snapshot: None, entries, hard_state }
 }
 
-/// The parts from which a replica would start, or the error.
+/// What a replica would recover, or the error.
 fn contents(directory: &Path) -> Result<Recovered, String> {
     LocalStore::open(directory).map(|opened| opened.recovered).map_err(|error| error.to_string())
 }

@@ -1,9 +1,8 @@
-//! The watermark `highest_durable`: how far the log had come, so that a log that went back is
-//! noticed.
+//! The watermark `highest_durable`: the furthest position of the log, which detects a rollback.
 //!
-//! A log that was replaced by an older copy of itself is intact and consistent; so is one in which
-//! a single flipped bit made redb choose its last but one commit. Only something outside the log
-//! can tell.
+//! A log that was replaced by an older copy of itself is intact and consistent. So is one in which
+//! a single flipped bit made redb choose its previous commit. Only a record outside the log can
+//! detect this.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -16,14 +15,14 @@ use super::form::{Form, Watermark};
 
 pub(super) const NAME: &str = "highest_durable";
 
-/// The size of a slot. There are two, in sectors of their own and written in turn, so that a torn
-/// write leaves the other intact.
+/// The size of a slot. The two slots are in separate sectors and written alternately, so that a
+/// torn write leaves the other intact.
 const SLOT_BYTES: u64 = 512;
 /// The size of a watermark in its envelope.
 const SEALED_BYTES: usize = HEAD_BYTES + 32;
 
-/// The watermark's file. Every write of the log updates it without an fsync, which survives the
-/// death of the process; the caller fsyncs it now and then, which survives a loss of power.
+/// The watermark file. Every log write updates it without an fsync, which survives a process crash.
+/// The caller fsyncs it periodically, to survive a power loss.
 #[derive(Debug)]
 pub(super) struct WatermarkFile {
     file: File,
