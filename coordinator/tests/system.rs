@@ -22,7 +22,7 @@ use self::writer::writer;
 const ENTRIES: usize = 100;
 
 #[test]
-fn a_snapshot_is_durable_before_its_name_and_before_the_log_is_cut() {
+fn a_snapshot_is_durable_before_its_rename_and_before_log_truncation() {
     let temp = TempDir::new().unwrap();
     let file = temp.path().join("calls");
     let mut command = traced(&writer(temp.path()), &file);

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_coordinator_archives_the_others_have_too() {
+    fn archives_reach_the_other_coordinators() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let (store, one, other) =
             (TempDir::new().unwrap(), TempDir::new().unwrap(), TempDir::new().unwrap());

@@ -335,26 +335,26 @@ mod tests {
     }
 
     #[test]
-    fn times_in_an_outage_are_told_once_however_old_they_are() {
+    fn runs_missed_in_an_outage_are_reported_once_however_old() {
         let monday = "04; 2 runs were missed, 02 to 03; 04 begins late";
         assert_eq!(looks("0 6 * * *", &[6, 81, 82], 0), ["01", monday, ""]);
         assert_eq!(looks("0 6 * * FRI", &[6, 81, 82], 0), ["", "02 was missed", ""]);
     }
 
     #[test]
-    fn a_time_that_was_left_out_stays_out() {
+    fn a_skipped_due_time_stays_skipped() {
         assert_eq!(looks("0 6 * * *", &[6, 15, 30], 6), ["01 is left out", "", "02"]);
     }
 
     #[test]
-    fn runs_go_on_when_a_clock_that_was_ahead_is_right_again() {
+    fn schedules_continue_after_a_fast_clock_is_corrected() {
         let early = "02 began by a clock that was ahead, and does not begin again";
         let done = looks("0 6 * * *", &[30, 1, 6, 30, 54], 0);
         assert_eq!(done, ["02; 01 was missed", early, "01", "", "03"]);
     }
 
     #[test]
-    fn a_schedule_that_made_no_run_is_tried_again_after_a_while() {
+    fn a_schedule_that_failed_to_start_a_run_is_retried_later() {
         let mut agenda = Agenda::default();
         let mut begun = 0;
         let mut look = |now, kept: &[u8], answer| {
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_behind_begins_no_run() {
+    fn a_clock_that_is_behind_starts_no_run() {
         assert_eq!(looks("0 23 * * *", &[-2, 1], 0), ["", ""], "before the schedule was there");
         let time = |own| trusted(WallTime(own), Some(WallTime(HOUR))).0;
         assert_eq!([0, HOUR + 5, 2 * HOUR].map(time), [HOUR, HOUR + 5, HOUR]);

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn old_runs_go_and_take_the_output_along_that_nobody_else_needs() {
+    fn expired_runs_are_removed_with_output_that_no_other_run_needs() {
         let scratch = TempDir::new().unwrap();
         let history = History::at(scratch.path());
         for (run, began, end) in

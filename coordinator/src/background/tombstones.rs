@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notices_come_in_order_and_survive_a_restart() {
+    fn tombstones_are_ordered_and_survive_a_restart() {
         let scratch = TempDir::new().unwrap();
         let notice = |fence| Notice {
             attempts: BTreeSet::from([Fence(fence), Fence(9)]),

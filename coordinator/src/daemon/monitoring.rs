@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_steps_are_told_by_requirement() {
+    fn waiting_steps_are_reported_by_requirement() {
         let amounts = [("gpus", 1), ("memory", 4_000_000_000), ("rigs", 2)];
         let placement = Placement {
             amounts: amounts.map(|(name, amount)| (name.to_owned(), amount)).to_vec(),

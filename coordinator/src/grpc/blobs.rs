@@ -438,7 +438,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_from_the_time_before_a_shared_store_go_there() {
+    fn existing_blobs_are_uploaded_to_a_new_shared_store() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let (home, place) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         let directory = home.path().join("blobs");
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_somebody_relies_on_stay_when_their_run_is_removed() {
+    fn recently_queried_blobs_survive_the_removal_of_their_run() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let home = TempDir::new().unwrap();
         let blobs = Blobs::open(&home.path().join("blobs"), None, runtime.handle()).unwrap();

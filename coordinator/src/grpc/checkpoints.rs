@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_that_lost_its_lease_changes_no_note() {
+    fn a_worker_that_lost_its_lease_cannot_change_a_checkpoint() {
         let scratch = TempDir::new().unwrap();
         let store = BlobStore::open(&scratch.path().join("blobs")).unwrap();
         let [key, old, new] = [1, 2, 3].map(|byte| Digest([byte; 32]));

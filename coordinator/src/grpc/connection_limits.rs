@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_ends_its_oldest_strangers_only() {
+    fn a_flood_closes_only_its_oldest_unauthenticated_connections() {
         let guests = Guests::default();
         let [one, other] = ["10.0.0.1", "10.0.0.2"].map(|text| text.parse().unwrap());
         let enter = |address| {

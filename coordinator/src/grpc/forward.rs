@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_caller_of_a_forwarded_call_arrives_as_it_was() {
+    fn forwarding_preserves_the_caller() {
         let member = MemberName {
             cluster: "c0ffee".into(),
             role: Role::Submitter,

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_speaks_this_version_and_for_itself() {
+    fn a_hello_needs_this_protocol_version_and_the_callers_id() {
         let name = format!("{:032x}", 7);
         let caller = Caller::Member(MemberName { cluster: "c".into(), role: Role::Worker, name });
         let said = |worker: u128, protocol_version| {

@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_without_a_run_are_told_unless_it_is_just_beginning() {
+    fn due_times_without_a_run_are_listed_unless_it_is_just_starting() {
         const MINUTE: i64 = 60_000_000;
         let message = v1::Schedule { cron: "* * * * *".to_owned(), ..v1::Schedule::default() };
         let times = times_of(&message).unwrap();

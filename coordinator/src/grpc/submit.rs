@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_in_the_refusal() {
+    fn a_rejection_lists_every_error() {
         let error = submitted("steps:\n  a: {comand: 'true'}\n  b: {needs: [c]}\n", &[]);
         let error = error.unwrap_err();
         assert_eq!(error.code, Code::BadPipeline);

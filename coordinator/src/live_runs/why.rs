@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn singular_and_plural_are_told_apart() {
+    fn sentences_distinguish_singular_and_plural() {
         check(Reason::Behind { ready: 1 }, "1 step of this run became ready before it", &[]);
         check(Reason::Behind { ready: 2 }, "2 steps of this run became ready before it", &[]);
         check(Reason::BehindRuns { runs: 1 }, "1 other run is served first", &[]);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lacking_is_said_worker_by_worker() {
+    fn unmet_requirements_are_listed_per_worker() {
         let workers = vec![
             ("a".into(), UnschedulableReason::Busy { free: 500 }),
             ("b".into(), UnschedulableReason::TooSmall { cpu_millis: 1_000 }),

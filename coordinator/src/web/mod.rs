@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_small() {
+    fn the_web_ui_is_small() {
         let modules: usize = MODULES.iter().map(|(_, text)| text.len()).sum();
         let all = modules + STYLE.len() + PAGE.len() + dagmar_diagram::DIAGRAM_CSS.len();
         assert!(all < 300_000, "{all} bytes, before they are compressed");

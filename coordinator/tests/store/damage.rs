@@ -112,7 +112,7 @@ fn of_log(bytes: &[u8]) -> Vec<(usize, usize)> {
 }
 
 #[test]
-fn a_log_with_a_flipped_bit_or_a_cut_is_refused_or_means_the_same() {
+fn a_flipped_bit_or_truncation_in_the_log_is_detected_or_harmless() {
     let temp = dir_in_memory();
     let stride = if every_bit() { 1 } else { CUTS_STRIDE };
     let (flips, cuts) = damage(&temp, "log.redb", of_log, stride);
@@ -150,14 +150,14 @@ fn of_all(bytes: &[u8]) -> Vec<(usize, usize)> {
 }
 
 #[test]
-fn a_snapshot_with_a_flipped_bit_or_a_cut_is_refused() {
+fn a_flipped_bit_or_truncation_in_a_snapshot_is_detected() {
     let temp = dir_in_memory();
     let (flips, cuts) = damage(&temp, "snapshot", of_all, 1);
     assert!(flips > 1_200 && cuts > 1_200, "{flips} flips and {cuts} cuts were found out");
 }
 
 #[test]
-fn a_watermark_with_a_flipped_bit_or_a_cut_hides_nothing() {
+fn a_flipped_bit_or_truncation_in_the_watermark_hides_nothing() {
     let temp = dir_in_memory();
     let (flips, cuts) = damage(&temp, "highest_durable", of_all, 1);
     // One intact slot is enough to know the log's furthest position.
@@ -170,7 +170,7 @@ fn a_watermark_with_a_flipped_bit_or_a_cut_hides_nothing() {
 
 /// Nothing inside the log can detect this, which is why every write updates the watermark.
 #[test]
-fn the_one_bit_that_chooses_between_the_last_two_commits_is_found_out() {
+fn a_flipped_commit_selector_bit_is_detected() {
     let temp = dir_in_memory();
     let killed = killed_store(&temp);
     let bytes = fs::read(killed.join("log.redb")).unwrap();

@@ -18,7 +18,7 @@ fn data(recovered: &Recovered) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn the_first_transaction_and_all_that_follow_come_back() {
+fn all_transactions_survive_a_restart() {
     let temp = TempDir::new().unwrap();
     let mut pair = Pair::create(temp.path(), b"first");
     pair.propose(b"second");
@@ -85,7 +85,7 @@ fn entries_of_a_later_leader_replace_others() {
 }
 
 #[test]
-fn a_snapshot_comes_back_and_the_log_before_it_may_go() {
+fn a_snapshot_survives_a_restart_and_allows_truncation() {
     let temp = TempDir::new().unwrap();
     let mut pair = Pair::create(temp.path(), b"first");
     pair.propose(b"second");
@@ -157,7 +157,7 @@ fn a_snapshot_from_the_leader_replaces_the_log() {
 }
 
 #[test]
-fn an_older_copy_of_the_log_or_another_ones_is_refused() {
+fn a_stale_or_foreign_log_is_refused() {
     let temp = TempDir::new().unwrap();
     let live = temp.path().join("live");
     let mut pair = Pair::create(&live, b"first");

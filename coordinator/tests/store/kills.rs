@@ -29,7 +29,7 @@ fn killed(temp: &Path, entries: usize, moment: Duration) -> Option<u64> {
 }
 
 #[test]
-fn what_was_acknowledged_before_a_kill_is_there_after_it() {
+fn acknowledged_writes_survive_a_kill() {
     let temp = TempDir::new().unwrap();
     let asked = std::env::var("DAGMAR_KILLS").ok();
     let rounds = asked.map_or(ROUNDS, |rounds| rounds.parse().unwrap());

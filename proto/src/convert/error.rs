@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_survives_the_wire() {
+    fn an_error_survives_the_wire() {
         for code in Code::ALL {
             let error = Error::new(code, "no run \"etl-20\"")
                 .at("etl-20")
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_of_somebody_else_is_a_problem_too() {
+    fn a_foreign_status_converts_to_an_error() {
         let error = from_status(&Status::unavailable("gone"));
         assert_eq!(error, Error::new(Code::Unreachable, "gone"));
         // What tonic reports when a server dies during a call.

@@ -35,7 +35,7 @@ fn frame(message: &impl prost::Message) -> Vec<u8> {
 }
 
 #[test]
-fn requests_are_read_with_numbers_words_and_lists() {
+fn requests_are_parsed_with_numbers_enums_and_lists() {
     let kind = find("/dagmar.v1.RunService/ListRuns").unwrap().input();
     let read = |text: &str| value::read(kind.clone(), text.as_bytes());
     let text = r#"{"pageSize": 7, "statuses": ["RUN_STATUS_FAILED", 2], "tag": null}"#;
@@ -71,7 +71,7 @@ fn every_method_without_a_request_stream_is_described() {
 }
 
 #[tokio::test]
-async fn an_answer_is_json_and_a_stream_has_a_line_for_each_message() {
+async fn a_response_is_json_and_a_stream_has_a_line_per_message() {
     let why = v1::WhyResponse { reasons: vec![v1::WhyReason::default()] };
     let (status, text) = call("/dagmar.v1.RunService/Why", "{}", frame(&why)).await;
     assert_eq!((status, text.as_str()), (200, "{\"reasons\":[{}]}\n"));
@@ -86,7 +86,7 @@ async fn an_answer_is_json_and_a_stream_has_a_line_for_each_message() {
 }
 
 #[tokio::test]
-async fn problems_are_json_with_a_status_of_http() {
+async fn errors_are_json_with_an_http_status() {
     let (status, text) = call("/dagmar.v1.RunService/Why", "{\"x\":1}", Vec::new()).await;
     assert_eq!(status, 400);
     assert!(text.contains("WhyRequest") && text.contains("E0002"), "{text}");
@@ -97,7 +97,7 @@ async fn problems_are_json_with_a_status_of_http() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_not_said_to_be_json_is_told_so_in_json() {
+async fn a_wrong_content_type_gets_a_json_error() {
     for kind in [None, Some("application/x-www-form-urlencoded")] {
         let mut request = Request::post("/dagmar.v1.RunService/Why").body("{}".to_owned()).unwrap();
         if let Some(kind) = kind {

@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_coordinator_that_is_away_is_asked_for_two_minutes() {
+    fn an_unreachable_coordinator_is_retried_for_two_minutes() {
         let pauses = Pauses { next: PAUSE_FIRST, left: PATIENCE };
         let pauses: Vec<Duration> = pauses.collect();
         assert_eq!(pauses[..2], [PAUSE_FIRST, PAUSE_FIRST * 2]);
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn output_that_comes_again_is_told_once() {
+    fn replayed_output_is_delivered_once() {
         let mut output = Output::of(&RunId::new("r"), LogQuery::default());
         let told = |output: &mut Output, text: &str, is_last: bool| {
             let end = is_last.then(LogEnd::default);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_that_come_again_are_told_once() {
+    fn replayed_changes_are_delivered_once() {
         let mut changes = Changes::of(&RunId::new("r"), Detail::Steps, true);
         let step = |path: &str, index: u64| v1::WatchRunResponse {
             change: Some(v1::watch_run_response::Change::Step(v1::StepChange {

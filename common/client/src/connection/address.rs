@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_people_type_them() {
+    fn common_address_formats_are_parsed() {
         let spelled = |text: &str| Address::parse(text).map(|address| address.to_string());
         for (text, expected) in [
             ("10.0.0.7", "10.0.0.7:7420"),

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_tokens_are_accepted() {
+    fn truncated_tokens_are_rejected() {
         assert!(JoinToken::parse("0123abcd").is_none());
         assert!(JoinToken::parse("dagmar1.a.worker.17.1.n.m\n").is_some_and(|token| token.is_ok()));
         for cut in ["dagmar1.", "dagmar1.a.worker.17.1.n", "dagmar1.a.worker.17.1.n."] {

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_program_that_knows_the_token_is_shown_it() {
+    async fn the_token_is_sent_only_to_a_server_that_knows_it() {
         let answer = "HTTP/1.1 200 OK\r\ndagmar-proof: PROOF\r\n\r\nok\n";
         assert!(greeted(None, answer).await.is_ok());
         let refused = |found: Result<SocketAddr, Error>| found.unwrap_err().code;

@@ -32,7 +32,7 @@ fn join(
 }
 
 #[test]
-fn a_certificate_names_its_member_and_begins_early() {
+fn a_certificate_names_its_member_and_is_backdated() {
     let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let text = token(&authority, Role::Admin, 1);
@@ -47,7 +47,7 @@ fn a_certificate_names_its_member_and_begins_early() {
 }
 
 #[test]
-fn coordinators_that_begin_at_once_make_one_authority() {
+fn concurrent_coordinators_create_one_authority() {
     for _ in 0..20 {
         let scratch = TempDir::new().unwrap();
         let open = || Authority::open(scratch.path()).map(|authority| authority.text().to_owned());
@@ -62,7 +62,7 @@ fn coordinators_that_begin_at_once_make_one_authority() {
 }
 
 #[test]
-fn a_removal_counts_though_the_clock_went_back_since() {
+fn a_revocation_applies_even_if_the_clock_went_back() {
     let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let joined = join(&authority, &token(&authority, Role::Admin, 1), &request(), NOW).unwrap();
@@ -97,7 +97,7 @@ fn a_certificate_has_the_key_of_its_request() {
 }
 
 #[test]
-fn a_token_lets_one_newcomer_in() {
+fn a_token_admits_one_member() {
     let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let text = token(&authority, Role::Worker, 1);
@@ -112,7 +112,7 @@ fn a_token_lets_one_newcomer_in() {
 }
 
 #[test]
-fn a_removed_member_comes_back_with_a_new_token_only() {
+fn a_removed_member_needs_a_new_token_to_rejoin() {
     let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let (used, request) = (token(&authority, Role::Viewer, 1), request());
@@ -129,7 +129,7 @@ fn a_removed_member_comes_back_with_a_new_token_only() {
 }
 
 #[test]
-fn a_removed_worker_does_not_come_back_with_its_token() {
+fn a_removed_worker_cannot_rejoin_with_its_token() {
     let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let (text, request) = (token(&authority, Role::Worker, 1), request());
@@ -141,7 +141,7 @@ fn a_removed_worker_does_not_come_back_with_its_token() {
 }
 
 #[test]
-fn a_token_can_let_several_in() {
+fn a_token_can_admit_several_members() {
     let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let text = token(&authority, Role::Worker, 2);

@@ -144,7 +144,7 @@ async fn ask_for(
 }
 
 #[tokio::test]
-async fn strangers_cannot_fill_the_memory() {
+async fn anonymous_callers_cannot_exhaust_memory() {
     let read = async |bytes: usize| {
         let request = bounded(Request::new(HttpBody::from(vec![b' '; bytes])));
         axum::body::to_bytes(request.into_body(), usize::MAX).await.map(|read| read.len())
@@ -181,7 +181,7 @@ async fn a_client_with_a_reserved_name_is_refused() {
 }
 
 #[tokio::test]
-async fn only_coordinators_speak_for_others() {
+async fn only_coordinators_call_on_behalf_of_others() {
     let (submit, show) = ("/dagmar.v1.RunService/Submit", "/dagmar.v1.RunService/GetRun");
     let refuses = async |role, path, caller: &str| {
         let certificate = Some(facts(role, "c", now()));
@@ -221,7 +221,7 @@ async fn each_role_may_call_what_the_table_says() {
 }
 
 #[tokio::test]
-async fn a_token_counts_on_this_machine_only() {
+async fn the_local_token_is_valid_only_on_this_machine() {
     let list = "/dagmar.v1.RunService/ListRuns";
     assert_eq!(ask(list, None, Some("secret")).await, None);
     let error = ask(list, None, Some("secreT")).await.unwrap();
@@ -231,7 +231,7 @@ async fn a_token_counts_on_this_machine_only() {
 }
 
 #[tokio::test]
-async fn a_program_calls_from_elsewhere_with_its_token() {
+async fn an_api_token_works_from_other_machines() {
     let now = now();
     let token = |role, name: &str, until| {
         let program = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
@@ -255,7 +255,7 @@ async fn a_program_calls_from_elsewhere_with_its_token() {
 }
 
 #[tokio::test]
-async fn a_certificate_counts_in_its_time_and_in_its_cluster() {
+async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
     let list = "/dagmar.v1.RunService/ListRuns";
     let now = now();
     let yesterday = WallTime(now.0 - 2 * DAY.0 as i64);

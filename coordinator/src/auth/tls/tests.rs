@@ -47,7 +47,7 @@ async fn visit(data: &Path, visitor: &Path) -> Result<String, Error> {
 }
 
 #[tokio::test]
-async fn certificates_of_another_authority_work_if_both_ends_have_them() {
+async fn external_certificates_work_if_both_ends_have_them() {
     let (server, client) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let authority = outside();
     let host = SanType::IpAddress([127, 0, 0, 1].into());

@@ -13,7 +13,7 @@ use crate::live_runs::testing::{NoLogs, stubs, submission};
 use crate::raft::handle::DriverInput;
 
 #[test]
-fn each_run_has_a_backoff_of_its_own() {
+fn each_run_has_its_own_backoff() {
     let (mut queue, start) = (Queue::default(), Instant::now());
     let (bad, mut now, mut pauses) = (RunNo(1), start, Vec::new());
     queue.add(bad, now);

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_destinations_take_bounded_memory_and_threads_and_delay_no_other() {
+    fn unresponsive_destinations_use_bounded_resources_and_delay_no_other() {
         let (queues, (_release, silence)) = (Queues::default(), unbounded::<()>());
         for number in 0..QUEUES_MAX + WAITING_MAX + 5 {
             let silence = silence.clone();

@@ -101,7 +101,7 @@ fn a_graph_that_another_submission_took_is_staged_again_a_few_times() {
 }
 
 #[test]
-fn a_chunk_that_was_lost_goes_again() {
+fn a_lost_chunk_is_staged_again() {
     let mut chunks = 0;
     let (here, served) = serve(move |_, command| {
         chunks += u32::from(matches!(command, Command::Stage { .. }));
@@ -113,7 +113,7 @@ fn a_chunk_that_was_lost_goes_again() {
 }
 
 #[test]
-fn many_that_submit_one_graph_at_once_are_all_accepted() {
+fn concurrent_submissions_of_one_graph_are_all_accepted() {
     let (here, served) = serve(|_, _| None);
     std::thread::scope(|scope| {
         for number in 0..8 {

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_falls_behind_is_reset_once_it_has_room_and_then_goes_on() {
+    fn a_lagging_watcher_is_reset_once_it_has_capacity_and_then_continues() {
         let (events, watched) = bounded(2);
         let mut watchers = Watchers::default();
         watchers.add(Interest::Ends, events, Weak::new());

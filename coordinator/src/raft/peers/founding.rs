@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_founds_a_cluster_when_all_are_empty() {
+    fn the_first_member_bootstraps_a_cluster_when_all_are_empty() {
         let empty = |number| Some(greeting(number, None, &[]));
         let all = [empty(1), empty(2), empty(3)];
         check(1, &all, Step::Found([1, 2, 3].map(ReplicaId).to_vec()));

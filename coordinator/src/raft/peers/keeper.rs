@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_room_hands_over_to_one_that_has_some() {
+    fn a_leader_with_a_full_disk_transfers_leadership() {
         let check = |short: [bool; 3], expected: Option<u64>| {
             let members = [1, 2, 3].map(|id: u64| Seen {
                 replica: ReplicaId(id),

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn the_member_that_differs_from_most_is_wrong() {
+    fn the_member_that_differs_from_the_majority_has_diverged() {
         check([Some(7), Some(7), Some(7)], Comparison::Equal);
         check([Some(7), None, None], Comparison::Equal);
         check([Some(8), Some(7), Some(7)], Comparison::WrongHere(LogIndex(256)));
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_named_no_level_has_the_version_before() {
+    fn a_member_that_reported_no_level_counts_as_the_previous_version() {
         let roster = Roster::new(1, ReplicaId(1), LEVEL_MIN + 1, Vec::new());
         let members = |voters: &[u64]| {
             let voters = voters.iter().copied().map(ReplicaId).collect();

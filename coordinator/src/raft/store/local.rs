@@ -162,7 +162,7 @@ impl Store for LocalStore {
         }
         self.guarded(|store| {
             let state = store.log.truncate_before(index)?;
-            // Usually some entries stay for followers. If none do, data is being purged.
+            // Usually entries stay for followers. Truncating up to the snapshot is a purge.
             if index.0 == held {
                 store.log.write_anew(&store.directory)?;
             }

@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_goes_on_behind_the_chunks_that_had_arrived() {
+    fn a_snapshot_transfer_resumes_after_the_received_chunks() {
         let scratch = TempDir::new().unwrap();
         let snapshots = LocalSnapshots::new(scratch.path(), ClusterId(1));
         let meta =

@@ -177,29 +177,29 @@ fn check(name: &str, act: impl FnOnce(&mut LocalStore)) {
 }
 
 #[test]
-fn a_commit_of_entries_that_is_cut_anywhere_was_never_or_is_whole() {
+fn appending_entries_is_crash_atomic() {
     check("append", |store| {
         store.persist(&entries(10, 1, &[100, 3_000])).unwrap();
     });
 }
 
 #[test]
-fn a_commit_that_replaces_entries_was_never_or_is_whole() {
+fn replacing_entries_is_crash_atomic() {
     check("replace", |store| store.persist(&entries(8, 3, &[50])).unwrap());
 }
 
 #[test]
-fn a_commit_that_makes_the_file_longer_was_never_or_is_whole() {
+fn a_commit_that_grows_the_file_is_crash_atomic() {
     check("longer", |store| store.persist(&entries(10, 1, &[120 << 10, 120 << 10])).unwrap());
 }
 
 #[test]
-fn a_truncation_was_never_or_is_whole() {
+fn a_truncation_is_crash_atomic() {
     check("truncate", |store| store.truncate_before(LogIndex(7)).unwrap());
 }
 
 #[test]
-fn a_snapshot_that_replaces_the_log_was_never_or_is_whole() {
+fn installing_a_snapshot_is_crash_atomic() {
     check("install", |store| {
         let base = Recovered::bootstrap(&[OWNER.replica]).base;
         let meta = SnapshotMeta { index: LogIndex(6), term: Term(1), ..base };

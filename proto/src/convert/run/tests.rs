@@ -59,7 +59,7 @@ fn node(reason: ExitReason) -> NodeRecord {
 }
 
 #[test]
-fn records_and_stories_come_back() {
+fn records_and_run_logs_round_trip() {
     let message = v1::RunRecord::from(&record());
     assert_eq!(RunRecord::try_from(message), Ok(record()));
     let reasons = [
@@ -94,7 +94,7 @@ fn records_and_stories_come_back() {
 }
 
 #[test]
-fn changes_come_back() {
+fn changes_round_trip() {
     let step = StepChange {
         at: WallTime(7),
         path: "a".into(),
@@ -123,7 +123,7 @@ fn changes_come_back() {
 }
 
 #[test]
-fn a_submission_comes_back_sorted_and_a_bad_one_is_refused() {
+fn a_submission_round_trips_sorted_and_an_invalid_one_is_refused() {
     let submission_of = |names: &[&str]| Submission {
         request: RequestId(7 << 100),
         run: RunId::new("r"),
