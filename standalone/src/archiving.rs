@@ -63,8 +63,8 @@ pub fn archive(
     })
 }
 
-/// Completes the clean-up of dead owners: some died between the archive and the removal, some
-/// before their run began.
+/// Finishes the cleanup for crashed owners, which may have died between archiving and removal, or
+/// before their run started.
 pub fn clean_up(project: &Project) -> Result<(), Error> {
     live::tidy(project)?;
     let history = project.history();
@@ -85,7 +85,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             .iter()
             .any(|known| known.run_id == run && known.generation == generation);
         if !is_listed {
-            // Their servers may be away, which must not hold up other runs.
+            // A sink may be unreachable, which must not block other runs.
             _ = run_sinks::deliver(project, &run);
             index::append(&history, &archive.summary())?;
         }

@@ -25,8 +25,8 @@ use dagmar_worker::stages::{choose, directory_of};
 
 use crate::Project;
 
-/// The artifacts of the kept steps of a plan, each with the working directory of its step. Steps
-/// that run in a snapshot fetch their own.
+/// The artifacts of a plan's reused steps, each with the working directory of its step. Steps that
+/// run in a snapshot fetch their own.
 pub(crate) fn to_restore<'p>(
     project: &Project,
     archive: &Archive,
@@ -41,8 +41,8 @@ pub(crate) fn to_restore<'p>(
     for (step, file) in kept {
         let directory = task_at(&graph, step).map(|task| directory_of(task, project.root()));
         let directory = directory.unwrap_or_else(|| project.root().to_owned());
-        // A later step may have changed the file without storing it. If that step is kept, so is
-        // its change.
+        // A later step may have changed the file without storing it. If that step is reused, its
+        // change is preserved.
         let writers = match unsaved(project, file, &directory).and_then(|path| modified(&path)) {
             Some(time) => running_at(archive, time)?,
             None => Vec::new(),

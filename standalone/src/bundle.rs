@@ -34,7 +34,7 @@ const MANIFEST: &str = "manifest";
 const CHUNK_BYTES: usize = 1 << 20;
 const TAR_MAGIC: [u8; 5] = *b"ustar";
 const TAR_MAGIC_OFFSET: u64 = 257;
-/// Changed files that an export lists.
+/// Maximum number of changed files that an export lists.
 const LISTED_MAX: usize = 10;
 
 /// Whether a path is a regular file in the format of a bundle.
@@ -303,7 +303,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
             continue;
         }
         check_same_run(run, &from, &to)?;
-        // The first bundle may have come without the project.
+        // The first bundle may have been exported without a code snapshot.
         if record.context.exported_snapshot.is_some() {
             fs::rename(from.join(MANIFEST), to.join(MANIFEST)).map_err(failed)?;
         }

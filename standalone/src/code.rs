@@ -1,7 +1,8 @@
-//! The code snapshot of a project: the files that travel with a run to a cluster.
+//! The code snapshot of a project: the files that are uploaded to a cluster with a run.
 //!
-//! In a git repository these are the files that git tracks or does not ignore, elsewhere all but
-//! hidden ones. Credentials, files of secrets and exported runs travel only if git tracks them.
+//! In a git repository these are the files that git tracks or does not ignore, elsewhere all
+//! non-hidden files. Credentials, secret files and exported runs are included only if git tracks
+//! them.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -27,24 +28,24 @@ use dagmar_storage::{
 use super::Project;
 use super::credentials::is_credential;
 
-/// Files and directories that are named as left out; the others are counted.
+/// Maximum number of excluded paths that are listed by name; the rest are counted.
 const NAMED_MAX: usize = 5;
-/// The variable by which steps find the modules beside the program that has made their pipeline.
+/// The variable through which steps find the modules next to the program that built their pipeline.
 const BESIDE: &str = "DAGMAR_PYTHONPATH";
 
-/// Attempts at uploading a project whose files change.
+/// Maximum upload attempts for a project whose files keep changing.
 const UPLOAD_ATTEMPTS: usize = 4;
 
 pub struct CodeSnapshot {
     pub manifest: CodeManifest,
     /// Relative to the project.
     left_out: BTreeSet<PathBuf>,
-    /// Well-known credential files, which are left out too.
+    /// Well-known credential files, which are also excluded.
     credentials: BTreeSet<PathBuf>,
 }
 
 impl CodeSnapshot {
-    /// Reads all files of the project but those with [`secrets`].
+    /// Reads all files of the project except those in [`secrets`].
     pub fn take(project: &Project, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Error> {
         let root = project.root();
         let (files, left_out, credentials) = Default::default();
@@ -73,12 +74,12 @@ impl CodeSnapshot {
         Ok(CodeSnapshot { manifest: CodeManifest::new(entries)?, left_out, credentials })
     }
 
-    /// One line about the other files that do not travel; None if there are none.
+    /// One line about the excluded files other than credentials; None if there are none.
     pub fn left_out(&self) -> Option<String> {
         list(&self.left_out).map(|names| format!("its steps get this project without {names}"))
     }
 
-    /// A warning that names the credential files that were left out; None if there are none.
+    /// A warning that lists the excluded credential files; None if there are none.
     pub fn credentials_warning(&self) -> Option<String> {
         list(&self.credentials).map(|names| {
             format!(
@@ -89,8 +90,8 @@ impl CodeSnapshot {
     }
 }
 
-/// Stores a snapshot of the project where the steps of `graph` get copies of it, and returns the
-/// hash that names it in a submission.
+/// Stores a snapshot of the project for the steps of `graph` to copy, and returns the hash that
+/// identifies it in a submission.
 pub fn upload(
     service: &dyn RunService,
     project: &Project,
@@ -103,7 +104,7 @@ pub fn upload(
     snapshot.credentials_warning().inspect(|line| notices.warn(line));
     for _ in 1..UPLOAD_ATTEMPTS {
         match service.upload_snapshot(project.root(), &snapshot.manifest) {
-            // A file was written meanwhile.
+            // A file changed during the upload.
             Err(error) if error.code == Code::BadProject => {
                 snapshot = CodeSnapshot::take(project, &secrets)?
             }
@@ -157,13 +158,13 @@ pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Err
         _ => None,
     });
     let places: BTreeSet<PathBuf> = places.collect();
-    // A link may lead to another file of the project.
+    // A symlink may point to another file of the project.
     let real = places.iter().filter_map(|place| place.canonicalize().ok());
     Ok(real.chain(places.clone()).collect())
 }
 
-/// Refuses a graph whose functions lie beside a program outside of the project, for steps that get
-/// copies of the project alone.
+/// Rejects a graph whose functions are defined next to a program outside the project, because its
+/// steps only get a copy of the project.
 pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Error> {
     let graph = graph::decode(graph);
     let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
@@ -190,7 +191,7 @@ pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
-/// The repository that has a directory; None if it ignores the directory.
+/// The repository that contains a directory; None if it ignores the directory.
 fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
     let repository = match Repository::discover(directory) {
         Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
@@ -210,7 +211,8 @@ fn no_listing(error: &git2::Error) -> Error {
         .with_detail(error.message())
 }
 
-/// The content of one path; None if it cannot travel: a link out of the project, a socket, a pipe.
+/// The content of one path; None for what cannot be uploaded: a symlink that leaves the project, a
+/// socket or a pipe.
 fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<ManifestContent>> {
     if metadata.is_symlink() {
         let target = fs::read_link(root.join(path))?;
@@ -219,7 +221,7 @@ fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<M
     if !metadata.is_file() {
         return Ok(None);
     }
-    // A log that grows meanwhile goes with what it has now.
+    // A growing file, such as a log, is captured at its current length.
     let blob = hash(File::open(root.join(path))?.take(metadata.len()))?;
     let is_program = metadata.permissions().mode() & 0o100 != 0;
     Ok(Some(ManifestContent::File { blob, size: metadata.len(), is_program }))
@@ -235,7 +237,7 @@ struct Listing<'a> {
 }
 
 impl Listing<'_> {
-    /// Adds a directory as git sees it, with the repositories in it.
+    /// Adds a directory as git sees it, including nested repositories.
     fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Error> {
         let Some(top) = repository.workdir() else { return self.add_visible(directory) };
         let mut options = StatusOptions::new();
@@ -268,7 +270,7 @@ impl Listing<'_> {
         Ok(())
     }
 
-    /// Adds everything in a directory but hidden files and what excludes itself.
+    /// Adds everything in a directory except hidden files and directories that exclude themselves.
     fn add_visible(&mut self, directory: &Path) -> Result<(), Error> {
         let mut entries = WalkDir::new(directory).min_depth(1).into_iter();
         while let Some(entry) = entries.next() {
@@ -291,7 +293,7 @@ impl Listing<'_> {
         Ok(())
     }
 
-    /// Whether a file has secrets, or is the export of a run of this directory.
+    /// Whether a file contains secrets, or is an export of one of this directory's runs.
     fn is_private(&self, path: &Path) -> bool {
         let is_run = |name| self.project.history().runs().join(name).is_dir();
         self.secrets.iter().any(|secrets| path.starts_with(secrets))
@@ -311,7 +313,7 @@ impl Listing<'_> {
         self.left_out.extend(self.inside(path));
     }
 
-    /// The path in the project. None for runs and for git's own files: these are no part of it.
+    /// The path relative to the project. None for the state directory and for `.git`.
     fn inside(&self, path: &Path) -> Option<PathBuf> {
         let is_ours = path.starts_with(self.project.dagmar()) || path.ends_with(".git");
         let inside = path.strip_prefix(self.project.root()).ok().filter(|_| !is_ours);
@@ -374,12 +376,13 @@ mod tests {
         }
         index.write().unwrap();
         fs::remove_file(root.join("gone")).unwrap();
-        // The inner repository ignores nothing, and a tracked file travels whatever its name.
+        // The inner repository ignores nothing, and a tracked file is included regardless of its
+        // name.
         let files =
             [".flake8", ".gitignore", "deep/a", "deep/new", "inner/b", "inner/b.log", "old.log"];
         check(root, &files, "deep/x.log, target, venv");
         check(&root.join("deep"), &["a", "new"], "x.log");
-        // Git says nothing about a directory that it ignores.
+        // Git's rules do not apply inside a directory that it ignores.
         write(root, &["target/.y"]);
         check(&root.join("target"), &["x"], ".y");
     }

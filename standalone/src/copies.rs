@@ -1,4 +1,4 @@
-//! Copies of an ended run in the folders where Magnus and runnable keep theirs, for scripts.
+//! Copies an ended run to the locations that Magnus and runnable use, for existing scripts.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};
@@ -15,7 +15,7 @@ use dagmar_storage::{BlobStore, SharedStore};
 
 use super::{Project, logs};
 
-/// The place for copies: a folder, or a bucket.
+/// The destination of a copy.
 enum Place {
     Folder(PathBuf),
     Bucket(SharedStore),
@@ -70,13 +70,13 @@ fn copy_files(
     let (files, mut logs) = (ended.artifacts()?, Vec::new());
     ended.each_node(|node| {
         let log = node.attempts.last().and_then(|last| last.log);
-        // The name of a step can hold a slash.
+        // A step name can contain a slash.
         let name = format!("{}.execution.log", node.path.replace('/', "_"));
         logs.extend(log.map(|log| (name, log)));
         Ok(())
     })?;
     let (store, run) = (BlobStore::open(&project.catalog())?, &ended.record.run_id);
-    // A file that a step handed on has its name before a log.
+    // An artifact takes precedence over a log with the same name.
     logs.retain(|(name, _)| !files.contains_key(name.as_str()));
     match place {
         Place::Folder(folder) => {
@@ -103,7 +103,7 @@ fn copy_files(
     }
 }
 
-/// Writes the recorded output of each step into a file of its own.
+/// Writes the recorded output of each step to a separate file.
 fn write_outputs(
     archive: &Archive,
     outputs: &[(String, LogPlace)],

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use globset::{GlobBuilder, GlobSet};
 
-/// Files and directories that hold credentials, in any directory of a project and in any case.
+/// Files and directories that hold credentials. They match at any depth, case-insensitively.
 const CREDENTIALS: [&str; 11] = [
     "{.env,.env[._~-]*,*.env,.envrc}",
     "{.netrc,_netrc,.pgpass,.pg_service.conf,.my.cnf,.htpasswd,.git-credentials}",
@@ -45,7 +45,7 @@ fn glob_set(patterns: &[&str]) -> GlobSet {
     GlobSet::new(globs).expect("the patterns are valid")
 }
 
-/// Whether a file holds a private key in PEM form, also inside JSON, or is a token of Dagmar.
+/// Whether a file contains a PEM private key, possibly inside JSON, or is a Dagmar token.
 fn has_key_or_token(path: &Path) -> bool {
     let is_small = |found: fs::Metadata| found.is_file() && found.len() <= SEARCHED_BYTES_MAX;
     if !fs::symlink_metadata(path).is_ok_and(is_small) {

@@ -12,7 +12,7 @@ use dagmar_worker::records::{DamagedWatermark, FILE, watermark_path};
 
 use super::live::LOG;
 
-/// Error for a damaged log. `place` is the file that shows the damage.
+/// Error for a damaged log. `place` is the file in which the damage was found.
 pub fn of_log(live_dir: &Path, place: &Path, why: impl Into<String>) -> Error {
     let run = name(live_dir);
     Error::new(Code::Damaged, format!("the log of {run} is damaged"))
@@ -79,7 +79,7 @@ pub fn of_records(live_dir: &Path, error: &std::io::Error) -> Error {
     give_up_records(live_dir, error.with_detail(why), &going_on)
 }
 
-/// Error for a damaged note on the records' length; the records themselves are whole.
+/// Error for a damaged length file next to the records; the records themselves are intact.
 fn of_note(live_dir: &Path) -> Error {
     let (run, note) = (name(live_dir), watermark_path(&live_dir.join(FILE)));
     Error::new(Code::Damaged, format!("a note on the worker's records of {run} is damaged"))
@@ -96,7 +96,7 @@ pub fn of_lost_records(live_dir: &Path) -> Error {
     give_up_records(live_dir, error, &format!("touch {}", path_word(&given_up(live_dir))))
 }
 
-/// Whether the user has given up the records, with the command that these errors name.
+/// Whether the user has abandoned the records with the command that these errors suggest.
 pub fn is_given_up(live_dir: &Path) -> bool {
     given_up(live_dir).exists()
 }

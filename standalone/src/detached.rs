@@ -1,4 +1,4 @@
-//! Runs in the background: a child process starts the run attached to itself.
+//! Background runs: a child process starts the run and becomes its owner.
 //!
 //! The parent writes one request to the child's stdin, and reads one response from its stdout.
 
@@ -79,7 +79,7 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<Started, Erro
             drop(stdin);
             stdout.read_to_end(&mut response)?;
         }
-        // A long-lived parent, such as the web UI, must not collect zombies.
+        // A long-lived parent, such as the web UI, must not accumulate zombies.
         let _ = dagmar_daemon::spawn_thread("reaper", move || drop(child.wait()));
         Ok(Response::decode(&*response)?)
     };
@@ -105,7 +105,7 @@ pub fn accept(directory: &Directory) -> Result<Started, Error> {
         Ok(started) => Response { run_id: started.run.to_string(), error: None },
         Err(error) => Response { run_id: String::new(), error: Some(error.into()) },
     };
-    // The run is durable, so it continues also if the parent is gone.
+    // The run is durable, so it continues even if the parent is gone.
     let _ = io::stdout().write_all(&response.encode_to_vec()).and_then(|()| io::stdout().flush());
     let _ = close_output();
     started

@@ -28,7 +28,7 @@ use crate::interrupted::{self, StoredLogs};
 use crate::live::{self, Live, Owner, Standing};
 use crate::{Project, archiving, code, detached, git, logs, nested, sent};
 
-/// How often a call is repeated because its run moved, as from its owner to its archive.
+/// Maximum retries of a call whose run has moved, for example from its owner to its archive.
 const MOVES_MAX: u32 = 3;
 /// How long [`Directory::settled`] waits for an owner to archive its run.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ impl Directory {
         self.owned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the standing of a run. If the run has just ended, waits until it is archived.
+    /// Returns the state of a run. If the run has just ended, waits until it is archived.
     pub fn settled(&self, run: &RunId) -> Result<Option<Standing>, Error> {
         let deadline = Instant::now() + ARCHIVE_TIMEOUT;
         loop {
@@ -123,13 +123,13 @@ impl Directory {
     }
 
     /// Returns all live runs and at least the newest `limit` ended ones, oldest first, with the
-    /// standing of those that are live. Calls `on_damage` for what cannot be read.
+    /// state of the live ones. Calls `on_damage` for anything that cannot be read.
     pub fn scan(
         &self,
         limit: Option<usize>,
         on_damage: impl Fn(&str),
     ) -> Result<Vec<(RunSummary, Standing)>, Error> {
-        // Live runs first: one that ends in between is then found twice, and not never.
+        // Live runs first, so that a run that ends in between is found twice instead of missed.
         let live = live::list(&self.project)?;
         let (history, name) = (self.project.history(), |name: &str| check_run_id(name).ok());
         let index = match limit {

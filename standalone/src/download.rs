@@ -93,7 +93,7 @@ fn blobs_of_run(
     store: &BlobStore,
     archive: &Archive,
 ) -> Result<(), Error> {
-    // The manifests first, since they list the other files.
+    // Fetch the manifests first, since they list the other files.
     source.download_blobs(&snapshots::all(&archive.manifest.record.context), store)?;
     let mut referenced = BTreeSet::new();
     let read = |blob| store.content(blob);
@@ -170,7 +170,7 @@ impl LocalOutput {
 fn located(entries: Entries, mut output: OutputCopier) -> Entries {
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
-        // Equal frames have written nothing, or their places would differ.
+        // Identical frames have no output, or their log locations would differ.
         if let RunLogEntry::Node(node) = &mut entry {
             for attempt in &mut node.attempts {
                 attempt.log = match attempt.log {
@@ -184,7 +184,7 @@ fn located(entries: Entries, mut output: OutputCopier) -> Entries {
 }
 
 impl OutputCopier {
-    /// Writes the output of the next attempt, and returns its place.
+    /// Writes the output of the next attempt, and returns its location.
     fn take(&mut self, path: &str, attempt: u32) -> Option<LogPlace> {
         let fence = self.begin();
         let is_next = |piece: &Result<LogFragment, Error>| {
@@ -208,7 +208,7 @@ impl OutputCopier {
         place
     }
 
-    /// Writes the output of an attempt that ran in this directory, and returns its place.
+    /// Copies the output of an attempt that ran in this directory, and returns its location.
     fn copy(&mut self, attempt: &(Arc<str>, WallTime)) -> Option<LogPlace> {
         let (place, fence) = (*self.local.places.get(attempt)?, self.begin());
         let read = logs::read(&self.local.directory, &place, &mut |text| {

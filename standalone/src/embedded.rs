@@ -1,4 +1,4 @@
-//! The cluster of one live run in this process: one replica and one worker, joined by a channel.
+//! The in-process cluster of one live run: one replica and one worker, connected by a channel.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ use crate::project::{CATALOG, MUTEXES, lock_directories};
 /// Interval at which output of running tasks is flushed to disk.
 const CHECKPOINT_EVERY: Span = Span::from_secs(1);
 
-/// Directories of steps with a copy of the project, in the live directory.
+/// The subdirectory of a live directory for steps that run in a copy of the project.
 const WORKSPACES: &str = "workspaces";
 
 const SUPERVISOR_LOST: &str =
@@ -56,33 +56,33 @@ pub struct Place {
     pub share: Option<Share>,
 }
 
-/// The part of a run that this process has, if each step has a process of its own.
+/// This process's share of a run in which each step has its own process.
 #[derive(Clone)]
 pub struct Share {
     /// The store that all of these processes use.
     pub depot: Depot,
     pub has: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
-    /// Gets the paths of steps that are ready, and that this process does not have.
+    /// Receives the paths of ready steps that belong to other processes.
     pub others: Sender<Arc<str>>,
     pub secrets: SecretVariables,
 }
 
-/// The variables of this process that hold secrets.
+/// The environment variables of this process that hold secrets.
 #[derive(Clone)]
 pub struct SecretVariables {
-    /// All of them. Their values are masked in all that steps write.
+    /// All such variables. Their values are masked in everything that steps write.
     pub masked: Vec<String>,
-    /// The variables that only steps get which name them.
+    /// Variables that are passed only to steps that declare them.
     pub hidden: Vec<String>,
 }
 
 impl Share {
-    /// Leaves out the trials of other processes. Their leases stay open until the cluster closes.
+    /// Drops the trials of other processes. Their leases stay open until the cluster shuts down.
     fn choose(&self, starts: &mut Vec<Start>) {
         starts.retain(|start| {
             let is_own = (self.has)(&start.name);
             if !is_own {
-                // Sending fails only when nobody waits any more.
+                // Sending fails only if the receiver has stopped waiting.
                 let _ = self.others.send(start.name.path.clone());
             }
             is_own
@@ -90,7 +90,7 @@ impl Share {
         for start in starts {
             let task = Arc::make_mut(&mut start.task);
             task.secrets.others.push((SecretSource::default(), self.secrets.masked.clone()));
-            // This process runs in the container already.
+            // This process already runs in the container.
             task.surroundings.container = None;
         }
     }
@@ -114,7 +114,7 @@ pub enum Opening {
     New,
     /// To continue an interrupted run.
     Resume,
-    /// To cancel an interrupted run. Nothing happens before that command.
+    /// To cancel an interrupted run. Nothing is scheduled before the cancel command.
     Cancel,
 }
 
@@ -144,9 +144,9 @@ impl Embedded {
         let identity = identity(&log, live::jobs(&place.directory));
         let (cpus, incarnation) = (identity.cpu_millis / 1_000, identity.incarnation.number);
         tracing::debug!(?opening, cpus, incarnation, "its cluster opens");
-        // The supervisor re-executes this program, so it starts small whatever this process holds.
+        // The supervisor re-executes this binary, so it does not inherit this process's memory.
         let mut config = Config::in_place(place.directory.clone(), place.project.clone());
-        // Beside all runs: `.dagmar/live/RUN` is the directory of this one.
+        // Shared by all runs: this run's directory is `.dagmar/live/RUN`.
         let state = place.directory.ancestors().nth(2).unwrap_or(&place.directory);
         let mutexes = state.join(MUTEXES);
         config.mutexes = Some(mutexes.clone());
@@ -191,7 +191,7 @@ impl Embedded {
             lost_after: None,
             history: None,
             mirror: None,
-            // For approvals: the process that owns the run notifies of its end.
+            // Only for approvals: the owner process sends the notifications for the end of the run.
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default()),
             texts,
         };
@@ -218,7 +218,7 @@ impl Embedded {
         self.notices.clone()
     }
 
-    /// Why output of steps was lost, if any was.
+    /// The reason if any step output was lost.
     pub fn lost_output(&self) -> Option<String> {
         self.segments.lost()
     }
@@ -256,7 +256,7 @@ fn identity(log: &OpenLog, jobs: Option<u32>) -> Identity {
         },
         name: "local".to_owned(),
         cpu_millis: room.cpu_millis,
-        // No other machine could have the label or the resource that a step asks for.
+        // Match every label, since there is no other machine that a step could run on.
         labels: vec![(ANY.to_owned(), ANY.to_owned())],
         program: env!("CARGO_PKG_VERSION").to_owned(),
         protocol: PROTOCOL,
@@ -265,13 +265,13 @@ fn identity(log: &OpenLog, jobs: Option<u32>) -> Identity {
     }
 }
 
-/// Capacity of the local worker: that of this host, unless the user says otherwise.
+/// Capacity of the local worker: that of this host, unless the user overrides it.
 pub fn room(jobs: Option<u32>) -> LocalCapacity {
     let here = || std::thread::available_parallelism().map_or(1, usize::from) as u32;
     let cpu_millis = jobs.unwrap_or_else(here).saturating_mul(1_000);
     let mut amounts = resources::amounts(&resources::gpus());
     if !amounts.iter().any(|(name, _)| name == GPUS) {
-        // Else a step could ask for gpus as for a resource with a name of its own.
+        // Otherwise the wildcard for custom resources would also satisfy requests for GPUs.
         amounts.insert(0, (GPUS.to_owned(), 0));
     }
     amounts.insert(0, (ANY.to_owned(), u64::MAX));
@@ -313,7 +313,8 @@ impl InProcess {
     }
 
     /// Opens a new stream after the agent or the leader closed the current one. If both closed it,
-    /// the second call is ignored: each new stream would replace the one before, for ever.
+    /// the second call is ignored; otherwise each new stream would replace the previous one
+    /// forever.
     fn ended(&mut self, stream: StreamNo) {
         if stream != self.stream {
             return;

@@ -13,8 +13,8 @@ use dagmar_worker::stages::{CachePrediction, predict_cache};
 
 use crate::Project;
 
-/// Follows cache hits from the first steps on, up to steps that run, have a condition or are
-/// composites.
+/// Follows cache hits from the first steps, and stops at steps that must run, have a condition or
+/// are composites.
 pub(crate) fn cache_hits(
     project: &Project,
     submission: &Submission,
@@ -22,7 +22,7 @@ pub(crate) fn cache_hits(
 ) -> CacheForecast {
     let (root, mut forecast) = (graph.root(), CacheForecast::new());
     let base = Some(Arc::new(initial_scope(submission)));
-    // For each step: the edges that were taken to the step, and the values that came along.
+    // For each step: the number of incoming edges taken, and the values that they carried.
     let mut arrived = vec![(0, View::default()); root.len() as usize];
     let is_first = |node: &NodeNo| root.is_head(*node) && root.incoming(*node) == 0;
     let mut ready: Vec<NodeNo> = root.nodes().filter(is_first).collect();

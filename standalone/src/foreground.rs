@@ -1,4 +1,4 @@
-//! A run that this process executes: from the claim of its name to its archive.
+//! A run that this process executes, from claiming its name to archiving it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -206,7 +206,7 @@ impl Service {
 
 impl Drop for Service {
     fn drop(&mut self) {
-        // The socket first, or a late request would be forwarded to the socket itself.
+        // Close the socket first, or a late request would be forwarded to the socket itself.
         self.socket = None;
         self.directory.owned().remove(&self.run);
     }

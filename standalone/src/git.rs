@@ -18,33 +18,33 @@ const CHANGES_NAMED_MAX: usize = 20;
 /// Longest wait for the git status of a large repository after the run has ended.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A lookup of the code identity that runs beside the run.
+/// A lookup of the code identity that runs concurrently with the run.
 pub struct CodeLookup {
     since: WallTime,
     found: Receiver<CodeIdentity>,
 }
 
-/// Starts the lookup on its own thread, so that no step waits for it. The `live` directory gets
-/// the answer at once, for `show` and for the time after a kill.
+/// Starts the lookup on its own thread, so that no step waits for it. The result is written to the
+/// `live` directory immediately, for `show` and in case the process is killed.
 pub fn begin(dir: &Path, live: Option<&Path>, since: WallTime) -> CodeLookup {
     let (sender, found) = channel();
     let (dir, live) = (dir.to_owned(), live.map(Path::to_owned));
     let look = move || {
         let code = identity(&dir, since);
         if let Some(live) = live.filter(|_| !code.identifier.is_empty()) {
-            // The end of the run writes the identity again, and reports a fault.
+            // The identity is written again at the end of the run, and errors are reported then.
             let _ = remember(&live, &code);
         }
-        // Sending fails if the run did not wait for the answer.
+        // Sending fails if the run did not wait for the result.
         let _ = sender.send(code);
     };
-    // If no thread can be started, the sender is dropped and the identity says `unknown`.
+    // If no thread can be started, the sender is dropped and the identity is `unknown`.
     let _ = std::thread::Builder::new().name("code-identity".to_owned()).spawn(look);
     CodeLookup { since, found }
 }
 
 impl CodeLookup {
-    /// A lookup whose result is known, from where the run was submitted.
+    /// A completed lookup, for an identity that the submitter has provided.
     pub fn known(code: CodeIdentity) -> CodeLookup {
         let (sender, found) = channel();
         let since = code.since;
@@ -53,7 +53,7 @@ impl CodeLookup {
         CodeLookup { since, found }
     }
 
-    /// Waits for the result, up to a limit. Call this when the run has ended.
+    /// Waits for the result, with a timeout. Call this when the run has ended.
     pub fn finish(self) -> CodeIdentity {
         let nothing = unknown(self.since, "the git status took too long");
         self.found.recv_timeout(PATIENCE).unwrap_or(nothing)
@@ -69,13 +69,13 @@ pub fn tracks(dir: &Path, path: &Path) -> bool {
             // libgit2 reads neither split nor sparse indexes.
             return Some(repository.head().ok()?.peel_to_tree().ok()?.get_path(inside).is_ok());
         };
-        // Joining nothing appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
+        // Joining "" appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
         Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
     };
     look().unwrap_or(false)
 }
 
-/// A name that tells the project in `dir` from others, and that all clones of a repository share.
+/// A name that identifies the project in `dir`, and is the same in all clones of a repository.
 pub fn project_name(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let shared = Repository::discover(&dir).ok().and_then(|repository| {
@@ -98,7 +98,7 @@ fn host_and_path(url: &str) -> String {
     format!("{host}/{}", path.trim_matches('/').trim_end_matches(".git"))
 }
 
-/// Reads the identity of the code around `dir`. Faults are noted in it, never returned as errors.
+/// Reads the identity of the code around `dir`. Errors are recorded in it instead of returned.
 pub fn identity(dir: &Path, since: WallTime) -> CodeIdentity {
     let repository = match Repository::discover(dir) {
         Ok(repository) => repository,
@@ -203,7 +203,7 @@ pub fn remembered(live: &Path) -> Result<Vec<CodeIdentity>, Error> {
     Ok(all)
 }
 
-/// The identities for the context of a run: earlier ones, and that of the code around `dir`.
+/// The identities for a run's context: the earlier ones, plus that of the code around `dir`.
 pub fn for_context(earlier: &[CodeIdentity], dir: &Path, now: WallTime) -> Vec<CodeIdentity> {
     earlier.iter().cloned().chain([begin(dir, None, now).finish()]).collect()
 }

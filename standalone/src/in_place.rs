@@ -1,4 +1,4 @@
-//! Runs in place: all steps share one directory, so steps that write one file take turns.
+//! In-place runs: all steps share one directory, so steps that write the same file are serialized.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,8 +7,8 @@ use dagmar_common::data::{Pattern, is_name, is_object};
 use dagmar_common::graph::{CompositeMode, Graph, NodeKind};
 use dagmar_common::ids::SectionNo;
 
-/// Lets items and branches run one at a time that hand on a file of the same name, and returns a
-/// line for each such step.
+/// Serializes items and branches that store an artifact with the same name, and returns a message
+/// for each affected step.
 pub fn take_turns(graph: &mut Graph) -> Vec<String> {
     let shared: Vec<Option<String>> =
         (0..graph.composites.len()).map(|composite| shared_name(graph, composite)).collect();
@@ -37,7 +37,7 @@ pub fn take_turns(graph: &mut Graph) -> Vec<String> {
     lines
 }
 
-/// A file that several frames of a composite put.
+/// An artifact that several frames of a composite store.
 fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
     match &graph.composites[composite].mode {
         CompositeMode::Map { body, .. } => names(graph, *body).into_iter().next(),
@@ -50,14 +50,14 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
     }
 }
 
-/// The files that the steps of a section write by their names, also in sections inside of it.
+/// The files that the steps of a section write by name, including nested sections.
 fn names(graph: &Graph, section: SectionNo) -> BTreeSet<String> {
     let section = graph.section(section);
     let has_several = section.nodes().filter(|it| !section.kind(*it).is_terminal()).count() > 1;
     let inside = section.nodes().flat_map(|node| match section.kind(node) {
         NodeKind::Task(task) => {
             let catalog = &graph.task(task).catalog;
-            // Code has put the files that no step declares, perhaps in the same item.
+            // An undeclared file is stored by a step's code, possibly in the same item.
             let got = catalog.get.iter().filter(|_| has_several).chain(&catalog.asked);
             let written = catalog.put.iter().chain(got.filter(|name| !is_declared(graph, name)));
             written.filter(|name| is_name(name) && !is_object(name)).cloned().collect()

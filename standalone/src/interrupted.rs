@@ -20,8 +20,8 @@ pub fn look(live_dir: &Path) -> Result<InterruptedRuns, Error> {
     replayed(live_dir, left(live_dir)?)
 }
 
-/// Checks that the worker's records exist. If they are lost and the user has accepted that, notes
-/// all steps that must not run twice as possibly started.
+/// Checks that the worker's records exist. If they are lost and the user has accepted that, marks
+/// all at-most-once steps as possibly started.
 pub fn check_records(live_dir: &Path) -> Result<(), Error> {
     let left = left(live_dir)?;
     if left.has_records {

@@ -1,4 +1,4 @@
-//! Live runs: a directory claimed by `mkdir`, and a lock that its owner holds for life.
+//! Live runs: a directory claimed with `mkdir`, and a lock that the owner holds until it exits.
 
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
@@ -39,7 +39,7 @@ impl Owner {
         dagmar_client::Client::connect(run, self.pid, &self.socket)
     }
 
-    /// Whether the owner has no socket: not yet, or no longer because its run has just ended.
+    /// Whether the owner has no socket, because it is starting or its run has just ended.
     pub fn is_starting(&self) -> bool {
         !self.socket.exists() && !dagmar_client::is_stopped(self.pid)
     }
@@ -132,7 +132,7 @@ impl Live {
         self.dir.join(LOGS)
     }
 
-    /// The owner's socket: reachable for whoever may read the run.
+    /// The owner's socket, which is accessible to whoever may read the run.
     pub fn socket(&self) -> PathBuf {
         self.dir.join(SOCKET)
     }
@@ -142,20 +142,20 @@ impl Live {
         self.dir.join(GENERATION).exists()
     }
 
-    /// Writes the pipeline's name down for `ls`, which does not read logs.
+    /// Records the pipeline's name for `ls`, which does not read logs.
     pub fn note_pipeline(&self, name: &str) -> Result<(), Error> {
         files::replace(&self.dir.join(PIPELINE), name.as_bytes())
     }
 
-    /// Writes down how many cpus the run may use, for this process and for those that resume it.
+    /// Records the run's CPU limit, for this process and for any that resume the run.
     pub fn note_jobs(&self, jobs: Option<u32>) -> Result<(), Error> {
         jobs.map_or(Ok(()), |jobs| {
             files::replace(&self.dir.join(JOBS), jobs.to_string().as_bytes())
         })
     }
 
-    /// Writes down the terminal to which the run's only step is connected, or the folder in which
-    /// it meets a shell.
+    /// Records the terminal that the run's only step is attached to, or the directory through which
+    /// it communicates with a shell.
     pub fn note_terminal(&self, terminal: Option<&Path>) -> Result<(), Error> {
         terminal.map_or(Ok(()), |terminal| {
             files::replace(&self.dir.join(TERMINAL), terminal.as_os_str().as_encoded_bytes())
@@ -164,12 +164,12 @@ impl Live {
 
     /// Removes the live directory, once the archive is durable.
     pub fn remove(self) -> Result<(), Error> {
-        // Folders that steps keep for their next attempts wait for the next generation.
+        // Preserve checkpoints for the next generation.
         if let Some(aside) = kept(&self.dir, &self.run) {
             move_folder(&self.dir.join(KEPT), &aside);
         }
-        // Rename first, so that no other process finds a half-removed run. The process id keeps the
-        // name free of what an earlier removal may have left.
+        // Rename first, so that no other process finds a half-removed run. The process id avoids a
+        // collision with leftovers of an earlier removal.
         let aside = format!("{ENDED}{}.{}", self.run, std::process::id());
         let aside = self.dir.with_file_name(aside);
         let renamed = fs::rename(&self.dir, &aside);
@@ -179,12 +179,12 @@ impl Live {
     }
 }
 
-/// The place of what the steps of an ended run keep for their next attempts.
+/// The checkpoint directory of an ended run.
 fn kept(live: &Path, run: &RunId) -> Option<PathBuf> {
     Some(live.ancestors().nth(2)?.join(KEPT).join(run.as_str()))
 }
 
-/// Forgets what the steps of a removed run have kept.
+/// Deletes the checkpoints of a removed run.
 pub fn forget_kept(project: &Project, run: &RunId) {
     let _ = fs::remove_dir_all(project.dagmar().join(KEPT).join(run.as_str()));
 }
@@ -196,7 +196,7 @@ pub fn with_checkpoints(project: &Project) -> Vec<RunId> {
     entries.flatten().filter_map(|it| check_run_id(it.file_name().to_str()?).ok()).collect()
 }
 
-/// The lists of files that the steps of a run keep for their next attempts, each behind its key.
+/// The checkpoints of a run, as pairs of key and file listing.
 pub fn kept_lists(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
     let ended = project.dagmar().join(KEPT).join(run.as_str());
     let live = project.live().join(run.as_str()).join(KEPT);
@@ -208,7 +208,7 @@ pub fn kept_lists(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
     files.flatten().flatten().filter_map(read).collect()
 }
 
-/// Moves a folder if it holds anything. Without it, steps start anew.
+/// Moves a directory unless it is empty. If that fails, steps start from scratch.
 fn move_folder(from: &Path, to: &Path) {
     if !fs::read_dir(from).is_ok_and(|mut entries| entries.next().is_some()) {
         return;
@@ -220,7 +220,7 @@ fn move_folder(from: &Path, to: &Path) {
     }
 }
 
-/// Makes a live directory; false if it belongs to a run.
+/// Creates a live directory; false if it already belongs to a run.
 fn make(dir: &Path) -> Result<bool, Error> {
     match fs::create_dir(dir) {
         Ok(()) => return Ok(true),
@@ -235,7 +235,7 @@ fn make(dir: &Path) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Longest wait for readers, who hold the lock for a moment only.
+/// Timeout for readers, which hold the lock only briefly.
 const READERS_PATIENCE: Duration = Duration::from_secs(10);
 const BETWEEN_TRIES: Duration = Duration::from_millis(5);
 
@@ -245,14 +245,13 @@ pub const LOG: &str = "log";
 const SOCKET: &str = "socket";
 /// File with the pipeline's name in a live directory.
 const PIPELINE: &str = "pipeline";
-/// File with the number of cpus that the run may use in a live directory.
+/// File with the run's CPU limit in a live directory.
 const JOBS: &str = "jobs";
 /// File with the path of the terminal of a step in a live directory.
 const TERMINAL: &str = "terminal";
 /// File with the generation of a retried run in a live directory.
 const GENERATION: &str = "generation";
-/// Folder with what steps keep for their next attempts, in a live directory, and beside all of them
-/// for ended runs.
+/// The checkpoint directory: in a live directory, and in the state directory for ended runs.
 const KEPT: &str = "kept";
 /// Prefix of a live directory that is being removed.
 const ENDED: &str = ".ended-";
@@ -292,7 +291,7 @@ pub fn owner(project: &Project, run: &RunId) -> Result<Option<Owner>, Error> {
     owner.map(|owner| parse_owner(&dir, &owner)).transpose()
 }
 
-/// Reads how many cpus the run in this live directory may use; None: as many as there are.
+/// Reads the CPU limit of the run in this live directory; None if it may use all CPUs.
 pub fn jobs(dir: &Path) -> Option<u32> {
     fs::read_to_string(dir.join(JOBS)).ok()?.parse().ok()
 }
@@ -302,7 +301,7 @@ pub fn terminal(dir: &Path) -> Option<PathBuf> {
     fs::read_to_string(dir.join(TERMINAL)).ok().map(PathBuf::from)
 }
 
-/// Reads the name of a live run's pipeline; empty if it was not written down.
+/// Reads the name of a live run's pipeline; empty if it was not recorded.
 pub fn pipeline(project: &Project, run: &RunId) -> String {
     let path = project.live().join(run.as_str()).join(PIPELINE);
     fs::read_to_string(path).unwrap_or_default()
@@ -313,12 +312,12 @@ pub fn generation(project: &Project, run: &RunId) -> u32 {
     let path = project.live().join(run.as_str()).join(GENERATION);
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => 0,
-        // Newer than any archive, so that nobody takes the run for one that has ended.
+        // Newer than any archive, so that the run is not mistaken for an ended one.
         text => text.ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX),
     }
 }
 
-/// A listed run with its state, or the reason why that run alone cannot be read.
+/// A listed run with its state, or the error from reading that run.
 pub type Listed = (RunId, Result<Standing, Error>);
 
 /// Lists all live and interrupted runs, by name.
@@ -349,7 +348,8 @@ enum LockMode {
     Shared,
 }
 
-/// Locks all claims of a directory: no reader may look between `mkdir` and the owner's lock.
+/// Takes the directory-wide claim lock, so that no reader sees a run between `mkdir` and the
+/// owner's lock.
 fn claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
     let path = project.live().join(".claims");
     let opened = match mode {

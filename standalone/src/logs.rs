@@ -19,7 +19,7 @@ use super::damage;
 /// Bytes read from a running attempt at a time.
 pub const PIECE_BYTES: usize = 64 << 10;
 
-/// Passes on the output at one place of the segments in `directory`, until `take` returns false.
+/// Streams the output at one location of the segments in `directory`, until `take` returns false.
 pub fn read(
     directory: &Path,
     place: &LogPlace,
@@ -28,16 +28,16 @@ pub fn read(
     let mut wanted = true;
     let visit = &mut |text: LogText<&[u8]>| wanted = wanted && take(text);
     let read = match place.is_cut() {
-        // The attempt was cut off before it recorded its place, so all segments are searched.
+        // The attempt was interrupted before it recorded its location, so search all segments.
         true => dagmar_storage::segments::search(directory, place.fence, visit),
         false => dagmar_storage::segments::read(directory, place.fence, place, visit),
     };
     read.map_err(|error| unreadable(directory, &error))
 }
 
-/// Fills in the log places of attempts that died before they could record them. Counts in `lost`
-/// the attempts whose output is not on disk: their process ended before it could write all of it.
-/// Their places name what is there, and the rest counts as dropped.
+/// Fills in the log locations of attempts that died before recording them. `lost` counts the
+/// attempts whose process exited before all output was on disk. Their locations cover what was
+/// written, and the rest counts as dropped.
 pub fn located(entries: Entries, directory: PathBuf, lost: Arc<AtomicU64>) -> Entries {
     let mut lengths = BTreeMap::new();
     let mut missing = move |directory: &Path, place: &LogPlace| {

@@ -1,4 +1,4 @@
-//! Generated names of runs, readable: `greedy-yonath-1608`.
+//! Human-readable generated run names, such as `greedy-yonath-1608`.
 
 use dagmar_common::ids::RunId;
 

@@ -16,8 +16,8 @@ pub fn check_detachable() -> Result<(), Error> {
         .with_help("dagmar run, without --detach: the step then waits for the run"))
 }
 
-/// Refuses a local run in a step of a cluster, where its record would be deleted with the step's
-/// workspace, unless `--local` has asked for that.
+/// Refuses a local run inside a cluster step, unless `--local` is given: its record would be
+/// deleted with the step's workspace.
 pub fn check_not_on_cluster(is_local: bool) -> Result<(), Error> {
     let step = surrounding_step().filter(|step| step.is_on_cluster && !is_local);
     let Some(step) = step else { return Ok(()) };
@@ -30,7 +30,7 @@ pub fn check_not_on_cluster(is_local: bool) -> Result<(), Error> {
         .with_help("dagmar run --local    runs in the workspace anyway (Python: local=True)"))
 }
 
-/// A step that has started this program.
+/// The step that started this process.
 struct Step {
     /// Run, step and attempt.
     trial: String,
@@ -38,7 +38,7 @@ struct Step {
 }
 
 impl Step {
-    /// Reads the step from the variables of a process; None if the process is in none.
+    /// Reads the step from a process's environment; None if the process is not in a step.
     fn of(variable: impl Fn(&str) -> Option<String>) -> Option<Step> {
         let is_on_cluster = variable(ON_CLUSTER).is_some();
         variable(ancestors::TRIAL).map(|trial| Step { trial, is_on_cluster })
@@ -49,15 +49,14 @@ impl Step {
     }
 }
 
-/// The step in which this program runs, also if it was started with an empty environment.
+/// The step in which this process runs, even if it was started with an empty environment.
 fn surrounding_step() -> Option<Step> {
     let of_ancestor = |pid| Step::of(|name| ancestors::variable(pid, name));
     Step::of(|name| std::env::var(name).ok())
         .or_else(|| ancestors::of_this_process().find_map(of_ancestor))
 }
 
-/// Refuses a run whose steps would wait for a mutex that the step around the run holds until the
-/// run has ended.
+/// Refuses a run that would deadlock on a mutex held by the enclosing step.
 pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Error> {
     let Some(around) = surrounding_step() else { return Ok(()) };
     let graph = graph::decode(graph)

@@ -22,7 +22,7 @@ use dagmar_client::socket::Address;
 
 /// Time for followers to read the last messages after the run has ended.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// How often the socket is looked for.
+/// Interval for checking that the socket file still exists.
 const LOOKS_EVERY: Duration = Duration::from_secs(1);
 
 /// A socket that is served until this value is dropped.
@@ -33,7 +33,7 @@ pub struct OwnerSocket {
 }
 
 impl OwnerSocket {
-    /// Binds the socket and serves it on a thread of its own.
+    /// Binds the socket and serves it on a dedicated thread.
     pub fn open(live: &Live, runs: Arc<dyn RunService>) -> Result<Self, Error> {
         let path = live.socket();
         let fault = |error| Error::storage("listen on", &path, &error);
@@ -59,7 +59,8 @@ impl Drop for OwnerSocket {
     }
 }
 
-/// Binds a socket, and names it when it is ready: who deletes it then disturbs nobody.
+/// Binds a socket under a temporary name and renames it when it is ready, so that deleting it
+/// cannot break the setup.
 ///
 /// We hold the run's lock, so existing sockets were left by a dead owner, and are replaced.
 fn bind(path: &Path) -> std::io::Result<UnixListener> {
@@ -75,7 +76,7 @@ fn bind(path: &Path) -> std::io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Hands on connections, and binds the socket again if somebody has deleted it.
+/// Forwards connections, and binds the socket again if it was deleted.
 async fn accept(
     mut listener: tokio::net::UnixListener,
     path: PathBuf,
@@ -93,7 +94,7 @@ async fn accept(
                 if path.exists() {
                     continue;
                 }
-                // Without its directory the run is lost to others until that is back.
+                // If the directory is missing, the run is unreachable until it is restored.
                 if let Ok(bound) = bind(&path).and_then(tokio::net::UnixListener::from_std) {
                     tracing::warn!(path = %path.display(), "the socket was deleted; it is back");
                     listener = bound;

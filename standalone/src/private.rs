@@ -1,4 +1,4 @@
-//! Files and directories of one user alone, whatever the umask.
+//! Files and directories that only their owner can access, regardless of the umask.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
@@ -25,7 +25,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// Refuses a state directory of another user: `resume` executes what is written there, so its
 /// owner could run commands as this user. Other users' access to a directory of ours is removed.
 pub fn check_owner(directory: &Path) -> Result<(), Error> {
-    // The owner of a link counts as much as that of its target.
+    // Check the owners of both a symlink and its target.
     for found in [fs::symlink_metadata(directory), fs::metadata(directory)] {
         let found = match found {
             Ok(found) => found,
@@ -55,27 +55,27 @@ fn foreign_directory(directory: &Path, owner: u32, us: u32) -> Error {
         ))
 }
 
-/// The user who called `sudo`, if this process is root by it.
+/// The user who called `sudo`, if this process runs as root through it.
 fn sudo_caller() -> Option<u32> {
     let caller = std::env::var("SUDO_UID").ok()?.parse().ok()?;
     rustix::process::geteuid().is_root().then_some(caller)
 }
 
-/// Lets the files that this process makes belong to the user who called `sudo`, if `directory` is
-/// that user's: otherwise one `sudo dagmar run` would lock the user out. Call it before any thread
-/// exists. Tasks run as root, and this process reads what root can read.
+/// Makes the `sudo` caller the owner of the files that this process creates, if that user owns
+/// `directory`: otherwise one `sudo dagmar run` would lock the user out. Call it before any thread
+/// exists. Tasks run as root, and this process can read what root can read.
 pub fn make_files_for_caller(directory: &Path) {
     let (Some(caller), Ok(found)) = (sudo_caller(), fs::metadata(directory)) else { return };
     if found.uid() != caller {
         return;
     }
-    // SAFETY: the calls take numbers, and change only the identity that this thread and its later
-    // children have for files.
+    // SAFETY: the calls take only integers, and change only the filesystem identity of this thread
+    // and its future children.
     unsafe {
         libc::setfsgid(found.gid());
         libc::setfsuid(caller);
     }
-    // That has dropped the rights of root over files.
+    // Restore the file capabilities that `setfsuid` has dropped.
     if let Ok(mut sets) = rustix::thread::capabilities(None) {
         sets.effective = sets.permitted;
         let _ = rustix::thread::set_capabilities(None, sets);

@@ -22,14 +22,14 @@ pub(crate) const MUTEXES: &str = "mutexes";
 /// Name of the directory of path locks in the state directory.
 const PATH_LOCKS: &str = "path-locks";
 
-/// Name of the state directory, and beginning of every other name that it may have.
+/// Default name of the state directory, and the required prefix of any other name.
 pub(crate) const DAGMAR: &str = ".dagmar";
 
 /// A directory with pipelines and its `.dagmar`.
 #[derive(Clone, Debug)]
 pub struct Project {
     root: PathBuf,
-    /// Holds everything that is stored of runs.
+    /// The state directory.
     dagmar: PathBuf,
     /// Set once the state directory has passed its checks, which read the git index.
     checked: Arc<OnceLock<()>>,
@@ -53,7 +53,7 @@ impl Project {
         }
     }
 
-    /// Opens another directory, whose state directory can have another name, too.
+    /// Opens a given directory, optionally with a custom name for its state directory.
     pub fn with_state(root: &Path, name: Option<&str>) -> Self {
         let dagmar = root.join(name.unwrap_or(DAGMAR));
         Project { root: root.to_owned(), dagmar, checked: Arc::default() }
@@ -71,7 +71,7 @@ impl Project {
         self.dagmar().join("live")
     }
 
-    /// The files that steps hand on, shared by all runs of this directory.
+    /// The artifact catalog, shared by all runs of this directory.
     pub fn catalog(&self) -> PathBuf {
         self.dagmar().join(CATALOG)
     }
@@ -90,10 +90,10 @@ impl Project {
         History::at(self.dagmar())
     }
 
-    /// Refuses a state directory that is not safe to use, and closes our own to other users.
+    /// Refuses a state directory that is unsafe to use, and removes other users' access to our own.
     pub fn check_state(&self) -> Result<(), Error> {
         if self.checked.get().is_none() {
-            // The check of the owner changes permissions, so it comes last.
+            // The ownership check changes permissions, so it comes last.
             state_directory::check(self)?;
             prerelease::check_directory(&self.dagmar, self.sample_files())?;
             private::check_owner(&self.dagmar)?;
@@ -114,7 +114,7 @@ impl Project {
         logs.chain(manifest)
     }
 
-    /// Under `sudo`, lets what is written here belong to the caller, if the directory does.
+    /// Under `sudo`, makes the caller the owner of new files, if the caller owns the directory.
     pub fn make_files_for_caller(&self) {
         let directory = if self.dagmar.exists() { &self.dagmar } else { &self.root };
         private::make_files_for_caller(directory);
@@ -135,11 +135,11 @@ impl Project {
         let ignore = self.dagmar().join(".gitignore");
         if !ignore.exists() {
             std::fs::write(&ignore, "*\n").map_err(|e| Error::storage("write", &ignore, &e))?;
-            // Once, so that no power failure takes the directory of the first run.
+            // Sync once, so that a power failure cannot lose the directory of the first run.
             files::sync_all(&[self.root.clone(), self.dagmar.clone()])?;
         }
         if is_new {
-            // Else a power failure could take the first run that is acknowledged here.
+            // Otherwise a power failure could lose the first acknowledged run.
             files::sync_all(&[self.dagmar.clone(), self.root.clone()])?;
         }
         Ok(())
@@ -151,7 +151,7 @@ pub(crate) fn lock_directories(project: &Path, state: &Path) -> LockDirectories 
     LockDirectories { project: project.to_owned(), claims, mutexes }
 }
 
-/// Checks a name from `DAGMAR_DIR`. The beginning keeps it from meaning a directory of the user's.
+/// Validates a name from `DAGMAR_DIR`. The required prefix keeps it from naming a user directory.
 fn check_name(name: OsString) -> Result<OsString, Error> {
     match name.to_str() {
         Some(text) if text.starts_with(DAGMAR) && !text.contains('/') => Ok(name),

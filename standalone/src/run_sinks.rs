@@ -1,4 +1,4 @@
-//! The delivery of an ended local run to its sinks: one attempt for each.
+//! Delivery of an ended local run to its sinks, with one attempt for each.
 
 use std::fs;
 
@@ -11,10 +11,11 @@ use dagmar_storage::BlobStore;
 
 use crate::{Project, copies};
 
-/// The folder in the state directory that names the runs which their run log store still lacks.
+/// The subdirectory of the state directory that lists runs not yet delivered to their run log
+/// store.
 const UNDELIVERED: &str = "undelivered";
 
-/// Delivers an archived run to all its sinks, also if some fail, and returns the first error.
+/// Delivers an archived run to all its sinks, even if some fail, and returns the first error.
 pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
     with_run(project, run, |archive, run| {
         let sinks = SinkKind::ALL.map(|kind| match kind {
@@ -49,7 +50,7 @@ fn send(kind: SinkKind, run: &EndedRun<'_>) -> Result<(), Error> {
     destination.map_or(Ok(()), |destination| destination.sink.deliver(run))
 }
 
-/// Sends a run to its run log store, and then the earlier runs whose store had failed.
+/// Sends a run to its run log store, followed by earlier runs whose delivery failed.
 fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
     if run.record.context.run_log_store_address().is_none() {
         return Ok(());
@@ -64,7 +65,7 @@ fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
     for entry in fs::read_dir(&undelivered).into_iter().flatten().flatten() {
         let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else { continue };
         if with_run(project, &earlier, |_, run| send(SinkKind::RunLogStore, run)).is_ok() {
-            // A file that stays only causes a repeated delivery.
+            // A leftover file only causes a duplicate delivery.
             let _ = fs::remove_file(entry.path());
         }
     }

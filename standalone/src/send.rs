@@ -25,7 +25,7 @@ use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
 use crate::{Directory, Project, code, git, live, pipeline_files, sent};
 
-/// The way from a directory to a cluster.
+/// A transfer of runs from a directory to a cluster.
 pub struct Transfer<'a> {
     pub directory: &'a Directory,
     pub cluster: &'a Client,
@@ -38,7 +38,7 @@ impl Transfer<'_> {
         let Directory { project, notices, .. } = self.directory;
         let archive = match self.directory.ended(run)? {
             Some(archive) => archive,
-            // The run stays paused until the cluster has its files. None is uploaded twice.
+            // The run stays paused until the cluster has its files. No file is uploaded twice.
             None => {
                 let purpose = format!("to continue on {}", self.cluster_name);
                 end_paused(self.directory, run, &purpose, |draft| self.upload(draft).map(drop))?
@@ -50,7 +50,7 @@ impl Transfer<'_> {
         }
         let generation = archive.manifest.record.generation + 1;
         let reuse = Some(Reuse::Transferred(plan::transferred(&plan, generation)?));
-        // Recorded first, because the run may start there although no response arrives.
+        // Record this first, because the run may start on the cluster even if no response arrives.
         sent::note(project, run, generation, self.cluster_name)?;
         let started = self.cluster.submit(SubmitRequest { reuse, ..submission.into() });
         if started.is_err() && self.check_name(&archive).is_ok() {
@@ -124,8 +124,8 @@ impl Transfer<'_> {
     }
 }
 
-/// The listings of the directories that steps `keep` for their next attempts, each with the key by
-/// which a worker looks it up when the run continues in `snapshot`.
+/// The checkpoint listings of a run, each with the key by which a worker looks it up when the run
+/// continues in `snapshot`.
 fn checkpoints(
     project: &Project,
     store: &BlobStore,

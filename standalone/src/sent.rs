@@ -1,7 +1,7 @@
-//! The note that a run has gone on on a cluster, so that its steps do not run here as well.
+//! Marks a run as sent to a cluster, so that its steps do not also run here.
 //!
-//! The note, `GENERATION CLUSTER`, lies beside the archives of the run. The note is void once that
-//! generation or a later one has been fetched.
+//! The marker file contains `GENERATION CLUSTER` and is stored next to the run's archives. It is
+//! obsolete once that generation or a later one has been downloaded.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use dagmar_storage::files;
 
 use super::Project;
 
-/// Refuses a run that was sent and has not come back.
+/// Refuses a run that was sent to a cluster and has not been downloaded since.
 pub fn check_is_here(project: &Project, run: &RunId) -> Result<(), Error> {
     let Some(on) = cluster_of(project, run)? else { return Ok(()) };
     let note = shell_quote(&path(project, run).to_string_lossy());

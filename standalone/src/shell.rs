@@ -1,7 +1,7 @@
-//! An interactive shell in a step of an earlier run, with everything that the step had.
+//! An interactive shell in the environment of a step of an earlier run.
 //!
-//! The step runs alone, with a command that writes down its environment and waits. The shell starts
-//! with that environment on the user's terminal, and the step ends when the shell does.
+//! The step runs alone, with a command that saves its environment and waits. The shell starts with
+//! that environment on the user's terminal, and the step ends when the shell exits.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -135,7 +135,7 @@ fn run_shell(folder: &Path) -> io::Result<()> {
     let words = words.split(|byte| *byte == 0).filter(|word| !word.is_empty());
     let words: Vec<_> = words.map(|word| String::from_utf8_lossy(word).into_owned()).collect();
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
-    // A step in a container has its shell there, too.
+    // For a step in a container, the shell runs in the container too.
     let (shell, words) = container::shell(&words, folder).unwrap_or((vec![shell], words));
     let words: Vec<_> = words.iter().map(|word| shell_quote(word)).collect();
     let step = folder.join(STEP);

@@ -6,8 +6,8 @@ use crossbeam_channel::{Receiver, unbounded};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// SIGTERMs closer together count as one: `timeout` signals both the process and its group. Every
-/// Ctrl-C counts.
+/// SIGTERMs within this interval count as one, because `timeout` signals both the process and its
+/// group. Every Ctrl-C counts.
 const TOGETHER: Duration = Duration::from_millis(500);
 
 /// Sends one message for each SIGINT or SIGTERM. If no thread can be started, the default action
@@ -46,7 +46,7 @@ pub fn listen() -> Receiver<()> {
         });
     };
     if std::thread::Builder::new().name("signals".to_owned()).spawn(listen).is_ok() {
-        // The thread drops the sender when it listens or gives up; both end this wait.
+        // The thread drops the sender when it is listening or has failed; either ends this wait.
         let _ = is_ready.recv();
     }
     receiver

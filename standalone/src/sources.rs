@@ -1,4 +1,4 @@
-//! Files and secrets that the steps of a local run read, noted when it begins and when it ends.
+//! Fingerprints of the files and secrets that a local run reads, taken at its start and end.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,14 +17,14 @@ use dagmar_worker::task::secret_cache::SecretCache;
 use super::live::Live;
 use super::private;
 
-/// The name of the note in a live directory.
+/// The fingerprint file in a live directory.
 const NOTE: &str = "sources";
-/// The file in the state directory with the bytes that are hashed with each secret.
+/// The file in the state directory with the salt for hashing secrets.
 const SALT: &str = "salt";
 const SALT_BYTES: usize = 32;
 
-/// Notes what is there while the first steps begin. An earlier process of the run, or an earlier
-/// generation, may have noted some.
+/// Records the fingerprints while the first steps start. An earlier process or generation of the
+/// run may already have recorded some.
 pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Error> {
     let earlier = noted(live.dir())?;
     let given = of_record([live.project(), live.dir()], graph, record)?;
@@ -33,8 +33,9 @@ pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Error
     files::replace(&live.dir().join(NOTE), &sources.encode())
 }
 
-/// The files that the steps of a run have read until now; those that changed meanwhile are marked.
-/// Of steps with copies of the project: all that they may have found beside the copies.
+/// Fingerprints of the files that a run's steps have read so far; files that changed during the run
+/// are marked. For steps that run in a copy of the project, this covers everything they may have
+/// read outside the copy.
 pub fn end(
     [root, live]: [&Path; 2],
     graph: &Graph,
@@ -55,20 +56,20 @@ fn of_record(
     record: &RunRecord,
 ) -> Result<InputContext, Error> {
     let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
-    // The state directory has a folder for all live runs.
+    // The live directory is two levels below the state directory.
     let state = live.ancestors().nth(2).unwrap_or(live);
     let given = InputContext::new(&record.context.pipeline_file, values).through(graph);
     Ok(given.beside(environment([root, state], graph)?))
 }
 
-/// Gives the next generation of a run the files that the last one recorded.
+/// Passes the fingerprints of a run on to its next generation.
 pub(crate) fn inherit(live: &Live, sources: &InputFingerprints) -> Result<(), Error> {
     files::replace(&live.dir().join(NOTE), &sources.encode())
 }
 
 fn noted(live: &Path) -> Result<InputFingerprints, Error> {
     let bytes = files::read_if_exists(&live.join(NOTE))?.unwrap_or_default();
-    // Without a note that can be read, no file counts as known.
+    // If the fingerprints are unreadable, no file counts as known.
     Ok(InputFingerprints::decode(&bytes).unwrap_or_default())
 }
 
@@ -77,13 +78,14 @@ pub(crate) fn environment(
     [root, state]: [&Path; 2],
     graph: &Graph,
 ) -> Result<BTreeMap<String, Option<Digest>>, Error> {
-    // A program is not asked only to compare, so its secrets always count as changed.
+    // Secret providers are not called just for a comparison, so their secrets always count as
+    // changed.
     let secret_cache = SecretCache::default();
     let environment: Vec<_> = std::env::vars_os().collect();
     Ok(host_inputs::facts(&graph.tasks, &environment, (root, &secret_cache), &salt(state)?))
 }
 
-/// The bytes that are hashed with each secret, so that nobody can guess it from an archive.
+/// The salt for hashing secrets, so that they cannot be guessed from an archive.
 fn salt(state: &Path) -> Result<Vec<u8>, Error> {
     let path = state.join(SALT);
     let read = || -> io::Result<Vec<u8>> {
@@ -94,7 +96,7 @@ fn salt(state: &Path) -> Result<Vec<u8>, Error> {
             let mut new = [0; SALT_BYTES];
             getrandom::fill(&mut new).map_err(io::Error::other)?;
             file.write_all(&new)?;
-            // Another process may have been faster: the first bytes count.
+            // Another process may have won the race: the first bytes in the file are the salt.
             salt = fs::read(&path)?;
         }
         salt.truncate(SALT_BYTES);

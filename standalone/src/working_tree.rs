@@ -1,4 +1,4 @@
-//! The project directory as the place where steps run.
+//! Support for steps that run directly in the project directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

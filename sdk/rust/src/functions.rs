@@ -1,4 +1,4 @@
-//! The functions that steps call, by their names.
+//! A registry of the functions that steps call.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -12,7 +12,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::{Error, Step};
 
-/// The reason why a step has failed.
+/// The error of a failed step.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 type Function = Box<dyn Fn(Json) -> Result<Json, Failure>>;
@@ -35,7 +35,7 @@ impl Functions {
     ) -> Self {
         let call = move |parameters: Json| {
             let input = serde_json::from_value(parameters);
-            // `()` is null for serde, and no mapping.
+            // serde deserializes `()` from null, but not from a map.
             let input = input.or_else(|why| serde_json::from_value(Json::Null).map_err(|_| why))?;
             Ok(serde_json::to_value(function(input)?)?)
         };
@@ -52,8 +52,8 @@ impl Functions {
         Ok(Step::program([&*program.to_string_lossy(), CALL, name]))
     }
 
-    /// Calls the function of a step, if this process was started for one; the program ends with
-    /// this code then. Call it first in `main`.
+    /// If this process was started for a step, calls its function and returns the code to exit
+    /// with. Call it first in `main`.
     pub fn answer(&self) -> Option<ExitCode> {
         let mut arguments = env::args().skip(1);
         let name = arguments.next().filter(|first| first == CALL).and_then(|_| arguments.next())?;
@@ -73,7 +73,7 @@ impl Functions {
 
 fn call(function: &Function) -> Result<(), Failure> {
     let mut parameters = read("DAGMAR_PARAMETERS")?;
-    // Inside a map, the list that it iterates over stands in a file of its own.
+    // Inside a map, the list being iterated is passed in a separate file.
     if env::var_os("DAGMAR_LISTS").is_some() {
         parameters.extend(read("DAGMAR_LISTS")?);
     }
@@ -84,12 +84,12 @@ fn call(function: &Function) -> Result<(), Failure> {
     };
     let mut output = OpenOptions::new();
     let mut output = output.create(true).append(true).open(env::var("DAGMAR_OUTPUT")?)?;
-    // JSON has no line ends of its own.
+    // Compact JSON contains no line breaks.
     written.iter().try_for_each(|(name, value)| writeln!(output, "{name}={value}"))?;
     Ok(())
 }
 
-/// The JSON file that a variable names.
+/// Reads the JSON file that an environment variable points to.
 fn read(variable: &str) -> Result<Map<String, Json>, Failure> {
     let path = env::var(variable).map_err(|_| "Dagmar starts this; run the program without it")?;
     Ok(serde_json::from_str(&fs::read_to_string(path)?)?)

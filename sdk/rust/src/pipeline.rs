@@ -1,4 +1,4 @@
-//! The builder of pipelines. It writes the pipeline file, and the program `dagmar` checks it.
+//! The pipeline builder. It generates a pipeline file, which the `dagmar` binary validates.
 
 use serde_json::{Value as Json, json};
 
@@ -9,7 +9,7 @@ pub struct Pipeline {
     parameters: Keys,
 }
 
-/// Steps by name, in the order in which they are declared.
+/// Steps by name, in declaration order.
 #[derive(Clone, Debug, Default)]
 pub struct Steps(Keys);
 
@@ -17,7 +17,7 @@ pub struct Steps(Keys);
 #[derive(Clone, Debug)]
 pub struct Step(Keys);
 
-/// Names with their values as JSON text. The order counts, which `serde_json` does not keep.
+/// Keys with their values as JSON text. Order matters, and `serde_json` does not preserve it.
 #[derive(Clone, Debug, Default)]
 struct Keys(Vec<(String, String)>);
 
@@ -53,14 +53,14 @@ impl Pipeline {
         self
     }
 
-    /// The pipeline file as JSON, which is YAML, too.
+    /// The pipeline file as JSON, which is also valid YAML.
     pub fn to_json(&self) -> String {
         self.keys.clone().set("parameters", self.parameters.text()).text()
     }
 }
 
 impl Steps {
-    /// Adds a step. It starts at once, unless it needs others.
+    /// Adds a step. It starts immediately unless it has dependencies.
     #[must_use]
     pub fn add(self, name: &str, step: Step) -> Self {
         Steps(self.0.set(name, step.0.text()))
@@ -72,7 +72,7 @@ impl Steps {
 }
 
 impl Step {
-    /// A script for the shell.
+    /// A shell script.
     pub fn shell(script: &str) -> Self {
         Step(Keys::default()).with("command", script)
     }
@@ -82,13 +82,13 @@ impl Step {
         Step(Keys::default()).with("command", words.into_iter().collect::<Vec<_>>())
     }
 
-    /// Runs these steps once for each item of a list. They find it under the name `item`.
+    /// Runs these steps once for each item of a list, which they receive as the parameter `item`.
     pub fn map(list: &str, item: &str, steps: Steps) -> Self {
         let step = Step(Keys::default()).with("type", "map").with("iterate_on", list);
         step.with("iterate_as", item).holds("branch", steps.branch())
     }
 
-    /// Runs groups of steps at the same time.
+    /// Runs groups of steps concurrently.
     pub fn parallel<'a>(branches: impl IntoIterator<Item = (&'a str, Steps)>) -> Self {
         let branches = branches.into_iter();
         let all = branches.fold(Keys::default(), |all, (name, it)| all.set(name, it.branch()));

@@ -1,4 +1,4 @@
-//! The program `dagmar`, which checks, compiles and runs pipelines.
+//! Calls the `dagmar` binary to validate, compile and run pipelines.
 
 use std::env;
 use std::fmt;
@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 
 use crate::Pipeline;
 
-/// An ended run.
+/// A finished run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Run {
     /// The run log, as `dagmar show RUN -o json` prints it.
@@ -21,18 +21,18 @@ pub struct Run {
 pub enum Error {
     /// The program has no function with this name.
     NoFunction(String),
-    /// The program `dagmar` cannot be started; DAGMAR_BIN names another one than that in PATH.
+    /// The `dagmar` binary cannot be started. Set DAGMAR_BIN to use one that is not in PATH.
     Program(io::Error),
-    /// The pipeline was not submitted, for this reason.
+    /// The pipeline was rejected, with the reason.
     Refused(String),
     /// The run has failed, or was cancelled.
     Failed(Box<Run>),
-    /// The run has no such parameter, or one of another type.
+    /// The parameter does not exist or has a different type.
     Parameter(String),
 }
 
 impl Pipeline {
-    /// Runs the pipeline to its end. Progress goes to stderr.
+    /// Runs the pipeline to completion. Progress goes to stderr.
     pub fn run(&self) -> Result<Run, Error> {
         let (succeeded, answer) = self.give(&["run", "-", "--output", "json"])?;
         let log: Json = serde_json::from_slice(&answer).unwrap_or_default();
@@ -51,14 +51,14 @@ impl Pipeline {
         if succeeded { Ok(()) } else { Err(Error::Refused("see above".to_owned())) }
     }
 
-    /// Calls `dagmar` with the pipeline on stdin. Returns whether it succeeded, and what it said.
+    /// Calls `dagmar` with the pipeline on stdin. Returns whether it succeeded, and its stdout.
     fn give(&self, arguments: &[&str]) -> Result<(bool, Vec<u8>), Error> {
         let program = env::var_os("DAGMAR_BIN").unwrap_or_else(|| "dagmar".into());
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(Error::Program)?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A program that ends without reading says why.
+            // If the process exits without reading, its output has the reason.
             let _ = stdin.write_all(self.to_json().as_bytes());
         }
         let done = child.wait_with_output().map_err(Error::Program)?;
@@ -71,14 +71,14 @@ impl Run {
         self.log["run_id"].as_str().unwrap_or_default()
     }
 
-    /// A parameter as it was at the end.
+    /// The final value of a parameter.
     pub fn parameter<T: DeserializeOwned>(&self, name: &str) -> Result<T, Error> {
         let value = self.log["parameters"][name].clone();
         serde_json::from_value(value).map_err(|error| Error::Parameter(format!("{name}: {error}")))
     }
 }
 
-/// The message of a refusal with its details, one a line.
+/// Formats an error response: the message, then one detail per line.
 fn refusal(answer: &Json) -> String {
     let message = answer["message"].as_str().unwrap_or("dagmar gave no answer");
     let details = answer["details"].as_array().into_iter().flatten();
@@ -103,7 +103,7 @@ impl fmt::Display for Error {
     }
 }
 
-/// The message, too: a `main` that returns an error prints it in this form.
+/// Same as `Display`, because `main` prints a returned error with `Debug`.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

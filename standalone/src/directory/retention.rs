@@ -1,4 +1,4 @@
-//! The catalog of a directory, and deletion of its data.
+//! The catalog of a directory, and deletion of runs and blobs.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet};
@@ -129,7 +129,7 @@ impl Retention for Directory {
             return Ok(());
         };
         footprint.blobs.retain(|blob| store.has(*blob));
-        // A directory has no background thread that would collect these.
+        // A directory has no background thread for garbage collection.
         footprint.blobs.extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);
         // Failed attempts have stored files that no run log references.
         if let Some((start, end)) = footprint.period {

@@ -1,4 +1,4 @@
-//! The store that all processes of an exported run share, with a copy of what is needed here.
+//! The store that all processes of an exported run share, with a local cache.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub struct Depot {
 }
 
 impl Depot {
-    /// Opens the store behind a URL, with copies in the directory `here`.
+    /// Opens the store at a URL, with its cache in the directory `here`.
     pub fn open(url: &str, here: &Path) -> Result<Depot, Error> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|error| {
@@ -28,12 +28,12 @@ impl Depot {
         Ok(Depot { shared, here, runtime: Arc::new(runtime) })
     }
 
-    /// Waits for an answer of the shared store.
+    /// Blocks on a request to the shared store.
     pub fn wait<T>(&self, answer: impl Future<Output = T>) -> T {
         self.runtime.block_on(answer)
     }
 
-    /// Keeps bytes here and in the shared store, under the hash of their content.
+    /// Stores bytes by content hash, both locally and in the shared store.
     pub fn keep(&self, bytes: &[u8]) -> Result<Digest, Error> {
         let digest = Digest::of(bytes);
         let mut writer = self.here.writer()?;
@@ -42,7 +42,7 @@ impl Depot {
         self.wait(self.shared.send(&self.here, &[digest])).map(|()| digest)
     }
 
-    /// Keeps a file in the same way.
+    /// Stores a file by content hash, both locally and in the shared store.
     pub fn keep_file(&self, path: &Path) -> Result<Digest, Error> {
         let mut writer = self.here.writer()?;
         let (digest, _) = writer.add_file(path)?;
@@ -54,7 +54,7 @@ impl Depot {
         self.runtime.handle().clone()
     }
 
-    /// Makes sure that blobs are here.
+    /// Downloads the blobs that are not cached yet.
     pub fn bring(&self, mut blobs: Vec<Digest>) -> Result<(), Error> {
         blobs.retain(|blob| !self.here.has(*blob));
         self.wait(self.shared.fetch(&self.here, &blobs))
@@ -70,7 +70,7 @@ impl Depot {
         let depot = self.clone();
         Arc::new(move |text| {
             let read = || depot.bring(vec![text]).and_then(|()| depot.here.text(text));
-            // A damaged copy is removed, and another one is brought.
+            // The first read removes a damaged copy, so the second downloads it again.
             read().or_else(|_| read())
         })
     }
@@ -85,7 +85,7 @@ impl Remote for Depot {
         self.wait(self.shared.send(store, blobs))
     }
 
-    /// Adds a numbered mark, because nothing in the store is rewritten.
+    /// Adds a numbered marker, because objects in the store are never overwritten.
     fn set_checkpoint(
         &self,
         key: Digest,
@@ -103,7 +103,7 @@ impl Remote for Depot {
     }
 }
 
-/// The place of the marks that name the states of the folders in `keep` of one step.
+/// The prefix of the markers that record the checkpoints of one step.
 fn place_of_kept(key: Digest) -> String {
     format!("progress/{key}")
 }

@@ -1,9 +1,8 @@
-//! Exported runs: another engine, such as Argo, orders the steps, and each runs in a process of its
-//! own.
+//! Exported runs: another engine, such as Argo, schedules the steps, each in its own process.
 //!
-//! Such a process takes over the records of all steps that have ended, as a retry does, so the
-//! rules of the coordinator decide what its step sees and whether it runs. Then it stores the
-//! record of its own step. The last process takes over all records, and writes the archive.
+//! Each process imports the records of all ended steps, as a retry does, so the coordinator's rules
+//! decide what its step sees and whether it runs. It then stores the record of its own step. The
+//! last process imports all records and writes the archive.
 
 mod depot;
 mod part;

@@ -1,4 +1,4 @@
-//! The part of an exported run that one process has: the engine, with the records of the others.
+//! One process's part of an exported run: an engine seeded with the records of the other processes.
 
 use std::sync::Arc;
 
@@ -14,20 +14,20 @@ use crate::embedded::{Embedded, Opening};
 use crate::embedded::{SecretVariables, Share};
 use crate::live::Live;
 
-/// Steps of other processes take no cpus here, but the scheduler counts them.
+/// Steps of other processes use no CPUs here, but the scheduler counts them.
 const JOBS: u32 = 1_000_000;
 
 pub struct Part {
     pub live: Live,
     pub engine: Embedded,
     pub changes: Receiver<Change>,
-    /// Paths of steps that could run now, and belong to other processes.
+    /// Paths of ready steps that belong to other processes.
     pub others: Receiver<Arc<str>>,
 }
 
 impl Part {
-    /// Begins the run with the records of all steps that have ended. Only trials for which `has`
-    /// is true run here. For an archive, the output of all steps is brought, too.
+    /// Starts the run with the records of all ended steps. Only trials for which `has` is true run
+    /// here. For an archive, the output of all steps is downloaded too.
     pub fn begin(
         (project, depot, secrets): (&Project, &Depot, &SecretVariables),
         submission: &Submission,
@@ -62,7 +62,7 @@ impl Part {
         }
     }
 
-    /// Ends this part, and leaves nothing of it here.
+    /// Stops the engine and removes its local state.
     pub fn end(self) -> Result<(), Error> {
         drop(self.engine);
         self.live.remove()

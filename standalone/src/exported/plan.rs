@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 use super::Depot;
 use crate::git;
 
-/// All that the processes of an exported run have in common, besides its name.
+/// Everything that the processes of an exported run share, except its name.
 pub struct Plan {
     /// A graph as `dagmar compile` writes it.
     pub graph: Digest,
@@ -19,7 +19,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Stores the plan and returns its hash, by which the exported steps name it.
+    /// Stores the plan and returns the hash by which the exported steps refer to it.
     pub fn send(&self, depot: &Depot) -> Result<Digest, Error> {
         let graph = self.graph.to_string();
         let code = git::to_json(&self.code);

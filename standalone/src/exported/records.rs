@@ -1,8 +1,8 @@
-//! Records of ended steps in the shared store: each process adds one, and changes none.
+//! Records of ended steps in the shared store. Each process adds one and modifies none.
 //!
-//! A record is a segment of an archive, and the output of the step is a log segment. Both are
-//! blobs. An empty file in `steps/RUN`, whose name has both hashes, says that they belong to the
-//! run. A process that is stopped leaves a record of a waiting step, with its attempts and output.
+//! A record is an archive segment, and the step's output is a log segment. Both are blobs. An empty
+//! file in `steps/RUN`, named after both hashes, links them to the run. A stopped process leaves
+//! the record of a waiting step, with its attempts and output.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,7 +20,7 @@ use dagmar_storage::segments::segment_path;
 
 use super::Depot;
 
-/// The end of a step, with the log segment of its output.
+/// The result of a step, with the log segment of its output.
 #[derive(Clone, Debug)]
 pub struct StepRecord {
     pub node: NodeRecord,
@@ -39,14 +39,14 @@ fn place(run: &RunId) -> String {
     format!("steps/{run}")
 }
 
-/// Notes to which plan the name of a run belongs. Refuses every other plan, whose steps would take
-/// the records of this run for their own.
+/// Binds a run name to a plan. Rejects any other plan, whose steps would mistake this run's records
+/// for their own.
 pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Error> {
     let place = format!("plans/{run}");
     let mut plans = depot.wait(depot.shared.list_after(&place, ""))?;
     if plans.is_empty() {
         depot.wait(depot.shared.put_marker(&format!("{place}/{plan}")))?;
-        // Another plan may have found the name free at the same time.
+        // Another plan may have claimed the name concurrently.
         plans = depot.wait(depot.shared.list_after(&place, ""))?;
     }
     if plans.iter().all(|known| known == plan) {
@@ -60,8 +60,7 @@ pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Error> {
         .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
 }
 
-/// Notes that a process has begun with a step, so that its loss can be told from a step that no
-/// process has begun.
+/// Marks a step as started, to distinguish a lost process from a step that never started.
 pub fn note_begun(depot: &Depot, run: &RunId, path: &str) -> Result<(), Error> {
     let name = Digest::of(path.as_bytes());
     depot.wait(depot.shared.put_marker(&format!("begun/{run}/{name}")))
@@ -74,7 +73,7 @@ pub fn has_begun(depot: &Depot, run: &RunId, path: &str) -> Result<bool, Error> 
 }
 
 impl StepRecord {
-    /// Stores the record. From then on, steps that start see it.
+    /// Stores the record, which makes it visible to steps that start later.
     pub fn send(&self, depot: &Depot, run: &RunId) -> Result<(), Error> {
         let mut segment = SegmentWriter::default();
         let entry = RunLogEntry::Node(self.node.clone());
@@ -113,7 +112,7 @@ impl Records {
         Ok(records)
     }
 
-    /// Takes out the record of a step, and returns it if the step has ended.
+    /// Removes the record of a step, and returns it if the step has ended.
     pub fn take_result(&mut self, path: &str) -> Option<NodeRecord> {
         self.steps.remove(path).map(|step| step.node).filter(|node| node.status.has_ended())
     }
@@ -122,14 +121,14 @@ impl Records {
         self.steps.get(path).is_some_and(|step| !step.node.status.has_ended())
     }
 
-    /// The time at which the first step began.
+    /// The start time of the first step.
     pub fn began(&self) -> Option<WallTime> {
         let attempts = self.steps.values().flat_map(|step| &step.node.attempts);
         attempts.map(|attempt| attempt.began).min()
     }
 
-    /// Notes that a step ended without a record, because its process was killed. Every process that
-    /// notices this stores the same bytes.
+    /// Marks a step as lost: its process was killed before it stored a record. Every process that
+    /// detects this stores the same bytes.
     pub fn lose(&mut self, depot: &Depot, run: &RunId, path: Arc<str>) -> Result<(), Error> {
         let stopped = self.steps.remove(&path).map(|step| (step.node.attempts, step.log));
         let (attempts, log) = stopped.unwrap_or_default();
@@ -150,7 +149,7 @@ impl Records {
         Ok(())
     }
 
-    /// Encodes the records as steps that a run takes over.
+    /// Encodes the records as steps for a run to import.
     pub fn to_import(&self) -> Result<Vec<u8>, Error> {
         let nodes = self.steps.values().map(|step| step.node.clone());
         Ok(gathered(nodes))
@@ -163,8 +162,8 @@ impl Records {
         depot.bring(files.filter(|file| file.is_stored).map(|file| file.blob).collect())
     }
 
-    /// Copies the output of all steps to the log segments in `directory`, and changes the records
-    /// so that they name their places there.
+    /// Copies the output of all steps to the log segments in `directory`, and updates the records
+    /// to point there.
     pub fn place_logs(&mut self, depot: &Depot, directory: &Path) -> Result<(), Error> {
         let made = fs::create_dir_all(directory);
         made.map_err(|error| Error::storage("make", directory, &error))?;

@@ -1,4 +1,4 @@
-//! Claims by several processes, and the remains of dead owners.
+//! Tests of concurrent claims, and of cleanup after crashed owners.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
@@ -122,7 +122,7 @@ fn interrupted_removals_are_finished() {
     tidy(&project).unwrap();
     assert_eq!([&left, &held].map(|dir| dir.exists()), [false, true]);
     drop(lock);
-    // A program that another test starts at this moment holds the lock until it has begun.
+    // A process that another test forks at this moment holds the lock until it execs.
     let goes = (0..1_000).any(|_| {
         std::thread::sleep(std::time::Duration::from_millis(1));
         tidy(&project).unwrap();
