@@ -12,14 +12,14 @@ use dagmar_compiler::{Code, Compiled, Declarations, Diagnostics, check_condition
 /// Version of the file, which is also that of the graph in a run's archive.
 const VERSION: u16 = 1;
 
-/// A graph as a file holds it.
+/// The contents of a compiled graph file.
 pub struct GraphFile {
     pub graph: Graph,
     /// Digest of the whole file.
     pub digest: Digest,
 }
 
-/// The content of a file for a graph.
+/// Encodes a graph as the contents of a file.
 pub fn seal(graph: &[u8]) -> Vec<u8> {
     envelope::seal(Kind::Graph, VERSION, graph)
 }

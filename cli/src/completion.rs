@@ -47,7 +47,7 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-/// All runs, or all names in the part of a run that the text has reached.
+/// All run ids, or all step names at the level that the text has reached.
 fn names(text: &str) -> Result<Vec<String>, Error> {
     let mut session = Session::new(ColorChoice::Never)?;
     let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());

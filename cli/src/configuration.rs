@@ -1,4 +1,4 @@
-//! The choice of the configuration files of a run.
+//! Selects the configuration files of a run.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use crate::pipeline::ConfigurationSource;
 use crate::session::Session;
 
-/// Prefixes of variables, from strongest to weakest.
+/// Environment variable prefixes, highest precedence first.
 const PREFIXES: [&str; 3] = ["DAGMAR_", "RUNNABLE_", "MAGNUS_"];
 
-/// Files that runnable and Magnus read without being told. The second only selects services that
-/// no other file has selected.
+/// Files that runnable and Magnus read by default. The second only selects services that no other
+/// file has selected.
 const USUAL: [&str; 2] = ["runnable-config.yaml", "magnus-config.yaml"];
 
-/// Finds the configuration files of a run: the one that the command line or a variable names, else
-/// one with a usual name.
+/// Finds the configuration files of a run: the one from the command line or the environment,
+/// otherwise one with a default name.
 pub fn choose(session: &Session, asked: Option<&Path>) -> ConfigurationSource {
     let named = asked.map(Path::to_owned);
     let named = named.or_else(|| variable("CONFIGURATION_FILE").map(PathBuf::from));

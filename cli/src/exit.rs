@@ -1,11 +1,10 @@
-//! Exit codes, their meaning, and how runs and problems map to them.
+//! Exit codes, and how run results and errors map to them.
 
 use std::process::ExitCode;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::RunStatus;
 
-/// An exit code of the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {

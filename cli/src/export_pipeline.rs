@@ -1,4 +1,4 @@
-//! Pipelines for other engines: the file for the engine, and the plan of the runs in the store.
+//! Exports a pipeline to another engine: writes its workflow file, and uploads the run plan.
 
 use std::io::Write;
 use std::path::Path;
@@ -25,9 +25,9 @@ use dagmar_standalone::git;
 use crate::session::Session;
 use crate::session::stdout;
 
-/// Writes a pipeline for the engine that the configuration selects, to a file or to the one that is
-/// named there. `wanted` is the name of the engine, if the command line has one. `answer` is the
-/// form in which stdout names the file.
+/// Exports a pipeline for the engine that the configuration selects, to the given file or the
+/// configured one. `wanted` is the engine named on the command line, if any. `answer` is the format
+/// in which the file name is printed.
 pub fn export(
     session: &Session,
     (source, compiled): (&PipelineSource, &Compiled),
@@ -97,7 +97,7 @@ pub fn export(
     Ok(Exit::Success)
 }
 
-/// Names each step that the engine cannot have, with its place.
+/// Lists each step that the engine does not support, with its source location.
 fn refused(source: &PipelineSource, engine: &ExportTarget, unsupported: &[Unsupported]) -> Error {
     let file = source.file.display().to_string();
     let text = source.text.clone().or_else(|| std::fs::read_to_string(&source.file).ok());
@@ -115,7 +115,7 @@ fn refused(source: &PipelineSource, engine: &ExportTarget, unsupported: &[Unsupp
     error
 }
 
-/// Makes a value of the command line the default of the workflow's input.
+/// Makes a command-line value the default of the workflow's input.
 fn give(graph: &mut Graph, name: &str, value: &Value) {
     let default = Some(value.clone());
     match graph.parameters.iter_mut().find(|parameter| parameter.name == name) {
@@ -129,7 +129,7 @@ fn give(graph: &mut Graph, name: &str, value: &Value) {
     }
 }
 
-/// Sends the graph and the files of the project to the shared store.
+/// Uploads the graph and the project's files to the shared store.
 fn plan(
     session: &Session,
     depot: &Depot,
@@ -149,14 +149,14 @@ fn plan(
     let mut context = crate::submission::context(session, source, compiled);
     context.code_snapshot = Some(code);
     context.export_time = Some(dagmar_daemon::clock::wall());
-    // With the given values as defaults: not every parameter is an input of the other engine.
+    // Uses the given values as defaults, since not every parameter is an input of the other engine.
     let graph = depot.keep(&compiled::seal(&graph::encode(decoded)))?;
     let identity = git::begin(session.project.root(), None, dagmar_daemon::clock::wall()).finish();
     Ok(Plan { graph, context, code: identity })
 }
 
-/// Refuses steps that need a file of secrets which stays here. A file with an absolute path may be
-/// in the image, or on a volume.
+/// Rejects steps that need a secret file which is not uploaded. A file with an absolute path may be
+/// in the image or on a volume.
 fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Error> {
     for task in graph.tasks.iter().filter(|task| !task.secrets.names.is_empty()) {
         let SecretSource::Dotenv { file } = &task.secrets.source else { continue };

@@ -1,4 +1,4 @@
-//! Failed commands: why a command has no answer, and how that is reported on stderr.
+//! Command failures, and how they are reported.
 
 use std::io::{self, Write};
 
@@ -8,7 +8,7 @@ use crate::exit::Exit;
 use crate::pipeline::Findings;
 use crate::render::{Screen, error};
 
-/// Result of a command: an exit code, or the reason why there is no answer.
+/// The result of a command.
 pub type Done = Result<Exit, Failure>;
 
 #[derive(Debug)]
@@ -42,12 +42,12 @@ impl Failure {
     /// Reports the failure on stderr and returns the exit code.
     pub fn tell(&self, screen: &Screen, as_json: bool) -> Exit {
         let (text, exit) = self.report(screen, as_json);
-        // A closed stderr leaves no place to report to.
+        // If stderr is closed, there is nowhere to report to.
         let _ = io::stderr().write_all(text.as_bytes());
         exit
     }
 
-    /// Answers with the failure as JSON on stdout, for a command whose progress is on stderr.
+    /// Prints the failure as JSON on stdout, for a command whose progress is on stderr.
     pub fn answer(&self) -> Exit {
         let (text, exit) = self.report(&Screen::plain(), true);
         let _ = io::stdout().write_all(text.as_bytes());

@@ -70,7 +70,7 @@ impl View {
         View { verbosity, has_output: false, answer: OutputFormat::Table }
     }
 
-    /// The mode for a run that is started to be shown in this view.
+    /// The start mode that this view requires.
     pub fn attached(self) -> StartMode {
         StartMode::Attached { detail: self.verbosity.detail(), terminal: None }
     }
@@ -192,7 +192,7 @@ fn show(
                 output.print(piece.ok());
             }
             recv(timeout) -> _ => {
-                // A run that has ended counts, however short the timeout is.
+                // An ended run is reported however short the timeout is.
                 if service.summary(run)?.status != RunStatus::Running {
                     return Ok(());
                 }
@@ -230,7 +230,7 @@ fn stop(
     }
 }
 
-/// Prints the result of a run, its failures, and the commands that come next.
+/// Prints the result of a run, its failures, and suggested next commands.
 pub fn report(session: &Session, completion: Completion, view: View) -> Done {
     let Completion { summary, has_output, ran_in_place, warnings } = completion;
     let (run, is_quiet) = (&summary.run_id, view.verbosity == Verbosity::Quiet);
@@ -297,7 +297,7 @@ fn killed(run: &RunId) -> Error {
         .with_help(format!("dagmar resume {run}    to record it; no step runs again"))
 }
 
-/// Finds out why the changes of a run in another process have stopped before its end.
+/// Determines why the change stream of a run in another process closed before the run ended.
 fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
     let lost = Error::new(Code::Unreachable, format!("the connection broke; {run} continues"))
         .with_help(format!("dagmar show {run}"));
@@ -311,7 +311,7 @@ fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
     }
 }
 
-/// The error of a stopped engine, with its own reason. Usually the disk has refused a write.
+/// The error of a stopped engine, with its cause, which is usually a failed disk write.
 fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
     let causes = service.summary(run).err().map(|error| error.details).unwrap_or_default();
     let message = format!("{run} is interrupted: its engine stopped before the run ended");
@@ -322,7 +322,7 @@ fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
         .with_help(format!("dagmar resume {run}    once that is fixed"))
 }
 
-/// Output of steps, printed on stdout while the run goes on.
+/// Step output, printed on stdout while the run is in progress.
 struct StepOutput {
     pieces: Receiver<Result<LogFragment, Error>>,
     is_open: bool,
@@ -359,7 +359,7 @@ impl StepOutput {
             let piece = self.pieces.recv();
             self.print(piece.ok());
         }
-        // A closed stdout has no reader who misses it.
+        // Ignore a closed stdout: nobody is reading it.
         let _ = self.printer.finish();
     }
 }
@@ -409,7 +409,7 @@ impl StatusDisplay<'_> {
         let screen = &self.session.err;
         let most = progress::steps_that_fit(screen);
         let progress = match self.session.service.progress(self.run, most) {
-            // The last picture stays until the coordinator is back, or the changes end.
+            // Keep the last display until the coordinator is back or the change stream ends.
             Err(error) if error.code == Code::Unreachable => return Ok(()),
             progress => progress?,
         };

@@ -43,7 +43,7 @@ pub fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => return usage::tell(&error),
     };
-    // Daemons log by themselves, also without DAGMAR_LOG.
+    // Daemons set up their own logging, even without DAGMAR_LOG.
     if !matches!(arguments.command, Some(Command::Coordinator(_) | Command::Worker(_))) {
         log_to_stderr();
     }

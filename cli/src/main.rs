@@ -1,4 +1,4 @@
-//! The program `dagmar`.
+//! The `dagmar` binary.
 
 use std::process::ExitCode;
 

@@ -74,7 +74,8 @@ impl RunFilter {
         state.is_empty() && pipeline.is_none() && tag.is_none() && since.is_none()
     }
 
-    /// The query for the runs that may match. It does not tell interrupted runs from running ones.
+    /// The query for the runs that may match. It cannot distinguish interrupted runs from running
+    /// ones.
     pub fn query(&self) -> ListRunsQuery {
         let status = |state: &StateChoice| match state {
             StateChoice::Running | StateChoice::Interrupted => RunStatus::Running,

@@ -1,4 +1,4 @@
-//! The panic hook: panics are reported as problems with a code, then the process exits.
+//! The panic hook: reports a panic as an error with a code, then exits.
 
 use std::panic::PanicHookInfo;
 

@@ -32,12 +32,12 @@ pub struct PipelineSource {
     pub arguments: Vec<String>,
     /// Parameters from a program, which keep their types.
     pub values: Map<String, Json>,
-    /// Variables `*_PRM_*`: names and texts.
+    /// Names and values of the `*_PRM_*` variables.
     pub environment: Vec<(String, String)>,
     pub configuration: ConfigurationSource,
-    /// Whether only the graph is wanted. Values of parameters are checked, and may be missing.
+    /// Whether only the graph is needed. Parameter values are validated, but may be missing.
     pub is_for_later: bool,
-    /// Resources of the worker that will run the pipeline, if it is the one of a local run.
+    /// For a local run, the capacity of its worker.
     pub room: Option<LocalCapacity>,
     pub with_color: bool,
 }
@@ -61,13 +61,12 @@ pub struct Compiled {
     /// Merged and checked parameters, sorted by name.
     pub parameters: Vec<(Arc<str>, Value)>,
     pub warnings: Findings,
-    /// When the pipeline runs by itself.
     pub schedule: Option<Schedule>,
     /// The services that the configuration selects.
     pub context: RunContext,
-    /// Digest of the pipeline file, so that `resume` can tell whether the file has changed.
+    /// Digest of the pipeline file, so that `resume` can detect changes.
     pub source_digest: Digest,
-    /// Whether steps inside of others hand on files, or ask for them.
+    /// Whether nested steps store or fetch artifacts.
     pub puts_inside: bool,
     /// Digests of the files that the pipeline nests.
     pub nested: BTreeMap<String, Digest>,
@@ -77,7 +76,7 @@ pub struct Compiled {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     pub all: Vec<Finding>,
-    /// All findings for people: excerpts, marks and a closing line.
+    /// All findings as text: source excerpts, markers and a summary line.
     pub rendered: String,
 }
 
@@ -95,7 +94,7 @@ pub struct Finding {
 /// Compiles and checks a pipeline and its parameters.
 pub fn compile(source: &PipelineSource) -> Result<Compiled, Findings> {
     let told = |diagnostics: &Diagnostics| findings(diagnostics, source.with_color);
-    // Both files are read even if one is faulty, so that all mistakes are reported at once.
+    // Read both files even if one is invalid, so that all errors are reported at once.
     let mut diagnostics = Diagnostics::default();
     let mut read = |path: &Path| match read_file(path) {
         Ok(text) => Some((path.display().to_string(), text)),
@@ -133,7 +132,7 @@ pub fn compile(source: &PipelineSource) -> Result<Compiled, Findings> {
         values: Some(&source.values),
         is_for_later: source.is_for_later,
     };
-    // If the parameters file cannot be read, missing values cannot be told from unread ones.
+    // If the parameters file is unreadable, there is no way to know which values are missing.
     let are_read = source.parameters_file.is_none() || file.is_some();
     let declared = compiled.declarations.filter(|_| are_read);
     let initial = declared.map(|declared| initial_values(&declared, &given));
@@ -160,9 +159,9 @@ pub fn compile(source: &PipelineSource) -> Result<Compiled, Findings> {
     })
 }
 
-/// The engine that a configuration selects to order the steps, with the store that they share.
+/// The external engine that a configuration selects, with the store that the steps share.
 pub fn elsewhere(source: &ConfigurationSource) -> Option<(ExportTarget, Option<String>)> {
-    // All mistakes in it were reported when the pipeline was compiled.
+    // Its errors were already reported when the pipeline was compiled.
     let (configuration, _) = configure(source);
     let store = configuration.shared_store().map(str::to_owned);
     configuration.elsewhere().map(|engine| (engine.clone(), store))

@@ -31,7 +31,7 @@ impl Reference {
         let Some(rest) = rest.filter(|rest| !rest.is_empty()) else {
             return Ok(Reference { run: run.to_owned(), path: None, attempt: None });
         };
-        // Step names contain no colon, so a suffix that is no number belongs to an unknown name.
+        // Step names contain no colon, so a non-numeric suffix is part of an unknown name.
         let (path, attempt) = match rest.rsplit_once(':') {
             Some((path, number)) => match number.parse::<u32>() {
                 Ok(number) if number > 0 && !path.is_empty() => (path, Some(number)),

@@ -22,11 +22,11 @@ use crate::render::text::escaped;
 
 #[derive(Clone)]
 pub struct Session {
-    /// The runs that the command is about: those of a cluster, or of the project's directory.
+    /// The runs that the command operates on: a cluster's, or the project directory's.
     pub service: Arc<dyn RunService>,
     pub project: Project,
     pub directory: Directory,
-    /// The coordinator whose runs are meant; None means the runs of this directory.
+    /// The selected cluster; None for the runs of this directory.
     pub cluster: Option<Arc<Client>>,
     /// The bundle that the service reads, if any.
     pub bundle: Option<Arc<OpenBundle>>,
@@ -189,7 +189,7 @@ pub fn default_cancel_reason() -> String {
     user_name().map_or_else(|| "cancelled".to_owned(), |user| format!("cancelled by {user}"))
 }
 
-/// Connects to the coordinator at `on`; without an address, to the one on this machine.
+/// Connects to the coordinator at `on`, or by default to the one on this machine.
 pub fn nearest(on: Option<&str>, token_file: Option<&Path>) -> Result<(Places, Client), Error> {
     let usual = format!("127.0.0.1:{PORT}");
     let (places, credentials) = contexts::find(on.unwrap_or(&usual), token_file)?;

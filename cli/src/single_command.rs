@@ -6,7 +6,7 @@ use serde_json::json;
 /// A pipeline without a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Single {
-    /// Stands for the file in lists and messages.
+    /// Shown instead of a file name in lists and messages.
     pub name: String,
     pub text: String,
 }

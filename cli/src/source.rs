@@ -32,7 +32,7 @@ pub fn on_stdin(
 }
 
 fn read_stdin() -> Result<String, Error> {
-    // The compiler refuses what is longer.
+    // The compiler rejects longer input.
     let most = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     std::io::read_to_string(std::io::stdin().take(most)).map_err(|error| {
         Error::new(Code::NoPipelineFile, format!("cannot read a pipeline from stdin: {error}"))
@@ -67,7 +67,7 @@ pub fn with(
     parameters: &ParameterArguments,
 ) -> PipelineSource {
     let mut arguments = parameters.param.clone();
-    // `-p FILE`, as Magnus and runnable have it.
+    // `-p FILE`, for compatibility with Magnus and runnable.
     let named = arguments.iter().position(|it| is_parameters_file(it));
     let named = named.filter(|_| parameters.params.is_none());
     let named = named.map(|at| PathBuf::from(arguments.remove(at)));
@@ -95,8 +95,9 @@ pub fn with_recorded_config(
     ParameterArguments { config, ..arguments.clone() }
 }
 
-/// Adds the parameters of an earlier run, below `-p` and the environment: those that the user set
-/// explicitly, and the others that `keeps` accepts unless a parameters file replaces them.
+/// Adds the parameters of an earlier run, with lower precedence than `-p` and the environment:
+/// those that the user set explicitly, and the others that `keeps` accepts unless a parameters file
+/// replaces them.
 pub fn inherit_parameters(
     source: &mut PipelineSource,
     record: &RunRecord,
@@ -107,7 +108,7 @@ pub fn inherit_parameters(
     let inherited = record.parameters_at_start.iter().filter(|(name, value)| {
         !OutputKind::File.matches(name) && (is_explicit(name) || !has_file && keeps(name, value))
     });
-    // As variables they are read by their declared types. Of two with one name, the later counts.
+    // Passed as variables, they are parsed by their declared types. The last duplicate wins.
     let inherited = inherited.map(|(name, it)| (parameter::variable(name), it.spelled().into()));
     source.environment.splice(0..0, inherited);
 }

@@ -1,4 +1,4 @@
-//! Command lines that do not parse, reported with a code like every other problem.
+//! Usage errors, reported with a code like any other error.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -11,7 +11,7 @@ use crate::render::Screen;
 
 /// Reports a parse error; help and version texts go to stdout.
 pub fn tell(error: &clap::Error) -> ExitCode {
-    // A closed stdout or stderr is ignored: the exit code still tells.
+    // A closed stdout or stderr is ignored: the exit code still reports the error.
     let _ = match error.use_stderr() {
         true => io::stderr().write_all(text(error, std::env::args_os()).as_bytes()),
         false => error.print(),

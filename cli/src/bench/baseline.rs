@@ -1,4 +1,4 @@
-//! Baselines of the bench, measured in the same minutes: bare spawn loops, xargs, bare commits.
+//! Benchmark baselines, measured in the same session: bare spawn loops, xargs and bare commits.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -12,9 +12,9 @@ use anyhow::{Context as _, bail};
 use super::cpu::Cpu;
 use super::report::Timed;
 
-/// Most processes that a bare loop starts at a time; more do not change the rate.
+/// Maximum processes that a bare loop starts per measurement; more do not change the rate.
 const SPAWNS_MAX: u32 = 5_000;
-/// Appends to the bare log.
+/// Number of appends to the bare log.
 const APPENDS: usize = 200;
 /// Bytes of each append, about one entry of a chain.
 pub const APPEND_BYTES: usize = 512;

@@ -1,4 +1,4 @@
-//! Processor time of this process and of all its children that have ended.
+//! CPU time of this process and of its exited children.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ impl Cpu {
 
 fn used(who: libc::c_int) -> Duration {
     let mut usage = std::mem::MaybeUninit::<libc::rusage>::zeroed();
-    // SAFETY: the pointer is to a whole rusage; zeroed is a valid one if the call fails.
+    // SAFETY: the pointer refers to a complete rusage, which is valid when zeroed if the call
+    // fails.
     let usage = unsafe {
         libc::getrusage(who, usage.as_mut_ptr());
         usage.assume_init()

@@ -102,7 +102,7 @@ impl BenchFunction {
     }
 }
 
-/// Runs the bench and prints its report.
+/// Runs the benchmark and prints its report.
 pub fn print(arguments: &BenchArguments, cluster: Option<&Client>) -> anyhow::Result<()> {
     if arguments.beside.is_some() && arguments.shape != Shape::Chain {
         let error = Error::new(Code::Usage, "a run beside it is timed by the hops of a chain");
@@ -119,8 +119,8 @@ pub fn print(arguments: &BenchArguments, cluster: Option<&Client>) -> anyhow::Re
     std::io::stdout().write_all(text.as_bytes()).context("writing the figures")
 }
 
-/// Runs the bench in a temporary directory beside the runs.
-/// Measures a cluster, or without one the embedded engine.
+/// Runs the benchmark in a temporary directory next to the runs. Measures the cluster if one is
+/// given, otherwise the embedded engine.
 pub fn perform(
     arguments: &BenchArguments,
     cluster: Option<&Client>,
@@ -155,7 +155,7 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
         baseline::APPEND_BYTES,
     )?;
     let (nodes, is_chain) = (work.nodes, arguments.shape == Shape::Chain);
-    // Half of each baseline runs before the bench and half after it, because machines drift.
+    // Half of each baseline runs before the benchmark and half after it, to cancel out drift.
     let before = Others::time(arguments, threads)?;
     let measured = through_the_stack(directory, work, is_chain, arguments.beside)?;
     let others = before.and(Others::time(arguments, threads)?);
@@ -232,7 +232,7 @@ struct Measured {
     memory_ready: u64,
     memory_growth: u64,
     beside: Option<Beside>,
-    /// Time between neighbours, if the shape is a chain.
+    /// Time between consecutive steps, if the shape is a chain.
     hops: Vec<Duration>,
 }
 
@@ -297,7 +297,7 @@ fn through_the_stack(
     })
 }
 
-/// A run of one task that its worker answers by itself.
+/// A run with one no-op task, which the worker completes without starting a process.
 pub fn one_noop(request: RequestId, run: &str) -> Submission {
     let work = shapes::work(Shape::Wide, BenchFunction::Noop, 1);
     Submission { request, ..submission(0, run, work) }
@@ -363,7 +363,7 @@ fn until_end(
     }
 }
 
-/// Returns for each hop of a chain when its trial began, and the time since the one before.
+/// Returns the start time of each trial in a chain, and the time since the previous one.
 fn hops_of(run_log: RunLog) -> anyhow::Result<Vec<(WallTime, Duration)>> {
     let mut begun = Vec::new();
     for entry in run_log.entries {

@@ -1,4 +1,4 @@
-//! The report of a bench, for people and as JSON with stable keys.
+//! The benchmark report, as text and as JSON with stable keys.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use dagmar_common::record::words::format_count;
 
-/// Throughput and processor time of repeated work.
+/// Throughput and CPU time of repeated work.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Rate {
     pub per_s: f64,
@@ -24,7 +24,7 @@ impl Rate {
     }
 }
 
-/// Count, duration and processor time of repeated work.
+/// Count, duration and CPU time of repeated work.
 #[derive(Clone, Copy, Debug)]
 pub struct Timed {
     pub count: u32,
@@ -44,7 +44,7 @@ impl std::ops::Add for Timed {
     }
 }
 
-/// One measured bench. The keys are public: new ones may be added, none renamed.
+/// The result of one benchmark. The keys are public: new ones may be added, none renamed.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     pub shape: &'static str,
@@ -55,7 +55,7 @@ pub struct Report {
     pub trials_per_s: f64,
     /// From the submission to the first ready trial, both durable.
     pub submitted_s: f64,
-    /// Time between the starts of two neighbours in a chain; absent for other shapes.
+    /// Time between the starts of consecutive steps in a chain; absent for other shapes.
     pub hop_p50_ms: Option<f64>,
     pub hop_p99_ms: Option<f64>,
     /// Hops while a second run was submitted and executed.
@@ -79,7 +79,7 @@ pub struct Local {
     pub cpu_us_per_trial: f64,
     /// Growth of resident memory until the first trial is ready, divided by the nodes of the graph.
     pub bytes_per_node: f64,
-    /// One bare durable commit to the log store, measured beside the bench.
+    /// Median of a bare durable commit to the log store, measured alongside the benchmark.
     pub commit_p50_ms: f64,
     pub commit_p99_ms: f64,
     /// Peak resident memory minus that before the submission.
@@ -97,14 +97,14 @@ pub struct Beside {
     pub hop_most_ms: f64,
 }
 
-/// Baselines measured beside the bench.
+/// Baselines measured alongside the benchmark.
 #[derive(Clone, Debug, Serialize)]
 pub struct Compared {
     /// One append and fdatasync to a plain file.
     pub append_p50_ms: f64,
     pub spawn_loop: Option<Rate>,
     pub xargs: Option<Rate>,
-    /// Our trials a second divided by theirs.
+    /// Our trials per second, divided by the baseline's rate.
     pub to_spawn_loop: Option<f64>,
     pub to_xargs: Option<f64>,
 }

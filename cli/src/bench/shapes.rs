@@ -119,7 +119,7 @@ fn map(kind: NodeKind, tasks: u32) -> Parts {
         max_parallel: None,
         reducer: None,
     };
-    // Built as one text: freed memory would hide the growth that is measured later.
+    // Build a single string: freed memory would hide the growth that is measured later.
     let mut items = "[".to_owned();
     for number in 0..tasks {
         let between = if number == 0 { "" } else { ", " };

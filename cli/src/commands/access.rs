@@ -1,4 +1,4 @@
-//! `dagmar token` and `dagmar context`: the ways into a cluster, for machines and for people.
+//! `dagmar token` and `dagmar context`: cluster access for machines and users.
 
 use std::io::Write;
 use std::path::Path;
@@ -101,7 +101,7 @@ fn role(text: &str) -> Result<Role, String> {
     role.ok_or_else(|| "one of worker, viewer, submitter, operator, admin".to_owned())
 }
 
-/// Asks the coordinator at `on` for a token; without an address, the one on this machine.
+/// Requests a token from the coordinator at `on`, or by default from the one on this machine.
 pub fn token(
     session: &Session,
     on: Option<&str>,
@@ -147,7 +147,7 @@ pub fn token(
         out.flush()?;
         return Ok(Exit::Success);
     }
-    // The address that leads there from here leads there from elsewhere, too.
+    // Unless it is loopback, an address that works from here also works from other hosts.
     let address = if address.is_loopback() { made.address } else { address.to_string() };
     if address.is_empty() {
         return Err(Error::new(Code::Forbidden, "the coordinator serves its own machine only")
@@ -169,8 +169,8 @@ pub fn token(
     Ok(Exit::Success)
 }
 
-/// The id of the worker that `name` stands for; None for a person or a program. Both kinds choose
-/// their own names, so only a whole id is unambiguous.
+/// The id of the worker that `name` refers to; None for a user or an API client. Workers and
+/// clients both choose their own names, so only a full id is unambiguous.
 fn worker_to_revoke(
     workers: &[v1::WorkerSummary],
     name: &str,
@@ -243,7 +243,7 @@ fn add(
     Ok(Exit::Success)
 }
 
-/// Notes all coordinators of the cluster, so that its name stands for any of them.
+/// Saves the addresses of all coordinators, so that the context can reach any of them.
 fn learn_others(places: &Places, path: &Path) {
     let with = Credentials::Certificate(path.to_owned());
     let learnt = runtime().and_then(|runtime| {
@@ -256,7 +256,7 @@ fn learn_others(places: &Places, path: &Path) {
     }
 }
 
-/// User and host, for the lists of the cluster.
+/// The user and host name, as shown in the cluster's listings.
 fn name_here() -> String {
     let user = std::env::var("USER").unwrap_or_else(|_| "user".to_owned());
     let name = rustix::system::uname();

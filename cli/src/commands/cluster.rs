@@ -24,7 +24,7 @@ use clap::Args;
 use clap::Subcommand;
 use std::path::PathBuf;
 
-/// How long a command waits for the vote of a new coordinator.
+/// How long a command waits for a new coordinator to become a voter.
 const VOTES_WITHIN: Duration = Duration::from_secs(60);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(200);
 
@@ -75,7 +75,7 @@ pub enum ClusterAction {
     },
 }
 
-/// Asks the coordinator at `on`; without an address, the one on this machine.
+/// Uses the coordinator at `on`, or by default the one on this machine.
 pub fn perform(
     session: &Session,
     on: Option<&str>,
@@ -130,7 +130,7 @@ pub fn perform(
             // The parameters of runs may be secret.
             let options = OpenOptions::new().write(true).create_new(true).mode(0o600).clone();
             let mut new = options.open(file).map_err(written)?;
-            // A refused backup leaves no file in the way of the next one.
+            // A failed backup must not leave a file that blocks the next one.
             let backup = client.backup(&mut |data| new.write_all(data));
             backup.inspect_err(|_| _ = std::fs::remove_file(file))?;
             new.sync_all().map_err(written)?;
@@ -141,7 +141,7 @@ pub fn perform(
     Ok(Exit::Success)
 }
 
-/// Removes the old coordinator, and says who is there when the new one has a vote.
+/// Removes the old coordinator, and reports the members once the new one is a voter.
 fn replace(
     client: &Client,
     known: &[Coordinator],
@@ -164,7 +164,7 @@ fn replace(
     }
     let all: Vec<&str> = left.iter().map(|member| &*member.address).collect();
     let said = format!("{removed}; the coordinators are {}", all.join(", "));
-    // With an odd number, the new one has got its vote before this command.
+    // With an odd number of members, the new one became a voter before this command.
     Ok(match left.iter().find(|it| it.is_reachable).filter(|_| left.len().is_multiple_of(2)) {
         Some(Coordinator { peer_address, .. }) => format!(
             "{said}\ncopy the authority to the new host, and start there: coordinator join \
@@ -174,7 +174,7 @@ fn replace(
     })
 }
 
-/// The new coordinator, if it has joined those that are `left`; else how to start it.
+/// The new coordinator if it has joined the members in `left`, otherwise how to start it.
 fn newcomer<'a>(
     known: &'a [Coordinator],
     left: Vec<&Coordinator>,
@@ -198,7 +198,7 @@ fn newcomer<'a>(
     })
 }
 
-/// The new coordinator with its vote; None if it gets none while somebody waits for it.
+/// Waits for the new coordinator to become a voter; None on timeout.
 fn votes_soon(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>, Error> {
     let is_new = |member: &Coordinator| member.replica_id == new.replica_id;
     let has_vote = |it: &Coordinator| is_new(it) && it.is_voter && it.is_reachable;
@@ -245,7 +245,7 @@ fn status(client: &Client, known: &[Coordinator], out: &mut impl Write) -> Resul
     written.map_err(|error| Error::new(Code::Storage, error.to_string()))
 }
 
-/// Finds a coordinator by its address or the beginning of its id.
+/// Finds a coordinator by its address or an id prefix.
 fn choose<'a>(known: &'a [Coordinator], wanted: &str) -> Result<&'a Coordinator, Error> {
     let is_it = |member: &&Coordinator| {
         let host = member.address.rsplit_once(':').map(|(host, _)| host);

@@ -1,4 +1,4 @@
-//! `dagmar compile`: a checked graph in a file, to run later or elsewhere.
+//! `dagmar compile`: writes a validated graph to a file, to run later or elsewhere.
 
 use std::io::Write;
 
@@ -59,7 +59,7 @@ pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
     let parameters =
         ParameterArguments { config: arguments.config.clone(), ..ParameterArguments::default() };
     let source = source::of(session, "compile", arguments.file.as_deref(), &parameters)?;
-    // The values of parameters are given to each run.
+    // Parameter values are supplied when the graph is run.
     let source = PipelineSource { is_for_later: true, ..source };
     let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     if !compiled.warnings.rendered.is_empty() {

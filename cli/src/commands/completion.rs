@@ -16,7 +16,7 @@ use clap::Args;
 use clap::ValueEnum;
 use std::path::PathBuf;
 
-/// Tells the program to complete a line instead of running it. Shells set it to their name.
+/// Makes the program complete a command line instead of running it. Shells set it to their name.
 const VARIABLE: &str = "DAGMAR_COMPLETE";
 const NAME: &str = "dagmar";
 #[derive(Clone, Debug, Args)]

@@ -1,4 +1,4 @@
-//! `dagmar convert`: files of Magnus and runnable in the words of Dagmar.
+//! `dagmar convert`: converts Magnus and runnable files to Dagmar's syntax.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -25,7 +25,7 @@ pub struct ConvertArguments {
     pub output: Option<PathBuf>,
 }
 
-/// Says what each file would become, and writes it if there is a folder for it.
+/// Reports the conversion of each file, and writes the result if an output directory is given.
 pub fn perform(session: &Session, arguments: &ConvertArguments) -> Done {
     let texts = arguments.files.iter().map(|file| {
         std::fs::read_to_string(file).map_err(|error| match error.kind() {
@@ -63,8 +63,8 @@ pub fn perform(session: &Session, arguments: &ConvertArguments) -> Done {
     Ok(exit)
 }
 
-/// The places of the new files. They lie in `folder` as the old ones do in the innermost folder
-/// that holds them all. Before anything is written, each place is free.
+/// The output paths in `folder`, which mirror the input paths below their common ancestor. Fails
+/// before anything is written if one of them exists.
 fn places(folder: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     let whole = files.iter().map(|file| {
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -96,7 +96,7 @@ fn is_taken(place: &Path) -> Error {
         .with_help("-o with a new directory")
 }
 
-/// Writes a new file, and never over another one.
+/// Writes a new file; never overwrites.
 fn write(path: &Path, text: &str) -> Result<(), Error> {
     let folder = path.parent().unwrap_or(path);
     std::fs::create_dir_all(folder).map_err(|error| Error::storage("make", folder, &error))?;

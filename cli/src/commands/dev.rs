@@ -1,4 +1,4 @@
-//! `dagmar dev`: a cluster of real processes on this machine, and commands to hurt and heal it.
+//! `dagmar dev`: a local cluster of real processes, with commands to kill and restart them.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -28,11 +28,11 @@ use clap::Subcommand;
 use dagmar_standalone::signals;
 use std::path::PathBuf;
 
-/// How often ended processes are collected.
+/// Interval for reaping exited processes.
 const COLLECT_EVERY: Duration = Duration::from_millis(200);
-/// The longest wait for the first task of a cluster.
+/// Timeout for the cluster's first task.
 const READY_WITHIN: Duration = Duration::from_secs(30);
-/// The time between two looks for a leader.
+/// Interval for polling for a leader.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, Args)]
@@ -86,7 +86,7 @@ pub fn perform(session: &Session, arguments: &DevArguments) -> Done {
     }
 }
 
-/// Starts every process, and stays until Ctrl-C unless detached.
+/// Starts all processes, and runs until Ctrl-C unless detached.
 fn start(session: &Session, home: &Home, arguments: &DevArguments) -> Done {
     let held = home.hold()?;
     if let Some(cluster) = home.read()?
@@ -120,7 +120,7 @@ fn start(session: &Session, home: &Home, arguments: &DevArguments) -> Done {
         return Ok(Exit::Success);
     }
     session.hint("stop it: Ctrl-C");
-    // Processes that `dev kill` ended must be waited for, else they stay as zombies.
+    // Reap processes that `dev kill` has ended, or they remain as zombies.
     while interrupts.recv_timeout(COLLECT_EVERY) == Err(RecvTimeoutError::Timeout) {
         children.retain_mut(|child: &mut Child| matches!(child.try_wait(), Ok(None)));
     }
@@ -143,7 +143,7 @@ fn start_all(
     let members = addresses.join(",");
     for (name, address) in names.iter().zip(&addresses) {
         let started = home.start_coordinator(name, address, &members);
-        // One that is alone can have any port.
+        // A single coordinator can use any port.
         let (coordinator, child) = match names.len() {
             1 => started.or_else(|_| home.start_coordinator(name, "", ""))?,
             _ => started?,
@@ -160,8 +160,8 @@ fn start_all(
     home.write(cluster)
 }
 
-/// The addresses of the last start, so that shells which know the cluster go on working, and new
-/// ones for further coordinators.
+/// Reuses the addresses of the last start, so that existing shells keep working, and allocates new
+/// ones for additional coordinators.
 fn addresses(home: &Home, count: usize) -> Result<Vec<String>, Error> {
     let before = home.read()?.unwrap_or_default().coordinators;
     let mut all: Vec<_> = before.into_iter().map(|member| member.address).take(count).collect();
@@ -171,14 +171,14 @@ fn addresses(home: &Home, count: usize) -> Result<Vec<String>, Error> {
         let (address, listener) = free.map_err(|error| {
             Error::new(Code::Unreachable, "there is no free port").with_detail(error.to_string())
         })?;
-        // Held until all are found, else the same one could come again.
+        // Keep each port bound until all are allocated, or one could be returned twice.
         held.push(listener);
         all.push(address.to_string());
     }
     Ok(all)
 }
 
-/// Notes in the file of the cluster who leads, after the next election if there is none now.
+/// Records the leader in `cluster.json`, waiting for an election if there is none.
 fn find_leader(home: &Home, cluster: &mut Cluster) -> Result<(), Error> {
     if cluster.coordinators.len() == 1 {
         return Ok(());
@@ -203,7 +203,7 @@ fn client(cluster: &Cluster) -> Result<Client, Error> {
     Client::join(&Places::parse(&cluster.addresses())?, &token)
 }
 
-/// A cluster is ready when a worker has answered for a task, and not before.
+/// A cluster is ready only once a worker has completed a task.
 fn prove_ready(cluster: &Cluster) -> Result<(), Error> {
     let client = client(cluster)?;
     let name = names::generate();
@@ -234,7 +234,7 @@ fn act(home: &Home, mut cluster: Cluster, action: &DevAction) -> Done {
             let member = leader.or_else(|| cluster.members().find(|it| it.name == *name));
             let member = member.ok_or_else(|| no_member(&cluster, name))?;
             home.signal(member, *signal);
-            // Else `start` would find a process that is about to end.
+            // Otherwise `start` would find a process that is about to exit.
             if [Signal::KILL, Signal::TERM, Signal::INT].contains(signal) {
                 home.wait_for_end(member);
             }
@@ -271,7 +271,7 @@ fn act(home: &Home, mut cluster: Cluster, action: &DevAction) -> Done {
     Ok(Exit::Success)
 }
 
-/// The command for this cluster, with its directory if that is not the usual one.
+/// The command line for this cluster, including its directory unless that is the default.
 fn command(verb: &str, arguments: &DevArguments) -> String {
     match &arguments.data {
         Some(data) => {
@@ -305,7 +305,7 @@ fn name_of(signal: Signal) -> &'static str {
     SIGNALS.iter().find(|(_, known)| *known == signal).map_or("a signal", |(name, _)| name)
 }
 
-/// Reads `KILL`, `SIGKILL` or `kill`.
+/// Parses `KILL`, `SIGKILL` or `kill`.
 pub fn signal(text: &str) -> Result<Signal, String> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);

@@ -22,7 +22,7 @@ use clap::Args;
 
 /// With less free space, a run may well be interrupted.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// Each running step needs some files.
+/// Each running step needs a few file descriptors.
 const OPEN_FILES_MIN: u64 = 1_024;
 
 type Check = Result<String, Error>;

@@ -1,4 +1,4 @@
-//! `dagmar execute-step`: one step of an exported run, or its end, in a process of its own.
+//! `dagmar execute-step`: executes one step of an exported run, or finalizes the run.
 
 use std::io::Write;
 use std::path::Path;
@@ -37,13 +37,13 @@ use dagmar_standalone::archiving as finish;
 use dagmar_standalone::signals;
 use std::path::PathBuf;
 
-/// How long the last output of a step is waited for.
+/// Timeout for the remaining output of a step.
 const OUTPUT_WITHIN: Duration = Duration::from_secs(5);
 /// How long a signal that has ended a step may take to reach this process.
 const SIGNAL_WITHIN: Duration = Duration::from_millis(500);
-/// Why steps did not run that no process has begun.
+/// The reason given for steps that no process has started.
 const STOPPED: &str = "its workflow was stopped, or a pod could not start";
-/// The time limit with which a run is replayed whose own limit is over.
+/// The time limit for replaying a run that has exceeded its own limit.
 const REPLAY_LIMIT: Span = Span::from_secs(1);
 
 #[derive(Clone, Debug, Args)]
@@ -88,7 +88,7 @@ struct Exported<'a> {
     graph: Graph,
     plan: Plan,
     secrets: SecretVariables,
-    /// The end of the run's time limit, unless the other engine keeps that limit.
+    /// The run's deadline, unless the other engine enforces it.
     deadline: Option<WallTime>,
     message: Option<&'a Path>,
 }
@@ -134,7 +134,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
             Ok(if arguments.repeated { Exit::Success } else { Exit::Failed })
         }
         Some(path) => {
-            // A process that was killed after it had stored its record is started again.
+            // A process may be restarted after it has stored its record.
             let node = match records.take_result(path) {
                 Some(known) => known,
                 None => exported.execute(path, records)?,
@@ -173,8 +173,8 @@ fn submission(
     })
 }
 
-/// Leaves it to the other engine how many frames run at once, and on which machines. The time
-/// limit of the run does not begin anew with each step.
+/// Leaves concurrency limits and placement to the other engine. The run's time limit must not
+/// restart with each step.
 fn leave_limits(graph: &mut Graph) {
     graph.time_limit = None;
     for composite in &mut graph.composites {
@@ -191,7 +191,7 @@ fn leave_limits(graph: &mut Graph) {
 }
 
 impl Exported<'_> {
-    /// Finds out which frames of a composite run now: all items, one branch, or one iteration.
+    /// Determines which frames of a composite run now: all items, one branch, or one iteration.
     fn open(&self, path: &str, mut records: Records) -> Result<Vec<u32>, Error> {
         if self.is_late() {
             return Ok(Vec::new());
@@ -208,8 +208,8 @@ impl Exported<'_> {
         }
     }
 
-    /// Waits until a step in one of the frames could run, or the composite has ended. The inner
-    /// error is the path of a step before it that has left no record.
+    /// Waits until a step in one of the frames is ready, or the composite has ended. The inner
+    /// error is the path of an upstream step that has no record.
     fn frames(&self, part: &Part, path: &str) -> Result<Result<Vec<u32>, Arc<str>>, Error> {
         loop {
             select! {
@@ -242,7 +242,7 @@ impl Exported<'_> {
         }
     }
 
-    /// Executes a step after all those that have ended, and stores its record.
+    /// Executes a step on top of the ended steps, and stores its record.
     fn execute(&self, path: &str, mut records: Records) -> Result<NodeRecord, Error> {
         let run = &self.submission.run;
         note_begun(&self.depot, run, path)?;
@@ -266,8 +266,8 @@ impl Exported<'_> {
         }
     }
 
-    /// Waits for the end of a step, and shows its output meanwhile. The inner error is the path of
-    /// a step before it that has left no record.
+    /// Waits for a step to end while printing its output. The inner error is the path of an
+    /// upstream step that has no record.
     fn follow(
         &self,
         part: &Part,
@@ -279,7 +279,7 @@ impl Exported<'_> {
         let (mut pieces, mut printed) = (part.engine.runs().logs(run, question)?, 0);
         let (mut stops, mut is_stopped) = (stops.clone(), false);
         let late = self.time_left().map_or_else(never, after);
-        // The run may have ended meanwhile, and refuses then.
+        // The request fails if the run has already ended.
         let stop = || {
             dagmar_api::new_request_id()
                 .map(|it| part.engine.runs().cancel(run, it, STOPPED).is_ok())
@@ -300,7 +300,7 @@ impl Exported<'_> {
                         print_until(&pieces, printed, last.map_or(0, |last| last.number));
                         return Ok(Ok(record));
                     }
-                    // The engine begins the steps of a composite that was skipped, too.
+                    // The other engine also starts the steps of a skipped composite.
                     Ok(Change::Step(step))
                         if step.status.has_ended() && holds(&step.path, path) =>
                     {
@@ -354,7 +354,7 @@ impl Exported<'_> {
         Ok(StepRecord { node, log: log.transpose()? })
     }
 
-    /// Ends the run: closing steps run here, and the archive is written for all.
+    /// Finalizes the run: executes its closing steps here, and writes the archive.
     fn end(&self, mut records: Records) -> Done {
         let run = &self.submission.run;
         let mirror = Mirror::new(
@@ -367,7 +367,7 @@ impl Exported<'_> {
             let place = (&self.session.project, &self.depot, &self.secrets);
             let graph = self.graph.clone();
             let has = move |trial: &TrialName| graph.closes(&trial.path);
-            // Unlike a cancel, a time limit lets the run fail and calls the steps for failures.
+            // Unlike a cancellation, a timeout fails the run and triggers its failure handlers.
             let limited = (is_stopped && self.is_late()).then(|| self.limited());
             let submission = limited.as_ref().unwrap_or(&self.submission);
             let part = Part::begin(place, submission, (&mut records, true), has)?;
@@ -415,7 +415,7 @@ impl Exported<'_> {
         Submission { graph: graph::encode(&graph).into(), ..self.submission.clone() }
     }
 
-    /// Archives the run with its own beginning and graph, in place of those of the replay.
+    /// Archives the run with its original start time and graph instead of those of the replay.
     fn archive(&self, part: &Part, records: &Records) -> Result<dagmar_api::Completion, Error> {
         let mut run_log = part.engine.runs().run_log(&self.submission.run)?;
         run_log.record.submitted = records.began().unwrap_or(run_log.record.submitted);
@@ -429,7 +429,7 @@ impl Exported<'_> {
         finish::archive(&self.session.project, &part.live, run_log, looking, None)
     }
 
-    /// Leaves a line that the other engine shows beside this process.
+    /// Writes a message that the other engine displays for this process.
     fn leave_message(&self, line: &str) {
         if let Some(file) = self.message {
             // The output of this process has the same line.
@@ -458,7 +458,8 @@ impl Exported<'_> {
             NodeStatus::Succeeded => ("succeeded", Exit::Success),
             NodeStatus::Skipped => ("is skipped", Exit::Success),
             NodeStatus::Cancelled => ("was cancelled", Exit::Failed),
-            // With this code the engine starts another pod, unless the whole workflow ends.
+            // This exit code makes the engine start another pod, unless the whole workflow is
+            // ending.
             NodeStatus::Waiting => ("was stopped", Exit::Interrupted),
             _ => ("failed", Exit::Failed),
         };
@@ -480,7 +481,7 @@ impl Exported<'_> {
     }
 }
 
-/// Whether a step is the one at `path`, or a composite around it.
+/// Whether a step is the one at `path`, or a composite that contains it.
 fn holds(step: &str, path: &str) -> bool {
     path.strip_prefix(step).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
@@ -518,7 +519,7 @@ fn print_until(pieces: &Receiver<Result<LogFragment, Error>>, mut printed: u32, 
 
 /// Prints a piece of output, and returns the number of the attempt if that was its last one.
 fn print(piece: &LogFragment) -> u32 {
-    // A closed stream has no reader who misses it.
+    // Ignore a closed stream: nobody is reading it.
     let _ = match piece.stream {
         Stream::Stdout => std::io::stdout().write_all(&piece.bytes),
         Stream::Stderr => std::io::stderr().write_all(&piece.bytes),

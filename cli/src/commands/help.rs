@@ -63,7 +63,7 @@ pub fn perform(session: &Session, arguments: &HelpArguments) -> Done {
     Ok(Exit::Success)
 }
 
-/// Everything that has this name, or else the sections of the guides that mention it.
+/// Help for everything with this name, or else the guide sections that mention it.
 fn about(topic: &str) -> Result<String, Error> {
     let guides = guides::load()?;
     let mut dagmar = Arguments::command();
@@ -72,7 +72,7 @@ fn about(topic: &str) -> Result<String, Error> {
     let mut parts: Vec<String> = command.into_iter().collect();
     for row in crate::pipeline::explain(topic) {
         let cells = row.cells.iter().filter_map(|(head, text)| match *head {
-            // The name of an error code for programs.
+            // The machine-readable name of an error code.
             "reason" => None,
             "meaning" => Some(format!("  {text}\n")),
             head => Some(format!("  {head}: {text}\n")),
@@ -87,7 +87,7 @@ fn about(topic: &str) -> Result<String, Error> {
     }
 }
 
-/// Prints what `dagmar` without arguments says.
+/// Prints the output of `dagmar` without arguments.
 pub fn first_steps() -> Done {
     let version = env!("CARGO_PKG_VERSION");
     let mut out = stdout();

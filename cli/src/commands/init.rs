@@ -15,10 +15,10 @@ use crate::session::stdout;
 use clap::Args;
 use std::path::PathBuf;
 
-/// The first pipeline. Its first comment is replaced by [`HEAD`].
+/// The example pipeline. Its first comment is replaced by [`HEAD`].
 const EXAMPLE: &str = include_str!("../../../examples/hello.yaml");
 
-/// The schema in the state directory, which no one has to commit.
+/// The schema file. It is in the state directory, so it does not need to be committed.
 const SCHEMA: &str = "schema.json";
 
 #[derive(Clone, Debug, Args)]
@@ -48,7 +48,7 @@ pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
     session.project.prepare()?;
     let schema = session.project.dagmar().join(SCHEMA);
     files::replace(&schema, text_of_schema().as_bytes())?;
-    // An editor looks for the schema beside the file.
+    // Editors resolve the schema path relative to the file.
     let is_beside = path.parent() == Some(session.project.root());
     let relative = schema.strip_prefix(session.project.root()).unwrap_or(&schema);
     let place = if is_beside { relative } else { &schema };

@@ -20,7 +20,7 @@ use crate::session::{Session, stdout};
 use clap::Args;
 use clap::ValueEnum;
 
-/// Runs that are compared unless more are named.
+/// Maximum number of runs to compare, unless more are named explicitly.
 const RUNS_MAX: usize = 20;
 /// Longer values are truncated; `-o json` has them whole.
 const VALUE_WIDTH_MAX: usize = 24;
@@ -47,7 +47,7 @@ pub enum MetricsFormat {
     Svg,
 }
 
-/// One run with its metrics, by the path of the step and the name.
+/// One run with its metrics, keyed by step path and metric name.
 struct RunMetrics {
     run: String,
     parameters: BTreeMap<String, Value>,
@@ -102,7 +102,8 @@ fn load(session: &Session, run: RunId) -> Result<RunMetrics, Error> {
     Ok(RunMetrics { run: run.to_string(), parameters, metrics: metrics.collect() })
 }
 
-/// The metrics of all runs with their titles: the step is named where several have one metric.
+/// The metrics of all runs with their titles. A title includes the step if several steps report
+/// that metric.
 fn titles(all: &[RunMetrics]) -> Vec<(&(String, String), String)> {
     let keys: BTreeSet<_> = all.iter().flat_map(|one| one.metrics.keys()).collect();
     let is_unique = |name: &String| keys.iter().filter(|(_, other)| other == name).count() == 1;

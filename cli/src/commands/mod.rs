@@ -185,14 +185,14 @@ pub enum Command {
     Supervisor,
 }
 
-/// Which runs a command works with.
+/// Which runs a command operates on.
 enum Scope {
     None,
-    /// Those of the directory, whatever `--on` says.
+    /// The directory's runs, regardless of `--on`.
     Directory,
-    /// Those of the cluster that is named, or else of the directory.
+    /// The selected cluster's runs, or else the directory's.
     Either,
-    /// Those of the cluster that is named, or else none.
+    /// The selected cluster's runs, or else none.
     Cluster,
 }
 

@@ -1,4 +1,4 @@
-//! The page `docs/commands.md`, which is written from the grammar.
+//! Generates `docs/commands.md` from the clap definitions.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -13,7 +13,7 @@ const HEAD: &str = "\
 This page is written from the source of the program, and `dagmar COMMAND --help` says the same.
 [The command line](cli.md) explains how the commands work together.
 ";
-/// Tells the tests of pages that are written from the source to write them anew.
+/// Makes the tests of generated pages rewrite those pages.
 const WRITE: &str = "DAGMAR_WRITE_PAGES";
 
 fn page() -> String {
@@ -30,8 +30,8 @@ fn page() -> String {
     page
 }
 
-/// The section of a command, followed by those of the commands below it. A flag that these
-/// inherit is told once.
+/// Writes the section of a command, followed by those of its subcommands. Inherited flags are
+/// documented once.
 fn section(page: &mut String, command: &mut Command, (above, told): (&str, &[Id]), mark: &str) {
     if command.is_hide_set() {
         return;

@@ -161,8 +161,8 @@ fn other_owner(session: &Session, context: &RunContext) -> Result<Option<String>
     if let Some(schedule) = &context.schedule {
         return Ok(Some(format!("the schedule {schedule}")));
     }
-    // In a directory the owner's name can be that of `sudo`, of a certificate or of a pod, although
-    // the run is the caller's. And a run in place has no other code than the working tree.
+    // In a directory, the recorded owner can come from `sudo`, a certificate or a pod even though
+    // the run is the caller's. Also, an in-place run has no code other than the working tree.
     let has_recorded_code = context.code_snapshot.or(context.exported_snapshot).is_some();
     if session.service.shares_working_tree()
         && (!has_recorded_code || context.client_host == submission::host_name())
@@ -194,7 +194,7 @@ fn compile_again(
     let mut source =
         source::of(session, &format!("retry {}", record.run_id), Some(file), &parameters)?;
     source.room = is_local.then(|| embedded::room(context.jobs));
-    // A value that was only the default follows the pipeline.
+    // A value that came from a default follows the pipeline's current default.
     let default = |name: &str| graph.parameters.iter().find(|it| it.name == name)?.default.as_ref();
     source::inherit_parameters(&mut source, record, |name, value| default(name) != Some(value));
     let compiled = pipeline::compile(&source).map_err(|findings| {
@@ -262,7 +262,7 @@ fn selection(
     Ok(RetrySelection::new(steps, arguments.all_failed))
 }
 
-/// The only map of a pipeline, which `--item` then means.
+/// The pipeline's only map, which is the default target of `--item`.
 fn only_map(graph: &Graph) -> Result<String, Error> {
     let mut maps = Vec::new();
     find_maps(graph, SectionNo(0), "", &mut maps);
@@ -278,7 +278,7 @@ fn only_map(graph: &Graph) -> Result<String, Error> {
     }
 }
 
-/// Finds the maps that a run has once, by dot path: those in no other map and in no loop.
+/// Collects the dot paths of maps that occur once per run: those not nested in a map or a loop.
 fn find_maps(graph: &Graph, section: SectionNo, around: &str, maps: &mut Vec<String>) {
     let steps = graph.section(section);
     for node in steps.nodes() {

@@ -126,7 +126,7 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
     if step.is_some() || debug {
         compiled = single_step(session, arguments, &source, compiled, recorded, is_in_place)?;
     }
-    // A single step declares no parameters, and its output is all that there is to see.
+    // A single step declares no parameters, and only its output is of interest.
     let is_single = source.text.is_some() && !is_on_stdin(arguments) || step.is_some();
     if !arguments.amount.quiet && !is_single && !compiled.warnings.rendered.is_empty() {
         session.hint(compiled.warnings.rendered.trim_end());
@@ -183,7 +183,7 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
         session.hint(&format!("{}  {description}", started.run));
     }
     let mut session = session.clone();
-    // A step that is being debugged has the terminal for itself.
+    // A step that is being debugged has exclusive use of the terminal.
     session.err.is_live &= !debug;
     let has_output = arguments.logs || is_single && !arguments.amount.quiet && !debug;
     follow::to_end(&session, started, View { verbosity, has_output, answer: arguments.output })
@@ -256,7 +256,7 @@ fn source_from_run(
     Ok(source)
 }
 
-/// `--step STEP --from RUN`: adds the values that the step got in that run to `source`, below `-p`.
+/// `--step STEP --from RUN`: adds the step's inputs from that run to `source`. `-p` overrides them.
 fn step_inputs(
     session: &Session,
     from: &str,
@@ -268,7 +268,7 @@ fn step_inputs(
     let run = latest.map_or_else(|| session.service.resolve(&run), Ok)?;
     let run_log = session.service.run_log(&run)?;
     let inputs = StepInputs::recorded(run_log, &path.unwrap_or_default(), attempt)?;
-    // As variables they are read by their declared types. Of two with one name, the later counts.
+    // Passed as variables, they are parsed by their declared types. The last duplicate wins.
     let values = inputs.values.iter();
     source
         .environment
@@ -276,7 +276,7 @@ fn step_inputs(
     Ok((run, inputs))
 }
 
-/// After some runs of single steps, `@latest` still means the run that gave them their values.
+/// Skips single-step runs, so that `@latest` keeps referring to the run that supplied their inputs.
 fn latest_whole_run(session: &Session, file: &Path) -> Result<Option<RunId>, Error> {
     let (mut runs, _) = list_runs(&*session.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
     let file = file.display().to_string();
@@ -342,7 +342,7 @@ fn terminal() -> Result<PathBuf, Error> {
     })
 }
 
-/// The name that `RUNNABLE_RUN_ID` gives to the run. Inside a step it is that of the outer run.
+/// The run id from `RUNNABLE_RUN_ID`. Inside a step, that variable names the outer run.
 fn run_id_from_environment() -> Option<String> {
     let name = std::env::var("RUNNABLE_RUN_ID").ok().filter(|name| !name.is_empty())?;
     let is_outer = std::env::var("DAGMAR_RUN").is_ok_and(|outer| outer == name);
@@ -364,7 +364,7 @@ fn pipeline_source(session: &Session, arguments: &RunArguments) -> Result<Pipeli
         return from_program(session, name, arguments);
     }
     let single = match &*arguments.command {
-        // A notebook is there, and a file can have any other name.
+        // A notebook exists as a file, and any other name can be a pipeline file.
         [] => file
             .filter(|file| source::is_notebook(file) || !session.project.root().join(file).exists())
             .and_then(source::function),

@@ -1,4 +1,4 @@
-//! `dagmar schedule`: pipelines that run by themselves, every night for example.
+//! `dagmar schedule`: runs pipelines on a schedule.
 
 mod cluster;
 
@@ -27,10 +27,10 @@ use clap::Args;
 use clap::Subcommand;
 use std::path::PathBuf;
 
-/// The tag of runs that began by themselves.
+/// The tag of scheduled runs.
 const TAG: &str = "scheduled";
 
-/// Variables that a run at night needs from the shell of the day.
+/// Variables that scheduled runs inherit from the shell that added the schedule.
 const KEPT: [&str; 4] = ["PATH", "VIRTUAL_ENV", "PYTHONPATH", "DAGMAR_DIR"];
 
 #[derive(Clone, Debug, Args)]
@@ -107,7 +107,7 @@ pub fn perform(session: &Session, action: &ScheduleAction) -> Done {
 
 fn install(session: &Session, file: Option<&Path>, parameters: &ParameterArguments) -> Done {
     let mut source = source::of(session, "schedule install", file, parameters)?;
-    // Variables of this shell are gone at night.
+    // This shell's variables are not available to a scheduled run.
     source.environment.clear();
     let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     let shown = shell_quote(&source.file.display().to_string());
@@ -145,7 +145,7 @@ fn install(session: &Session, file: Option<&Path>, parameters: &ParameterArgumen
     Ok(Exit::Success)
 }
 
-/// The arguments with which `run` gets the same parameters.
+/// The arguments that pass the same parameters to `run`.
 fn words_of(parameters: &ParameterArguments) -> Vec<String> {
     let ParameterArguments { param, params, config } = parameters;
     let named = param.iter().flat_map(|text| ["--param".to_owned(), text.clone()]);
@@ -174,7 +174,7 @@ fn ls(session: &Session) -> Done {
     Ok(Exit::Success)
 }
 
-/// The newest run that began by itself. A directory that cannot be read has none.
+/// The latest scheduled run; None if there is none or the directory is unreadable.
 fn last_run(note: &Note) -> Option<RunSummary> {
     let state = note.environment.get("DAGMAR_DIR");
     let project = Project::with_state(&note.directory, state.map(String::as_str));

@@ -1,4 +1,4 @@
-//! `dagmar top`: runs, workers and the steps that wait for them, drawn again every second.
+//! `dagmar top`: runs, workers and queued steps, refreshed every second.
 
 use std::io::{IsTerminal, Read, Write, stdin};
 use std::time::{Duration, Instant};
@@ -25,11 +25,11 @@ use clap::Args;
 use dagmar_standalone::signals;
 
 const EVERY: Duration = Duration::from_secs(1);
-/// How soon a key is heard.
+/// Interval for polling the keyboard.
 const HEARD_WITHIN: Duration = Duration::from_millis(100);
-/// Ended runs below the live ones.
+/// Number of ended runs shown below the live ones.
 const ENDED: usize = 5;
-/// Live runs of a cluster that are looked at.
+/// Maximum number of live runs that are fetched from a cluster.
 const LIVE_MAX: usize = 200;
 
 /// Moves to the upper left corner and clears the screen below.
@@ -57,7 +57,7 @@ pub fn perform(session: &Session, arguments: &TopArguments) -> Done {
         let lines = lines(session)?;
         let mut out = stdout();
         if is_live {
-            // The screen can have another size now.
+            // The terminal may have been resized.
             let height = crate::render::Screen::stdout(session.color).height;
             let shown = lines.iter().take(height.saturating_sub(1));
             out.write_all(CLEAR.as_bytes())?;
@@ -72,7 +72,7 @@ pub fn perform(session: &Session, arguments: &TopArguments) -> Done {
     }
 }
 
-/// Waits until the screen is drawn again. Returns true at once after Ctrl-C or `q`.
+/// Waits until the next refresh. Returns true immediately on Ctrl-C or `q`.
 fn is_over(interrupts: &Receiver<()>, keys: Option<&Keys>) -> bool {
     let began = Instant::now();
     while began.elapsed() < EVERY {
@@ -85,11 +85,11 @@ fn is_over(interrupts: &Receiver<()>, keys: Option<&Keys>) -> bool {
     false
 }
 
-/// A terminal that gives each key at once. On drop it is as before.
+/// Puts the terminal in non-canonical mode, and restores it on drop.
 struct Keys(Termios);
 
 impl Keys {
-    /// None if the input is no terminal.
+    /// Returns None if stdin is not a terminal.
     fn take() -> Option<Keys> {
         let before = stdin().is_terminal().then(|| tcgetattr(stdin()).ok())??;
         let mut single = before.clone();
@@ -100,7 +100,7 @@ impl Keys {
         Some(Keys(before))
     }
 
-    /// Whether `q` was typed. Does not wait.
+    /// Whether `q` was pressed. Does not block.
     fn say_quit(&self) -> bool {
         let mut typed = [0; 64];
         stdin().read(&mut typed).is_ok_and(|length| typed[..length].contains(&b'q'))

@@ -1,4 +1,4 @@
-//! `dagmar ui`: the page with the runs of this directory or of a cluster, until Ctrl-C.
+//! `dagmar ui`: serves the web UI for this directory or a cluster, until Ctrl-C.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -77,7 +77,7 @@ pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
     };
     let listener = runtime.block_on(TcpListener::bind(address)).map_err(|error| cannot(&error))?;
     let address = listener.local_addr().map_err(|error| cannot(&error))?;
-    // Else each small piece waits for the acknowledgement of the one before.
+    // Otherwise each small write waits for the previous one to be acknowledged.
     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
     runtime.spawn(async move { axum::serve(listener, routes).await });
     let link = format!("http://{address}/#token={secret}{view}");
@@ -89,14 +89,14 @@ pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
         session.hint("open this address in a browser of this machine");
     }
     session.hint("Ctrl-C ends the page; runs go on");
-    // An error means that no signal can be heard; the default action then ends the process.
+    // An error means that no signal handler is installed; the default action then ends the process.
     let _ = interrupts.recv();
     runtime.shutdown_background();
     Ok(Exit::Success)
 }
 
-/// Lets calls pass that carry the token of this page; other users of the machine have none. The
-/// token is good for the methods of the web UI only, not for everything that its user may do.
+/// Accepts only requests with this session's token, which other users of the machine do not have.
+/// The token authorizes only the methods of the web UI, not everything that its user may do.
 async fn guard(State(token): State<Arc<Option<Token>>>, request: Request, next: Next) -> Response {
     let header = request.headers().get(AUTHORIZATION).map(|header| header.as_bytes());
     let is_known = token.as_ref().as_ref().is_some_and(|it| header.is_some_and(|h| it.is(h)));
@@ -115,7 +115,7 @@ async fn guard(State(token): State<Arc<Option<Token>>>, request: Request, next: 
     json::refusal(&error).map(axum::body::Body::new)
 }
 
-/// Passes calls on to a cluster, with the rights of this user there.
+/// Proxies calls to a cluster with this user's credentials.
 fn forwarded(connection: Connection) -> Router {
     let forward = move |request: Request| {
         let mut connection = connection.clone();
@@ -136,7 +136,7 @@ fn forwarded(connection: Connection) -> Router {
     Router::new().fallback(forward)
 }
 
-/// Opens a browser where there is a screen for one.
+/// Opens a browser if a display is available.
 fn open(link: &str, port: u16) -> Option<Redirect> {
     let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
     let program =
@@ -148,8 +148,8 @@ fn open(link: &str, port: u16) -> Option<Redirect> {
     command.spawn().ok().map(|_| redirect)
 }
 
-/// A private file that sends a browser to the link, and is removed with this value. The link has
-/// the token in it, and every user can read the arguments of a process.
+/// A private file that redirects a browser to the link, and is removed on drop. The link contains
+/// the token, and any user can read a process's arguments.
 struct Redirect(PathBuf);
 
 impl Redirect {
@@ -168,7 +168,7 @@ impl Redirect {
 
 impl Drop for Redirect {
     fn drop(&mut self) {
-        // The token in a file that stays is of no use after this process.
+        // A leftover file is harmless: its token expires with this process.
         let _ = std::fs::remove_file(&self.0);
     }
 }

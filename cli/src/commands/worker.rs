@@ -55,7 +55,7 @@ pub enum WorkerAction {
     Scale(Box<scale::ScaleArguments>),
 }
 
-/// Asks the coordinator at `on`; without an address, the one on this machine.
+/// Uses the coordinator at `on`, or by default the one on this machine.
 pub fn perform(
     session: &Session,
     on: Option<&str>,
@@ -110,7 +110,7 @@ fn drained(worker: &v1::WorkerSummary, undo: bool) -> String {
     }
 }
 
-/// Finds a worker by its name or the beginning of its id.
+/// Finds a worker by its name or an id prefix.
 pub fn choose<'a>(
     known: &'a [v1::WorkerSummary],
     wanted: &str,

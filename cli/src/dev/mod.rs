@@ -1,4 +1,4 @@
-//! A cluster on this machine: its processes, and the file `cluster.json` that names them.
+//! A local development cluster: its processes, and the file `cluster.json` that lists them.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -17,12 +17,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "cluster.json";
-/// The files in which a coordinator names its address and keeps its token.
+/// The files to which a coordinator writes its address and its token.
 const ADDRESS: &str = "address";
 const TOKEN: &str = "token";
 /// The directory that several coordinators share.
 const STORE: &str = "store";
-/// A process that takes longer to start or to stop hangs.
+/// Timeout for a process to start or stop.
 const PATIENCE: Duration = Duration::from_secs(20);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
 
@@ -35,7 +35,6 @@ pub struct Cluster {
     pub token_file: PathBuf,
 }
 
-/// One process of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub name: String,
@@ -43,7 +42,7 @@ pub struct Member {
     /// The address of a coordinator.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
-    /// Whether this coordinator leads; a coordinator that is alone always does.
+    /// Whether this coordinator is the leader; a single coordinator always is.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leads: bool,
 }
@@ -64,13 +63,13 @@ impl Home {
         &self.0
     }
 
-    /// Keeps others from starting or stopping this cluster until the file is dropped.
+    /// Locks the cluster against concurrent starts and stops until the file is dropped.
     pub fn hold(&self) -> Result<File, Error> {
         let held = File::open(&self.0).and_then(|directory| directory.lock().map(|()| directory));
         held.map_err(|error| Error::storage("lock", &self.0, &error))
     }
 
-    /// The cluster as its file has it; None if none was started here.
+    /// Reads `cluster.json`; None if no cluster was started here.
     pub fn read(&self) -> Result<Option<Cluster>, Error> {
         let path = self.0.join(FILE);
         let Some(bytes) = files::read_if_exists(&path)? else { return Ok(None) };
@@ -90,7 +89,7 @@ impl Home {
         self.0.join(coordinator).join(TOKEN)
     }
 
-    /// Gives coordinators what all of them share: the authority, the token, and a store.
+    /// Sets up what all coordinators share: the certificate authority, the token and a store.
     pub fn prepare(&self, coordinators: &[String]) -> Result<(), Error> {
         let make = |path: &Path| {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
@@ -115,7 +114,7 @@ impl Home {
     }
 
     /// Starts a coordinator and waits until it listens. An empty address lets the system choose.
-    /// Of several, `members` has all addresses.
+    /// With several coordinators, `members` has all their addresses.
     pub fn start_coordinator(
         &self,
         name: &str,
@@ -123,7 +122,7 @@ impl Home {
         members: &str,
     ) -> Result<(Member, Child), Error> {
         let noted = self.0.join(name).join(ADDRESS);
-        // An address from an earlier life says nothing about this one.
+        // Remove the stale address of an earlier process.
         let _ = fs::remove_file(&noted);
         let listen = if address.is_empty() { "127.0.0.1:0" } else { address };
         let store = format!("file://{}", self.0.join(STORE).display());
@@ -147,7 +146,7 @@ impl Home {
     }
 
     pub fn start_worker(&self, name: &str, address: &str) -> Result<(Member, Child), Error> {
-        // The steps of a trial may write wherever its user may.
+        // Steps in a development cluster may write wherever its user may.
         let user = rustix::process::geteuid().as_raw().to_string();
         let worker = ["worker", "--name", name, "--join", address, "--task-user", &user];
         let child = self.start(name, &worker)?;
@@ -177,14 +176,14 @@ impl Home {
         started.map_err(|error| Error::new(Code::Internal, format!("cannot start {name}: {error}")))
     }
 
-    /// Whether the process of a member runs: its command line names this cluster's directory.
+    /// Whether a member's process is alive, judged by this cluster's directory in its command line.
     pub fn runs(&self, member: &Member) -> bool {
         let line = fs::read(format!("/proc/{}/cmdline", member.pid)).unwrap_or_default();
         let data = self.0.join(&member.name);
         line.split(|byte| *byte == 0).any(|word| word == data.as_os_str().as_encoded_bytes())
     }
 
-    /// Sends a signal; a process that is gone counts as done.
+    /// Sends a signal; a process that has already exited is ignored.
     pub fn signal(&self, member: &Member, signal: Signal) {
         if self.runs(member)
             && let Some(pid) = i32::try_from(member.pid).ok().and_then(Pid::from_raw)
@@ -194,7 +193,7 @@ impl Home {
         }
     }
 
-    /// Waits a while until the process of a member has ended.
+    /// Waits for a member's process to exit, with a timeout.
     pub fn wait_for_end(&self, member: &Member) {
         let began = Instant::now();
         while self.runs(member) && began.elapsed() < PATIENCE {
@@ -202,9 +201,9 @@ impl Home {
         }
     }
 
-    /// Stops all processes, also the tasks of workers that were killed.
+    /// Stops all processes, including the tasks of killed workers.
     pub fn stop(&self, cluster: &Cluster) -> Result<(), Error> {
-        // After TERM the tasks of a worker would go on.
+        // A worker's tasks would keep running after SIGTERM.
         for (members, signal) in
             [(&cluster.workers, Signal::INT), (&cluster.coordinators, Signal::TERM)]
         {
@@ -238,7 +237,7 @@ impl Cluster {
         self.coordinators.iter().chain(&self.workers)
     }
 
-    /// The addresses for clients, with commas between them.
+    /// The comma-separated addresses for clients.
     pub fn addresses(&self) -> String {
         let addresses = self.coordinators.iter().map(|coordinator| &*coordinator.address);
         addresses.collect::<Vec<_>>().join(",")

@@ -134,8 +134,8 @@ fn step_of(path: &str) -> String {
     path.split('.').step_by(2).collect::<Vec<_>>().join(".")
 }
 
-/// `square[1].work (b.csv) exit 1 attempt 2, after 0.2s on here`. A long name is cut in its middle,
-/// so that item and reason stay.
+/// `square[1].work (b.csv) exit 1 attempt 2, after 0.2s on here`. A long name is truncated in the
+/// middle, so that the item and the reason stay visible.
 fn head(Failure { name, node }: &Failure, width: usize) -> String {
     let line = |how: &str, facts: &str| {
         let available = width.saturating_sub(text::width(how) + 5).max(NAME_WIDTH_MIN);

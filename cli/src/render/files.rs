@@ -26,7 +26,7 @@ pub struct Files {
 
 impl Files {
     pub fn take(&mut self, node: &NodeRecord, path: &str) {
-        // A composite repeats what its frames have put.
+        // A composite repeats the artifacts of its frames.
         let got = node.attempts.last().map(|attempt| named(&attempt.parameters));
         let Some(got) = got else { return };
         let (put, left) = (named(&node.outputs), left::of(node));

@@ -38,7 +38,7 @@ impl Items {
     }
 }
 
-/// Rows that a table gives to one step in the items of a map, so that the other steps stay visible.
+/// Maximum rows for one step across the items of a map, so that other steps stay visible.
 pub const ROWS_PER_STEP: usize = 10;
 
 /// Counts the rows of a table by their step, whichever item they belong to.
@@ -48,7 +48,7 @@ pub struct RowLimit {
 }
 
 impl RowLimit {
-    /// Counts a row for the step at `path`; false if the step has had its share.
+    /// Counts a row for the step at `path`; false if the step has reached its limit.
     pub fn admits(&mut self, path: &str) -> bool {
         let Some(step) = in_any_item(path) else { return true };
         let rows = self.rows.entry(step).or_default();

@@ -44,7 +44,7 @@ impl Metrics {
     }
 }
 
-/// `loss=0.25 (of 10)  score=0.9`: of a series the last value.
+/// `loss=0.25 (of 10)  score=0.9`. A series shows its last value.
 fn text_of(node: &NodeRecord) -> Option<String> {
     let metrics = node.outputs.iter().filter_map(|(name, value)| {
         let (last, steps) = last(value);

@@ -21,7 +21,7 @@ pub fn steps_that_fit(screen: &Screen) -> usize {
 /// Renders the lines below the header, none wider than the screen.
 pub fn lines(progress: &Progress, now: WallTime, screen: &Screen) -> Vec<String> {
     let names: Vec<String> = progress.steps.iter().map(name).collect();
-    // Names take at most half of a narrow screen: the state behind them matters more.
+    // Names take at most half of a narrow screen: the state after them matters more.
     let most = NAMES_WIDTH_MAX.min(screen.width / 2);
     let column = names.iter().map(|name| width(name)).max().unwrap_or(0).min(most);
     let mut lines: Vec<String> = progress

@@ -21,7 +21,7 @@ pub fn table(waiting: &[v1::WaitingSteps], screen: &Screen) -> Vec<String> {
     table.lines(screen)
 }
 
-/// The requirements besides cpus.
+/// The requirements other than CPUs.
 pub fn placement(kind: &v1::WaitingSteps) -> Placement {
     let amounts = kind.resources.iter().map(|one| (one.name.clone(), one.amount));
     let requires = kind.labels.iter().map(|one| (one.key.clone(), one.value.clone()));

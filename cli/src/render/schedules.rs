@@ -26,7 +26,7 @@ pub struct Recurring {
     pub pipeline: String,
 }
 
-/// The outcome of the last time at which a schedule was due.
+/// The outcome of a schedule's last due time.
 pub enum Last {
     NotYet,
     Missed,

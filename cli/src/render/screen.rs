@@ -80,7 +80,7 @@ impl Screen {
                 }
                 ColorChoice::Auto => is_terminal && !is_dumb,
             },
-            // Without a locale, output is UTF-8, as other tools do it.
+            // Without a locale, assume UTF-8, as other tools do.
             has_symbols: !is_dumb
                 && locale.is_none_or(|locale| locale.contains("utf-8") || locale.contains("utf8")),
             width: requested.unwrap_or(width).max(WIDTH_MIN),

@@ -1,4 +1,4 @@
-//! Tables for people: runs, and the steps of one run. States are never cut.
+//! Tables of runs, and of the steps of one run. States are never truncated.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -108,17 +108,17 @@ pub struct Steps {
 #[derive(Default)]
 struct Group {
     rows: usize,
-    /// The key of the row that stands for all further items.
+    /// The key of the row that summarizes the remaining items.
     rest: Option<(u8, u64)>,
 }
 
 struct StepRow {
-    /// The number of steps that the row stands for.
+    /// The number of steps that the row represents.
     times: u64,
     cells: Vec<Cell>,
     /// The path of a composite, and the number of its frames.
     frames: Option<(Arc<str>, u32)>,
-    /// Whether the row stands for the items that have no row of their own.
+    /// Whether the row summarizes the items that have no row of their own.
     is_rest: bool,
 }
 
@@ -148,7 +148,7 @@ impl Steps {
         }
     }
 
-    /// `step` is the node's name in all items, if the node lies in one.
+    /// `step` is the node's item-independent name, if the node is inside an item.
     fn add(&mut self, node: &NodeRecord, path: &str, step: Option<String>, times: u64) {
         self.files.take(node, path);
         let mark = match node.status {
@@ -211,7 +211,7 @@ impl Steps {
             if let Some((word, count)) = word {
                 cells[0].text += &format!(" ({})", words::format_count(count.into(), word));
             }
-            // Half of the width stays for the state; `-o json` has the whole name.
+            // Reserve half of the width for the state; `-o json` has the full name.
             cells[0].text = cut_inside(&cells[0].text, screen.width / 2);
             table.row(cells);
         }

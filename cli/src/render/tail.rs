@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use dagmar_common::record::follow::LogFragment;
 
-/// The bytes that are kept of one attempt.
+/// Maximum bytes retained per attempt.
 const BYTES_MAX: usize = 64 << 10;
 
 /// The last chunks of the attempt whose output is being read.

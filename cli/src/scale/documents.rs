@@ -1,4 +1,4 @@
-//! The documents that Nomad and Kubernetes take for a job, and those in which they list jobs.
+//! Job specifications for Nomad and Kubernetes, and parsers for their job listings.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +10,12 @@ use super::{Job, Worker};
 
 /// The folder in which a container finds the Secret with its token, under the key `token`.
 const SECRET_FOLDER: &str = "/etc/dagmar";
-/// The time in which steps can end when Nomad stops a job; its clients allow no more by default.
+/// The grace period when Nomad stops a job; this is the default maximum of its clients.
 const KILL_TIMEOUT: Span = Span::from_secs(30);
 /// Seconds for which Kubernetes keeps an ended job with its log.
 const KEPT_SECONDS: u32 = 3_600;
 
-/// A batch job of Nomad that runs on a client as a process of the host.
+/// A Nomad batch job that runs as a host process on a client.
 pub fn nomad(job: &Job, worker: &Worker) -> Json {
     let mut resources = json!({"Cores": job.cpus});
     if job.memory_mib > 0 {
@@ -27,7 +27,7 @@ pub fn nomad(job: &Job, worker: &Worker) -> Json {
     let never = json!({"Attempts": 0, "Unlimited": false});
     let mut group = json!({
         "Name": "worker",
-        // A second start under the same name would be taken for the first one.
+        // A restart under the same name would be mistaken for the original worker.
         "RestartPolicy": {"Attempts": 0, "Mode": "fail"},
         "ReschedulePolicy": never,
         "Tasks": [{
@@ -51,7 +51,7 @@ pub fn nomad_names(listed: &Json) -> BTreeSet<String> {
     jobs.filter_map(|job| job["ID"].as_str().map(str::to_owned)).collect()
 }
 
-/// A Job of Kubernetes with one pod. Its worker finds the token and its variables in a Secret.
+/// A Kubernetes Job with one pod. Its worker reads the token and its variables from a Secret.
 pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
     let token_file = worker.token_file.as_ref().map(|_| format!("{SECRET_FOLDER}/token"));
     let mut arguments = Worker { token_file, ..worker.clone() }.arguments(job);
@@ -72,13 +72,14 @@ pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
     let mut mounts = vec![json!({"name": "data", "mountPath": "/data"})];
     let mut volumes = vec![json!({"name": "data", "emptyDir": {}})];
     if let Some(secret) = &worker.token_file {
-        // Optional, since a pod would wait for ever for a missing key, and nobody would say why.
+        // Optional, since a pod would otherwise wait forever for a missing key, with no
+        // explanation.
         let variable = |name: &String| {
             let key = json!({"name": secret, "key": name, "optional": true});
             json!({"name": name, "valueFrom": {"secretKeyRef": key}})
         };
         container["env"] = worker.secrets.iter().map(variable).collect();
-        // Each step could read the other keys as files.
+        // Mount only the token, or every step could read the other keys as files.
         let items = json!([{"key": "token", "path": "token"}]);
         volumes.push(json!({"name": "token", "secret": {"secretName": secret, "items": items}}));
         mounts.push(json!({"name": "token", "mountPath": SECRET_FOLDER, "readOnly": true}));
@@ -92,9 +93,9 @@ pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
             "metadata": {"labels": labels},
             "spec": {
                 "restartPolicy": "Never",
-                // Steps get no credentials of the cluster.
+                // Steps get no Kubernetes credentials.
                 "automountServiceAccountToken": false,
-                // The user of the image owns the folder then.
+                // This makes the image's user the owner of the volume.
                 "securityContext": {"fsGroup": 1000},
                 "containers": [container],
                 "volumes": volumes,

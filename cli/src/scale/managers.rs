@@ -1,4 +1,4 @@
-//! The programs with which other schedulers take jobs and list them.
+//! Submits, lists and cancels jobs through the command-line tools of external schedulers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use serde_json::{Value as Json, json};
 
 use super::{Job, Worker, documents, is_of_pool};
 
-/// A scheduler of jobs, called through its own command line.
+/// An external job scheduler, called through its command-line tool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Manager {
     Slurm,
@@ -39,8 +39,8 @@ impl FromStr for Manager {
 /// Jobs by name, with the reason if one can never start.
 pub type Jobs = BTreeMap<String, Option<String>>;
 
-/// Reasons for which Slurm lets a job wait until somebody changes the job or the cluster. Those
-/// with `PerJob` are limits that the job exceeds by itself.
+/// Slurm's pending reasons that last until somebody changes the job or the cluster. Those with
+/// `PerJob` are limits that the job exceeds on its own.
 const NEVER: &[&str] = &[
     "AccountNotAllowed",
     "BadConstraints",
@@ -53,8 +53,8 @@ const NEVER: &[&str] = &[
     "QOSNotAllowed",
 ];
 
-/// The time that Slurm gives to the job: the partition or the user may have set another one than
-/// was asked for. `1-02:03:04` are a day, 2 hours, 3 minutes and 4 seconds.
+/// Computes the time that Slurm has granted the job, which the partition or the user may have
+/// changed from the request. `1-02:03:04` means 1 day, 2 hours, 3 minutes and 4 seconds.
 const SLURM_LEFT: &str = r#" $(
   squeue --noheader --jobs="$SLURM_JOB_ID" --format=%L | awk -F'[-:]' '
   /^[0-9]+[0-9:-]*$/ {
@@ -80,10 +80,10 @@ impl Manager {
         run(&words, &input).map(drop)
     }
 
-    /// Ends a job that has not begun.
+    /// Cancels a pending job.
     pub fn give_back(&self, job: &str, more: &[String]) -> Result<(), Error> {
         let words = match self {
-            // The worker may begin at this moment, and then it is wanted.
+            // Cancel only if pending: a worker that has just started is still useful.
             Manager::Slurm => words(&["scancel", "--state=PENDING", &format!("--name={job}")]),
             Manager::Nomad => words(&["nomad", "job", "stop", "-detach", "-yes", job]),
             Manager::Kubernetes => kubectl(&["delete", "job", job, "--wait=false"], more),
@@ -96,7 +96,7 @@ impl Manager {
         run(&words, "").map(drop)
     }
 
-    /// A pool's jobs that wait or run, each with the reason if it can never start.
+    /// A pool's pending and running jobs, each with the reason if it can never start.
     pub fn jobs(&self, pool: &str, more: &[String]) -> Result<Jobs, Error> {
         let named = |names: BTreeSet<String>| names.into_iter().map(|name| (name, None)).collect();
         let jobs: Jobs = match self {
@@ -126,7 +126,8 @@ impl Manager {
         Ok(jobs.into_iter().filter(|(name, _)| is_of_pool(pool, name)).collect())
     }
 
-    /// The call that submits a job. No secret is in it: a worker reads its token from a file.
+    /// The command that submits a job. It contains no secret: the worker reads its token from a
+    /// file.
     pub fn submission(&self, job: &Job, worker: &Worker, more: &[String]) -> Call {
         match self {
             Manager::Slurm => Call {
@@ -193,7 +194,8 @@ fn run_json(words: &[String]) -> Result<Json, Error> {
 }
 
 fn slurm(job: &Job, secrets: &[String]) -> Vec<String> {
-    // Names alone: `sbatch` reads the values from its environment, and `ALL` would be all of them.
+    // Names only: `sbatch` reads the values from its environment, and `ALL` would export
+    // everything.
     let mut exported = words(&["HOME", "LANG", "PATH", "USER"]);
     exported.extend(secrets.iter().filter(|name| !name.eq_ignore_ascii_case("ALL")).cloned());
     let mut words = vec![
@@ -202,9 +204,9 @@ fn slurm(job: &Job, secrets: &[String]) -> Vec<String> {
         "--nodes=1".to_owned(),
         "--ntasks=1".to_owned(),
         format!("--cpus-per-task={}", job.cpus),
-        // A second start under the same name would be taken for the first one.
+        // A restart under the same name would be mistaken for the original worker.
         "--no-requeue".to_owned(),
-        // Other secrets of this terminal are none of the job's business.
+        // Do not leak other secrets from this shell to the job.
         format!("--export={}", exported.join(",")),
     ];
     if job.memory_mib > 0 {
@@ -217,15 +219,15 @@ fn slurm(job: &Job, secrets: &[String]) -> Vec<String> {
     words
 }
 
-/// A line of `squeue`: the name of a job, and why it waits.
+/// Parses a line of `squeue`: the job's name and its pending reason.
 fn slurm_job(line: &str) -> Option<(String, Option<String>)> {
     let (name, reason) = line.trim().split_once('|')?;
     let is_hopeless = NEVER.contains(&reason) || reason.contains("PerJob");
     Some((name.to_owned(), is_hopeless.then(|| reason.to_owned())))
 }
 
-/// The script of a job, which leaves nothing behind on its host. `more` are further arguments of
-/// the worker, as a shell reads them.
+/// The job script, which cleans up after itself on its host. `more` are additional worker
+/// arguments, in shell syntax.
 pub fn script(job: &Job, worker: &Worker, more: &str) -> String {
     let arguments = worker.arguments(job);
     let command = std::iter::once(&worker.program).chain(&arguments);

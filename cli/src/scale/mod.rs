@@ -1,4 +1,4 @@
-//! Workers that run as jobs of another scheduler: when they are started, and how.
+//! Autoscaling: workers that run as jobs of an external scheduler.
 
 mod documents;
 mod managers;
@@ -28,9 +28,9 @@ pub struct Worker {
     pub program: String,
     /// The image for Kubernetes.
     pub image: String,
-    /// The coordinator as workers reach it.
+    /// The coordinator's address for workers.
     pub join: String,
-    /// The file with the token, where the worker runs. For Kubernetes, the name of a Secret.
+    /// The token file on the worker's host. For Kubernetes, the name of a Secret.
     pub token_file: Option<String>,
     pub idle: Span,
     pub lifetime: Span,
@@ -47,7 +47,7 @@ impl Worker {
             ("--join", self.join.clone()),
             ("--name", job.name.clone()),
             ("--cpus", job.cpus.to_string()),
-            // Without these two, a worker offers all that its host has.
+            // Without these two, a worker offers all resources of its host.
             ("--resource", format!("memory={}MiB", job.memory_mib)),
             ("--resource", format!("gpus={}", job.gpus)),
             ("--exit-when-idle", seconds(self.idle)),

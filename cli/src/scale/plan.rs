@@ -1,4 +1,4 @@
-//! The decision how many workers to start: a function of what waits and of what was started before.
+//! Decides how many workers to start, based on the queued steps and on earlier jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,29 +9,29 @@ use dagmar_common::time::{BootTime, Span};
 
 use super::{Job, Jobs};
 
-/// The time for the start and the end of a worker, beside that of its steps.
+/// Time allowed for a worker's startup and shutdown, in addition to that of its steps.
 const MARGIN: Span = Span::from_secs(120);
-/// The wait after a job that brought no worker for its steps; it doubles with each further one.
+/// Initial backoff after a job that produced no usable worker; it doubles with each failure.
 const REST: Span = Span::from_secs(10);
 const REST_DOUBLED_MAX: u32 = 6;
 
-/// The bounds of a pool of workers.
+/// The limits of a worker pool.
 #[derive(Clone, Debug, Default)]
 pub struct Pool {
     pub name: String,
-    /// Jobs at once, those that have not begun included.
+    /// Maximum concurrent jobs, including pending ones.
     pub max_workers: u32,
-    /// Steps that one worker has room for.
+    /// Steps per worker.
     pub steps_each: u32,
     /// Labels and resources that each worker of the pool has.
     pub labels: Vec<(String, String)>,
     pub resources: Vec<(String, u64)>,
     pub lifetime: Span,
-    /// The time for which a job may wait; None: for ever.
+    /// How long a job may stay pending; None means no limit.
     pub start_within: Option<Span>,
 }
 
-/// Steps with equal requirements and an equal time limit that wait for a worker.
+/// A group of queued steps with the same requirements and time limit.
 #[derive(Clone, Debug, Default)]
 pub struct Waiting {
     pub steps: u64,
@@ -40,11 +40,11 @@ pub struct Waiting {
     pub time_limit: Option<Span>,
 }
 
-/// The state of the cluster and of the other scheduler.
+/// A snapshot of the cluster and the external scheduler.
 #[derive(Clone, Debug, Default)]
 pub struct Look {
     pub waiting: Vec<Waiting>,
-    /// The pool's jobs that wait or run.
+    /// The pool's pending and running jobs.
     pub jobs: Jobs,
     /// All workers that have joined, by name.
     pub workers: BTreeMap<String, Joined>,
@@ -58,36 +58,37 @@ pub struct Joined {
     pub is_idle: bool,
 }
 
-/// The memory of a scaler between two looks.
+/// The state of the autoscaler between polls.
 pub struct Scaler {
     pool: Pool,
-    /// The steps of each kind that waited at the last look; None before the first one.
+    /// The number of queued steps of each kind at the last poll; None before the first poll.
     before: Option<BTreeMap<String, u64>>,
-    /// Jobs whose workers have not joined yet, and since when they are known.
+    /// Jobs whose workers have not joined yet, with the time they were first seen.
     starting: BTreeMap<String, BootTime>,
-    /// Kinds of requirements whose last job brought no worker for their steps.
+    /// Backoffs for the kinds of requirements whose last job produced no usable worker.
     rests: BTreeMap<String, Rest>,
-    /// The most steps of a job, for kinds whose larger job was refused or could never start.
+    /// Reduced limits on steps per job, for kinds whose larger job was rejected or could never
+    /// start.
     smaller: BTreeMap<String, u64>,
 }
 
-/// The wait before the next job of a kind.
+/// The backoff before the next job of a kind.
 #[derive(Clone, Copy, Debug)]
 struct Rest {
-    /// Jobs in a row without such a worker.
+    /// Consecutive jobs that produced no usable worker.
     failures: u32,
     until: BootTime,
 }
 
-/// The troubles that one look finds.
+/// The problems found in one poll.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Review {
     /// Workers that cannot take the steps for which they were started, each with the reason.
     pub useless: Vec<(String, String)>,
-    /// Jobs that have ended though their worker never joined.
+    /// Jobs that ended before their worker joined.
     pub failed: Vec<String>,
-    /// Jobs to end before they begin, each with the reason of the other scheduler; None if they
-    /// only waited for too long.
+    /// Pending jobs to cancel, each with the external scheduler's reason; None if it only timed
+    /// out.
     pub hopeless: Vec<(String, Option<String>)>,
     /// Requirements that no worker of this pool can meet.
     pub unfit: Vec<String>,
@@ -99,10 +100,10 @@ impl Scaler {
         Scaler { pool, before: None, starting, rests, smaller }
     }
 
-    /// Finds out what has become of earlier jobs. Each look begins with this.
+    /// Checks the outcome of earlier jobs. Call this first in each poll.
     pub fn review(&mut self, now: BootTime, seen: &Look) -> Review {
         if self.before.is_none() {
-            // An earlier scaler has submitted them.
+            // Adopt the jobs that an earlier autoscaler submitted.
             let is_unproven = |job: &&String| seen.workers.get(*job).is_none_or(|it| it.is_idle);
             let jobs = seen.jobs.keys().filter(is_unproven);
             self.starting.extend(jobs.map(|job| (job.clone(), now)));
@@ -119,8 +120,8 @@ impl Scaler {
         }
     }
 
-    /// Decides which jobs to start now. `submit` says whether the other scheduler took a job; the
-    /// place of a refused job goes to other steps. Names of jobs count up from `random`.
+    /// Decides which jobs to start now. `submit` returns whether the external scheduler accepted a
+    /// job; the slot of a rejected job goes to other steps. Job names count up from `random`.
     pub fn start(
         &mut self,
         now: BootTime,
@@ -150,45 +151,47 @@ impl Scaler {
         self.before = Some(kinds);
     }
 
-    /// The number of these steps for which the next job has room.
+    /// The number of these steps that the next job is sized for.
     fn steps_each(&self, waiting: &Waiting) -> u64 {
         let most = self.smaller.get(&self.pool.prefix(waiting)).copied();
-        // Fewer steps than there would be room for need a smaller worker.
+        // If fewer steps are queued than fit, a smaller worker is enough.
         waiting.steps.min(most.unwrap_or(self.pool.steps_each.into())).max(1)
     }
 
-    /// Halves further jobs for these steps: a node may have room for each, and not for all.
+    /// Halves the size of future jobs for these steps: a node may fit each step, but not all of
+    /// them.
     fn shrink(&mut self, waiting: &Waiting) {
         self.smaller.insert(self.pool.prefix(waiting), self.steps_each(waiting) / 2);
     }
 
-    /// Notes that a job could not be ended, and still has its place.
+    /// Records that a job could not be cancelled and still occupies its slot.
     pub fn stays(&mut self, now: BootTime, job: &str) {
         self.starting.insert(job.to_owned(), now);
     }
 
-    /// The number of further jobs for these steps.
+    /// The number of additional jobs that these steps need.
     fn wanted(&self, now: BootTime, seen: &Look, waiting: &Waiting) -> u64 {
         let prefix = self.pool.prefix(waiting);
         let most = match self.rests.get(&prefix) {
             _ if !self.pool.serves(&waiting.placement) => 0,
             Some(rest) if now < rest.until => 0,
-            // One job finds out whether the trouble is over, and leaves room for other steps.
+            // Probe with a single job, which leaves capacity for other steps.
             Some(_) => 1,
             None => u64::MAX,
         };
-        // A step that waits for a moment between two others needs no worker of its own.
+        // A step that is queued only briefly between two others needs no worker of its own.
         let before = self.before.as_ref().map(|kinds| kinds.get(&prefix).copied().unwrap_or(0));
         let steps = before.unwrap_or(u64::MAX).min(waiting.steps);
         let needed = steps.div_ceil(self.pool.steps_on(waiting, self.steps_each(waiting)));
-        // Beside a worker that cannot take the steps, an equal one would stand idle as well.
+        // If an idle worker cannot take the steps, an identical one would be idle too.
         let is_stuck = |worker: &Joined| worker.is_idle && worker.lack(waiting).is_some();
         let jobs = seen.jobs.keys().filter(|job| job.starts_with(&prefix));
         let unused = jobs.filter(|job| seen.workers.get(*job).is_none_or(is_stuck));
         needed.min(most).saturating_sub(unused.count() as u64)
     }
 
-    /// The new workers that cannot take their steps. Each other one ends the rest of its kind.
+    /// The new workers that cannot take their steps. Any other new worker resets the backoff of its
+    /// kind.
     fn useless(&mut self, now: BootTime, seen: &Look) -> Vec<(String, String)> {
         let mut useless = Vec::new();
         for (job, worker) in &seen.workers {
@@ -206,7 +209,7 @@ impl Scaler {
         useless
     }
 
-    /// The jobs that ended before their worker joined. After such a job, the next one has to wait.
+    /// The jobs that ended before their worker joined. Each triggers a backoff.
     fn missed(&mut self, now: BootTime, seen: &Look) -> Vec<String> {
         let is_gone = |job: &&String| !seen.jobs.contains_key(*job);
         let failed: Vec<String> = self.starting.keys().filter(is_gone).cloned().collect();
@@ -233,7 +236,7 @@ impl Scaler {
         hopeless
     }
 
-    /// Lets the kinds of these jobs rest, each time for longer.
+    /// Starts or extends the backoff for the kinds of these jobs.
     fn forget<'a>(&mut self, now: BootTime, jobs: impl Iterator<Item = &'a String>) {
         let mut kinds = BTreeSet::new();
         for job in jobs {
@@ -249,8 +252,8 @@ impl Scaler {
 }
 
 impl Joined {
-    /// The reason why this worker cannot take these steps. Only secrets and time are in doubt: all
-    /// else stands on the command line of the worker.
+    /// The reason why this worker cannot take these steps. Only secrets and time need checking:
+    /// everything else is set on the worker's command line.
     fn lack(&self, waiting: &Waiting) -> Option<String> {
         let mut missing = waiting.placement.requires.iter().filter(|it| !self.labels.contains(it));
         if let Some((place, name)) = missing.find_map(|(key, _)| SecretLocation::of_label(key)) {
@@ -266,16 +269,16 @@ impl Joined {
 }
 
 impl Pool {
-    /// The beginning of the names of all jobs for this kind of steps. It is the same in each
-    /// process, so that a new scaler knows the jobs of an earlier one.
+    /// The name prefix of all jobs for this kind of step. It is deterministic, so that a new
+    /// autoscaler recognizes the jobs of an earlier one.
     fn prefix(&self, waiting: &Waiting) -> String {
         let mut needs = format_requirements(waiting.cpu_millis, &waiting.placement);
         needs.extend(waiting.time_limit.map(|limit| format!(" for {}", limit.0)));
         format!("{}-{}-", self.name, &Digest::of(needs.as_bytes()).to_string()[..6])
     }
 
-    /// Whether workers of this pool have the labels and the named resources that a step asks for.
-    /// Cpus, memory and gpus are those of the job.
+    /// Whether this pool's workers have the labels and custom resources that a step requires. CPUs,
+    /// memory and GPUs are requested per job.
     fn serves(&self, placement: &Placement) -> bool {
         let amounts =
             placement.amounts.iter().filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
@@ -283,7 +286,7 @@ impl Pool {
             && amounts.into_iter().all(|(name, need)| amount_of(&self.resources, name) >= *need)
     }
 
-    /// The job of a worker for so many of these steps, without its name.
+    /// An unnamed job, sized for `steps` of these steps.
     fn job(&self, waiting: &Waiting, steps: u64) -> Job {
         let amount = |name| amount_of(&waiting.placement.amounts, name);
         let cpus = (u64::from(waiting.cpu_millis) * steps).div_ceil(1_000).max(1);
@@ -296,8 +299,8 @@ impl Pool {
         }
     }
 
-    /// The number of these steps that such a worker can run at once: more, if each needs a part of
-    /// a cpu and nothing else.
+    /// The number of these steps that such a worker can run concurrently. It is higher if each
+    /// needs only a fraction of a CPU.
     fn steps_on(&self, waiting: &Waiting, steps: u64) -> u64 {
         let cpus = self.job(waiting, steps).cpus;
         match waiting.placement.amounts.is_empty() {
@@ -308,7 +311,7 @@ impl Pool {
     }
 }
 
-/// Whether a scaler gave this name. A host may well be called `dagmar-worker-1`.
+/// Whether an autoscaler generated this name. An ordinary host may be called `dagmar-worker-1`.
 pub fn is_of_pool(pool: &str, name: &str) -> bool {
     let is_hex = |part: &str, length| part.len() == length && u32::from_str_radix(part, 16).is_ok();
     let parts = name.strip_prefix(pool).and_then(|rest| rest.strip_prefix('-')?.split_once('-'));

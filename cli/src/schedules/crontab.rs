@@ -1,4 +1,4 @@
-//! Lines in the crontab of the user.
+//! Schedules as entries in the user's crontab.
 
 use std::io::Write;
 use std::path::Path;
@@ -30,8 +30,8 @@ pub(super) fn remove(name: &str) -> Result<(), Error> {
     }
 }
 
-/// The line of a schedule. Few crons know time zones, so with one the line counts in every hour,
-/// and the command decides whether it is time.
+/// The crontab entry of a schedule. Few crons support time zones, so an entry with one fires every
+/// hour, and the command checks whether it is due.
 fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
     // In a crontab, a bare percent sign ends the command.
     let program = shell_quote(&program.display().to_string()).replace('%', "\\%");
@@ -45,7 +45,7 @@ fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
     }
 }
 
-/// Whether clocks of a time zone show the same minutes as ours, in summer and in winter.
+/// Whether a time zone's offset from ours is a whole number of hours, in summer and in winter.
 fn shares_minutes(zone: &str) -> bool {
     let Ok(theirs) = TimeZone::get(zone) else { return false };
     let (ours, now) = (TimeZone::system(), Timestamp::now());
@@ -65,8 +65,8 @@ fn is_of(name: &str, line: &str) -> bool {
 fn read() -> Result<Option<Vec<String>>, Error> {
     let Ok(output) = ask(Command::new("crontab").arg("-l")) else { return Ok(None) };
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    // A user without a crontab is told so by an error. With any other error, writing could destroy
-    // what is there.
+    // A missing crontab is reported as an error. After any other error, writing could destroy
+    // existing entries.
     let has_none = said.is_empty() || said.to_lowercase().contains("no crontab");
     if !output.status.success() && !has_none {
         return Err(Error::new(Code::Storage, "cannot read your crontab").with_detail(said));

@@ -1,4 +1,4 @@
-//! Pipelines that systemd or cron starts for this user, each with a note of what to run.
+//! Local schedules: systemd or cron triggers them, and a file for each describes what to run.
 
 mod crontab;
 mod systemd;
@@ -20,21 +20,21 @@ use serde::{Deserialize, Serialize};
 
 use dagmar_client::contexts::configuration_home;
 
-/// A command that runs by itself, and its times: the content of a note.
+/// The stored definition of a schedule: a command and its times.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
     pub directory: PathBuf,
     pub file: PathBuf,
-    /// The times, in the fields of a crontab.
+    /// The cron expression.
     pub cron: String,
     pub time_zone: Option<String>,
-    /// Arguments of `dagmar run` behind the file.
+    /// Arguments of `dagmar run` after the file.
     pub arguments: Vec<String>,
-    /// Variables without which steps would not find their programs.
+    /// Variables that steps need to find their programs.
     pub environment: BTreeMap<String, String>,
 }
 
-/// The program that starts the runs.
+/// The service that triggers the runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keeper {
     Systemd,
@@ -49,7 +49,8 @@ pub fn name_of(directory: &Path, file: &Path) -> String {
     format!("{stem}-{:.6}", Digest::of(path.as_os_str().as_bytes()))
 }
 
-/// Hands a pipeline to systemd, or to cron where no systemd answers. Replaces its earlier schedule.
+/// Installs a schedule in systemd, or in cron if systemd is unavailable. Replaces the pipeline's
+/// earlier schedule.
 pub fn install(name: &str, note: &Note, schedule: &Schedule) -> Result<Keeper, Error> {
     let program = std::env::current_exe()
         .map_err(|error| Error::new(Code::Internal, format!("cannot find itself: {error}")))?;
@@ -73,7 +74,7 @@ pub fn remove(name: &str) -> Result<bool, Error> {
     if !path.exists() {
         return Ok(false);
     }
-    // The note goes last: until then the command can be repeated.
+    // Remove the definition last, so that the command can be retried after a failure.
     systemd::remove(name)?;
     crontab::remove(name)?;
     fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
@@ -113,7 +114,7 @@ fn folder() -> Result<PathBuf, Error> {
 }
 
 fn place(name: &str) -> Result<PathBuf, Error> {
-    // A name from the command line may not lead elsewhere.
+    // Prevent path traversal through a name from the command line.
     let name = Path::new(name).file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(folder()?.join(name + EXTENSION))
 }
@@ -125,7 +126,7 @@ impl Note {
         next_moment(&Schedule { times, time_zone: self.time_zone.clone() }, now)
     }
 
-    /// Whether the pipeline runs in this very minute.
+    /// Whether the pipeline is due in the current minute.
     pub fn is_due(&self, now: &Zoned) -> bool {
         let minute = now.round(jiff::ZonedRound::new().smallest(Unit::Minute).mode(DOWN)).ok();
         minute.is_some_and(|minute| {
@@ -137,7 +138,7 @@ impl Note {
 
 const DOWN: jiff::RoundMode = jiff::RoundMode::Floor;
 
-/// Runs a program that answers with text; an error has its own words.
+/// Runs a program and captures its output.
 fn ask(command: &mut Command) -> Result<Output, Error> {
     let name = command.get_program().to_string_lossy().into_owned();
     command
@@ -175,7 +176,7 @@ mod tests {
         check("0 6 * * 1-5", oslo, "2026-12-18T04:59[UTC]", Some("2026-12-18T05:00[UTC]"));
         check("0 6 * * *", oslo, "2026-07-01T00:00[UTC]", Some("2026-07-01T04:00[UTC]"));
         check("0 0 29 2 *", None, friday, Some("2028-02-29T00:00[UTC]"));
-        // On the day on which summer time begins, there is no 02:30.
+        // 02:30 does not exist on the day when daylight saving time starts.
         check("30 2 * * *", oslo, "2027-03-28T00:00[UTC]", Some("2027-03-28T01:30[UTC]"));
     }
 

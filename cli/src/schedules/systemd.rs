@@ -1,4 +1,4 @@
-//! Timers of systemd for the user, each with the service that it starts.
+//! Schedules as systemd user timers, each with the service that it starts.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,7 +12,7 @@ use dagmar_storage::files;
 use super::{Note, ask};
 use dagmar_client::contexts::configuration_home;
 
-/// Whether the user's systemd answers.
+/// Whether the user's systemd instance is reachable.
 pub(super) fn answers() -> bool {
     control(&["show", "--property=Version"]).is_ok()
 }
@@ -29,7 +29,7 @@ pub(super) fn install(
     files::replace(&service, service_text(name, note, program).as_bytes())?;
     files::replace(&timer, timer_text(note, schedule).as_bytes())?;
     control(&["daemon-reload"])?;
-    // A timer that already runs takes its new times only when it is started again.
+    // A running timer picks up new times only when it is restarted.
     control(&["enable", &units(name)[0]])?;
     control(&["restart", &units(name)[0]])
 }
@@ -72,7 +72,7 @@ fn control(arguments: &[&str]) -> Result<(), Error> {
     Err(Error::new(Code::Storage, format!("{command} failed")).with_detail(said))
 }
 
-/// The head of both units. Percent signs would be specifiers.
+/// The header of both units. Unescaped percent signs would be specifiers.
 fn description(note: &Note) -> String {
     let (file, directory) = (note.file.display(), note.directory.display());
     let text = format!("Dagmar runs {file} in {directory}").replace('%', "%%");
@@ -86,7 +86,7 @@ fn service_text(name: &str, note: &Note, program: &Path) -> String {
     format!("{head}\n[Service]\nType=oneshot\nExecStart=\"{program}\" schedule start {name}\n")
 }
 
-/// A night that the machine slept through is made up for when it wakes.
+/// A run that was missed while the machine slept starts when it wakes.
 fn timer_text(note: &Note, schedule: &Schedule) -> String {
     let zone = schedule.time_zone.as_ref().map_or_else(String::new, |zone| format!(" {zone}"));
     let times = schedule.times.systemd_calendars();

@@ -24,7 +24,7 @@ pub fn index(pages: &Pages) -> String {
     list(pages.iter().map(|(name, text)| (&**name, title(text))))
 }
 
-/// The sections with a word, each with its page.
+/// The sections that mention a word, each with its guide.
 pub fn sections_about(pages: &Pages, word: &str) -> Result<String, Error> {
     let folded = word.to_lowercase();
     let mut found = Vec::new();
@@ -54,7 +54,7 @@ fn list<'t>(rows: impl Iterator<Item = (&'t str, &'t str)>) -> String {
     rows.map(|(page, about)| format!("{page:18}{about}\n")).collect()
 }
 
-/// Shows a text with the user's pager, if somebody reads it on a terminal.
+/// Shows text in the user's pager if stdout is a terminal.
 pub fn show(text: &str) -> Result<(), std::io::Error> {
     if !std::io::stdout().is_terminal() {
         let mut out = stdout();
@@ -66,14 +66,14 @@ pub fn show(text: &str) -> Result<(), std::io::Error> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &pager]).stdin(Stdio::piped());
     if std::env::var_os("LESS").is_none() {
-        // A short text needs no key to leave it.
+        // Make `less` exit immediately if the text fits on one screen.
         command.env("LESS", "FRX");
     }
     let mut child = command.spawn()?;
     let written = child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(text.as_bytes()));
     let ended = child.wait()?;
     match written {
-        // The reader has left before the end.
+        // The user quit the pager before the end.
         Err(error) if error.kind() == ErrorKind::BrokenPipe && ended.success() => Ok(()),
         Ok(()) if ended.success() => Ok(()),
         _ => std::io::stdout().write_all(text.as_bytes()),

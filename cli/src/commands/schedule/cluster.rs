@@ -1,4 +1,4 @@
-//! `dagmar schedule --on`: runs that a cluster begins by itself.
+//! `dagmar schedule --on`: schedules on a cluster.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ use crate::submission;
 use dagmar_client::Client;
 use dagmar_standalone::git;
 
-/// None for actions that are about this machine.
+/// Returns None for actions that only apply to this machine.
 pub fn perform(session: &Session, cluster: &Client, action: &ScheduleAction) -> Option<Done> {
     Some(match action {
         ScheduleAction::Add { file, name, overlap, skip_missed, parameters } => {
@@ -74,7 +74,7 @@ fn add(
     let name = if wanted.name.is_empty() { stem } else { wanted.name.clone() };
     let replaced = named(cluster, &name)?;
     let project = git::project_name(session.project.root());
-    // Many projects have a `pipeline.yaml`, so a name counts within its project only.
+    // Many projects have a `pipeline.yaml`, so a name is only meaningful within its project.
     let is_foreign = |other: &str| !other.is_empty() && other != project;
     if let Some(other) = &replaced
         && wanted.name.is_empty()
@@ -105,7 +105,7 @@ fn add(
     Ok(Exit::Success)
 }
 
-/// The one spelling of a file of the project, however the file was named.
+/// The canonical path of a file within the project.
 fn within_project(session: &Session, file: &Path) -> PathBuf {
     let inside = session.project.root().canonicalize().ok().and_then(|root| {
         let folder = root.join(file.parent()?).canonicalize().ok()?;
@@ -179,7 +179,7 @@ fn remove(session: &Session, cluster: &Client, schedule: &Path) -> Done {
     Ok(Exit::Success)
 }
 
-/// The schedule that runs a file of this project; of several, the one with the name of the file.
+/// The schedule that runs a file of this project. If several do, the one named after the file.
 fn name_for(session: &Session, cluster: &Client, file: &Path) -> Result<String, Error> {
     let project = git::project_name(session.project.root());
     let all = cluster.schedules()?;
@@ -196,7 +196,7 @@ fn name_for(session: &Session, cluster: &Client, file: &Path) -> Result<String, 
         .with_help("dagmar schedule rm NAME    with a name from `dagmar schedule ls`"))
 }
 
-/// A moment by the clock of this machine.
+/// Formats a time in the local time zone.
 fn local(time: Option<WallTime>) -> String {
     let time = time.and_then(|time| Timestamp::from_microsecond(time.0).ok());
     time.map_or_else(String::new, |time| moment(&time.to_zoned(TimeZone::system())))

@@ -1,4 +1,4 @@
-//! `dagmar worker scale`: workers as jobs of another scheduler, as many as steps wait for.
+//! `dagmar worker scale`: autoscales workers as jobs of an external scheduler.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -92,7 +92,7 @@ pub struct ScaleArguments {
     pub more: Vec<String>,
 }
 
-/// Names of jobs have to be names in Kubernetes, too.
+/// Job names must also be valid Kubernetes names.
 fn pool_name(text: &str) -> Result<String, String> {
     let is_allowed = |symbol: char| symbol.is_ascii_lowercase() || symbol.is_ascii_digit();
     match (1..=30).contains(&text.len()) && text.chars().all(is_allowed) {
@@ -101,7 +101,7 @@ fn pool_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Starts workers until it gets a signal. Those that run end by themselves.
+/// Starts workers until it receives a signal. Running workers exit on their own.
 pub fn perform(
     session: &Session,
     on: Option<&str>,
@@ -124,7 +124,7 @@ pub fn perform(
     let signals = signals::listen();
     loop {
         let mut errors = scale.look().unwrap_or_else(|error| vec![error]);
-        // Without `--once`, the coordinator or the other scheduler may be back at the next look.
+        // Without `--once`, the coordinator or the external scheduler may be back by the next poll.
         let last = if arguments.once { errors.pop() } else { None };
         for error in errors {
             session.hint(&error.report());
@@ -146,15 +146,17 @@ struct Scale<'a> {
     worker: Worker,
     arguments: &'a ScaleArguments,
     scaler: Scaler,
-    /// Requirements that no worker of this pool can meet, each told once.
+    /// Requirements that no worker of this pool can meet; each is reported once.
     told: BTreeSet<String>,
 }
 
 impl Scale<'_> {
-    /// Submits jobs for what waits now. Returns the problems of single jobs, which stop no others.
+    /// Submits jobs for the queued steps. Returns the errors of individual jobs, which do not block
+    /// other jobs.
     fn look(&mut self) -> Result<Vec<Error>, Error> {
         let pool = &self.arguments.pool;
-        // Jobs come first: a worker that has joined without a job in this list has lost it.
+        // List jobs first, so that a joined worker whose job is missing from the list has really
+        // lost it.
         let jobs = self.manager().jobs(pool, &self.arguments.more)?;
         let workers = self.client.workers()?;
         self.clean(&jobs, &workers)?;
@@ -180,7 +182,7 @@ impl Scale<'_> {
         Ok(errors)
     }
 
-    /// Ends a job that does not begin, so that others have its place.
+    /// Cancels a job that does not start, to free its slot.
     fn give_back(&mut self, job: &str, why: Option<&str>) -> Result<(), Error> {
         if let Err(error) = self.manager().give_back(job, &self.arguments.more) {
             self.scaler.stays(clock::boot(), job);
@@ -194,7 +196,7 @@ impl Scale<'_> {
         Ok(())
     }
 
-    /// Removes workers whose jobs have ended, so that steps that died with them run again at once.
+    /// Removes workers whose jobs have ended, so that their lost steps are retried immediately.
     fn clean(&self, jobs: &Jobs, workers: &[v1::WorkerSummary]) -> Result<(), Error> {
         let gone = workers.iter().filter(|worker| {
             is_of_pool(&self.arguments.pool, &worker.name)
@@ -204,7 +206,7 @@ impl Scale<'_> {
         gone.into_iter().try_for_each(|worker| self.client.remove_worker(&worker.worker_id))
     }
 
-    /// Prints the calls for what waits now.
+    /// Prints the commands that would submit jobs for the queued steps.
     fn print(&mut self) -> Done {
         let seen = Look { waiting: self.waiting()?, ..Look::default() };
         let mut out = stdout();
@@ -224,7 +226,7 @@ impl Scale<'_> {
         Ok(Exit::Success)
     }
 
-    /// Tells the troubles of the pool, and returns the jobs to give back.
+    /// Reports the pool's problems, and returns the jobs to cancel.
     fn review(&mut self, seen: &Look) -> Vec<(String, Option<String>)> {
         let review = self.scaler.review(clock::boot(), seen);
         for job in &review.failed {
@@ -307,7 +309,7 @@ fn worker(
     arguments: &ScaleArguments,
     coordinator: &Address,
 ) -> Result<Worker, Error> {
-    // Not left to the parser of arguments, whose message would repeat a value.
+    // Not checked by the argument parser, whose error message would echo the value.
     if arguments.secret.iter().any(|name| name.contains(['=', ','])) {
         let message = "`--secret` takes the name of one secret, without a value";
         return Err(Error::new(Code::Usage, message));

@@ -1,4 +1,4 @@
-//! Golden tables, and names and states that are never truncated.
+//! Golden tests of tables, and tests that names and states are never truncated.
 
 use dagmar_common::context::Submitter;
 use dagmar_common::record::Counts;

@@ -1,4 +1,4 @@
-//! Tests of the decision how many workers to start.
+//! Tests of the autoscaling decisions.
 
 use super::*;
 
@@ -17,7 +17,7 @@ struct World {
     names: u32,
     /// Larger jobs are refused.
     cpus_max: u32,
-    /// The results of the last look.
+    /// The results of the last poll.
     review: Review,
     asked: Vec<Job>,
     now: BootTime,
@@ -30,7 +30,7 @@ impl World {
         World { scaler, seen, names: 0, cpus_max: 100, review, asked, now }
     }
 
-    /// The cpus of the jobs that one look asks the other scheduler for.
+    /// Polls once, and returns the CPUs of each requested job.
     fn look(&mut self, waiting: &[Waiting]) -> Vec<u32> {
         self.seen.waiting = waiting.to_vec();
         self.review = self.scaler.review(self.now, &self.seen);
@@ -60,7 +60,7 @@ fn a_worker_is_started_once_for_each_step_up_to_the_bound() {
     assert_eq!(world.look(&waiting), [0; 0]);
     world.seen.jobs.clear();
     world.seen.workers.clear();
-    // Steps of a moment ago that have begun, and new ones.
+    // The earlier steps have started, and new ones are queued.
     world.scaler.starting.clear();
     assert_eq!(world.look(&[waits(1, 4_000), waits(3, 2_000)]), [4]);
     assert_eq!(world.look(&[waits(1, 4_000), waits(3, 2_000)]), [2, 2, 2]);
