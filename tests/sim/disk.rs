@@ -12,7 +12,7 @@ use crate::random::Random;
 /// The last snapshot, and the one before for readers that still use it.
 const SNAPSHOTS_KEPT: usize = 2;
 
-/// A point in the life of a write or a snapshot at which its process may die.
+/// A stage of a write or a snapshot at which its process may crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Moment {
     /// The write is not yet durable.
@@ -23,7 +23,7 @@ pub enum Moment {
     HalfSaved,
     /// The same for a snapshot from another replica.
     HalfReceived,
-    /// The snapshot has its name, and the log still holds all entries that it covers.
+    /// The snapshot has its final name, and the log still holds all entries that it covers.
     Untruncated,
 }
 
@@ -53,7 +53,7 @@ enum Order {
     TruncateBefore(LogIndex),
 }
 
-/// The progress of the first order in the queue.
+/// The progress of the first write in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Begun,
@@ -83,12 +83,12 @@ struct Saving {
     due: BootTime,
 }
 
-/// Times are those of the world, which no reboot resets.
+/// All times are global, so a reboot does not reset them.
 #[derive(Debug)]
 pub struct Disk {
     /// None before the first write creates the log.
     log: Option<Log>,
-    /// The state that an empty directory stands for.
+    /// The state that an empty directory recovers to.
     first: Recovered,
     orders: VecDeque<Order>,
     stage: Stage,
@@ -98,11 +98,11 @@ pub struct Disk {
     snapshots: Vec<File>,
     saving: Option<Saving>,
     receiving: Option<Saving>,
-    /// The least time that every sync takes.
+    /// The minimum duration of a sync.
     pub slow: Span,
-    /// True for a disk that is broken on purpose: a crash may take the last durable entry.
+    /// True for a deliberately broken disk: a crash may lose the last durable entry.
     pub forgets: bool,
-    /// True for a disk that is broken on purpose: it always claims to have work at once.
+    /// True for a deliberately broken disk: it always claims to have work due immediately.
     pub dawdles: bool,
     pub writes: u64,
     pub saves: u64,
@@ -252,7 +252,7 @@ impl Disk {
         Some(Progress::Received(file.meta, file.chunks))
     }
 
-    /// Names a complete snapshot, and drops old ones.
+    /// Gives a complete snapshot its final name, and drops old ones.
     fn name(&mut self, file: File) {
         let place = self.snapshots.partition_point(|one| one.meta.index <= file.meta.index);
         self.snapshots.insert(place, file);
@@ -261,7 +261,7 @@ impl Disk {
         self.saves += 1;
     }
 
-    /// Applies one transaction as a whole.
+    /// Applies one transaction atomically.
     fn take(&mut self, order: &Order) {
         self.writes += 1;
         let log = self.log.get_or_insert_with(|| Log::new(&self.first));
@@ -321,7 +321,7 @@ impl Disk {
         LogIndex(newest.max(foundation.index).0 + 1)
     }
 
-    /// The last entry that no crash can take.
+    /// The last entry that survives any crash.
     pub fn last_durable(&self) -> LogIndex {
         let last = self.log.as_ref().and_then(|log| log.entries.back());
         let snapshot = self.snapshots.last().map_or(LogIndex(0), |file| file.meta.index);

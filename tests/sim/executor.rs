@@ -1,4 +1,4 @@
-//! Simulated processes of one host: they take some time, end, and die when they are told to.
+//! Simulated processes of one host: they run for a while and exit, or are killed on request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use dagmar_worker_core::{AgentInput, RecoveredLease, RecoveredState, Stop};
 
 use crate::random::Random;
 
-/// A process, from its request until the daemon has heard of its end.
+/// A process, from its request until the daemon has learned of its exit.
 #[derive(Clone, Debug)]
 struct Process {
     run: RunNo,
@@ -44,14 +44,14 @@ pub struct Executor {
     /// Processes of a dead supervisor; the next daemon kills them before it does anything else.
     orphans: Vec<Process>,
     records: BTreeMap<Fence, Record>,
-    /// Ends that count only once the files of their trials are stored. Each daemon hears of them
-    /// anew.
+    /// Outcomes that count only once their trial's files are stored. They are redelivered to each
+    /// new daemon.
     unpublished: BTreeMap<Fence, Outcome>,
     /// True while no daemon is running.
     is_alone: bool,
     /// Every fence that ever got a process on this host.
     spawned: BTreeSet<Fence>,
-    /// Events that the daemon has not heard yet.
+    /// Events not yet delivered to the daemon.
     pub events: Vec<AgentInput>,
     /// How long processes take, and which outputs they may write.
     pub habits: Habits,
@@ -59,7 +59,7 @@ pub struct Executor {
     deadline: Option<BootTime>,
     /// True in the process of the only coordinator, where no deadline applies.
     pub is_endless: bool,
-    /// Processes of trials that may run only once, since the judge last looked.
+    /// Processes of at-most-once trials since the last check.
     pub ran_once: Vec<(Attempt, Fence)>,
 }
 
@@ -130,7 +130,7 @@ impl Executor {
         self.deadline = self.deadline.max(Some(deadline));
     }
 
-    /// Run and path of each exclusive trial with a process on this host, for the judge.
+    /// Run and path of each exclusive trial with a process on this host, for the checker.
     pub fn exclusive(&self) -> impl Iterator<Item = (RunNo, &Arc<str>)> {
         let all = self.processes.values().chain(&self.orphans);
         let exclusive = all.filter(|process| process.care.exclusive);
@@ -151,7 +151,7 @@ impl Executor {
         self.unpublished.contains_key(&fence)
     }
 
-    /// Takes back the record of an end until the files of the trial are stored.
+    /// Withdraws the record of an outcome until the trial's files are stored.
     pub fn ends_unpublished(&mut self, outcome: &Outcome) {
         if let Some(record) = self.records.get_mut(&outcome.fence) {
             record.exit = None;
@@ -173,7 +173,7 @@ impl Executor {
         });
     }
 
-    /// Lets everything up to `now` happen.
+    /// Advances to `now`.
     pub fn advance(&mut self, now: BootTime, random: &mut Random) {
         if self.deadline.is_some_and(|at| at <= now) {
             let late = self.processes.values_mut().filter(|process| process.care.exclusive);
@@ -263,7 +263,7 @@ impl Executor {
         ends.into_iter().chain(deadline.flatten()).min()
     }
 
-    /// Ends the daemon. Unheard events and processes that have not begun are lost.
+    /// Kills the daemon. Undelivered events and processes that have not started are lost.
     pub fn daemon_dies(&mut self) {
         self.events.clear();
         self.is_alone = true;

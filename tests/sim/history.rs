@@ -1,4 +1,4 @@
-//! The history of one seed: a digest of all events, and their text if somebody wants to read it.
+//! The history of one seed: a digest of all events, and optionally their text.
 
 use dagmar_common::ids::Fence;
 use dagmar_common::time::BootTime;

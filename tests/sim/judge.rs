@@ -1,4 +1,4 @@
-//! The judge of leases: it asserts what must hold in every history, whatever fails.
+//! The lease checker: asserts the invariants that must hold in every history, whatever fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use dagmar_worker_core::Leaving;
 
 use crate::executor::Attempt;
 
-/// Far more grants than the failures of one life can cause for one attempt.
+/// Far more grants than the failures of one simulation can cause for one attempt.
 const GRANTS_MAX: u32 = 200;
 
-/// One entry, as judges see it.
+/// One entry, as the checkers see it.
 pub struct Entry<'a> {
     pub batch: &'a Batch,
     pub effects: &'a [Effect],
@@ -45,7 +45,7 @@ pub struct Judge {
 }
 
 impl Judge {
-    /// Notes a start on its way to a worker, which gives the fence a name.
+    /// Records a start message to a worker, which associates the fence with a trial.
     pub fn sent(&mut self, start: &Start) {
         let name = &start.name;
         let step = (name.run, name.path.clone());
@@ -55,7 +55,7 @@ impl Judge {
         assert!(before.is_none_or(|before| before == attempt), "fence {} twice", start.fence);
     }
 
-    /// Notes a grant. From now on, every outcome under an older fence is too late.
+    /// Records a grant. From now on, every outcome under an older fence is stale.
     pub fn granted(&mut self, start: &Start) {
         let name = &start.name;
         let attempt = (name.run, name.path.clone(), name.attempt);
@@ -70,8 +70,8 @@ impl Judge {
         self.run_ids.insert(name.run, name.run_id.clone());
     }
 
-    /// Asserts that a worker has what all of its leases need together. `leases` are their starts,
-    /// each with whether it must run alone.
+    /// Asserts that a worker has the capacity for all of its leases. `leases` are their start
+    /// messages, each with whether it must run alone.
     pub fn placed(&self, worker: &WorkerView<'_>, leases: &[(Start, bool)]) {
         let is_one_alone = leases.iter().any(|(_, is_alone)| *is_alone);
         assert!(!is_one_alone || leases.len() == 1, "{} runs more than one alone", worker.name);
@@ -88,7 +88,7 @@ impl Judge {
         }
     }
 
-    /// Asserts that an outcome was refused rightly. The latest fence of an attempt without an
+    /// Asserts that rejecting an outcome was correct. The latest fence of an attempt without an
     /// outcome always counts, leased or not.
     fn refused(&self, fence: Fence) {
         let latest = self.latest.iter().find(|(_, latest)| **latest == fence);
@@ -107,7 +107,7 @@ impl Judge {
         }
     }
 
-    /// Notes a process of a trial that may run only once.
+    /// Records a process of an at-most-once trial.
     pub fn ran_once(&mut self, attempt: Attempt, fence: Fence) {
         let before = self.ran_once.insert(attempt.clone(), fence);
         assert_eq!(before, None, "{attempt:?} is started twice, the second time as {fence}");

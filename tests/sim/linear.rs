@@ -1,15 +1,16 @@
-//! The judge of linearizability: one order of all requests must explain all answers to clients.
+//! The linearizability checker: a single order of all requests must explain all responses.
 //!
-//! Runs are judged one by one, since no request is about two. The search follows Wing, Gong and
-//! Lowe: each request takes effect at one moment between question and answer. A request without an
-//! answer takes effect at any later time, or never. A run can end at any moment without a request.
+//! Runs are checked separately, since no request involves two. The search follows Wing, Gong and
+//! Lowe: each request takes effect at one instant between invocation and response. A request
+//! without a response takes effect at any later time, or never. A run can end at any time without a
+//! request.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
 
-/// An answer about one run.
+/// What a response reveals about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Saw {
     /// The submission created the run.
@@ -18,13 +19,13 @@ pub enum Saw {
     Taken,
     /// The cancel was accepted.
     Cancelled,
-    /// The run does not exist, says a query or a refused cancel.
+    /// The run does not exist, according to a query or a rejected cancel.
     Nothing,
     Running,
     Ended(RunStatus),
 }
 
-/// A request with the moments of its question and its answer, if it has one.
+/// A request with the times of its invocation and its response, if it has one.
 #[derive(Clone, Copy, Debug)]
 struct Request {
     asked: u64,
@@ -32,11 +33,11 @@ struct Request {
     saw: Saw,
 }
 
-/// A request that waits for its answer.
+/// A request that is waiting for its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Open(u64);
 
-/// All requests of all clients, in the order of their questions.
+/// All requests of all clients, in invocation order.
 #[derive(Debug, Default)]
 pub struct History {
     now: u64,
@@ -46,14 +47,14 @@ pub struct History {
 }
 
 impl History {
-    /// Notes a submission of `run`.
+    /// Records a submission of `run`.
     pub fn submits(&mut self, run: &RunId) -> Open {
         let open = self.asks();
         self.open.insert(open, run.clone());
         open
     }
 
-    /// Notes another request. Without an answer it has no effect that a client could miss.
+    /// Records any other request. Without a response it has no effect that a client could miss.
     pub fn asks(&mut self) -> Open {
         self.now += 1;
         Open(self.now)
@@ -116,8 +117,8 @@ impl Run {
     }
 }
 
-/// Searches depth first. Each step tries every request that was asked before the first pending
-/// answer. A set of requests that failed once is never tried again.
+/// Searches depth first. Each step tries every request that was invoked before the first pending
+/// response. A set of requests that failed once is never tried again.
 fn is_explained(requests: &mut [Request]) -> bool {
     requests.sort_by_key(|request| request.asked);
     let mut seen: HashSet<(Done, Run)> = HashSet::new();
@@ -142,7 +143,7 @@ fn is_explained(requests: &mut [Request]) -> bool {
     false
 }
 
-/// The requests that took effect: all before a place, and some after it.
+/// The requests that took effect: all before an index, and some after it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Done {
     before: usize,
@@ -229,7 +230,7 @@ mod tests {
         assert!(judged.is_err(), "nobody made brave-otter-2");
     }
 
-    /// The search gives the same answer as a trial of all orders.
+    /// The search agrees with a brute-force check of all orders.
     #[test]
     fn the_search_finds_an_order_exactly_if_there_is_one() {
         let mut random = Random::new(7);

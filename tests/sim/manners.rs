@@ -1,4 +1,4 @@
-//! The judge of leaders: it checks what a leader tells its workers, and when.
+//! The leader checker: verifies what a leader sends to its workers, and when.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ struct Pending {
     ends: bool,
 }
 
-/// The record of one leader; a new leader starts with a new one.
+/// The checker's state for one leader; each new leader starts with a fresh one.
 #[derive(Debug, Default)]
 pub struct Manners {
     pub is_up: bool,
@@ -68,7 +68,7 @@ impl Manners {
         self.hellos.remove(&stream);
     }
 
-    /// Notes an entry that this leader has written.
+    /// Records an entry that this leader has written.
     pub fn writes(&mut self, index: LogIndex, batch: &Batch) {
         self.written.insert(index, batch.commands.iter().filter_map(about).collect());
     }
@@ -77,7 +77,7 @@ impl Manners {
         self.written = self.written.split_off(&LogIndex(index.0 + 1));
     }
 
-    /// Notes the commands in progress before the next step of the leader.
+    /// Records the commands in flight before the leader's next step.
     pub fn looks<'a>(&mut self, waiting: impl Iterator<Item = &'a Command>) {
         self.pending.clear();
         let written = self.written.values().flatten().copied();
@@ -132,7 +132,7 @@ impl Manners {
     }
 }
 
-/// The judge of readiness, which spans all leaders.
+/// The readiness checker, which spans all leaders.
 #[derive(Debug, Default)]
 pub struct Readiness {
     before: BTreeMap<WorkerId, Option<Session>>,

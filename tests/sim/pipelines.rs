@@ -13,7 +13,7 @@ pub const GIVEN: [(&str, &str); 4] =
 /// Names of outputs that tasks write, for later tasks and maps.
 pub const WRITTEN: [&str; 3] = ["out0", "out1", "out2"];
 
-/// Different graphs in one life. Compiling them costs most of the time.
+/// Distinct graphs per simulation. Compiling them takes most of the time.
 const GALLERY_MAX: usize = 8;
 
 /// Encoded graphs, most of which are submitted many times.
@@ -47,7 +47,7 @@ fn pipeline(random: &mut Random) -> Graph {
         if random.chance(1, 3) {
             task.function = Function::Noop;
         }
-        // Drawn from the text, so that the seeds keep their histories.
+        // Derived from the text, so that existing seeds keep their histories.
         let gpus = Fence(text.len() as u64 * 31 + number).hash() % 12;
         if (1..=2).contains(&gpus) {
             task.placement.amounts = vec![(GPUS.to_owned(), gpus)];
@@ -120,7 +120,7 @@ fn step(text: &mut String, indent: usize, depth: usize, random: &mut Random) {
     }
 }
 
-/// A step that holds sections and is no map.
+/// A composite step other than a map.
 fn composite(text: &mut String, indent: usize, depth: usize, random: &mut Random) {
     let kind = random.pick(&["parallel", "conditional", "loop"]);
     line(text, indent, &format!("type: {kind}"));

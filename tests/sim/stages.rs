@@ -1,4 +1,4 @@
-//! Simulated stages around a process: its files come before it starts, and are kept after its end.
+//! Simulated stages around a process: files are staged before it starts, and stored after it exits.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use dagmar_worker_core::AgentInput;
 
 use crate::random::Random;
 
-/// The trials of one daemon that are in a stage. The daemon takes all of them with it.
+/// The trials of one daemon that are in a stage. All of them are lost if the daemon dies.
 #[derive(Debug, Default)]
 pub struct Stages {
     /// None in worlds whose steps have no files.
     random: Option<Random>,
     under_way: BTreeMap<Fence, (BootTime, Stage)>,
-    /// Trials that were stopped in a stage, since the world last looked.
+    /// Trials that were stopped in a stage since the last check.
     pub given_up: u64,
 }
 
@@ -37,7 +37,7 @@ impl Stages {
         self.random.as_mut().is_some_and(|random| random.chance(1, 2))
     }
 
-    /// Begins a stage, which takes some time.
+    /// Starts a stage, which takes some time.
     pub fn begin(&mut self, fence: Fence, stage: Stage, now: BootTime) {
         let takes = self.random.as_mut().map_or(0, |random| random.pick(&[1, 30, 2_000, 30_000]));
         let before = self.under_way.insert(fence, (now + Span::from_millis(takes), stage));

@@ -7,7 +7,7 @@ use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
 use dagmar_common::time::BootTime;
 use dagmar_member::FIRST_REMOTE_STREAM;
 
-/// One stream. Each end notices a break by itself, after the messages that arrived before it.
+/// One stream. Each end detects a break independently, after the messages that arrived before it.
 #[derive(Debug, Default)]
 pub struct Stream {
     pub to_leader: VecDeque<Sequenced<FromWorker>>,
@@ -55,7 +55,7 @@ impl Streams {
         StreamNo(FIRST_REMOTE_STREAM + self.opened)
     }
 
-    /// Breaks a stream. Only `to_leader` and `to_worker` of the messages on their way still arrive.
+    /// Breaks a stream. Only `to_leader` and `to_worker` of the in-flight messages still arrive.
     pub fn cut(&mut self, stream: StreamNo, to_leader: usize, to_worker: usize) {
         if let Some(stream) = self.all.get_mut(&stream) {
             stream.is_broken = true;

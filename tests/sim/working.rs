@@ -34,7 +34,7 @@ pub struct Worker {
     pub is_gone: bool,
     /// A number that differs between two hosts with one name.
     salt: u64,
-    /// The row of lifetimes whose records are whole.
+    /// The current sequence of incarnations whose records are complete.
     row: u64,
     inputs: Vec<AgentInput>,
     /// The disk is full until this time.
@@ -104,7 +104,7 @@ impl Worker {
         self.row << 32 | own & u64::from(u32::MAX)
     }
 
-    /// Ends a part of the host. Returns the open stream, so that the other end can be told.
+    /// Kills a part of the host. Returns the open stream, so that the other end can be notified.
     pub fn dies_of(&mut self, death: Death, random: &mut Random) -> Option<StreamNo> {
         self.agent = None;
         self.inputs.clear();
@@ -200,7 +200,7 @@ impl Worker {
         }
     }
 
-    /// Takes what has happened since the last turn, to trials in their stages and to processes.
+    /// Collects the stage and process events since the last turn.
     fn pass_stages(&mut self, now: BootTime, random: &mut Random) {
         for event in std::mem::take(&mut self.executor.events) {
             match event {
@@ -213,7 +213,7 @@ impl Worker {
         }
         for stage in self.stages.pass(now) {
             match stage {
-                // Drawn from the fence, so that no other random choice moves.
+                // Derived from the fence, so that no other random choice changes.
                 Stage::Preparing(start) if start.fence.hash().is_multiple_of(12) => {
                     self.staging_fails(start.fence, now);
                 }

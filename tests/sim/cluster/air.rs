@@ -1,4 +1,4 @@
-//! The surroundings of all simulated machines: time, chance, the network, streams, and the judges.
+//! The environment of all simulated machines: time, randomness, network, streams and checkers.
 
 use dagmar_common::ids::{Fence, Incarnation, ReplicaId, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
@@ -24,9 +24,9 @@ pub struct Told {
     pub crashes: u64,
     pub swaps: u64,
     pub partitions: u64,
-    /// Leaderships that began.
+    /// Leaderships that started.
     pub reigns: u64,
-    /// Entries that a leader of this version formed for members of the version before.
+    /// Entries that a leader of this version created for members of the previous version.
     pub for_older: u64,
     pub installs: u64,
     /// Processes that halted because their disk hung.
@@ -38,14 +38,14 @@ pub struct Told {
     pub saves: u64,
     /// Streams that an agent or a leader closed.
     pub endings: u64,
-    /// Processes of trials that may run only once.
+    /// Processes of at-most-once trials.
     pub ran_once: u64,
-    /// Trials that were stopped while their files came or went.
+    /// Trials that were stopped while their files were being staged or stored.
     pub given_up: u64,
 }
 
 pub struct Air {
-    /// The time of the simulated world.
+    /// The global simulated time.
     pub now: BootTime,
     pub random: Random,
     pub history: History,
@@ -53,7 +53,7 @@ pub struct Air {
     pub streams: Streams,
     /// The replica of each node.
     pub members: Vec<ReplicaId>,
-    /// The level of rules that the program on each machine knows.
+    /// The feature level that the binary on each machine supports.
     pub levels: Vec<u32>,
     pub witness: Witness,
     pub promises: Promises,
@@ -99,8 +99,8 @@ impl Air {
         self.plan(stream, Span(0));
     }
 
-    /// Closes the leader's end. The worker notices after `silence`, and after all messages on their
-    /// way.
+    /// Closes the leader's end. The worker notices after `silence`, and after all in-flight
+    /// messages.
     pub fn leader_leaves(&mut self, stream: StreamNo, silence: Span) {
         self.streams.leader_leaves(stream);
         self.plan(stream, silence);
@@ -117,7 +117,7 @@ impl Air {
         self.plan(stream, Span(0));
     }
 
-    /// Sets the time of arrival of everything that is on its way.
+    /// Schedules the arrival of all in-flight messages.
     fn plan(&mut self, number: StreamNo, silence: Span) {
         let Some(stream) = self.streams.all.get_mut(&number) else { return };
         let (network, random) = (&self.network, &mut self.random);
@@ -137,8 +137,8 @@ impl Air {
             .min()
     }
 
-    /// Returns the streams with something that arrives now, and the end where it arrives. During a
-    /// partition, messages wait: a stream loses nothing but its end.
+    /// Returns the streams with a delivery due now, and the receiving end. During a partition,
+    /// messages wait: a stream can only lose its tail.
     pub fn streams_due(&mut self) -> Vec<(StreamNo, Place)> {
         let mut due = Vec::new();
         for (number, stream) in &mut self.streams.all {
@@ -168,12 +168,12 @@ impl Air {
         self.streams.all.get_mut(&number)
     }
 
-    /// Plans the arrival of the messages that are left after a delivery.
+    /// Schedules the arrival of the messages that remain after a delivery.
     pub fn rest_comes(&mut self, stream: StreamNo) {
         self.plan(stream, Span(0));
     }
 
-    /// Takes the figures of a host, and reports its new processes to the judge.
+    /// Collects a host's counters, and reports its new processes to the checker.
     pub fn saw(&mut self, worker: &mut Worker) {
         self.told.given_up += std::mem::take(&mut worker.stages.given_up);
         for (attempt, fence) in worker.executor.ran_once.drain(..) {
@@ -182,9 +182,9 @@ impl Air {
         }
     }
 
-    /// Asserts that a worker may stop this trial. Its own live and uncancelled leases must go on.
-    /// So must trials that wait under this fence: the worker may get them back, or be the first to
-    /// report.
+    /// Asserts that a worker may stop this trial. Its own live and uncancelled leases must keep
+    /// running. So must trials that wait under this fence: the worker may get them back, or be the
+    /// first to report.
     pub fn stopped(&self, worker: WorkerId, incarnation: Incarnation, fence: Fence, why: Stop) {
         let shadow = &self.witness.shadow;
         let Some(number) = shadow.worker_no(worker) else { return };

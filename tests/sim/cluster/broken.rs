@@ -1,4 +1,4 @@
-//! Wrong histories on purpose: every judge of a life must notice its own kind of fault.
+//! Deliberately invalid histories: each checker must detect its kind of violation.
 
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, LogIndex, RequestId, RunId, RunNo, Term};
@@ -23,7 +23,7 @@ use crate::random::Random;
 use crate::scenario::desk::submission;
 use crate::working::Worker;
 
-/// A state, and the judges of the entries that were applied to it.
+/// A state, and the checkers of the entries that were applied to it.
 struct Book {
     state: State,
     witness: Witness,
@@ -70,13 +70,13 @@ impl Book {
         self.enter();
     }
 
-    /// Shows the last entry to the witness; true if the witness sees it for the first time.
+    /// Passes the last entry to the witness; true if the witness sees it for the first time.
     fn enter(&mut self) -> bool {
         let Applied { replies, effects } = &self.applied;
         self.witness.applied(&self.entry, replies, effects).is_some()
     }
 
-    /// Submits a run of one process, which is started.
+    /// Submits a run with one process, and starts it.
     fn submit(&mut self) -> Fence {
         let run = RunId::new("run");
         let submit = Submit { run, ..submission(1, 1, ExecutionGuarantees::default(), 1_000) };
@@ -97,7 +97,8 @@ impl Book {
         self.apply(vec![Command::Outcomes { worker, outcomes }]);
     }
 
-    /// Shows the judge an entry that records the outcome, whatever the state did with it.
+    /// Passes the checker an entry that records the outcome, regardless of what the state did with
+    /// it.
     fn answers_falsely(&mut self, fence: Fence, ending: Ending) {
         let worker = Worker::new(0, 1_000).id;
         let outcomes = vec![outcome(fence, ending, BootTime(1))];
@@ -227,7 +228,7 @@ fn a_request_with_two_answers() {
     book.promises.answered(RequestId(1), &Reply::Done);
 }
 
-/// Judges the answer to a client that asks for an acknowledged run.
+/// Checks the response to a client that queries an acknowledged run.
 fn check_look(state: &State, book: &Book) {
     let (run, mut seen) = (RunId::new("run"), linear::History::default());
     let asked = seen.submits(&run);
@@ -330,7 +331,7 @@ fn an_answer_without_an_entry() {
     check_answer(Book::submit);
 }
 
-/// The log holds one outcome, and a second one under the same fence is answered as recorded, too.
+/// The log holds one outcome, but a second one under the same fence is also acknowledged.
 #[test]
 #[should_panic(expected = "has two outcomes")]
 fn two_outcomes_under_one_fence() {
@@ -349,7 +350,7 @@ fn two_fences_with_an_outcome_for_one_attempt() {
     let fence = book.submit();
     let mut start = book.state.start_message(worker, fence).expect("it is leased");
     book.end(fence, Ending::Succeeded);
-    // This judge has seen the step start once more before its end.
+    // This checker has seen the step start a second time before it ended.
     start.fence = Fence(fence.0 + 1);
     let mut judge = Judge::default();
     judge.sent(&Start { fence, ..start.clone() });

@@ -1,11 +1,11 @@
-//! Wrong worlds on purpose: the checks of a whole life must notice them.
+//! Deliberately broken worlds: the checks of a full simulation must detect them.
 
 use dagmar_common::time::Span;
 
 use super::world::World;
 use super::{agree, life, weather};
 
-/// One extra random draw stands for a machine that decides differently for the same seed.
+/// One extra random draw simulates a machine that is not deterministic.
 #[test]
 #[should_panic(expected = "the same seed gives another history")]
 fn a_life_that_differs_from_its_seed() {
@@ -24,7 +24,7 @@ fn a_world_whose_time_does_not_move() {
     world.live(Span::from_secs(10));
 }
 
-/// These disks forget their last entry at some crashes; only whole lives can notice.
+/// These disks lose their last entry in some crashes, which only a full simulation can detect.
 #[test]
 #[should_panic(expected = "log ends at")]
 fn disks_that_forget() {

@@ -1,4 +1,4 @@
-//! Clients: they submit, cancel and look, and repeat each request until they get an answer.
+//! Simulated clients: they submit, cancel and query, and retry each request until it is answered.
 
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::RunStatus;
@@ -15,10 +15,10 @@ use crate::pipelines::Gallery;
 
 /// More runs at once would only wait for each other.
 const LIVE_RUNS_MAX: usize = 20;
-/// The time after an answer in which a client may repeat its request; the log remembers longer.
+/// How long after a response a client may repeat its request; the log deduplicates for longer.
 const REPEATS_WITHIN: Span = Span::from_secs(3_600);
 
-/// The part of a request that a ticket stands for.
+/// The part of a request that a ticket refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     Whole,
@@ -26,11 +26,11 @@ pub enum Part {
     Chunk,
 }
 
-/// The return address of an answer; every try has its own.
+/// The return address of a response; each try has its own.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     pub client: usize,
-    /// The number of the question, counted per client.
+    /// The request's sequence number, per client.
     serial: u64,
     number: u64,
     part: Part,
@@ -49,17 +49,17 @@ enum Want {
 struct Asking {
     serial: u64,
     want: Want,
-    /// The place in the history of questions; none for the repeat of an answered request.
+    /// The entry in the request history; None when an answered request is repeated.
     open: Option<Open>,
     /// Chunks of this try that are not confirmed yet.
     missing: usize,
-    /// The first ticket of the last try, while an answer to it still counts.
+    /// The first ticket of the last try, while a response to it is still accepted.
     ticket: Option<u64>,
 }
 
 pub struct Client {
     place: usize,
-    /// The node that the client asks.
+    /// The node that the client sends to.
     target: usize,
     due: BootTime,
     asking: Option<Asking>,
@@ -73,14 +73,14 @@ pub struct Client {
     pub is_calm: bool,
 }
 
-/// Counters of answers for the figures.
+/// Response counters for the statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Served {
     pub answers: u64,
     pub looks: u64,
     /// Answers to requests whose graph was staged in chunks.
     pub staged: u64,
-    /// Failed steps that run again beside the others of their run.
+    /// Failed steps that were retried while their run was live.
     pub retried: u64,
     pub redirects: u64,
 }
@@ -101,7 +101,7 @@ impl Client {
         }
     }
 
-    /// True when the client will ask nothing more.
+    /// True when the client will send no more requests.
     pub fn is_done(&self) -> bool {
         self.is_calm && self.asking.is_none()
     }
@@ -221,7 +221,7 @@ impl Client {
         }
     }
 
-    /// Ends the question that the ticket belongs to, if it is still open.
+    /// Completes the request that the ticket belongs to, if it is still open.
     fn take(&mut self, ticket: Ticket) -> Option<Asking> {
         self.asking.take_if(|asking| asking.serial == ticket.serial)
     }
@@ -308,7 +308,7 @@ pub fn saw(state: &State, Look(run): &Look) -> Saw {
     }
 }
 
-/// The run that an answer is about, and what it says about the run.
+/// The run that a response refers to, and what it reveals about the run.
 fn seen_by(request: &Request, reply: &Reply) -> (RunId, Saw) {
     match (&request.command, reply) {
         (_, Reply::Submitted { run, .. }) => (run.clone(), Saw::Made),

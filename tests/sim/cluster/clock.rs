@@ -1,4 +1,4 @@
-//! The clock of one machine: it counts from the boot, a little too fast or too slow.
+//! The clock of one machine: it counts from boot, with a small drift.
 
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
 
@@ -12,7 +12,7 @@ const MILLION: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     booted: BootTime,
-    /// Microseconds that this clock gains in a million of the world's.
+    /// Drift relative to global time, in parts per million.
     drift_ppm: i64,
     wall_offset: i64,
 }
@@ -27,8 +27,7 @@ impl Clock {
         BootTime((world.0 - self.booted.0) * self.rate() / MILLION)
     }
 
-    /// The first moment of the world at which this clock shows `boot`. The last of all times is
-    /// never.
+    /// The earliest global time at which this clock shows `boot`. The maximum time means never.
     pub fn world(&self, boot: BootTime) -> BootTime {
         if boot == BootTime(u64::MAX) {
             return boot;
@@ -48,7 +47,7 @@ impl Clock {
         self.booted = BootTime(world.0 - 1);
     }
 
-    /// Sets the wall clock wrong, by up to an hour in either direction.
+    /// Offsets the wall clock by up to an hour in either direction.
     pub fn jump(&mut self, random: &mut Random) {
         let hour = Span::from_secs(3_600).0;
         self.wall_offset += random.below(2 * hour as usize) as i64 - hour as i64;

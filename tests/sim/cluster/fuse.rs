@@ -1,27 +1,27 @@
-//! The points at which a coordinator's process may die.
+//! Crash points of a coordinator process.
 
 use crate::disk::{Crash, Moment};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Point {
-    /// A write is decided, and nothing of it is on the disk.
+    /// A write is prepared, but none of it is on disk.
     BeforeWrite,
     OnDisk(Moment),
-    /// A message to another replica is decided and not sent.
+    /// A message to another replica is prepared but not sent.
     BeforeSend,
     /// The write is durable; its entries are committed and not applied.
     BeforeApply,
-    /// The entry is applied, and nobody outside has heard of it.
+    /// The entry is applied, but none of its effects are visible yet.
     BeforeEffects,
     /// Some waiting clients have their answers, others do not.
     BeforeReply,
     BeforeLook,
-    /// A message to a worker is decided and not sent.
+    /// A message to a worker is prepared but not sent.
     BeforeMessage,
     BeforeTruncate,
     /// A snapshot from another replica is durable, and not yet in the log.
     BeforeInstall,
-    /// The snapshot is the state, and no entry was applied to it.
+    /// The snapshot is installed, and no entry has been applied on top of it.
     Installed,
     /// Between two inputs.
     Anywhere,
@@ -46,15 +46,15 @@ pub const POINTS: [Point; 16] = [
     Point::Anywhere,
 ];
 
-/// The process died here.
+/// The process crashed at this point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Died(pub Crash);
 
-/// A planned death: the process dies when it has passed a point often enough.
+/// A planned crash: the process dies after passing a crash point a given number of times.
 #[derive(Debug, Default)]
 pub struct Fuse {
     set: Option<(Point, u32, Died)>,
-    /// The number of deaths at each of [`POINTS`].
+    /// The number of crashes at each of [`POINTS`].
     pub deaths: [u64; POINTS.len()],
 }
 

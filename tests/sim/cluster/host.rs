@@ -1,4 +1,5 @@
-//! The process of one replica: the same member that the driver owns, in a shell that may die.
+//! The process of one replica: the same member that the real driver owns, in a shell that can
+//! crash.
 
 use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
 use dagmar_common::large;
@@ -27,9 +28,9 @@ use crate::disk::{Chunks, Crash, Progress};
 use crate::judge::Judge;
 use crate::manners::Manners;
 
-/// A worker that is silent for so long is given up.
+/// A worker that is silent for this long is declared lost.
 pub const LOST_AFTER: Span = Span::from_secs(60);
-/// Far more outputs than any input causes; the disk answers only in between.
+/// Far more outputs than any one input causes; the disk responds only between turns.
 const OUTPUTS_MAX: u32 = 100_000;
 
 type Wanted = MemberOutput<Ticket, (Ticket, Look)>;
@@ -39,19 +40,18 @@ pub struct Host {
     pub life: Life,
     /// True once this leader's first entry is applied.
     is_up: bool,
-    /// Processor time that this turn has used.
+    /// CPU time used in this turn.
     busy: Span,
     /// Runs whose record is being written to the archive.
     archiving: Vec<(BootTime, RunNo)>,
-    /// A snapshot on its way to this disk, and the message that brought it.
+    /// A snapshot that is being written to this disk, and the message that carried it.
     receiving: Option<(Life, Vec<u8>)>,
-    /// The judge of this replica's behaviour as a leader.
+    /// Checks this replica's behaviour as a leader.
     manners: Manners,
 }
 
 impl Host {
-    /// Starts a process from the contents of the disk. A single replica stands for election at
-    /// once.
+    /// Starts a process from the contents of the disk. A single replica campaigns immediately.
     pub fn start(life: Life, here: &mut Machine, air: &mut Air) -> Host {
         let (recovered, chunks) = here.disk.recover();
         let (base, last) = (recovered.base.index, recovered.last_index());
@@ -123,7 +123,7 @@ impl Host {
         self.member.propose(command, None);
     }
 
-    /// The next time to wake, in the time of the world.
+    /// The next wake-up, in global time.
     pub fn wakes_at(&self, here: &Machine, now: BootTime) -> BootTime {
         let member = here.clock.world(self.member.wakes_at(here.clock.boot(now)));
         self.archiving.iter().map(|(due, _)| *due).fold(member, BootTime::min)
@@ -155,8 +155,8 @@ impl Host {
         air.send(Place::Node(self.life.node), Place::Node(to.node), parcel);
     }
 
-    /// Handles a request. A follower names the leader if it knows one, or sometimes lets the log
-    /// refuse.
+    /// Handles a request. A follower redirects to the leader if it knows one, or sometimes lets the
+    /// log reject the request.
     fn asked(&mut self, ticket: Ticket, what: Asked, air: &mut Air) {
         let Standing { role, .. } = self.member.standing();
         match (what, role) {
@@ -322,7 +322,7 @@ impl Host {
         here.leaves_all(Span(0), air);
     }
 
-    /// Shows the judge which proposals of this leader are in progress.
+    /// Reports this leader's in-flight proposals to the checker.
     fn looks(&mut self) {
         let Some(leader) = self.member.leader() else { return };
         self.manners.rounds = leader.rounds();
@@ -386,7 +386,7 @@ impl Host {
         }
     }
 
-    /// The judges see an entry before any of its effects.
+    /// The checkers see an entry before any of its effects.
     fn applied(&mut self, entry: &AppliedEntry, here: &mut Machine, air: &mut Air) {
         let index = entry.position.index;
         self.busy.0 += here.entry_takes.0;
@@ -483,7 +483,7 @@ pub fn chunks(frozen: &Frozen) -> Vec<Vec<u8>> {
     chunks
 }
 
-/// Shows the judge all that one worker is leased.
+/// Reports all leases of one worker to the checker.
 fn judge_worker(state: &State, worker: WorkerNo, judge: &Judge) {
     let leases = state.leases_of(worker).filter_map(|fence| {
         let is_alone = state.lease(fence)?.is_alone;

@@ -12,7 +12,7 @@ use super::fuse::Fuse;
 use crate::disk::Disk;
 use crate::working::Worker;
 
-/// A process gives up on a sync that takes so long.
+/// A process halts if a sync takes this long.
 pub const HANGS: Span = Span::from_secs(40);
 
 pub struct Machine {
@@ -24,7 +24,7 @@ pub struct Machine {
     pub fuse: Fuse,
     pub snapshots: SnapshotPolicy,
     pub elect_after: Span,
-    /// Processor time for one entry.
+    /// CPU time for one entry.
     pub entry_takes: Span,
     pub paused_until: BootTime,
     /// The last entry that any process of this replica has applied.
@@ -124,7 +124,7 @@ impl Machine {
         }
     }
 
-    /// The next time that the inner worker wakes, in the time of the world.
+    /// The inner worker's next wake-up, in global time.
     pub fn inner_wakes_at(&self) -> Option<BootTime> {
         let inner = self.inner.as_ref()?;
         inner.agent.as_ref()?;

@@ -33,14 +33,14 @@ use self::world::World;
 use crate::kept;
 use crate::random::Random;
 
-/// A life takes about ten times longer without optimisation, so CI asks for more.
+/// A simulation is about ten times slower without optimisation, so only CI runs more seeds.
 const DEFAULT_SEEDS: u64 = 1;
-/// With so many lives every common event happens.
+/// With this many seeds, every common event occurs.
 const ALL_COMMON_SEEDS: u64 = 24;
-/// With so many lives even the rarest events happen, such as a death at each point.
+/// With this many seeds, even the rarest events occur, such as a crash at each crash point.
 const ALL_RARE_SEEDS: u64 = 200;
 
-/// The length of the phase with faults.
+/// The length of the fault phase.
 fn weather(seed: u64) -> Span {
     Span::from_secs(Random::new(!seed).pick(&[60, 120, 240, 600]))
 }
@@ -52,7 +52,7 @@ fn life(seed: u64, is_loud: bool) -> World {
     world
 }
 
-/// Lives one seed, and prints how to repeat it if it fails.
+/// Simulates one seed, and prints how to reproduce it if it fails.
 fn told_life(seed: u64) -> thread::Result<World> {
     let lived = panic::catch_unwind(|| life(seed, false));
     if lived.is_err() {
@@ -64,7 +64,7 @@ fn told_life(seed: u64) -> thread::Result<World> {
     lived
 }
 
-/// Lives all seeds on as many threads as there are processors. No life depends on another.
+/// Simulates all seeds, with one thread per CPU. Simulations are independent of each other.
 fn live_all(seeds: Range<u64>) -> Sum {
     let (next, sum) = (AtomicU64::new(seeds.start), Mutex::new(Sum::default()));
     let walk = || {
@@ -102,7 +102,7 @@ fn many_lives() {
 
 #[derive(Default)]
 struct Sum {
-    /// Processor time, in seconds.
+    /// CPU time, in seconds.
     took: f64,
     time: u64,
     faults: u64,
@@ -128,7 +128,7 @@ struct Sum {
     answers: u64,
     looks: u64,
     staged: u64,
-    /// Failed steps that ran again beside the others of their run.
+    /// Failed steps that were retried while their run was live.
     retried: u64,
     redirects: u64,
     seen: usize,
@@ -220,7 +220,7 @@ impl Sum {
         }
     }
 
-    /// Asserts that every kind of event has happened, since the others were not tested.
+    /// Asserts that every kind of event has occurred; one that has not was not tested.
     fn saw_everything(&self, seeds: u64) {
         assert!(self.records > seeds, "the weather is too bad for work");
         let replicas = [self.halts, self.staged, self.installs, self.replaced, self.for_older];
@@ -242,7 +242,7 @@ fn number_from(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// Processor time of this thread, so that other programs do not count.
+/// CPU time of this thread, so that other processes do not count.
 fn processor_seconds() -> f64 {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     now.tv_sec as f64 + now.tv_nsec as f64 / 1e9
@@ -262,7 +262,7 @@ fn one_life() {
     agree(&life(seed, asked.is_some()), &life(seed, false));
 }
 
-/// Asserts that two lives of one seed have the same history.
+/// Asserts that two simulations of one seed have the same history.
 fn agree(first: &World, again: &World) {
     let digest = |world: &World| world.air.history.digest();
     assert_eq!(digest(first), digest(again), "the same seed gives another history");

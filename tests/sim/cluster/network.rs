@@ -20,10 +20,10 @@ pub enum Place {
     Client(usize),
 }
 
-/// More than the places of any kind.
+/// An upper bound on the number of endpoints of any kind.
 const PLACES_MAX: usize = 16;
 
-/// One process of one replica. Messages for it are void for any later process.
+/// One process of one replica. Messages addressed to it are not delivered to a later process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Life {
     pub node: usize,
@@ -74,7 +74,7 @@ pub enum Asked {
 
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// This node does not lead; the named replica may.
+    /// This node is not the leader; the named replica may be.
     NotHere(Option<ReplicaId>),
     Reply(Reply),
     Saw(Saw),
@@ -90,14 +90,15 @@ pub struct Flight {
 pub struct Network {
     flights: BTreeMap<(BootTime, u64), Flight>,
     sent: u64,
-    /// For each pair of places, the time until which no message gets from the first to the second.
+    /// For each pair of endpoints, the time until which messages from the first to the second are
+    /// blocked.
     cut: Vec<BootTime>,
     /// The usual delays, in microseconds.
     delays: &'static [u64],
-    /// Lost messages in a thousand.
+    /// Lost messages per thousand.
     pub loses: usize,
     pub doubles: usize,
-    /// Messages in a thousand that arrive so late that they are out of date.
+    /// Messages per thousand that arrive so late that they are stale.
     pub strays: usize,
 }
 
@@ -135,7 +136,7 @@ impl Network {
         self.cut[place] = self.cut[place].max(until);
     }
 
-    /// The end of the partition between two places, or none.
+    /// When the partition between two endpoints ends; None if there is none.
     pub fn cut_until(&self, from: Place, to: Place, now: BootTime) -> Option<BootTime> {
         Some(self.cut[link(from, to)]).filter(|until| *until > now)
     }

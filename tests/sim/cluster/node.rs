@@ -1,4 +1,4 @@
-//! One replica: its machine, its process, and the way in which that dies and starts.
+//! One replica: its machine, its process, and how that process crashes and restarts.
 
 use dagmar_common::ids::{LogIndex, ReplicaId, StreamNo};
 use dagmar_common::time::{BootTime, Span};
@@ -27,7 +27,7 @@ pub struct Node {
     inbox: Vec<Parcel>,
     pub fuse_out_at: BootTime,
     pub slow_until: BootTime,
-    /// The next time at which there is something to do without any message.
+    /// The next timer wake-up.
     pub wakes: BootTime,
 }
 
@@ -48,7 +48,7 @@ impl Node {
                 log_bytes_min: random.pick(&[1, 8, 64]) << 10,
                 entries_kept: random.pick(&[0, 0, 10, 1_000]),
             },
-            // Members with different settings belong to one cluster.
+            // Members of one cluster may have different settings.
             elect_after: Span::from_millis(random.pick(&[300, 1_000, 1_000, 2_000])),
             entry_takes: Span(random.pick(&[0, 20, 200])),
             paused_until: BootTime(0),
@@ -100,7 +100,7 @@ impl Node {
         }
     }
 
-    /// Tells the sender, as a broken connection would.
+    /// Notifies the sender, as a broken connection would.
     pub fn refuses(&self, parcel: Parcel, air: &mut Air) {
         let (to, parcel) = match parcel {
             Parcel::Snapshot { from, .. } => {
@@ -177,7 +177,7 @@ impl Node {
         host.turn(machine, air)
     }
 
-    /// Starts another replica on this machine with an empty disk. The cluster has to let it in.
+    /// Starts a new replica with an empty disk on this machine. The cluster still has to add it.
     pub fn begins_as(&mut self, replica: ReplicaId, air: &mut Air) {
         self.dies(Died(Crash::Process), air);
         self.replica = replica;

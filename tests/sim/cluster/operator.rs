@@ -1,4 +1,4 @@
-//! The operator: replaces replicas, drains workers and removes them, through whichever node leads.
+//! The operator: replaces replicas, and drains and removes workers, through the current leader.
 
 use dagmar_common::ids::{ReplicaId, WorkerId};
 use dagmar_common::time::{BootTime, Span};
@@ -9,10 +9,10 @@ use dagmar_replica::{ChangeError, MembershipChange};
 use super::air::Air;
 use super::node::Node;
 
-/// Time between two looks at the progress.
+/// Interval for polling progress.
 const LOOKS_EVERY: Span = Span::from_millis(500);
 
-/// An order about a worker.
+/// An operation on a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Want {
     Drains(bool),
@@ -21,7 +21,7 @@ pub enum Want {
 
 #[derive(Debug)]
 pub struct Operator {
-    /// The place of the replica that is replaced, and its successor.
+    /// The index of the replica that is being replaced, and its successor.
     replacing: Option<(usize, ReplicaId)>,
     wants: Vec<(WorkerId, Want)>,
     looks_at: BootTime,
@@ -29,7 +29,7 @@ pub struct Operator {
     pub replaced: u64,
     pub drained: u64,
     pub removed: u64,
-    /// True in the calm phase, when all drained workers have to work again.
+    /// True in the fault-free phase, when all drained workers must be undrained.
     is_calm: bool,
 }
 
@@ -62,7 +62,7 @@ impl Operator {
         }
     }
 
-    /// Gives an order about a worker. A later one replaces an earlier one.
+    /// Requests an operation on a worker. A later request replaces an earlier one.
     pub fn wants(&mut self, worker: WorkerId, want: Want, now: BootTime) {
         self.wants.retain(|(other, _)| *other != worker);
         self.wants.push((worker, want));
@@ -74,7 +74,7 @@ impl Operator {
         self.looks_at = now;
     }
 
-    /// Takes the next step if a leader is there.
+    /// Takes the next step if there is a leader.
     pub fn turn(&mut self, nodes: &mut [Node], air: &mut Air) {
         if self.looks_at > air.now {
             return;
@@ -96,7 +96,7 @@ impl Operator {
         }
     }
 
-    /// Drops orders that the state shows as done, and orders about unknown workers.
+    /// Drops operations that the state shows as done, and those on unknown workers.
     fn look_at_workers(&mut self, state: &State) {
         let (drained, removed) = (&mut self.drained, &mut self.removed);
         self.wants.retain(|(id, want)| {
@@ -134,7 +134,7 @@ impl Operator {
             let is_learner = members.learners.contains(&newcomer);
             let joins = MembershipChange::AddLearner(newcomer);
             // The leader refuses while another change is in progress or the learner is behind. The
-            // next look tries again.
+            // next poll tries again.
             let _ =
                 host.change(if is_learner { MembershipChange::Promote(newcomer) } else { joins });
         } else if members.contains(old) {

@@ -1,4 +1,4 @@
-//! The judge of promises: an answer never changes, and an accepted run ends.
+//! Checks the guarantees to clients: a response never changes, and an accepted run ends.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub struct Promises {
 }
 
 impl Promises {
-    /// Notes an answer to a client. The same request must never get another.
+    /// Records a response to a client. The same request must never get a different one.
     pub fn answered(&mut self, request: RequestId, reply: &Reply) {
         if let Reply::Submitted { run, number } = reply {
             let accepted = || Accepted { number: *number, record: None };
@@ -68,7 +68,7 @@ impl Promises {
         self.records += 1;
     }
 
-    /// Asserts after the calm that every accepted run has ended, and that no lease is left.
+    /// Asserts after the fault-free phase that every accepted run has ended, and no lease is left.
     pub fn finish(&mut self, state: &State) {
         for (run, accepted) in &self.runs {
             assert!(accepted.record.is_some(), "run {run} was accepted and has no record");
@@ -96,7 +96,7 @@ pub fn nodes_of(state: &State, run: RunNo) -> Vec<NodeRecord> {
     nodes
 }
 
-/// Asserts that the record holds every outcome that a worker knows as recorded, and no attempt
+/// Asserts that the record has every outcome that was acknowledged to a worker, and no attempt
 /// twice.
 pub fn holds_outcomes(run: RunNo, nodes: &[NodeRecord], judge: &Judge) {
     for node in nodes {

@@ -41,8 +41,8 @@ impl Request {
     }
 }
 
-/// The failed tasks that no handler and no closing step follows. When they run again, no step may
-/// that has succeeded.
+/// The failed tasks that are not followed by a handler or a closing step. Retrying them must not
+/// rerun any step that has succeeded.
 pub fn failures_without_consequences(run: &RunView<'_>) -> Vec<String> {
     let graph = run.graph();
     let has_any = |place: &PathComponent| {
@@ -67,7 +67,7 @@ pub fn failures_without_consequences(run: &RunView<'_>) -> Vec<String> {
     failed
 }
 
-/// Names are few, so that some are taken.
+/// The pool of names is small, so that some collide.
 pub fn draw_submit(id: RequestId, gallery: &mut Gallery, random: &mut Random) -> Request {
     let generated = random.chance(3, 4);
     let run = match generated {

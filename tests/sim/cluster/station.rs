@@ -12,17 +12,17 @@ use super::node::Node;
 use crate::random::Random;
 use crate::working::{Death, Worker};
 
-/// A worker that is away for so long is given up.
+/// A worker that is away for this long is declared lost.
 pub const AWAY: Span = Span::from_secs(100);
-/// Exclusive processes take so much longer while their worker is away.
+/// Extra time that exclusive processes take while their worker is away.
 pub const LINGERS: Span = Span::from_secs(150);
 
 /// The moment at which a worker dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doom {
-    /// When it has asked for processes, before the supervisor reads the request.
+    /// After it has requested processes, before the supervisor reads the request.
     Asked,
-    /// When an exclusive process runs. The worker then stays away until it is given up.
+    /// While an exclusive process runs. The worker then stays away until it is declared lost.
     Exclusive,
 }
 
@@ -150,7 +150,7 @@ impl Station {
                     air.stopped(id, incarnation, fence, why);
                 }
                 AgentOutput::Rejoin => self.rejoins(air),
-                // Simulated trials begin as soon as they are handed over.
+                // Simulated trials start as soon as they are handed over.
                 AgentOutput::TakeBack(_)
                 | AgentOutput::Run(_)
                 | AgentOutput::Deadline(_)

@@ -1,4 +1,4 @@
-//! The faults of one seed: which kinds come, how often, and what each of them does.
+//! Fault injection for one seed: which kinds occur, how often, and what each does.
 
 use dagmar_common::time::{BootTime, Span};
 
@@ -14,32 +14,31 @@ use crate::working::{Death, Worker};
 
 /// Time between two hung disks; the replica of a hung disk does nothing.
 const HANGS_AGAIN: Span = Span::from_secs(200);
-/// A planned death is cancelled after so long, since its point may never be passed.
+/// A planned crash is cancelled after this time, since its crash point may never be reached.
 const FUSE_LASTS: Span = Span::from_secs(20);
-/// The same for a point that is rarely passed.
+/// The same for a crash point that is rarely reached.
 const RARE_FUSE_LASTS: Span = Span::from_secs(200);
-/// Copied workers in one life.
+/// Maximum number of cloned workers in one simulation.
 const CLONES_MAX: u64 = 3;
 
-/// Workers and clients are cut off from all replicas for so long, while their processes go on.
+/// How long workers and clients are cut off from all replicas, while their processes keep running.
 const SITE_AWAY: Span = Span::from_secs(100);
 const SITE_LINGERS: Span = Span::from_secs(150);
 
-/// Removed workers in one life.
+/// Maximum number of removed workers in one simulation.
 const REMOVALS_MAX: u64 = 4;
 
 const CRASHES: [Crash; 3] = [Crash::Process, Crash::Process, Crash::Power];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// One replica's process or machine.
+    /// One replica's process or machine crashes.
     Crash,
-    /// The power of all replicas.
+    /// All replicas lose power.
     Blackout,
-    /// One replica is away for so long that the others have truncated their logs. The replica needs
-    /// a snapshot.
+    /// One replica is down until the others have truncated their logs, so it needs a snapshot.
     Straggler,
-    /// A process is suspended while time goes on.
+    /// A process is suspended while time advances.
     Pause,
     /// A state is replaced by one restored from its own snapshot.
     Swap,
@@ -50,14 +49,14 @@ pub enum Fault {
     Partition,
     /// The leader hands over to another replica.
     Transfer,
-    /// A new replica replaces an old one for good.
+    /// A new replica permanently replaces an old one.
     Replace,
     WorkerDies,
     WorkerPauses,
     StreamsBreak,
     /// A worker's state directory is copied, and a second worker starts from the copy.
     Clone,
-    /// A worker is drained, or works again.
+    /// A worker is drained or undrained.
     Drain,
     /// A worker is removed, and joins again under another name.
     Remove,
@@ -173,7 +172,7 @@ impl World {
         let id = station.worker.id;
         match fault {
             Fault::WorkerPauses => {
-                // Some pauses are so long that the worker is given up.
+                // Some pauses are so long that the worker is declared lost.
                 let is_long = random.chance(1, 8);
                 let span = if is_long { AWAY } else { pause_span(random) };
                 if is_long {
@@ -307,8 +306,8 @@ impl World {
         }
     }
 
-    /// Cuts all workers and clients off from the replicas until the workers are given up. Their
-    /// processes go on, and nobody cancels them.
+    /// Cuts all workers and clients off from the replicas until the workers are declared lost.
+    /// Their processes keep running, and nobody cancels them.
     pub fn lose_site(&mut self) {
         self.air.note(|| "-- all workers and clients are cut off --".to_owned());
         self.air.told.faults += 1;
@@ -317,7 +316,7 @@ impl World {
             station.worker.executor.all_linger(SITE_LINGERS);
         }
         let until = self.air.now + SITE_AWAY;
-        // A leader must last long enough to give up a worker.
+        // A leader must last long enough to declare a worker lost.
         self.next_fault = until + Span::from_secs(2);
         let is_node = |place: &Place| matches!(place, Place::Node(_));
         let (nodes, others): (Vec<_>, Vec<_>) = self.places().into_iter().partition(is_node);

@@ -1,4 +1,5 @@
-//! The witness: a state that applies the committed log once, for comparison with every replica.
+//! The witness: a reference state that applies the committed log once, and is compared with every
+//! replica.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,7 @@ pub struct Witness {
     entries: BTreeMap<LogIndex, Known>,
     last: LogIndex,
     hashes: BTreeMap<LogIndex, Digest>,
-    /// Hashes of what the first replica made of each block of entries.
+    /// The first replica's hash for each block of entries.
     checks: BTreeMap<LogIndex, u64>,
     last_fence: Fence,
     last_time: LogTime,
@@ -128,8 +129,7 @@ impl Witness {
         }
     }
 
-    /// Asserts that log time never goes back, and is never ahead of the world's time on the fastest
-    /// clock.
+    /// Asserts that log time never goes back, and is never ahead of the fastest clock.
     pub fn time_is(&mut self, at: LogTime, now: BootTime) {
         assert!(at >= self.last_time, "log time went back from {:?} to {at:?}", self.last_time);
         assert!(at.0 <= now.0 + now.0 / 100, "log time is {at:?} at {now:?} of the world");
@@ -174,7 +174,8 @@ impl Witness {
         self.last
     }
 
-    /// Asserts after the calm that a replica has applied everything, with the same state.
+    /// Asserts after the fault-free phase that a replica has applied everything, with the same
+    /// state.
     pub fn finish(&mut self, at: LogIndex, state: &Frozen) {
         assert_eq!(at, self.last, "a replica stays behind");
         let own = hash(&self.shadow.freeze());

@@ -1,4 +1,4 @@
-//! The world of one seed: machines, clients and time, from the first fault to the final judgement.
+//! The world of one seed: machines, clients and time, from the first fault to the final checks.
 
 use dagmar_common::ids::{ReplicaId, StreamNo};
 use dagmar_common::limits::LEADER_SILENCE_TIMEOUT;
@@ -18,16 +18,16 @@ use crate::random::Random;
 use crate::stages::Stages;
 use crate::working::Worker;
 
-/// In the calm phase every request must end within this time of the world.
+/// In the fault-free phase, every request must complete within this simulated time.
 const CALM_MAX: Span = Span::from_secs(4 * 3_600);
-/// Time between two checks whether the calm phase is over.
+/// Interval for checking whether the fault-free phase is over.
 const QUIET_EVERY: Span = Span::from_millis(100);
-/// In one of so many lives all workers and clients are cut off at once. This is not an ordinary
-/// fault: it takes long, so the others would happen less often.
+/// One in this many simulations cuts off all workers and clients at once. This is not an ordinary
+/// fault: it takes so long that the others would occur less often.
 const LOST_SITES: u64 = 11;
-/// In one of so many lives the steps have files, which come before them and are stored after them.
+/// In one in this many simulations, steps have files that are staged before and stored after them.
 const HAVE_FILES: u64 = 4;
-/// So many steps without progress of time mean that somebody waits in a busy loop.
+/// This many steps without time advancing indicate a busy loop.
 const SPIN: u32 = 2_000;
 
 pub struct World {
@@ -40,10 +40,10 @@ pub struct World {
     pub operator: Operator,
     pub climate: Climate,
     pub next_fault: BootTime,
-    /// The time at which some lives cut off all workers and clients.
+    /// The time at which some simulations cut off all workers and clients.
     pub lost_site_at: Option<BootTime>,
     is_calm: bool,
-    /// True in a world that is broken on purpose: no client gets an answer.
+    /// True in a deliberately broken world: no client gets a response.
     pub deaf: bool,
     /// Steps since time last moved.
     steps_at_once: u32,
@@ -102,8 +102,8 @@ impl World {
         self
     }
 
-    /// Runs the phase with faults for `span`, then the calm phase until nothing is left to do, then
-    /// the final judgement.
+    /// Runs the fault phase for `span`, then the fault-free phase until nothing is left to do, then
+    /// the final checks.
     pub fn live(&mut self, span: Span) {
         let begins = self.air.now;
         self.pass(span);
@@ -283,7 +283,7 @@ impl World {
         }
     }
 
-    /// Ends all faults. One worker may stay away for good.
+    /// Ends all faults. One worker may stay down permanently.
     fn calm_down(&mut self) {
         self.is_calm = true;
         let now = self.air.now;

@@ -1,4 +1,4 @@
-//! Messages to a worker that come twice, too late, in the wrong order, or after its own kill.
+//! Messages to a worker that arrive twice, late, out of order, or after it killed the process.
 
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, Session, StreamNo};

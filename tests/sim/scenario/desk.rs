@@ -89,7 +89,7 @@ impl Desk {
         self.submits_many(1, care)
     }
 
-    /// Submits a run of so many independent processes.
+    /// Submits a run of `steps` independent processes.
     pub fn submits_many(
         &mut self,
         steps: u32,
@@ -98,7 +98,7 @@ impl Desk {
         self.submits_large(steps, care, 1_000)
     }
 
-    /// Submits a run of independent processes that need so many cpus each.
+    /// Submits a run of independent processes with a given CPU requirement.
     pub fn submits_large(
         &mut self,
         steps: u32,
@@ -110,7 +110,7 @@ impl Desk {
     }
 }
 
-/// A submission of so many independent processes.
+/// A submission of `steps` independent processes.
 pub fn submission(number: u64, steps: u32, care: ExecutionGuarantees, cpu_millis: u32) -> Submit {
     let mut graph = Graph { name: "desk".into(), ..Graph::default() };
     graph.tasks.push(Task {

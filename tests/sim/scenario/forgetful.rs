@@ -1,4 +1,4 @@
-//! Three replicas, one of which finds that its disk forgot all acknowledged entries.
+//! Three replicas, one of which finds that its disk has lost all acknowledged entries.
 
 use dagmar_common::ids::ReplicaId;
 use dagmar_common::time::{BootTime, Now, Span};
@@ -8,7 +8,7 @@ use dagmar_replica::{ELECTION_TIMEOUT, Outgoing, Recovered, ReplicaConfig, TICK}
 
 const VOTERS: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
-/// Replicas with a network that loses nothing and disks that need no time.
+/// Replicas with a lossless network and instantaneous disks.
 struct Cluster {
     members: Vec<Member<(), ()>>,
     now: Now,

@@ -1,4 +1,4 @@
-//! Hosts without a daemon or a supervisor, and the processes that must not go on there.
+//! Hosts without a daemon or a supervisor, and the processes that must not keep running there.
 
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::limits::EXCLUSIVE_LEASE_TIME;
@@ -21,7 +21,7 @@ fn host(random: &mut Random) -> Executor {
     executor
 }
 
-/// The same host after the process has begun.
+/// The same host after the process has started.
 fn busy_host(random: &mut Random) -> Executor {
     let mut executor = host(random);
     while !executor.runs_exclusive() {

@@ -1,6 +1,6 @@
-//! Written histories, for cases that random seeds reach too rarely.
+//! Handwritten histories, for cases that random seeds reach too rarely.
 //!
-//! A mutant in `tests/mutants` breaks the rule of each, and must make it fail.
+//! For each, a mutant in `tests/mutants` breaks the rule under test and must make it fail.
 
 pub mod agents;
 mod deposed;

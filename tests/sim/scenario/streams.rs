@@ -1,4 +1,4 @@
-//! Streams with lost, miscounted or early messages, and streams of a worker that exists twice.
+//! Streams with lost, miscounted or early messages, and streams of a duplicated worker.
 
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, Incarnation, ReplicaId, Session, StreamNo, WorkerId};
@@ -21,7 +21,7 @@ const THIRD: StreamNo = StreamNo(3);
 const WORKER: WorkerId = WorkerId(7);
 const NOW: BootTime = BootTime(1_000_000);
 
-/// A single replica that leads, with all its messages and entries.
+/// A single replica that is the leader, with all its messages and entries.
 struct Office {
     member: Member<(), ()>,
     told: Vec<(StreamNo, ToWorker)>,
@@ -76,7 +76,7 @@ impl Office {
         self.hears(stream, 0, FromWorker::Hello(Box::new(hello)));
     }
 
-    /// Runs the replica until there is nothing to do. Its disk needs no time.
+    /// Runs the replica until there is nothing to do. Its disk is instantaneous.
     fn settles(&mut self) {
         let now = at(self.now);
         while let Some(output) = self.member.next_output(now) {
