@@ -42,7 +42,7 @@ steps:
   fails: {needs: [outside], command: 'exit 3'}
 "#;
 
-/// An engine of its own, which ends with this value.
+/// A private container engine, which is stopped on drop.
 struct Engine {
     project: TestProject,
     daemon: Child,
@@ -123,7 +123,7 @@ fn a_step_runs_in_the_container_that_it_names() {
     assert_eq!(record["steps"]["fails"]["attempts"][0]["message"], "exit 3");
     assert_eq!(engine.containers(), "");
 
-    // The executor of Magnus and runnable runs every task so.
+    // The executor setting of Magnus and runnable runs every task in a container.
     let other = TestProject::with("steps: {a: {command: 'echo \"$GREETING\"; cat /image'}}\n");
     let executor = "executor: {type: local-container, config: {docker_image: 'tools:1', \
                     environment: {GREETING: hello}}}\n";

@@ -1,4 +1,4 @@
-//! The plays of `tests/docs`: scripts that type blocks of pages on machines of their own.
+//! Runs the scripts in `tests/docs`, which execute documentation blocks on separate machines.
 
 use std::process::Command;
 
@@ -7,7 +7,7 @@ use crate::support::project::TestProject;
 use crate::support::repository;
 use crate::tools::require;
 
-/// The exit code of the stage if this machine lacks something.
+/// The scripts' exit code if this machine lacks a prerequisite.
 const CANNOT: i32 = 77;
 
 #[test]

@@ -1,4 +1,4 @@
-//! Durability of real runs: nothing is promised before the disk has it, whatever is lost after.
+//! Durability of real runs: nothing is acknowledged before it is synced to disk.
 
 use std::fs;
 
@@ -19,7 +19,7 @@ steps:
         wait: {command: sleep 0.25}
 ";
 
-/// Runs a command under `strace`, and shows each of its calls with the disk before it.
+/// Runs a command under `strace`, and passes each system call to `check` with the prior disk state.
 fn watch(project: &TestProject, arguments: &[&str], mut check: impl FnMut(&Call, &Disk)) {
     let file = project.path("calls");
     let mut command = traced(&project.command(arguments), &file);
@@ -111,7 +111,7 @@ fn the_watermark_is_synced_while_writes_go_on() {
     assert_ne!(synced, 1, "only a new log has a durable watermark");
 }
 
-/// Files that a daemon makes anew when it starts, or fetches again.
+/// Files that a daemon recreates when it starts, or fetches again.
 const REPLACEABLE: [&str; 6] =
     ["c/address", "w/python", "w/workspaces", "w/records", "w/running", "w/blobs"];
 

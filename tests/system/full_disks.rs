@@ -9,7 +9,7 @@ use crate::support::project::{TestProject, until};
 use crate::support::workers::{listed, ready_worker, without_workers, workers_of};
 use crate::tools::small_disk::SmallDisk;
 
-/// The supervisor knows more of the output than the disk has.
+/// The supervisor has seen more output than the disk holds.
 #[test]
 fn output_that_a_full_disk_has_lost_is_told_and_hides_nothing_else() {
     let project = TestProject::with(
@@ -37,7 +37,7 @@ steps:
 const ECHO: &str = "steps:\n  one: {command: 'echo said'}\n";
 
 /// The results of the second step need some megabytes in the log: longer values would go to the
-/// catalog, and workers keep those while there is no room.
+/// catalog, and workers hold those back while there is no space.
 const LONG_OUTPUTS: &str = r#"
 parameters:
   items: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20,

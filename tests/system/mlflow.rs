@@ -54,7 +54,7 @@ fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
     let server = Server::start(|port| {
         let mut command = python(&project, &["-m", "mlflow", "server", "--port", port]);
         command.args(["--backend-store-uri", "sqlite:///mlflow.db", "--workers", "1"]);
-        // Each runner of jobs is another process that imports all of MLflow.
+        // Each job runner is another process that imports all of MLflow.
         command.env("MLFLOW_SERVER_ENABLE_JOB_EXECUTION", "false");
         command
     });

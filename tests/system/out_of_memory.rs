@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::support::docs::{block, talk, with_program};
 use crate::tools::require;
 
-/// A group of processes with 50 MB of memory, if this user can make one.
+/// A cgroup with a 50 MB memory limit, if this user can create one.
 struct Narrow(PathBuf);
 
 impl Narrow {

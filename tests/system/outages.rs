@@ -1,4 +1,4 @@
-//! Coordinators that are killed, stopped and frozen, and whose disks fail, while runs go on.
+//! Coordinators that are killed, stopped or frozen, or whose disks fail, during runs.
 
 use std::collections::BTreeMap;
 use std::process::{Child, Command};
@@ -11,7 +11,7 @@ use crate::support::dev_cluster::Three;
 use crate::support::project::{signal, until};
 use crate::tools::require;
 
-/// The faults: signals, and what a disk answers, in the words of strace.
+/// The faults: signals, and disk errors in strace's injection syntax.
 const FAULTS: [&str; 6] = [
     "KILL",
     "STOP",
@@ -21,7 +21,7 @@ const FAULTS: [&str; 6] = [
     "fsync,fdatasync:delay_enter=2000000",
 ];
 
-/// Faults that a coordinator outlives.
+/// Faults that a coordinator survives.
 const PASSING: [&str; 2] = [FAULTS[1], FAULTS[5]];
 
 /// The number of faults; `DAGMAR_OUTAGES=200` takes longer and sees more.
@@ -109,13 +109,13 @@ fn submit(three: &Three, on: &str, is_over: &AtomicBool) -> Vec<String> {
     accepted
 }
 
-/// Does something else to one coordinator each time, every second time to the leader.
+/// Injects a different fault each time, and targets the leader every second time.
 fn hurt(three: &Three, number: usize) {
     let fault = FAULTS[number % FAULTS.len()];
     let is_leader = (number + number / FAULTS.len()).is_multiple_of(2);
     let one = if is_leader { "leader" } else { ALL[number / 2 % 3] };
     let is_of_disk = fault.contains(':');
-    // This signal changes nothing, and its answer says who leads.
+    // This signal has no effect, but the command's output names the leader.
     let signal = if is_of_disk { "CONT" } else { fault };
     let said = three.dev(&["kill", one, "--signal", signal]);
     let name = ALL.iter().find(|name| said.contains(*name)).expect("it says which one");
@@ -142,7 +142,7 @@ fn may_attach() -> bool {
     tried.is_ok_and(|tried| tried.success())
 }
 
-/// A disk with a fault, as one process sees it. Dropped, the disk is well again.
+/// A disk fault injected into one process, until this value is dropped.
 struct Disk(Child);
 
 impl Disk {

@@ -10,7 +10,7 @@ use crate::support::sql::{ANSWERS, STEPS};
 use crate::tools::require;
 use crate::tools::servers::Server;
 
-/// A server with an empty database, which ends with this value.
+/// A server with an empty database, which is stopped on drop.
 struct Postgres {
     _server: Server,
     _home: tempfile::TempDir,

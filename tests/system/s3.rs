@@ -42,7 +42,7 @@ fn many_small_files_take_one_request_each_and_half_a_file_is_noticed() {
     assert_eq!(listing.matches("<Size>5</Size>").count(), 400, "all files are whole");
 }
 
-/// The first step ends when the test says so, and hands on a file.
+/// The first step ends when the test allows it, and stores an artifact.
 const HANDS_ON: &str = "
 steps:
   one:

@@ -38,7 +38,7 @@ fn a_removal_takes_nothing_from_uploads_that_go_on() {
     check(ran, 0, &[]);
     check_whole("three");
 
-    // `send` is done with the project when the results are on their way.
+    // `send` has finished uploading the project by the time it uploads the results.
     let local = ["run", "--isolated", "--run-id", "four", "-p", "text=held-result", "-p", "code=1"];
     check(project.dagmar(&local), 1, &[]);
     let (sent, _) = remove_during("three", &["send", "four", on]);

@@ -12,8 +12,8 @@ use crate::support::project::TestProject;
 use crate::support::python::python;
 use crate::tools::require_python;
 
-/// Runs a pipeline here and as a state machine.
-/// Returns the room, the number of the last container, and what all containers said.
+/// Runs a pipeline locally and as a state machine. Returns the project, the number of the last
+/// container, and the output of all containers.
 fn run_on_aws(pipeline: &str, given: &[(&str, &str)]) -> (TestProject, usize, String) {
     let project = TestProject::with(pipeline);
     require_python("moto.stepfunctions.parser.api", "moto[server]");

@@ -7,10 +7,10 @@ use crate::support::project::{RunningCommand, TestProject};
 use crate::support::schedules::{NIGHTLY, dagmar, project};
 use crate::tools::require_program;
 
-/// The program as the unit files name it.
+/// The path of the binary in the unit files.
 const PROGRAM: &str = "/usr/bin/dagmar";
 
-/// `systemd-analyze` exits with 0 on unknown keys, so any line that it prints is a fault.
+/// `systemd-analyze` exits with 0 on unknown keys, so any line that it prints is an error.
 #[test]
 fn unit_files_have_no_fault() {
     require_program("systemd-analyze", "systemd");

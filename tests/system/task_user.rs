@@ -64,7 +64,7 @@ fn the_cache_lists_no_packages_that_the_task_user_cannot_read() {
     for command in ["python3 x.py", "HOST/closed/bin/python x.py || true"] {
         succeeds(&cluster, &format!("steps: {{a: {{cache: true, command: '{command}'}}}}"));
     }
-    // Recipes are stored as JSON with the coordinator, and run logs name their changed parts.
+    // Cache keys are stored as JSON on the coordinator, and run logs name their changed parts.
     let mut grep = Command::new("grep");
     let found = grep.args(["-rlD", "skip", "confidential"]).arg(cluster.project.path("c")).output();
     assert_eq!(String::from_utf8_lossy(&found.expect("there is a grep").stdout), "");
@@ -80,7 +80,7 @@ fn a_restarted_worker_gives_away_no_file_that_is_linked_into_the_home_of_steps()
     cluster.project.write("host/key", "");
     // A step can do this where `fs.protected_hardlinks` is off.
     fs::hard_link(path("host/key"), path("w/work").join("link")).expect("root can");
-    // So it is after a start as the user of steps.
+    // This is the ownership after the worker has once run as the task user.
     for name in ["w", "w/worker"] {
         chown(path(name), Some(NOBODY), None).expect("root can");
     }

@@ -1,4 +1,4 @@
-//! Clusters between machines: who gets in, who does not, and what each is told.
+//! Clusters across machines: who is admitted, who is rejected, and with which message.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,9 +14,9 @@ use crate::tools::hosts::{FIRST, Hosts};
 
 const PIPELINE: &str = "steps:\n  greet: {command: 'echo hello from afar'}\n";
 
-/// A coordinator on the first of two machines, in the directory `c` of the room.
+/// A coordinator on the first of two machines, in the directory `c` of the project.
 struct Cluster {
-    // Ends before its network.
+    // Dropped before its network.
     project: TestProject,
     hosts: Hosts,
 }
@@ -49,7 +49,7 @@ impl Cluster {
         self.hosts.run(&self.project, 1, line)
     }
 
-    /// The line that lets somebody with this role in.
+    /// The command line that joins the cluster with this role.
     fn invitation(&self, role: &str) -> String {
         let made = self.here(&format!("dagmar token create {role} --token-file c/token"));
         assert_eq!(made.code, Some(0), "{made:?}");
@@ -94,13 +94,13 @@ fn nobody_gets_in_without_a_certificate() {
     // The token of the coordinator's machine is of no use elsewhere.
     let stolen = format!("{ls} --token-file c/token");
     told(|| cluster.there(&stolen), "there is no certificate", "dagmar token create");
-    // Plain text gets a sentence, and nothing else.
+    // A plaintext request gets only an error message.
     let plain = "exec 3<>/dev/tcp/10.77.0.1/7420; echo GET / >&3; cat <&3";
     let plain = cluster.there(&format!("bash -c '{plain}'"));
     assert!(plain.out.contains("This port speaks TLS"), "{plain:?}");
 }
 
-/// Gives the person on the other machine a certificate as it would have been signed at `then`.
+/// Gives the user on the other machine a certificate as if it had been signed at `then`.
 fn redate(cluster: &Cluster, then: impl Fn(WallTime) -> WallTime) -> PathBuf {
     let path = cluster.project.path("home-1/dagmar/contexts/cluster.pem");
     let authority = Authority::open(&cluster.project.path("c")).expect("the cluster has one");

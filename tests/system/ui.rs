@@ -1,4 +1,4 @@
-//! The page in a real browser: runs of a directory, and runs of a cluster.
+//! The web UI in a real browser, for the runs of a directory and of a cluster.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -43,7 +43,7 @@ fn a_run_of_this_directory_is_followed_on_the_page() {
     browser.until_text("it waits for talk");
     project.write("go", "");
     assert_eq!(run.end().code, Some(1));
-    // The page hears of the end by itself.
+    // The web UI updates on its own when the run ends.
     browser.until_text("after\n✓ done");
     browser.until_text("each\n✗ failed");
     browser.check_access();
@@ -81,7 +81,7 @@ fn a_coordinator_serves_the_page_and_asks_for_a_token() {
     let token = cluster.project.read("c/token");
     browser.go(&format!("http://{}/#token={}/run/r", cluster.address, token.trim()));
     browser.until_text("said by one");
-    // The page that the coordinator serves outlives it, too.
+    // The web UI also survives a restart of the coordinator that serves it.
     Cluster::kill(&mut cluster.coordinator);
     browser.until_text("E0501");
     cluster.start_coordinator();
@@ -103,7 +103,7 @@ fn the_page_of_a_cluster_needs_no_token_with_dagmar_ui() {
     let (_page, address) = page(&cluster.project, &on);
     browser.go(&address);
     browser.until_text("said by one");
-    // The page survives the death of a coordinator, and misses nothing.
+    // The web UI survives the death of a coordinator, and misses no update.
     Cluster::kill(&mut cluster.coordinator);
     browser.until_text("E0501");
     cluster.project.write("go", "");
@@ -144,7 +144,7 @@ fn the_page_tells_what_waits_and_what_begins_by_itself() {
     assert_eq!(browser.errors(), [""; 0]);
 }
 
-/// Browsers keep pages that were left, and open six connections to a server for all of them.
+/// Browsers cache pages after navigation, and share six connections per server among them.
 #[test]
 fn pages_that_nobody_sees_hold_no_connection() {
     let browser = Browser::open();
@@ -257,7 +257,7 @@ steps:
     assert!(project.record("two").expect("a run log")["steps"]["c"].is_null());
 }
 
-/// Lines of output and items of a map, both far beyond what a page draws at once.
+/// Far more lines of output and map items than the web UI renders at once.
 #[test]
 fn what_is_far_away_is_found() {
     let browser = Browser::open();
@@ -287,7 +287,7 @@ steps:
     browser.fill("search in the output", "needle");
     browser.until_text("1 of 20001 lines");
     browser.until_text("needle");
-    // Large values lie in the catalog.
+    // Large values are stored in the catalog.
     browser.go(&format!("{address}/run/one/long"));
     browser.until_text("all 20002 characters");
     assert_eq!(browser.errors(), [""; 0]);

@@ -37,7 +37,7 @@ fn as_nobody(
     let mut command = Command::new(&program);
     command.args(arguments).current_dir(project.path("")).envs(variables.iter().copied());
     command.uid(NOBODY).gid(NOBODY);
-    // Another test may have started a process while the copy was open, which then is open in both.
+    // Another test may have forked while the copy was open, and its child then holds it open too.
     let said = until("the copy is closed", || match command.output() {
         Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => None,
         said => Some(said),
@@ -247,7 +247,7 @@ fn commands_of_root_leave_the_files_to_the_service() {
     let of_service =
         |name| chown(project.path(name), Some(SERVICE), Some(SERVICE)).expect("as root");
     let check = |name| assert_eq!(foreign(&project.path(name)), [] as [PathBuf; 0]);
-    // The directory is the service's, and root has copied the authority into it.
+    // The service owns the directory, and root has copied the certificate authority into it.
     copy_authority(project, "c", "old");
     of_service("old");
     project.write("secret", "");
@@ -258,7 +258,7 @@ fn commands_of_root_leave_the_files_to_the_service() {
         check("old");
     }
     assert_eq!(foreign(&project.path("secret")).len(), 1, "no link is followed");
-    // Only the parent is the service's.
+    // The service owns only the parent.
     fs::create_dir(project.path("srv")).expect("the directory can be written");
     of_service("srv");
     succeeds(coordinator(&["init"], "srv/deep/new"));
@@ -266,7 +266,7 @@ fn commands_of_root_leave_the_files_to_the_service() {
     succeeds(coordinator(&["restore", "file"], "srv/copied"));
     assert_ne!(coordinator(&["restore", "file"], "srv/failed").code, Some(0));
     check("srv");
-    // A directory that root uses is not given away.
+    // The ownership of a directory that root uses is not changed.
     copy_authority(project, "c", "srv/private");
     project.write("srv/private/notes", "");
     succeeds(coordinator(&["init"], "srv/private"));

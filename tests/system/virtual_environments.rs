@@ -5,7 +5,7 @@ use serde_json::Value as Json;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, typed};
 use crate::tools::require_python;
 
-/// Writes a package with one module, so that no index is asked.
+/// Writes a package with one module, so that no package index is needed.
 const PACKAGE: &str = r#"
 import zipfile
 info = "tiny-1.0.dist-info"
@@ -95,7 +95,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     assert!(missing.err.contains("its packages cannot be read from"), "{}", missing.err);
 }
 
-/// Builds the package in its folder, so that no index is asked for a tool.
+/// Builds the package in its directory, so that no build tool is needed from an index.
 const BACKEND: &str = r#"
 import os, zipfile
 def build(folder, file, text):

@@ -1,4 +1,4 @@
-//! `dagmar export` and `dagmar import`: a run in one file; `dagmar catalog`: where files come from.
+//! Bundles with `dagmar export` and `dagmar import`, and artifact lineage with `dagmar catalog`.
 
 use std::fs::File;
 

@@ -1,4 +1,4 @@
-//! Files of a newer version: every command names them as such and leaves them unchanged.
+//! Files in a newer format: every command reports them as such and leaves them unchanged.
 
 use std::fs;
 

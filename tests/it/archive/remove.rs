@@ -1,4 +1,4 @@
-//! Runs that are removed, with all that only they have.
+//! Removal of runs, along with the data that only they reference.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::support::dev_cluster::Three;
 use crate::support::project::{CommandOutput, TestProject, until};
 use crate::support::secrets::search;
 
-/// The step hands on a file that is the same in every run, and one with the text of the run.
+/// The step stores one artifact that is the same in every run, and one that is specific to the run.
 const FILES: &str = "
 parameters: {text: ''}
 steps:
@@ -40,8 +40,8 @@ fn a_removed_run_leaves_nothing_and_takes_nothing_from_others() {
     assert!(refused.code == Some(2) && refused.err.contains("--before 30d"), "{refused:?}");
 }
 
-/// The first step hands on a file and a large value with the name of a person, and its first
-/// attempt another one before it fails.
+/// The first step stores an artifact and a large value with a person's name. Its first attempt
+/// stores another one before it fails.
 const PERSON: &str = "
 parameters: {who: nobody}
 steps:
@@ -315,7 +315,7 @@ fn make_old(path: &Path) {
     file.set_modified(long_ago).expect("it is our file");
 }
 
-/// Whether any file in a folder has a text. Files may come and go meanwhile.
+/// Whether any file in a directory contains `text`. Tolerates concurrent changes.
 fn holds(folder: &Path, text: &[u8]) -> bool {
     let entries = WalkDir::new(folder).follow_links(true).into_iter().flatten();
     let mut contents = entries.filter_map(|entry| fs::read(entry.path()).ok());

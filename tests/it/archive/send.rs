@@ -1,4 +1,4 @@
-//! Runs that begin on a laptop, go on on a cluster, and come back.
+//! Runs that start locally, continue on a cluster, and are downloaded again.
 
 use crate::support::cluster::Cluster;
 use crate::support::project::typed;

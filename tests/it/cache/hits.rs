@@ -1,4 +1,4 @@
-//! Steps that take the result of an earlier run: `cache: true`.
+//! Step caching with `cache: true`.
 
 use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::TestProject;

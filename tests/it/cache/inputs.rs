@@ -99,7 +99,7 @@ fn an_edited_output_makes_the_step_run_before_anything_is_restored() {
 #[test]
 fn a_step_that_rewrites_its_input_never_gets_the_result_of_another_content() {
     let project = cached_project("sort -o data/raw.csv data/raw.csv", PATTERN);
-    // The second run has another input than the first.
+    // The second run has a different input than the first.
     assert_eq!([(); 3].map(|()| executes(&project, &[])), [true, true, false]);
     // The catalog holds the last two contents by then, and the step rewrites them unchanged.
     for (edit, sorted) in [("d\nc\n", "c\nd\n"), ("a\nb\n", "a\nb\n"), ("c\nd\n", "c\nd\n")] {
@@ -112,7 +112,7 @@ fn a_step_that_rewrites_its_input_never_gets_the_result_of_another_content() {
 #[test]
 fn an_output_that_was_rewritten_with_the_same_bytes_is_restored() {
     let project = cached_project(SORT, PATTERN);
-    // A new file tells the write from no write, however coarse the clock is.
+    // A new file shows that it was written, however coarse the clock is.
     let steps =
         project.read("pipeline.yaml").replace("> data/clean.csv", "> data/.t; mv data/.t $to");
     project.write("pipeline.yaml", &format!("parameters: {{to: data/clean.csv}}\n{steps}"));

@@ -17,7 +17,7 @@ steps:
 parameters: {cities: [Oslo, Bergen]}
 ";
 
-/// The steps that a dry run names, with the first word of what it says about them.
+/// The steps that a dry run lists, each with the first word of its verdict.
 fn plan(project: &TestProject, more: &[&str]) -> String {
     let said = project.dagmar(&[&["run", "--dry-run", "--use-cached", "r1"][..], more].concat());
     assert_eq!(said.code, Some(0), "{}", said.err);
@@ -94,7 +94,7 @@ steps:
     assert!(said.contains("file script, which was written while that run went on"), "{said}");
 }
 
-/// Each step reads something that no word of its command names alone.
+/// Each step reads something that is not a separate word of its command.
 const READERS: &str = "
 parameters: {files: [a.csv], n: 1}
 secrets: {type: dotenv}
@@ -152,8 +152,7 @@ fn whatever_a_step_reads_counts() {
     assert_eq!(plan("test"), readers.map(|step| format!("{step} runs: file a.csv")));
 }
 
-/// Names that a shell takes as one word only within quotes or behind backslashes, and files that
-/// lie above the directory of the step.
+/// File names that need quoting or escaping in a shell, and files above the step's directory.
 const SPELLED: &str = r#"
 parameters: {name: my file.txt}
 steps:
@@ -262,7 +261,7 @@ steps:
     project.write("s.txt", "2");
     project.write("f.sh", "true");
     assert_eq!(project.dagmar(&["retry", "r", "--keep-successful"]).code, Some(0));
-    // The retry has kept a result that was made of the first file.
+    // The retry has reused a result that was computed from the first file.
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert!(retried.err.contains("a  runs: file s.txt"), "{}", retried.err);
@@ -285,13 +284,13 @@ fn a_mistake_in_the_pipeline_costs_one_step() {
 
     let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("nothing has changed since"), "{}", refused.err);
-    // A default that has changed, and a value that was given at first.
+    // A changed default, and a value that was passed explicitly to the first run.
     project.write("pipeline.yaml", &TYPO.replace("ehco", "echo").replace("rows: 3", "rows: 4"));
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert_eq!(project.dagmar(&["logs", "r/tell:3"]).out, "us-4\n");
     assert_eq!(project.names(".dagmar/runs/r"), ["0", "1", "2"], "each generation has an archive");
-    // A step that was deleted is no step of the result.
+    // A deleted step does not appear in the result.
     let alone = TYPO.replace("rows: 3", "rows: 4");
     project.write("pipeline.yaml", alone.split("  tell:").next().expect("it has a beginning"));
     let retried = project.dagmar(&["retry", "r"]);

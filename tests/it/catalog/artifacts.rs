@@ -1,4 +1,4 @@
-//! Files that steps hand on through the catalog, on a laptop and on a cluster.
+//! Artifacts that steps pass through the catalog, locally and on a cluster.
 
 use std::fs::File;
 use std::io::Write;
@@ -163,7 +163,7 @@ steps:
     }
 }
 
-/// A daemon without the marks of its step lives as long as `other` runs. The items let it write.
+/// A daemon without its step's markers lives as long as `other` runs. The items let it write.
 const DAEMON: &str = r#"
 parameters: {xs: [1, 2, 3]}
 steps:

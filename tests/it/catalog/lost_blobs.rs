@@ -1,4 +1,4 @@
-//! Files that a store could lose to `rm`, has lost, or has with other content.
+//! Blobs that are missing or corrupt in a store, or that `rm` could delete by mistake.
 
 use dagmar_common::ids::Digest;
 

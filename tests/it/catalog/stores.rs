@@ -1,4 +1,4 @@
-//! Files of steps in a shared store: a directory, the coordinator's memory, a bucket with faults.
+//! Artifacts in a shared store: a directory, or the coordinator's memory.
 
 use crate::support::artifacts::{PIPELINE, check_sum};
 use crate::support::cluster::{Cluster, Settings};
@@ -14,7 +14,7 @@ fn files_of_steps_lie_in_a_shared_directory() {
     check_sum(&|arguments| cluster.dagmar(arguments));
     let files = shared.names("mounted/blobs");
     assert!(files.len() >= 2, "{files:?}");
-    // After a start of the host its disk may not be mounted yet.
+    // After a reboot, the store's disk may not be mounted yet.
     Cluster::kill(&mut cluster.coordinator);
     std::fs::rename(shared.path("mounted"), shared.path("away")).expect("it is there");
     std::fs::create_dir(shared.path("mounted")).expect("there is room");

@@ -51,7 +51,7 @@ fn a_run_is_watched_from_another_terminal_until_it_ends() {
     let log: serde_json::Value = serde_json::from_str(&watched.out).expect("it is the run log");
     assert_eq!((&log["run_id"], &log["status"]), (&"r".into(), &"SUCCESS".into()));
     assert_eq!(owner.end().code, Some(0));
-    // An ended run is told at once.
+    // An ended run is reported immediately.
     let told = project.dagmar(&["wait", "r"]);
     assert!(told.out.contains("r done"), "{}", told.out);
 }

@@ -1,4 +1,4 @@
-//! Pictures of pipelines and runs, and the commands that find and await runs.
+//! Diagrams of pipelines and runs, and the commands that find and wait for runs.
 
 use rustix::process::Signal;
 
@@ -113,7 +113,7 @@ fn bash_completes_runs_and_their_steps() {
     let program = env!("CARGO_BIN_EXE_test-dagmar");
     std::os::unix::fs::symlink(program, project.path("bin/dagmar")).expect("it is new");
     let completed = |words: &str| {
-        // The same variables as at a Tab.
+        // The variables that bash sets when Tab is pressed.
         let script = format!(
             "export PATH=$PWD/bin:$PATH; source <(dagmar completion bash); COMP_WORDS=({words}); \
              COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); COMP_TYPE=9; \

@@ -258,7 +258,7 @@ fn a_run_whose_socket_was_deleted_is_reached_again() {
     until("the run can be reached", || project.path(socket).exists().then_some(()));
     project.remove(socket);
     until("its socket is back", || project.path(socket).exists().then_some(()));
-    // The socket has its name a moment before it answers.
+    // The socket file appears shortly before it accepts connections.
     until("it answers", || project.dagmar(&["why", "r"]).out.contains("r/a").then_some(()));
     project.write("go", "");
     assert_eq!(run.end().code, Some(0));

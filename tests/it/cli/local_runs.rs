@@ -1,4 +1,4 @@
-//! Local runs of the real program from start to end: their output, files and exit codes.
+//! End-to-end local runs of the real binary: their output, files and exit codes.
 
 use std::process::Stdio;
 
@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json};
 
 use crate::support::project::{TestProject, example};
 
-/// A report of a failure must not be longer than this.
+/// Maximum length of a failure report.
 const FAILURE_LINES_MAX: usize = 15;
 
 #[test]

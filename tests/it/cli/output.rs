@@ -75,7 +75,7 @@ fn parallel_steps_are_followed_in_parallel() {
     assert_eq!(lines, ["a | a begins", "a | a ends", "b | b begins", "b | b ends"]);
 }
 
-/// Prints more and more until it may end, in every attempt.
+/// Keeps printing until it is allowed to end, in every attempt.
 const TALKS: &str = "
 steps:
   talks:

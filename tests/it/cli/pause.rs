@@ -1,4 +1,4 @@
-//! `dagmar pause`: steps that run end, and no other begins before `dagmar resume`.
+//! `dagmar pause`: running steps finish, and no others start before `dagmar resume`.
 
 use rustix::process::Signal;
 

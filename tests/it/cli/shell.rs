@@ -1,4 +1,4 @@
-//! Shells in steps of earlier runs: here, on a cluster, and from a cluster.
+//! Shells in steps of earlier runs, both local and from a cluster.
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{TestProject, typed};
@@ -13,7 +13,7 @@ steps:
 
 const SCRIPT: &str = "echo \"it is $n\"; exit 7";
 
-/// A look at everything that the step had, and its command.
+/// Prints everything that the step had, and runs its command.
 const LOOK: &str = "echo $city $n $LEVEL; cat notes.txt; step; echo code $?\n";
 
 const SEEN: &str = "Oslo 4 3\nmade\nit is 4\ncode 7\n";

@@ -1,4 +1,4 @@
-//! One step of a pipeline alone: with the values and files of an earlier run, and with a debugger.
+//! Running a single step, with the values and files of an earlier run or with a debugger.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -48,7 +48,7 @@ fn a_step_runs_alone_with_what_it_had_in_an_earlier_run() {
     assert_eq!(project.dagmar(&["run", "other.yaml"]).code, Some(0));
     assert_eq!(project.dagmar(&["run", "--step", "read", "-p", "many=5"]).code, Some(0));
     assert_eq!(alone(&["each[1].say", "--from", "@latest"]), "tue 3\n");
-    // The file that lies there, since no run is named.
+    // No run is named, so the step uses the file in the working tree.
     assert_eq!(alone(&["read", "-p", "many=5"]), "5 Rome\n");
     assert_eq!(project.read("ran"), "make\nmake\n");
 }
@@ -88,7 +88,7 @@ fn a_step_of_another_run_replaces_no_file_that_is_nowhere_else() {
     let apart = project.dagmar(&[&read[..], &["--isolated"]].concat());
     assert!(apart.code == Some(0) && apart.out.contains("3 Oslo"), "{apart:?}");
     assert_eq!(project.read("city.txt"), "written by hand\n");
-    // A later run has kept this one.
+    // A later run has stored this content.
     assert_eq!(project.dagmar(&["run", "-p", "city=Rome"]).code, Some(0));
     assert_eq!(project.dagmar(&read).code, Some(0));
     assert_eq!(project.read("city.txt"), "Oslo\n");
@@ -109,7 +109,7 @@ fn a_step_that_cannot_run_alone_is_named() {
     assert_eq!(project.live(), [""; 0]);
 }
 
-/// Runs a program on a terminal of its own, which takes its input from ours.
+/// Runs a program in a pseudo-terminal that reads from our stdin.
 const ON_A_TERMINAL: &str = "import os, pty, sys\n\
                              sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))";
 

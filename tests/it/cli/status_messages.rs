@@ -6,7 +6,7 @@ use serde_json::Value as Json;
 
 use crate::support::project::{TestProject, until};
 
-/// The end of so many quick items leaves more items granted than can run at once.
+/// Finishing this many quick items leaves more items granted than can run at once.
 const QUICK: usize = 48;
 
 fn many() -> String {
@@ -29,7 +29,7 @@ steps:
     )
 }
 
-/// The number of active items of `slow`, and of those whose attempt has begun.
+/// The number of active items of `slow`, and of those whose attempt has started.
 fn at_work(record: &Json) -> (usize, usize) {
     let none = serde_json::Map::new();
     let branches = record["steps"]["slow"]["branches"].as_object().unwrap_or(&none);

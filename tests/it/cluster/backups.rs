@@ -28,7 +28,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
     }
     succeeds(cluster.dagmar(&["approve", "ended/ask"]));
     succeeds(cluster.dagmar(&["wait", "ended"]));
-    // A name with `#` is that of a file that is not whole yet.
+    // A name with `#` is an incomplete file.
     let newest = |folder| store.names(folder).into_iter().filter(|it| !it.contains('#')).max();
     until("the output is stored", || newest("output/ended"));
     // A backup that is being written may be older than the runs; the one after it is not.
@@ -43,7 +43,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
     fs::rename(project.path("c"), project.path("lost")).expect("it is there");
     fs::rename(project.path("w"), project.path("lost/w")).expect("it is there");
     copy_authority(project, "lost", "c");
-    // A service that starts by itself must not write over the backups.
+    // A service that starts automatically must not overwrite the backups.
     let said =
         project.dagmar(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &url]);
     assert!(said.err.contains("has a backup of another cluster"), "{said:?}");

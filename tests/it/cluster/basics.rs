@@ -109,7 +109,7 @@ steps:
     symlink("data/words", project.path("latest")).expect("the room can be written");
     let ran = cluster.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    // The directories of the daemons are no part of the project around them.
+    // The daemons' directories are not part of the enclosing project.
     assert!(ran.err.contains("without c, w\n"), "{ran:?}");
     let check = |step: &str, output: &str| {
         let said = cluster.dagmar(&["logs", step]);

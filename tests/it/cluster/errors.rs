@@ -1,4 +1,4 @@
-//! Mistakes around a cluster, and faults of its hosts: each is one sentence, and what to type next.
+//! Configuration errors and host faults in a cluster: each has a one-line message and a hint.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -17,7 +17,7 @@ use crate::support::project::{RunningCommand, TestProject, until};
 
 const ECHO: &str = "steps:\n  one: {command: 'echo said'}\n";
 
-/// A program that answers each connection with `answer`; without one, it says nothing.
+/// A server that responds to each connection with `answer`, or stays silent if there is none.
 fn stranger(answer: Option<&'static str>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has ports");
     let address = listener.local_addr().expect("it is bound").to_string();
@@ -49,7 +49,7 @@ fn an_address_without_a_coordinator_is_named() {
     told(|| ls(&other), &format!("{other} accepts connections and does not answer"), "port");
 }
 
-/// Starts a worker that has reason to complain, and waits for its sentence and its advice.
+/// Starts a worker that is expected to report an error, and waits for its message and its hint.
 #[track_caller]
 fn complains(project: &TestProject, arguments: &[&str], parts: [&str; 2]) {
     let mut command = project.command(&[&["worker"], arguments].concat());

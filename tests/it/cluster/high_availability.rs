@@ -1,4 +1,4 @@
-//! Three coordinators of real processes, of which any one may die.
+//! Three coordinator processes, any one of which may die.
 
 use std::fs;
 
@@ -31,7 +31,7 @@ fn a_run_and_its_follower_outlive_the_leader() {
         three.dagmar(&["show", "before"], &leader).out.contains("✓ done").then_some(())
     });
     three.project.remove("go");
-    // The follower knows the leader alone, and finds the others by itself.
+    // The watching client knows only the leader, and discovers the others.
     let terminal = three.start(&["run", "--run-id", "r", "--logs", "-p", &project], &leader);
     until("the second step runs", || (ran() == 2).then_some(()));
     assert!(three.dev(&["kill", "leader"]).contains("coordinator-1 got KILL"));
@@ -141,7 +141,7 @@ fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
         three.dagmar(&replace, &first).err.contains(&start).then_some(())
     });
     three.set_up("d/new");
-    // A directory of its own stands for a mount that this host alone loses.
+    // A separate directory simulates a mount that only this host loses.
     fs::create_dir(three.project.path("d/mount")).expect("there is room");
     let store = format!("file://{}", three.project.path("d/mount").display());
     let place = ["join", &first, "--data", "d/new", "--listen", &fourth, "--store", &store];
@@ -220,7 +220,7 @@ fn one_coordinator_becomes_three_and_its_runs_go_on() {
     assert_eq!(said.code, Some(0), "{said:?}");
     assert_eq!(cluster.dagmar(&["logs", "a/one"]).out, "from the project\n");
     assert!(cluster.dagmar(&["cluster", "members"]).out.contains("00000001"));
-    // The token of the worker is good at the first coordinator only.
+    // The worker's token is valid only at the first coordinator.
     assert_eq!(cluster.dagmar(&["cluster", "transfer", &listen[1]]).code, Some(0));
     let pipeline = "steps: {one: {command: cat data}, two: {type: approval}}";
     cluster.project.write("live.yaml", pipeline);

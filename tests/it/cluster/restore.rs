@@ -1,4 +1,4 @@
-//! The day after: a new cluster from a backup, or from the disk of a survivor.
+//! Disaster recovery: a new cluster from a backup, or from the disk of a surviving coordinator.
 
 use rustix::process::Signal;
 
@@ -14,7 +14,7 @@ steps:
     command: 'echo $name two >> $room/ran; until [ -e $room/go ]; do sleep 0.01; done'
 ";
 
-/// A step that must not run twice, in a run that ends when two people have agreed.
+/// An at-most-once step, in a run that ends after two approvals.
 const PAYS: &str = "
 steps:
   before: {type: approval}
@@ -85,17 +85,18 @@ fn all_disks_are_gone_and_the_store_gives_the_runs_back() {
     three.project.remove("go");
     run("b");
     until("its second step runs", || ran().contains("b two").then_some(()));
-    // A name with `#` is that of a file that is not whole yet.
+    // A name with `#` is an incomplete file.
     let is_whole = |name: &String| !name.contains('#');
     let backups = || three.project.names("d/store/backups").into_iter().filter(is_whole).max();
     let before = backups();
-    // Something happens, so there is another backup.
+    // Any change triggers another backup.
     run("c");
     until("there is a backup", || (backups() > before).then_some(()));
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
     all.iter().for_each(|name| three.destroy(name));
     three.project.write("ran", "");
-    // Started by mistake, they begin no empty cluster, which would write over the backups.
+    // If started by mistake, they must not bootstrap an empty cluster, which would overwrite the
+    // backups.
     all.iter().for_each(|name| _ = three.dev(&["start", name]));
     let log = || three.project.read("d/coordinator-1.log");
     until("they are warned", || log().contains("has a backup of another cluster").then_some(()));
@@ -126,7 +127,8 @@ fn a_survivor_goes_on_without_the_majority_when_it_is_told_to() {
     let lost = ["coordinator-1", "coordinator-2"];
     assert_eq!(three.dagmar(&["cluster", "transfer", &third], &third).code, Some(0));
     lost.iter().for_each(|name| three.destroy(name));
-    // A call that reaches a leader before it misses the others does not wait for them.
+    // A call that reaches a leader before it notices that the others are gone does not wait for
+    // them.
     let said = three.dagmar(&["cluster", "status"], &third);
     assert!(said.err.contains("have no leader"), "{said:?}");
     signal(pid, Signal::KILL);

@@ -24,7 +24,7 @@ use crate::support::project::{CommandOutput, TestProject, until};
 /// More than the default number of Tokio's blocking threads.
 const FLOOD: usize = 600;
 
-/// The quota of a person or a program.
+/// The stream quota of a user or an API client.
 const STREAMS_MAX: usize = 200;
 
 static BLOB: [u8; 64 << 10] = [7; 64 << 10];
@@ -40,7 +40,7 @@ impl Grpc {
         Grpc { runtime: Runtime::new().expect("threads start"), address: address.to_owned() }
     }
 
-    /// Opens a connection on which an unread stream holds up no other.
+    /// Opens a connection on which an unread stream blocks no other.
     pub fn connect(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).expect("a URL");
         let endpoint =

@@ -1,4 +1,4 @@
-//! The services of systemd: what the daemons tell it, and the unit files that start them.
+//! systemd integration: the daemons' notifications, and the unit files that start them.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
@@ -60,7 +60,7 @@ fn shipped_workers_run_steps_as_a_separate_user() {
     assert!(role.contains("dagmar_user: dagmar-task") && role.contains("owner: root"), "{role}");
 }
 
-/// The body of an HTTP answer behind its status.
+/// Returns the status and the body of an HTTP response.
 fn get(address: &str, path: &str, token: &str) -> (String, String) {
     use std::io::{Read, Write};
     let mut stream = std::net::TcpStream::connect(address).expect("the coordinator listens");

@@ -1,4 +1,4 @@
-//! The blocks for terminals in the documentation: typed as they stand, they say what the page says.
+//! Shell transcripts in the documentation: their commands must print the documented output.
 
 mod coverage;
 mod scenes;
@@ -7,13 +7,13 @@ use crate::support::docs::{
     Block, blocks, fits, follows, plain, play_all, read, shell, talk, with_program, word,
 };
 
-/// A section of a page whose blocks are typed in a new directory, from the first to the last.
+/// A section of a page whose blocks are run in order in a new directory.
 pub struct Scene {
     pub page: &'static str,
     pub section: &'static str,
-    /// A script that makes what the page takes for granted, after the first YAML blocks.
+    /// A script that creates what the page assumes, run after the first YAML blocks.
     pub before: &'static str,
-    /// Words of the page, and what stands for them here.
+    /// Substitutions for words on the page.
     pub words: &'static [(&'static str, &'static str)],
 }
 

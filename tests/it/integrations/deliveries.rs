@@ -81,7 +81,7 @@ fn a_run_that_cannot_be_archived_is_announced_once_also_after_a_restart() {
     cluster.project.write("c/runs/first/.0.new", "no directory");
     assert_eq!(submit(&cluster, "first", "").code, Some(0));
     server.until(&["first done"]);
-    // One queue delivers in order, and notes a delivery before it starts the next.
+    // One queue delivers in order, and records a delivery before it starts the next.
     assert_eq!(submit(&cluster, "second", "").code, Some(0));
     server.until(&["second done"]);
     Cluster::kill(&mut cluster.coordinator);

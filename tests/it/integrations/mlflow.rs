@@ -1,4 +1,5 @@
-//! Experiment trackers: a real MLflow server gets the metrics of runs, and what their code logs.
+//! Runs whose experiment tracker is unavailable. `tests/system` has tests with a real MLflow
+//! server.
 
 use crate::support::project::TestProject;
 

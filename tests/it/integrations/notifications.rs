@@ -1,4 +1,4 @@
-//! Notices of ended runs, which a webhook or a program of the user gets.
+//! Notifications of ended runs, sent to a webhook or to a user's program.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -14,8 +14,8 @@ use crate::support::project::{TestProject, until};
 
 const FAILS: &str = "steps: {fine: {command: 'true'}, load: {command: 'exit 3'}}";
 
-/// Answers requests, each with the next status and the last one for ever, and returns its URL and
-/// the bodies.
+/// Starts a webhook that responds with these statuses in order, repeating the last. Returns its URL
+/// and the request bodies.
 fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let url = format!("http://{}/hook", listener.local_addr().expect("it is bound"));
@@ -73,7 +73,7 @@ fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
     let told = bodies.recv().expect("the coordinator works");
     assert_eq!((&told["event"], &told["step"]), (&"run.asks".into(), &"sure".into()));
     assert_eq!(told["text"], "r asks: Ship it? (dagmar approve r/sure)");
-    // The next life of the coordinator does not ask again.
+    // A restarted coordinator does not send the notification again.
     until("the log has the note", || {
         let mut grep = std::process::Command::new("grep");
         grep.args(["-rqa", "note asked"]).arg(cluster.project.path("c"));

@@ -1,4 +1,4 @@
-//! Pipelines that run by themselves: what systemd and cron get, and what they start.
+//! Schedules: what is installed in systemd and cron, and what they start.
 
 use std::process::{Command, Stdio};
 
@@ -44,7 +44,7 @@ fn cron_runs_a_pipeline_where_no_systemd_answers() {
     assert_eq!(dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code, Some(7));
 }
 
-/// Runs a command as cron does: with a shell, at home, and almost without variables.
+/// Runs a command as cron does: in a shell, in the home directory, with a minimal environment.
 #[track_caller]
 fn cron_runs(project: &TestProject, command: &str) {
     let mut cron = Command::new("/bin/sh");
@@ -94,7 +94,7 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     assert!(added.out.starts_with("often runs by itself on the cluster, next on "), "{added:?}");
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
-    // At the latest in a minute.
+    // This takes at most a minute.
     let begins = std::time::Instant::now();
     let listed = loop {
         let listed = cluster.dagmar(&["schedule", "ls"]).out;
@@ -108,7 +108,7 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     assert_eq!(cluster.dagmar(&["logs", &format!("{run}/say")]).out, "hello\n");
     let retried = cluster.dagmar(&["retry", run, "--step", "say", "--dry-run"]);
     assert!(retried.err.contains("belongs to the schedule often"), "{retried:?}");
-    // The past outlives the removal of the run, a new text and the coordinator.
+    // The schedule's history survives removing the run, updating the pipeline and a restart.
     crate::support::project::until("the run is removed", || {
         (cluster.dagmar(&["rm", run]).code == Some(0)).then_some(())
     });

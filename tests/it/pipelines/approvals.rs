@@ -1,4 +1,4 @@
-//! Steps that wait until somebody approves them, on a laptop and on a cluster.
+//! Approval steps, locally and on a cluster.
 
 use std::process::Stdio;
 
@@ -15,7 +15,7 @@ steps:
   late: {type: approval, needs: [build], when: 'params.place == \"live\"'}
 ";
 
-/// Starts a run in the background, and waits until its step asks.
+/// Starts a run in the background, and waits until its step requests approval.
 fn begin(project: &TestProject, run: &str) -> RunningCommand {
     let mut command = project.command(&["run", "--run-id", run]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -1,4 +1,4 @@
-//! Folders that a step keeps for its next attempt: `keep`.
+//! Checkpoints: directories that a step preserves for its next attempt with `keep`.
 
 use rustix::process::Signal;
 

@@ -91,7 +91,7 @@ fn variables_of_the_ancestors_name_the_files_and_the_run() {
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.names("logs"), ["nightly.json"]);
     assert_eq!(project.read("city.txt"), "Bergen\n");
-    // The command line comes first.
+    // The command line takes precedence.
     let arguments = ["run", "--run-id", "mine", "-p", "city=Rome", "-c", "other.yaml"];
     project.write("other.yaml", "run_log_store: {type: buffered}\n");
     let run = with_variables(&project, &variables, &arguments);

@@ -73,7 +73,7 @@ fn converted_files_lie_as_the_old_ones() {
     let said = convert(&["a/p.yaml", "b/p.yaml"]);
     assert_eq!(said.code, Some(0), "{said:?}");
     assert_eq!(project.read("new/b/p.yaml"), "steps: {b: {type: stub}}\n");
-    // A file that is there already keeps all others from being written.
+    // If one output file exists, none is written.
     project.remove("new/a/p.yaml");
     let said = convert(&["a/p.yaml", "b/p.yaml"]);
     assert!(said.err.contains("new/b/p.yaml is there already"), "{said:?}");

@@ -1,4 +1,4 @@
-//! The surroundings of steps, with the whole program: `env`, `working_dir`, `shell`.
+//! The environment of steps, end to end: `env`, `working_dir`, `shell`.
 
 use crate::support::project::TestProject;
 

@@ -1,10 +1,10 @@
-//! Mutexes between the runs of one directory, with the whole program.
+//! Mutexes between the runs of one directory, end to end.
 
 use rustix::process::Signal;
 
 use crate::support::project::{TestProject, until};
 
-/// The step notes its begin and its end, and ends when there is a file `go-RUN`.
+/// The step logs its start and its end, and ends when there is a file `go-RUN`.
 pub const HOLDER: &str = r#"
 steps:
   load:
@@ -16,7 +16,7 @@ steps:
       echo "$DAGMAR_RUN ends" >> told
 "#;
 
-/// A room in which run `one` holds the mutex and run `two` waits for it.
+/// A project in which run `one` holds the mutex and run `two` waits for it.
 fn contended() -> (TestProject, [crate::support::project::RunningCommand; 2]) {
     let project = TestProject::with(HOLDER);
     let one = project.begin("one");

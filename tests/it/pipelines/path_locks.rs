@@ -5,7 +5,7 @@ use rustix::process::Signal;
 use crate::support::project::{RunningCommand, TestProject, until};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_test-dagmar");
-/// Notes the start of the step in `log`, and waits for a file `go-RUN`.
+/// Logs the start of the step in `log`, and waits for a file `go-RUN`.
 const WAIT: &str = "echo $DAGMAR_RUN >> log; until [ -e go-$DAGMAR_RUN ]; do sleep 0.01; done";
 const MODEL: &str = "catalog: {put: [model]}";
 

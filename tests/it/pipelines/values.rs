@@ -1,9 +1,9 @@
-//! Values on their way through the whole program: from a person or a step to the next step.
+//! Values end to end: from the user or a step to the next step.
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
 
-/// Steps that receive each value from another source and print it as a shell sees it.
+/// Steps that each receive a value from a different source and print it as a shell sees it.
 const WAYS: &str = r#"
 parameters:
   version: {type: text}
@@ -68,7 +68,7 @@ steps:
     assert_eq!(project.read("told"), "Inner none\nOuter given\n");
 }
 
-/// Steps that hand on values over 16 KiB, and look at them in every way.
+/// Steps that output values over 16 KiB, and read them in every supported way.
 const LARGE: &str = r#"
 steps:
   make:

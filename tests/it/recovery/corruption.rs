@@ -1,4 +1,4 @@
-//! Damage to the files of a run: it is reported or has no effect, and never gives other data.
+//! Corruption of a run's files: it is reported or harmless, and never yields wrong data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,15 +8,15 @@ use walkdir::WalkDir;
 
 use crate::support::project::{CommandOutput, TWO_STEPS, TestProject};
 
-/// Another seed damages other places.
+/// A different seed damages different offsets.
 const SEED: u64 = 20_261_121;
-/// Places of each kind of damage in each file.
+/// Number of offsets for each kind of damage in each file.
 const FLIPS: usize = 2;
 /// The size of a sector.
 const ZEROED: usize = 512;
 /// The page size of redb, which may panic if two pages are swapped.
 const PAGE: usize = 4_096;
-/// The log of a short run is not longer; the rest of the file is empty.
+/// The log of a short run fits in this many pages; the rest of the file is empty.
 const PAGES_IN_USE: usize = 12;
 
 /// One way in which a disk, a file system or a person damages a file.
@@ -35,7 +35,7 @@ enum Harm {
     Longer {
         by: usize,
     },
-    /// Two whole pages, each in the place of the other.
+    /// Two whole pages are swapped.
     Swapped {
         one: usize,
         other: usize,
@@ -94,7 +94,7 @@ fn harm_all(project: &TestProject, dir: &str, check: impl Fn(Harm, &str, &Path))
     let mut random = SEED;
     for file in files(&project.path(dir)) {
         let length = fs::metadata(&file).map_or(0, |found| found.len() as usize);
-        // The input files of a task are written anew for each attempt, and a lock has no content.
+        // A task's input files are rewritten for each attempt, and a lock has no content.
         let is_read =
             !file.ends_with("log/lock") && !file.components().any(|it| it.as_os_str() == "tasks");
         if length == 0 || !is_read {
@@ -110,7 +110,7 @@ fn harm_all(project: &TestProject, dir: &str, check: impl Fn(Harm, &str, &Path))
     }
 }
 
-/// True for an answer; otherwise the command must have reported the damage.
+/// True if the command produced a result; otherwise it must have reported the damage.
 fn is_answer(said: &CommandOutput, what: &str) -> bool {
     assert!(!said.err.contains("panicked"), "{what}: {}", said.err);
     let Some(code) = said.code else { panic!("{what}: a signal: {said:?}") };
@@ -187,7 +187,7 @@ fn damaged_records_are_reported_by_every_command() {
             assert!(said.err.contains(".dagmar/live/r/records"), "{command:?}: {said:?}");
         }
         assert_eq!(project.read("ran"), "two\n", "{harm:?}");
-        // Removing the file, as the help says, lets the run go on.
+        // Removing the file, as the help says, lets the run continue.
         match file.exists() {
             true => fs::rename(&file, file.with_extension("damaged")).expect("it can be moved"),
             false => fs::write(file.with_extension("damaged"), "").expect("it can be made"),

@@ -1,9 +1,9 @@
-//! Steps that kill what runs them: they fail at the fifth death, and steps beside them succeed.
+//! Steps that kill the process running them: they fail after five crashes, and other steps succeed.
 
 use crate::support::project::TestProject;
 
-/// `victim` names the process that the step kills. Each start is noted, and then the step waits to
-/// be swept.
+/// `victim` names the process that the step kills. Each start is logged, and then the step waits to
+/// be killed.
 fn killer(victim: &str) -> String {
     format!(
         "

@@ -30,7 +30,7 @@ fn a_step_waits_while_its_host_cannot_start_it_and_why_says_so() {
     let project = TestProject::with(WAITING);
     let owner = project.begin("r");
     until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
-    // Only new parameters are blocked: the outputs of the first step lie beside them.
+    // Only new parameters are blocked: the first step's outputs are stored next to them.
     let tasks = ".dagmar/live/r/tasks";
     let parameters = format!("{tasks}/{}/parameters", project.names(tasks)[0]);
     block(&project, &parameters);

@@ -7,10 +7,10 @@ use serde_json::Value as Json;
 
 use crate::support::project::{RunningCommand, TestProject, signal, until};
 
-/// Kills of the owner of one run, each at another moment of its life.
+/// Number of rounds, each of which kills the owner at a different time.
 const ROUNDS: u64 = 12;
 
-/// A chain and a map beside it. Each step writes a line to `ran` when it starts.
+/// A chain and a map in parallel. Each step writes a line to `ran` when it starts.
 const STEPS: &str = "
 parameters:
   items: [a, b, c]
@@ -49,7 +49,7 @@ fn an_owner_killed_at_any_moment_loses_nothing() {
     }
 }
 
-/// Notes how often each finished step had started. The end of the test checks that the number has
+/// Records how often each finished step had started. The end of the test checks that the number has
 /// not grown.
 fn check_finished(project: &TestProject, round: u64) {
     let mut finished = Vec::new();
@@ -122,8 +122,8 @@ fn steps(record: &Json) -> Vec<(String, &Json)> {
     found
 }
 
-/// Steps that are shorter than a write of the log, so that many outcomes are on their way when the
-/// owner dies. Each writes its number when it runs.
+/// Steps that are shorter than a log write, so that many outcomes are in flight when the owner
+/// dies. Each writes its number when it runs.
 const SHORT: u32 = 400;
 /// Steps that may run at the moment of a kill, or whose exit the owner has not yet read.
 const RUNNING_MAX: usize = 8;
@@ -133,7 +133,7 @@ fn finished_short_steps_do_not_run_again() {
     check_short_steps(&["run", "--run-id", "r"], RUNNING_MAX, TestProject::until_nothing_runs);
 }
 
-/// The supervisor may still read the exits of the killed owner's steps when the next owner begins.
+/// The supervisor may still be reaping the killed owner's steps when the next owner starts.
 #[test]
 fn a_resume_right_after_a_kill_repeats_only_the_step_that_ran() {
     check_short_steps(&["run", "--run-id", "r", "-j", "1"], 1, |_| ());
@@ -309,7 +309,7 @@ fn check_cancelled(project: &TestProject) {
     assert_eq!(record["steps"]["after"]["message"], "upstream cancelled: hold");
 }
 
-/// The process of a step starts before the program can open a handle of it.
+/// A step's process starts before Dagmar can open a handle to it.
 #[test]
 fn a_lack_of_open_files_starts_no_step_twice() {
     let project = TestProject::with(

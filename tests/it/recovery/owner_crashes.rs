@@ -1,4 +1,4 @@
-//! Owners that die between the end of a run and the end of their work: the result is always shown.
+//! Owners that die while finalizing an ended run: the result is never lost.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,8 +18,7 @@ steps:
       echo two >> ran
       echo said by two
 ";
-/// Kills at each step of the end. The exact moment depends on the scheduler, so more kills test
-/// more.
+/// Kills per finalization step. The exact timing depends on the scheduler, so more kills test more.
 const KILLS: usize = 3;
 
 /// Asserts that the result of run `r` stays, that nothing runs again, and that leftovers go away.
@@ -27,7 +26,7 @@ const KILLS: usize = 3;
 fn check(project: &TestProject, what: &str) {
     let has_archive = project.path(".dagmar/runs/r/0").exists();
     let shown = project.record("r").unwrap_or_else(|| panic!("{what}: it is lost"));
-    // Before the archive exists, nobody was told the result.
+    // The result is not reported before the archive exists.
     let is_known = shown["status"] == "SUCCESS" || !has_archive;
     assert!(is_known, "{what}: {}", shown["status"]);
     let resumed = project.dagmar(&["resume", "r"]);
@@ -47,7 +46,7 @@ fn check(project: &TestProject, what: &str) {
     project.until_nothing_runs();
 }
 
-/// Builds every intermediate state of the end from a run that could not be archived at first.
+/// Builds every intermediate state of finalization from a run that could not be archived at first.
 #[test]
 fn an_interrupted_end_is_completed_from_every_step() {
     let project = TestProject::with(PIPELINE);
@@ -113,7 +112,7 @@ fn an_interrupted_end_is_completed_from_every_step() {
     }
 }
 
-/// A condition on the directory that becomes true at one step of the end.
+/// A condition on the directory that becomes true at one step of finalization.
 type Seen = fn(&TestProject) -> bool;
 const END: [(&str, Seen); 4] = [
     ("its archive is being written", |project| project.path(".dagmar/runs/r").exists()),
@@ -145,7 +144,7 @@ fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
     let project = TestProject::with(TWO_STEPS);
     let owner = project.begin("r");
     until("the second step runs", || project.path("ran").exists().then_some(()));
-    // A file that the run makes meanwhile fails a removal.
+    // The removal fails if the run creates a file concurrently.
     until("its directory is gone", || fs::remove_dir_all(project.path(".dagmar")).ok());
     project.write("go", "");
     let said = owner.end();

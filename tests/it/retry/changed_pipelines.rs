@@ -1,4 +1,4 @@
-//! Runs that are mended or taken along: what stays, what is noticed, and what must not travel.
+//! Runs that are fixed or exported: what is reused, what counts as a change, and what is excluded.
 
 use std::fs::File;
 use std::os::unix::fs::symlink;
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::support::project::{CommandOutput, TestProject};
 
-/// Types a command and expects its exit code.
+/// Runs a command and asserts its exit code.
 #[track_caller]
 fn typed(project: &TestProject, command: &str, code: i32) -> CommandOutput {
     let said = project.dagmar(&command.split_whitespace().collect::<Vec<_>>());

@@ -42,7 +42,7 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
     ] {
         assert!(told.out.contains(part), "no {part:?} in {}", told.out);
     }
-    // No step names this parameter, so it stands behind the cause.
+    // No step uses this parameter, so it is listed after the cause.
     let place = |text| told.out.find(text).expect("it is told");
     assert!(place("parameter region") < place("parameter about"), "{}", told.out);
 }

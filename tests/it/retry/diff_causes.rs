@@ -10,8 +10,8 @@ struct Planted {
     steps: &'static str,
     /// Files that are there for the first run.
     files: &'static [(&'static str, &'static str)],
-    /// The file that is written before the second run; for `pipeline.yaml` a part of it and
-    /// another in its place; a variable of the shell begins with `$`.
+    /// The change before the second run: a file to write, a replacement within `pipeline.yaml`, or
+    /// an environment variable if the name starts with `$`.
     change: (&'static str, &'static str, &'static str),
     cause: &'static str,
 }

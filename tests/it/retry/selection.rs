@@ -5,7 +5,7 @@ use rustix::process::Signal;
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject, until};
 
-/// Each step writes its name to `ran`, says it, and succeeds if a file of that name exists.
+/// Each step writes its name to `ran`, prints it, and succeeds if a file of that name exists.
 const CITIES: &str = "
 parameters:
   cities: [Oslo, Bergen, Bodo]
@@ -141,7 +141,7 @@ steps:
   tell: {needs: [each], command: 'echo \"tell $made\" >> $room/ran'}
 ";
 
-/// Retries an item of a run that goes on. Then the run ends as if nothing had failed.
+/// Retries an item of a live run. The run then ends as if nothing had failed.
 fn retry_beside(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
     let failed = || dagmar(&["show", "r/each[1].work"]).out.contains("✗ failed").then_some(());
     until("an item has failed", failed);

@@ -1,4 +1,4 @@
-//! `token revoke` hits the member that is meant, with all of its streams, and nobody else.
+//! `token revoke` affects exactly the intended member, including all of its streams.
 
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;

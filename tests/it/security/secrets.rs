@@ -1,4 +1,4 @@
-//! Secrets of steps, with the whole program: given to those that declare them, and never shown.
+//! Secrets end to end: passed to the steps that declare them, and never shown.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +7,7 @@ use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
 use crate::support::secrets::{KEY, check_given, search, wants};
 
-/// Values that must stand in no file and in no output.
+/// Values that must not appear in any file or output.
 const TOKEN: &str = "canary-7f3a9c/\u{e9}+x";
 
 const PIPELINE: &str = r#"
@@ -47,7 +47,7 @@ fn a_secret_reaches_its_step_and_nothing_else() {
     search(&project.path(".dagmar"), &forms);
 }
 
-/// Another file of the pipeline has another source, and the environment has a third value.
+/// A nested pipeline file has a different source, and the environment has a third value.
 #[test]
 fn a_section_that_a_step_writes_has_the_secrets_of_its_file() {
     let project = TestProject::with(
@@ -77,7 +77,7 @@ steps:
     search(&project.path(".dagmar"), &["canary"]);
 }
 
-/// Names stand in the run log as values do.
+/// Names appear in the run log, just as values do.
 #[test]
 fn a_secret_is_masked_in_names_and_in_what_shells_print() {
     let project = TestProject::with(

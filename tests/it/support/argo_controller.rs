@@ -1,5 +1,5 @@
-//! A small controller of workflows: it orders templates as Argo does, and really runs their
-//! commands, each pod in a directory of its own.
+//! A minimal Argo controller: it schedules templates as Argo does, and runs their commands, each
+//! pod in its own directory.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -10,7 +10,7 @@ use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 
 pub type Values = BTreeMap<String, String>;
 
-/// The end of a node, in Argo's words.
+/// The final phase of a node, in Argo's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Succeeded,
@@ -21,15 +21,15 @@ pub enum Phase {
     Omitted,
 }
 
-/// One workflow, and all that has run of it.
+/// One workflow and its execution history.
 pub struct Controller<'a> {
     project: &'a TestProject,
     workflow: Json,
     run: String,
     parameters: Values,
-    /// The last argument and the end of each pod, in order.
+    /// The last argument and the result of each pod, in order.
     pub pods: Vec<(String, CommandOutput)>,
-    /// Pods that are killed before they begin, by their last argument.
+    /// Pods that are killed before they start, identified by their last argument.
     pub unlucky: Vec<String>,
     /// The Secrets of Kubernetes, as `NAME/KEY`.
     pub secrets: Values,
@@ -52,7 +52,7 @@ impl<'a> Controller<'a> {
         Controller { project, workflow, run, parameters, pods, unlucky, secrets: Values::new() }
     }
 
-    /// Runs the workflow and its exit handler, and returns the end of the workflow.
+    /// Runs the workflow and its exit handler, and returns the workflow's phase.
     pub fn run(&mut self) -> Phase {
         let spec = self.workflow["spec"].clone();
         let (phase, _) = self.template(&text(&spec["entrypoint"]), &Values::new());
@@ -158,13 +158,13 @@ impl<'a> Controller<'a> {
         self.template(&text(&task["template"]), &inputs.collect())
     }
 
-    /// Runs the command of a container, with the program that its first container would bring.
+    /// Runs a container's command, with the binary that its init container would provide.
     fn pod(&mut self, template: &Json, inputs: &Values) -> (Phase, Values) {
         let brings = json!(["cp", "/usr/bin/dagmar", "/dagmar/dagmar"]);
         assert_eq!(template["initContainers"][0]["command"], brings);
         let (container, scope) = (&template["container"], self.scope(inputs));
         let words = list(&container["command"]).into_iter().chain(list(&container["args"]));
-        // Kubernetes makes one of two dollars.
+        // Kubernetes unescapes `$$` to `$`.
         let words = words.map(|word| filled(&text(&word), &scope).replace("$$", "$"));
         let words: Vec<String> = words.collect();
         assert_eq!(words[0], "/dagmar/dagmar");
@@ -239,7 +239,7 @@ fn filled(text: &str, scope: &Values) -> String {
     out + rest
 }
 
-/// The words of an expression, with brackets as words of their own.
+/// Tokenizes an expression; brackets are separate tokens.
 fn words(expression: &str) -> Vec<String> {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ");
     spaced.split_whitespace().map(str::to_owned).collect()

@@ -4,7 +4,7 @@ use serde_json::{Value as Json, json};
 
 use crate::support::project::CommandOutput;
 
-/// The last step sees files of both, and none that nobody put.
+/// The last step sees the artifacts of both earlier steps, and no file that was not stored.
 pub const PIPELINE: &str = "
 parameters: {cities: [oslo, bergen]}
 steps:

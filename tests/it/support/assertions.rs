@@ -10,7 +10,7 @@ pub fn succeeds(said: CommandOutput) {
     assert_eq!(said.code, Some(0), "{said:?}");
 }
 
-/// The sentence for people comes within five seconds.
+/// Asserts that a command reports this message and hint within five seconds.
 #[track_caller]
 pub fn told(ask: impl FnOnce() -> CommandOutput, sentence: &str, next: &str) {
     let asked = Instant::now();

@@ -15,7 +15,7 @@ steps:
   two: {needs: [one], command: 'echo two >> $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
 ";
 
-/// The processes run in one room: `c` is the coordinator's directory, `w` the worker's.
+/// The processes share one project: `c` is the coordinator's directory, `w` the worker's.
 pub struct Cluster {
     pub project: TestProject,
     pub coordinator: Option<RunningCommand>,
@@ -54,7 +54,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts the coordinator, after the first time on the same port.
+    /// Starts the coordinator; a restart uses the same port.
     pub fn start_coordinator(&mut self) {
         let arguments = ["coordinator", "--data", "c", "--listen", &self.address];
         let mut command = self.project.command(&arguments);
@@ -79,7 +79,7 @@ impl Cluster {
 
     /// Starts another worker.
     pub fn worker(&self, arguments: &[&str]) -> RunningCommand {
-        // Steps write into the room.
+        // Steps write to the project directory.
         let user = rustix::process::geteuid().as_raw().to_string();
         let user: &[&str] = match arguments.contains(&"--task-user") {
             true => &[],

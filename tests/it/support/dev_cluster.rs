@@ -10,7 +10,7 @@ use super::project::{CommandOutput, RunningCommand, TestProject, signal, until};
 /// The files that installers copy to each host.
 pub const KEYS: [&str; 3] = ["authority.pem", "authority.key", "token"];
 
-/// A cluster in the directory `d`, started with `dagmar dev`. Dropped, it stops.
+/// A cluster in the directory `d`, started with `dagmar dev` and stopped on drop.
 pub struct Three {
     pub project: TestProject,
 }
@@ -46,7 +46,7 @@ impl Three {
         [arguments, &["--on", on, "--token-file", "d/coordinator-1/token"]].concat()
     }
 
-    /// Types a command that knows one address only.
+    /// Runs a command that is given only one coordinator address.
     pub fn dagmar(&self, arguments: &[&str], on: &str) -> CommandOutput {
         self.project.dagmar(&Three::arguments(arguments, on))
     }
@@ -61,7 +61,7 @@ impl Three {
         self.wipe(name);
     }
 
-    /// Wipes the disk of a coordinator when it has ended. What its host is set up with stays.
+    /// Wipes a coordinator's disk once it has exited. The provisioned keys stay.
     pub fn wipe(&self, name: &str) {
         let (address, _) = self.coordinator(name);
         until("it is gone", || std::net::TcpStream::connect(&address).is_err().then_some(()));
@@ -77,7 +77,7 @@ impl Three {
         }
     }
 
-    /// Makes the directory of another coordinator, with the authority of the others.
+    /// Creates the directory of another coordinator, with the cluster's certificate authority.
     pub fn set_up(&self, home: &str) {
         fs::create_dir_all(self.project.path(home)).expect("there is room");
         for name in &KEYS[..2] {
@@ -86,7 +86,7 @@ impl Three {
         }
     }
 
-    /// Waits until all coordinators have a vote and can be reached.
+    /// Waits until all coordinators are reachable voters.
     pub fn until_whole(&self, on: &str) {
         until("three coordinators have a vote", || {
             let said = self.dagmar(&["cluster", "members", "-o", "json"], on);

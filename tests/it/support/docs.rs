@@ -18,14 +18,14 @@ pub struct Block {
     pub text: String,
 }
 
-/// A signal ends a command that has to be killed after this time.
+/// Seconds after which a command that does not exit on its own is signalled.
 pub const KILLED_AFTER: &str = "2";
 
 pub fn read(page: &str) -> String {
     fs::read_to_string(repository::path(page)).expect("the page is there")
 }
 
-/// The files that lie directly in a folder of the repository.
+/// The files directly in a directory of the repository.
 pub fn files(folder: &str) -> Vec<String> {
     let entries = fs::read_dir(repository::path(folder)).expect("the folder is there").flatten();
     let files = entries.filter(|entry| entry.path().is_file());
@@ -62,7 +62,7 @@ pub fn blocks(text: &str) -> Vec<Block> {
     blocks
 }
 
-/// Types each line behind a `$`, and compares what follows with what the page says.
+/// Runs each line that starts with `$`, and compares its output with the lines that follow.
 pub fn talk(project: &TestProject, text: &str) {
     // Each command has a shell of its own, which gets the variables of earlier ones.
     let mut variables = String::new();
@@ -109,8 +109,8 @@ pub fn shell(project: &TestProject, script: &str) -> CommandOutput {
     RunningCommand::start(command).end()
 }
 
-/// Whether the expected lines come in their order, with others between them. Returns the first one
-/// that does not.
+/// Checks that the expected lines appear in order, possibly with others between them. The error is
+/// the first missing line.
 pub fn follows(said: &str, expected: &str) -> Result<(), String> {
     let mut lines = said.lines().map(plain);
     for line in expected.lines().filter(|line| !line.trim().is_empty() && *line != "…") {
@@ -122,14 +122,14 @@ pub fn follows(said: &str, expected: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the line is the wanted one, in which `…` stands for any text.
+/// Whether a line matches `wanted`, in which `…` matches any text.
 pub fn fits(line: &str, wanted: &str) -> bool {
     let Some((first, later)) = wanted.split_once('…') else { return line == wanted };
     let Some(rest) = line.strip_prefix(first) else { return false };
     (0..=rest.len()).filter_map(|at| rest.get(at..)).any(|rest| fits(rest, later))
 }
 
-/// A line without what differs from run to run: names that were made up, times and hashes.
+/// Strips what differs from run to run: generated names, times and hashes.
 pub fn plain(line: &str) -> String {
     line.split_whitespace().map(word).collect::<Vec<_>>().join(" ")
 }
@@ -162,7 +162,7 @@ pub fn word(word: &str) -> String {
     }
 }
 
-/// Plays two at a time, and goes on after a failure.
+/// Runs two at a time, and continues after a failure.
 pub fn play_all<T: Sync + RefUnwindSafe>(all: &[T], one: fn(&T)) {
     let next = AtomicUsize::new(0);
     let play = || {

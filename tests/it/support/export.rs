@@ -4,7 +4,7 @@ use serde_json::Value as Json;
 
 use crate::support::project::{CommandOutput, TestProject};
 
-/// A room with a pipeline, and a configuration for Argo whose store is a directory.
+/// A project with a pipeline, and an Argo configuration whose store is a directory.
 pub fn project(pipeline: &str) -> TestProject {
     let project = TestProject::with(pipeline);
     std::fs::create_dir(project.path(".store")).expect("the room can be written");
@@ -22,7 +22,7 @@ pub fn export(project: &TestProject) {
     assert_eq!(said.code, Some(0), "{}", said.err);
 }
 
-/// A run log without names, times and places, which differ from run to run.
+/// A run log without the names, times and locations that differ from run to run.
 pub fn run_log(mut record: Json) -> Json {
     const CHANGING: [&str; 12] = [
         "run_id",
@@ -84,7 +84,7 @@ pub fn differences(there: &str, here: &str) -> String {
     only('-', here, there) + &only('+', there, here)
 }
 
-/// Each kind of step that holds others.
+/// Every kind of composite step.
 pub const COMPOSITES: &str = "
 parameters: {cities: [oslo, rome, lima], size: small}
 steps:

@@ -1,4 +1,4 @@
-//! A directory with pipelines in which the real program runs, as in a person's terminal.
+//! A temporary project in which the real binary runs, as it would in a user's terminal.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::Value as Json;
 use tempfile::TempDir;
 
-/// Every wait is over long before; after this time the test fails.
+/// The timeout of every wait; far longer than any should take.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
@@ -38,7 +38,7 @@ pub struct CommandOutput {
     pub err: String,
 }
 
-/// A running process of the program.
+/// A running `dagmar` process.
 pub struct RunningCommand {
     child: Child,
     out: Option<JoinHandle<String>>,
@@ -75,7 +75,7 @@ impl TestProject {
         project
     }
 
-    /// The way to a file from another room.
+    /// The path of a file as seen from another test project.
     pub fn beside(&self, name: &str) -> String {
         let project = self.dir.file_name().expect("it has a name").to_string_lossy();
         format!("../{project}/{name}")
@@ -178,8 +178,7 @@ impl TestProject {
 
 impl Drop for TestProject {
     fn drop(&mut self) {
-        // Processes are left only after a failed test. They are killed by their ids until none is
-        // left.
+        // Processes remain only after a failed test. Kill them by id until none is left.
         let begun = Instant::now();
         while begun.elapsed() < PATIENCE {
             let left = self.processes();
@@ -220,14 +219,14 @@ impl RunningCommand {
     }
 }
 
-/// Signals a process by its id. A process that is gone counts as done.
+/// Signals a process by its id. A process that has already exited is ignored.
 pub fn signal(pid: u32, what: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         let _ = rustix::process::kill_process(pid, what);
     }
 }
 
-/// Repeats `look` until it returns something.
+/// Polls `look` until it returns a value.
 #[track_caller]
 pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
@@ -253,7 +252,7 @@ fn reader(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
     })
 }
 
-/// Types a text into the shell that a command starts.
+/// Runs a command that starts a shell, with `text` as its input.
 pub fn typed(mut command: Command, text: &str) -> CommandOutput {
     let mut child =
         command.env("SHELL", "/bin/sh").stdin(Stdio::piped()).spawn().expect("it starts");

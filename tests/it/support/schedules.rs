@@ -11,7 +11,7 @@ parameters: {city: {type: text}}
 steps: {tell: {command: 'echo $city >> told; helper >> told'}}
 ";
 
-/// A room whose programs come before those of the machine.
+/// A project whose programs come first in PATH.
 pub fn project(pipeline: &str, programs: &[(&str, &str)]) -> TestProject {
     let project = TestProject::with(pipeline);
     fs::create_dir(project.path("bin")).expect("the room can be written");
@@ -24,7 +24,7 @@ pub fn project(pipeline: &str, programs: &[(&str, &str)]) -> TestProject {
     project
 }
 
-/// Runs a command of a user whose home is the room.
+/// Runs a command with the project as the home directory.
 pub fn dagmar(project: &TestProject, arguments: &[&str]) -> CommandOutput {
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = project.command(arguments);

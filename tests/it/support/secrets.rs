@@ -23,7 +23,7 @@ pub fn search(folder: &Path, forms: &[&str]) {
     }
 }
 
-/// A step that succeeds if its secret is `a canary`. The text itself must not stand in the file.
+/// A step that succeeds if its secret is `a canary`. That text must not appear in the file.
 pub fn wants(source: &str, secret: &str) -> String {
     let command = format!("[ \"${secret}\" = \"a $(printf can)ary\" ] && echo \"got ${secret}\"");
     format!("secrets: {source}\nsteps:\n  a: {{secrets: [{secret}], command: '{command}'}}\n")

@@ -12,7 +12,7 @@ steps:
   last: {needs: [each], command: 'exit 3', retry: 2}
 ";
 
-/// The questions of docs/configuration.md and their answers, each row with `|` between its values.
+/// The queries in docs/configuration.md and their results, with `|` between the values of a row.
 pub const ANSWERS: [(&str, &str); 6] = [
     ("SELECT run, pipeline, status, ended >= began FROM runs", "r|pipeline.yaml|FAIL|1"),
     ("SELECT step, attempts FROM steps WHERE status = 'FAIL'", "last|2"),

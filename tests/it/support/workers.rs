@@ -13,7 +13,7 @@ pub fn without_workers(pipeline: &str) -> Cluster {
     cluster
 }
 
-/// A worker as `worker ls` has it; null if it is not listed.
+/// A worker's entry in `worker ls`; null if it is not listed.
 pub fn listed(cluster: &Cluster, name: &str) -> Json {
     let all = serde_json::from_str(&cluster.dagmar(&["worker", "ls", "-o", "json"]).out);
     let all: Vec<Json> = all.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The token of `dagmar ui`: who can see it, and what it is good for.
+//! The token of `dagmar ui`: who can see it, and what it authorizes.
 
 use crate::cluster::stalled_clients::post;
 use crate::support::cluster::{Cluster, IDLE};

@@ -1,4 +1,4 @@
-//! Steps on a cluster of unlike workers: gpus, labels, and what nobody has.
+//! Placement on heterogeneous workers: GPUs, labels, and requirements that no worker meets.
 
 use serde_json::Value as Json;
 
@@ -123,7 +123,7 @@ fn a_step_runs_where_its_secrets_are() {
     assert!(show.out.contains("second"), "{show:?}");
 }
 
-/// The workers as `worker ls` has them, by name.
+/// The entries of `worker ls`, sorted by name.
 fn workers(cluster: &Cluster) -> Vec<Json> {
     let listed = cluster.dagmar(&["worker", "ls", "-o", "json"]);
     assert_eq!(listed.code, Some(0), "{listed:?}");

@@ -5,8 +5,8 @@ use rustix::process::Signal;
 use crate::support::cluster::Cluster;
 use crate::support::project::{TestProject, until};
 
-/// The first step leaves a mark in the directory `project` whenever it begins, and waits there for a
-/// file `go`.
+/// The first step leaves a marker in the directory `project` whenever it starts, and waits there
+/// for a file `go`.
 const LONG: &str = r#"
 steps:
   long:

@@ -40,7 +40,7 @@ pub fn program(project: &TestProject, name: &str, text: &str) {
     fs::set_permissions(project.path(name), Permissions::from_mode(0o755)).expect("it is ours");
 }
 
-/// Starts a scaler that finds the programs of the room.
+/// Starts an autoscaler with the project's programs in its PATH.
 fn scale(cluster: &Cluster, more: &[&str]) -> RunningCommand {
     let mut command =
         cluster.project.command(&[&["worker", "scale", "--on", &cluster.address], more].concat());
@@ -118,7 +118,7 @@ fn a_refused_job_stops_no_other_and_a_useless_worker_gets_no_second() {
     });
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
     names_of_secrets_reach_the_jobs(&cluster);
-    // The program of the worker notes its process, so that the test can end it.
+    // The worker's wrapper records its process id, so that the test can kill it.
     let dagmar = cluster.project.command(&[]).get_program().to_string_lossy().into_owned();
     program(
         &cluster.project,

@@ -1,4 +1,4 @@
-//! A headless Chromium that tests look at pages with, driven over the WebDriver protocol.
+//! A headless Chromium for UI tests, driven over the WebDriver protocol.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -11,10 +11,10 @@ use crate::support::project::until;
 use crate::tools::servers::Server;
 use crate::tools::{require_program, require_variable};
 
-/// The name under which WebDriver hands out elements.
+/// The key of element references in WebDriver responses.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
-/// A browser that answers later hangs.
+/// A browser that takes longer to respond is considered hung.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 
 /// One window of a browser.
@@ -60,7 +60,7 @@ impl Browser {
         self.tell("/url", &json!({ "url": address }));
     }
 
-    /// Goes on in a new tab.
+    /// Switches to a new tab.
     pub fn open_tab(&self) {
         let tab = self.tell("/window/new", &json!({ "type": "tab" }));
         self.tell("/window", &json!({ "handle": tab["handle"] }));
@@ -89,12 +89,12 @@ impl Browser {
         until(text, || {
             let element = self.tell("/element", &find)[ELEMENT].as_str()?.to_owned();
             let clicked = self.tell(&format!("/element/{element}/click"), &json!({}));
-            // The page may have drawn the element again.
+            // The page may have re-rendered the element.
             clicked["error"].is_null().then_some(())
         });
     }
 
-    /// Types a text into the field with this label, in place of what stands there.
+    /// Replaces the text in the field with this label.
     pub fn fill(&self, label: &str, text: &str) {
         let script = "const [label, text] = arguments;
             const field = document.querySelector(`[aria-label='${label}']`);
@@ -103,7 +103,7 @@ impl Browser {
         self.tell("/execute/sync", &json!({ "script": script, "args": [label, text] }));
     }
 
-    /// Fails if axe finds a fault that keeps people from using the page as it stands now.
+    /// Fails if axe finds an accessibility violation in the current page.
     pub fn check_access(&self) {
         let axe =
             require_variable("DAGMAR_AXE", "the path of axe.min.js from the npm package axe-core");
@@ -118,7 +118,7 @@ impl Browser {
         assert_eq!(found, json!([]));
     }
 
-    /// Messages of the browser about errors, such as scripts that it refuses.
+    /// The browser's console errors, such as blocked scripts.
     pub fn errors(&self) -> Vec<String> {
         let log = self.tell("/se/log", &json!({ "type": "browser" }));
         let entries = log.as_array().cloned().unwrap_or_default();

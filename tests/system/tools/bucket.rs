@@ -19,17 +19,17 @@ const SILENCE: Duration = Duration::from_secs(12);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     Busy,
-    /// The answer ends in the middle.
+    /// The response is truncated.
     Cut,
     Silent,
     /// The object is not visible yet.
     Missing,
     Denied,
-    /// The credentials were right once.
+    /// The credentials have expired.
     Expired,
 }
 
-/// The answer of Amazon's servers to credentials that have expired.
+/// The response of S3 to expired credentials.
 const EXPIRED: &str = "<Error><Code>ExpiredToken</Code><Message>The provided token has expired.\
                        </Message></Error>";
 
@@ -38,7 +38,7 @@ const EXPIRED: &str = "<Error><Code>ExpiredToken</Code><Message>The provided tok
 pub struct Proxy {
     /// The faults of the next requests.
     pub faults: Mutex<VecDeque<Fault>>,
-    /// Until this is false again, the credentials of all hosts have expired.
+    /// While this is true, all credentials are treated as expired.
     pub has_expired: AtomicBool,
     /// The requests that pass before the server gets only half of one blob; 0: all pass.
     pub halves_after: AtomicU32,
@@ -58,7 +58,7 @@ impl Proxy {
         self.faults.lock().expect("no test broke it").pop_front()
     }
 
-    /// Cuts a blob on its way to the server if the time has come, and returns the head that fits.
+    /// Truncates a blob on its way to the server when it is due, and returns the matching headers.
     fn halve(&self, head: String, body: &mut Vec<u8>) -> String {
         let passed = self.passed.load(Ordering::Relaxed);
         let take = |after| (1..=passed).contains(&after).then_some(0);
@@ -113,7 +113,7 @@ impl Bucket {
         variables.map(|(name, value)| (name.to_owned(), value))
     }
 
-    /// Begins an upload, and does work while a new blob that begins with `held` is on its way.
+    /// Starts an upload, and calls `work` while a new blob that starts with `held` is in flight.
     pub fn holding<A, B>(&self, begin: impl Fn() -> A, work: impl Fn() -> B) -> (A, B) {
         let _closed = self.proxy.gate.lock().expect("no test broke it");
         let held = || self.proxy.held.lock().expect("no test broke it").len();

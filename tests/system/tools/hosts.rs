@@ -1,4 +1,4 @@
-//! Two machines for tests: network namespaces with a cable between them. Needs root and iproute2.
+//! Two test machines: network namespaces joined by a veth pair. Needs root and iproute2.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,7 +11,7 @@ pub const FIRST: &str = "10.77.0.1";
 
 const SECOND: &str = "10.77.0.2";
 
-/// The machines. Their files are shared; each has a home of its own in the room.
+/// The machines. They share a file system; each has its own home directory in the project.
 pub struct Hosts {
     names: [String; 2],
 }
@@ -37,7 +37,7 @@ impl Hosts {
         hosts
     }
 
-    /// Starts a line of shell on the first or the second machine. `dagmar` in it is the program.
+    /// Starts a shell command on the first or the second machine, with `dagmar` available.
     pub fn start(&self, project: &TestProject, host: usize, line: &str) -> RunningCommand {
         let home = project.path(&format!("home-{host}"));
         std::fs::create_dir_all(&home).expect("the room can be written");

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use crate::tools::require;
 
-/// A small disk on a directory, for as long as this lives.
+/// A small file system that is mounted on a directory until this value is dropped.
 pub struct SmallDisk(std::path::PathBuf);
 
 impl SmallDisk {

@@ -1,4 +1,4 @@
-//! The files of a program under `strace`: which data and which names a power failure would lose.
+//! Uses `strace` to find which data and directory entries a power failure would lose.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -56,8 +56,8 @@ pub fn traced(command: &Command, file: &Path) -> Command {
     traced
 }
 
-/// The calls in a file of `strace`. A call that another thread interrupts stands on two lines: a
-/// sync counts from its second one, and everything else from its first.
+/// Parses `strace` output. A call that another thread interrupts spans two lines: a sync takes
+/// effect at the second, and everything else at the first.
 pub fn calls(text: &str) -> Vec<Call> {
     let mut syncing = Vec::new();
     let mut calls = Vec::new();
@@ -101,8 +101,8 @@ fn parsed(call: &str) -> Option<Call> {
     })
 }
 
-/// A disk that could lose power. The data of a file and its name are synced separately: the name
-/// stands in the directory.
+/// A model of a disk that could lose power. A file's data and its directory entry are synced
+/// separately.
 #[derive(Debug, Default)]
 pub struct Disk {
     data: BTreeSet<String>,
@@ -145,7 +145,7 @@ impl Disk {
         }
     }
 
-    /// Files and directories from `path` on that a power failure would damage or take away.
+    /// Files and directories at or below `path` that a power failure would damage or lose.
     pub fn unsynced(&self, path: &str) -> Vec<&str> {
         let all = self.data.union(&self.names).filter(|one| below(one, path).is_some());
         all.map(String::as_str).collect()

@@ -1,4 +1,4 @@
-//! The rule that each block of code on a page for users has its test.
+//! Checks that every code block in the user documentation has a test.
 
 use crate::docs::files::is_compiled;
 use crate::support::docs::{Block, block, blocks, pages, read};
@@ -6,7 +6,7 @@ use crate::support::repository;
 
 use super::scenes::SCENES;
 
-/// Files that take all blocks of a language from a page, or that write the page.
+/// Files that test all blocks of one language on a page, or that generate the page.
 const WHOLE_PAGES: [(&str, &str, &str); 6] = [
     ("docs/argo-tutorial.md", "console", "tests/system/argo.rs"),
     ("docs/argo-tutorial.md", "python", "tests/system/argo.rs"),
@@ -16,7 +16,7 @@ const WHOLE_PAGES: [(&str, &str, &str); 6] = [
     ("docs/sdk.md", "python", "sdk/python/tests/test_docs.py"),
 ];
 
-/// Blocks that cannot run here as they are meant, and the words in which the page says why.
+/// Blocks that cannot run here as intended, each with the text in which the page explains why.
 const NOT_RUN: [(&str, &str, &[usize], &str); 5] = [
     ("README.md", "Dagmar", &[4], "No test types this line, which would build everything again"),
     ("docs/argo-tutorial.md", "2. Kubernetes with Argo and a bucket", &[1, 2], NO_KIND),
@@ -26,7 +26,7 @@ const NOT_RUN: [(&str, &str, &[usize], &str); 5] = [
 ];
 const NO_KIND: &str = "no test types the second step or opens the tunnel";
 
-/// The language of drawings, which are no code.
+/// The language tag of diagrams, which are not code.
 const DRAWING: &str = "text";
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::Scene;
 
-/// A pipeline for the sections that take one for granted.
+/// A pipeline for the sections that assume one.
 pub const STEPS: &str = "
 cat > pipeline.yaml <<'END'
 parameters: {items: [1, 2]}

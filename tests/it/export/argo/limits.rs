@@ -1,4 +1,4 @@
-//! Limits of exported runs: their time, and secrets that cannot travel.
+//! Limits of exported runs: timeouts, and secrets that cannot be uploaded.
 
 use crate::support::argo_controller::{Controller, Phase};
 use crate::support::export::{export, project};

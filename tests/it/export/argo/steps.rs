@@ -4,7 +4,8 @@ use crate::integrations::plugins;
 use crate::support::export::{export, project};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 
-/// Executes a step of the run `r` of the exported workflow, or without words, ends the run.
+/// Executes a step of the run `r` of the exported workflow, or finalizes the run if `words` is
+/// empty.
 fn execute(project: &TestProject, words: &[&str]) -> CommandOutput {
     let workflow = project.read("workflow.yaml");
     let is_hash = |word: &&str| word.len() == 64;
