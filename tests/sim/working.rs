@@ -34,7 +34,7 @@ pub struct Worker {
     pub is_gone: bool,
     /// A number that differs between two hosts with one name.
     salt: u64,
-    /// The current sequence of incarnations whose records are complete.
+    /// Identifies the current series of incarnations whose records are complete.
     row: u64,
     inputs: Vec<AgentInput>,
     /// The disk is full until this time.

@@ -364,7 +364,8 @@ fn pipeline_source(session: &Session, arguments: &RunArguments) -> Result<Pipeli
         return from_program(session, name, arguments);
     }
     let single = match &*arguments.command {
-        // A notebook exists as a file, and any other name can be a pipeline file.
+        // An existing file other than a notebook is a pipeline, even if its name looks like a
+        // function.
         [] => file
             .filter(|file| source::is_notebook(file) || !session.project.root().join(file).exists())
             .and_then(source::function),

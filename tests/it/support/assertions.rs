@@ -10,7 +10,7 @@ pub fn succeeds(said: CommandOutput) {
     assert_eq!(said.code, Some(0), "{said:?}");
 }
 
-/// Asserts that a command reports this message and hint within five seconds.
+/// Asserts that a command fails within five seconds, with this message and hint.
 #[track_caller]
 pub fn told(ask: impl FnOnce() -> CommandOutput, sentence: &str, next: &str) {
     let asked = Instant::now();

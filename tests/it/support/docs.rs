@@ -18,7 +18,7 @@ pub struct Block {
     pub text: String,
 }
 
-/// Seconds after which a command that does not exit on its own is signalled.
+/// Seconds after which a command that the page shows as killed gets SIGKILL.
 pub const KILLED_AFTER: &str = "2";
 
 pub fn read(page: &str) -> String {
