@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_graph_is_told_from_a_file_of_another_kind() {
+    fn a_damaged_graph_is_distinguished_from_other_file_types() {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let read_back = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_problem_and_no_failed_run_ends_in_success() {
+    fn errors_and_failed_runs_never_exit_with_success() {
         for code in Code::ALL {
             assert_ne!(Exit::of_problem(&Error::new(code, "x")), Exit::Success);
         }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn every_code_stands_in_the_help() {
+    fn every_exit_code_is_listed_in_the_help() {
         for exit in Exit::ALL {
             assert!(TEXT.contains(&format!("{:>5}  ", exit as u8)), "{exit:?}");
         }

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_closed_pipe_is_no_failure_and_other_faults_are() {
+    fn a_closed_pipe_is_not_a_failure_but_other_io_errors_are() {
         let exit = |error: io::Error| Failure::from(error).tell(&Screen::plain(), false);
         assert_eq!(exit(io::ErrorKind::BrokenPipe.into()), Exit::Success);
         assert_eq!(exit(io::ErrorKind::StorageFull.into()), Exit::Failed);

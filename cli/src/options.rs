@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_lengths_or_days() {
+    fn times_parse_as_durations_or_dates() {
         let hours = |text: &str| {
             let then = since(text).unwrap().0;
             (jiff::Timestamp::now().as_microsecond() - then) / 3_600_000_000

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn outside_of_git_everything_visible_travels() {
+    fn snapshot_outside_git_includes_all_visible_files() {
         let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         write(root, &["a.sh", "data/b", "data/.c", ".hidden", ".dagmar/live/x", "venv/bin/d"]);
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn git_says_what_travels() {
+    fn snapshot_follows_git_ignore_rules() {
         let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         let repository = Repository::init(root).unwrap();

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_directory_has_an_answer() {
+    fn every_kind_of_directory_has_an_identity() {
         let scratch = TempDir::new().unwrap();
         let dir = scratch.path();
         let nothing = identity(dir, NOON);
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn no_remote_tells_a_secret() {
+    fn remote_urls_do_not_leak_credentials() {
         let check = |url, clean: &str| assert_eq!(without_secrets(url), clean);
         check("https://anna:token@example.org/a.git", "https://example.org/a.git");
         check("https://example.org/a@b.git", "https://example.org/a@b.git");
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn identities_are_remembered_over_lives() {
+    fn identities_persist_across_restarts() {
         let scratch = TempDir::new().unwrap();
         assert_eq!(remembered(scratch.path()), Ok(Vec::new()));
         let first = dagmar_fixtures::code();

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_state_directory_lies_beside_the_pipelines() {
+    fn a_custom_state_directory_is_in_the_project_root() {
         for good in [".dagmar", ".dagmar-anna"] {
             assert_eq!(check_name(good.into()), Ok(good.into()));
         }

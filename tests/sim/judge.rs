@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "is started twice")]
-    fn a_trial_that_may_run_once_and_runs_again() {
+    fn an_at_most_once_trial_that_runs_twice() {
         let (mut judge, attempt) = (Judge::default(), (RunNo(1), Arc::from("a"), 1));
         judge.ran_once(attempt.clone(), Fence(1));
         judge.ran_once(attempt, Fence(2));

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_is_judged_run_by_run() {
+    fn a_history_is_checked_run_by_run() {
         let named = RunId::new;
         let mut history = History::default();
         let lost = history.submits(&named("brave-otter"));

@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a hello is answered while its worker's state may change")]
-    fn a_hello_that_is_answered_over_what_is_written() {
+    fn a_hello_that_is_answered_before_written_entries_are_applied() {
         let mut manners = greeted();
         manners.rounds = (1, 1);
         let lost = Command::WorkerSuspended { worker: WORKER, session: Session(1) };
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "of a worker that is not ready goes on")]
-    fn a_stream_that_goes_on() {
+    fn a_stream_that_stays_open() {
         let mut manners = greeted();
         manners.rounds = (1, 1);
         answers(&mut manners);

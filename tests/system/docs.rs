@@ -11,7 +11,7 @@ use crate::tools::require;
 const CANNOT: i32 = 77;
 
 #[test]
-fn pages_say_what_happens_between_machines() {
+fn documented_multi_machine_transcripts_match_the_output() {
     play_all(&files("tests/docs/plays"), |file| play(file));
 }
 

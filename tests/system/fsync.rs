@@ -116,7 +116,7 @@ const REPLACEABLE: [&str; 6] =
     ["c/address", "w/python", "w/workspaces", "w/records", "w/running", "w/blobs"];
 
 #[test]
-fn files_of_daemons_are_synced_before_they_get_their_names() {
+fn daemon_files_are_synced_before_they_are_renamed() {
     let project = TestProject::with("steps:\n  one: {command: echo 1 > a, catalog: {put: [a]}}\n");
     let start = |arguments: &[&str], calls: &str| {
         crate::support::project::RunningCommand::start(traced(

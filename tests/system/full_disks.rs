@@ -11,7 +11,7 @@ use crate::tools::small_disk::SmallDisk;
 
 /// The supervisor has seen more output than the disk holds.
 #[test]
-fn output_that_a_full_disk_has_lost_is_told_and_hides_nothing_else() {
+fn output_lost_to_a_full_disk_is_reported_and_hides_nothing_else() {
     let project = TestProject::with(
         "
 steps:
@@ -68,7 +68,7 @@ fn fill(directory: &Path) {
 }
 
 #[test]
-fn a_coordinator_whose_disk_is_full_says_so_and_goes_on_later() {
+fn a_coordinator_reports_a_full_disk_and_continues_later() {
     let project = TestProject::with(LONG_OUTPUTS);
     let disk = SmallDisk::on(project.path("c"), 64);
     let mut cluster = Cluster::within(project);
@@ -90,7 +90,7 @@ fn a_coordinator_whose_disk_is_full_says_so_and_goes_on_later() {
 }
 
 #[test]
-fn a_worker_whose_disk_is_full_says_so_and_goes_on_later() {
+fn a_worker_reports_a_full_disk_and_continues_later() {
     let project = TestProject::with(ECHO);
     let disk = SmallDisk::on(project.path("w"), 64);
     let cluster = Cluster::within(project);

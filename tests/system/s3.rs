@@ -10,7 +10,7 @@ use crate::support::project::{RunningCommand, TestProject, until};
 use crate::tools::bucket::{Bucket, Fault};
 
 #[test]
-fn files_of_steps_lie_in_a_bucket_whose_faults_are_survived() {
+fn artifacts_in_a_bucket_survive_its_faults() {
     let bucket = Bucket::open();
     let cluster = Cluster::with_settings(TestProject::with(PIPELINE), bucket.settings());
     until("the coordinator serves", || (cluster.dagmar(&["ls"]).code == Some(0)).then_some(()));
@@ -23,7 +23,7 @@ fn files_of_steps_lie_in_a_bucket_whose_faults_are_survived() {
 }
 
 #[test]
-fn many_small_files_take_one_request_each_and_half_a_file_is_noticed() {
+fn small_files_take_one_request_each_and_truncation_is_detected() {
     let bucket = Bucket::open();
     let project = TestProject::with(
         "steps: {a: {command: 'seq 1000 1399 | split -l 1 - part', catalog: {put: ['part*']}}}",
@@ -78,7 +78,7 @@ fn the_work_of_a_step_outlives_credentials_that_expire() {
 }
 
 #[test]
-fn a_store_that_stops_answering_is_named_at_a_submission() {
+fn an_unresponsive_store_is_reported_at_submission() {
     let bucket = Bucket::open();
     let cluster = Cluster::with_settings(TestProject::with(HANDS_ON), bucket.settings());
     until("the coordinator serves", || (cluster.dagmar(&["ls"]).code == Some(0)).then_some(()));
@@ -91,7 +91,7 @@ fn a_store_that_stops_answering_is_named_at_a_submission() {
 }
 
 #[test]
-fn a_store_that_denies_is_named_at_the_start() {
+fn a_store_that_denies_access_is_reported_at_startup() {
     let bucket = Bucket::open();
     bucket.will(&[Fault::Denied; 4]);
     let (project, settings) = (TestProject::new(), bucket.settings());

@@ -13,7 +13,7 @@ steps:
 ";
 
 #[test]
-fn a_removal_takes_nothing_from_uploads_that_go_on() {
+fn a_removal_deletes_nothing_from_uploads_in_progress() {
     let bucket = Bucket::open();
     let cluster = Cluster::with_settings(TestProject::with(PIPELINE), bucket.settings());
     let (project, on, away) = (&cluster.project, &*cluster.address, TestProject::new());

@@ -12,7 +12,7 @@ const PROGRAM: &str = "/usr/bin/dagmar";
 
 /// `systemd-analyze` exits with 0 on unknown keys, so any line that it prints is an error.
 #[test]
-fn unit_files_have_no_fault() {
+fn unit_files_are_valid() {
     require_program("systemd-analyze", "systemd");
     let project = TestProject::new();
     let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd");

@@ -65,7 +65,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_worker_and_a_person_on_another_machine_join_with_one_line_each() {
+fn a_remote_worker_and_user_join_with_one_command_each() {
     let cluster = Cluster::start();
     let _worker = cluster.start_worker();
     let line = cluster.invitation("submitter");
@@ -115,7 +115,7 @@ fn redate(cluster: &Cluster, then: impl Fn(WallTime) -> WallTime) -> PathBuf {
 }
 
 #[test]
-fn a_certificate_is_renewed_in_time_and_else_refused_in_words() {
+fn a_certificate_is_renewed_in_time_or_refused_with_a_message() {
     const DAY: i64 = 24 * 3_600 * 1_000_000;
     let cluster = Cluster::start();
     assert_eq!(cluster.there(&cluster.invitation("viewer")).code, Some(0));
@@ -181,7 +181,7 @@ fn a_removed_worker_comes_back_with_a_new_token() {
 }
 
 #[test]
-fn a_wrong_address_and_a_foreign_token_are_told_in_words() {
+fn a_wrong_address_and_a_foreign_token_get_clear_errors() {
     let cluster = Cluster::start();
     let line = cluster.invitation("viewer");
     let nobody = line.replace(FIRST, "10.77.0.99");
@@ -197,7 +197,7 @@ fn a_wrong_address_and_a_foreign_token_are_told_in_words() {
 }
 
 #[test]
-fn a_flood_of_half_requests_leaves_room_for_others() {
+fn a_flood_of_partial_requests_does_not_starve_others() {
     let cluster = Cluster::start();
     let flood = "python3 -c \"
 import socket, time

@@ -30,7 +30,7 @@ steps:
 ";
 
 #[test]
-fn a_run_of_this_directory_is_followed_on_the_page() {
+fn a_local_run_is_followed_in_the_web_ui() {
     let browser = Browser::open();
     let project = TestProject::with(TALKER);
     let run = project.begin("one");
@@ -71,7 +71,7 @@ fn a_run_of_this_directory_is_followed_on_the_page() {
 }
 
 #[test]
-fn a_coordinator_serves_the_page_and_asks_for_a_token() {
+fn a_coordinator_serves_the_web_ui_and_asks_for_a_token() {
     let browser = Browser::open();
     let mut cluster = Cluster::with(WAITS);
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
@@ -93,7 +93,7 @@ fn a_coordinator_serves_the_page_and_asks_for_a_token() {
 }
 
 #[test]
-fn the_page_of_a_cluster_needs_no_token_with_dagmar_ui() {
+fn the_web_ui_of_a_cluster_needs_no_token_with_dagmar_ui() {
     let browser = Browser::open();
     let mut cluster = Cluster::with(WAITS);
     let project = format!("room={}", cluster.project.path("").display());
@@ -114,7 +114,7 @@ fn the_page_of_a_cluster_needs_no_token_with_dagmar_ui() {
 }
 
 #[test]
-fn the_page_tells_what_waits_and_what_begins_by_itself() {
+fn the_web_ui_shows_the_queue_and_the_schedules() {
     let browser = Browser::open();
     let cluster =
         Cluster::with("schedule: 0 2 * * *\nsteps: {a: {command: echo, resources: {cpus: 999}}}\n");
@@ -146,7 +146,7 @@ fn the_page_tells_what_waits_and_what_begins_by_itself() {
 
 /// Browsers cache pages after navigation, and share six connections per server among them.
 #[test]
-fn pages_that_nobody_sees_hold_no_connection() {
+fn hidden_pages_hold_no_connection() {
     let browser = Browser::open();
     let project = TestProject::with(TALKER);
     let run = project.begin("one");
@@ -166,7 +166,7 @@ fn pages_that_nobody_sees_hold_no_connection() {
 }
 
 #[test]
-fn a_step_is_approved_on_the_page() {
+fn a_step_is_approved_in_the_web_ui() {
     let browser = Browser::open();
     let sure = "sure: {type: approval, needs: [first], message: 'Ship it?'}";
     let sure = format!("first: {{type: approval}}\n  {sure}");
@@ -206,7 +206,7 @@ fn a_step_is_shown_as_running_as_soon_as_it_runs() {
 }
 
 #[test]
-fn the_page_follows_what_is_typed_on_a_terminal() {
+fn the_web_ui_follows_changes_from_the_cli() {
     let browser = Browser::open();
     let project = TestProject::with(
         r"
@@ -259,7 +259,7 @@ steps:
 
 /// Far more lines of output and map items than the web UI renders at once.
 #[test]
-fn what_is_far_away_is_found() {
+fn distant_output_lines_and_map_items_are_reachable() {
     let browser = Browser::open();
     let items: Vec<String> = (0..300).map(|item| item.to_string()).collect();
     let project = TestProject::with(&format!(
@@ -297,7 +297,7 @@ steps:
 }
 
 #[test]
-fn the_page_leads_to_other_coordinators_when_its_own_has_died() {
+fn the_web_ui_links_to_other_coordinators_when_its_own_has_died() {
     let browser = Browser::open();
     let three = Three::with("steps: {one: {command: 'echo said by one'}}");
     let (address, process) = three.coordinator("coordinator-1");

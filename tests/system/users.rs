@@ -117,7 +117,7 @@ fn a_leftover_that_cannot_be_removed_blocks_no_run() {
 
 /// The supervisor needs threads, and with few enough processes it cannot start at all.
 #[test]
-fn a_lack_of_processes_fails_no_step_that_never_began() {
+fn a_process_limit_fails_no_step_that_never_started() {
     let project = TestProject::with(HELLO);
     // Copies the program into the project.
     as_nobody(&project, &["--version"], &[]);
@@ -236,7 +236,7 @@ fn foreign(path: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn commands_of_root_leave_the_files_to_the_service() {
+fn commands_run_as_root_leave_files_owned_by_the_service() {
     require_root();
     let cluster = Cluster::with(IDLE);
     succeeds(cluster.dagmar(&["run", "--detach"]));

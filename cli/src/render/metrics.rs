@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_series_the_last_value_is_shown() {
+    fn a_series_shows_its_last_value() {
         let check = |json: &str, expected: (&str, usize)| {
             let (text, steps) = last(&Value::infer(json));
             assert_eq!((text.as_str(), steps), expected, "{json}");

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_can_begin_with_their_times() {
+    fn lines_can_have_timestamps() {
         let pieces = [("a", 1, Stream::Stdout, "one\ntw"), ("a", 1, Stream::Stdout, "o\n")];
         let style = |asked: Option<&str>| OutputStyle {
             asked: asked.map(str::to_owned),

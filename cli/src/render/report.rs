@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_of_steps_cannot_add_anything_to_the_page() {
+    fn step_output_cannot_inject_html() {
         let mut text = HtmlText(Vec::new());
         text.write_all("a <b>&& é</b>".as_bytes()).unwrap();
         assert_eq!(String::from_utf8(text.0).unwrap(), "a &lt;b>&amp;&amp; é&lt;/b>");

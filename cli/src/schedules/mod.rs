@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_due_in_one_minute_only() {
+    fn a_run_is_due_only_during_its_minute() {
         let note = note("0 6 * * 1-5", Some("Europe/Oslo"));
         assert!(note.is_due(&at("2026-12-18T05:00:59[UTC]")));
         for other in ["2026-12-18T04:59:59[UTC]", "2026-12-18T05:01[UTC]", "2026-12-19T05:00[UTC]"]
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn names_tell_files_apart() {
+    fn different_files_get_different_schedule_names() {
         let name = name_of(Path::new("/p"), Path::new("my nightly.yaml"));
         assert!(name.starts_with("mynightly-") && name.len() == 16, "{name}");
         assert_ne!(name, name_of(Path::new("/q"), Path::new("my nightly.yaml")));

@@ -79,7 +79,7 @@ fn a_claim_without_an_owner_file_is_free() {
 }
 
 #[test]
-fn a_run_that_never_began_is_removed() {
+fn a_run_that_never_started_is_removed() {
     let scratch = TempDir::new().unwrap();
     let (project, run) = (Project::at(scratch.path()), RunId::new("r"));
     drop(Live::claim(&project, &run).unwrap());

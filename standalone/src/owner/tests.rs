@@ -62,7 +62,7 @@ fn a_client_reads_everything_the_owner_has() {
 }
 
 #[test]
-fn problems_cross_the_socket_unchanged() {
+fn errors_cross_the_socket_unchanged() {
     let (_scene, client) = scene();
     let error = client.run_log(&RunId::new("other")).map(|_| ()).unwrap_err();
     assert_eq!(error, dagmar_fixtures::no_such_run("other"));
@@ -100,7 +100,7 @@ fn a_socket_is_reached_however_long_its_path_is() {
 }
 
 #[test]
-fn a_socket_that_is_deleted_at_once_stops_no_owner() {
+fn the_owner_survives_immediate_deletion_of_its_socket() {
     let scratch = TempDir::new().unwrap();
     let path = scratch.path().join("socket");
     std::thread::scope(|threads| {

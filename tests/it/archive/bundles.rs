@@ -13,7 +13,7 @@ steps:
 ";
 
 #[test]
-fn a_run_goes_on_where_it_was_imported() {
+fn an_imported_run_can_be_continued() {
     let project = TestProject::with(STEPS);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let other = TestProject::with(STEPS);
@@ -43,7 +43,7 @@ fn a_run_goes_on_where_it_was_imported() {
 }
 
 #[test]
-fn the_lineage_of_a_file_names_its_maker_and_its_users() {
+fn lineage_lists_the_producer_and_consumers_of_a_file() {
     let project = TestProject::with(
         "
 steps:
@@ -69,7 +69,7 @@ steps:
 }
 
 #[test]
-fn a_run_in_a_file_is_shown_without_an_import() {
+fn a_bundle_is_shown_without_an_import() {
     let (project, other) = (TestProject::with(STEPS), TestProject::new());
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let file = other.path("r.tar").display().to_string();
@@ -133,7 +133,7 @@ steps:
 }
 
 #[test]
-fn a_run_takes_the_files_of_its_project_along() {
+fn a_bundle_includes_the_project_files() {
     let project =
         TestProject::with("steps: {a: {command: 'sh job.sh; echo n=2 >> $DAGMAR_OUTPUT'}}\n");
     project.write("job.sh", "echo said by the job; exit ${FAILS:-0}\n");

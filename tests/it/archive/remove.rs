@@ -21,7 +21,7 @@ steps:
 ";
 
 #[test]
-fn a_removed_run_leaves_nothing_and_takes_nothing_from_others() {
+fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
     let project = TestProject::with(FILES);
     for (run, text) in [("one", "first canary"), ("two", "second canary")] {
         let ran = project.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
@@ -96,7 +96,7 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
 }
 
 #[test]
-fn files_that_no_run_names_go_after_a_grace_period() {
+fn unreferenced_files_are_deleted_after_a_grace_period() {
     let project = TestProject::with(FILES);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     let left = project.path(".dagmar/catalog").join("a".repeat(64));
@@ -112,7 +112,7 @@ fn files_that_no_run_names_go_after_a_grace_period() {
 }
 
 #[test]
-fn folders_for_the_next_attempt_are_no_files_without_a_run() {
+fn checkpoints_are_not_collected_as_unreferenced() {
     let project = TestProject::with(
         "
 steps:
@@ -129,7 +129,7 @@ steps:
 }
 
 #[test]
-fn a_run_that_goes_on_is_not_removed_and_keeps_its_files() {
+fn a_live_run_is_not_removed_and_keeps_its_files() {
     let project = TestProject::with(
         "
 steps:
@@ -191,7 +191,7 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
 }
 
 #[test]
-fn a_removed_run_leaves_all_hosts_of_a_cluster() {
+fn a_removed_run_is_deleted_from_all_hosts_of_a_cluster() {
     let three = Three::with(
         "
 steps:
@@ -230,7 +230,7 @@ steps:
 }
 
 #[test]
-fn what_a_step_keeps_for_its_next_attempt_goes_with_its_run() {
+fn checkpoints_are_removed_with_their_run() {
     let cluster = Cluster::with(
         "
 steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1', keep: [ckpt/]}}
@@ -263,7 +263,7 @@ fn neither_a_later_use_nor_a_refused_put_leaves_files_behind() {
 }
 
 #[test]
-fn a_coordinator_removes_old_files_that_no_run_names() {
+fn a_coordinator_removes_old_unreferenced_files() {
     let mut cluster = Cluster::with(FILES);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
@@ -295,7 +295,7 @@ fn a_coordinator_removes_old_files_that_no_run_names() {
 }
 
 #[test]
-fn output_of_runs_that_are_too_old_leaves_their_workers() {
+fn output_of_expired_runs_is_deleted_from_workers() {
     let mut cluster = Cluster::with(FILES);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/write"]).code, Some(0));

@@ -27,7 +27,7 @@ steps:
 "#;
 
 #[test]
-fn a_run_that_failed_here_goes_on_on_a_cluster() {
+fn a_failed_local_run_continues_on_a_cluster() {
     let (project, cluster) = (TestProject::with(STEPS), Cluster::within(TestProject::new()));
     let on = &*cluster.address;
     // No file of the project has what the first step wrote.
@@ -65,7 +65,7 @@ fn a_run_that_failed_here_goes_on_on_a_cluster() {
 }
 
 #[test]
-fn a_run_of_a_cluster_is_looked_at_and_continued_elsewhere() {
+fn a_cluster_run_is_inspected_and_continued_elsewhere() {
     let cluster = Cluster::with(STEPS);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let project = TestProject::with(STEPS);
@@ -85,7 +85,7 @@ fn a_run_of_a_cluster_is_looked_at_and_continued_elsewhere() {
 }
 
 #[test]
-fn a_result_is_not_taken_for_a_file_that_was_edited_before_the_run_was_sent() {
+fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
     let steps =
         "steps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
     let (project, cluster) = (TestProject::with(steps), Cluster::within(TestProject::new()));
@@ -103,7 +103,7 @@ fn a_result_is_not_taken_for_a_file_that_was_edited_before_the_run_was_sent() {
 }
 
 #[test]
-fn the_folder_that_a_step_keeps_travels_with_its_run() {
+fn checkpoints_are_sent_with_their_run() {
     let steps =
         "steps: {t: {keep: [ck/], command: 'mkdir -p ck; echo >>ck/n; wc -l <ck/n; false'}}";
     let (project, cluster) = (TestProject::with(steps), Cluster::within(TestProject::new()));
@@ -118,7 +118,7 @@ fn the_folder_that_a_step_keeps_travels_with_its_run() {
 }
 
 #[test]
-fn each_step_of_a_mended_run_keeps_its_project_wherever_the_run_goes() {
+fn each_step_of_a_fixed_run_keeps_its_code_snapshot_across_transfers() {
     let steps = "steps: {a: {command: sh w.sh a}, b: {needs: [a], command: sh w.sh b}}";
     let mended = "echo v=two >>$DAGMAR_OUTPUT";
     let mend = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {

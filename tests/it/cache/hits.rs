@@ -56,7 +56,7 @@ fn a_step_runs_again_only_after_a_change() {
 }
 
 #[test]
-fn a_plan_follows_results_down_the_graph() {
+fn a_plan_follows_cache_hits_down_the_graph() {
     let steps = STEPS.replace("count: {", "count: {cache: true, ").replace("echo ran", "echo x");
     let project = TestProject::with(&steps);
     for (name, text) in [("r1", "a\n"), ("r2", "b\nc\n")] {
@@ -94,7 +94,7 @@ fn files_outside_of_the_project_and_the_executable_bit_count() {
 }
 
 #[test]
-fn objects_promised_values_and_the_place_of_an_item_count() {
+fn objects_declared_outputs_and_item_positions_affect_the_cache() {
     let steps = "
 parameters: {same: [a, a]}
 steps:
@@ -124,7 +124,7 @@ steps:
 }
 
 #[test]
-fn a_retry_runs_a_step_in_any_case() {
+fn a_retry_bypasses_the_cache() {
     let project = TestProject::with("steps:\n  s: {cache: true, command: echo ran >> ran}\n");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["retry", "r", "--step", "s"]).code, Some(0));
@@ -132,7 +132,7 @@ fn a_retry_runs_a_step_in_any_case() {
 }
 
 #[test]
-fn a_cluster_keeps_results_and_notices_what_its_workers_find() {
+fn a_cluster_caches_results_and_detects_changes_on_workers() {
     let project = TestProject::new();
     let store = Some(format!("file://{}", project.path("").display()));
     for settings in [Settings::default(), Settings { store, ..Settings::default() }] {
@@ -191,7 +191,7 @@ steps:
 }
 
 #[test]
-fn another_package_or_another_python_makes_a_new_result() {
+fn a_different_package_or_python_is_a_cache_miss() {
     let project = TestProject::with(
         "
 steps:

@@ -198,7 +198,7 @@ fn a_changed_file_is_noticed_whatever_its_name_and_place() {
 }
 
 #[test]
-fn a_step_makes_files_again_that_a_later_one_misses() {
+fn a_step_reruns_to_recreate_files_that_a_later_step_needs() {
     let project = TestProject::with(
         "
 steps:
@@ -269,7 +269,7 @@ steps:
 }
 
 #[test]
-fn a_mistake_in_the_pipeline_costs_one_step() {
+fn fixing_a_pipeline_error_reruns_one_step() {
     let project = TestProject::with(TYPO);
     assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "region=us"]).code, Some(1));
     project.write("pipeline.yaml", &TYPO.replace("ehco", "echo"));
@@ -300,7 +300,7 @@ fn a_mistake_in_the_pipeline_costs_one_step() {
 }
 
 #[test]
-fn a_value_that_was_given_stays_when_the_default_changes() {
+fn an_explicit_value_stays_when_the_default_changes() {
     let steps = "
 parameters: {n: 1}
 steps: {one: {command: 'echo n=$n; false'}}
@@ -344,7 +344,7 @@ fn fates(plan: &CommandOutput) -> Vec<&str> {
 }
 
 #[test]
-fn a_cluster_takes_results_too() {
+fn use_cached_works_on_a_cluster() {
     let steps = "
 parameters: {room: }
 steps:

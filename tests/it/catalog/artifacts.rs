@@ -9,13 +9,13 @@ use crate::support::cluster::Cluster;
 use crate::support::project::{TestProject, until};
 
 #[test]
-fn files_go_from_step_to_step_in_place() {
+fn artifacts_pass_between_steps_in_place() {
     let project = TestProject::with(PIPELINE);
     check_sum(&|arguments| project.dagmar(arguments));
 }
 
 #[test]
-fn files_go_from_step_to_step_on_a_cluster() {
+fn artifacts_pass_between_steps_on_a_cluster() {
     let cluster = Cluster::with(PIPELINE);
     check_sum(&|arguments| cluster.dagmar(arguments));
     assert!(!cluster.project.path("data").exists(), "steps write into workspaces alone");
@@ -25,7 +25,7 @@ fn files_go_from_step_to_step_on_a_cluster() {
 }
 
 #[test]
-fn files_go_from_step_to_step_between_isolated_steps() {
+fn artifacts_pass_between_isolated_steps() {
     let project = TestProject::with(PIPELINE);
     check_sum(&|arguments| match arguments {
         ["run", rest @ ..] => project.dagmar(&[&["run", "--isolated"], rest].concat()),
@@ -55,7 +55,7 @@ fn a_project_is_sent_while_one_of_its_files_grows() {
 }
 
 #[test]
-fn files_that_a_step_does_not_hand_on_are_named() {
+fn files_that_a_step_does_not_store_are_reported() {
     let steps = "
 steps:
   make: {command: cat words > kept; cat words words > gone, catalog: {put: [kept]}}
@@ -77,7 +77,7 @@ steps:
 }
 
 #[test]
-fn an_isolated_run_is_retried_with_the_files_of_now() {
+fn an_isolated_run_is_retried_with_the_current_files() {
     let project = TestProject::with("steps: {one: {command: cat words}}");
     let ran = project.dagmar(&["run", "--run-id", "r", "--isolated"]);
     assert_eq!(ran.code, Some(1), "{ran:?}");
@@ -87,7 +87,7 @@ fn an_isolated_run_is_retried_with_the_files_of_now() {
 }
 
 #[test]
-fn a_missing_file_fails_its_step_and_says_what_is_there() {
+fn a_missing_file_fails_its_step_and_lists_the_available_ones() {
     let steps = "
 steps:
   make: {command: echo 1 > a, catalog: {put: [a]}}
@@ -189,7 +189,7 @@ fail_fast: true
 "#;
 
 #[test]
-fn a_daemon_that_outlives_its_step_writes_into_no_copy_of_another() {
+fn a_daemon_that_outlives_its_step_cannot_write_to_another_workspace() {
     let project = TestProject::new();
     project.write("pipeline.yaml", &DAEMON.replace("ROOM", &project.path("").to_string_lossy()));
     let run = project.dagmar(&["run", "--isolated", "--jobs", "4"]);

@@ -14,7 +14,7 @@ steps:
 ";
 
 #[test]
-fn a_damaged_file_leaves_a_shared_store_and_is_made_again() {
+fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
     let shared = TestProject::new();
     let store = Some(format!("file://{}", shared.path("").display()));
     let settings = Settings { store, ..Settings::default() };

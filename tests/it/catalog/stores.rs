@@ -5,7 +5,7 @@ use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::TestProject;
 
 #[test]
-fn files_of_steps_lie_in_a_shared_directory() {
+fn artifacts_are_stored_in_a_shared_directory() {
     let shared = TestProject::new();
     std::fs::create_dir(shared.path("mounted")).expect("there is room");
     let store = format!("file://{}", shared.path("mounted").display());
@@ -25,7 +25,7 @@ fn files_of_steps_lie_in_a_shared_directory() {
 }
 
 #[test]
-fn files_of_steps_lie_in_the_memory_of_the_coordinator() {
+fn artifacts_are_stored_in_coordinator_memory() {
     let settings = Settings { store: Some("memory:".to_owned()), ..Settings::default() };
     let cluster = Cluster::with_settings(TestProject::with(PIPELINE), settings);
     check_sum(&|arguments| cluster.dagmar(arguments));

@@ -9,7 +9,7 @@ steps:
 ";
 
 #[test]
-fn a_compiled_graph_runs_where_its_pipeline_is_not() {
+fn a_compiled_graph_runs_without_its_pipeline_file() {
     let (here, there) = (TestProject::with(PIPELINE), TestProject::new());
     let compiled = here.dagmar(&["compile", "--to", "graph", "-o", "greet.graph"]);
     assert_eq!((compiled.code, &*compiled.out), (Some(0), "greet.graph: 1 step\n"));
@@ -57,7 +57,7 @@ fn a_run_is_watched_from_another_terminal_until_it_ends() {
 }
 
 #[test]
-fn a_python_program_is_no_pipeline_file() {
+fn a_python_program_is_rejected_as_a_pipeline_file() {
     let project = TestProject::new();
     project.write("report.py", "print('hello')\n");
     let refused = project.dagmar(&["run", "report.py"]);

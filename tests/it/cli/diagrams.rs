@@ -76,7 +76,7 @@ fn programs_get_the_graph_of_a_file_and_of_a_run_as_a_message() {
 }
 
 #[test]
-fn wait_tells_how_runs_ended() {
+fn wait_reports_how_runs_ended() {
     let waits = "steps: {one: {command: 'until [ -e go ]; do sleep 0.01; done; exit $(cat go)'}}";
     let project = TestProject::with(waits);
     let (good, bad) = (project.begin("good"), project.begin("bad"));
@@ -138,7 +138,7 @@ fn bash_completes_runs_and_their_steps() {
 }
 
 #[test]
-fn top_doctor_and_manual_pages_say_what_is_there() {
+fn top_doctor_and_man_print_the_expected_output() {
     let project = TestProject::with(MIXED);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let top = project.dagmar(&["top", "--once"]);

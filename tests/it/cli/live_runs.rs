@@ -17,7 +17,7 @@ steps:
 ";
 
 #[test]
-fn two_runs_in_one_directory_are_seen_and_cancelled_apart() {
+fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
     let project = TestProject::with(TALKER);
     let (one, other) = (project.begin("one"), project.begin("other"));
     let ls = project.dagmar(&["ls"]);
@@ -114,7 +114,7 @@ fn errors_have_a_code_and_stdout_stays_empty() {
 }
 
 #[test]
-fn an_interrupted_run_says_so_and_names_resume() {
+fn an_interrupted_run_is_reported_with_a_resume_hint() {
     let project = TestProject::with(TALKER);
     let mut command = project.command(&["run", "--run-id", "i"]);
     // Under `nohup` this process ignores SIGHUP, and its children would inherit that.
@@ -272,7 +272,7 @@ fn a_step_cannot_change_the_parameters_of_others() {
 }
 
 #[test]
-fn the_program_carries_its_documentation() {
+fn the_binary_embeds_its_documentation() {
     let project = TestProject::new();
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
     let listed = project.dagmar(&["help", "guides"]).out;

@@ -40,7 +40,7 @@ fn every_example_runs_to_its_end() {
 }
 
 #[test]
-fn a_failure_is_told_and_everything_is_cleaned_up() {
+fn a_failure_is_reported_and_everything_is_cleaned_up() {
     let project = TestProject::with(
         r#"
 steps:
@@ -213,7 +213,7 @@ steps:
 }
 
 #[test]
-fn a_faulty_pipeline_reports_all_mistakes_and_leaves_no_files() {
+fn an_invalid_pipeline_reports_all_errors_and_leaves_no_files() {
     let project = TestProject::with("steps:\n  a: {comand: x}\n  b: {needs: [c], command: x}\n");
     let done = project.dagmar(&["run", "--run-id", "bad"]);
     assert_eq!((done.code, done.out.as_str()), (Some(2), ""));

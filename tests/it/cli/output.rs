@@ -191,7 +191,7 @@ fn lines_have_the_times_at_which_they_were_written() {
 }
 
 #[test]
-fn python_steps_are_heard_while_they_run() {
+fn output_of_python_steps_is_streamed_live() {
     let script = "
 import os, time
 print('begun')

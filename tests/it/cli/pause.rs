@@ -30,7 +30,7 @@ fn pause(project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
 }
 
 #[test]
-fn a_paused_run_goes_on_when_it_is_told_to() {
+fn a_paused_run_continues_on_resume() {
     let project = TestProject::with(STEPS);
     let run = project.start(&["run", "--run-id", "r"]);
     pause(&project, &|arguments| project.dagmar(arguments));
@@ -54,7 +54,7 @@ fn a_run_that_was_killed_in_a_pause_is_resumed_once() {
 }
 
 #[test]
-fn a_paused_run_goes_on_with_a_changed_pipeline() {
+fn a_paused_run_continues_with_a_changed_pipeline() {
     let project = TestProject::with(STEPS);
     let run = project.start(&["run", "--run-id", "r"]);
     pause(&project, &|arguments| project.dagmar(arguments));
@@ -113,7 +113,7 @@ fn a_run_on_a_cluster_is_paused_too() {
 }
 
 #[test]
-fn a_paused_run_that_is_sent_goes_on_in_one_place() {
+fn a_paused_run_that_is_sent_continues_in_only_one_place() {
     let (project, cluster) = (TestProject::with(STEPS), Cluster::within(TestProject::new()));
     let here = format!("room={}", project.path("").display());
     let run = project.start(&["run", "--run-id", "r", "-p", &here]);

@@ -27,7 +27,7 @@ fn check(project: &TestProject, arguments: &[&str], expected: &str) {
 }
 
 #[test]
-fn a_shell_finds_what_a_failed_step_had_and_leaves_the_files_of_the_user() {
+fn a_shell_has_the_inputs_of_a_failed_step_and_preserves_user_files() {
     let project = TestProject::with(FAILS);
     project.write("s.sh", SCRIPT);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
@@ -39,7 +39,7 @@ fn a_shell_finds_what_a_failed_step_had_and_leaves_the_files_of_the_user() {
 }
 
 #[test]
-fn a_shell_has_the_code_of_a_run_that_kept_it() {
+fn a_shell_uses_the_code_snapshot_of_its_run() {
     let project = TestProject::with(FAILS);
     project.write("s.sh", SCRIPT);
     assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));

@@ -24,7 +24,7 @@ steps:
 ";
 
 #[test]
-fn a_step_runs_alone_with_what_it_had_in_an_earlier_run() {
+fn a_step_runs_alone_with_its_inputs_from_an_earlier_run() {
     let project = TestProject::with(PIPELINE);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     project.remove("city.txt");
@@ -54,7 +54,7 @@ fn a_step_runs_alone_with_what_it_had_in_an_earlier_run() {
 }
 
 #[test]
-fn a_step_that_tells_of_failures_has_those_of_the_earlier_run() {
+fn a_step_that_reports_failures_gets_those_of_the_earlier_run() {
     let project = TestProject::with(
         "
 parameters: {days: [mon, tue]}
@@ -77,7 +77,7 @@ steps:
 }
 
 #[test]
-fn a_step_of_another_run_replaces_no_file_that_is_nowhere_else() {
+fn a_step_of_another_run_overwrites_no_unsaved_file() {
     let project = TestProject::with(PIPELINE);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     let read = ["run", "--step", "read", "--from", "r"];

@@ -8,7 +8,7 @@ use crate::support::cluster::{Cluster, WAITS};
 use crate::support::project::{TWO_STEPS, TestProject, until};
 
 #[test]
-fn a_run_on_a_cluster_is_seen_as_on_a_laptop() {
+fn a_cluster_run_looks_like_a_local_run() {
     let mut cluster = Cluster::with(
         "
 parameters: {items: [1, 2, 3]}
@@ -40,7 +40,7 @@ steps:
 }
 
 #[test]
-fn output_that_a_worker_took_with_it_is_reported_as_missing() {
+fn output_lost_with_a_worker_is_reported_as_missing() {
     let mut cluster = Cluster::with("steps:\n  one: {command: 'echo said'}\n");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/one"]).out, "said\n");
@@ -58,7 +58,7 @@ fn output_that_a_worker_took_with_it_is_reported_as_missing() {
 }
 
 #[test]
-fn a_run_goes_on_when_its_coordinator_was_killed() {
+fn a_run_continues_after_its_coordinator_was_killed() {
     let mut cluster = Cluster::with(WAITS);
     let project = format!("room={}", cluster.project.path("").display());
     let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
@@ -91,7 +91,7 @@ fn a_terminal_waits_for_a_coordinator_that_was_killed() {
 }
 
 #[test]
-fn the_project_travels_and_each_step_has_a_copy_of_its_own() {
+fn the_project_is_uploaded_and_each_step_gets_its_own_copy() {
     let cluster = Cluster::with(
         "
 steps:
@@ -161,7 +161,7 @@ fn a_call_without_the_token_is_refused() {
 }
 
 #[test]
-fn a_cluster_for_trying_things_can_be_hurt_and_healed() {
+fn dev_cluster_processes_can_be_killed_and_restarted() {
     let project = TestProject::with(TWO_STEPS);
     let dev = |arguments: &[&str]| {
         let said = project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
@@ -187,7 +187,7 @@ fn a_cluster_for_trying_things_can_be_hurt_and_healed() {
 }
 
 #[test]
-fn a_worker_for_a_while_takes_no_step_too_late_and_ends_by_itself() {
+fn a_time_limited_worker_takes_no_step_too_late_and_exits() {
     let project = TestProject::new();
     let go = project.path("go").display().to_string();
     let first = format!("until [ -e {go} ]; do sleep 0.01; done");
@@ -250,7 +250,7 @@ fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
 }
 
 #[test]
-fn a_signal_for_the_supervisor_alone_takes_no_result() {
+fn signalling_only_the_supervisor_loses_no_result() {
     let mut cluster = Cluster::within(TestProject::with("steps: {a: {command: 'kill $PPID'}}"));
     Cluster::kill(&mut cluster.worker);
     cluster.worker = Some(cluster.worker(&["--data", "job", "--exit-when-idle", "1h"]));

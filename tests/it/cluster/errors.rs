@@ -36,7 +36,7 @@ fn stranger(answer: Option<&'static str>) -> String {
 }
 
 #[test]
-fn an_address_without_a_coordinator_is_named() {
+fn an_address_without_a_coordinator_is_reported() {
     let project = TestProject::with(ECHO);
     project.write("token", "0123456789\n");
     let ls = |address: &str| project.dagmar(&["ls", "--on", address, "--token-file", "token"]);
@@ -109,7 +109,7 @@ fn a_worker_of_another_version_is_told_which_one_it_needs() {
 }
 
 #[test]
-fn a_store_that_cannot_be_used_is_named_at_the_start() {
+fn an_unusable_store_is_reported_at_startup() {
     let project = TestProject::with(ECHO);
     let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "x"));
     let start = |store: &str, endpoint: &str| {

@@ -117,7 +117,7 @@ fn a_disk_that_is_lost_while_all_coordinators_restart_is_replaced_too() {
 }
 
 #[test]
-fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
+fn leadership_transfers_on_request_and_when_the_leader_stops() {
     let three = Three::with("steps: {one: {command: echo said}}");
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let [first, second, third] = names.map(|name| three.coordinator(name).0);
@@ -185,7 +185,7 @@ fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
 }
 
 #[test]
-fn one_coordinator_becomes_three_and_its_runs_go_on() {
+fn one_coordinator_grows_to_three_and_its_runs_continue() {
     let project = TestProject::with("steps: {one: {command: cat data}}");
     project.write("data", "from the project\n");
     let (address, settings) = ("127.0.0.1:0".to_owned(), Settings::default());
@@ -230,7 +230,7 @@ fn one_coordinator_becomes_three_and_its_runs_go_on() {
 
 /// `DAGMAR_LEVEL` makes a coordinator behave like the next release.
 #[test]
-fn a_new_version_comes_to_one_coordinator_after_the_other() {
+fn coordinators_support_a_rolling_upgrade() {
     let three = Three { project: TestProject::with("steps: {one: {command: echo said}}") };
     let new = format!("steps: {{one: {{command: echo said, mutex: {TEST_LEVEL_MUTEX}}}}}");
     three.project.write("new.yaml", &new);

@@ -23,7 +23,7 @@ steps:
 ";
 
 #[test]
-fn a_backup_in_a_file_begins_a_cluster_with_the_same_authority() {
+fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     let three = Three::with(PAYS);
     let project = format!("room={}", three.project.path("").display());
     let (first, _) = three.coordinator("coordinator-1");
@@ -67,7 +67,7 @@ fn a_backup_in_a_file_begins_a_cluster_with_the_same_authority() {
 }
 
 #[test]
-fn all_disks_are_gone_and_the_store_gives_the_runs_back() {
+fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     let three = Three::with(MARKS);
     let project = format!("room={}", three.project.path("").display());
     let (first, _) = three.coordinator("coordinator-1");
@@ -116,7 +116,7 @@ fn all_disks_are_gone_and_the_store_gives_the_runs_back() {
 }
 
 #[test]
-fn a_survivor_goes_on_without_the_majority_when_it_is_told_to() {
+fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
     let three = Three::with(MARKS);
     let project = format!("room={}", three.project.path("").display());
     let (third, pid) = three.coordinator("coordinator-3");

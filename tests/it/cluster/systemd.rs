@@ -20,7 +20,7 @@ fn heard(manager: &UnixDatagram, wanted: &str) -> String {
 }
 
 #[test]
-fn systemd_is_told_when_a_daemon_is_ready_and_when_it_stops() {
+fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
     let project = TestProject::new();
     let socket = |name: &str| {
         let socket = UnixDatagram::bind(project.path(name)).expect("the room takes sockets");
@@ -74,7 +74,7 @@ fn get(address: &str, path: &str, token: &str) -> (String, String) {
 }
 
 #[test]
-fn a_monitoring_system_sees_what_the_cluster_does() {
+fn monitoring_endpoints_reflect_cluster_activity() {
     let cluster = Cluster::with("steps:\n  one: {command: exit 0}\n  two: {command: exit 1}\n");
     let token = cluster.project.read("c/token");
     let get = |path, token| get(&cluster.address, path, token);

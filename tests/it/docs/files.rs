@@ -11,7 +11,7 @@ pub fn is_compiled(block: &Block) -> bool {
 }
 
 #[test]
-fn pipelines_and_configurations_on_pages_are_correct() {
+fn pipelines_and_configurations_in_the_docs_are_valid() {
     let mut checked = 0;
     for page in pages() {
         for block in blocks(&read(&page)).into_iter().filter(is_compiled) {

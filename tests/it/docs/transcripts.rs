@@ -63,7 +63,7 @@ fn is_file(word: &&str) -> bool {
 }
 
 #[test]
-fn pages_say_what_happens() {
+fn documented_transcripts_match_the_output() {
     play_all(scenes::SCENES, Scene::play);
 }
 

@@ -24,7 +24,7 @@ fn check_same(pipeline: &str, given: &[(&str, &str)]) -> Phase {
 }
 
 #[test]
-fn steps_hand_on_values_and_files() {
+fn argo_steps_pass_values_and_files() {
     assert_eq!(check_same(VALUES_AND_FILES, &[("day", "friday")]), Phase::Succeeded);
 }
 
@@ -62,7 +62,7 @@ steps:
 }
 
 #[test]
-fn steps_whose_pods_never_began_are_cancelled() {
+fn steps_whose_pods_never_started_are_cancelled() {
     let project = project(
         "
 steps:

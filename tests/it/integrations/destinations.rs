@@ -239,7 +239,7 @@ fn an_allowed_url_gets_no_credentials_and_no_redirects() {
 }
 
 #[test]
-fn the_rules_at_the_time_of_a_delivery_or_retry_count() {
+fn deliveries_and_retries_use_the_current_rules() {
     let server = Recorder::start();
     let url = &server.url;
     let notify = format!("notify = '{url}/operator'");

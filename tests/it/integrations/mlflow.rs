@@ -4,7 +4,7 @@
 use crate::support::project::TestProject;
 
 #[test]
-fn a_run_goes_on_without_its_tracker() {
+fn a_run_continues_without_its_tracker() {
     let project = TestProject::with("steps: {a: {command: 'export DAGMAR_TRACK_loss=1'}}\n");
     project.write(
         "tracked.yaml",

@@ -42,7 +42,7 @@ fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
 }
 
 #[test]
-fn a_webhook_is_told_that_a_run_has_failed() {
+fn a_webhook_is_notified_of_a_failed_run() {
     let (url, bodies) = webhook(&["200 OK"]);
     let project = TestProject::with(FAILS);
     project.write("hook.yaml", "notifier: {type: webhook, url_variable: HOOK, when: failure}");
@@ -63,7 +63,7 @@ fn a_webhook_is_told_that_a_run_has_failed() {
 }
 
 #[test]
-fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
+fn a_webhook_is_notified_of_a_pending_approval() {
     let (url, bodies) = webhook(&["200 OK"]);
     let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
     let settings = Settings { variables, ..Settings::default() };
@@ -141,7 +141,7 @@ fn each_attempt_on_a_cluster_has_one_span_within_its_run() {
 }
 
 #[test]
-fn a_lost_attempt_has_a_span_of_its_own_beside_its_repetition() {
+fn a_lost_attempt_and_its_rerun_have_separate_spans() {
     let (url, bodies) = webhook(&["200 OK"]);
     let project =
         TestProject::with("steps: {a: {command: '[ -e mark ] || { echo x >mark; sleep 600; }'}}");
@@ -164,7 +164,7 @@ fn next_spans(bodies: &Receiver<Json>) -> Vec<Json> {
 }
 
 #[test]
-fn a_program_gets_the_notice_of_every_run_even_if_the_tracker_is_away() {
+fn a_program_is_notified_of_every_run_even_if_the_tracker_is_down() {
     let project = TestProject::with(FAILS);
     let program = "#!/bin/sh\ncat > \"$ROOM/notice\"\necho '{\"protocol\": 1, \"result\": {}}'";
     project.write("dagmar-mail", program);
@@ -181,7 +181,7 @@ fn a_program_gets_the_notice_of_every_run_even_if_the_tracker_is_away() {
 }
 
 #[test]
-fn a_coordinator_tells_of_all_runs_and_tries_again() {
+fn a_coordinator_notifies_of_all_runs_and_retries_deliveries() {
     let (url, bodies) = webhook(&["503 Service Unavailable", "200 OK"]);
     let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
     let settings = Settings { variables, ..Settings::default() };

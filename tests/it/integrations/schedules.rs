@@ -15,7 +15,7 @@ esac
 "#;
 
 #[test]
-fn cron_runs_a_pipeline_where_no_systemd_answers() {
+fn cron_runs_a_pipeline_if_systemd_is_unavailable() {
     let helper = ("helper", "#!/bin/sh\necho helped\n");
     let none = ("systemctl", "#!/bin/sh\nexit 1\n");
     let pipeline = NIGHTLY.replace(", time_zone: Europe/Oslo", "");
@@ -58,7 +58,7 @@ fn cron_runs(project: &TestProject, command: &str) {
 }
 
 #[test]
-fn with_a_time_zone_the_command_itself_decides_when_it_is_time() {
+fn with_a_time_zone_the_command_checks_whether_it_is_due() {
     // This pipeline is due in every minute.
     let pipeline = "schedule: {cron: '* * * * *', time_zone: Europe/Oslo}\n\
                     steps: {tell: {command: 'echo ran >> told'}}\n";
@@ -74,7 +74,7 @@ fn with_a_time_zone_the_command_itself_decides_when_it_is_time() {
 }
 
 #[test]
-fn a_schedule_that_cannot_be_read_is_a_mistake_of_the_file() {
+fn an_invalid_schedule_is_a_pipeline_error() {
     let project = project("schedule: 0 6 * * MO\nsteps: {a: {type: stub}}\n", &[]);
     let lint = project.dagmar(&["lint"]);
     assert!(
@@ -88,7 +88,7 @@ fn a_schedule_that_cannot_be_read_is_a_mistake_of_the_file() {
 }
 
 #[test]
-fn a_cluster_runs_a_pipeline_by_itself() {
+fn a_cluster_runs_a_scheduled_pipeline() {
     let mut cluster = Cluster::with("schedule: '* * * * *'\nsteps: {say: {command: echo hello}}\n");
     let added = cluster.dagmar(&["schedule", "add", "--name", "often"]);
     assert!(added.out.starts_with("often runs by itself on the cluster, next on "), "{added:?}");

@@ -7,7 +7,7 @@ use crate::support::python::python;
 use crate::support::sql::{ANSWERS, STEPS};
 
 #[test]
-fn a_file_of_sqlite_gets_the_tables_of_each_run() {
+fn sqlite_gets_the_tables_of_each_run() {
     let project = TestProject::with(STEPS);
     project.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:runs.db'}\n");
     let run = project.dagmar(&["run", "-c", "config.yaml", "--run-id", "r"]);
@@ -33,7 +33,7 @@ for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')
 }
 
 #[test]
-fn a_run_that_found_the_database_away_is_added_with_the_next_one() {
+fn a_run_missed_during_a_database_outage_is_added_with_the_next_one() {
     let project = TestProject::with("steps: {a: {command: 'true'}}\n");
     project.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:away/runs.db'}\n");
     let run = |name: &str| project.dagmar(&["run", "-c", "config.yaml", "--run-id", name]);

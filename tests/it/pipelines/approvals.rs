@@ -28,7 +28,7 @@ fn begin(project: &TestProject, run: &str) -> RunningCommand {
 }
 
 #[test]
-fn a_run_goes_on_when_somebody_approves_its_step() {
+fn a_run_continues_when_its_step_is_approved() {
     let project = TestProject::with(DEPLOY);
     let run = begin(&project, "r");
     assert!(project.dagmar(&["show", "r"]).out.contains("dagmar approve r/sure"));

@@ -15,7 +15,7 @@ steps:
 ";
 
 #[test]
-fn an_attempt_starts_with_what_the_one_before_has_kept() {
+fn an_attempt_starts_from_the_previous_checkpoint() {
     let project = TestProject::with(COUNTS);
     let run = project.dagmar(&["run", "--isolated", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
@@ -24,7 +24,7 @@ fn an_attempt_starts_with_what_the_one_before_has_kept() {
 }
 
 #[test]
-fn a_retry_starts_with_what_the_run_has_kept() {
+fn a_retry_starts_from_the_checkpoint_of_its_run() {
     let project = TestProject::with(&COUNTS.replace("    retry: 5\n", ""));
     assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
@@ -34,7 +34,7 @@ fn a_retry_starts_with_what_the_run_has_kept() {
 }
 
 #[test]
-fn a_folder_keeps_its_links_and_is_dropped_with_a_file_that_the_step_reads() {
+fn a_checkpoint_keeps_its_links_and_is_dropped_when_an_input_changes() {
     let project = TestProject::with(
         "
 steps:
@@ -55,7 +55,7 @@ steps:
 }
 
 #[test]
-fn a_step_goes_on_after_its_worker_was_lost_with_its_directory() {
+fn a_step_resumes_after_its_worker_and_its_directory_are_lost() {
     let mut cluster = Cluster::with(
         "
 parameters: {room: }

@@ -25,7 +25,7 @@ fn with_variables(
 }
 
 #[test]
-fn logs_and_files_of_a_run_lie_where_scripts_look_for_them() {
+fn run_logs_and_artifacts_are_copied_to_where_scripts_expect_them() {
     let project = TestProject::with(PIPELINE);
     project.write(
         "prod.yaml",
@@ -78,7 +78,7 @@ steps:
 }
 
 #[test]
-fn variables_of_the_ancestors_name_the_files_and_the_run() {
+fn magnus_and_runnable_variables_select_the_files_and_the_run_id() {
     let project = TestProject::with(PIPELINE);
     project.write("c.yaml", "run-log-store: {type: file-system, config: {log_folder: logs}}\n");
     project.write("p.yaml", "city: Bergen\n");
@@ -118,7 +118,7 @@ fn mocked_steps_do_nothing_and_patched_ones_something_else() {
 }
 
 #[test]
-fn a_newcomer_gets_a_pipeline_that_runs_and_a_schema_for_the_editor() {
+fn init_writes_a_working_pipeline_and_an_editor_schema() {
     let project = TestProject::new();
     let init = project.dagmar(&["init"]);
     assert_eq!(init.code, Some(0), "{}", init.err);

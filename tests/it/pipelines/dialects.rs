@@ -62,7 +62,7 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
 }
 
 #[test]
-fn converted_files_lie_as_the_old_ones() {
+fn converted_files_keep_their_directory_layout() {
     let project = TestProject::new();
     for name in ["a", "b"] {
         std::fs::create_dir(project.path(name)).expect("the room can be written");

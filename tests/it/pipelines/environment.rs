@@ -21,7 +21,7 @@ steps:
 "#;
 
 #[test]
-fn a_step_runs_in_the_surroundings_that_it_names() {
+fn a_step_runs_in_its_declared_environment() {
     let project = TestProject::with(STEPS);
     std::fs::create_dir_all(project.path("data/in")).expect("the room can be written");
     let run = project.dagmar(&["run", "--run-id", "r"]);

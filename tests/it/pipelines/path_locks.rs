@@ -209,7 +209,7 @@ fn a_step_holds_no_paths_while_it_waits_for_others_or_for_a_mutex() {
 }
 
 #[test]
-fn nested_runs_share_the_turn_at_any_depth() {
+fn nested_runs_share_path_locks_at_any_depth() {
     let project = TestProject::new();
     project.write("inner.yaml", &train(MODEL));
     let inner = format!("env -i PATH=\"$PATH\" {PROGRAM} run inner.yaml --run-id inner");

@@ -32,7 +32,7 @@ fn check(project: &TestProject, step: &str, expected: &str) {
 }
 
 #[test]
-fn a_value_is_not_rewritten_on_its_way() {
+fn values_are_passed_unmodified() {
     let project = TestProject::with(WAYS);
     project.write("values.yaml", "version: 1.10\nlist: [1.10, 12e4567]\n");
     let arguments = ["run", "--run-id", "r", "-p", "values.yaml", "-p", "sha=12e4567"];

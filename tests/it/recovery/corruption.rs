@@ -282,7 +282,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_retry_with_a_damaged_value_fails_at_once_and_names_the_way_back() {
+fn a_retry_with_a_damaged_value_fails_at_once_with_a_recovery_hint() {
     let large = "printf 'words=\"%020000d\"\\n' 0 >> \"$DAGMAR_OUTPUT\"";
     let project = TestProject::with(&format!(
         "

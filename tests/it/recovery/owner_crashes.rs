@@ -48,7 +48,7 @@ fn check(project: &TestProject, what: &str) {
 
 /// Builds every intermediate state of finalization from a run that could not be archived at first.
 #[test]
-fn an_interrupted_end_is_completed_from_every_step() {
+fn interrupted_finalization_is_completed_from_every_step() {
     let project = TestProject::with(PIPELINE);
     let owner = project.begin("r");
     let dagmar = project.path(".dagmar");
@@ -122,7 +122,7 @@ const END: [(&str, Seen); 4] = [
 ];
 
 #[test]
-fn an_owner_killed_at_any_step_of_the_end_loses_nothing() {
+fn an_owner_killed_at_any_step_of_finalization_loses_nothing() {
     for round in 0..KILLS {
         for (what, is_seen) in END {
             let project = TestProject::with(PIPELINE);

@@ -29,7 +29,7 @@ steps:
 ";
 
 #[test]
-fn a_typo_in_one_item_of_a_list_costs_one_item() {
+fn fixing_a_typo_in_one_list_item_reruns_one_item() {
     let project = TestProject::with(ITEMS);
     typed(&project, r#"run --run-id r -p numbers=[1,"x",3]"#, 1);
     let edits = [
@@ -58,7 +58,7 @@ fn a_retried_run_keeps_its_configuration_and_its_values() {
 }
 
 #[test]
-fn a_kept_result_replaces_no_file_that_was_edited() {
+fn a_reused_result_overwrites_no_edited_file() {
     let project = TestProject::with(
         "steps: {a: {command: echo draft > r.md, catalog: {put: [r.md]}}, b: {command: 'false'}}",
     );
@@ -76,7 +76,7 @@ fn a_kept_result_replaces_no_file_that_was_edited() {
 }
 
 #[test]
-fn a_link_that_leads_elsewhere_is_a_change() {
+fn a_retargeted_link_is_a_change() {
     for place in ["", "--isolated"] {
         let project = TestProject::with("steps: {a: {command: cat latest/n}}");
         for day in ["1", "2"] {
@@ -103,7 +103,7 @@ fn a_metric_is_compared_like_a_value() {
 }
 
 #[test]
-fn files_of_secrets_and_earlier_exports_stay_at_home() {
+fn secret_files_and_earlier_exports_are_not_exported() {
     let project = TestProject::with(
         "secrets: {type: dotenv, location: prod.env}\nsteps: {a: {secrets: [KEY], command: cat n}}",
     );

@@ -48,7 +48,7 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
 }
 
 #[test]
-fn metrics_of_runs_stand_side_by_side() {
+fn metrics_of_runs_are_shown_side_by_side() {
     let project = TestProject::with(
         "
 parameters: {rate: 1.0, same: x}

@@ -189,7 +189,7 @@ fn the_first_cause_of_each_planted_difference_is_named() {
 }
 
 #[test]
-fn what_varies_is_no_difference_and_what_is_not_known_is_not_called_the_same() {
+fn volatile_fields_are_ignored_and_unknowns_are_not_reported_as_equal() {
     let project = TestProject::with(
         "
 steps:
@@ -206,7 +206,7 @@ steps:
 }
 
 #[test]
-fn runs_without_copies_and_runs_of_a_cluster_know_their_files_too() {
+fn in_place_runs_and_cluster_runs_record_their_files_too() {
     let project = TestProject::with(&format!("steps:\n  {SCRIPT}\n"));
     project.write("s.sh", "echo 1");
     let cluster = Cluster::with_settings(project, Settings::default());

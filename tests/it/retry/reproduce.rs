@@ -34,7 +34,7 @@ fn a_run_is_reproduced_from_its_log_and_its_store_alone() {
 }
 
 #[test]
-fn the_first_step_with_another_result_is_named() {
+fn the_first_step_with_a_different_result_is_reported() {
     let project = TestProject::with(STEPS);
     project.write("load.sh", "date +%N; echo b");
     project.write("told", "yes");
@@ -50,7 +50,7 @@ fn the_first_step_with_another_result_is_named() {
 }
 
 #[test]
-fn a_run_that_a_retry_has_mended_is_reproduced() {
+fn a_run_fixed_by_a_retry_is_reproduced() {
     let project = TestProject::with("steps: {a: {command: 'echo x=1 >> $DAGMAR_OUTPUT; sh f.sh'}}");
     project.write("f.sh", "exit 1");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
@@ -62,7 +62,7 @@ fn a_run_that_a_retry_has_mended_is_reproduced() {
 }
 
 #[test]
-fn files_that_a_run_makes_itself_are_no_inputs_of_it() {
+fn files_that_a_run_creates_are_not_its_inputs() {
     let project = TestProject::with(
         "
 parameters: {day: 1}

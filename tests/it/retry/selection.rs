@@ -345,7 +345,7 @@ fn a_retry_keeps_the_number_of_jobs() {
 }
 
 #[test]
-fn the_hint_after_an_unsure_step_names_that_step() {
+fn the_hint_after_a_step_with_unknown_outcome_names_that_step() {
     let project =
         TestProject::with("steps: {a: {idempotent: false, command: 'touch ran; sleep 60'}}\n");
     let run = project.begin("r");

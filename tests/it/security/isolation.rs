@@ -41,7 +41,7 @@ steps:
 }
 
 #[test]
-fn a_region_sends_the_credentials_of_a_worker_nowhere() {
+fn a_crafted_region_cannot_leak_worker_credentials() {
     let credentials = [
         ("AWS_ACCESS_KEY_ID", "tester"),
         ("AWS_SECRET_ACCESS_KEY", "not secret"),

@@ -170,7 +170,7 @@ fn a_step_without_its_secret_does_not_start() {
 }
 
 #[test]
-fn a_program_is_asked_for_secrets() {
+fn secrets_can_come_from_a_program() {
     let command = "{type: command, command: 'cat of-$DAGMAR_SECRET'}";
     let project = TestProject::with(&wants(command, "KEY"));
     project.write("of-KEY", "a canary\n");

@@ -21,7 +21,7 @@ fn broken_worker(cluster: &Cluster) -> RunningCommand {
 }
 
 #[test]
-fn a_worker_below_its_floor_takes_no_steps_and_says_why() {
+fn a_worker_low_on_disk_space_takes_no_steps_and_says_why() {
     let cluster = without_workers(ONE_STEP);
     let _full = cluster.worker(&["--data", "f", "--name", "full", "--min-free-space", "9000TB"]);
     until_status(&cluster, "full", "unhealthy");
@@ -61,7 +61,7 @@ fn a_step_that_can_never_be_staged_fails_with_the_reason() {
 }
 
 #[test]
-fn a_file_that_nobody_has_put_is_no_staging_failure() {
+fn an_artifact_that_was_never_stored_is_not_a_staging_failure() {
     let cluster = Cluster::with("steps: {a: {command: 'true', retry: 2, catalog: {get: [x]}}}");
     let ran = cluster.dagmar(&["run", "--run-id", "r"]);
     assert!(ran.code == Some(1) && ran.err.contains("no earlier step has put `x`"), "{ran:?}");

@@ -155,7 +155,7 @@ fn a_worker_is_drained_and_removed() {
 }
 
 #[test]
-fn a_laptop_has_only_the_gpus_that_it_has() {
+fn a_local_run_is_limited_to_the_gpus_of_its_host() {
     let project = TestProject::with("steps:\n  s: {command: echo, resources: {gpus: 99}}\n");
     let run = project.begin("r");
     until("the reason is known", || {

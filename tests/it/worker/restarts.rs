@@ -40,7 +40,7 @@ fn ends_well(cluster: &Cluster) {
 }
 
 #[test]
-fn a_killed_worker_goes_on_with_its_steps() {
+fn a_killed_worker_continues_its_steps_after_a_restart() {
     let mut cluster = Cluster::with(LONG);
     begin(&cluster);
     Cluster::kill(&mut cluster.worker);
@@ -65,7 +65,7 @@ fn a_step_may_end_while_its_worker_is_restarted() {
 }
 
 #[test]
-fn a_step_that_must_not_run_twice_outlives_a_worker_that_had_not_begun_it() {
+fn an_at_most_once_step_survives_a_worker_that_had_not_started_it() {
     let mut cluster =
         Cluster::with("steps: {once: {command: 'echo began >> $room/marks', idempotent: false}}");
     // Without its first answer, a worker has no steps to forget.

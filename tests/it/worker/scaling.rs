@@ -55,7 +55,7 @@ fn has_jobs(project: &TestProject) -> bool {
 }
 
 #[test]
-fn a_job_that_does_not_begin_is_given_back() {
+fn a_job_that_does_not_start_is_cancelled() {
     let project = TestProject::with("steps: {one: {command: 'true'}}");
     program(&project, "dagmar-here", HERE);
     let mut cluster = Cluster::within(project);
@@ -74,7 +74,7 @@ fn a_job_that_does_not_begin_is_given_back() {
 }
 
 #[test]
-fn workers_come_for_what_waits_and_go_when_it_is_done() {
+fn workers_scale_up_for_queued_steps_and_exit_when_idle() {
     let project = TestProject::with(ASKS);
     program(&project, "dagmar-here", HERE);
     let mut cluster = Cluster::within(project);
@@ -108,7 +108,7 @@ steps:
 ";
 
 #[test]
-fn a_refused_job_stops_no_other_and_a_useless_worker_gets_no_second() {
+fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
     let project = TestProject::with(LONG_AND_SHORT);
     program(&project, "dagmar-here", HERE);
     let mut cluster = Cluster::within(project);

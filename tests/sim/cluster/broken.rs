@@ -293,7 +293,7 @@ fn a_lease_that_is_left_over() {
 
 #[test]
 #[should_panic(expected = "the witness's is another state")]
-fn a_state_that_is_not_that_of_the_witness() {
+fn a_state_that_differs_from_the_witness() {
     let mut book = Book::new();
     book.witness.finish(book.entry.position.index, &State::new().freeze());
 }
@@ -383,7 +383,7 @@ fn an_outcome_of_a_trial_that_was_never_sent() {
 
 #[test]
 #[should_panic(expected = "our own kill is recorded")]
-fn a_kill_of_ours_as_the_end_of_a_trial() {
+fn a_kill_by_the_worker_recorded_as_an_outcome() {
     let mut book = Book::new();
     let fence = book.submit();
     book.end(fence, Ending::Failed(ExitReason::Signal(9)));
@@ -436,7 +436,7 @@ fn what_is_cancelled_is_stopped() {
 
 #[test]
 #[should_panic(expected = "live lease 1 is stopped")]
-fn the_work_of_a_live_lease_that_is_killed() {
+fn killing_the_process_of_a_live_lease() {
     let mut book = Book::new();
     book.submit();
     check_stop(book, 0);
@@ -444,7 +444,7 @@ fn the_work_of_a_live_lease_that_is_killed() {
 
 #[test]
 #[should_panic(expected = "fence 1 waits and is stopped")]
-fn the_work_of_a_trial_that_waits_that_is_killed() {
+fn killing_the_process_of_a_waiting_trial() {
     let mut book = Book::new();
     book.submit();
     let mut newer = Worker::new(0, 1_000);

@@ -8,7 +8,7 @@ use super::{agree, life, weather};
 /// One extra random draw simulates a machine that is not deterministic.
 #[test]
 #[should_panic(expected = "the same seed gives another history")]
-fn a_life_that_differs_from_its_seed() {
+fn a_nondeterministic_simulation_is_detected() {
     let right = life(7, false);
     let mut other = World::new(7);
     other.air.random.below(2);
@@ -38,7 +38,7 @@ fn disks_that_forget() {
 /// Clients never get an answer.
 #[test]
 #[should_panic(expected = "something is left undone: clients ask: [true")]
-fn a_calm_that_never_ends() {
+fn a_fault_free_phase_that_never_ends() {
     let mut world = World::new(1);
     world.deaf = true;
     world.live(Span::from_secs(10));
@@ -46,7 +46,7 @@ fn a_calm_that_never_ends() {
 
 #[test]
 #[should_panic(expected = "a stream ended in the calm")]
-fn a_calm_in_which_a_worker_is_suspended() {
+fn a_fault_free_phase_with_a_suspended_worker() {
     let mut world = World::new(1);
     world.live(Span::from_secs(10));
     world.stays_quiet(|world| {

@@ -169,7 +169,7 @@ fn below<'a>(path: &'a str, directory: &str) -> Option<&'a str> {
 }
 
 #[test]
-fn calls_are_read_and_judged() {
+fn system_calls_are_parsed_and_checked() {
     let text = "7 openat(AT_FDCWD</d>, \"/d/a.new\", O_WRONLY|O_CREAT, 0666) = 3</d/a.new>\n\
                 7 write(3</d/a.new>, \"x\", 1) = 1\n\
                 7 fsync(3</d/a.new> <unfinished ...>\n\

@@ -67,7 +67,7 @@ fn a_worker_is_started_once_for_each_step_up_to_the_bound() {
 }
 
 #[test]
-fn parts_of_cpus_share_a_worker_and_so_do_steps_that_may() {
+fn steps_share_a_worker_if_they_need_fractional_cpus_or_the_pool_allows_it() {
     assert_eq!(World::new(pool()).look(&[waits(8, 250)]), [1, 1]);
     let mut several = World::new(Pool { steps_each: 8, ..pool() });
     assert_eq!(several.look(&[waits(17, 2_000), waits(3, 500)]), [16, 16, 16, 2]);
@@ -95,7 +95,7 @@ fn a_job_asks_for_what_its_steps_ask_for() {
 }
 
 #[test]
-fn jobs_whose_workers_never_join_are_started_less_and_less_often() {
+fn jobs_whose_workers_never_join_back_off() {
     let mut world = World::new(Pool { max_workers: 1, ..pool() });
     let mut begun = Vec::new();
     for second in 0..200 {
@@ -114,7 +114,7 @@ fn jobs_whose_workers_never_join_are_started_less_and_less_often() {
 }
 
 #[test]
-fn jobs_that_can_never_start_give_their_place_to_others() {
+fn jobs_that_can_never_start_free_their_slots() {
     let mut world = World::new(Pool { max_workers: 2, ..pool() });
     let waiting = [waits(2, 9_000), waits(1, 1_000)];
     assert_eq!(world.look(&waiting), [9, 9]);
@@ -130,7 +130,7 @@ fn jobs_that_can_never_start_give_their_place_to_others() {
 }
 
 #[test]
-fn a_refused_kind_rests_and_leaves_its_room_to_others() {
+fn a_rejected_kind_backs_off_and_frees_its_slots() {
     let mut world = World::new(pool());
     let waiting = [waits(9, 200_000), waits(2, 1_000)];
     assert_eq!(world.look(&waiting), [200, 1, 1]);
@@ -192,7 +192,7 @@ fn workers_that_cannot_take_their_steps_are_named_and_tried_one_by_one() {
 }
 
 #[test]
-fn a_job_waits_as_long_as_the_user_lets_it() {
+fn a_job_stays_pending_until_the_configured_timeout() {
     let start_within = Some(Span::from_secs(60));
     let mut world = World::new(Pool { start_within, ..pool() });
     let mut given_back = Vec::new();

@@ -48,7 +48,7 @@ fn each_block_has_its_test() {
 }
 
 #[test]
-fn the_lists_of_blocks_are_true() {
+fn the_lists_of_blocks_are_up_to_date() {
     for (page, _, test) in WHOLE_PAGES {
         assert!(read(test).contains(&format!("{page}\"")), "{test} does not read {page}");
     }

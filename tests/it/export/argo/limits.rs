@@ -4,7 +4,7 @@ use crate::support::argo_controller::{Controller, Phase};
 use crate::support::export::{export, project};
 
 #[test]
-fn a_workflow_fails_at_its_time_limit_and_calls_the_steps_for_failures() {
+fn a_workflow_fails_at_its_time_limit_and_runs_failure_handlers() {
     let project = project(
         "
 time_limit: 1h

@@ -19,7 +19,7 @@ fn execute(project: &TestProject, words: &[&str]) -> CommandOutput {
 }
 
 #[test]
-fn a_run_does_not_take_the_records_of_another_plan() {
+fn a_run_does_not_use_the_records_of_another_plan() {
     let project = project("steps: {a: {command: 'true'}}");
     export(&project);
     assert_eq!(execute(&project, &["a"]).code, Some(0));
@@ -55,7 +55,7 @@ steps:
 }
 
 #[test]
-fn an_attempt_finds_the_folders_that_the_one_before_has_kept() {
+fn an_exported_attempt_gets_the_checkpoint_of_the_previous_one() {
     let project = project(
         "
 steps:
@@ -86,7 +86,7 @@ steps:
 }
 
 #[test]
-fn a_value_that_is_given_at_the_export_counts_though_it_is_no_input() {
+fn a_value_given_at_export_applies_even_if_it_is_not_an_input() {
     let project = project("parameters: {day: mon}\nsteps: {a: {command: 'test $day$all = fri1'}}");
     let hidden = "expose_parameters_as_inputs: false, image";
     project.write("argo.yaml", &project.read("argo.yaml").replace("image", hidden));
