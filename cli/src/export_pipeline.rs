@@ -19,7 +19,7 @@ use crate::pipeline::{Compiled, PipelineSource};
 use crate::render::text::escaped;
 use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
 use dagmar_standalone::code::{self, CodeSnapshot};
-use dagmar_standalone::exported::{Depot, Plan};
+use dagmar_standalone::exported::{ExportStore, Plan};
 use dagmar_standalone::git;
 
 use crate::session::Session;
@@ -69,7 +69,7 @@ pub fn export(
             .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
             .into());
     }
-    let depot = Depot::open(&store, &session.project.catalog())?;
+    let depot = ExportStore::open(&store, &session.project.catalog())?;
     let plan = plan(session, &depot, (source, compiled), &decoded)?.send(&depot)?;
     let name = match decoded.name.is_empty() {
         true => source.file.display().to_string(),
@@ -132,7 +132,7 @@ fn give(graph: &mut Graph, name: &str, value: &Value) {
 /// Uploads the graph and the project's files to the shared store.
 fn plan(
     session: &Session,
-    depot: &Depot,
+    depot: &ExportStore,
     (source, compiled): (&PipelineSource, &Compiled),
     decoded: &Graph,
 ) -> Result<Plan, Error> {

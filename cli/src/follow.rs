@@ -402,7 +402,7 @@ impl StatusDisplay<'_> {
         if pause > SUSPENDED_AFTER {
             self.lines = 0;
         }
-        if !is_in_front() {
+        if !is_foreground_process() {
             self.lines = 0;
             return Ok(());
         }
@@ -427,7 +427,7 @@ impl StatusDisplay<'_> {
 }
 
 /// Whether this process may draw on the terminal; a run in the background stays silent.
-fn is_in_front() -> bool {
+fn is_foreground_process() -> bool {
     let ours = rustix::process::getpgrp();
     rustix::termios::tcgetpgrp(std::io::stderr()).is_ok_and(|front| front == ours)
 }

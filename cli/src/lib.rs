@@ -38,7 +38,7 @@ pub fn main() -> ExitCode {
     if let Some(exit) = dagmar_worker::reexec::dispatch() {
         return exit;
     }
-    commands::answer_shell();
+    commands::complete_if_requested();
     let arguments = match dagmar_daemon::config::parse::<Arguments>(std::env::args_os()) {
         Ok(arguments) => arguments,
         Err(error) => return usage::tell(&error),
@@ -47,10 +47,10 @@ pub fn main() -> ExitCode {
     if !matches!(arguments.command, Some(Command::Coordinator(_) | Command::Worker(_))) {
         log_to_stderr();
     }
-    dagmar_client::connection::choose_cryptography();
+    dagmar_client::connection::install_crypto_provider();
     let as_json = arguments.command.as_ref().is_some_and(Command::reports_json_errors);
     let is_for_program = arguments.command.as_ref().is_some_and(Command::prints_run_log);
-    panics::tell_in_our_words(as_json);
+    panics::install_panic_hook(as_json);
     let color = arguments.color;
     let done = Session::new(color)
         .map_err(Failure::from)
@@ -58,14 +58,12 @@ pub fn main() -> ExitCode {
     match done {
         Ok(exit) => exit.into(),
         Err(failure) if is_for_program => failure.answer().into(),
-        Err(failure) => {
-            failure.tell(&Screen::stderr(color_of_problems(color, as_json)), as_json).into()
-        }
+        Err(failure) => failure.tell(&Screen::stderr(error_color(color, as_json)), as_json).into(),
     }
 }
 
 /// JSON is never coloured.
-fn color_of_problems(color: ColorChoice, as_json: bool) -> ColorChoice {
+fn error_color(color: ColorChoice, as_json: bool) -> ColorChoice {
     if as_json { ColorChoice::Never } else { color }
 }
 

@@ -3,7 +3,7 @@
 use std::panic::PanicHookInfo;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_coordinator::raft::panic_context::{self, Underway};
+use dagmar_coordinator::raft::panic_context::{self, LogOperation};
 use dagmar_daemon::panics;
 
 use crate::failure::Failure;
@@ -14,14 +14,14 @@ use dagmar_standalone::damage;
 /// Acknowledged data is durable, and the supervisor kills the running tasks.
 ///
 /// A panic while a log is being opened means damage: the storage engine panics on bad bytes.
-pub fn tell_in_our_words(as_json: bool) {
+pub fn install_panic_hook(as_json: bool) {
     panics::set_hook(move |info| {
         let error = match panic_context::here() {
-            Some(Underway::Opening(directory)) => {
+            Some(LogOperation::Opening(directory)) => {
                 let why = "the storage engine cannot read it";
-                damage::of_store_directory(&directory, format!("{why}: {}", said(info)))
+                damage::store_directory_error(&directory, format!("{why}: {}", said(info)))
             }
-            Some(Underway::Applying(index)) => {
+            Some(LogOperation::Applying(index)) => {
                 fault(info).with_detail(format!("while applying entry {index} of the log"))
             }
             None => fault(info),

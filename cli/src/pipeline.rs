@@ -67,7 +67,7 @@ pub struct Compiled {
     /// Digest of the pipeline file, so that `resume` can detect changes.
     pub source_digest: Digest,
     /// Whether nested steps store or fetch artifacts.
-    pub puts_inside: bool,
+    pub has_nested_artifacts: bool,
     /// Digests of the files that the pipeline nests.
     pub nested: BTreeMap<String, Digest>,
 }
@@ -154,7 +154,7 @@ pub fn compile(source: &PipelineSource) -> Result<Compiled, Findings> {
         context: configuration.run_context(),
         source_digest,
         nested: compiled.nested,
-        puts_inside: !graph.composites.is_empty()
+        has_nested_artifacts: !graph.composites.is_empty()
             && graph.tasks.iter().any(|task| !task.catalog.is_empty()),
     })
 }

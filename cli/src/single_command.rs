@@ -5,7 +5,7 @@ use serde_json::json;
 
 /// A pipeline without a file.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Single {
+pub struct InlinePipeline {
     /// Shown instead of a file name in lists and messages.
     pub name: String,
     pub text: String,
@@ -13,7 +13,7 @@ pub struct Single {
 
 /// The step `notebook.ipynb` or `module:function`; None for any other text, since `report.yaml`
 /// could be a function.
-pub fn function(text: &str) -> Option<Single> {
+pub fn function(text: &str) -> Option<InlinePipeline> {
     if let Some(stem) = text.strip_suffix(".ipynb") {
         let name = stem.rsplit('/').next().unwrap_or_default();
         let step = json!({ "command_type": "notebook", "command": text });
@@ -24,18 +24,18 @@ pub fn function(text: &str) -> Option<Single> {
     Some(single(text, &function.replace('.', " "), step))
 }
 
-pub fn command(words: &[String]) -> Single {
+pub fn command(words: &[String]) -> InlinePipeline {
     let program = words.first().map_or("", String::as_str);
     let name = program.rsplit('/').next().unwrap_or_default();
     let name = name.split('.').next().unwrap_or_default();
     single(&words.join(" "), name, json!({ "command": words }))
 }
 
-fn single(name: &str, step: &str, body: serde_json::Value) -> Single {
+fn single(name: &str, step: &str, body: serde_json::Value) -> InlinePipeline {
     let is_free = check_step_name(step).is_ok() && !["success", "fail"].contains(&step);
     let step = if is_free { step } else { "command" };
     // JSON is YAML.
-    Single { name: name.to_owned(), text: json!({ "steps": { step: body } }).to_string() }
+    InlinePipeline { name: name.to_owned(), text: json!({ "steps": { step: body } }).to_string() }
 }
 
 #[cfg(test)]
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn one_step_is_named_after_its_program_or_function() {
         #[track_caller]
-        fn check(single: Option<Single>, step: &str) {
+        fn check(single: Option<InlinePipeline>, step: &str) {
             let text = single.expect("there is a step").text;
             let pipeline: serde_json::Value = serde_json::from_str(&text).expect("it is JSON");
             let steps = pipeline["steps"].as_object().expect("there are steps");

@@ -17,7 +17,7 @@ use crate::pipeline::PipelineSource;
 
 use crate::configuration;
 use crate::session::Session;
-use crate::single_command::{self, Single};
+use crate::single_command::{self, InlinePipeline};
 
 /// The name that stands for stdin on the command line.
 pub const STDIN: &str = "-";
@@ -43,7 +43,7 @@ pub fn is_notebook(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "ipynb")
 }
 
-pub fn function(path: &Path) -> Option<Single> {
+pub fn function(path: &Path) -> Option<InlinePipeline> {
     single_command::function(path.to_str()?)
 }
 

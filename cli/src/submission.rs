@@ -88,7 +88,9 @@ pub fn serialize_shared_writes(
     submission: &mut Submission,
 ) -> Result<(), Error> {
     edit_graph(submission, |graph| {
-        in_place::take_turns(graph).iter().for_each(|line| session.notices().info(line));
+        in_place::serialize_conflicting_frames(graph)
+            .iter()
+            .for_each(|line| session.notices().info(line));
     })
 }
 

@@ -22,7 +22,7 @@ pub fn tell(error: &clap::Error) -> ExitCode {
 fn text(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> String {
     let said = error.render();
     if asks_for_json(arguments) {
-        return format!("{:#}\n", problem_of(&said.to_string()).to_json());
+        return format!("{:#}\n", error_from_clap(&said.to_string()).to_json());
     }
     let has_color = Screen::stderr(ColorChoice::Auto).has_color;
     let said = if has_color { said.ansi().to_string() } else { said.to_string() };
@@ -42,7 +42,7 @@ fn asks_for_json(arguments: impl Iterator<Item = OsString>) -> bool {
 }
 
 /// Converts clap's message: tips become help, all other lines become details.
-fn problem_of(said: &str) -> Error {
+fn error_from_clap(said: &str) -> Error {
     let mut lines = said.lines().map(str::trim).filter(|line| !line.is_empty());
     let first = lines.next().unwrap_or_default();
     let error = Error::new(Code::Usage, first.trim_start_matches("error: "));

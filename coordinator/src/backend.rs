@@ -16,8 +16,8 @@ use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use crate::background::mirror::Mirror;
 use crate::background::run_sinks::RunSinks;
 use crate::free_space;
-use crate::grpc::blobs::Beginning;
 use crate::grpc::blobs::Blobs;
+use crate::grpc::blobs::RunStartGuard;
 use crate::live_runs::LiveRuns;
 use crate::raft::backup::Backups;
 use crate::worker_logs::WorkerLogs;
@@ -84,11 +84,11 @@ impl ClusterBackend {
 
     /// Checks a run's destinations, and blocks blob deletion until the run is in the state. Every
     /// way of starting a run goes through here.
-    fn admit(&self, submission: &Submission) -> Result<Option<Beginning<'_>>, Error> {
+    fn admit(&self, submission: &Submission) -> Result<Option<RunStartGuard<'_>>, Error> {
         self.destinations.check(&submission.context)?;
         self.blobs
             .as_ref()
-            .map(|blobs| blobs.turn_to_begin(submission.context.code_snapshot))
+            .map(|blobs| blobs.lock_for_run_start(submission.context.code_snapshot))
             .transpose()
     }
 
@@ -202,7 +202,7 @@ impl Backend for ClusterBackend {
         }
         let _turn = self.admit(&launch.submission)?;
         if let Some(blobs) = self.blobs.as_ref().filter(|_| launch.import.is_some()) {
-            blobs.take_kept(&mut launch.submission)?;
+            blobs.import_checkpoints(&mut launch.submission)?;
         }
         let run = self.live.launch(&launch)?;
         // The run is accepted even if its warnings cannot be computed.

@@ -15,15 +15,15 @@ use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
 
 use crate::ClusterBackend;
 use crate::background::archiver::Archiver;
-use crate::background::evaluator::Decider;
+use crate::background::evaluator::Evaluator;
 use crate::background::mirror::Mirror;
 use crate::background::run_sinks::RunSinks;
 use crate::live_runs::LiveRuns;
 use crate::raft::disk::Disk;
-use crate::raft::driver::{Driver, DriverError, Parts, Snapshotting};
+use crate::raft::driver::{Driver, DriverError, Parts, SnapshotWriter};
 use crate::raft::handle::{DriverInput, Handle};
 use crate::raft::opening::OpenLog;
-use crate::raft::peers::{Network, Newcomer, Peers, Roster};
+use crate::raft::peers::{JoiningMember, Network, Peers, Roster};
 use crate::raft::worker_links::Links;
 use dagmar_daemon::clock;
 use dagmar_runs::History;
@@ -37,7 +37,7 @@ const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
 pub enum Begin {
     Log(Box<OpenLog>),
     /// A new member, which waits for a cluster before it opens a log.
-    Settle(Newcomer),
+    Settle(JoiningMember),
 }
 
 pub struct CoordinatorConfig {
@@ -185,7 +185,7 @@ fn drive<L: Links>(
     let member = Member::new(config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
     let disk = Disk::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let decider = Decider::new(handle.clone(), texts, run_sinks.clone());
+    let decider = Evaluator::new(handle.clone(), texts, run_sinks.clone());
     let archiver =
         history.map(|history| Archiver::start((history, mirror), run_sinks, handle.clone()));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;
@@ -194,7 +194,7 @@ fn drive<L: Links>(
         Peers::new((roster, network), handle.clone(), log, owner.cluster)
     });
     let quarantine = handle.quarantine().clone();
-    let snapshots = Snapshotting::new(Box::new(snapshots), handle);
+    let snapshots = SnapshotWriter::new(Box::new(snapshots), handle);
     let parts = Parts {
         member,
         disk,

@@ -75,7 +75,7 @@ impl LiveRuns {
         look: impl FnOnce(&RunView<'_>) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let id = run.clone();
-        let found = self.handle.read_with_begun(move |state, begun| {
+        let found = self.handle.read_with_running_trials(move |state, begun| {
             state.find_run(&id).map(|view| look(&view.with(begun)))
         });
         found.map_err(|stopped| self.stopped(stopped))?.ok_or_else(|| no_such_run(run))
@@ -88,7 +88,7 @@ impl LiveRuns {
     ) -> Result<T, Error> {
         let look =
             |state: &State, begun: &RunningTrials| look(state, state.log_time().max(begun.now));
-        self.handle.read_with_begun(look).map_err(|stopped| self.stopped(stopped))
+        self.handle.read_with_running_trials(look).map_err(|stopped| self.stopped(stopped))
     }
 
     pub(crate) fn propose(&self, command: &Command) -> Result<Reply, Error> {
@@ -173,12 +173,12 @@ pub(crate) fn stage(
 
 /// The run log of one run in a copied state.
 pub(crate) fn story_of(state: State, begun: RunningTrials, run: &RunId) -> Result<RunLog, Error> {
-    folded_story(state, begun, run, None)
+    folded_run_log(state, begun, run, None)
 }
 
 /// Like `story_of`, optionally folding identical frames in the producer: sending each frame to
 /// another thread costs more than folding.
-pub(crate) fn folded_story(
+pub(crate) fn folded_run_log(
     state: State,
     begun: RunningTrials,
     run: &RunId,

@@ -234,7 +234,7 @@ impl Logs for WorkerLogs {
             return Ok(());
         }
         let Some(worker) = self.worker_of(place)? else {
-            return if place.is_cut() { Ok(()) } else { Err(never_came(place)) };
+            return if place.is_cut() { Ok(()) } else { Err(output_missing_error(place)) };
         };
         let directory = self.directory(worker);
         let read = if place.is_cut() {
@@ -277,7 +277,7 @@ impl Logs for WorkerLogs {
 
 impl WorkerLogs {
     /// Reads an attempt's output without waiting or scanning segments. Returns false if it cannot.
-    pub fn read_at_hand(
+    pub fn read_if_available(
         &self,
         place: &LogPlace,
         visit: &mut dyn FnMut(LogText<&[u8]>),
@@ -398,7 +398,7 @@ fn write_at(path: &Path, offset: u64, bytes: &[u8]) -> std::io::Result<()> {
     file.write_all_at(bytes, offset)
 }
 
-fn never_came(place: &LogPlace) -> Error {
+fn output_missing_error(place: &LogPlace) -> Error {
     let message = format!("{} bytes of output are not here", place.length);
     Error::new(Code::Unreachable, message)
         .with_detail("their worker left before it had sent them")

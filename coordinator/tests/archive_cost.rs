@@ -63,7 +63,7 @@ impl Links for NoWorkers {
 
 /// Starts a coordinator whose state remembers `earlier_runs` runs that have no archive any more.
 fn coordinator(data: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
-    let mut log = OpenLog::open_or_begin(&data.join("log"))?;
+    let mut log = OpenLog::open_or_create(&data.join("log"))?;
     for number in 0..earlier_runs {
         let (run, times) = (RunId::new(&format!("earlier-{number}")), (WallTime(0), WallTime(0)));
         log.state.mark_archived_after_backup((&run, 0), RunStatus::Succeeded, times);

@@ -27,7 +27,7 @@ pub fn of_log(live_dir: &Path, place: &Path, why: impl Into<String>) -> Error {
 }
 
 /// Error for a log that cannot be opened.
-pub fn of_opening(live_dir: &Path, error: &OpenError) -> Error {
+pub fn open_log_error(live_dir: &Path, error: &OpenError) -> Error {
     match error {
         OpenError::Store(error) => of_store(live_dir, error),
         OpenError::Snapshot { .. } => of_log(live_dir, &live_dir.join(LOG), error.to_string()),
@@ -55,7 +55,7 @@ fn of_store(live_dir: &Path, error: &StoreError) -> Error {
 }
 
 /// Error for a damaged store directory, if nothing else is known of the run.
-pub fn of_store_directory(directory: &Path, why: impl Into<String>) -> Error {
+pub fn store_directory_error(directory: &Path, why: impl Into<String>) -> Error {
     of_log(directory.parent().unwrap_or(directory), directory, why)
 }
 
@@ -76,7 +76,7 @@ pub fn of_records(live_dir: &Path, error: &std::io::Error) -> Error {
     let error = Error::new(Code::Damaged, format!("the worker's records of {run} are damaged"));
     let given_up = given_up(live_dir);
     let going_on = format!("mv {} {}", path_word(&path), path_word(&given_up));
-    give_up_records(live_dir, error.with_detail(why), &going_on)
+    suggest_abandoning_records(live_dir, error.with_detail(why), &going_on)
 }
 
 /// Error for a damaged length file next to the records; the records themselves are intact.
@@ -89,11 +89,15 @@ fn of_note(live_dir: &Path) -> Error {
 }
 
 /// Error for missing records, when the log shows leases of steps that must not run twice.
-pub fn of_lost_records(live_dir: &Path) -> Error {
+pub fn lost_records_error(live_dir: &Path) -> Error {
     let run = name(live_dir);
     let error = Error::new(Code::Damaged, format!("the worker's records of {run} are gone"))
         .with_detail("steps that must not run twice were leased to it, and may have started");
-    give_up_records(live_dir, error, &format!("touch {}", path_word(&given_up(live_dir))))
+    suggest_abandoning_records(
+        live_dir,
+        error,
+        &format!("touch {}", path_word(&given_up(live_dir))),
+    )
 }
 
 /// Whether the user has abandoned the records with the command that these errors suggest.
@@ -102,7 +106,7 @@ pub fn is_given_up(live_dir: &Path) -> bool {
 }
 
 /// Adds the command `going_on`, after which [`is_given_up`] is true.
-fn give_up_records(live_dir: &Path, error: Error, going_on: &str) -> Error {
+fn suggest_abandoning_records(live_dir: &Path, error: Error, going_on: &str) -> Error {
     error
         .at(live_dir.join(FILE).display().to_string())
         .with_detail("they show which steps had started, and which had just ended")

@@ -111,7 +111,7 @@ impl Directory {
             }
             Location::Owner(owner) => Ok(Arc::new(owner.connect(run)?)),
             Location::Interrupted => {
-                let replayed = live::look_into(&self.project, run, interrupted::look)?;
+                let replayed = live::with_interrupted_run(&self.project, run, interrupted::look)?;
                 let replayed = replayed.ok_or_else(|| taken_over(run))?;
                 if replayed.contains(run) {
                     return Ok(Arc::new(replayed));

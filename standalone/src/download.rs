@@ -25,7 +25,7 @@ use dagmar_runs::{blobs, index, snapshots};
 use dagmar_storage::BlobStore;
 use dagmar_worker::logs::segments::Segments;
 
-use crate::exported::Depot;
+use crate::exported::ExportStore;
 use crate::{Directory, logs};
 
 /// Copies the newest generation of an ended run into a directory.
@@ -123,7 +123,7 @@ pub fn step_inputs(
 pub fn store(url: &str, directory: &Directory) -> Result<Vec<RunId>, Error> {
     let project = &directory.project;
     project.prepare()?;
-    let (history, depot) = (project.history(), Depot::open(url, &project.catalog())?);
+    let (history, depot) = (project.history(), ExportStore::open(url, &project.catalog())?);
     let indexed = || index::read(&history).map(|it| it.runs.into_iter().map(|run| run.run_id));
     let known: BTreeSet<RunId> = indexed()?.collect();
     Mirror::new(depot.shared.clone(), history.clone(), (depot.handle(), None)).bring()?;

@@ -34,7 +34,7 @@ use dagmar_worker_core::Identity;
 
 use super::damage;
 use super::live::{self, LOG};
-use crate::exported::Depot;
+use crate::exported::ExportStore;
 use crate::interrupted;
 use crate::project::{CATALOG, MUTEXES, lock_directories};
 
@@ -53,14 +53,14 @@ pub struct Place {
     /// The run's live directory.
     pub directory: PathBuf,
     pub project: PathBuf,
-    pub share: Option<Share>,
+    pub share: Option<ProcessShare>,
 }
 
 /// This process's share of a run in which each step has its own process.
 #[derive(Clone)]
-pub struct Share {
+pub struct ProcessShare {
     /// The store that all of these processes use.
-    pub depot: Depot,
+    pub depot: ExportStore,
     pub has: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
     /// Receives the paths of ready steps that belong to other processes.
     pub others: Sender<Arc<str>>,
@@ -76,7 +76,7 @@ pub struct SecretVariables {
     pub hidden: Vec<String>,
 }
 
-impl Share {
+impl ProcessShare {
     /// Drops the trials of other processes. Their leases stay open until the cluster shuts down.
     fn choose(&self, starts: &mut Vec<Start>) {
         starts.retain(|start| {
@@ -97,7 +97,7 @@ impl Share {
 }
 
 /// A running cluster. Dropping it stops all threads; acknowledged data stays on disk.
-pub struct Embedded {
+pub struct EmbeddedCluster {
     coordinator: Coordinator,
     segments: Arc<Segments>,
     /// The directory of the mutexes that this run shares with others.
@@ -118,18 +118,18 @@ pub enum Opening {
     Cancel,
 }
 
-impl Embedded {
+impl EmbeddedCluster {
     /// Opens the engine of a live run, or of the part of it that belongs to this process.
     pub fn of(
         live: &live::Live,
         opening: Opening,
-        share: Option<Share>,
-    ) -> Result<Embedded, Error> {
+        share: Option<ProcessShare>,
+    ) -> Result<EmbeddedCluster, Error> {
         let (directory, project) = (live.dir().to_owned(), live.project().to_owned());
-        Embedded::open(&Place { directory, project, share }, opening)
+        EmbeddedCluster::open(&Place { directory, project, share }, opening)
     }
 
-    pub fn open(place: &Place, opening: Opening) -> Result<Embedded, Error> {
+    pub fn open(place: &Place, opening: Opening) -> Result<EmbeddedCluster, Error> {
         let (handle, inputs) = Handle::new();
         let directory = place.directory.join(LOG);
         let log = match opening {
@@ -139,7 +139,7 @@ impl Embedded {
                 OpenLog::open(&directory)
             }
         };
-        let mut log = log.map_err(|error| damage::of_opening(&place.directory, &error))?;
+        let mut log = log.map_err(|error| damage::open_log_error(&place.directory, &error))?;
         log.begins_with_command |= opening == Opening::Cancel;
         let identity = identity(&log, live::jobs(&place.directory));
         let (cpus, incarnation) = (identity.cpu_millis / 1_000, identity.incarnation.number);
@@ -163,7 +163,7 @@ impl Embedded {
                 let texts = stages.texts();
                 (stages, texts)
             }
-            Some(Share { depot, secrets, .. }) => {
+            Some(ProcessShare { depot, secrets, .. }) => {
                 config.hide(&secrets.hidden);
                 let remote = Box::new(depot.clone());
                 let stages = Stages::isolated(&place.directory, remote, None, wake.clone())?;
@@ -179,7 +179,7 @@ impl Embedded {
         let held = driver.held();
         let (sender, notices) = unbounded();
         let fault = HostFault::default();
-        let mut links = InProcess::new(driver, sender, fault.clone());
+        let mut links = InProcessWorker::new(driver, sender, fault.clone());
         links.share = place.share.clone();
         let worker = introduction(identity, held);
         // The owner archives the run, with the output of its steps.
@@ -197,7 +197,7 @@ impl Embedded {
         };
         let coordinator = Coordinator::start(config, (handle, inputs), links);
         let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;
-        Ok(Embedded { coordinator, segments, mutexes, blockers, fault, notices })
+        Ok(EmbeddedCluster { coordinator, segments, mutexes, blockers, fault, notices })
     }
 
     pub fn handle(&self) -> &Handle {
@@ -282,9 +282,9 @@ pub fn room(jobs: Option<u32>) -> LocalCapacity {
 type HostFault = Arc<Mutex<Option<String>>>;
 
 /// The stream between the leader and the worker in this process.
-struct InProcess {
+struct InProcessWorker {
     driver: WorkerDriver,
-    share: Option<Share>,
+    share: Option<ProcessShare>,
     notices: Sender<String>,
     fault: HostFault,
     said: Vec<DriverOutput>,
@@ -296,9 +296,9 @@ struct InProcess {
     checkpoint: BootTime,
 }
 
-impl InProcess {
-    fn new(driver: WorkerDriver, notices: Sender<String>, fault: HostFault) -> InProcess {
-        InProcess {
+impl InProcessWorker {
+    fn new(driver: WorkerDriver, notices: Sender<String>, fault: HostFault) -> InProcessWorker {
+        InProcessWorker {
             driver,
             share: None,
             notices,
@@ -345,7 +345,7 @@ fn introduction(identity: Identity, held: Vec<HeldFence>) -> WorkerHello {
     }
 }
 
-impl Links for InProcess {
+impl Links for InProcessWorker {
     fn born_ready(&mut self, stream: StreamNo, session: Session) {
         self.stream = stream;
         self.driver.connected(stream, Some(session));

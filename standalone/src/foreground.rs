@@ -16,7 +16,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, Launch};
 
 use crate::directory::{Directory, not_found, taken_over};
-use crate::embedded::{Embedded, Opening};
+use crate::embedded::{EmbeddedCluster, Opening};
 use crate::git::{self, CodeLookup};
 use crate::live::Live;
 use crate::owner::OwnerSocket;
@@ -47,8 +47,8 @@ pub(crate) fn launch(
         _ => claim(project, &submission.run, submission.generated)?,
     };
     (submission.run, submission.generated) = (live.run().clone(), false);
-    live.note_jobs(submission.context.jobs)?;
-    live.note_terminal(terminal)?;
+    live.record_jobs(submission.context.jobs)?;
+    live.record_terminal(terminal)?;
     start(directory, live, FirstCommand::Launch(Box::new(launch)), detail)
 }
 
@@ -93,7 +93,7 @@ pub fn start(
     let interrupts = signals::listen();
     let code = git::begin(directory.project.root(), Some(live.dir()), clock::wall());
     let (run, opening) = (live.run().clone(), command.opening());
-    let opened = Embedded::of(&live, opening, None).and_then(|engine| {
+    let opened = EmbeddedCluster::of(&live, opening, None).and_then(|engine| {
         // Subscribe first, so that no change is missed.
         let changes = engine.runs().follow(detail)?;
         let is_accepted = command.apply(&engine.runs(), &run)?;
@@ -156,7 +156,7 @@ fn record_start(
     opening: Opening,
 ) -> Result<(), Error> {
     let run = live.run();
-    live.note_pipeline(&runs.summary(run)?.pipeline)?;
+    live.record_pipeline(&runs.summary(run)?.pipeline)?;
     let run_log = runs.run_log(run)?;
     let context = &run_log.record.context;
     if opening == Opening::Resume
@@ -215,7 +215,7 @@ impl Drop for Service {
 /// Fields are dropped in this order: the lock on the live directory is released last.
 struct LocalRun {
     service: Service,
-    engine: Embedded,
+    engine: EmbeddedCluster,
     live: Live,
     code: CodeLookup,
     changes: Receiver<Change>,

@@ -9,7 +9,7 @@ use dagmar_common::ids::SectionNo;
 
 /// Serializes items and branches that store an artifact with the same name, and returns a message
 /// for each affected step.
-pub fn take_turns(graph: &mut Graph) -> Vec<String> {
+pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
     let shared: Vec<Option<String>> =
         (0..graph.composites.len()).map(|composite| shared_name(graph, composite)).collect();
     let mut steps = vec![String::new(); shared.len()];

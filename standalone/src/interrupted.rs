@@ -37,7 +37,7 @@ pub fn check_records(live_dir: &Path) -> Result<(), Error> {
 
 fn replayed(live_dir: &Path, left: Leftovers) -> Result<InterruptedRuns, Error> {
     let looked = opening::look(&live_dir.join(LOG));
-    let (recovered, state) = looked.map_err(|error| damage::of_opening(live_dir, &error))?;
+    let (recovered, state) = looked.map_err(|error| damage::open_log_error(live_dir, &error))?;
     let logs = Arc::new(StoredLogs(live_dir.join(LOGS)));
     let has_begun = |open: &OpenTrial| open.process.is_some() || open.outcome.is_some();
     let begun = left.open.iter().filter(|(_, open)| has_begun(open)).map(|(fence, _)| *fence);
@@ -46,7 +46,7 @@ fn replayed(live_dir: &Path, left: Leftovers) -> Result<InterruptedRuns, Error> 
     let still =
         still.map_err(|error| damage::of_log(live_dir, &live_dir.join(LOG), error.message))?;
     if !left.has_records && !still.guarded_leases().is_empty() && !damage::is_given_up(live_dir) {
-        return Err(damage::of_lost_records(live_dir));
+        return Err(damage::lost_records_error(live_dir));
     }
     Ok(still)
 }

@@ -106,7 +106,7 @@ impl Live {
             }
             let is_owned =
                 matches!(lock_to_read(&project.live().join(run.as_str()))?, ReadLock::Denied);
-            if is_owned || started.elapsed() >= READERS_PATIENCE {
+            if is_owned || started.elapsed() >= READERS_TIMEOUT {
                 return Ok(None);
             }
             drop(claims);
@@ -143,12 +143,12 @@ impl Live {
     }
 
     /// Records the pipeline's name for `ls`, which does not read logs.
-    pub fn note_pipeline(&self, name: &str) -> Result<(), Error> {
+    pub fn record_pipeline(&self, name: &str) -> Result<(), Error> {
         files::replace(&self.dir.join(PIPELINE), name.as_bytes())
     }
 
     /// Records the run's CPU limit, for this process and for any that resume the run.
-    pub fn note_jobs(&self, jobs: Option<u32>) -> Result<(), Error> {
+    pub fn record_jobs(&self, jobs: Option<u32>) -> Result<(), Error> {
         jobs.map_or(Ok(()), |jobs| {
             files::replace(&self.dir.join(JOBS), jobs.to_string().as_bytes())
         })
@@ -156,7 +156,7 @@ impl Live {
 
     /// Records the terminal that the run's only step is attached to, or the directory through which
     /// it communicates with a shell.
-    pub fn note_terminal(&self, terminal: Option<&Path>) -> Result<(), Error> {
+    pub fn record_terminal(&self, terminal: Option<&Path>) -> Result<(), Error> {
         terminal.map_or(Ok(()), |terminal| {
             files::replace(&self.dir.join(TERMINAL), terminal.as_os_str().as_encoded_bytes())
         })
@@ -197,7 +197,7 @@ pub fn with_checkpoints(project: &Project) -> Vec<RunId> {
 }
 
 /// The checkpoints of a run, as pairs of key and file listing.
-pub fn kept_lists(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
+pub fn checkpoint_listings(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
     let ended = project.dagmar().join(KEPT).join(run.as_str());
     let live = project.live().join(run.as_str()).join(KEPT);
     let files = [ended, live].into_iter().filter_map(|it| fs::read_dir(it).ok());
@@ -236,7 +236,7 @@ fn make(dir: &Path) -> Result<bool, Error> {
 }
 
 /// Timeout for readers, which hold the lock only briefly.
-const READERS_PATIENCE: Duration = Duration::from_secs(10);
+const READERS_TIMEOUT: Duration = Duration::from_secs(10);
 const BETWEEN_TRIES: Duration = Duration::from_millis(5);
 
 /// The coordinator's log in a live directory.
@@ -272,7 +272,7 @@ pub fn look(project: &Project, run: &RunId) -> Result<Option<Standing>, Error> {
 
 /// Calls `look` on an interrupted run under a shared lock, which delays a new owner until it
 /// returns. None if the run has an owner.
-pub fn look_into<T>(
+pub fn with_interrupted_run<T>(
     project: &Project,
     run: &RunId,
     look: impl FnOnce(&Path) -> Result<T, Error>,

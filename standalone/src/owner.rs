@@ -132,7 +132,7 @@ fn serve(
             .add_service(RunGrpc::server(runs.clone()))
             .add_service(RunGrpc::pictures(runs))
             .serve_with_incoming_shutdown(
-                ReceiverStream::new(connections).filter_map(of_this_user),
+                ReceiverStream::new(connections).filter_map(accept_own_user),
                 async move {
                     // Both a message and a dropped sender mean that the run is over.
                     let _ = stopped.await;
@@ -154,7 +154,7 @@ fn serve(
 }
 
 /// Accepts this user and root only, even if the directory was opened to others.
-fn of_this_user(stream: std::io::Result<UnixStream>) -> Option<std::io::Result<UnixStream>> {
+fn accept_own_user(stream: std::io::Result<UnixStream>) -> Option<std::io::Result<UnixStream>> {
     let Ok(stream) = stream else { return Some(stream) };
     let us = rustix::process::geteuid().as_raw();
     match stream.peer_cred() {

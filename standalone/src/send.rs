@@ -135,7 +135,7 @@ fn checkpoints(
     let run_log = archive.run_log()?;
     let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
     if run_log.record.context.code_snapshot.is_some() {
-        let listings = live::kept_lists(project, run).into_iter();
+        let listings = live::checkpoint_listings(project, run).into_iter();
         return Ok(listings.filter(|(_, listing)| store.has(*listing)).collect());
     }
     // In place, all items of a map share their directories.

@@ -83,7 +83,7 @@ impl StepShell {
         directory
             .notices
             .info(format!("type `{STEP}` to run the command of the step, and `exit` to leave"));
-        live.note_terminal(Some(&spawn_shell(&live, directory.notices.clone())?))?;
+        live.record_terminal(Some(&spawn_shell(&live, directory.notices.clone())?))?;
         let submission = Submission { run: live.run().clone(), ..self.submission };
         let command = FirstCommand::Launch(Box::new(Launch { submission, import: None }));
         foreground::start(directory, live, command, Detail::Steps)

@@ -14,7 +14,7 @@ const SNAPSHOTS_KEPT: usize = 2;
 
 /// A stage of a write or a snapshot at which its process may crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Moment {
+pub enum DiskCrashPoint {
     /// The write is not yet durable.
     Unsynced,
     /// The write is durable, and the replica does not know.
@@ -29,7 +29,7 @@ pub enum Moment {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    Passed(Moment),
+    Passed(DiskCrashPoint),
     Persisted(Token),
     /// A snapshot of this replica is durable, with this number of bytes.
     Saved(SnapshotMeta, u64),
@@ -207,13 +207,13 @@ impl Disk {
             Stage::Begun => {
                 self.sync_takes = Span(sync(random).0 + self.slow.0);
                 (self.stage, self.due) = (Stage::Written, now + self.sync_takes);
-                Some(Progress::Passed(Moment::Unsynced))
+                Some(Progress::Passed(DiskCrashPoint::Unsynced))
             }
             Stage::Written => {
                 let order = self.orders.front()?.clone();
                 self.take(&order);
                 (self.stage, self.due) = (Stage::Synced, now + brief(random));
-                Some(Progress::Passed(Moment::Unanswered))
+                Some(Progress::Passed(DiskCrashPoint::Unanswered))
             }
             Stage::Synced => {
                 let order = self.orders.pop_front()?;
@@ -229,14 +229,14 @@ impl Disk {
     fn step_saving(&mut self, now: BootTime, random: &mut Random) -> Option<Progress> {
         let saving = self.saving.as_mut()?;
         if saving.writes(now, self.slow, random) {
-            return Some(Progress::Passed(Moment::HalfSaved));
+            return Some(Progress::Passed(DiskCrashPoint::HalfSaved));
         }
         if !saving.is_named {
             saving.is_named = true;
             saving.due = now + brief(random);
             let file = saving.file.clone();
             self.name(file);
-            return Some(Progress::Passed(Moment::Untruncated));
+            return Some(Progress::Passed(DiskCrashPoint::Untruncated));
         }
         let File { meta, chunks } = self.saving.take()?.file;
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
@@ -245,7 +245,7 @@ impl Disk {
 
     fn step_receiving(&mut self, now: BootTime, random: &mut Random) -> Option<Progress> {
         if self.receiving.as_mut()?.writes(now, self.slow, random) {
-            return Some(Progress::Passed(Moment::HalfReceived));
+            return Some(Progress::Passed(DiskCrashPoint::HalfReceived));
         }
         let file = self.receiving.take()?.file;
         self.name(file.clone());
@@ -411,7 +411,7 @@ mod tests {
             let mut replica = replica(&mut disk);
             replica.propose(b"one".to_vec()).expect("it leads");
             write(&mut replica, &mut disk, &mut random);
-            until(&mut disk, &mut random, &Progress::Passed(Moment::Unsynced));
+            until(&mut disk, &mut random, &Progress::Passed(DiskCrashPoint::Unsynced));
             disk.crash(Crash::Process, &mut random);
             let entries = disk.recover().0.entries.len();
             assert!(entries == 0 || entries == 2, "{entries} of its two entries are there");
@@ -425,7 +425,7 @@ mod tests {
         let (mut disk, mut random) = (Disk::new(Recovered::bootstrap(&[ID])), Random::new(1));
         let mut replica = replica(&mut disk);
         write(&mut replica, &mut disk, &mut random);
-        until(&mut disk, &mut random, &Progress::Passed(Moment::Unanswered));
+        until(&mut disk, &mut random, &Progress::Passed(DiskCrashPoint::Unanswered));
         let meta = SnapshotMeta { index: LogIndex(2), ..disk.recover().0.base };
         disk.save(meta, vec![vec![1], vec![2]], BootTime(0), &mut random);
         disk.crash(Crash::Power, &mut random);

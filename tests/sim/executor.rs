@@ -54,7 +54,7 @@ pub struct Executor {
     /// Events not yet delivered to the daemon.
     pub events: Vec<AgentInput>,
     /// How long processes take, and which outputs they may write.
-    pub habits: Habits,
+    pub habits: ProcessProfile,
     /// The time at which the supervisor stops exclusive processes.
     deadline: Option<BootTime>,
     /// True in the process of the only coordinator, where no deadline applies.
@@ -67,14 +67,14 @@ pub struct Executor {
 pub type Attempt = (RunNo, Arc<str>, u32);
 
 #[derive(Clone, Copy, Debug)]
-pub struct Habits {
+pub struct ProcessProfile {
     pub millis: &'static [u64],
     pub writes: &'static [&'static str],
 }
 
-impl Default for Habits {
+impl Default for ProcessProfile {
     fn default() -> Self {
-        Habits { millis: &[1, 20, 400, 3_000, 20_000], writes: &[] }
+        ProcessProfile { millis: &[1, 20, 400, 3_000, 20_000], writes: &[] }
     }
 }
 

@@ -12,7 +12,7 @@ use dagmar_common::record::RunStatus;
 
 /// What a response reveals about one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Saw {
+pub enum ObservedResult {
     /// The submission created the run.
     Made,
     /// The submission created nothing, since the name was taken.
@@ -30,7 +30,7 @@ pub enum Saw {
 struct Request {
     asked: u64,
     answered: u64,
-    saw: Saw,
+    saw: ObservedResult,
 }
 
 /// A request that is waiting for its response.
@@ -60,7 +60,7 @@ impl History {
         Open(self.now)
     }
 
-    pub fn answered(&mut self, open: Open, run: &RunId, saw: Saw) {
+    pub fn answered(&mut self, open: Open, run: &RunId, saw: ObservedResult) {
         self.now += 1;
         self.open.remove(&open);
         let request = Request { asked: open.0, answered: self.now, saw };
@@ -79,7 +79,7 @@ impl History {
             let unanswered = unanswered.map(|(open, _)| Request {
                 asked: open.0,
                 answered: u64::MAX,
-                saw: Saw::Made,
+                saw: ObservedResult::Made,
             });
             let mut requests = answered.clone();
             requests.extend(unanswered);
@@ -104,14 +104,17 @@ enum Run {
 
 impl Run {
     /// The state of the run after a request with this answer, or None if the answer is impossible.
-    fn after(self, saw: Saw) -> Option<Run> {
+    fn after(self, saw: ObservedResult) -> Option<Run> {
         match (self, saw) {
-            (Run::Absent, Saw::Made) => Some(Run::Running),
-            (Run::Absent, Saw::Nothing) => Some(self),
-            (Run::Running, Saw::Running | Saw::Cancelled | Saw::Taken) => Some(self),
-            (Run::Running, Saw::Ended(status)) => Some(Run::Ended(status)),
-            (Run::Ended(_), Saw::Taken) => Some(self),
-            (Run::Ended(before), Saw::Ended(status)) if before == status => Some(self),
+            (Run::Absent, ObservedResult::Made) => Some(Run::Running),
+            (Run::Absent, ObservedResult::Nothing) => Some(self),
+            (
+                Run::Running,
+                ObservedResult::Running | ObservedResult::Cancelled | ObservedResult::Taken,
+            ) => Some(self),
+            (Run::Running, ObservedResult::Ended(status)) => Some(Run::Ended(status)),
+            (Run::Ended(_), ObservedResult::Taken) => Some(self),
+            (Run::Ended(before), ObservedResult::Ended(status)) if before == status => Some(self),
             _ => None,
         }
     }
@@ -170,9 +173,9 @@ mod tests {
     use super::*;
     use crate::random::Random;
 
-    const ENDED: Saw = Saw::Ended(RunStatus::Succeeded);
+    const ENDED: ObservedResult = ObservedResult::Ended(RunStatus::Succeeded);
 
-    fn check(requests: &[(u64, u64, Saw)], expected: bool) {
+    fn check(requests: &[(u64, u64, ObservedResult)], expected: bool) {
         let request = |&(asked, answered, saw)| Request { asked, answered, saw };
         let mut requests: Vec<Request> = requests.iter().map(request).collect();
         assert_eq!(is_explained(&mut requests), expected, "{requests:?}");
@@ -180,40 +183,82 @@ mod tests {
 
     #[test]
     fn sequential_requests_are_explained() {
-        check(&[(1, 2, Saw::Nothing), (3, 4, Saw::Made), (5, 6, Saw::Running)], true);
-        check(&[(1, 2, Saw::Made), (3, 4, ENDED), (5, 6, ENDED), (7, 8, Saw::Taken)], true);
-        check(&[(1, 2, Saw::Made), (3, 4, Saw::Cancelled), (5, 6, Saw::Running)], true);
+        check(
+            &[
+                (1, 2, ObservedResult::Nothing),
+                (3, 4, ObservedResult::Made),
+                (5, 6, ObservedResult::Running),
+            ],
+            true,
+        );
+        check(
+            &[
+                (1, 2, ObservedResult::Made),
+                (3, 4, ENDED),
+                (5, 6, ENDED),
+                (7, 8, ObservedResult::Taken),
+            ],
+            true,
+        );
+        check(
+            &[
+                (1, 2, ObservedResult::Made),
+                (3, 4, ObservedResult::Cancelled),
+                (5, 6, ObservedResult::Running),
+            ],
+            true,
+        );
     }
 
     #[test]
     fn requests_that_overlap_may_have_happened_in_either_order() {
-        check(&[(1, 4, Saw::Made), (2, 3, Saw::Nothing)], true);
-        check(&[(1, 4, Saw::Made), (2, 3, Saw::Running)], true);
-        check(&[(1, 6, Saw::Made), (2, 3, Saw::Running), (4, 5, Saw::Nothing)], false);
+        check(&[(1, 4, ObservedResult::Made), (2, 3, ObservedResult::Nothing)], true);
+        check(&[(1, 4, ObservedResult::Made), (2, 3, ObservedResult::Running)], true);
+        check(
+            &[
+                (1, 6, ObservedResult::Made),
+                (2, 3, ObservedResult::Running),
+                (4, 5, ObservedResult::Nothing),
+            ],
+            false,
+        );
     }
 
     #[test]
     fn an_answer_from_an_old_state_is_found() {
-        check(&[(1, 2, Saw::Made), (3, 4, Saw::Nothing)], false);
-        check(&[(1, 2, Saw::Made), (3, 4, ENDED), (5, 6, Saw::Running)], false);
-        check(&[(1, 2, Saw::Made), (3, 4, ENDED), (5, 6, Saw::Cancelled)], false);
+        check(&[(1, 2, ObservedResult::Made), (3, 4, ObservedResult::Nothing)], false);
+        check(
+            &[(1, 2, ObservedResult::Made), (3, 4, ENDED), (5, 6, ObservedResult::Running)],
+            false,
+        );
+        check(
+            &[(1, 2, ObservedResult::Made), (3, 4, ENDED), (5, 6, ObservedResult::Cancelled)],
+            false,
+        );
     }
 
     #[test]
     fn a_run_without_a_submission_and_a_name_given_twice_are_found() {
-        check(&[(1, 2, Saw::Running)], false);
-        check(&[(1, 2, Saw::Taken)], false);
-        check(&[(1, 2, Saw::Made), (3, 4, Saw::Made)], false);
-        let failed = Saw::Ended(RunStatus::Failed);
-        check(&[(1, 2, Saw::Made), (3, 4, ENDED), (5, 6, failed)], false);
+        check(&[(1, 2, ObservedResult::Running)], false);
+        check(&[(1, 2, ObservedResult::Taken)], false);
+        check(&[(1, 2, ObservedResult::Made), (3, 4, ObservedResult::Made)], false);
+        let failed = ObservedResult::Ended(RunStatus::Failed);
+        check(&[(1, 2, ObservedResult::Made), (3, 4, ENDED), (5, 6, failed)], false);
     }
 
     #[test]
     fn a_request_without_an_answer_may_take_effect_late_or_never() {
         let never = u64::MAX;
-        check(&[(1, never, Saw::Made), (2, 3, Saw::Nothing)], true);
-        check(&[(1, never, Saw::Made), (2, 3, Saw::Nothing), (4, 5, Saw::Running)], true);
-        check(&[(4, never, Saw::Made), (2, 3, Saw::Running)], false);
+        check(&[(1, never, ObservedResult::Made), (2, 3, ObservedResult::Nothing)], true);
+        check(
+            &[
+                (1, never, ObservedResult::Made),
+                (2, 3, ObservedResult::Nothing),
+                (4, 5, ObservedResult::Running),
+            ],
+            true,
+        );
+        check(&[(4, never, ObservedResult::Made), (2, 3, ObservedResult::Running)], false);
     }
 
     #[test]
@@ -222,10 +267,10 @@ mod tests {
         let mut history = History::default();
         let lost = history.submits(&named("brave-otter"));
         let look = history.asks();
-        history.answered(look, &named("brave-otter-2"), Saw::Running);
+        history.answered(look, &named("brave-otter-2"), ObservedResult::Running);
         history.judge();
         assert_eq!(history.len(), 1);
-        history.answered(lost, &named("brave-otter"), Saw::Made);
+        history.answered(lost, &named("brave-otter"), ObservedResult::Made);
         let judged = std::panic::catch_unwind(|| history.judge());
         assert!(judged.is_err(), "nobody made brave-otter-2");
     }
@@ -247,12 +292,19 @@ mod tests {
     fn drawn(random: &mut Random) -> Vec<Request> {
         let mut moments: Vec<u64> = (1..=12).collect();
         let mut moment = |random: &mut Random| moments.remove(random.below(moments.len()));
-        let answers = [Saw::Made, Saw::Made, Saw::Running, Saw::Nothing, ENDED, Saw::Taken];
+        let answers = [
+            ObservedResult::Made,
+            ObservedResult::Made,
+            ObservedResult::Running,
+            ObservedResult::Nothing,
+            ENDED,
+            ObservedResult::Taken,
+        ];
         let request = |_| {
             let (one, other) = (moment(random), moment(random));
             let (asked, answered) = (one.min(other), one.max(other));
             let saw = random.pick(&answers);
-            let is_lost = saw == Saw::Made && random.chance(1, 3);
+            let is_lost = saw == ObservedResult::Made && random.chance(1, 3);
             Request { asked, answered: if is_lost { u64::MAX } else { answered }, saw }
         };
         (0..5).map(request).collect()

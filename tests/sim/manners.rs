@@ -18,7 +18,7 @@ struct Pending {
 
 /// The checker's state for one leader; each new leader starts with a fresh one.
 #[derive(Debug, Default)]
-pub struct Manners {
+pub struct LeaderChecker {
     pub is_up: bool,
     /// Quorum rounds of this leader: the number requested, and the last one confirmed.
     pub rounds: (u64, u64),
@@ -38,7 +38,7 @@ pub struct Manners {
     heard: u32,
 }
 
-impl Manners {
+impl LeaderChecker {
     pub fn born_ready(&mut self, stream: StreamNo, worker: WorkerId, session: Session) {
         self.open.insert(stream);
         self.sessions.insert(stream, (worker, session));
@@ -205,8 +205,8 @@ mod tests {
     const WORKER: WorkerId = WorkerId(7);
 
     /// A leader that is up and has received a hello.
-    fn greeted() -> Manners {
-        let mut manners = Manners { is_up: true, ..Manners::default() };
+    fn greeted() -> LeaderChecker {
+        let mut manners = LeaderChecker { is_up: true, ..LeaderChecker::default() };
         manners.heard(STREAM, &FromStream::Opened);
         let hello = Hello {
             worker: WORKER,
@@ -221,17 +221,17 @@ mod tests {
         manners
     }
 
-    fn says(manners: &mut Manners, number: u64, message: FromWorker) {
+    fn says(manners: &mut LeaderChecker, number: u64, message: FromWorker) {
         manners.heard(STREAM, &FromStream::Message(Sequenced { number, message }));
     }
 
-    fn answers(manners: &mut Manners) {
+    fn answers(manners: &mut LeaderChecker) {
         let answer = HelloAnswer { session: Session(1), verdicts: Vec::new() };
         manners.says(STREAM, &ToWorker::HelloAnswer(answer), &State::new());
     }
 
     /// A worker that is not ready sends a heartbeat and nothing else.
-    fn beats(manners: &mut Manners) {
+    fn beats(manners: &mut LeaderChecker) {
         manners.turned(&State::new());
         let beat = Heartbeat { received: 1, sent: 0, begun_sum: 0 };
         says(manners, 1, FromWorker::Heartbeat(beat));
@@ -303,7 +303,7 @@ mod tests {
     #[should_panic(expected = "stream 1 is of an older leadership")]
     fn a_stream_that_outlives_its_leader() {
         greeted();
-        says(&mut Manners::default(), 1, FromWorker::Begun(Vec::new()));
+        says(&mut LeaderChecker::default(), 1, FromWorker::Begun(Vec::new()));
     }
 
     #[test]

@@ -18,11 +18,11 @@ const GALLERY_MAX: usize = 8;
 
 /// Encoded graphs, most of which are submitted many times.
 #[derive(Debug, Default)]
-pub struct Gallery {
+pub struct GraphPool {
     graphs: Vec<Vec<u8>>,
 }
 
-impl Gallery {
+impl GraphPool {
     pub fn pick(&mut self, random: &mut Random) -> Vec<u8> {
         let place = random.below(GALLERY_MAX);
         if place >= self.graphs.len() {

@@ -12,7 +12,7 @@ use crate::stages::{Stage, Stages};
 
 /// The part of a worker's host that dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Death {
+pub enum WorkerFailure {
     /// The supervisor and its processes live on.
     Daemon,
     Supervisor,
@@ -105,14 +105,14 @@ impl Worker {
     }
 
     /// Kills a part of the host. Returns the open stream, so that the other end can be notified.
-    pub fn dies_of(&mut self, death: Death, random: &mut Random) -> Option<StreamNo> {
+    pub fn dies_of(&mut self, death: WorkerFailure, random: &mut Random) -> Option<StreamNo> {
         self.agent = None;
         self.inputs.clear();
         self.stages.daemon_dies();
         match death {
-            Death::Daemon => self.executor.daemon_dies(),
-            Death::Supervisor => self.executor.supervisor_dies(),
-            Death::Power => {
+            WorkerFailure::Daemon => self.executor.daemon_dies(),
+            WorkerFailure::Supervisor => self.executor.supervisor_dies(),
+            WorkerFailure::Power => {
                 self.executor.loses_power(random);
                 self.row = random.below(1 << 30) as u64 + 2;
             }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::support::docs::{compare, files, play_all};
+use crate::support::docs::{compare, files, run_all_scenes};
 use crate::support::project::TestProject;
 use crate::support::repository;
 use crate::tools::require;
@@ -12,7 +12,7 @@ const CANNOT: i32 = 77;
 
 #[test]
 fn documented_multi_machine_transcripts_match_the_output() {
-    play_all(&files("tests/docs/plays"), |file| play(file));
+    run_all_scenes(&files("tests/docs/plays"), |file| play(file));
 }
 
 fn play(file: &str) {

@@ -7,16 +7,16 @@ use crate::support::docs::{block, talk, with_program};
 use crate::tools::require;
 
 /// A cgroup with a 50 MB memory limit, if this user can create one.
-struct Narrow(PathBuf);
+struct MemoryCgroup(PathBuf);
 
-impl Narrow {
-    fn make() -> Narrow {
+impl MemoryCgroup {
+    fn make() -> MemoryCgroup {
         let name = format!("dagmar-test-{}", std::process::id());
         let mut made = [("memory", "memory.limit_in_bytes"), ("", "memory.max")].into_iter();
         let made = made.find_map(|(controller, limit)| {
             let group = PathBuf::from("/sys/fs/cgroup").join(controller).join(&name);
             fs::create_dir(&group).ok()?;
-            let narrow = Narrow(group);
+            let narrow = MemoryCgroup(group);
             fs::write(narrow.0.join(limit), "50000000").ok().map(|()| narrow)
         });
         require(made.is_some(), "root, to create a memory cgroup");
@@ -24,7 +24,7 @@ impl Narrow {
     }
 }
 
-impl Drop for Narrow {
+impl Drop for MemoryCgroup {
     fn drop(&mut self) {
         // A test that fails may leave processes in it.
         let _ = fs::remove_dir(&self.0);
@@ -33,7 +33,7 @@ impl Drop for Narrow {
 
 #[test]
 fn a_step_that_ran_out_of_memory_runs_again_with_more() {
-    let narrow = Narrow::make();
+    let narrow = MemoryCgroup::make();
     let eat = "python3 -c 'b\"x\" * (200 << 20)'";
     let project = with_program();
     project.write(

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::support::dev_cluster::Three;
+use crate::support::dev_cluster::DevCluster;
 use crate::support::project::{signal, until};
 use crate::tools::require;
 
@@ -50,17 +50,17 @@ fn no_run_is_lost_and_no_step_runs_twice_whatever_happens_to_coordinators() {
     require(may_attach(), "`strace`, and the right to trace other processes");
     let asked = std::env::var("DAGMAR_OUTAGES").ok();
     let faults = asked.map_or(OUTAGES, |text| text.parse().expect("DAGMAR_OUTAGES is a number"));
-    let three = Three::with(MARKS);
+    let three = DevCluster::with(MARKS);
     let addresses = ALL.map(|name| three.coordinator(name).0);
     let (on, is_over) = (addresses.join(","), AtomicBool::new(false));
-    three.until_whole(&on);
+    three.until_all_voters(&on);
     let accepted = std::thread::scope(|scope| {
         let submitted = scope.spawn(|| submit(&three, &on, &is_over));
         // A failure here ends the other thread, too.
-        let over = Over(&is_over);
+        let over = StopOnDrop(&is_over);
         for number in 0..faults {
             hurt(&three, number);
-            three.until_whole(&on);
+            three.until_all_voters(&on);
         }
         drop(over);
         submitted.join().expect("it submits until it is told to stop")
@@ -84,16 +84,16 @@ fn no_run_is_lost_and_no_step_runs_twice_whatever_happens_to_coordinators() {
 }
 
 /// Ends the submissions when it is dropped.
-struct Over<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Submits one run after another, and returns those that were accepted.
-fn submit(three: &Three, on: &str, is_over: &AtomicBool) -> Vec<String> {
+fn submit(three: &DevCluster, on: &str, is_over: &AtomicBool) -> Vec<String> {
     let project = format!("room={}", three.project.path("").display());
     let mut accepted = Vec::new();
     for number in 0.. {
@@ -110,7 +110,7 @@ fn submit(three: &Three, on: &str, is_over: &AtomicBool) -> Vec<String> {
 }
 
 /// Injects a different fault each time, and targets the leader every second time.
-fn hurt(three: &Three, number: usize) {
+fn hurt(three: &DevCluster, number: usize) {
     let fault = FAULTS[number % FAULTS.len()];
     let is_leader = (number + number / FAULTS.len()).is_multiple_of(2);
     let one = if is_leader { "leader" } else { ALL[number / 2 % 3] };

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use crate::support::assertions::succeeds;
 use crate::support::cluster::{Cluster, WAITS};
-use crate::support::dev_cluster::Three;
+use crate::support::dev_cluster::DevCluster;
 use crate::support::project::{RunningCommand, TestProject, signal, until};
 use crate::support::ui::page;
 use crate::tools::browser::Browser;
@@ -299,9 +299,9 @@ steps:
 #[test]
 fn the_web_ui_links_to_other_coordinators_when_its_own_has_died() {
     let browser = Browser::open();
-    let three = Three::with("steps: {one: {command: 'echo said by one'}}");
+    let three = DevCluster::with("steps: {one: {command: 'echo said by one'}}");
     let (address, process) = three.coordinator("coordinator-1");
-    three.until_whole(&address);
+    three.until_all_voters(&address);
     assert_eq!(three.dagmar(&["run", "--run-id", "r"], &address).code, Some(0));
     let create = ["token", "create", "viewer", "--for", "anna", "--quiet"];
     let token = three.dagmar(&create, &address).out;
@@ -309,7 +309,7 @@ fn the_web_ui_links_to_other_coordinators_when_its_own_has_died() {
     browser.until_text("said by one");
     let (other, _) = three.coordinator("coordinator-2");
     let leader_last = format!("{other},{address}");
-    let (_page, link) = page(&three.project, &Three::arguments(&["r"], &leader_last));
+    let (_page, link) = page(&three.project, &DevCluster::arguments(&["r"], &leader_last));
     signal(process, Signal::KILL);
     browser.click("Schedules");
     browser.until_text("Other coordinators have the same page");

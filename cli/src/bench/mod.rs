@@ -24,7 +24,7 @@ use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_daemon::clock;
 
 use self::cpu::{Cpu, resident};
-use self::report::{Beside, Compared, Local, Rate, Report, Timed, quantile_ms};
+use self::report::{BaselineReport, ConcurrentHops, Local, Rate, Report, Timed, quantile_ms};
 use self::shapes::Work;
 use crate::options::OutputFormat;
 use clap::Args;
@@ -32,7 +32,7 @@ use clap::ValueEnum;
 use dagmar_client::Client;
 use dagmar_standalone::Project;
 use dagmar_standalone::embedded::Opening;
-use dagmar_standalone::embedded::{Embedded, Place};
+use dagmar_standalone::embedded::{EmbeddedCluster, Place};
 
 /// Bare durable commits to the log store, the baseline of hops.
 const COMMITS: usize = 100;
@@ -156,13 +156,13 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
     )?;
     let (nodes, is_chain) = (work.nodes, arguments.shape == Shape::Chain);
     // Half of each baseline runs before the benchmark and half after it, to cancel out drift.
-    let before = Others::time(arguments, threads)?;
+    let before = BaselineTimings::time(arguments, threads)?;
     let measured = through_the_stack(directory, work, is_chain, arguments.beside)?;
-    let others = before.and(Others::time(arguments, threads)?);
+    let others = before.and(BaselineTimings::time(arguments, threads)?);
     let mut hops = measured.hops;
     let rate = nodes as f64 / measured.wall.as_secs_f64();
     let (spawn_loop, xargs) = (others.spawn_loop.map(Rate::of), others.xargs.map(Rate::of));
-    let compared = Compared {
+    let compared = BaselineReport {
         append_p50_ms: quantile_ms(&mut appends, 0.5).context("no append was timed")?,
         spawn_loop,
         xargs,
@@ -193,18 +193,18 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
 }
 
 /// Times the baselines, with half of the processes each time.
-struct Others {
+struct BaselineTimings {
     spawn_loop: Option<Timed>,
     xargs: Option<Timed>,
 }
 
-impl Others {
-    fn time(arguments: &BenchArguments, threads: usize) -> anyhow::Result<Others> {
+impl BaselineTimings {
+    fn time(arguments: &BenchArguments, threads: usize) -> anyhow::Result<BaselineTimings> {
         let words: &[&str] = match arguments.function {
             BenchFunction::True => &["/bin/true"],
             BenchFunction::ShTrue => &["/bin/sh", "-e", "-c", "/bin/true"],
             BenchFunction::Noop | BenchFunction::Stub => {
-                return Ok(Others { spawn_loop: None, xargs: None });
+                return Ok(BaselineTimings { spawn_loop: None, xargs: None });
             }
         };
         let half = arguments.tasks.div_ceil(2);
@@ -213,12 +213,12 @@ impl Others {
             BenchFunction::True => baseline::xargs(half, threads)?,
             _ => None,
         };
-        Ok(Others { spawn_loop, xargs })
+        Ok(BaselineTimings { spawn_loop, xargs })
     }
 
-    fn and(self, other: Others) -> Others {
+    fn and(self, other: BaselineTimings) -> BaselineTimings {
         let both = |one: Option<Timed>, other: Option<Timed>| Some(one? + other?);
-        Others {
+        BaselineTimings {
             spawn_loop: both(self.spawn_loop, other.spawn_loop),
             xargs: both(self.xargs, other.xargs),
         }
@@ -231,7 +231,7 @@ struct Measured {
     submitted: Duration,
     memory_ready: u64,
     memory_growth: u64,
-    beside: Option<Beside>,
+    beside: Option<ConcurrentHops>,
     /// Time between consecutive steps, if the shape is a chain.
     hops: Vec<Duration>,
 }
@@ -246,7 +246,7 @@ fn through_the_stack(
     let live = directory.join("live");
     std::fs::create_dir_all(&live).with_context(|| format!("{}", live.display()))?;
     let place = Place { directory: live, project: directory.to_owned(), share: None };
-    let mut embedded = Embedded::open(&place, Opening::New)?;
+    let mut embedded = EmbeddedCluster::open(&place, Opening::New)?;
     let handle = embedded.handle().clone();
     let watched = handle.watch(Interest::Ends)?;
     let submission = submission(1, "bench", work);
@@ -381,7 +381,7 @@ fn beside_it(
     hops: &[(WallTime, Duration)],
     begun: WallTime,
     other: &RunRecord,
-) -> anyhow::Result<Beside> {
+) -> anyhow::Result<ConcurrentHops> {
     let no_measure = |why, then| Error::new(Code::Usage, why).with_help(then);
     let ended = other.ended.ok_or_else(|| {
         no_measure("the chain ended before the run beside it", "the same with more --tasks")
@@ -397,7 +397,7 @@ fn beside_it(
         })
     };
     let (p50, p99, most) = (hop(0.5)?, hop(0.99)?, hop(1.0)?);
-    Ok(Beside {
+    Ok(ConcurrentHops {
         took_s: ended.0.abs_diff(begun.0) as f64 / 1e6,
         hops: times.len(),
         hop_p50_ms: p50,

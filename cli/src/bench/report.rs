@@ -59,7 +59,7 @@ pub struct Report {
     pub hop_p50_ms: Option<f64>,
     pub hop_p99_ms: Option<f64>,
     /// Hops while a second run was submitted and executed.
-    pub beside: Option<Beside>,
+    pub beside: Option<ConcurrentHops>,
     /// The cluster that was measured; None for the embedded engine.
     pub cluster: Option<Cluster>,
     #[serde(flatten)]
@@ -84,12 +84,12 @@ pub struct Local {
     pub commit_p99_ms: f64,
     /// Peak resident memory minus that before the submission.
     pub memory_growth_mib: f64,
-    pub compared: Compared,
+    pub compared: BaselineReport,
 }
 
 /// Hops of a chain while a large run is submitted and executed.
 #[derive(Clone, Debug, Serialize)]
-pub struct Beside {
+pub struct ConcurrentHops {
     pub took_s: f64,
     pub hops: usize,
     pub hop_p50_ms: f64,
@@ -99,7 +99,7 @@ pub struct Beside {
 
 /// Baselines measured alongside the benchmark.
 #[derive(Clone, Debug, Serialize)]
-pub struct Compared {
+pub struct BaselineReport {
     /// One append and fdatasync to a plain file.
     pub append_p50_ms: f64,
     pub spawn_loop: Option<Rate>,
@@ -138,7 +138,7 @@ impl Report {
             line("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99"));
         }
         if let Some(beside) = &self.beside {
-            let Beside { took_s, hops, hop_p50_ms, hop_p99_ms, hop_most_ms } = beside;
+            let ConcurrentHops { took_s, hops, hop_p50_ms, hop_p99_ms, hop_most_ms } = beside;
             line("stubs beside it", format!("submitted and ended in {took_s:.3} s"));
             line(
                 "hop beside them",

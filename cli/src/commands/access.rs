@@ -233,7 +233,7 @@ fn add(
     let member = member.map_or_else(name_here, str::to_owned);
     let key = NewKey::generate()?;
     runtime()?.block_on(connection::join(&places, &token, (&key, &member), &path))?;
-    learn_others(&places, &path);
+    discover_coordinators(&places, &path);
     let role = Certificate::read(&path)?.facts.member.map(|member| member.role);
     let role = role.map_or("member", Role::word);
     let mut out = stdout();
@@ -244,7 +244,7 @@ fn add(
 }
 
 /// Saves the addresses of all coordinators, so that the context can reach any of them.
-fn learn_others(places: &Places, path: &Path) {
+fn discover_coordinators(places: &Places, path: &Path) {
     let with = Credentials::Certificate(path.to_owned());
     let learnt = runtime().and_then(|runtime| {
         let connection = runtime.block_on(connection::connect(places, &with))?;

@@ -25,7 +25,7 @@ use clap::Subcommand;
 use std::path::PathBuf;
 
 /// How long a command waits for a new coordinator to become a voter.
-const VOTES_WITHIN: Duration = Duration::from_secs(60);
+const VOTER_TIMEOUT: Duration = Duration::from_secs(60);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, Args)]
@@ -107,7 +107,7 @@ pub fn perform(
         }
         ClusterAction::Add { new } => {
             let new = newcomer(&known, known.iter().collect(), new)?;
-            let new = votes_soon(&client, new)?
+            let new = wait_until_voter(&client, new)?
                 .ok_or_else(|| no_vote_yet(format!("{} has joined", new.address)))?;
             writeln!(out, "{} is one of {} coordinators", new.address, known.len())?;
         }
@@ -159,7 +159,7 @@ fn replace(
     let removed = format!("{} is removed", old.address);
     let learner = left.iter().copied().find(|it| !it.is_voter && it.is_reachable);
     if let Some(new) = named.or(learner) {
-        let new = votes_soon(client, new)?.ok_or_else(|| no_vote_yet(removed))?;
+        let new = wait_until_voter(client, new)?.ok_or_else(|| no_vote_yet(removed))?;
         return Ok(format!("{} has replaced {}", new.address, old.address));
     }
     let all: Vec<&str> = left.iter().map(|member| &*member.address).collect();
@@ -199,13 +199,13 @@ fn newcomer<'a>(
 }
 
 /// Waits for the new coordinator to become a voter; None on timeout.
-fn votes_soon(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>, Error> {
+fn wait_until_voter(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>, Error> {
     let is_new = |member: &Coordinator| member.replica_id == new.replica_id;
     let has_vote = |it: &Coordinator| is_new(it) && it.is_voter && it.is_reachable;
     let began = Instant::now();
     loop {
         let voter = client.members()?.into_iter().find(has_vote);
-        if voter.is_some() || began.elapsed() > VOTES_WITHIN {
+        if voter.is_some() || began.elapsed() > VOTER_TIMEOUT {
             return Ok(voter);
         }
         std::thread::sleep(BETWEEN_LOOKS);

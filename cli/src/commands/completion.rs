@@ -49,7 +49,7 @@ pub struct ManArguments {
 }
 
 /// If a shell is asking for completions, prints them and exits.
-pub fn answer_shell() {
+pub fn complete_if_requested() {
     let completer = CompleteEnv::with_factory(Arguments::command).var(VARIABLE);
     let answered =
         completer.try_complete(crate::completion::words(), std::env::current_dir().ok().as_deref());

@@ -15,7 +15,7 @@ use dagmar_common::record::words::format_count;
 use rustix::process::Signal;
 
 use crate::bench;
-use crate::dev::{Cluster, Home};
+use crate::dev::{Cluster, DevClusterDir};
 use crate::exit::Exit;
 use crate::failure::Done;
 use dagmar_client::Client;
@@ -29,7 +29,7 @@ use dagmar_standalone::signals;
 use std::path::PathBuf;
 
 /// Interval for reaping exited processes.
-const COLLECT_EVERY: Duration = Duration::from_millis(200);
+const REAP_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for the cluster's first task.
 const READY_WITHIN: Duration = Duration::from_secs(30);
 /// Interval for polling for a leader.
@@ -76,7 +76,7 @@ pub fn perform(session: &Session, arguments: &DevArguments) -> Done {
         session.project.prepare()?;
     }
     let usual = || session.project.dagmar().join("dev");
-    let home = Home::at(&arguments.data.clone().unwrap_or_else(usual))?;
+    let home = DevClusterDir::at(&arguments.data.clone().unwrap_or_else(usual))?;
     match &arguments.action {
         None => start(session, &home, arguments),
         Some(action) => {
@@ -87,7 +87,7 @@ pub fn perform(session: &Session, arguments: &DevArguments) -> Done {
 }
 
 /// Starts all processes, and runs until Ctrl-C unless detached.
-fn start(session: &Session, home: &Home, arguments: &DevArguments) -> Done {
+fn start(session: &Session, home: &DevClusterDir, arguments: &DevArguments) -> Done {
     let held = home.hold()?;
     if let Some(cluster) = home.read()?
         && cluster.members().any(|member| home.runs(member))
@@ -101,7 +101,7 @@ fn start(session: &Session, home: &Home, arguments: &DevArguments) -> Done {
     let mut cluster =
         Cluster { token_file: home.token_file("coordinator-1"), ..Cluster::default() };
     let started = start_all(home, arguments, &mut cluster, &mut children)
-        .and_then(|()| prove_ready(&cluster))
+        .and_then(|()| run_readiness_probe(&cluster))
         .and_then(|()| find_leader(home, &mut cluster));
     if let Err(error) = started {
         home.stop(&cluster)?;
@@ -121,7 +121,7 @@ fn start(session: &Session, home: &Home, arguments: &DevArguments) -> Done {
     }
     session.hint("stop it: Ctrl-C");
     // Reap processes that `dev kill` has ended, or they remain as zombies.
-    while interrupts.recv_timeout(COLLECT_EVERY) == Err(RecvTimeoutError::Timeout) {
+    while interrupts.recv_timeout(REAP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         children.retain_mut(|child: &mut Child| matches!(child.try_wait(), Ok(None)));
     }
     let current = home.read()?.unwrap_or(cluster);
@@ -130,7 +130,7 @@ fn start(session: &Session, home: &Home, arguments: &DevArguments) -> Done {
 }
 
 fn start_all(
-    home: &Home,
+    home: &DevClusterDir,
     arguments: &DevArguments,
     cluster: &mut Cluster,
     children: &mut Vec<Child>,
@@ -162,7 +162,7 @@ fn start_all(
 
 /// Reuses the addresses of the last start, so that existing shells keep working, and allocates new
 /// ones for additional coordinators.
-fn addresses(home: &Home, count: usize) -> Result<Vec<String>, Error> {
+fn addresses(home: &DevClusterDir, count: usize) -> Result<Vec<String>, Error> {
     let before = home.read()?.unwrap_or_default().coordinators;
     let mut all: Vec<_> = before.into_iter().map(|member| member.address).take(count).collect();
     let mut held = Vec::new();
@@ -179,7 +179,7 @@ fn addresses(home: &Home, count: usize) -> Result<Vec<String>, Error> {
 }
 
 /// Records the leader in `cluster.json`, waiting for an election if there is none.
-fn find_leader(home: &Home, cluster: &mut Cluster) -> Result<(), Error> {
+fn find_leader(home: &DevClusterDir, cluster: &mut Cluster) -> Result<(), Error> {
     if cluster.coordinators.len() == 1 {
         return Ok(());
     }
@@ -204,7 +204,7 @@ fn client(cluster: &Cluster) -> Result<Client, Error> {
 }
 
 /// A cluster is ready only once a worker has completed a task.
-fn prove_ready(cluster: &Cluster) -> Result<(), Error> {
+fn run_readiness_probe(cluster: &Cluster) -> Result<(), Error> {
     let client = client(cluster)?;
     let name = names::generate();
     let run = client
@@ -223,7 +223,7 @@ fn prove_ready(cluster: &Cluster) -> Result<(), Error> {
         .with_detail("the logs of its processes lie beside cluster.json"))
 }
 
-fn act(home: &Home, mut cluster: Cluster, action: &DevAction) -> Done {
+fn act(home: &DevClusterDir, mut cluster: Cluster, action: &DevAction) -> Done {
     let mut out = stdout();
     match action {
         DevAction::Kill { name, signal } => {
@@ -281,7 +281,7 @@ fn command(verb: &str, arguments: &DevArguments) -> String {
     }
 }
 
-fn no_cluster(home: &Home) -> Error {
+fn no_cluster(home: &DevClusterDir) -> Error {
     Error::new(Code::NotFound, format!("there is no cluster in {}", home.path().display()))
         .with_help("dagmar dev --detach")
 }

@@ -24,7 +24,7 @@ use crate::render::progress;
 use dagmar_common::ids::check_run_id;
 use dagmar_standalone::embedded::SecretVariables;
 use dagmar_standalone::exported::{
-    Depot, Part, Plan, Records, StepRecord, claim_name, has_begun, note_begun,
+    ExportStore, Part, Plan, Records, StepRecord, claim_name, has_begun, mark_step_started,
 };
 use dagmar_standalone::git::CodeLookup;
 use dagmar_standalone::logs;
@@ -38,9 +38,9 @@ use dagmar_standalone::signals;
 use std::path::PathBuf;
 
 /// Timeout for the remaining output of a step.
-const OUTPUT_WITHIN: Duration = Duration::from_secs(5);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a signal that has ended a step may take to reach this process.
-const SIGNAL_WITHIN: Duration = Duration::from_millis(500);
+const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The reason given for steps that no process has started.
 const STOPPED: &str = "its workflow was stopped, or a pod could not start";
 /// The time limit for replaying a run that has exceeded its own limit.
@@ -81,9 +81,9 @@ pub struct ExecuteStepArguments {
 }
 
 /// An exported run, as this process sees it.
-struct Exported<'a> {
+struct ExportedRun<'a> {
     session: &'a Session,
-    depot: Depot,
+    depot: ExportStore,
     submission: Submission,
     graph: Graph,
     plan: Plan,
@@ -95,7 +95,7 @@ struct Exported<'a> {
 
 pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     session.project.prepare()?;
-    let depot = Depot::open(&arguments.store, &session.project.catalog())?;
+    let depot = ExportStore::open(&arguments.store, &session.project.catalog())?;
     let plan = Plan::fetch(&depot, &arguments.plan)?;
     let mut submission = submission(session, &depot, &arguments.run, &plan)?;
     let mut graph = graph::decode(&submission.graph)
@@ -108,14 +108,15 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     let began = arguments.began.map(|began| WallTime(began.as_microsecond()));
     let deadline = began.zip(graph.time_limit).map(|(began, limit)| began.plus(limit));
     if arguments.step.is_some() {
-        leave_limits(&mut graph);
+        strip_limits(&mut graph);
     }
     submission.graph = graph::encode(&graph).into();
     let named = graph.tasks.iter().flat_map(|task| task.secrets.variables());
     let hidden = named.filter(|name| arguments.masked.contains(name)).collect();
     let secrets = SecretVariables { masked: arguments.masked.clone(), hidden };
     let message = arguments.message.as_deref();
-    let exported = Exported { session, depot, submission, graph, plan, secrets, deadline, message };
+    let exported =
+        ExportedRun { session, depot, submission, graph, plan, secrets, deadline, message };
     let mut records = Records::fetch(&exported.depot, &exported.submission.run)?;
     match &step {
         Some(path) if arguments.frames.is_some() || arguments.frames_name.is_some() => {
@@ -150,7 +151,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
 /// The submission of the run, which is the same in each of its processes.
 fn submission(
     session: &Session,
-    depot: &Depot,
+    depot: &ExportStore,
     run: &str,
     plan: &Plan,
 ) -> Result<Submission, Failure> {
@@ -175,7 +176,7 @@ fn submission(
 
 /// Leaves concurrency limits and placement to the other engine. The run's time limit must not
 /// restart with each step.
-fn leave_limits(graph: &mut Graph) {
+fn strip_limits(graph: &mut Graph) {
     graph.time_limit = None;
     for composite in &mut graph.composites {
         if let CompositeMode::Map { max_parallel, .. }
@@ -190,7 +191,7 @@ fn leave_limits(graph: &mut Graph) {
     }
 }
 
-impl Exported<'_> {
+impl ExportedRun<'_> {
     /// Determines which frames of a composite run now: all items, one branch, or one iteration.
     fn open(&self, path: &str, mut records: Records) -> Result<Vec<u32>, Error> {
         if self.is_late() {
@@ -245,7 +246,7 @@ impl Exported<'_> {
     /// Executes a step on top of the ended steps, and stores its record.
     fn execute(&self, path: &str, mut records: Records) -> Result<NodeRecord, Error> {
         let run = &self.submission.run;
-        note_begun(&self.depot, run, path)?;
+        mark_step_started(&self.depot, run, path)?;
         let stops = signals::listen();
         loop {
             let place = (&self.session.project, &self.depot, &self.secrets);
@@ -291,7 +292,7 @@ impl Exported<'_> {
                         let mut record = self.record(part, path)?;
                         // Argo may signal all processes of a pod, and the step may end first.
                         if matches!(step.status, NodeStatus::Cancelled | NodeStatus::Failed)
-                            && (is_stopped || stops.recv_timeout(SIGNAL_WITHIN).is_ok())
+                            && (is_stopped || stops.recv_timeout(SIGNAL_DELAY_MAX).is_ok())
                         {
                             record.node.status = NodeStatus::Waiting;
                         }
@@ -395,7 +396,7 @@ impl Exported<'_> {
             }
         };
         mirror.send(&ending.summary)?;
-        self.leave_message(&progress::end_line(&ending.summary, &self.session.err));
+        self.write_termination_message(&progress::end_line(&ending.summary, &self.session.err));
         crate::follow::report(self.session, ending, View::of(Verbosity::Normal))
     }
 
@@ -423,14 +424,14 @@ impl Exported<'_> {
         run_log.graph = self.submission.graph.clone();
         if run_log.record.context.catalog_address().is_some() {
             // The catalog plugin needs them. A failure is reported as its error, not the run's.
-            let _ = records.bring_artifacts(&self.depot);
+            let _ = records.download_artifacts(&self.depot);
         }
         let looking = CodeLookup::known(self.plan.code.clone());
         finish::archive(&self.session.project, &part.live, run_log, looking, None)
     }
 
     /// Writes a message that the other engine displays for this process.
-    fn leave_message(&self, line: &str) {
+    fn write_termination_message(&self, line: &str) {
         if let Some(file) = self.message {
             // The output of this process has the same line.
             let _ = std::fs::write(file, line);
@@ -472,7 +473,7 @@ impl Exported<'_> {
         };
         let line = format!("{path} {word}{reason}");
         self.session.hint(&line);
-        self.leave_message(&line);
+        self.write_termination_message(&line);
         // A step that could not start has no output, and these lines say why.
         if let Some(last) = last.filter(|last| last.log.is_none() && !last.last_lines.is_empty()) {
             self.session.hint(last.last_lines.trim_end());
@@ -510,7 +511,7 @@ fn no_such_step(path: &str) -> Error {
 /// Prints the rest of a step's output, up to the end of its last attempt.
 fn print_until(pieces: &Receiver<Result<LogFragment, Error>>, mut printed: u32, last: u32) {
     while printed < last {
-        match pieces.recv_timeout(OUTPUT_WITHIN) {
+        match pieces.recv_timeout(OUTPUT_TIMEOUT) {
             Ok(Ok(piece)) => printed = print(&piece).max(printed),
             _ => return,
         }

@@ -54,7 +54,7 @@ use crate::failure::Done;
 use crate::options::{ColorChoice, OutputFormat};
 use crate::session::{Session, nearest};
 
-pub use completion::answer_shell;
+pub use completion::complete_if_requested;
 
 /// Dagmar runs pipelines on a laptop or a cluster, and records exactly what it ran
 #[derive(Clone, Debug, Parser)]

@@ -204,7 +204,7 @@ fn compile_again(
             .info(format!("dagmar retry {run} --original    ignores the working tree"));
         Failure::Rejected(findings)
     })?;
-    let shares_files = compiled.puts_inside;
+    let shares_files = compiled.has_nested_artifacts;
     let mut current = submission::new(session, &source, compiled, record.run_id.clone())?;
     (current.tag, current.context.jobs) = (record.tag.clone(), context.jobs.filter(|_| is_local));
     if context.code_snapshot.is_some() || !is_local {

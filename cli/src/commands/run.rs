@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::single_command::{self, Single};
+use crate::single_command::{self, InlinePipeline};
 use dagmar_api::{Reuse, StartMode, SubmitRequest, list_runs};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
@@ -133,7 +133,7 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
     }
 
     let description = describe(&source, &compiled);
-    let shares_files = compiled.puts_inside;
+    let shares_files = compiled.has_nested_artifacts;
     let asked = arguments.run_id.clone().or_else(run_id_from_environment);
     let run = asked.as_deref().map_or_else(|| Ok(names::generate()), check_run_id)?;
     let mut submission = submission::new(session, &source, compiled, run)?;
@@ -371,7 +371,7 @@ fn pipeline_source(session: &Session, arguments: &RunArguments) -> Result<Pipeli
             .and_then(source::function),
         command => Some(single_command::command(command)),
     };
-    let Some(Single { name, text }) = single else {
+    let Some(InlinePipeline { name, text }) = single else {
         return source::of(session, "run", file, &arguments.parameters);
     };
     Ok(source::with(session, name.into(), Some(text), &arguments.parameters))

@@ -26,7 +26,7 @@ use dagmar_standalone::signals;
 
 const EVERY: Duration = Duration::from_secs(1);
 /// Interval for polling the keyboard.
-const HEARD_WITHIN: Duration = Duration::from_millis(100);
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of ended runs shown below the live ones.
 const ENDED: usize = 5;
 /// Maximum number of live runs that are fetched from a cluster.
@@ -77,8 +77,8 @@ fn is_over(interrupts: &Receiver<()>, keys: Option<&Keys>) -> bool {
     let began = Instant::now();
     while began.elapsed() < EVERY {
         let is_interrupted =
-            interrupts.recv_timeout(HEARD_WITHIN) != Err(RecvTimeoutError::Timeout);
-        if is_interrupted || keys.is_some_and(Keys::say_quit) {
+            interrupts.recv_timeout(KEY_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
+        if is_interrupted || keys.is_some_and(Keys::quit_pressed) {
             return true;
         }
     }
@@ -101,7 +101,7 @@ impl Keys {
     }
 
     /// Whether `q` was pressed. Does not block.
-    fn say_quit(&self) -> bool {
+    fn quit_pressed(&self) -> bool {
         let mut typed = [0; 64];
         stdin().read(&mut typed).is_ok_and(|length| typed[..length].contains(&b'q'))
     }

@@ -49,14 +49,14 @@ pub struct Member {
 
 /// The directory of a cluster.
 #[derive(Clone, Debug)]
-pub struct Home(PathBuf);
+pub struct DevClusterDir(PathBuf);
 
-impl Home {
-    pub fn at(directory: &Path) -> Result<Home, Error> {
+impl DevClusterDir {
+    pub fn at(directory: &Path) -> Result<DevClusterDir, Error> {
         fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
         ignore_if_empty(directory).map_err(|e| Error::storage("write into", directory, &e))?;
         let full = directory.canonicalize();
-        Ok(Home(full.map_err(|error| Error::storage("find", directory, &error))?))
+        Ok(DevClusterDir(full.map_err(|error| Error::storage("find", directory, &error))?))
     }
 
     pub fn path(&self) -> &Path {
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn the_file_names_every_process() {
         let scratch = TempDir::new().unwrap();
-        let home = Home::at(scratch.path()).unwrap();
+        let home = DevClusterDir::at(scratch.path()).unwrap();
         assert_eq!(home.read(), Ok(None));
         let coordinator = Member {
             name: "coordinator-1".to_owned(),

@@ -18,31 +18,31 @@ pub struct Row {
 }
 
 /// A schedule of a cluster.
-pub struct Recurring {
+pub struct ClusterScheduleRow {
     pub name: String,
-    pub last: Last,
+    pub last: LastOutcome,
     pub next: String,
     pub times: String,
     pub pipeline: String,
 }
 
 /// The outcome of a schedule's last due time.
-pub enum Last {
+pub enum LastOutcome {
     NotYet,
     Missed,
     Removed,
     Run(Box<RunSummary>),
 }
 
-pub fn recurring(rows: &[Recurring], screen: &Screen) -> Vec<String> {
+pub fn recurring(rows: &[ClusterScheduleRow], screen: &Screen) -> Vec<String> {
     let heads = ["SCHEDULE", "LAST", "RUN", "NEXT", "TIMES", "PIPELINE"];
     let mut table = Table::new(&heads, &["TIMES", "RUN"]);
     for row in rows {
         let (state, run) = match &row.last {
-            Last::NotYet => (Cell::plain("-"), ""),
-            Last::Missed => (Cell::marked(MISSED), ""),
-            Last::Removed => (Cell::plain("removed"), ""),
-            Last::Run(run) => (Cell::marked(mark_of_run(run.status)), run.run_id.as_str()),
+            LastOutcome::NotYet => (Cell::plain("-"), ""),
+            LastOutcome::Missed => (Cell::marked(MISSED), ""),
+            LastOutcome::Removed => (Cell::plain("removed"), ""),
+            LastOutcome::Run(run) => (Cell::marked(mark_of_run(run.status)), run.run_id.as_str()),
         };
         table.row(vec![
             Cell::plain(&escaped(&row.name)),

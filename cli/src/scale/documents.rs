@@ -13,7 +13,7 @@ const SECRET_FOLDER: &str = "/etc/dagmar";
 /// The grace period when Nomad stops a job; this is the default maximum of its clients.
 const KILL_TIMEOUT: Span = Span::from_secs(30);
 /// Seconds for which Kubernetes keeps an ended job with its log.
-const KEPT_SECONDS: u32 = 3_600;
+const JOB_TTL_SECONDS: u32 = 3_600;
 
 /// A Nomad batch job that runs as a host process on a client.
 pub fn nomad(job: &Job, worker: &Worker) -> Json {
@@ -88,7 +88,7 @@ pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
     let labels = json!({"app.kubernetes.io/name": "dagmar-worker"});
     let mut spec = json!({
         "backoffLimit": 0,
-        "ttlSecondsAfterFinished": KEPT_SECONDS,
+        "ttlSecondsAfterFinished": JOB_TTL_SECONDS,
         "template": {
             "metadata": {"labels": labels},
             "spec": {

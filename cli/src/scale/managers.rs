@@ -55,7 +55,7 @@ const NEVER: &[&str] = &[
 
 /// Computes the time that Slurm has granted the job, which the partition or the user may have
 /// changed from the request. `1-02:03:04` means 1 day, 2 hours, 3 minutes and 4 seconds.
-const SLURM_LEFT: &str = r#" $(
+const SLURM_TIME_LEFT: &str = r#" $(
   squeue --noheader --jobs="$SLURM_JOB_ID" --format=%L | awk -F'[-:]' '
   /^[0-9]+[0-9:-]*$/ {
     for (i = 1; i <= NF; i++) left = left * (NF - i == 2 ? 24 : 60) + $i
@@ -132,7 +132,7 @@ impl Manager {
         match self {
             Manager::Slurm => Call {
                 words: [&slurm(job, &worker.secrets), more].concat(),
-                input: script(&Job { time_limit: None, ..job.clone() }, worker, SLURM_LEFT),
+                input: script(&Job { time_limit: None, ..job.clone() }, worker, SLURM_TIME_LEFT),
             },
             Manager::Nomad => {
                 let run = words(&["nomad", "job", "run", "-detach", "-json"]);

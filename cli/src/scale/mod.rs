@@ -5,7 +5,7 @@ mod managers;
 mod plan;
 
 pub use managers::{Call, Jobs, Manager};
-pub use plan::{Joined, Look, Pool, Scaler, Waiting, is_of_pool};
+pub use plan::{JoinedWorker, Look, Pool, Scaler, Waiting, is_of_pool};
 
 use dagmar_common::time::Span;
 

@@ -47,12 +47,12 @@ pub struct Look {
     /// The pool's pending and running jobs.
     pub jobs: Jobs,
     /// All workers that have joined, by name.
-    pub workers: BTreeMap<String, Joined>,
+    pub workers: BTreeMap<String, JoinedWorker>,
 }
 
 /// A worker as the coordinator knows it, which may differ from what its job asked for.
 #[derive(Clone, Debug, Default)]
-pub struct Joined {
+pub struct JoinedWorker {
     pub labels: Vec<(String, String)>,
     pub ends_in: Option<Span>,
     pub is_idle: bool,
@@ -66,7 +66,7 @@ pub struct Scaler {
     /// Jobs whose workers have not joined yet, with the time they were first seen.
     starting: BTreeMap<String, BootTime>,
     /// Backoffs for the kinds of requirements whose last job produced no usable worker.
-    rests: BTreeMap<String, Rest>,
+    rests: BTreeMap<String, KindBackoff>,
     /// Reduced limits on steps per job, for kinds whose larger job was rejected or could never
     /// start.
     smaller: BTreeMap<String, u64>,
@@ -74,7 +74,7 @@ pub struct Scaler {
 
 /// The backoff before the next job of a kind.
 #[derive(Clone, Copy, Debug)]
-struct Rest {
+struct KindBackoff {
     /// Consecutive jobs that produced no usable worker.
     failures: u32,
     until: BootTime,
@@ -82,7 +82,7 @@ struct Rest {
 
 /// The problems found in one poll.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Review {
+pub struct PoolReview {
     /// Workers that cannot take the steps for which they were started, each with the reason.
     pub useless: Vec<(String, String)>,
     /// Jobs that ended before their worker joined.
@@ -101,7 +101,7 @@ impl Scaler {
     }
 
     /// Checks the outcome of earlier jobs. Call this first in each poll.
-    pub fn review(&mut self, now: BootTime, seen: &Look) -> Review {
+    pub fn review(&mut self, now: BootTime, seen: &Look) -> PoolReview {
         if self.before.is_none() {
             // Adopt the jobs that an earlier autoscaler submitted.
             let is_unproven = |job: &&String| seen.workers.get(*job).is_none_or(|it| it.is_idle);
@@ -112,7 +112,7 @@ impl Scaler {
         let unfit = unfit.map(|it| format_requirements(it.cpu_millis, &it.placement)).collect();
         // First, so that only jobs without a worker are left for the other two.
         let useless = self.useless(now, seen);
-        Review {
+        PoolReview {
             useless,
             failed: self.missed(now, seen),
             hopeless: self.hopeless(now, seen),
@@ -184,7 +184,7 @@ impl Scaler {
         let steps = before.unwrap_or(u64::MAX).min(waiting.steps);
         let needed = steps.div_ceil(self.pool.steps_on(waiting, self.steps_each(waiting)));
         // If an idle worker cannot take the steps, an identical one would be idle too.
-        let is_stuck = |worker: &Joined| worker.is_idle && worker.lack(waiting).is_some();
+        let is_stuck = |worker: &JoinedWorker| worker.is_idle && worker.lack(waiting).is_some();
         let jobs = seen.jobs.keys().filter(|job| job.starts_with(&prefix));
         let unused = jobs.filter(|job| seen.workers.get(*job).is_none_or(is_stuck));
         needed.min(most).saturating_sub(unused.count() as u64)
@@ -246,12 +246,12 @@ impl Scaler {
         for kind in kinds {
             let failures = self.rests.get(kind).map_or(0, |rest| rest.failures);
             let until = now + Span(REST.0 << failures.min(REST_DOUBLED_MAX));
-            self.rests.insert(kind.to_owned(), Rest { failures: failures + 1, until });
+            self.rests.insert(kind.to_owned(), KindBackoff { failures: failures + 1, until });
         }
     }
 }
 
-impl Joined {
+impl JoinedWorker {
     /// The reason why this worker cannot take these steps. Only secrets and time need checking:
     /// everything else is set on the worker's command line.
     fn lack(&self, waiting: &Waiting) -> Option<String> {

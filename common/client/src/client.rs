@@ -116,7 +116,7 @@ impl Client {
     }
 
     /// Reconnects this client and its clones to the leader. On failure, keeps the old connection.
-    fn connect_anew(&self) {
+    fn reconnect_to_leader(&self) {
         let Server::Coordinator(places, credentials) = &self.asked.server else { return };
         if let Ok(connection) = self.runtime.block_on(open(places, credentials)) {
             *self.connection.lock().unwrap_or_else(PoisonError::into_inner) = connection;
@@ -169,7 +169,7 @@ impl Client {
         request: R,
         call: impl AsyncFn(RunServiceClient<Connection>, R) -> Result<tonic::Response<M>, tonic::Status>,
     ) -> Result<M, Error> {
-        self.ask_patiently(REPEATS, || {
+        self.call_with_retries(REPEATS, || {
             self.ask_within(ANALYSIS_TIMEOUT, |rpc| call(rpc, request.clone()))
         })
     }
@@ -313,7 +313,7 @@ impl Client {
             goes_on,
         };
         // Safe to retry: the coordinator recognizes the request id.
-        let cancelled = self.ask_patiently(REPEATS, || {
+        let cancelled = self.call_with_retries(REPEATS, || {
             let request = request.clone();
             self.ask(|mut service| async move { service.cancel_run(request).await })
         });
@@ -358,12 +358,13 @@ impl RunService for Client {
             None => {}
         }
         // The coordinator recognizes the request id, so a retry creates no second run.
-        let v1::SubmitResponse { run_id, warnings, plan } = self.ask_patiently(REPEATS, || {
-            let message = message.clone();
-            let submit =
-                |mut service: RunServiceClient<_>| async move { service.submit(message).await };
-            self.ask_within(SUBMITTED_WITHIN, submit)
-        })?;
+        let v1::SubmitResponse { run_id, warnings, plan } =
+            self.call_with_retries(REPEATS, || {
+                let message = message.clone();
+                let submit =
+                    |mut service: RunServiceClient<_>| async move { service.submit(message).await };
+                self.ask_within(SUBMITTED_WITHIN, submit)
+            })?;
         Ok(Started { run: RunId::new(&run_id), plan, warnings, foreground: None })
     }
 
@@ -387,12 +388,13 @@ impl RunService for Client {
             run_id: request.run.to_string(),
             run_id_generated: request.generated,
         };
-        let v1::ReproduceRunResponse { run_id, warnings } = self.ask_patiently(REPEATS, || {
-            let request = request.clone();
-            self.ask_within(SUBMITTED_WITHIN, |mut service| async move {
-                service.reproduce_run(request).await
-            })
-        })?;
+        let v1::ReproduceRunResponse { run_id, warnings } =
+            self.call_with_retries(REPEATS, || {
+                let request = request.clone();
+                self.ask_within(SUBMITTED_WITHIN, |mut service| async move {
+                    service.reproduce_run(request).await
+                })
+            })?;
         Ok(Started { warnings, ..Started::detached(RunId::new(&run_id)) })
     }
 
@@ -422,7 +424,7 @@ impl RunService for Client {
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {
-        let answer = self.ask_patiently(1, || {
+        let answer = self.call_with_retries(1, || {
             let request = v1::ResolveRunRequest { reference: reference.to_owned() };
             self.ask(|mut service| async move { service.resolve_run(request).await })
         })?;
@@ -487,7 +489,7 @@ impl RunService for Client {
 
     fn list(&self, question: &ListRunsQuery) -> Result<Page, Error> {
         let request = list_request(question);
-        let page = self.ask_patiently(1, || {
+        let page = self.call_with_retries(1, || {
             let request = request.clone();
             self.ask(|mut service| async move { service.list_runs(request).await })
         })?;
@@ -498,7 +500,7 @@ impl RunService for Client {
 
 impl RunAccess for Client {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
-        self.read_story(run)
+        self.read_run_log(run)
     }
 
     fn timeline(&self, run: &RunId, question: &TimelineQuery) -> Result<Timeline, Error> {
@@ -541,7 +543,7 @@ impl RunAccess for Client {
             goes_on: by.is_none(),
             by: by.unwrap_or_default().to_owned(),
         };
-        let paused = self.ask_patiently(REPEATS, || {
+        let paused = self.call_with_retries(REPEATS, || {
             let request = request.clone();
             self.ask(|mut service| async move { service.pause_run(request).await })
         });

@@ -1,8 +1,4 @@
 //! Everything that connects Dagmar to other services: plugins, secret providers and run sinks.
-//!
-//! # Threads
-//!
-//! * `sql/postgres.rs`: a task on the caller's thread, which drives the connection
 
 pub mod destinations;
 mod http;

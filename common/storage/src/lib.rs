@@ -1,10 +1,5 @@
 //! File storage: content-addressed blobs, object stores, code manifests, log segments, and atomic
 //! file writes.
-//!
-//! # Threads
-//!
-//! * `files.rs`: up to eight scoped threads, each for one fsync
-//! * `shared.rs`: up to sixteen tasks, each for one upload or download
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -9,7 +9,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use dagmar_client::connection::{Facts, OF_PROGRAMS, PROOF, QUESTION, Token, now};
+use dagmar_client::connection::{API_TOKEN_PREFIX, Facts, PROOF, QUESTION, Token, now};
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::member::Role;
 use dagmar_common::time::{Span, WallTime};
@@ -58,7 +58,7 @@ async fn guard(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) 
             request.extensions_mut().insert(caller.clone());
             let proof = gate.proof(&request);
             let mut answer = match caller {
-                Caller::Nobody => serve_stranger(request, next).await,
+                Caller::Nobody => serve_anonymous(request, next).await,
                 Caller::Member(member) if member.role == Role::Peer => next.run(request).await,
                 _ => gate.watchdog(&request).serve(request, permit, next).await,
             };
@@ -78,7 +78,7 @@ async fn guard(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) 
             }
             let answer = refusal(&request, &error);
             // Some clients treat a response as broken if it arrives before their request ends.
-            let rest = to_bytes(request.into_body(), STRANGE_BYTES_MAX);
+            let rest = to_bytes(request.into_body(), ANONYMOUS_REQUEST_BYTES_MAX);
             let _ = timeout(REST_WITHIN, rest).await;
             answer
         }
@@ -91,20 +91,20 @@ fn is_early(admitted: &Result<Caller, Error>) -> bool {
 
 /// The largest unauthenticated request, so that anonymous callers cannot exhaust memory. Join
 /// requests are far smaller.
-const STRANGE_BYTES_MAX: usize = 64 << 10;
-const STRANGER_SENDS_WITHIN: Duration = Duration::from_secs(10);
+const ANONYMOUS_REQUEST_BYTES_MAX: usize = 64 << 10;
+const ANONYMOUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the rest of a rejected request is drained. A stream may never end.
 const REST_WITHIN: Duration = Duration::from_millis(100);
 
 fn bounded(request: Request) -> Request {
-    request.map(|body| axum::body::Body::new(Limited::new(body, STRANGE_BYTES_MAX)))
+    request.map(|body| axum::body::Body::new(Limited::new(body, ANONYMOUS_REQUEST_BYTES_MAX)))
 }
 
 /// Buffers the whole request first. Anonymous callers have no quota, so a stalled request must not
 /// tie up a handler or a connection to the leader.
-async fn serve_stranger(request: Request, next: Next) -> Response {
+async fn serve_anonymous(request: Request, next: Next) -> Response {
     let (head, body) = bounded(request).into_parts();
-    let body = timeout(STRANGER_SENDS_WITHIN, to_bytes(body, usize::MAX)).await;
+    let body = timeout(ANONYMOUS_REQUEST_TIMEOUT, to_bytes(body, usize::MAX)).await;
     let Ok(Ok(body)) = body else {
         let error = Error::new(Code::Usage, "the request is too large, or came too slowly");
         return refusal(&Request::from_parts(head, axum::body::Body::empty()), &error);
@@ -169,7 +169,9 @@ impl Gate {
     /// Marks the connection as authenticated, unless the member is over its connection quota.
     fn introduce(&self, request: &Request, caller: &Caller) {
         let visitor = request.extensions().get::<Visitor>();
-        let Some(visitor) = visitor.filter(|visitor| visitor.guest.is_stranger()) else { return };
+        let Some(visitor) = visitor.filter(|visitor| visitor.guest.is_unauthenticated()) else {
+            return;
+        };
         match caller {
             Caller::Nobody => {}
             Caller::Member(member) if !visitor.is_peer() => {
@@ -212,7 +214,7 @@ impl Gate {
         let caller = match self.caller(request) {
             Ok(caller) => caller,
             // A joining member may present the certificate of an earlier membership.
-            Err(_) if right == roles::Right::Anybody => Caller::Nobody,
+            Err(_) if right == roles::MethodAccess::Anybody => Caller::Nobody,
             Err(error) => return Err(error),
         };
         let Some(least) = right.least() else { return Ok(caller) };
@@ -299,7 +301,7 @@ fn is_prerelease(request: &Request) -> bool {
     let agent = text(header::USER_AGENT);
     agent.starts_with("tonic/")
         && !agent.contains("dagmar/")
-        && !text(header::AUTHORIZATION).contains(OF_PROGRAMS)
+        && !text(header::AUTHORIZATION).contains(API_TOKEN_PREFIX)
 }
 
 fn nobody(request: &Request) -> Error {

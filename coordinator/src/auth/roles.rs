@@ -15,13 +15,13 @@ const VIEWERS_AND_WORKERS: &[Role] = &[Viewer, Submitter, Operator, Admin, Worke
 
 /// Who may call a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Right {
+pub enum MethodAccess {
     /// Needs neither a certificate nor a token.
     Anybody,
     Roles(&'static [Role]),
 }
 
-use Right::{Anybody, Roles};
+use MethodAccess::{Anybody, Roles};
 
 pub const RENEW: &str = "/dagmar.v1.AccessService/Renew";
 pub const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
@@ -29,7 +29,7 @@ pub const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
 pub const BLOBS: &str = "/dagmar.v1.BlobService/";
 
 /// Keyed by gRPC method or HTTP path.
-const RIGHTS: &[(&str, Right)] = &[
+const RIGHTS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.RunService/Submit", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/ListRuns", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetRun", Roles(VIEWERS)),
@@ -100,7 +100,7 @@ const RIGHTS: &[(&str, Right)] = &[
 ];
 
 /// None if there is no such path.
-pub fn right(path: &str) -> Option<Right> {
+pub fn right(path: &str) -> Option<MethodAccess> {
     if web::is_page(path) {
         return Some(Anybody);
     }
@@ -152,7 +152,7 @@ pub fn is_stream(path: &str) -> bool {
     may_idle(path) || STREAMS.contains(&path)
 }
 
-impl Right {
+impl MethodAccess {
     pub fn has(self, role: Role) -> bool {
         match self {
             Anybody => true,

@@ -45,7 +45,7 @@ pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, E
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| fault(&error))?
-        .with_client_cert_verifier(Arc::new(AtAnyTime(inner)));
+        .with_client_cert_verifier(Arc::new(IgnoreValidityPeriod(inner)));
     let mut config = config.with_cert_resolver(Arc::new(own));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
@@ -107,9 +107,9 @@ impl ResolvesServerCert for OwnCertificate {
 /// Accepts correctly signed certificates even outside their validity period. A failed handshake
 /// only says "bad certificate", whereas the auth middleware can explain the problem.
 #[derive(Debug)]
-struct AtAnyTime(Arc<dyn ClientCertVerifier>);
+struct IgnoreValidityPeriod(Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for AtAnyTime {
+impl ClientCertVerifier for IgnoreValidityPeriod {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }

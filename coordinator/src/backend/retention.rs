@@ -110,7 +110,7 @@ impl Retention for ClusterBackend {
         &self,
         work: &mut dyn FnMut(u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (_guard, submissions) = self.blobs()?.turn_to_remove();
+        let (_guard, submissions) = self.blobs()?.lock_for_deletion();
         work(submissions)
     }
 

@@ -16,7 +16,7 @@ use dagmar_coordinator_core::effect::Reply;
 use crate::background::announcer;
 use crate::background::mirror::Mirror;
 use crate::background::run_sinks::RunSinks;
-use crate::live_runs::{folded_story, summary};
+use crate::live_runs::{folded_run_log, summary};
 use crate::raft::handle::{Handle, Stopped};
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::archive::{self, Extras};
@@ -156,7 +156,7 @@ impl Work {
         let pipeline = &pipeline.unwrap_or_default();
         // Step output is not archived: the last of it may still be in transit.
         let extras = Extras { pipeline, code: Vec::new(), logs: None, sources: None };
-        let run_log = folded_story(state, begun, run, Some(Folder::default()))?;
+        let run_log = folded_run_log(state, begun, run, Some(Folder::default()))?;
         let manifest = archive::write(&self.history, run_log, extras)?;
         let summary = RunSummary::of(&manifest.record, pipeline);
         index::append(&self.history, &summary)?;

@@ -26,17 +26,17 @@ use dagmar_integrations::sinks::notifier;
 const ASKED: &str = "asked ";
 
 /// A queue of pending evaluations. Its thread starts lazily, because few runs have any.
-pub struct Decider {
+pub struct Evaluator {
     driver: Handle,
     texts: large::Read,
     run_sinks: RunSinks,
     open: Option<Sender<Box<Question>>>,
 }
 
-impl Decider {
+impl Evaluator {
     /// Reads large values with `texts`.
     pub fn new(driver: Handle, texts: large::Read, run_sinks: RunSinks) -> Self {
-        Decider { driver, texts, run_sinks, open: None }
+        Evaluator { driver, texts, run_sinks, open: None }
     }
 
     pub fn decide(&mut self, question: Box<Question>) -> io::Result<()> {

@@ -181,10 +181,10 @@ struct Work {
 
 /// Schedules by name.
 #[derive(Default)]
-struct Agenda(HashMap<Arc<str>, Resting>);
+struct Agenda(HashMap<Arc<str>, IdleSchedule>);
 
 /// An encoded schedule, and the period in which it is not due.
-type Resting = (Arc<[u8]>, Range<WallTime>);
+type IdleSchedule = (Arc<[u8]>, Range<WallTime>);
 
 impl Agenda {
     /// Calls `begin` if the schedule is new, changed or due, or if the clock was set back. `begin`
@@ -220,7 +220,7 @@ impl Work {
     /// Starts all runs that are due.
     fn look(&mut self) -> Result<(), Error> {
         let roster = self.needs.roster.as_ref();
-        if roster.is_some_and(|roster| roster.leader() != Leader::LiveRuns) {
+        if roster.is_some_and(|roster| roster.leader() != Leader::Local) {
             self.agenda.0.clear();
             return Ok(());
         }

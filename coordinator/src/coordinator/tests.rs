@@ -37,7 +37,7 @@ impl Links for NoWorkers {
 
 fn open(data: &Path) -> Coordinator {
     let config = CoordinatorConfig {
-        begin: Begin::Log(Box::new(OpenLog::open_or_begin(&data.join("log")).unwrap())),
+        begin: Begin::Log(Box::new(OpenLog::open_or_create(&data.join("log")).unwrap())),
         peers: None,
         local_worker: None,
         elect_after: None,

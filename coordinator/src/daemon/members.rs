@@ -24,14 +24,14 @@ use crate::raft::backup::Backups;
 use crate::raft::handle::{DriverInput, Handle};
 use crate::raft::opening::random;
 use crate::raft::peers::{
-    Leader, Network, Newcomer, PeerInput, Roster, identity, keep, member_of, watch_store,
+    JoiningMember, Leader, Network, PeerInput, Roster, identity, keep, member_of, watch_store,
 };
 use crate::raft::store::LocalStore;
 use crate::worker_logs::WorkerLogs;
 use dagmar_runs::History;
 
 /// How long a stopping leader waits for its successor.
-const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
 
 /// The parts of a daemon that deal with its peers.
@@ -84,7 +84,7 @@ impl Members {
         let (roster, begin) = if LocalStore::never_began(&log) {
             let storage = identity(&log)?;
             let roster = roster(member_of(storage));
-            let newcomer = Newcomer {
+            let newcomer = JoiningMember {
                 log: log.clone(),
                 storage,
                 places: places.clone(),
@@ -128,11 +128,12 @@ impl Members {
         let began = Instant::now();
         let others = || self.roster.members().into_iter().filter(|it| !it.is_leader);
         let next = others().find(|it| it.is_voter && it.is_reachable);
-        let Some(next) = next.filter(|_| self.roster.leader() == Leader::LiveRuns) else { return };
+        let Some(next) = next.filter(|_| self.roster.leader() == Leader::Local) else { return };
         tracing::info!(to = next.address.map(tracing::field::display), "hands the leadership over");
         // A stopped driver has no leadership to transfer.
         let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
-        while self.roster.leader() == Leader::LiveRuns && began.elapsed() < HANDED_OVER_WITHIN {
+        while self.roster.leader() == Leader::Local && began.elapsed() < LEADERSHIP_TRANSFER_TIMEOUT
+        {
             tokio::time::sleep(BETWEEN_LOOKS).await;
         }
     }
@@ -156,7 +157,7 @@ pub fn share(
         driver: driver.clone(),
         runtime,
         scratch: history.directory().join("backup").into(),
-        leads: Box::new(move || roster.as_ref().is_none_or(|it| it.leader() == Leader::LiveRuns)),
+        leads: Box::new(move || roster.as_ref().is_none_or(|it| it.leader() == Leader::Local)),
     });
     let mirror = backups.clone().start().and_then(|()| {
         Mirror::start(store.clone(), history.clone(), output.clone(), around, quarantine)

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_client::connection::{Address, PORT, choose_cryptography};
+use dagmar_client::connection::{Address, PORT, install_crypto_provider};
 use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_daemon::systemd;
 use dagmar_proto::DESCRIPTORS;
@@ -78,7 +78,7 @@ const RESETS_MAX: usize = 20;
 pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     arguments.log.init();
     dagmar_daemon::raise_open_file_limit();
-    choose_cryptography();
+    install_crypto_provider();
     let arguments = &members::with_list(arguments)?;
     let watermark = LocalStore::watermark(&arguments.data.join("log"));
     prerelease::check_directory(&arguments.data, [watermark])?;
@@ -125,7 +125,7 @@ fn work(
     let (address, listeners) = listen(arguments.listen)?;
     // Early, since workers that start at the same time look for the token.
     let access = Access::open(data, address.port())?;
-    let runtime = lasting_runtime()?;
+    let runtime = leaked_runtime()?;
     let (handle, inputs) = Handle::with_quarantine(Quarantine::announced(&arguments.quarantine));
     let shared = runtime.block_on(open_store(arguments, authority.cluster(), data))?;
     let others = (arguments, shared.as_ref().map(|shared| shared.store.clone()));
@@ -159,7 +159,8 @@ fn work(
     let backend = coordinator.backend(history, mirror, output.clone());
     let backend = backend.with_stores(blobs.clone(), output.clone(), backups).allowing(&run_sinks);
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
-    let _working = work_by_itself(backend, (&driver, &runs, &roster), &run_sinks, arguments)?;
+    let _working =
+        start_background_threads(backend, (&driver, &runs, &roster), &run_sinks, arguments)?;
     let revocations =
         Revocations::open(driver.clone(), authority.latest.clone(), members.is_none())?;
     let status = ClusterStatus::server(&driver, (authority.cluster(), data), roster.clone());
@@ -196,7 +197,7 @@ fn router(
     driver: &Handle,
     public: Option<&Address>,
 ) -> Result<axum::Router, Error> {
-    let routes = for_strangers(routes)?;
+    let routes = add_reflection_and_health(routes)?;
     Ok(match members {
         None => routes.into_axum_router(),
         Some(members) => members.join(routes, driver, public),
@@ -204,7 +205,7 @@ fn router(
 }
 
 /// Starts the sweeper and the scheduler.
-fn work_by_itself(
+fn start_background_threads(
     backend: crate::ClusterBackend,
     (driver, runs, roster): (&Handle, &Arc<dyn RunService>, &Option<Arc<Roster>>),
     run_sinks: &RunSinks,
@@ -219,7 +220,7 @@ fn work_by_itself(
 
 /// A runtime that is never shut down: other threads use it to access the store until the process
 /// exits, and would panic otherwise.
-fn lasting_runtime() -> Result<&'static Runtime, Error> {
+fn leaked_runtime() -> Result<&'static Runtime, Error> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build();
     Ok(Box::leak(Box::new(runtime.map_err(|error| no_thread(&error))?)))
@@ -313,7 +314,7 @@ fn server() -> Server {
 }
 
 fn open_log(data: &Path) -> Result<OpenLog, Error> {
-    OpenLog::open_or_begin(&data.join("log")).map_err(|error| {
+    OpenLog::open_or_create(&data.join("log")).map_err(|error| {
         Error::new(Code::Storage, "the log of this coordinator cannot be opened")
             .at(data.display().to_string())
             .with_detail(error.to_string())
@@ -339,7 +340,7 @@ async fn driver_ended(coordinator: &Coordinator) {
 }
 
 /// Adds gRPC reflection and health checks, for clients without our `.proto` files.
-fn for_strangers(routes: Routes) -> Result<Routes, Error> {
+fn add_reflection_and_health(routes: Routes) -> Result<Routes, Error> {
     let fault = |error: tonic_reflection::server::Error| {
         Error::new(Code::Internal, format!("the methods cannot be described: {error}"))
     };

@@ -42,7 +42,7 @@ pub fn record() -> Result<PrometheusHandle, Error> {
 }
 
 #[derive(Clone)]
-struct Observed {
+struct MonitoringState {
     driver: Handle,
     data: PathBuf,
     figures: PrometheusHandle,
@@ -57,16 +57,16 @@ pub fn routes(
     figures: PrometheusHandle,
     roster: Option<Arc<Roster>>,
 ) -> Router {
-    let observed = Observed { driver, data: data.to_owned(), figures, roster };
+    let observed = MonitoringState { driver, data: data.to_owned(), figures, roster };
     Router::new()
         // Responding is proof enough: the process exits when its driver ends.
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
-        .route("/metrics", get(figures_now))
+        .route("/metrics", get(render_metrics))
         .with_state(observed)
 }
 
-async fn ready(State(observed): State<Observed>) -> impl IntoResponse {
+async fn ready(State(observed): State<MonitoringState>) -> impl IntoResponse {
     if free_space::check(&observed.data).is_err() {
         return (StatusCode::SERVICE_UNAVAILABLE, "the disk is nearly full\n");
     }
@@ -86,7 +86,7 @@ async fn ready(State(observed): State<Observed>) -> impl IntoResponse {
     }
 }
 
-async fn figures_now(State(observed): State<Observed>) -> impl IntoResponse {
+async fn render_metrics(State(observed): State<MonitoringState>) -> impl IntoResponse {
     let seen = observed.ask(|state| (state.totals(), state.demand())).await;
     gauge!("dagmar_ready").set(if seen.is_some() { 1.0 } else { 0.0 });
     let mut queue = String::new();
@@ -137,7 +137,7 @@ fn show(totals: &Totals) {
     gauge!("dagmar_cpus_used").set(totals.cpu_millis_used as f64 / 1_000.0);
 }
 
-impl Observed {
+impl MonitoringState {
     /// Asks the driver; None if it is too busy to answer, or has stopped.
     async fn ask<T: Send + 'static>(
         &self,

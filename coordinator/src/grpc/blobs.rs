@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};
 
-pub(crate) use self::turns::Beginning;
+pub(crate) use self::turns::RunStartGuard;
 use super::streams::{FILE_PIECE_BYTES, Messages, on_demand};
 use super::worker::blocking;
 use crate::free_space;
@@ -146,7 +146,7 @@ impl Blobs {
 
     /// Deletes blobs permanently. Call it outside the async runtime.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
-        self.removed_of_late().push((Instant::now(), blobs.to_vec()));
+        self.recently_removed().push((Instant::now(), blobs.to_vec()));
         if let Some(shared) = &self.shared {
             self.runtime.block_on(shared.store.remove(blobs))?;
         }
@@ -287,7 +287,7 @@ impl BlobService for Blobs {
             let sent = store.with_health_checks(store.send(&self.store, &came)).await;
             sent.map_err(of_this_host)?;
         }
-        let has_removed = !self.removed_of_late().is_empty();
+        let has_removed = !self.recently_removed().is_empty();
         Ok(Response::new(v1::PutBlobsResponse { has_removed }))
     }
 
@@ -312,7 +312,7 @@ impl BlobService for Blobs {
         let (key, list) = (one_digest(&key)?, (!digest.is_empty()).then(|| one_digest(&digest)));
         let list = list.transpose()?;
         if let Some(list) = list {
-            self.mark_kept(&run_id, list).await.map_err(|error| to_status(&error))?;
+            self.mark_checkpoint(&run_id, list).await.map_err(|error| to_status(&error))?;
         }
         blocking(&self.store, move |store| checkpoints::keep(store, key, (&run_id, fence), list))
             .await?;

@@ -11,10 +11,10 @@ use rustix::net::{Shutdown, shutdown};
 use super::quotas::Permit;
 
 /// Per address, so that a flood from one machine does not lock out the others.
-const GUESTS_MAX: usize = 256;
+const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 256;
 
 #[derive(Clone, Default)]
-pub struct Guests(Arc<Mutex<Places>>);
+pub struct ConnectionLimiter(Arc<Mutex<Places>>);
 
 #[derive(Debug, Default)]
 struct Places {
@@ -25,7 +25,7 @@ struct Places {
 
 /// One connection's slot, released by its first authenticated call or when it closes.
 #[derive(Debug)]
-pub struct Guest {
+pub struct ConnectionSlot {
     address: IpAddr,
     number: u64,
     places: Arc<Mutex<Places>>,
@@ -33,22 +33,22 @@ pub struct Guest {
     permit: OnceLock<Option<Permit>>,
 }
 
-impl Guests {
+impl ConnectionLimiter {
     /// Takes a slot. If the address is at its limit, its oldest connection is closed: legitimate
     /// callers authenticate immediately, so a flood from their own address does not lock them out.
-    pub fn enter(&self, address: IpAddr, socket: OwnedFd) -> Guest {
+    pub fn enter(&self, address: IpAddr, socket: OwnedFd) -> ConnectionSlot {
         let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         places.entered += 1;
         let number = places.entered;
         let taken = places.taken.entry(address).or_default();
-        if taken.len() == GUESTS_MAX
+        if taken.len() == UNAUTHENTICATED_CONNECTIONS_MAX
             && let Some((_, oldest)) = taken.pop_front()
         {
             // The connection may already be closed.
             let _ = shutdown(oldest, Shutdown::Both);
         }
         taken.push_back((number, socket));
-        Guest {
+        ConnectionSlot {
             address,
             number,
             places: self.0.clone(),
@@ -58,8 +58,8 @@ impl Guests {
     }
 }
 
-impl Guest {
-    pub fn is_stranger(&self) -> bool {
+impl ConnectionSlot {
+    pub fn is_unauthenticated(&self) -> bool {
         !self.is_known.load(Ordering::Relaxed)
     }
 
@@ -79,7 +79,7 @@ impl Guest {
     }
 }
 
-impl Drop for Guest {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.introduce(None);
     }
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_flood_closes_only_its_oldest_unauthenticated_connections() {
-        let guests = Guests::default();
+        let guests = ConnectionLimiter::default();
         let [one, other] = ["10.0.0.1", "10.0.0.2"].map(|text| text.parse().unwrap());
         let enter = |address| {
             let (mut client, server) = UnixStream::pair().unwrap();
@@ -109,7 +109,7 @@ mod tests {
         let (known, mut known_ended) = enter(one);
         let (_elsewhere, mut elsewhere_ended) = enter(other);
         let (_oldest, mut oldest_ended) = enter(one);
-        let mut flood: Vec<_> = (2..GUESTS_MAX).map(|_| enter(one)).collect();
+        let mut flood: Vec<_> = (2..UNAUTHENTICATED_CONNECTIONS_MAX).map(|_| enter(one)).collect();
         known.introduce(None);
         // The authenticated caller's slot is free.
         flood.push(enter(one));

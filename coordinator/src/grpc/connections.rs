@@ -20,7 +20,7 @@ use tonic::transport::server::Connected;
 
 use super::watchdog::OpenCalls;
 use crate::auth::revocations::Revocations;
-use crate::grpc::connection_limits::{Guest, Guests};
+use crate::grpc::connection_limits::{ConnectionLimiter, ConnectionSlot};
 
 /// Connections that wait for the server.
 const WAITING_MAX: usize = 64;
@@ -51,7 +51,7 @@ pub struct Visitor {
     /// The client certificate. Its signature is verified, its validity period is not.
     pub certificate: Option<Arc<Facts>>,
     /// The slot that the connection occupies until it is authenticated.
-    pub guest: Arc<Guest>,
+    pub guest: Arc<ConnectionSlot>,
     pub calls: OpenCalls,
 }
 
@@ -80,9 +80,9 @@ pub struct Connection {
 
 /// Accepts new connections and performs their handshakes.
 #[derive(Clone)]
-struct Door {
+struct ConnectionAcceptor {
     tls: TlsAcceptor,
-    guests: Guests,
+    guests: ConnectionLimiter,
     revocations: Arc<Revocations>,
     places: Arc<Semaphore>,
     accepted: mpsc::Sender<io::Result<Connection>>,
@@ -96,8 +96,9 @@ pub fn accept(
 ) -> io::Result<ReceiverStream<io::Result<Connection>>> {
     let (accepted, connections) = mpsc::channel(WAITING_MAX);
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (tls, guests, revocations) = (tls.clone(), Guests::default(), revocations.clone());
-    let door = Door { tls, guests, revocations, places, accepted };
+    let (tls, guests, revocations) =
+        (tls.clone(), ConnectionLimiter::default(), revocations.clone());
+    let door = ConnectionAcceptor { tls, guests, revocations, places, accepted };
     for listener in listeners {
         listener.set_nonblocking(true)?;
         tokio::spawn(door.clone().serve(TcpListener::from_std(listener)?));
@@ -105,7 +106,7 @@ pub fn accept(
     Ok(ReceiverStream::new(connections))
 }
 
-impl Door {
+impl ConnectionAcceptor {
     async fn serve(self, listener: TcpListener) {
         while !self.accepted.is_closed() {
             let (stream, address) = match listener.accept().await {
@@ -140,7 +141,7 @@ impl Door {
         &self,
         mut stream: TcpStream,
         address: SocketAddr,
-        (place, guest): (OwnedSemaphorePermit, Guest),
+        (place, guest): (OwnedSemaphorePermit, ConnectionSlot),
     ) -> io::Result<Connection> {
         // Otherwise each small message waits for the previous one to be acknowledged.
         stream.set_nodelay(true)?;
@@ -170,7 +171,7 @@ impl Door {
 
 impl Connection {
     fn new(
-        door: &Door,
+        door: &ConnectionAcceptor,
         stream: impl Stream + 'static,
         visitor: Visitor,
         place: OwnedSemaphorePermit,
@@ -183,7 +184,8 @@ impl Connection {
     /// Without this, a partial request would hold its slot forever, and an unread response its
     /// buffers.
     fn may_stay(&self) -> bool {
-        let is_known = !self.visitor.guest.is_stranger() || self.since.elapsed() < KNOWN_WITHIN;
+        let is_known =
+            !self.visitor.guest.is_unauthenticated() || self.since.elapsed() < KNOWN_WITHIN;
         let certificate = self.visitor.certificate.as_deref();
         let is_member = certificate.is_none_or(|it| it.until > now() && !self.revocations.has(it));
         // A follower resets the streams that it has forwarded, and is about to forward more.

@@ -21,7 +21,7 @@ use tower::{Service, ServiceExt};
 use super::connections::Visitor;
 use crate::auth::caller::Caller;
 use crate::auth::roles;
-use crate::grpc::leader_streams::{ALONE_AFTER, while_led};
+use crate::grpc::leader_streams::{ALONE_AFTER, end_when_leaderless};
 use crate::raft::peers::{Leader, Network, Roster};
 
 /// Identifies the caller of a forwarded call. Trusted only from other coordinators.
@@ -69,7 +69,7 @@ impl Forward {
         let mut why = no_leader();
         while asked.elapsed() < LEADER_WITHIN {
             match self.roster.leader() {
-                Leader::LiveRuns => return Ok(Place::LiveRuns),
+                Leader::Local => return Ok(Place::Local),
                 // The sender will learn of the new leader shortly.
                 Leader::At(_) if hops >= HOPS_MAX => return Err(no_leader()),
                 Leader::At(address) => match self.network.for_client(&address).await {
@@ -104,7 +104,7 @@ impl Forward {
 
 /// The coordinator that answers a call.
 enum Place {
-    LiveRuns,
+    Local,
     At(Channel),
 }
 
@@ -141,10 +141,10 @@ async fn forward(State(forward): State<Forward>, request: Request, next: Next) -
     }
     let hops = hops(request.headers());
     let answered = match forward.leader(hops).await {
-        Ok(Place::LiveRuns) => tokio::select! {
-            done = next.run(request) => Ok(done.map(|it| while_led(forward.roster.clone(), it))),
+        Ok(Place::Local) => tokio::select! {
+            done = next.run(request) => Ok(done.map(|it| end_when_leaderless(forward.roster.clone(), it))),
             // Cut off from its peers, this coordinator would never learn the outcome.
-            () = forward.roster.misses_leader(ALONE_AFTER) => Err(no_leader()),
+            () = forward.roster.wait_until_leaderless(ALONE_AFTER) => Err(no_leader()),
         },
         Ok(Place::At(leader)) => send(leader, request, hops).await,
         Err(why) => Err(why),

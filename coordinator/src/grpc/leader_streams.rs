@@ -19,18 +19,18 @@ const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const UNAVAILABLE: HeaderValue = HeaderValue::from_static("14");
 
 /// Ends a response if there is no leader for too long.
-pub fn while_led(roster: Arc<Roster>, answer: Body) -> Body {
-    let alone = async move { roster.misses_leader(ALONE_AFTER).await };
-    Body::new(Led { answer, alone: Box::pin(alone), has_ended: false })
+pub fn end_when_leaderless(roster: Arc<Roster>, answer: Body) -> Body {
+    let alone = async move { roster.wait_until_leaderless(ALONE_AFTER).await };
+    Body::new(LeaderBoundBody { answer, alone: Box::pin(alone), has_ended: false })
 }
 
-struct Led {
+struct LeaderBoundBody {
     answer: Body,
     alone: Pin<Box<dyn Future<Output = ()> + Send>>,
     has_ended: bool,
 }
 
-impl HttpBody for Led {
+impl HttpBody for LeaderBoundBody {
     type Data = Bytes;
     type Error = axum::Error;
 

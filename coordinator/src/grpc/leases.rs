@@ -36,11 +36,11 @@ enum Arrival {
 }
 
 /// The driver's end of all streams, and the services' end.
-pub fn worker_streams(handle: Handle) -> (WorkerStreams, Arc<WorkerDoor>) {
+pub fn worker_streams(handle: Handle) -> (WorkerStreams, Arc<LeaseGrpc>) {
     let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
     let streams = AtomicU64::new(FIRST_REMOTE_STREAM);
     let links = WorkerStreams { arrivals, outgoing: HashMap::new(), closed: Vec::new() };
-    (links, Arc::new(WorkerDoor { arrivals: sender, streams, handle }))
+    (links, Arc::new(LeaseGrpc { arrivals: sender, streams, handle }))
 }
 
 /// The streams of worker daemons, as the driver sees them.
@@ -105,7 +105,7 @@ impl Links for WorkerStreams {
 }
 
 /// Carries the streams of worker daemons to the driver.
-pub struct WorkerDoor {
+pub struct LeaseGrpc {
     arrivals: mpsc::Sender<Arrival>,
     streams: AtomicU64,
     handle: Handle,
@@ -113,7 +113,7 @@ pub struct WorkerDoor {
 
 pub type Responses = Pin<Box<dyn Stream<Item = Result<v1::LeaseResponse, Status>> + Send>>;
 
-impl WorkerDoor {
+impl LeaseGrpc {
     /// Serves one lease stream until either end closes it. A rejected worker gets the reason as the
     /// last message.
     pub async fn lease(

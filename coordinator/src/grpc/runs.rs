@@ -167,7 +167,7 @@ impl run_service_server::RunService for RunGrpc {
         let (_, extensions, request) = request.into_parts();
         let run = run_id(&request.run_id)?;
         let run_log = self.ask(move |runs| runs.run_log(&run)).await?;
-        Ok(Response::new(on_demand(extensions, story_messages(run_log))))
+        Ok(Response::new(on_demand(extensions, run_log_messages(run_log))))
     }
 
     async fn get_progress(
@@ -445,7 +445,7 @@ fn use_cached(request: &v1::SubmitRequest) -> Result<Option<RunId>, Status> {
 }
 
 /// The record, the graph and the entries of a run, in this order.
-fn story_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunResponse, Error>> {
+fn run_log_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunResponse, Error>> {
     use v1::get_run_response::Part;
     let RunLog { record, mut graph, entries } = run_log;
     let record = std::iter::once(Part::Record((&record).into()));

@@ -13,7 +13,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::leases::{Responses, WorkerDoor};
+use super::leases::{LeaseGrpc, Responses};
 use crate::auth::caller::Caller;
 use crate::worker_logs::WorkerLogs;
 use dagmar_daemon::clock::minus_max_skew;
@@ -24,12 +24,12 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 const ACKNOWLEDGEMENTS_MAX: usize = 16;
 
 pub struct Workers {
-    leases: Arc<WorkerDoor>,
+    leases: Arc<LeaseGrpc>,
     logs: Arc<WorkerLogs>,
 }
 
 impl Workers {
-    pub fn server(leases: Arc<WorkerDoor>, logs: Arc<WorkerLogs>) -> WorkerServiceServer<Workers> {
+    pub fn server(leases: Arc<LeaseGrpc>, logs: Arc<WorkerLogs>) -> WorkerServiceServer<Workers> {
         let workers = Workers { leases, logs };
         WorkerServiceServer::new(workers).max_decoding_message_size(REQUEST_BYTES_MAX)
     }

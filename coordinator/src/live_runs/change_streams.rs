@@ -22,7 +22,7 @@ use dagmar_runs::missed::{attempt_end, missed};
 /// counts events.
 const CHANGES_MAX: usize = 1 << 10;
 /// Events that share one read of the state.
-const EVENTS_A_LOOK: usize = 256;
+const EVENTS_PER_READ: usize = 256;
 
 pub fn watch(here: &LiveRuns, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
     let number = here.look(run, |view| view.number())?;
@@ -160,7 +160,7 @@ impl Watcher {
                 recv(self.here.closed) -> _ => None,
             };
             let Some(first) = first else { return };
-            let rest = watched.try_iter().take(EVENTS_A_LOOK);
+            let rest = watched.try_iter().take(EVENTS_PER_READ);
             let Some(is_over) = self.tell_of(std::iter::once(first).chain(rest)) else { return };
             if is_over {
                 end = self.end();

@@ -177,7 +177,7 @@ impl LiveRuns {
         let list = |state: &State, begun: &RunningTrials| {
             state.runs().map(|view| summary(&view.with(begun))).collect()
         };
-        self.handle.read_with_begun(list).map_err(|stopped| self.stopped(stopped))
+        self.handle.read_with_running_trials(list).map_err(|stopped| self.stopped(stopped))
     }
 }
 
@@ -300,7 +300,8 @@ impl RunAccess for LiveRuns {
             let reasons = ask::why(state, begun, number, path.as_deref());
             Some((path, reasons, state.log_time().max(begun.now)))
         };
-        let reasons = self.handle.read_with_begun(ask).map_err(|stopped| self.stopped(stopped))?;
+        let reasons =
+            self.handle.read_with_running_trials(ask).map_err(|stopped| self.stopped(stopped))?;
         let (path, reasons, now) = reasons.ok_or_else(|| no_such_run(run))?;
         let with_quarantine = |mut reasons: Vec<Reason>| {
             let is_found = path.is_none() || !reasons.is_empty();

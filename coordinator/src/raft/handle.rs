@@ -182,7 +182,7 @@ impl Handle {
     }
 
     /// Like [`read`](Self::read), with the leased attempts that have started.
-    pub fn read_with_begun<T, F>(&self, look: F) -> Result<T, Stopped>
+    pub fn read_with_running_trials<T, F>(&self, look: F) -> Result<T, Stopped>
     where
         T: Send + 'static,
         F: FnOnce(&State, &RunningTrials) -> T + Send + 'static,
@@ -214,7 +214,7 @@ impl Handle {
     /// Copies one run (copy-on-write) for slow reads, along with the attempts that have started.
     pub fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Stopped> {
         // A read goes first, so that the copy holds everything acknowledged before.
-        let begun = self.read_with_begun(|_, begun| begun.clone())?;
+        let begun = self.read_with_running_trials(|_, begun| begun.clone())?;
         let (answer, copy) = bounded(1);
         // The client may have gone away meanwhile.
         let take = move |copy: State| drop(answer.send(Box::new(copy)));

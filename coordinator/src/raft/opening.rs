@@ -11,7 +11,9 @@ use thiserror::Error;
 
 use crate::raft::disk::Log;
 use crate::raft::replay::{self, RestoreFailure};
-use crate::raft::store::{LocalSnapshots, LocalStore, Looked, Opened, Owner, Store, StoreError};
+use crate::raft::store::{
+    LocalSnapshots, LocalStore, Opened, Owner, Store, StoreContents, StoreError,
+};
 
 /// The replica of a coordinator that is alone.
 pub const REPLICA: ReplicaId = ReplicaId(1);
@@ -69,7 +71,7 @@ impl OpenLog {
     }
 
     /// The log in `directory`, or a new one if nothing was ever acknowledged there.
-    pub fn open_or_begin(directory: &Path) -> Result<OpenLog, OpenError> {
+    pub fn open_or_create(directory: &Path) -> Result<OpenLog, OpenError> {
         match LocalStore::never_began(directory) {
             true => OpenLog::begin(directory),
             false => OpenLog::open(directory),
@@ -79,7 +81,7 @@ impl OpenLog {
 
 /// Reads a log without changing it.
 pub fn look(directory: &Path) -> Result<(Recovered, State), OpenError> {
-    let Looked { snapshots, recovered, has_snapshot } = LocalStore::look(directory)?;
+    let StoreContents { snapshots, recovered, has_snapshot } = LocalStore::look(directory)?;
     let state = restored(&snapshots, &recovered, has_snapshot)?;
     Ok((recovered, state))
 }

@@ -7,14 +7,14 @@ use dagmar_common::ids::LogIndex;
 
 /// An operation that a panic message names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Underway {
+pub enum LogOperation {
     /// The log in this directory is read for the first time; a panic of redb means damage.
     Opening(PathBuf),
     Applying(LogIndex),
 }
 
 thread_local! {
-    static HERE: RefCell<Option<Underway>> = const { RefCell::new(None) };
+    static HERE: RefCell<Option<LogOperation>> = const { RefCell::new(None) };
 }
 
 /// A guard that ends the operation when dropped; an unwinding panic drops it only after the panic
@@ -29,15 +29,15 @@ impl Drop for Mark {
 }
 
 pub fn opening(directory: &Path) -> Mark {
-    HERE.set(Some(Underway::Opening(directory.to_owned())));
+    HERE.set(Some(LogOperation::Opening(directory.to_owned())));
     Mark(())
 }
 
 pub fn applying(index: LogIndex) -> Mark {
-    HERE.set(Some(Underway::Applying(index)));
+    HERE.set(Some(LogOperation::Applying(index)));
     Mark(())
 }
 
-pub fn here() -> Option<Underway> {
+pub fn here() -> Option<LogOperation> {
     HERE.with(|here| here.try_borrow().ok()?.clone())
 }

@@ -83,7 +83,10 @@ impl Retention for Directory {
     }
 
     fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
-        Ok(live::kept_lists(&self.project, run).into_iter().map(|(_, listing)| listing).collect())
+        Ok(live::checkpoint_listings(&self.project, run)
+            .into_iter()
+            .map(|(_, listing)| listing)
+            .collect())
     }
 
     fn each_root(

@@ -11,21 +11,21 @@ use dagmar_worker::stages::Remote;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 #[derive(Clone)]
-pub struct Depot {
+pub struct ExportStore {
     pub shared: SharedStore,
     pub here: Arc<BlobStore>,
     runtime: Arc<Runtime>,
 }
 
-impl Depot {
+impl ExportStore {
     /// Opens the store at a URL, with its cache in the directory `here`.
-    pub fn open(url: &str, here: &Path) -> Result<Depot, Error> {
+    pub fn open(url: &str, here: &Path) -> Result<ExportStore, Error> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|error| {
             Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
         })?;
         let (shared, here) = (SharedStore::open(url)?, Arc::new(BlobStore::open(here)?));
-        Ok(Depot { shared, here, runtime: Arc::new(runtime) })
+        Ok(ExportStore { shared, here, runtime: Arc::new(runtime) })
     }
 
     /// Blocks on a request to the shared store.
@@ -76,7 +76,7 @@ impl Depot {
     }
 }
 
-impl Remote for Depot {
+impl Remote for ExportStore {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         self.wait(self.shared.fetch(store, blobs))
     }
@@ -92,18 +92,20 @@ impl Remote for Depot {
         _: (&str, Fence),
         list: Option<Digest>,
     ) -> Result<(), Error> {
-        let number = self.wait(self.shared.list_after(&place_of_kept(key), ""))?.len();
+        let number = self.wait(self.shared.list_after(&checkpoint_prefix(key), ""))?.len();
         let list = list.map_or_else(|| "none".to_owned(), |list| list.to_string());
-        self.wait(self.shared.put_marker(&format!("{}/{number:010}-{list}", place_of_kept(key))))
+        self.wait(
+            self.shared.put_marker(&format!("{}/{number:010}-{list}", checkpoint_prefix(key))),
+        )
     }
 
     fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
-        let marks = self.wait(self.shared.list_after(&place_of_kept(key), ""))?;
+        let marks = self.wait(self.shared.list_after(&checkpoint_prefix(key), ""))?;
         Ok(marks.iter().max().and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
     }
 }
 
 /// The prefix of the markers that record the checkpoints of one step.
-fn place_of_kept(key: Digest) -> String {
+fn checkpoint_prefix(key: Digest) -> String {
     format!("progress/{key}")
 }

@@ -9,7 +9,7 @@ mod part;
 mod plan;
 mod records;
 
-pub use depot::Depot;
+pub use depot::ExportStore;
 pub use part::Part;
 pub use plan::Plan;
-pub use records::{Records, StepRecord, claim_name, has_begun, note_begun};
+pub use records::{Records, StepRecord, claim_name, has_begun, mark_step_started};

@@ -8,10 +8,10 @@ use dagmar_common::lease::TrialName;
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Change, Detail};
 
-use super::{Depot, Records};
+use super::{ExportStore, Records};
 use crate::Project;
-use crate::embedded::{Embedded, Opening};
-use crate::embedded::{SecretVariables, Share};
+use crate::embedded::{EmbeddedCluster, Opening};
+use crate::embedded::{ProcessShare, SecretVariables};
 use crate::live::Live;
 
 /// Steps of other processes use no CPUs here, but the scheduler counts them.
@@ -19,7 +19,7 @@ const JOBS: u32 = 1_000_000;
 
 pub struct Part {
     pub live: Live,
-    pub engine: Embedded,
+    pub engine: EmbeddedCluster,
     pub changes: Receiver<Change>,
     /// Paths of ready steps that belong to other processes.
     pub others: Receiver<Arc<str>>,
@@ -29,7 +29,7 @@ impl Part {
     /// Starts the run with the records of all ended steps. Only trials for which `has` is true run
     /// here. For an archive, the output of all steps is downloaded too.
     pub fn begin(
-        (project, depot, secrets): (&Project, &Depot, &SecretVariables),
+        (project, depot, secrets): (&Project, &ExportStore, &SecretVariables),
         submission: &Submission,
         (records, is_for_archive): (&mut Records, bool),
         has: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
@@ -38,18 +38,18 @@ impl Part {
             let message = format!("another process works on {} in this directory", submission.run);
             Error::new(Code::RunIdTaken, message)
         })?;
-        live.note_jobs(Some(JOBS))?;
+        live.record_jobs(Some(JOBS))?;
         if is_for_archive {
             records.place_logs(depot, &live.logs())?;
         }
         let (sender, others): (Sender<Arc<str>>, _) = unbounded();
-        let share = Share {
+        let share = ProcessShare {
             depot: depot.clone(),
             has: Arc::new(has),
             others: sender,
             secrets: secrets.clone(),
         };
-        let engine = Embedded::of(&live, Opening::New, Some(share))?;
+        let engine = EmbeddedCluster::of(&live, Opening::New, Some(share))?;
         let begun = engine.runs().follow(Detail::Everything).and_then(|changes| {
             engine.runs().import(submission, 0, &records.to_import()?).map(|_| changes)
         });

@@ -6,7 +6,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::record::CodeIdentity;
 use serde_json::{Value as Json, json};
 
-use super::Depot;
+use super::ExportStore;
 use crate::git;
 
 /// Everything that the processes of an exported run share, except its name.
@@ -20,7 +20,7 @@ pub struct Plan {
 
 impl Plan {
     /// Stores the plan and returns the hash by which the exported steps refer to it.
-    pub fn send(&self, depot: &Depot) -> Result<Digest, Error> {
+    pub fn send(&self, depot: &ExportStore) -> Result<Digest, Error> {
         let graph = self.graph.to_string();
         let code = git::to_json(&self.code);
         let plan =
@@ -28,7 +28,7 @@ impl Plan {
         depot.keep(plan.to_string().as_bytes())
     }
 
-    pub fn fetch(depot: &Depot, name: &str) -> Result<Plan, Error> {
+    pub fn fetch(depot: &ExportStore, name: &str) -> Result<Plan, Error> {
         let bad = || {
             Error::new(Code::Usage, format!("{name} is no plan of an exported run"))
                 .with_help("dagmar compile FILE --to argo    writes a workflow with a new plan")

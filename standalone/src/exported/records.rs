@@ -18,7 +18,7 @@ use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::gathered;
 use dagmar_storage::segments::segment_path;
 
-use super::Depot;
+use super::ExportStore;
 
 /// The result of a step, with the log segment of its output.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ fn place(run: &RunId) -> String {
 
 /// Binds a run name to a plan. Rejects any other plan, whose steps would mistake this run's records
 /// for their own.
-pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Error> {
+pub fn claim_name(depot: &ExportStore, run: &RunId, plan: &str) -> Result<(), Error> {
     let place = format!("plans/{run}");
     let mut plans = depot.wait(depot.shared.list_after(&place, ""))?;
     if plans.is_empty() {
@@ -61,12 +61,12 @@ pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Error> {
 }
 
 /// Marks a step as started, to distinguish a lost process from a step that never started.
-pub fn note_begun(depot: &Depot, run: &RunId, path: &str) -> Result<(), Error> {
+pub fn mark_step_started(depot: &ExportStore, run: &RunId, path: &str) -> Result<(), Error> {
     let name = Digest::of(path.as_bytes());
     depot.wait(depot.shared.put_marker(&format!("begun/{run}/{name}")))
 }
 
-pub fn has_begun(depot: &Depot, run: &RunId, path: &str) -> Result<bool, Error> {
+pub fn has_begun(depot: &ExportStore, run: &RunId, path: &str) -> Result<bool, Error> {
     let name = Digest::of(path.as_bytes()).to_string();
     let names = depot.wait(depot.shared.list_after(&format!("begun/{run}"), ""))?;
     Ok(names.contains(&name))
@@ -74,7 +74,7 @@ pub fn has_begun(depot: &Depot, run: &RunId, path: &str) -> Result<bool, Error> 
 
 impl StepRecord {
     /// Stores the record, which makes it visible to steps that start later.
-    pub fn send(&self, depot: &Depot, run: &RunId) -> Result<(), Error> {
+    pub fn send(&self, depot: &ExportStore, run: &RunId) -> Result<(), Error> {
         let mut segment = SegmentWriter::default();
         let entry = RunLogEntry::Node(self.node.clone());
         // One record is far smaller than a segment.
@@ -87,7 +87,7 @@ impl StepRecord {
 }
 
 impl Records {
-    pub fn fetch(depot: &Depot, run: &RunId) -> Result<Records, Error> {
+    pub fn fetch(depot: &ExportStore, run: &RunId) -> Result<Records, Error> {
         let names = depot.wait(depot.shared.list_after(&place(run), ""))?;
         let marks = names.iter().filter_map(|name| {
             let (record, log) = name.split_once('-')?;
@@ -129,7 +129,7 @@ impl Records {
 
     /// Marks a step as lost: its process was killed before it stored a record. Every process that
     /// detects this stores the same bytes.
-    pub fn lose(&mut self, depot: &Depot, run: &RunId, path: Arc<str>) -> Result<(), Error> {
+    pub fn lose(&mut self, depot: &ExportStore, run: &RunId, path: Arc<str>) -> Result<(), Error> {
         let stopped = self.steps.remove(&path).map(|step| (step.node.attempts, step.log));
         let (attempts, log) = stopped.unwrap_or_default();
         let node = NodeRecord {
@@ -156,7 +156,7 @@ impl Records {
     }
 
     /// Downloads the artifacts of all steps.
-    pub fn bring_artifacts(&self, depot: &Depot) -> Result<(), Error> {
+    pub fn download_artifacts(&self, depot: &ExportStore) -> Result<(), Error> {
         let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
         let files = outputs.filter_map(|(name, value)| DataFile::read(name, value));
         depot.bring(files.filter(|file| file.is_stored).map(|file| file.blob).collect())
@@ -164,7 +164,7 @@ impl Records {
 
     /// Copies the output of all steps to the log segments in `directory`, and updates the records
     /// to point there.
-    pub fn place_logs(&mut self, depot: &Depot, directory: &Path) -> Result<(), Error> {
+    pub fn place_logs(&mut self, depot: &ExportStore, directory: &Path) -> Result<(), Error> {
         let made = fs::create_dir_all(directory);
         made.map_err(|error| Error::storage("make", directory, &error))?;
         depot.bring(self.steps.values().filter_map(|step| step.log).collect())?;

@@ -27,7 +27,7 @@ fn begin(live: &Live) {
 
 fn process_that_claims(project: &Project) -> (std::process::Child, bool) {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "local::live::tests::a_process_that_claims", "--nocapture"])
+        .args(["--exact", "live::tests::a_process_that_claims", "--nocapture"])
         .env("DAGMAR_TEST_CLAIM_IN", project.root())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

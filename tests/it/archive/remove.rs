@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use walkdir::WalkDir;
 
 use crate::support::cluster::Cluster;
-use crate::support::dev_cluster::Three;
+use crate::support::dev_cluster::DevCluster;
 use crate::support::project::{CommandOutput, TestProject, until};
 use crate::support::secrets::search;
 
@@ -192,7 +192,7 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
 
 #[test]
 fn a_removed_run_is_deleted_from_all_hosts_of_a_cluster() {
-    let three = Three::with(
+    let three = DevCluster::with(
         "
 steps:
   a: {command: 'echo said $who; echo $who > f', catalog: {put: [f]}}

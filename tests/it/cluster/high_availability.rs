@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use crate::support::cluster::{Cluster, Settings, WAITS};
-use crate::support::dev_cluster::{KEYS, Three};
+use crate::support::dev_cluster::{DevCluster, KEYS};
 use crate::support::project::{RunningCommand, TestProject, signal, until};
 
 /// An address on which nothing listens yet.
@@ -19,7 +19,7 @@ fn free_address() -> String {
 
 #[test]
 fn a_run_and_its_follower_outlive_the_leader() {
-    let three = Three::with(WAITS);
+    let three = DevCluster::with(WAITS);
     let project = format!("room={}", three.project.path("").display());
     let (leader, _) = three.coordinator("coordinator-1");
     let before = three.dagmar(&["run", "--run-id", "before", "-p", &project, "--detach"], &leader);
@@ -50,16 +50,16 @@ fn a_run_and_its_follower_outlive_the_leader() {
     assert!(shown.out.contains("✓ done"), "{shown:?}");
     assert_eq!(three.dagmar(&["logs", "before/one"], &other).out, "said by one\n");
     three.dev(&["start", "coordinator-1"]);
-    three.until_whole(&leader);
+    three.until_all_voters(&leader);
 }
 
 #[test]
 fn a_wiped_coordinator_comes_back_as_a_new_member() {
-    let three = Three::with("steps: {one: {command: echo said}}");
+    let three = DevCluster::with("steps: {one: {command: echo said}}");
     let (first, _) = three.coordinator("coordinator-1");
     let (third, _) = three.coordinator("coordinator-3");
     assert_eq!(three.dagmar(&["run", "--run-id", "a"], &third).code, Some(0));
-    three.until_whole(&first);
+    three.until_all_voters(&first);
     let id = |address: &str| {
         let said = three.dagmar(&["cluster", "members", "-o", "json"], &first);
         let members: Vec<Json> = serde_json::from_str(&said.out).expect("it is JSON");
@@ -85,7 +85,7 @@ fn a_wiped_coordinator_comes_back_as_a_new_member() {
     assert!(log.contains("was deleted while the coordinator ran"), "{log}");
     three.dev(&["start", "coordinator-3"]);
     until("a new member has the address", || (id(&third) != old).then_some(()));
-    three.until_whole(&first);
+    three.until_all_voters(&first);
     // With the first one gone, the new disk makes the majority.
     assert_eq!(three.dagmar(&["cluster", "transfer", &third], &first).code, Some(0));
     three.dev(&["kill", "coordinator-1"]);
@@ -104,24 +104,24 @@ fn a_wiped_coordinator_comes_back_as_a_new_member() {
 
 #[test]
 fn a_disk_that_is_lost_while_all_coordinators_restart_is_replaced_too() {
-    let three = Three::with("steps: {one: {command: echo said}}");
+    let three = DevCluster::with("steps: {one: {command: echo said}}");
     let (first, _) = three.coordinator("coordinator-1");
-    three.until_whole(&first);
+    three.until_all_voters(&first);
     assert_eq!(three.dagmar(&["run", "--run-id", "a"], &first).code, Some(0));
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
     all.iter().for_each(|name| signal(three.coordinator(name).1, Signal::KILL));
     three.wipe("coordinator-3");
     all.iter().for_each(|name| _ = three.dev(&["start", name]));
-    three.until_whole(&first);
+    three.until_all_voters(&first);
     assert!(three.dagmar(&["show", "a"], &first).out.contains("✓ done"));
 }
 
 #[test]
 fn leadership_transfers_on_request_and_when_the_leader_stops() {
-    let three = Three::with("steps: {one: {command: echo said}}");
+    let three = DevCluster::with("steps: {one: {command: echo said}}");
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let [first, second, third] = names.map(|name| three.coordinator(name).0);
-    three.until_whole(&first);
+    three.until_all_voters(&first);
     let leads = |on: &str, address: &str| {
         let said = three.dagmar(&["cluster", "status"], on);
         said.out.contains(&format!("{address} leads; ")).then_some(())
@@ -231,14 +231,14 @@ fn one_coordinator_grows_to_three_and_its_runs_continue() {
 /// `DAGMAR_LEVEL` makes a coordinator behave like the next release.
 #[test]
 fn coordinators_support_a_rolling_upgrade() {
-    let three = Three { project: TestProject::with("steps: {one: {command: echo said}}") };
+    let three = DevCluster { project: TestProject::with("steps: {one: {command: echo said}}") };
     let new = format!("steps: {{one: {{command: echo said, mutex: {TEST_LEVEL_MUTEX}}}}}");
     three.project.write("new.yaml", &new);
     let started = three.project.dagmar(&["dev", "--nodes", "3", "--detach", "--data", "d"]);
     assert_eq!(started.code, Some(0), "{started:?}");
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let (first, _) = three.coordinator(names[0]);
-    three.until_whole(&first);
+    three.until_all_voters(&first);
     for name in names {
         let refused = three.dagmar(&["run", "new.yaml"], &first);
         assert!(refused.err.contains("older version, which does not know"), "{refused:?}");
@@ -248,7 +248,7 @@ fn coordinators_support_a_rolling_upgrade() {
             start.env("DAGMAR_LEVEL", TEST_LEVEL.to_string());
             (RunningCommand::start(start).end().code == Some(0)).then_some(())
         });
-        three.until_whole(&first);
+        three.until_all_voters(&first);
         let run = three.dagmar(&["run", "--run-id", name], &first);
         assert_eq!(run.code, Some(0), "{run:?}");
     }

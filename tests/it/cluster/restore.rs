@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::support::dev_cluster::Three;
+use crate::support::dev_cluster::DevCluster;
 use crate::support::project::{signal, until};
 
 /// Each step leaves a mark with the name of its run. The second one waits.
@@ -24,7 +24,7 @@ steps:
 
 #[test]
 fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
-    let three = Three::with(PAYS);
+    let three = DevCluster::with(PAYS);
     let project = format!("room={}", three.project.path("").display());
     let (first, _) = three.coordinator("coordinator-1");
     let dagmar = |arguments: &[&str]| three.dagmar(arguments, &first);
@@ -68,7 +68,7 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
 
 #[test]
 fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
-    let three = Three::with(MARKS);
+    let three = DevCluster::with(MARKS);
     let project = format!("room={}", three.project.path("").display());
     let (first, _) = three.coordinator("coordinator-1");
     let run = |id: &str| {
@@ -112,18 +112,18 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     until("the run has ended", || is_done("b"));
     assert!(!ran().contains("b one"), "a finished step ran again");
     is_done("a").expect("what had ended is still there");
-    three.until_whole(&first);
+    three.until_all_voters(&first);
 }
 
 #[test]
 fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
-    let three = Three::with(MARKS);
+    let three = DevCluster::with(MARKS);
     let project = format!("room={}", three.project.path("").display());
     let (third, pid) = three.coordinator("coordinator-3");
     let run = ["run", "--run-id", "a", "-p", &project, "-p", "name=a", "--detach"];
     assert_eq!(three.dagmar(&run, &third).code, Some(0));
     until("its second step runs", || three.project.read("ran").contains("a two").then_some(()));
-    three.until_whole(&third);
+    three.until_all_voters(&third);
     let lost = ["coordinator-1", "coordinator-2"];
     assert_eq!(three.dagmar(&["cluster", "transfer", &third], &third).code, Some(0));
     lost.iter().for_each(|name| three.destroy(name));
@@ -145,5 +145,5 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
     until("the run has ended", is_done);
     assert_eq!(three.project.read("ran").matches("a one").count(), 1, "a finished step ran again");
     lost.iter().for_each(|name| _ = three.dev(&["start", name]));
-    three.until_whole(&third);
+    three.until_all_voters(&third);
 }

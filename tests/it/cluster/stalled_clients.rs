@@ -18,7 +18,7 @@ use tonic::{Code, Response, Status, Streaming};
 
 use crate::support::assertions::succeeds;
 use crate::support::cluster::{Cluster, IDLE, Settings};
-use crate::support::dev_cluster::Three;
+use crate::support::dev_cluster::DevCluster;
 use crate::support::project::{CommandOutput, TestProject, until};
 
 /// More than the default number of Tokio's blocking threads.
@@ -97,7 +97,7 @@ pub fn viewer(dagmar: impl Fn(&[&str]) -> CommandOutput, name: &str) -> String {
 }
 
 /// The address of a coordinator with this role.
-pub fn address_of(three: &Three, role: &str) -> String {
+pub fn address_of(three: &DevCluster, role: &str) -> String {
     let (first, _) = three.coordinator("coordinator-1");
     until("a coordinator has the role", || {
         let listed = three.dagmar(&["cluster", "members"], &first).out;
@@ -218,7 +218,7 @@ fn stalled_streams_end_and_idle_ones_stay() {
 
 #[test]
 fn unread_streams_through_a_follower_hold_up_no_other_forwarded_call() {
-    let three = Three::with("steps: {a: {command: 'yes $(printf %01000d 0) | head -n 4000'}}");
+    let three = DevCluster::with("steps: {a: {command: 'yes $(printf %01000d 0) | head -n 4000'}}");
     let follower = address_of(&three, "follower");
     let dagmar = |line: &[&str]| three.dagmar(line, &follower);
     succeeds(dagmar(&["run", "--run-id", "r"]));

@@ -4,7 +4,7 @@ mod coverage;
 mod scenes;
 
 use crate::support::docs::{
-    Block, blocks, fits, follows, plain, play_all, read, shell, talk, with_program, word,
+    Block, blocks, fits, follows, plain, read, run_all_scenes, shell, talk, with_program, word,
 };
 
 /// A section of a page whose blocks are run in order in a new directory.
@@ -64,7 +64,7 @@ fn is_file(word: &&str) -> bool {
 
 #[test]
 fn documented_transcripts_match_the_output() {
-    play_all(scenes::SCENES, Scene::play);
+    run_all_scenes(scenes::SCENES, Scene::play);
 }
 
 #[test]

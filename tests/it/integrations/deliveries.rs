@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use crate::integrations::destinations::{Recorder, SUCCEEDS, submit};
 use crate::support::cluster::Cluster;
 use crate::support::cluster::configured;
-use crate::support::dev_cluster::Three;
+use crate::support::dev_cluster::DevCluster;
 use crate::support::project::{TestProject, until};
 
 /// A server that accepts connections and never answers, with its address.
@@ -47,7 +47,7 @@ fn a_write_to_a_silent_postgres_has_a_deadline() {
 
 #[test]
 fn a_failure_is_announced_while_the_store_is_down() {
-    let (server, three) = (Recorder::start(), Three::with("steps: {gate: {type: approval}}"));
+    let (server, three) = (Recorder::start(), DevCluster::with("steps: {gate: {type: approval}}"));
     let (on, _) = three.coordinator("coordinator-1");
     let services = format!("notifier: {{type: webhook, url: '{}', when: failure}}", server.url);
     three.project.write("services.yaml", &services);

@@ -21,7 +21,7 @@ const PAGES_IN_USE: usize = 12;
 
 /// One way in which a disk, a file system or a person damages a file.
 #[derive(Clone, Copy, Debug)]
-enum Harm {
+enum FileCorruption {
     Flipped {
         at: usize,
         by: u8,
@@ -43,23 +43,23 @@ enum Harm {
     Gone,
 }
 
-impl Harm {
+impl FileCorruption {
     /// Chooses some damage of each kind, spread over a file of `length` bytes.
-    fn sample(random: &mut u64, length: usize) -> Vec<Harm> {
+    fn sample(random: &mut u64, length: usize) -> Vec<FileCorruption> {
         let mut below = |bound: usize| {
             *random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (*random >> 33) as usize % bound.max(1)
         };
-        let mut harms: Vec<Harm> = (0..FLIPS)
+        let mut harms: Vec<FileCorruption> = (0..FLIPS)
             .map(|part| (part * length + below(length)) / FLIPS)
-            .map(|at| Harm::Flipped { at, by: 1 << (at % 8) })
+            .map(|at| FileCorruption::Flipped { at, by: 1 << (at % 8) })
             .collect();
-        harms.push(Harm::Zeroed { at: below(length) / ZEROED * ZEROED });
-        harms.push(Harm::Cut { to: below(length) });
-        harms.push(Harm::Longer { by: 1 + below(ZEROED) });
-        harms.push(Harm::Gone);
+        harms.push(FileCorruption::Zeroed { at: below(length) / ZEROED * ZEROED });
+        harms.push(FileCorruption::Cut { to: below(length) });
+        harms.push(FileCorruption::Longer { by: 1 + below(ZEROED) });
+        harms.push(FileCorruption::Gone);
         let pages = (length / PAGE).min(PAGES_IN_USE);
-        harms.extend((0..pages).map(|one| Harm::Swapped { one, other: below(pages) }));
+        harms.extend((0..pages).map(|one| FileCorruption::Swapped { one, other: below(pages) }));
         harms
     }
 
@@ -67,18 +67,18 @@ impl Harm {
         let mut bytes = fs::read(file).expect("the file is there");
         let length = bytes.len();
         match self {
-            Harm::Flipped { at, by } => bytes[at.min(length - 1)] ^= by,
-            Harm::Zeroed { at } => bytes[at..(at + ZEROED).min(length)].fill(0),
-            Harm::Cut { to } => bytes.truncate(to),
-            Harm::Longer { by } => bytes.resize(length + by, b'x'),
-            Harm::Swapped { one, other } => {
+            FileCorruption::Flipped { at, by } => bytes[at.min(length - 1)] ^= by,
+            FileCorruption::Zeroed { at } => bytes[at..(at + ZEROED).min(length)].fill(0),
+            FileCorruption::Cut { to } => bytes.truncate(to),
+            FileCorruption::Longer { by } => bytes.resize(length + by, b'x'),
+            FileCorruption::Swapped { one, other } => {
                 let (low, high) = (one.min(other), one.max(other) * PAGE);
                 let (front, back) = bytes.split_at_mut(high);
                 if low < high / PAGE {
                     front[low * PAGE..][..PAGE].swap_with_slice(&mut back[..PAGE]);
                 }
             }
-            Harm::Gone => return fs::remove_file(file).expect("the file can be removed"),
+            FileCorruption::Gone => return fs::remove_file(file).expect("the file can be removed"),
         }
         // A new file is needed, since files of an archive can be hard links to files of another
         // run.
@@ -88,7 +88,11 @@ impl Harm {
 }
 
 /// Damages every file under `dir`, one at a time, and repairs it after each check.
-fn harm_all(project: &TestProject, dir: &str, check: impl Fn(Harm, &str, &Path)) {
+fn corrupt_each_file(
+    project: &TestProject,
+    dir: &str,
+    check: impl Fn(FileCorruption, &str, &Path),
+) {
     let (dagmar, kept) = (project.path(".dagmar"), project.path("kept"));
     copy(&dagmar, &kept);
     let mut random = SEED;
@@ -100,7 +104,7 @@ fn harm_all(project: &TestProject, dir: &str, check: impl Fn(Harm, &str, &Path))
         if length == 0 || !is_read {
             continue;
         }
-        for harm in Harm::sample(&mut random, length) {
+        for harm in FileCorruption::sample(&mut random, length) {
             harm.inflict(&file);
             check(harm, &format!("{harm:?} in {}, seed {SEED}", file.display()), &file);
             project.until_nothing_runs();
@@ -141,13 +145,13 @@ fn outputs(said: &CommandOutput, what: &str) -> Json {
 fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
     let project = TestProject::interrupted(TWO_STEPS);
     let expected = json!({"value": "first"});
-    harm_all(&project, ".dagmar/live/r", |harm, what, file| {
+    corrupt_each_file(&project, ".dagmar/live/r", |harm, what, file| {
         let show = project.dagmar(&["show", "r", "-o", "json"]);
         let is_shown = is_answer(&show, what);
         if is_shown {
             assert_eq!(outputs(&show, what), expected, "{what}");
         }
-        if matches!(harm, Harm::Swapped { .. }) {
+        if matches!(harm, FileCorruption::Swapped { .. }) {
             return;
         }
         check_others(&project, what);
@@ -177,8 +181,10 @@ fn damaged_records_are_reported_by_every_command() {
     let (dagmar, kept) = (project.path(".dagmar"), project.path("kept"));
     copy(&dagmar, &kept);
     let file = project.path(".dagmar/live/r/records");
-    let cuts = [0, 100, 150].map(|to| Harm::Cut { to });
-    for harm in [Harm::Flipped { at: 100, by: 1 }, Harm::Gone].into_iter().chain(cuts) {
+    let cuts = [0, 100, 150].map(|to| FileCorruption::Cut { to });
+    for harm in
+        [FileCorruption::Flipped { at: 100, by: 1 }, FileCorruption::Gone].into_iter().chain(cuts)
+    {
         harm.inflict(&file);
         for command in [&["show", "r"][..], &["why", "r/two"], &["logs", "r"], &["resume", "r"]] {
             let said = project.dagmar(command);
@@ -202,7 +208,7 @@ fn damaged_records_are_reported_by_every_command() {
     }
     // Without a readable note, the run continues.
     let note = project.path(".dagmar/live/r/records.synced");
-    Harm::Flipped { at: 30, by: 1 }.inflict(&note);
+    FileCorruption::Flipped { at: 30, by: 1 }.inflict(&note);
     let said = project.dagmar(&["resume", "r"]);
     assert!(said.err.contains("E0901") && said.err.contains("records.synced"), "{said:?}");
     fs::remove_file(&note).expect("as the help says");
@@ -221,7 +227,7 @@ fn damage_to_an_archive_is_reported_and_affects_no_other() {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
     let truth = project.dagmar(&["show", "r", "-o", "json"]);
-    harm_all(&project, ".dagmar/runs/r/0", |_, what, _| {
+    corrupt_each_file(&project, ".dagmar/runs/r/0", |_, what, _| {
         check_others(&project, what);
         let show = project.dagmar(&["show", "r", "-o", "json"]);
         if is_answer(&show, what) {
@@ -246,7 +252,7 @@ fn damage_to_the_index_loses_nothing() {
     let index = project.path(".dagmar/index");
     let whole = fs::read(&index).expect("there is an index");
     let mut random = SEED;
-    for harm in Harm::sample(&mut random, whole.len()) {
+    for harm in FileCorruption::sample(&mut random, whole.len()) {
         harm.inflict(&index);
         check_others(&project, &format!("{harm:?}, seed {SEED}"));
         fs::write(&index, &whole).expect("the index can be written");
@@ -294,7 +300,7 @@ steps:
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let texts = files(&project.path(".dagmar/catalog"));
     let text = texts.iter().find(|file| fs::metadata(file).is_ok_and(|it| it.len() > 20_000));
-    Harm::Flipped { at: 9, by: 1 }.inflict(text.expect("the value has a file"));
+    FileCorruption::Flipped { at: 9, by: 1 }.inflict(text.expect("the value has a file"));
     project.write("ok", "");
     let failed = project.dagmar(&["retry", "r"]);
     assert_eq!(failed.code, Some(1), "{failed:?}");

@@ -6,7 +6,7 @@ use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{RunningCommand, TestProject};
 
 /// A pipeline that runs twice, and the change between the two runs.
-struct Planted {
+struct DiffCase {
     steps: &'static str,
     /// Files that are there for the first run.
     files: &'static [(&'static str, &'static str)],
@@ -21,8 +21,8 @@ const fn planted(
     files: &'static [(&'static str, &'static str)],
     change: (&'static str, &'static str, &'static str),
     cause: &'static str,
-) -> Planted {
-    Planted { steps, files, change, cause }
+) -> DiffCase {
+    DiffCase { steps, files, change, cause }
 }
 
 const SCRIPT: &str = "a: {command: 'echo x=$(sh s.sh) >> $DAGMAR_OUTPUT'}";
@@ -41,7 +41,7 @@ const LOOP: &str =
     "a: {type: loop, max_iterations: 2, break_on: good, index_as: i, branch: {steps: {
     w: {command: 'echo x=$i >> $DAGMAR_OUTPUT'}}}}";
 
-const ALL: &[Planted] = &[
+const ALL: &[DiffCase] = &[
     planted(
         SCRIPT,
         &[("s.sh", "# one\necho 1")],
@@ -144,7 +144,7 @@ const ALL: &[Planted] = &[
 #[test]
 fn the_first_cause_of_each_planted_difference_is_named() {
     let mut faults = Vec::new();
-    for Planted { steps, files, change: (name, part, new), cause } in ALL {
+    for DiffCase { steps, files, change: (name, part, new), cause } in ALL {
         // Copies of the project have neither secrets nor virtual environments.
         let is_isolated = !steps.contains("python: env") && !steps.contains("secrets");
         let project = TestProject::with(&format!("secrets: {{type: dotenv}}\nsteps:\n  {steps}\n"));

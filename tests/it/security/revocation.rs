@@ -9,7 +9,7 @@ use crate::cluster::stalled_clients::{Grpc, address_of, viewer, with_token};
 use crate::support::assertions::succeeds;
 use crate::support::cluster::Cluster;
 use crate::support::cluster::IDLE;
-use crate::support::dev_cluster::Three;
+use crate::support::dev_cluster::DevCluster;
 use crate::support::project::{CommandOutput, RunningCommand, until};
 
 #[track_caller]
@@ -19,7 +19,7 @@ fn refused(said: CommandOutput, reason: &str) {
 
 #[test]
 fn coordinators_cannot_be_revoked() {
-    let three = Three::with("steps: {a: {command: echo}}");
+    let three = DevCluster::with("steps: {a: {command: echo}}");
     let follower = address_of(&three, "follower");
     let revoked = three.dagmar(&["token", "revoke", "coordinator"], &follower);
     refused(revoked, "coordinators cannot be revoked");
@@ -66,7 +66,7 @@ fn a_name_that_a_worker_shares_with_a_program_is_not_guessed() {
 
 #[test]
 fn revocation_ends_exactly_the_streams_of_its_token_on_a_shared_connection() {
-    let three = Three::with(IDLE);
+    let three = DevCluster::with(IDLE);
     let [leader, follower] = ["leader", "follower"].map(|role| address_of(&three, role));
     let dagmar = |line: &[&str]| three.dagmar(line, &leader);
     succeeds(dagmar(&["run", "--detach", "--run-id", "r"]));

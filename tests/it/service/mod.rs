@@ -32,7 +32,7 @@ pub fn both(pipeline: &str, test: impl Fn(&Target<'_>)) {
 
     println!("on a cluster:");
     let cluster = Cluster::with(pipeline);
-    dagmar_client::connection::choose_cryptography();
+    dagmar_client::connection::install_crypto_provider();
     let (addresses, credentials) = contexts::find(&cluster.address, None).unwrap();
     let service = Arc::new(Client::join(&addresses, &credentials).unwrap());
     test(&Target { project: &cluster.project, service, address: Some(&cluster.address) });

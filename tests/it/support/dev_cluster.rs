@@ -11,13 +11,13 @@ use super::project::{CommandOutput, RunningCommand, TestProject, signal, until};
 pub const KEYS: [&str; 3] = ["authority.pem", "authority.key", "token"];
 
 /// A cluster in the directory `d`, started with `dagmar dev` and stopped on drop.
-pub struct Three {
+pub struct DevCluster {
     pub project: TestProject,
 }
 
-impl Three {
-    pub fn with(pipeline: &str) -> Three {
-        let three = Three { project: TestProject::with(pipeline) };
+impl DevCluster {
+    pub fn with(pipeline: &str) -> DevCluster {
+        let three = DevCluster { project: TestProject::with(pipeline) };
         let ready = three.dev(&["--nodes", "3", "--detach"]);
         assert!(ready.contains("3 coordinators, 1 worker"), "{ready}");
         three
@@ -48,11 +48,11 @@ impl Three {
 
     /// Runs a command that is given only one coordinator address.
     pub fn dagmar(&self, arguments: &[&str], on: &str) -> CommandOutput {
-        self.project.dagmar(&Three::arguments(arguments, on))
+        self.project.dagmar(&DevCluster::arguments(arguments, on))
     }
 
     pub fn start(&self, arguments: &[&str], on: &str) -> RunningCommand {
-        self.project.start(&Three::arguments(arguments, on))
+        self.project.start(&DevCluster::arguments(arguments, on))
     }
 
     /// Kills a coordinator and wipes its disk.
@@ -87,7 +87,7 @@ impl Three {
     }
 
     /// Waits until all coordinators are reachable voters.
-    pub fn until_whole(&self, on: &str) {
+    pub fn until_all_voters(&self, on: &str) {
         until("three coordinators have a vote", || {
             let said = self.dagmar(&["cluster", "members", "-o", "json"], on);
             let members: Vec<Json> = serde_json::from_str(&said.out).ok()?;
@@ -97,7 +97,7 @@ impl Three {
     }
 }
 
-impl Drop for Three {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         self.project.dagmar(&["dev", "stop", "--data", "d"]);
     }

@@ -163,7 +163,7 @@ pub fn word(word: &str) -> String {
 }
 
 /// Runs two at a time, and continues after a failure.
-pub fn play_all<T: Sync + RefUnwindSafe>(all: &[T], one: fn(&T)) {
+pub fn run_all_scenes<T: Sync + RefUnwindSafe>(all: &[T], one: fn(&T)) {
     let next = AtomicUsize::new(0);
     let play = || {
         let mut failed = 0;

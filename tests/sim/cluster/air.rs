@@ -6,8 +6,8 @@ use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::Stop;
 
-use super::network::{Network, Parcel, Place};
-use super::promises::Promises;
+use super::network::{Network, NetworkMessage, Place};
+use super::promises::GuaranteeChecker;
 use super::witness::Witness;
 use crate::history::History;
 use crate::judge::Judge;
@@ -18,7 +18,7 @@ use crate::working::Worker;
 
 /// Counters of one seed.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Told {
+pub struct SimCounters {
     pub time: Span,
     pub faults: u64,
     pub crashes: u64,
@@ -44,7 +44,7 @@ pub struct Told {
     pub given_up: u64,
 }
 
-pub struct Air {
+pub struct SimEnvironment {
     /// The global simulated time.
     pub now: BootTime,
     pub random: Random,
@@ -56,15 +56,15 @@ pub struct Air {
     /// The feature level that the binary on each machine supports.
     pub levels: Vec<u32>,
     pub witness: Witness,
-    pub promises: Promises,
+    pub promises: GuaranteeChecker,
     pub judge: Judge,
     pub seen: linear::History,
-    pub told: Told,
+    pub told: SimCounters,
 }
 
-impl Air {
+impl SimEnvironment {
     pub fn new(members: Vec<ReplicaId>, mut random: Random) -> Self {
-        Air {
+        SimEnvironment {
             now: BootTime(1_000_000),
             network: Network::draw(&mut random),
             // Some clusters start at the lower level, and are upgraded at restarts.
@@ -74,10 +74,10 @@ impl Air {
             streams: Streams::default(),
             members,
             witness: Witness::default(),
-            promises: Promises::default(),
+            promises: GuaranteeChecker::default(),
             judge: Judge::default(),
             seen: linear::History::default(),
-            told: Told::default(),
+            told: SimCounters::default(),
         }
     }
 
@@ -85,7 +85,7 @@ impl Air {
         self.history.note(self.now, line);
     }
 
-    pub fn send(&mut self, from: Place, to: Place, parcel: Parcel) {
+    pub fn send(&mut self, from: Place, to: Place, parcel: NetworkMessage) {
         self.network.send((from, to), parcel, self.now, &mut self.random);
     }
 
@@ -169,7 +169,7 @@ impl Air {
     }
 
     /// Schedules the arrival of the messages that remain after a delivery.
-    pub fn rest_comes(&mut self, stream: StreamNo) {
+    pub fn schedule_remaining(&mut self, stream: StreamNo) {
         self.plan(stream, Span(0));
     }
 

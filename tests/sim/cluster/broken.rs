@@ -12,22 +12,22 @@ use dagmar_member::AppliedEntry;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_worker_core::Stop;
 
-use super::air::Air;
+use super::air::SimEnvironment;
 use super::clients::{Look, saw};
-use super::promises::{Promises, holds_outcomes, nodes_of};
+use super::promises::{GuaranteeChecker, holds_outcomes, nodes_of};
 use super::witness::Witness;
 use crate::executor::outcome;
 use crate::judge::{self, Judge};
-use crate::linear::{self, Saw};
+use crate::linear::{self, ObservedResult};
 use crate::random::Random;
 use crate::scenario::desk::submission;
 use crate::working::Worker;
 
 /// A state, and the checkers of the entries that were applied to it.
-struct Book {
+struct CheckerFixture {
     state: State,
     witness: Witness,
-    promises: Promises,
+    promises: GuaranteeChecker,
     judge: Judge,
     /// The last entry.
     entry: AppliedEntry,
@@ -35,15 +35,15 @@ struct Book {
     applied: Applied,
 }
 
-impl Book {
+impl CheckerFixture {
     fn new() -> Self {
         let (position, bytes) = (Position { index: BOOTSTRAP.0, term: Term(1) }, None);
         let batch =
             Batch { term: Term(1), at: LogTime(0), wall: WallTime(0), commands: Vec::new() };
-        let mut book = Book {
+        let mut book = CheckerFixture {
             state: State::new(),
             witness: Witness::default(),
-            promises: Promises::default(),
+            promises: GuaranteeChecker::default(),
             judge: Judge::default(),
             entry: AppliedEntry { position, bytes },
             batch,
@@ -116,7 +116,7 @@ impl Book {
 
 #[test]
 fn a_correct_history_passes() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let fence = book.submit();
     book.end(fence, Ending::Succeeded);
     assert!(!book.enter(), "applied again after a restart");
@@ -130,7 +130,7 @@ fn a_correct_history_passes() {
 #[test]
 #[should_panic(expected = "was applied, and the log ends at 1")]
 fn a_log_that_lost_what_was_applied() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.witness.recovered(book.entry.position.index, LogIndex(1));
 }
@@ -138,7 +138,7 @@ fn a_log_that_lost_what_was_applied() {
 #[test]
 #[should_panic(expected = "entry 3 is another")]
 fn an_entry_that_differs_between_replicas() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.entry.bytes = Some(b"other"[..].into());
     book.enter();
@@ -147,7 +147,7 @@ fn an_entry_that_differs_between_replicas() {
 #[test]
 #[should_panic(expected = "entry 3 is another")]
 fn an_entry_with_different_terms_on_two_replicas() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.entry.position.term = Term(2);
     book.enter();
@@ -156,7 +156,7 @@ fn an_entry_with_different_terms_on_two_replicas() {
 #[test]
 #[should_panic(expected = "entry 3, and what the witness makes of it")]
 fn an_entry_with_different_effects_on_two_replicas() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.applied.effects.pop();
     book.enter();
@@ -165,7 +165,7 @@ fn an_entry_with_different_effects_on_two_replicas() {
 #[test]
 #[should_panic(expected = "entry 3, and what the witness answers")]
 fn an_entry_with_different_replies_on_two_replicas() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.applied.replies[0] = Reply::Done;
     book.enter();
@@ -174,7 +174,7 @@ fn an_entry_with_different_replies_on_two_replicas() {
 #[test]
 #[should_panic(expected = "and what the witness")]
 fn a_restored_state_with_different_effects() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.state = State::new();
     book.submit();
 }
@@ -182,7 +182,7 @@ fn a_restored_state_with_different_effects() {
 #[test]
 #[should_panic(expected = "another state than the witness's behind entry 8")]
 fn a_different_state_with_the_same_effects() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.witness.looks_closely = true;
     (0..6).for_each(|_| book.apply(vec![Command::Continue]));
     book.witness.compare(book.entry.position.index, &book.state.freeze());
@@ -192,7 +192,7 @@ fn a_different_state_with_the_same_effects() {
 #[test]
 #[should_panic(expected = "a durable snapshot holds it")]
 fn an_entry_that_comes_again_from_before_every_log() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.witness.forget_before(LogIndex(9));
     book.enter();
@@ -201,14 +201,14 @@ fn an_entry_that_comes_again_from_before_every_log() {
 #[test]
 #[should_panic(expected = "a replica stays behind")]
 fn a_replica_that_stays_behind() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.witness.finish(LogIndex(1), &book.state.freeze());
 }
 
 #[test]
 #[should_panic(expected = "an entry is left out")]
 fn an_entry_that_is_left_out() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.entry.position.index.0 += 1;
     book.apply(vec![Command::Continue]);
 }
@@ -223,16 +223,16 @@ fn a_fence_that_does_not_grow() {
 #[test]
 #[should_panic(expected = "request 1 got two answers")]
 fn a_request_with_two_answers() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.promises.answered(RequestId(1), &Reply::Done);
 }
 
 /// Checks the response to a client that queries an acknowledged run.
-fn check_look(state: &State, book: &Book) {
+fn check_look(state: &State, book: &CheckerFixture) {
     let (run, mut seen) = (RunId::new("run"), linear::History::default());
     let asked = seen.submits(&run);
-    seen.answered(asked, &run, Saw::Made);
+    seen.answered(asked, &run, ObservedResult::Made);
     let asked = seen.asks();
     seen.answered(asked, &run, saw(state, &Look(run.clone())));
     assert_eq!(book.promises.accepted_count(), 1);
@@ -241,7 +241,7 @@ fn check_look(state: &State, book: &Book) {
 
 #[test]
 fn a_run_that_is_there() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     check_look(&book.state, &book);
 }
@@ -249,7 +249,7 @@ fn a_run_that_is_there() {
 #[test]
 #[should_panic(expected = "no order explains run run")]
 fn a_run_that_is_not_there() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     check_look(&State::new(), &book);
 }
@@ -257,7 +257,7 @@ fn a_run_that_is_not_there() {
 #[test]
 #[should_panic(expected = "run 1 is archived alive")]
 fn a_run_that_is_archived_before_its_end() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.archive();
 }
@@ -265,10 +265,10 @@ fn a_run_that_is_archived_before_its_end() {
 #[test]
 #[should_panic(expected = "was recorded as Succeeded")]
 fn an_outcome_that_its_record_does_not_hold() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let fence = book.submit();
     book.end(fence, Ending::Failed(ExitReason::Code(1)));
-    let mut other = Book::new();
+    let mut other = CheckerFixture::new();
     let fence = other.submit();
     other.end(fence, Ending::Succeeded);
     book.judge = other.judge;
@@ -278,7 +278,7 @@ fn an_outcome_that_its_record_does_not_hold() {
 #[test]
 #[should_panic(expected = "was accepted and has no record")]
 fn a_run_that_never_ends() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.promises.finish(&book.state);
 }
@@ -286,22 +286,22 @@ fn a_run_that_never_ends() {
 #[test]
 #[should_panic(expected = "a worker's capacity has leaked")]
 fn a_lease_that_is_left_over() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
-    Promises::default().finish(&book.state);
+    GuaranteeChecker::default().finish(&book.state);
 }
 
 #[test]
 #[should_panic(expected = "the witness's is another state")]
 fn a_state_that_differs_from_the_witness() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.witness.finish(book.entry.position.index, &State::new().freeze());
 }
 
 #[test]
 #[should_panic(expected = "succeeded and is started again")]
 fn a_step_that_is_started_again() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let worker = Default::default();
     let fence = book.submit();
     let start = book.state.start_message(worker, fence).expect("it is leased");
@@ -310,8 +310,8 @@ fn a_step_that_is_started_again() {
 }
 
 /// Delivers the message that the outcome under this fence is recorded.
-fn check_answer(fence_of: impl FnOnce(&mut Book) -> Fence) {
-    let mut book = Book::new();
+fn check_answer(fence_of: impl FnOnce(&mut CheckerFixture) -> Fence) {
+    let mut book = CheckerFixture::new();
     let fence = fence_of(&mut book);
     book.judge.delivered(&ToWorker::Recorded(vec![fence]));
 }
@@ -328,14 +328,14 @@ fn an_answer_that_is_in_the_log() {
 #[test]
 #[should_panic(expected = "is answered out of thin air")]
 fn an_answer_without_an_entry() {
-    check_answer(Book::submit);
+    check_answer(CheckerFixture::submit);
 }
 
 /// The log holds one outcome, but a second one under the same fence is also acknowledged.
 #[test]
 #[should_panic(expected = "has two outcomes")]
 fn two_outcomes_under_one_fence() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let fence = book.submit();
     book.end(fence, Ending::Succeeded);
     book.end(fence, Ending::Succeeded);
@@ -345,7 +345,7 @@ fn two_outcomes_under_one_fence() {
 #[test]
 #[should_panic(expected = "has two outcomes")]
 fn two_fences_with_an_outcome_for_one_attempt() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let worker = Default::default();
     let fence = book.submit();
     let mut start = book.state.start_message(worker, fence).expect("it is leased");
@@ -363,7 +363,7 @@ fn two_fences_with_an_outcome_for_one_attempt() {
 #[test]
 #[should_panic(expected = "an attempt at s0 of run 1 has two outcomes")]
 fn a_record_with_two_outcomes_for_one_attempt() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let fence = book.submit();
     book.end(fence, Ending::Succeeded);
     let mut nodes = nodes_of(&book.state, RunNo(1));
@@ -375,7 +375,7 @@ fn a_record_with_two_outcomes_for_one_attempt() {
 #[test]
 #[should_panic(expected = "has an outcome and was never sent")]
 fn an_outcome_of_a_trial_that_was_never_sent() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let fence = book.submit();
     book.judge = Judge::default();
     book.end(fence, Ending::Succeeded);
@@ -384,7 +384,7 @@ fn an_outcome_of_a_trial_that_was_never_sent() {
 #[test]
 #[should_panic(expected = "our own kill is recorded")]
 fn a_kill_by_the_worker_recorded_as_an_outcome() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let fence = book.submit();
     book.end(fence, Ending::Failed(ExitReason::Signal(9)));
 }
@@ -392,7 +392,7 @@ fn a_kill_by_the_worker_recorded_as_an_outcome() {
 #[test]
 #[should_panic(expected = "fence 1 twice")]
 fn a_fence_that_names_two_trials() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let fence = book.submit();
     let mut start = book.state.start_message(Default::default(), fence).expect("it is leased");
     start.name.path = "another".into();
@@ -402,7 +402,7 @@ fn a_fence_that_names_two_trials() {
 #[test]
 #[should_panic(expected = "entry 3 is another")]
 fn an_entry_that_is_empty_on_another_replica() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     book.entry.bytes = None;
     book.applied.clear();
@@ -410,8 +410,8 @@ fn an_entry_that_is_empty_on_another_replica() {
 }
 
 /// A worker kills the first process that it was told to run.
-fn check_stop(book: Book, lives_later: u64) {
-    let mut air = Air::new(Vec::new(), Random::new(1));
+fn check_stop(book: CheckerFixture, lives_later: u64) {
+    let mut air = SimEnvironment::new(Vec::new(), Random::new(1));
     let mut worker = Worker::new(0, 1_000);
     worker.incarnation.number += lives_later;
     air.witness = book.witness;
@@ -420,14 +420,14 @@ fn check_stop(book: Book, lives_later: u64) {
 
 #[test]
 fn a_copy_of_a_worker_stops_what_is_not_its_own() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     check_stop(book, 1);
 }
 
 #[test]
 fn what_is_cancelled_is_stopped() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     let (request, run) = (RequestId(7), RunId::new("run"));
     book.apply(vec![Command::Cancel { request, run, reason: String::new() }]);
@@ -437,7 +437,7 @@ fn what_is_cancelled_is_stopped() {
 #[test]
 #[should_panic(expected = "live lease 1 is stopped")]
 fn killing_the_process_of_a_live_lease() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     check_stop(book, 0);
 }
@@ -445,7 +445,7 @@ fn killing_the_process_of_a_live_lease() {
 #[test]
 #[should_panic(expected = "fence 1 waits and is stopped")]
 fn killing_the_process_of_a_waiting_trial() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     let mut newer = Worker::new(0, 1_000);
     newer.incarnation.number += 1;
@@ -456,7 +456,7 @@ fn killing_the_process_of_a_waiting_trial() {
 #[test]
 #[should_panic(expected = "two runs are called run")]
 fn a_run_id_that_was_given_twice() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     book.submit();
     let reply = Reply::Submitted { run: RunId::new("run"), number: RunNo(2) };
     book.promises.answered(RequestId(2), &reply);
@@ -465,11 +465,11 @@ fn a_run_id_that_was_given_twice() {
 #[test]
 #[should_panic(expected = "run 1 is recorded anew")]
 fn a_record_that_changes() {
-    let mut book = Book::new();
+    let mut book = CheckerFixture::new();
     let fence = book.submit();
     book.end(fence, Ending::Succeeded);
     book.promises.record(&book.state, RunNo(1), &book.judge);
-    let mut other = Book::new();
+    let mut other = CheckerFixture::new();
     let fence = other.submit();
     other.end(fence, Ending::Cancelled);
     book.promises.record(&other.state, RunNo(1), &Judge::default());

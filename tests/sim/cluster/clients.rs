@@ -7,11 +7,11 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, RetryStep};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
 
-use super::air::Air;
-use super::network::{Answer, Asked, Parcel, Place};
+use super::air::SimEnvironment;
+use super::network::{Answer, Asked, NetworkMessage, Place};
 use super::requests::{Request, draw_submit, failures_without_consequences};
-use crate::linear::{Open, Saw};
-use crate::pipelines::Gallery;
+use crate::linear::{ObservedResult, Open};
+use crate::pipelines::GraphPool;
 
 /// More runs at once would only wait for each other.
 const LIVE_RUNS_MAX: usize = 20;
@@ -46,7 +46,7 @@ enum Want {
     Look(Look),
 }
 
-struct Asking {
+struct PendingRequest {
     serial: u64,
     want: Want,
     /// The entry in the request history; None when an answered request is repeated.
@@ -62,7 +62,7 @@ pub struct Client {
     /// The node that the client sends to.
     target: usize,
     due: BootTime,
-    asking: Option<Asking>,
+    asking: Option<PendingRequest>,
     serials: u64,
     tickets: u64,
     requests: u64,
@@ -75,7 +75,7 @@ pub struct Client {
 
 /// Response counters for the statistics.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Served {
+pub struct ResponseCounters {
     pub answers: u64,
     pub looks: u64,
     /// Answers to requests whose graph was staged in chunks.
@@ -110,7 +110,7 @@ impl Client {
         if self.is_done() { BootTime(u64::MAX) } else { self.due }
     }
 
-    pub fn turn(&mut self, gallery: &mut Gallery, air: &mut Air) {
+    pub fn turn(&mut self, gallery: &mut GraphPool, air: &mut SimEnvironment) {
         if self.is_done() || self.due > air.now {
             return;
         }
@@ -123,11 +123,11 @@ impl Client {
         self.ask(air);
     }
 
-    fn pause(&self, air: &mut Air) -> Span {
+    fn pause(&self, air: &mut SimEnvironment) -> Span {
         Span::from_millis(1 + air.random.below(2 * self.pace as usize) as u64)
     }
 
-    fn wish(&mut self, gallery: &mut Gallery, air: &mut Air) {
+    fn wish(&mut self, gallery: &mut GraphPool, air: &mut SimEnvironment) {
         let live = air.witness.shadow.runs().count();
         let (want, open) = match air.random.below(8) {
             0 | 1 => (Want::Look(draw_look(air)), Some(air.seen.asks())),
@@ -154,7 +154,8 @@ impl Client {
             }
         };
         self.serials += 1;
-        self.asking = Some(Asking { serial: self.serials, want, open, missing: 0, ticket: None });
+        self.asking =
+            Some(PendingRequest { serial: self.serials, want, open, missing: 0, ticket: None });
     }
 
     fn request(&mut self) -> RequestId {
@@ -163,7 +164,7 @@ impl Client {
     }
 
     /// Sends the chunks first, and the request itself when all chunks are confirmed.
-    fn ask(&mut self, air: &mut Air) {
+    fn ask(&mut self, air: &mut SimEnvironment) {
         let Some(asking) = &mut self.asking else { return };
         let (client, serial) = (self.place, asking.serial);
         let is_there = asking.ticket.is_some() && asking.missing == 0;
@@ -172,7 +173,7 @@ impl Client {
             self.tickets += 1;
             first = first.or(Some(self.tickets));
             let ticket = Ticket { client, serial, number: self.tickets, part, request };
-            let parcel = Parcel::Asked { ticket, what };
+            let parcel = NetworkMessage::Asked { ticket, what };
             air.send(Place::Client(client), Place::Node(self.target), parcel);
         };
         match &asking.want {
@@ -194,7 +195,13 @@ impl Client {
     }
 
     /// Handles an answer, also one to an earlier try.
-    pub fn hears(&mut self, ticket: Ticket, answer: Answer, air: &mut Air, served: &mut Served) {
+    pub fn hears(
+        &mut self,
+        ticket: Ticket,
+        answer: Answer,
+        air: &mut SimEnvironment,
+        served: &mut ResponseCounters,
+    ) {
         match (answer, ticket.part) {
             (Answer::NotHere(hint), _) => {
                 served.redirects += 1;
@@ -206,9 +213,10 @@ impl Client {
             }
             (Answer::Reply(reply), Part::Chunk) => self.hears_of_chunk(ticket, &reply, air),
             (Answer::Reply(reply), Part::Whole) => self.hears_reply(ticket, &reply, air, served),
-            (Answer::Saw(saw), _) => {
+            (Answer::ObservedResult(saw), _) => {
                 air.history.mix(air.now, format!("{saw:?}").as_bytes());
-                let Some(Asking { want: Want::Look(Look(run)), open, .. }) = self.take(ticket)
+                let Some(PendingRequest { want: Want::Look(Look(run)), open, .. }) =
+                    self.take(ticket)
                 else {
                     return;
                 };
@@ -222,7 +230,7 @@ impl Client {
     }
 
     /// Completes the request that the ticket belongs to, if it is still open.
-    fn take(&mut self, ticket: Ticket) -> Option<Asking> {
+    fn take(&mut self, ticket: Ticket) -> Option<PendingRequest> {
         self.asking.take_if(|asking| asking.serial == ticket.serial)
     }
 
@@ -231,7 +239,13 @@ impl Client {
         asking.is_some_and(|asking| asking.ticket.is_some_and(|first| first <= ticket.number))
     }
 
-    fn hears_reply(&mut self, ticket: Ticket, reply: &Reply, air: &mut Air, served: &mut Served) {
+    fn hears_reply(
+        &mut self,
+        ticket: Ticket,
+        reply: &Reply,
+        air: &mut SimEnvironment,
+        served: &mut ResponseCounters,
+    ) {
         if may_be_asked_again(reply) {
             return self.ask_again(ticket, air);
         }
@@ -239,7 +253,8 @@ impl Client {
         air.history.mix(air.now, format!("{reply:?}").as_bytes());
         air.promises.answered(id, reply);
         served.answers += 1;
-        let Some(Asking { want: Want::Request(request), open, .. }) = self.take(ticket) else {
+        let Some(PendingRequest { want: Want::Request(request), open, .. }) = self.take(ticket)
+        else {
             return;
         };
         served.staged += u64::from(!request.chunks.is_empty());
@@ -253,7 +268,7 @@ impl Client {
         self.answered = Some((air.now, request));
     }
 
-    fn hears_of_chunk(&mut self, ticket: Ticket, reply: &Reply, air: &mut Air) {
+    fn hears_of_chunk(&mut self, ticket: Ticket, reply: &Reply, air: &mut SimEnvironment) {
         if !self.is_of_last_try(ticket) {
             return;
         }
@@ -270,7 +285,7 @@ impl Client {
     }
 
     /// Starts again with the first chunk.
-    fn ask_again(&mut self, ticket: Ticket, air: &mut Air) {
+    fn ask_again(&mut self, ticket: Ticket, air: &mut SimEnvironment) {
         if !self.is_of_last_try(ticket) {
             return;
         }
@@ -281,7 +296,7 @@ impl Client {
     }
 }
 
-fn draw_look(air: &mut Air) -> Look {
+fn draw_look(air: &mut SimEnvironment) -> Look {
     // Prefers runs that were acknowledged just now.
     let (count, back) = (air.promises.accepted_count(), air.random.below(4));
     let known = match air.random.chance(1, 2) {
@@ -298,30 +313,30 @@ fn may_be_asked_again(reply: &Reply) -> bool {
 }
 
 /// Reads the status of a run from a state.
-pub fn saw(state: &State, Look(run): &Look) -> Saw {
+pub fn saw(state: &State, Look(run): &Look) -> ObservedResult {
     let live = state.find_run(run).map(|view| view.status());
     let status = live.or_else(|| state.find_summary(run).map(|summary| summary.status));
     match status {
-        None => Saw::Nothing,
-        Some(RunStatus::Running) => Saw::Running,
-        Some(ended) => Saw::Ended(ended),
+        None => ObservedResult::Nothing,
+        Some(RunStatus::Running) => ObservedResult::Running,
+        Some(ended) => ObservedResult::Ended(ended),
     }
 }
 
 /// The run that a response refers to, and what it reveals about the run.
-fn seen_by(request: &Request, reply: &Reply) -> (RunId, Saw) {
+fn seen_by(request: &Request, reply: &Reply) -> (RunId, ObservedResult) {
     match (&request.command, reply) {
-        (_, Reply::Submitted { run, .. }) => (run.clone(), Saw::Made),
-        (_, Reply::Refused(Refusal::RunIdTaken { run })) => (run.clone(), Saw::Taken),
-        (_, Reply::Refused(Refusal::NoSuchRun { run })) => (run.clone(), Saw::Nothing),
+        (_, Reply::Submitted { run, .. }) => (run.clone(), ObservedResult::Made),
+        (_, Reply::Refused(Refusal::RunIdTaken { run })) => (run.clone(), ObservedResult::Taken),
+        (_, Reply::Refused(Refusal::NoSuchRun { run })) => (run.clone(), ObservedResult::Nothing),
         (_, Reply::Refused(Refusal::RunEnded { run, status })) => {
-            (run.clone(), Saw::Ended(*status))
+            (run.clone(), ObservedResult::Ended(*status))
         }
-        (Command::Cancel { run, .. }, Reply::Done) => (run.clone(), Saw::Cancelled),
+        (Command::Cancel { run, .. }, Reply::Done) => (run.clone(), ObservedResult::Cancelled),
         (
             Command::RetryStep(RetryStep { run, .. }),
             Reply::Done | Reply::Refused(Refusal::StepNotRetryable { .. }),
-        ) => (run.clone(), Saw::Running),
+        ) => (run.clone(), ObservedResult::Running),
         other => panic!("an answer that nobody expects: {other:?}"),
     }
 }

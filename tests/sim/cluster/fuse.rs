@@ -1,12 +1,12 @@
 //! Crash points of a coordinator process.
 
-use crate::disk::{Crash, Moment};
+use crate::disk::{Crash, DiskCrashPoint};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Point {
     /// A write is prepared, but none of it is on disk.
     BeforeWrite,
-    OnDisk(Moment),
+    OnDisk(DiskCrashPoint),
     /// A message to another replica is prepared but not sent.
     BeforeSend,
     /// The write is durable; its entries are committed and not applied.
@@ -29,8 +29,8 @@ pub enum Point {
 
 pub const POINTS: [Point; 16] = [
     Point::BeforeWrite,
-    Point::OnDisk(Moment::Unsynced),
-    Point::OnDisk(Moment::Unanswered),
+    Point::OnDisk(DiskCrashPoint::Unsynced),
+    Point::OnDisk(DiskCrashPoint::Unanswered),
     Point::BeforeSend,
     Point::BeforeApply,
     Point::BeforeEffects,
@@ -38,9 +38,9 @@ pub const POINTS: [Point; 16] = [
     Point::BeforeLook,
     Point::BeforeMessage,
     Point::BeforeTruncate,
-    Point::OnDisk(Moment::HalfSaved),
-    Point::OnDisk(Moment::Untruncated),
-    Point::OnDisk(Moment::HalfReceived),
+    Point::OnDisk(DiskCrashPoint::HalfSaved),
+    Point::OnDisk(DiskCrashPoint::Untruncated),
+    Point::OnDisk(DiskCrashPoint::HalfReceived),
     Point::BeforeInstall,
     Point::Installed,
     Point::Anywhere,
@@ -48,18 +48,18 @@ pub const POINTS: [Point; 16] = [
 
 /// The process crashed at this point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Died(pub Crash);
+pub struct Crashed(pub Crash);
 
 /// A planned crash: the process dies after passing a crash point a given number of times.
 #[derive(Debug, Default)]
-pub struct Fuse {
-    set: Option<(Point, u32, Died)>,
+pub struct CrashPlan {
+    set: Option<(Point, u32, Crashed)>,
     /// The number of crashes at each of [`POINTS`].
     pub deaths: [u64; POINTS.len()],
 }
 
-impl Fuse {
-    pub fn set(&mut self, point: Point, passes: u32, died: Died) {
+impl CrashPlan {
+    pub fn set(&mut self, point: Point, passes: u32, died: Crashed) {
         self.set = Some((point, passes, died));
     }
 
@@ -67,7 +67,7 @@ impl Fuse {
         self.set = None;
     }
 
-    pub fn passes(&mut self, point: Point) -> Result<(), Died> {
+    pub fn passes(&mut self, point: Point) -> Result<(), Crashed> {
         let Some((at, left, died)) = &mut self.set else { return Ok(()) };
         if *at != point {
             return Ok(());

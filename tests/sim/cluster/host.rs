@@ -18,15 +18,15 @@ use dagmar_replica::{
     SnapshotMeta, Standing,
 };
 
-use super::air::Air;
+use super::air::SimEnvironment;
 use super::clients::{Look, Ticket, saw};
-use super::fuse::{Died, Point};
+use super::fuse::{Crashed, Point};
 use super::machine::Machine;
-use super::network::{Answer, Asked, Life, Parcel, Place};
+use super::network::{Answer, Asked, Life, NetworkMessage, Place};
 use super::witness::check;
 use crate::disk::{Chunks, Crash, Progress};
 use crate::judge::Judge;
-use crate::manners::Manners;
+use crate::manners::LeaderChecker;
 
 /// A worker that is silent for this long is declared lost.
 pub const LOST_AFTER: Span = Span::from_secs(60);
@@ -47,12 +47,12 @@ pub struct Host {
     /// A snapshot that is being written to this disk, and the message that carried it.
     receiving: Option<(Life, Vec<u8>)>,
     /// Checks this replica's behaviour as a leader.
-    manners: Manners,
+    manners: LeaderChecker,
 }
 
 impl Host {
     /// Starts a process from the contents of the disk. A single replica campaigns immediately.
-    pub fn start(life: Life, here: &mut Machine, air: &mut Air) -> Host {
+    pub fn start(life: Life, here: &mut Machine, air: &mut SimEnvironment) -> Host {
         let (recovered, chunks) = here.disk.recover();
         let (base, last) = (recovered.base.index, recovered.last_index());
         air.witness.recovered(here.applied, last);
@@ -81,7 +81,7 @@ impl Host {
             busy: Span(0),
             archiving: Vec::new(),
             receiving: None,
-            manners: Manners::default(),
+            manners: LeaderChecker::default(),
         }
     }
 
@@ -130,34 +130,36 @@ impl Host {
     }
 
     /// Handles a message from outside.
-    pub fn hears(&mut self, parcel: Parcel, here: &mut Machine, air: &mut Air) {
+    pub fn hears(&mut self, parcel: NetworkMessage, here: &mut Machine, air: &mut SimEnvironment) {
         match parcel {
-            Parcel::Peer { from, bytes, .. } => self.member.from_peer(from.replica, &bytes),
-            Parcel::Snapshot { from, bytes, meta, chunks, .. } => {
+            NetworkMessage::Peer { from, bytes, .. } => self.member.from_peer(from.replica, &bytes),
+            NetworkMessage::Snapshot { from, bytes, meta, chunks, .. } => {
                 match here.disk.receive(meta, chunks, air.now, &mut air.random) {
                     true => self.receiving = Some((from, bytes)),
                     false => self.report(from, false, air),
                 }
             }
-            Parcel::Reported { to, about, durable } if to == self.life => {
+            NetworkMessage::Reported { to, about, durable } if to == self.life => {
                 self.member.report_snapshot(about, durable);
             }
-            Parcel::Unreachable { to, about } if to == self.life => {
+            NetworkMessage::Unreachable { to, about } if to == self.life => {
                 self.member.report_unreachable(about);
             }
-            Parcel::Asked { ticket, what } => self.asked(ticket, what, air),
-            Parcel::Reported { .. } | Parcel::Unreachable { .. } | Parcel::Told { .. } => {}
+            NetworkMessage::Asked { ticket, what } => self.asked(ticket, what, air),
+            NetworkMessage::Reported { .. }
+            | NetworkMessage::Unreachable { .. }
+            | NetworkMessage::SimCounters { .. } => {}
         }
     }
 
-    fn report(&self, to: Life, durable: bool, air: &mut Air) {
-        let parcel = Parcel::Reported { to, about: self.life.replica, durable };
+    fn report(&self, to: Life, durable: bool, air: &mut SimEnvironment) {
+        let parcel = NetworkMessage::Reported { to, about: self.life.replica, durable };
         air.send(Place::Node(self.life.node), Place::Node(to.node), parcel);
     }
 
     /// Handles a request. A follower redirects to the leader if it knows one, or sometimes lets the
     /// log reject the request.
-    fn asked(&mut self, ticket: Ticket, what: Asked, air: &mut Air) {
+    fn asked(&mut self, ticket: Ticket, what: Asked, air: &mut SimEnvironment) {
         let Standing { role, .. } = self.member.standing();
         match (what, role) {
             (Asked::Look(look), _) => self.member.read((ticket, look)),
@@ -170,13 +172,13 @@ impl Host {
         }
     }
 
-    fn tell(&self, ticket: Ticket, answer: Answer, air: &mut Air) {
-        let parcel = Parcel::Told { ticket, answer };
+    fn tell(&self, ticket: Ticket, answer: Answer, air: &mut SimEnvironment) {
+        let parcel = NetworkMessage::SimCounters { ticket, answer };
         air.send(Place::Node(self.life.node), Place::Client(ticket.client), parcel);
     }
 
     /// Handles the progress of the disk.
-    pub fn disk(&mut self, here: &mut Machine, air: &mut Air) -> Result<(), Died> {
+    pub fn disk(&mut self, here: &mut Machine, air: &mut SimEnvironment) -> Result<(), Crashed> {
         while let Some(progress) = here.disk.step(air.now, &mut air.random) {
             match progress {
                 Progress::Passed(moment) => here.fuse.passes(Point::OnDisk(moment))?,
@@ -191,18 +193,18 @@ impl Host {
         Ok(())
     }
 
-    fn received(&mut self, meta: SnapshotMeta, chunks: &Chunks, air: &mut Air) {
+    fn received(&mut self, meta: SnapshotMeta, chunks: &Chunks, air: &mut SimEnvironment) {
         let Some((from, bytes)) = self.receiving.take() else { return };
         self.member.snapshot_from_peer(from.replica, &bytes, meta, restore(chunks));
         self.report(from, true, air);
     }
 
-    fn clocks(&self, here: &Machine, air: &Air) -> Now {
+    fn clocks(&self, here: &Machine, air: &SimEnvironment) -> Now {
         here.clock.read(air.now + self.busy)
     }
 
     /// Executes all outputs of the member that are due now.
-    pub fn turn(&mut self, here: &mut Machine, air: &mut Air) -> Result<(), Died> {
+    pub fn turn(&mut self, here: &mut Machine, air: &mut SimEnvironment) -> Result<(), Crashed> {
         self.busy = Span(0);
         let common = air.levels.iter().copied().min().unwrap_or(TEST_LEVEL);
         self.member.knows(Levels { own: air.levels[here.place], common });
@@ -220,7 +222,12 @@ impl Host {
         panic!("one input leads to work without end");
     }
 
-    fn perform(&mut self, output: Wanted, here: &mut Machine, air: &mut Air) -> Result<(), Died> {
+    fn perform(
+        &mut self,
+        output: Wanted,
+        here: &mut Machine,
+        air: &mut SimEnvironment,
+    ) -> Result<(), Crashed> {
         let passes = |here: &mut Machine, point| here.fuse.passes(point);
         match output {
             MemberOutput::Standing(standing) => self.stands(standing, here, air),
@@ -245,7 +252,7 @@ impl Host {
             MemberOutput::Look((ticket, look)) => {
                 passes(here, Point::BeforeLook)?;
                 let seen = saw(self.state(), &look);
-                self.tell(ticket, Answer::Saw(seen), air);
+                self.tell(ticket, Answer::ObservedResult(seen), air);
             }
             output @ (MemberOutput::LocalWorkerReady { .. }
             | MemberOutput::ToWorker { .. }
@@ -283,7 +290,7 @@ impl Host {
             }
             MemberOutput::Halt(Halt::Hung) => {
                 here.hung(air);
-                return Err(Died(Crash::Process));
+                return Err(Crashed(Crash::Process));
             }
             MemberOutput::Halt(why) => panic!("n{}: {why}", here.place),
         }
@@ -291,7 +298,12 @@ impl Host {
     }
 
     /// Executes outputs about snapshots.
-    fn keep(&mut self, output: Wanted, here: &mut Machine, air: &mut Air) -> Result<(), Died> {
+    fn keep(
+        &mut self,
+        output: Wanted,
+        here: &mut Machine,
+        air: &mut SimEnvironment,
+    ) -> Result<(), Crashed> {
         match output {
             MemberOutput::SnapshotDue(meta) => {
                 let chunks = chunks(&self.member.freeze());
@@ -314,11 +326,11 @@ impl Host {
     }
 
     /// A change of role ends all worker streams.
-    fn stands(&mut self, standing: Standing, here: &mut Machine, air: &mut Air) {
+    fn stands(&mut self, standing: Standing, here: &mut Machine, air: &mut SimEnvironment) {
         air.note(|| format!("n{} {standing:?}", here.place));
         air.told.reigns += u64::from(standing.role == Role::Leader);
         self.is_up = false;
-        self.manners = Manners::default();
+        self.manners = LeaderChecker::default();
         here.leaves_all(Span(0), air);
     }
 
@@ -343,7 +355,12 @@ impl Host {
     }
 
     /// Executes outputs about workers.
-    fn speak(&mut self, output: Wanted, here: &mut Machine, air: &mut Air) -> Result<(), Died> {
+    fn speak(
+        &mut self,
+        output: Wanted,
+        here: &mut Machine,
+        air: &mut SimEnvironment,
+    ) -> Result<(), Crashed> {
         self.manners.rounds = self.member.leader().map_or((0, 0), Leader::rounds);
         match output {
             MemberOutput::LocalWorkerReady { stream, session } => {
@@ -369,14 +386,14 @@ impl Host {
         Ok(())
     }
 
-    fn sends(&mut self, message: Outgoing, here: &Machine, air: &mut Air) {
+    fn sends(&mut self, message: Outgoing, here: &Machine, air: &mut SimEnvironment) {
         let Outgoing { to, bytes, snapshot } = message;
         let from = self.life;
         let place = air.members.iter().position(|one| *one == to);
         let parcel = match snapshot {
-            None => Parcel::Peer { from, to, bytes },
+            None => NetworkMessage::Peer { from, to, bytes },
             Some(meta) => match here.disk.snapshot(&meta) {
-                Some(chunks) => Parcel::Snapshot { from, to, bytes, meta, chunks },
+                Some(chunks) => NetworkMessage::Snapshot { from, to, bytes, meta, chunks },
                 // A newer snapshot has replaced it.
                 None => return self.member.report_snapshot(to, false),
             },
@@ -387,7 +404,7 @@ impl Host {
     }
 
     /// The checkers see an entry before any of its effects.
-    fn applied(&mut self, entry: &AppliedEntry, here: &mut Machine, air: &mut Air) {
+    fn applied(&mut self, entry: &AppliedEntry, here: &mut Machine, air: &mut SimEnvironment) {
         let index = entry.position.index;
         self.busy.0 += here.entry_takes.0;
         here.applied = here.applied.max(index);
@@ -437,7 +454,7 @@ impl Host {
     }
 
     /// A run may leave the state only after its record is durable in the archive.
-    fn write_records(&mut self, air: &mut Air) {
+    fn write_records(&mut self, air: &mut SimEnvironment) {
         let archiving = std::mem::take(&mut self.archiving);
         let (due, later): (Vec<_>, Vec<_>) =
             archiving.into_iter().partition(|(at, _)| *at <= air.now);
@@ -461,7 +478,7 @@ impl Host {
     }
 
     /// Ends the process. The sender of an unfinished snapshot sees the connection break.
-    pub fn ends(self, air: &mut Air) {
+    pub fn ends(self, air: &mut SimEnvironment) {
         if let Some((from, _)) = self.receiving {
             self.report(from, false, air);
         }

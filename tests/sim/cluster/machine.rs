@@ -6,9 +6,9 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_member::{FromStream, SnapshotPolicy};
 use dagmar_worker_core::{AgentInput, AgentOutput, Leaving};
 
-use super::air::Air;
+use super::air::SimEnvironment;
 use super::clock::Clock;
-use super::fuse::Fuse;
+use super::fuse::CrashPlan;
 use crate::disk::Disk;
 use crate::working::Worker;
 
@@ -21,7 +21,7 @@ pub struct Machine {
     pub is_alone: bool,
     pub clock: Clock,
     pub disk: Disk,
-    pub fuse: Fuse,
+    pub fuse: CrashPlan,
     pub snapshots: SnapshotPolicy,
     pub elect_after: Span,
     /// CPU time for one entry.
@@ -36,13 +36,13 @@ pub struct Machine {
 
 impl Machine {
     /// A process may halt only for a disk that hangs, not for a slow one.
-    pub fn hung(&self, air: &mut Air) {
+    pub fn hung(&self, air: &mut SimEnvironment) {
         assert!(self.disk.sync_takes >= HANGS, "a process halts, and its disk does not hang");
         air.told.halts += 1;
     }
 
     /// Closes this machine's end of every stream. The other ends notice after `silence`.
-    pub fn leaves_all(&mut self, silence: Span, air: &mut Air) {
+    pub fn leaves_all(&mut self, silence: Span, air: &mut SimEnvironment) {
         for number in air.streams.numbers() {
             if air.stream(number).is_some_and(|stream| stream.node == self.place) {
                 air.leader_leaves(number, silence);
@@ -51,14 +51,24 @@ impl Machine {
         self.arrived.clear();
     }
 
-    pub fn connected(&mut self, stream: StreamNo, session: Option<Session>, air: &mut Air) {
+    pub fn connected(
+        &mut self,
+        stream: StreamNo,
+        session: Option<Session>,
+        air: &mut SimEnvironment,
+    ) {
         air.note(|| format!("the worker within opens stream {stream}"));
         if let Some(inner) = &mut self.inner {
             inner.connected(stream, session);
         }
     }
 
-    pub fn send(&mut self, stream: StreamNo, message: Sequenced<ToWorker>, air: &mut Air) {
+    pub fn send(
+        &mut self,
+        stream: StreamNo,
+        message: Sequenced<ToWorker>,
+        air: &mut SimEnvironment,
+    ) {
         if let ToWorker::Start(starts) = &message.message {
             starts.iter().for_each(|start| air.judge.sent(start));
         }
@@ -71,7 +81,7 @@ impl Machine {
         }
     }
 
-    pub fn close(&mut self, stream: StreamNo, air: &mut Air) {
+    pub fn close(&mut self, stream: StreamNo, air: &mut SimEnvironment) {
         match &mut self.inner {
             Some(inner) => {
                 inner.hears(AgentInput::Disconnected { stream });
@@ -83,7 +93,7 @@ impl Machine {
 
     /// Opens a new stream within one process after the agent or the leader has closed the old one.
     /// Does nothing if both have closed it and the new stream is open already.
-    fn ended_within(&mut self, stream: StreamNo, air: &mut Air) {
+    fn ended_within(&mut self, stream: StreamNo, air: &mut SimEnvironment) {
         if self.inner.as_ref().is_none_or(|inner| inner.stream != Some(stream)) {
             return;
         }
@@ -93,7 +103,7 @@ impl Machine {
     }
 
     /// Runs the inner worker, which answers within the turn.
-    pub fn inner_turn(&mut self, air: &mut Air) {
+    pub fn inner_turn(&mut self, air: &mut SimEnvironment) {
         let Some(inner) = &mut self.inner else { return };
         let boot = self.clock.boot(air.now);
         inner.executor.advance(boot, &mut air.random);

@@ -53,7 +53,7 @@ fn life(seed: u64, is_loud: bool) -> World {
 }
 
 /// Simulates one seed, and prints how to reproduce it if it fails.
-fn told_life(seed: u64) -> thread::Result<World> {
+fn simulate_seed(seed: u64) -> thread::Result<World> {
     let lived = panic::catch_unwind(|| life(seed, false));
     if lived.is_err() {
         println!(
@@ -65,18 +65,18 @@ fn told_life(seed: u64) -> thread::Result<World> {
 }
 
 /// Simulates all seeds, with one thread per CPU. Simulations are independent of each other.
-fn live_all(seeds: Range<u64>) -> Sum {
+fn simulate_all(seeds: Range<u64>) -> Sum {
     let (next, sum) = (AtomicU64::new(seeds.start), Mutex::new(Sum::default()));
     let walk = || {
         while let seed = next.fetch_add(1, Ordering::Relaxed)
             && seed < seeds.end
         {
-            let began = processor_seconds();
-            let world = told_life(seed).unwrap_or_else(|why| {
+            let began = thread_cpu_seconds();
+            let world = simulate_seed(seed).unwrap_or_else(|why| {
                 next.store(seeds.end, Ordering::Relaxed);
                 panic::resume_unwind(why);
             });
-            let took = processor_seconds() - began;
+            let took = thread_cpu_seconds() - began;
             sum.lock().expect("nobody panics with it").add(&world, took);
         }
     };
@@ -93,7 +93,7 @@ fn live_all(seeds: Range<u64>) -> Sum {
 fn many_lives() {
     let seeds = seeds();
     let first = number_from("DAGMAR_FIRST_SEED").unwrap_or(0);
-    let sum = live_all(first..first + seeds);
+    let sum = simulate_all(first..first + seeds);
     sum.tell(seeds);
     if seeds >= ALL_COMMON_SEEDS {
         sum.saw_everything(seeds);
@@ -243,7 +243,7 @@ fn number_from(variable: &str) -> Option<u64> {
 }
 
 /// CPU time of this thread, so that other processes do not count.
-fn processor_seconds() -> f64 {
+fn thread_cpu_seconds() -> f64 {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     now.tv_sec as f64 + now.tv_nsec as f64 / 1e9
 }
@@ -251,7 +251,7 @@ fn processor_seconds() -> f64 {
 #[test]
 fn seeds_that_once_found_a_bug() {
     for (seed, _) in kept::CLUSTER.into_iter().rev().take(seeds() as usize) {
-        told_life(seed).unwrap_or_else(|why| panic::resume_unwind(why));
+        simulate_seed(seed).unwrap_or_else(|why| panic::resume_unwind(why));
     }
 }
 

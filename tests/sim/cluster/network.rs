@@ -10,7 +10,7 @@ use dagmar_replica::SnapshotMeta;
 
 use super::clients::{Look, Ticket};
 use crate::disk::Chunks;
-use crate::linear::Saw;
+use crate::linear::ObservedResult;
 use crate::random::Random;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ pub struct Life {
 }
 
 #[derive(Clone, Debug)]
-pub enum Parcel {
+pub enum NetworkMessage {
     Peer {
         from: Life,
         to: ReplicaId,
@@ -60,7 +60,7 @@ pub enum Parcel {
         ticket: Ticket,
         what: Asked,
     },
-    Told {
+    SimCounters {
         ticket: Ticket,
         answer: Answer,
     },
@@ -77,18 +77,18 @@ pub enum Answer {
     /// This node is not the leader; the named replica may be.
     NotHere(Option<ReplicaId>),
     Reply(Reply),
-    Saw(Saw),
+    ObservedResult(ObservedResult),
 }
 
 #[derive(Debug)]
-pub struct Flight {
+pub struct InFlightMessage {
     pub from: Place,
     pub to: Place,
-    pub parcel: Parcel,
+    pub parcel: NetworkMessage,
 }
 
 pub struct Network {
-    flights: BTreeMap<(BootTime, u64), Flight>,
+    flights: BTreeMap<(BootTime, u64), InFlightMessage>,
     sent: u64,
     /// For each pair of endpoints, the time until which messages from the first to the second are
     /// blocked.
@@ -144,20 +144,20 @@ impl Network {
     pub fn send(
         &mut self,
         (from, to): (Place, Place),
-        parcel: Parcel,
+        parcel: NetworkMessage,
         now: BootTime,
         random: &mut Random,
     ) {
-        if matches!(parcel, Parcel::Peer { .. }) && random.chance(self.doubles, 1_000) {
+        if matches!(parcel, NetworkMessage::Peer { .. }) && random.chance(self.doubles, 1_000) {
             let twin = parcel.clone();
             let at = now + self.delay(random);
-            self.fly(at, Flight { from, to, parcel: twin });
+            self.fly(at, InFlightMessage { from, to, parcel: twin });
         }
         let at = now + self.delay(random);
-        self.fly(at, Flight { from, to, parcel });
+        self.fly(at, InFlightMessage { from, to, parcel });
     }
 
-    fn fly(&mut self, at: BootTime, flight: Flight) {
+    fn fly(&mut self, at: BootTime, flight: InFlightMessage) {
         self.sent += 1;
         self.flights.insert((at, self.sent), flight);
     }
@@ -167,7 +167,7 @@ impl Network {
     }
 
     /// The next message that is due by now, and true if it arrives.
-    pub fn next(&mut self, now: BootTime, random: &mut Random) -> Option<(Flight, bool)> {
+    pub fn next(&mut self, now: BootTime, random: &mut Random) -> Option<(InFlightMessage, bool)> {
         let first = self.flights.first_entry().filter(|first| first.key().0 <= now)?;
         let flight = first.remove();
         let lost = random.chance(self.loses, 1_000);

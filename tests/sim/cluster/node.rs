@@ -5,12 +5,12 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_member::{FromStream, SnapshotPolicy};
 use dagmar_replica::Recovered;
 
-use super::air::Air;
+use super::air::SimEnvironment;
 use super::clock::Clock;
-use super::fuse::{Died, Fuse, Point};
+use super::fuse::{CrashPlan, Crashed, Point};
 use super::host::Host;
 use super::machine::Machine;
-use super::network::{Life, Parcel, Place};
+use super::network::{Life, NetworkMessage, Place};
 use crate::disk::{Crash, Disk};
 use crate::random::Random;
 use crate::working::Worker;
@@ -23,8 +23,8 @@ pub struct Node {
     lives: u64,
     pub starts_at: BootTime,
     /// The time at which the process is killed.
-    pub dies_at: Option<(BootTime, Died)>,
-    inbox: Vec<Parcel>,
+    pub dies_at: Option<(BootTime, Crashed)>,
+    inbox: Vec<NetworkMessage>,
     pub fuse_out_at: BootTime,
     pub slow_until: BootTime,
     /// The next timer wake-up.
@@ -43,7 +43,7 @@ impl Node {
             is_alone: voters.len() == 1,
             clock: Clock::draw(random),
             disk: Disk::new(Recovered::bootstrap(voters)),
-            fuse: Fuse::default(),
+            fuse: CrashPlan::default(),
             snapshots: SnapshotPolicy {
                 log_bytes_min: random.pick(&[1, 8, 64]) << 10,
                 entries_kept: random.pick(&[0, 0, 10, 1_000]),
@@ -83,7 +83,7 @@ impl Node {
     }
 
     /// Receives a message; without a process it is refused.
-    pub fn hears(&mut self, parcel: Parcel, air: &mut Air) {
+    pub fn hears(&mut self, parcel: NetworkMessage, air: &mut SimEnvironment) {
         if self.host.is_some() && self.is_for(&parcel) {
             self.inbox.push(parcel);
             self.wakes = self.wakes.min(air.now);
@@ -93,21 +93,23 @@ impl Node {
     }
 
     /// False for a message to an earlier replica on this machine.
-    fn is_for(&self, parcel: &Parcel) -> bool {
+    fn is_for(&self, parcel: &NetworkMessage) -> bool {
         match parcel {
-            Parcel::Peer { to, .. } | Parcel::Snapshot { to, .. } => *to == self.replica,
+            NetworkMessage::Peer { to, .. } | NetworkMessage::Snapshot { to, .. } => {
+                *to == self.replica
+            }
             _ => true,
         }
     }
 
     /// Notifies the sender, as a broken connection would.
-    pub fn refuses(&self, parcel: Parcel, air: &mut Air) {
+    pub fn refuses(&self, parcel: NetworkMessage, air: &mut SimEnvironment) {
         let (to, parcel) = match parcel {
-            Parcel::Snapshot { from, .. } => {
-                (from, Parcel::Reported { to: from, about: self.replica, durable: false })
+            NetworkMessage::Snapshot { from, .. } => {
+                (from, NetworkMessage::Reported { to: from, about: self.replica, durable: false })
             }
-            Parcel::Peer { from, .. } if air.random.chance(1, 4) => {
-                (from, Parcel::Unreachable { to: from, about: self.replica })
+            NetworkMessage::Peer { from, .. } if air.random.chance(1, 4) => {
+                (from, NetworkMessage::Unreachable { to: from, about: self.replica })
             }
             _ => return,
         };
@@ -122,7 +124,7 @@ impl Node {
     }
 
     /// Runs one turn of the process: all inputs, and all that follows from them.
-    pub fn turn(&mut self, air: &mut Air) {
+    pub fn turn(&mut self, air: &mut SimEnvironment) {
         if air.now >= self.fuse_out_at {
             self.machine.fuse.put_out();
             self.fuse_out_at = BootTime(u64::MAX);
@@ -154,7 +156,7 @@ impl Node {
         others.fold(member, BootTime::min).max(machine.paused_until)
     }
 
-    fn process(&mut self, air: &mut Air) -> Result<(), Died> {
+    fn process(&mut self, air: &mut SimEnvironment) -> Result<(), Crashed> {
         let machine = &mut self.machine;
         let Some(host) = &mut self.host else {
             if air.now >= self.starts_at {
@@ -178,8 +180,8 @@ impl Node {
     }
 
     /// Starts a new replica with an empty disk on this machine. The cluster still has to add it.
-    pub fn begins_as(&mut self, replica: ReplicaId, air: &mut Air) {
-        self.dies(Died(Crash::Process), air);
+    pub fn begins_as(&mut self, replica: ReplicaId, air: &mut SimEnvironment) {
+        self.dies(Crashed(Crash::Process), air);
         self.replica = replica;
         self.machine.disk = Disk::new(Recovered::joining());
         self.machine.applied = LogIndex(0);
@@ -187,13 +189,13 @@ impl Node {
     }
 
     /// Ends the process, and starts the next one at the given time.
-    pub fn leaves_until(&mut self, starts_at: BootTime, air: &mut Air) {
-        self.dies(Died(Crash::Process), air);
+    pub fn leaves_until(&mut self, starts_at: BootTime, air: &mut SimEnvironment) {
+        self.dies(Crashed(Crash::Process), air);
         self.starts_at = self.starts_at.max(starts_at);
         self.wakes = self.starts_at;
     }
 
-    fn dies(&mut self, Died(crash): Died, air: &mut Air) {
+    fn dies(&mut self, Crashed(crash): Crashed, air: &mut SimEnvironment) {
         let Some(host) = self.host.take() else { return };
         host.ends(air);
         let machine = &mut self.machine;

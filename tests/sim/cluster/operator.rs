@@ -6,7 +6,7 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_replica::{ChangeError, MembershipChange};
 
-use super::air::Air;
+use super::air::SimEnvironment;
 use super::node::Node;
 
 /// Interval for polling progress.
@@ -69,13 +69,13 @@ impl Operator {
         self.looks_at = now;
     }
 
-    pub fn calm_down(&mut self, now: BootTime) {
+    pub fn end_faults(&mut self, now: BootTime) {
         self.is_calm = true;
         self.looks_at = now;
     }
 
     /// Takes the next step if there is a leader.
-    pub fn turn(&mut self, nodes: &mut [Node], air: &mut Air) {
+    pub fn turn(&mut self, nodes: &mut [Node], air: &mut SimEnvironment) {
         if self.looks_at > air.now {
             return;
         }
@@ -122,7 +122,13 @@ impl Operator {
         }
     }
 
-    fn replaces(&mut self, place: usize, newcomer: ReplicaId, nodes: &mut [Node], air: &mut Air) {
+    fn replaces(
+        &mut self,
+        place: usize,
+        newcomer: ReplicaId,
+        nodes: &mut [Node],
+        air: &mut SimEnvironment,
+    ) {
         let Some(host) = leader_of(nodes, air).and_then(|leader| leader.host.as_mut()) else {
             return;
         };
@@ -149,6 +155,6 @@ impl Operator {
     }
 }
 
-fn leader_of<'a>(nodes: &'a mut [Node], air: &Air) -> Option<&'a mut Node> {
+fn leader_of<'a>(nodes: &'a mut [Node], air: &SimEnvironment) -> Option<&'a mut Node> {
     nodes.iter_mut().find(|node| !node.is_paused(air.now) && node.is_up())
 }

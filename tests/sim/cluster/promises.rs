@@ -19,7 +19,7 @@ struct Accepted {
 }
 
 #[derive(Debug, Default)]
-pub struct Promises {
+pub struct GuaranteeChecker {
     answers: BTreeMap<RequestId, Reply>,
     runs: BTreeMap<RunId, Accepted>,
     /// Runs whose client got an answer.
@@ -27,7 +27,7 @@ pub struct Promises {
     pub records: u64,
 }
 
-impl Promises {
+impl GuaranteeChecker {
     /// Records a response to a client. The same request must never get a different one.
     pub fn answered(&mut self, request: RequestId, reply: &Reply) {
         if let Reply::Submitted { run, number } = reply {

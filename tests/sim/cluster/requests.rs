@@ -10,7 +10,7 @@ use dagmar_coordinator_core::ask::RunView;
 use dagmar_coordinator_core::command::{self, Command, Payload, RetryStep, Submit};
 use dagmar_coordinator_core::stored;
 
-use crate::pipelines::{GIVEN, Gallery};
+use crate::pipelines::{GIVEN, GraphPool};
 use crate::random::Random;
 
 pub struct Request {
@@ -68,7 +68,7 @@ pub fn failures_without_consequences(run: &RunView<'_>) -> Vec<String> {
 }
 
 /// The pool of names is small, so that some collide.
-pub fn draw_submit(id: RequestId, gallery: &mut Gallery, random: &mut Random) -> Request {
+pub fn draw_submit(id: RequestId, gallery: &mut GraphPool, random: &mut Random) -> Request {
     let generated = random.chance(3, 4);
     let run = match generated {
         true => RunId::new(&format!("generated-{}", random.below(40))),

@@ -5,12 +5,12 @@ use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{AgentInput, AgentOutput};
 
-use super::air::Air;
+use super::air::SimEnvironment;
 use super::clock::Clock;
 use super::network::Place;
 use super::node::Node;
 use crate::random::Random;
-use crate::working::{Death, Worker};
+use crate::working::{Worker, WorkerFailure};
 
 /// A worker that is away for this long is declared lost.
 pub const AWAY: Span = Span::from_secs(100);
@@ -19,27 +19,27 @@ pub const LINGERS: Span = Span::from_secs(150);
 
 /// The moment at which a worker dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doom {
+pub enum WorkerCrashPoint {
     /// After it has requested processes, before the supervisor reads the request.
     Asked,
     /// While an exclusive process runs. The worker then stays away until it is declared lost.
     Exclusive,
 }
 
-pub struct Station {
+pub struct WorkerMachine {
     pub place: usize,
     pub worker: Worker,
     pub clock: Clock,
     pub starts_at: BootTime,
     pub paused_until: BootTime,
     connects_at: BootTime,
-    pub doomed: Option<(Doom, Death)>,
+    pub doomed: Option<(WorkerCrashPoint, WorkerFailure)>,
     pub wakes: BootTime,
 }
 
-impl Station {
+impl WorkerMachine {
     pub fn new(place: usize, worker: Worker, random: &mut Random) -> Self {
-        Station {
+        WorkerMachine {
             place,
             worker,
             clock: Clock::draw(random),
@@ -55,7 +55,7 @@ impl Station {
         self.worker.is_gone || self.worker.is_quiet()
     }
 
-    pub fn turn(&mut self, nodes: &mut [Node], air: &mut Air) {
+    pub fn turn(&mut self, nodes: &mut [Node], air: &mut SimEnvironment) {
         let clock = self.clock.boot(air.now);
         self.worker.executor.advance(clock, &mut air.random);
         if air.now >= self.paused_until {
@@ -88,12 +88,12 @@ impl Station {
         daemon.into_iter().chain(executor).min().unwrap_or(BootTime(u64::MAX))
     }
 
-    fn connects_soon(&mut self, air: &mut Air) {
+    fn connects_soon(&mut self, air: &mut SimEnvironment) {
         self.connects_at = air.now + Span::from_millis(air.random.pick(&[1, 100, 1_000]));
     }
 
     /// Tries one member after another. Only a reachable leader accepts a stream.
-    fn connect(&mut self, nodes: &mut [Node], air: &mut Air) {
+    fn connect(&mut self, nodes: &mut [Node], air: &mut SimEnvironment) {
         let wants = self.worker.agent.is_some() && self.worker.stream.is_none();
         if !wants || air.now < self.connects_at {
             return;
@@ -112,14 +112,19 @@ impl Station {
         }
     }
 
-    pub fn hears(&mut self, stream: StreamNo, message: Sequenced<ToWorker>, air: &mut Air) {
+    pub fn hears(
+        &mut self,
+        stream: StreamNo,
+        message: Sequenced<ToWorker>,
+        air: &mut SimEnvironment,
+    ) {
         air.judge.delivered(&message.message);
         self.worker.hears(AgentInput::Received { stream, message });
         self.wakes = self.wakes.min(air.now.max(self.paused_until));
     }
 
     /// Handles a broken stream.
-    pub fn loses(&mut self, stream: StreamNo, air: &mut Air) {
+    pub fn loses(&mut self, stream: StreamNo, air: &mut SimEnvironment) {
         if self.worker.stream == Some(stream) {
             self.worker.stream = None;
             self.connects_soon(air);
@@ -128,7 +133,7 @@ impl Station {
         self.wakes = self.wakes.min(air.now.max(self.paused_until));
     }
 
-    fn agent(&mut self, air: &mut Air) {
+    fn agent(&mut self, air: &mut SimEnvironment) {
         let mut outputs = Vec::new();
         self.worker.turn(self.clock.boot(air.now), &mut air.random, &mut outputs);
         let (id, incarnation) = (self.worker.id, self.worker.incarnation);
@@ -160,7 +165,7 @@ impl Station {
     }
 
     /// Joins again under a new name, since another worker uses the old one.
-    fn rejoins(&mut self, air: &mut Air) {
+    fn rejoins(&mut self, air: &mut SimEnvironment) {
         air.told.rejoined += 1;
         if let Some(stream) = self.worker.rejoins(air.told.rejoined) {
             air.worker_leaves(stream, Span(0));
@@ -169,32 +174,32 @@ impl Station {
         self.connects_soon(air);
     }
 
-    fn meets_its_doom(&mut self, air: &mut Air) {
+    fn meets_its_doom(&mut self, air: &mut SimEnvironment) {
         let executor = &self.worker.executor;
-        let comes = |doom: &mut (Doom, Death)| match doom.0 {
-            Doom::Asked => executor.has_unread(),
-            Doom::Exclusive => executor.runs_exclusive(),
+        let comes = |doom: &mut (WorkerCrashPoint, WorkerFailure)| match doom.0 {
+            WorkerCrashPoint::Asked => executor.has_unread(),
+            WorkerCrashPoint::Exclusive => executor.runs_exclusive(),
         };
         let Some((doom, death)) = self.doomed.take_if(comes) else { return };
         self.dies(death, air);
-        if doom == Doom::Exclusive {
+        if doom == WorkerCrashPoint::Exclusive {
             self.starts_at = air.now + AWAY;
             self.worker.executor.linger(LINGERS);
         }
     }
 
-    pub fn dies(&mut self, death: Death, air: &mut Air) {
+    pub fn dies(&mut self, death: WorkerFailure, air: &mut SimEnvironment) {
         air.note(|| format!("-- w{} dies ({death:?}) --", self.place));
         let away = air.random.pick(&[1, 1_000, 20_000, 100_000]);
         self.starts_at = air.now + Span::from_millis(away);
         let silence = match death {
-            Death::Power => Span::from_millis(air.random.pick(&[0, 2_000, 20_000])),
-            Death::Daemon | Death::Supervisor => Span(0),
+            WorkerFailure::Power => Span::from_millis(air.random.pick(&[0, 2_000, 20_000])),
+            WorkerFailure::Daemon | WorkerFailure::Supervisor => Span(0),
         };
         if let Some(stream) = self.worker.dies_of(death, &mut air.random) {
             air.worker_leaves(stream, silence);
         }
-        if death == Death::Power {
+        if death == WorkerFailure::Power {
             self.clock.reboot(air.now);
         }
         self.wakes = air.now;

@@ -2,15 +2,15 @@
 
 use dagmar_common::time::{BootTime, Span};
 
-use super::fuse::{Died, POINTS, Point};
+use super::fuse::{Crashed, POINTS, Point};
 use super::machine::HANGS;
 use super::network::Place;
 use super::operator::Want;
-use super::station::{AWAY, Doom, LINGERS, Station};
+use super::station::{AWAY, LINGERS, WorkerCrashPoint, WorkerMachine};
 use super::world::World;
-use crate::disk::{Crash, Moment};
+use crate::disk::{Crash, DiskCrashPoint};
 use crate::random::Random;
-use crate::working::{Death, Worker};
+use crate::working::{Worker, WorkerFailure};
 
 /// Time between two hung disks; the replica of a hung disk does nothing.
 const HANGS_AGAIN: Span = Span::from_secs(200);
@@ -85,13 +85,13 @@ const KINDS: [Fault; 17] = [
 /// The frequency of each kind of fault in one seed. A seed without pauses reaches states that
 /// others never reach.
 #[derive(Debug)]
-pub struct Climate {
+pub struct FaultProfile {
     weights: [u32; KINDS.len()],
     every: Span,
     may_hang_at: BootTime,
 }
 
-impl Climate {
+impl FaultProfile {
     pub fn draw(random: &mut Random) -> Self {
         let mut weights = KINDS.map(|_| random.pick(&[0, 1, 2, 4]));
         // Crashes and partitions matter most, so every seed has them.
@@ -99,7 +99,7 @@ impl Climate {
         weights[8] = weights[8].max(1);
         weights[11] = random.pick(&[1, 2, 4, 8]);
         let every = Span::from_millis(random.pick(&[1_500, 3_000, 6_000, 10_000]));
-        Climate { weights, every, may_hang_at: BootTime(0) }
+        FaultProfile { weights, every, may_hang_at: BootTime(0) }
     }
 
     pub fn next(&self, random: &mut Random) -> Fault {
@@ -130,7 +130,7 @@ impl World {
             Fault::Crash => self.set_fuse(node),
             Fault::Blackout => {
                 for node in &mut self.nodes {
-                    (node.dies_at, node.wakes) = (Some((now, Died(Crash::Power))), now);
+                    (node.dies_at, node.wakes) = (Some((now, Crashed(Crash::Power))), now);
                 }
             }
             Fault::Straggler => self.straggler(node),
@@ -201,7 +201,11 @@ impl World {
         let point = random.pick(&POINTS);
         // A snapshot here has one or two chunks, and the next one is far away.
         let passes = match point {
-            Point::OnDisk(Moment::HalfSaved | Moment::Untruncated | Moment::HalfReceived)
+            Point::OnDisk(
+                DiskCrashPoint::HalfSaved
+                | DiskCrashPoint::Untruncated
+                | DiskCrashPoint::HalfReceived,
+            )
             | Point::BeforeTruncate
             | Point::BeforeInstall
             | Point::Installed => 0,
@@ -209,7 +213,7 @@ impl World {
         };
         let crash = random.pick(&CRASHES);
         let node = &mut self.nodes[node];
-        node.machine.fuse.set(point, passes, Died(crash));
+        node.machine.fuse.set(point, passes, Crashed(crash));
         node.fuse_out_at = now + if passes == 0 { RARE_FUSE_LASTS } else { FUSE_LASTS };
     }
 
@@ -217,15 +221,18 @@ impl World {
         let (now, air) = (self.air.now, &mut self.air);
         self.nodes[away].leaves_until(now + Span::from_secs(60), air);
         if air.random.chance(1, 2) {
-            let points =
-                [Point::OnDisk(Moment::HalfReceived), Point::BeforeInstall, Point::Installed];
+            let points = [
+                Point::OnDisk(DiskCrashPoint::HalfReceived),
+                Point::BeforeInstall,
+                Point::Installed,
+            ];
             let (point, crash) = (air.random.pick(&points), air.random.pick(&CRASHES));
-            self.nodes[away].machine.fuse.set(point, 0, Died(crash));
+            self.nodes[away].machine.fuse.set(point, 0, Crashed(crash));
             self.nodes[away].fuse_out_at = now + RARE_FUSE_LASTS;
         }
         for (place, node) in self.nodes.iter_mut().enumerate().filter(|(place, _)| *place != away) {
             let at = now + Span::from_secs(30 + 10 * place as u64);
-            node.dies_at = Some((at, Died(Crash::Process)));
+            node.dies_at = Some((at, Crashed(Crash::Process)));
             node.wakes = node.wakes.min(at);
         }
     }
@@ -238,15 +245,22 @@ impl World {
 
     fn worker_dies(&mut self, station: usize) {
         let (air, station) = (&mut self.air, &mut self.stations[station]);
-        let deaths = [Death::Daemon, Death::Supervisor, Death::Daemon, Death::Power];
+        let deaths = [
+            WorkerFailure::Daemon,
+            WorkerFailure::Supervisor,
+            WorkerFailure::Daemon,
+            WorkerFailure::Power,
+        ];
         match air.random.below(4) {
             0 => {
                 let death = air.random.pick(&deaths);
                 station.dies(death, air);
             }
-            1 => station.doomed = Some((Doom::Asked, air.random.pick(&deaths))),
+            1 => station.doomed = Some((WorkerCrashPoint::Asked, air.random.pick(&deaths))),
             // After a power failure no exclusive process would be left.
-            _ => station.doomed = Some((Doom::Exclusive, air.random.pick(&deaths[..2]))),
+            _ => {
+                station.doomed = Some((WorkerCrashPoint::Exclusive, air.random.pick(&deaths[..2])))
+            }
         }
     }
 
@@ -258,7 +272,7 @@ impl World {
         let salt = self.air.random.next();
         let worker = Worker::clone_of(&self.stations[of].worker, salt);
         let place = self.stations.len();
-        let mut twin = Station::new(place, worker, &mut self.air.random);
+        let mut twin = WorkerMachine::new(place, worker, &mut self.air.random);
         twin.wakes = self.air.now;
         self.air.note(|| format!("w{place} is a copy of w{of}"));
         self.stations.push(twin);

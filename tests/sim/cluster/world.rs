@@ -5,15 +5,15 @@ use dagmar_common::limits::LEADER_SILENCE_TIMEOUT;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_member::FromStream;
 
-use super::air::Air;
-use super::clients::{Client, Served};
-use super::network::{Flight, Parcel, Place};
+use super::air::SimEnvironment;
+use super::clients::{Client, ResponseCounters};
+use super::network::{InFlightMessage, NetworkMessage, Place};
 use super::node::Node;
 use super::operator::Operator;
-use super::station::Station;
-use super::weather::Climate;
-use crate::executor::Habits;
-use crate::pipelines::{Gallery, WRITTEN};
+use super::station::WorkerMachine;
+use super::weather::FaultProfile;
+use crate::executor::ProcessProfile;
+use crate::pipelines::{GraphPool, WRITTEN};
 use crate::random::Random;
 use crate::stages::Stages;
 use crate::working::Worker;
@@ -31,14 +31,14 @@ const HAVE_FILES: u64 = 4;
 const SPIN: u32 = 2_000;
 
 pub struct World {
-    pub air: Air,
+    pub air: SimEnvironment,
     pub nodes: Vec<Node>,
-    pub stations: Vec<Station>,
+    pub stations: Vec<WorkerMachine>,
     pub clients: Vec<Client>,
-    pub served: Served,
-    gallery: Gallery,
+    pub served: ResponseCounters,
+    gallery: GraphPool,
     pub operator: Operator,
-    pub climate: Climate,
+    pub climate: FaultProfile,
     pub next_fault: BootTime,
     /// The time at which some simulations cut off all workers and clients.
     pub lost_site_at: Option<BootTime>,
@@ -56,7 +56,7 @@ impl World {
         let within = replicas == 1 && random.chance(1, 2);
         let voters: Vec<ReplicaId> = (1..=replicas).map(ReplicaId).collect();
         let millis: &[&[u64]] = &[&[1, 20, 400, 3_000, 8_000], &[1, 5, 20, 100], &[20, 400]];
-        let habits = Habits { millis: random.pick(millis), writes: &WRITTEN };
+        let habits = ProcessProfile { millis: random.pick(millis), writes: &WRITTEN };
         let worker = |number: usize, random: &mut Random| {
             let mut worker = Worker::new(number, random.pick(&[2_000, 4_000]));
             worker.executor.habits = habits;
@@ -73,19 +73,19 @@ impl World {
         let count = if within { 0 } else { 1 + random.below(4) };
         let stations = (0..count).map(|place| {
             let worker = worker(place, &mut random);
-            Station::new(place, worker, &mut random)
+            WorkerMachine::new(place, worker, &mut random)
         });
         let stations = stations.collect();
         let clients = 2 + random.below(3);
         let pace = random.pick(&[30, 60, 120, 240]);
-        let climate = Climate::draw(&mut random);
+        let climate = FaultProfile::draw(&mut random);
         World {
-            air: Air::new(voters, random),
+            air: SimEnvironment::new(voters, random),
             nodes,
             stations,
             clients: (0..clients).map(|place| Client::new(place, pace)).collect(),
-            served: Served::default(),
-            gallery: Gallery::default(),
+            served: ResponseCounters::default(),
+            gallery: GraphPool::default(),
             operator: Operator::new(replicas),
             climate,
             next_fault: BootTime(0),
@@ -107,7 +107,7 @@ impl World {
     pub fn live(&mut self, span: Span) {
         let begins = self.air.now;
         self.pass(span);
-        self.calm_down();
+        self.end_faults();
         let until = self.air.now + CALM_MAX;
         let mut looks_at = self.air.now;
         while self.air.now < looks_at || !self.is_quiet() {
@@ -224,21 +224,23 @@ impl World {
     fn deliver(&mut self) {
         let now = self.air.now;
         while let Some((flight, arrives)) = self.air.network.next(now, &mut self.air.random) {
-            let Flight { from, to, parcel } = flight;
+            let InFlightMessage { from, to, parcel } = flight;
             match (to, parcel) {
-                (Place::Node(at), Parcel::Reported { to, about, .. }) if !arrives => {
+                (Place::Node(at), NetworkMessage::Reported { to, about, .. }) if !arrives => {
                     // The sender sees the connection break.
-                    let parcel = Parcel::Reported { to, about, durable: false };
+                    let parcel = NetworkMessage::Reported { to, about, durable: false };
                     self.nodes[at].hears(parcel, &mut self.air);
                 }
-                (Place::Node(at), parcel @ Parcel::Unreachable { .. }) => {
+                (Place::Node(at), parcel @ NetworkMessage::Unreachable { .. }) => {
                     self.nodes[at].hears(parcel, &mut self.air);
                 }
                 (Place::Node(at), parcel) if !arrives => {
                     self.nodes[at].refuses(parcel, &mut self.air);
                 }
                 (Place::Node(at), parcel) => self.nodes[at].hears(parcel, &mut self.air),
-                (Place::Client(at), Parcel::Told { ticket, answer }) if arrives && !self.deaf => {
+                (Place::Client(at), NetworkMessage::SimCounters { ticket, answer })
+                    if arrives && !self.deaf =>
+                {
                     self.clients[at].hears(ticket, answer, &mut self.air, &mut self.served);
                 }
                 _ => self.air.note(|| format!("something from {from:?} to {to:?} is lost")),
@@ -252,7 +254,7 @@ impl World {
                     Place::Client(_) => {}
                 }
             }
-            self.air.rest_comes(stream);
+            self.air.schedule_remaining(stream);
         }
     }
 
@@ -284,12 +286,12 @@ impl World {
     }
 
     /// Ends all faults. One worker may stay down permanently.
-    fn calm_down(&mut self) {
+    fn end_faults(&mut self) {
         self.is_calm = true;
         let now = self.air.now;
         self.air.note(|| "-- faults stop --".into());
         self.air.network.heal();
-        self.operator.calm_down(now);
+        self.operator.end_faults(now);
         for node in &mut self.nodes {
             node.machine.fuse.put_out();
             node.machine.disk.slow = Span(0);
@@ -304,7 +306,7 @@ impl World {
         if self.stations.len() > 1 && self.air.random.chance(1, 4) {
             let at = self.air.random.below(self.stations.len());
             let station = &mut self.stations[at];
-            station.dies(crate::working::Death::Power, &mut self.air);
+            station.dies(crate::working::WorkerFailure::Power, &mut self.air);
             station.worker.is_gone = true;
         }
         self.clients.iter_mut().for_each(|client| client.is_calm = true);
@@ -316,7 +318,7 @@ impl World {
         shadow.runs().next().is_none()
             && self.clients.iter().all(Client::is_done)
             && self.operator.is_idle()
-            && self.stations.iter().all(Station::is_quiet)
+            && self.stations.iter().all(WorkerMachine::is_quiet)
             && self.nodes.iter().any(|node| node.host.as_ref().is_some_and(|host| host.is_up()))
             && self.nodes.iter().all(|node| {
                 node.host.as_ref().is_some_and(|host| host.applied_to() == last)

@@ -16,17 +16,18 @@ use crate::working::Worker;
 const STREAM: StreamNo = StreamNo(1);
 
 /// An agent with an answered hello, and all its outputs since.
-struct Site {
+struct AgentFixture {
     agent: Agent,
     now: BootTime,
     received: u64,
     done: Vec<AgentOutput>,
 }
 
-impl Site {
+impl AgentFixture {
     fn new() -> Self {
         let agent = Agent::new(Worker::new(0, 4_000).identity());
-        let mut site = Site { agent, now: BootTime(1_000_000), received: 0, done: Vec::new() };
+        let mut site =
+            AgentFixture { agent, now: BootTime(1_000_000), received: 0, done: Vec::new() };
         site.turn(AgentInput::Connected { stream: STREAM, born_ready: None });
         let answer = HelloAnswer { session: Session(1), verdicts: Vec::new() };
         site.is_told(ToWorker::HelloAnswer(answer));
@@ -80,7 +81,7 @@ pub fn start(care: ExecutionGuarantees) -> Start {
 
 #[test]
 fn the_same_fence_again_is_started_once() {
-    let mut site = Site::new();
+    let mut site = AgentFixture::new();
     site.is_started(3);
     site.is_started(3);
     site.turn(AgentInput::ProcessEnded(outcome(Fence(3), Ending::Succeeded, site.now)));
@@ -89,7 +90,7 @@ fn the_same_fence_again_is_started_once() {
 
 #[test]
 fn an_older_fence_is_not_started() {
-    let mut site = Site::new();
+    let mut site = AgentFixture::new();
     site.is_started(5);
     site.turn(AgentInput::ProcessEnded(outcome(Fence(5), Ending::Succeeded, site.now)));
     site.is_started(3);
@@ -98,7 +99,7 @@ fn an_older_fence_is_not_started() {
 
 #[test]
 fn a_newer_fence_waits_for_the_process_of_the_older() {
-    let mut site = Site::new();
+    let mut site = AgentFixture::new();
     site.is_started(3);
     site.is_started(5);
     assert_eq!(site.ran(), [3], "a process of this trial lives here");
@@ -108,7 +109,7 @@ fn a_newer_fence_waits_for_the_process_of_the_older() {
 
 #[test]
 fn a_process_that_the_worker_killed_gives_no_outcome() {
-    let mut site = Site::new();
+    let mut site = AgentFixture::new();
     site.is_started(3);
     site.turn(AgentInput::ProcessStarted { fence: Fence(3), at: wall(site.now) });
     site.is_told(ToWorker::Kill(vec![Fence(3)]));
@@ -126,7 +127,7 @@ fn a_process_that_the_worker_killed_gives_no_outcome() {
 
 #[test]
 fn a_deadline_counts_from_when_the_heartbeat_was_sent() {
-    let mut site = Site::new();
+    let mut site = AgentFixture::new();
     let sent = site.now;
     site.now = site.now + Span::from_secs(4);
     site.is_told(ToWorker::HeartbeatAcknowledged { number: 1 });
@@ -139,7 +140,7 @@ fn a_deadline_counts_from_when_the_heartbeat_was_sent() {
 
 #[test]
 fn nothing_exclusive_begins_before_an_acknowledgement() {
-    let mut site = Site::new();
+    let mut site = AgentFixture::new();
     let exclusive = start(ExecutionGuarantees { exclusive: true, once: false });
     let fence = exclusive.fence.0;
     site.is_told(ToWorker::Start(vec![exclusive]));

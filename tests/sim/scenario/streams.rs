@@ -22,7 +22,7 @@ const WORKER: WorkerId = WorkerId(7);
 const NOW: BootTime = BootTime(1_000_000);
 
 /// A single replica that is the leader, with all its messages and entries.
-struct Office {
+struct LeaderFixture {
     member: Member<(), ()>,
     told: Vec<(StreamNo, ToWorker)>,
     closed: Vec<CloseReason>,
@@ -30,7 +30,7 @@ struct Office {
     now: BootTime,
 }
 
-impl Office {
+impl LeaderFixture {
     fn new() -> Self {
         let id = ReplicaId(1);
         let config = MemberConfig {
@@ -45,7 +45,7 @@ impl Office {
         let mut member = member.expect("a new log holds together");
         member.campaign();
         let (told, closed, committed) = (Vec::new(), Vec::new(), Vec::new());
-        let mut office = Office { member, told, closed, committed, now: NOW };
+        let mut office = LeaderFixture { member, told, closed, committed, now: NOW };
         office.settles();
         office
     }
@@ -126,7 +126,7 @@ fn at(boot: BootTime) -> Now {
 
 #[test]
 fn messages_after_a_hello_wait_for_its_answer() {
-    let mut office = Office::new();
+    let mut office = LeaderFixture::new();
     office.greets(STREAM, 1);
     let early = outcome(Fence(9), Ending::Succeeded, NOW);
     office.hears(STREAM, 1, FromWorker::Outcomes(vec![early]));
@@ -138,7 +138,7 @@ fn messages_after_a_hello_wait_for_its_answer() {
 
 #[test]
 fn a_difference_in_the_sums_closes_the_stream() {
-    let mut office = Office::new();
+    let mut office = LeaderFixture::new();
     office.greets(STREAM, 1);
     office.settles();
     let beat = Heartbeat { received: 0, sent: 0, begun_sum: 1 };
@@ -153,7 +153,7 @@ fn a_difference_in_the_sums_closes_the_stream() {
 
 #[test]
 fn a_missing_message_closes_the_stream() {
-    let mut office = Office::new();
+    let mut office = LeaderFixture::new();
     office.greets(STREAM, 1);
     office.settles();
     office.hears(STREAM, 2, FromWorker::Begun(Vec::new()));
@@ -163,7 +163,7 @@ fn a_missing_message_closes_the_stream() {
 
 #[test]
 fn an_older_incarnation_is_told_that_it_is_stale() {
-    let mut office = Office::new();
+    let mut office = LeaderFixture::new();
     office.greets(STREAM, 1);
     office.settles();
     office.greets(OTHER, 2);
@@ -176,7 +176,7 @@ fn an_older_incarnation_is_told_that_it_is_stale() {
 
 #[test]
 fn a_heartbeat_of_an_unready_worker_closes_the_stream() {
-    let mut office = Office::new();
+    let mut office = LeaderFixture::new();
     office.greets(STREAM, 1);
     office.settles();
     let session = office.session();
@@ -193,7 +193,7 @@ fn a_heartbeat_of_an_unready_worker_closes_the_stream() {
 
 #[test]
 fn a_lost_worker_does_not_get_returned_leases_back() {
-    let mut office = Office::new();
+    let mut office = LeaderFixture::new();
     office.greets(STREAM, 1);
     office.settles();
     office

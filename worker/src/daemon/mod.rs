@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use dagmar_client::connection::{Places, choose_cryptography};
+use dagmar_client::connection::{Places, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, StreamNo};
@@ -137,7 +137,7 @@ enum Event {
 /// ephemeral worker has no next daemon, so on SIGTERM it waits for its tasks.
 pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     arguments.log.init();
-    choose_cryptography();
+    install_crypto_provider();
     let join = arguments.join.unwrap_or_default();
     let places = Places::parse(&join)?;
     prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;

@@ -5,13 +5,6 @@
 //! kills every process that it started, with all descendants, and exits. If the daemon requested
 //! it, the supervisor instead keeps running and waits for another daemon on the listening socket
 //! that is its stdout. It has no async runtime and opens no files but pipes.
-//!
-//! # Threads
-//!
-//! The main thread is one loop over epoll: requests, exits, pipes, timers. The others are:
-//! * `spawners.rs`: `lock`, one for each task that waits for a lock, blocked in flock
-//! * `spawners.rs`: `spawn-n`, one for each CPU and [`limits::SPAWN_THREADS_SPARE`] more, which
-//!   wait in posix_spawn for the exec, and then briefly for the exit
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -16,7 +16,7 @@ use super::ScheduleAction;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::options::ParameterArguments;
-use crate::render::schedules::{Last, Recurring, moment, recurring};
+use crate::render::schedules::{ClusterScheduleRow, LastOutcome, moment, recurring};
 use crate::render::text::escaped;
 use crate::session::Session;
 use crate::session::stdout;
@@ -146,18 +146,18 @@ fn ls(session: &Session, cluster: &Client) -> Done {
         session.hint("nothing runs by itself there yet: dagmar schedule add FILE");
     }
     let last = |due: v1::DueTime| match due.run.and_then(|run| RunSummary::try_from(run).ok()) {
-        Some(run) => Last::Run(Box::new(run)),
-        None if due.is_removed => Last::Removed,
-        None => Last::Missed,
+        Some(run) => LastOutcome::Run(Box::new(run)),
+        None if due.is_removed => LastOutcome::Removed,
+        None => LastOutcome::Missed,
     };
-    let row = |one: v1::ScheduleSummary| Recurring {
+    let row = |one: v1::ScheduleSummary| ClusterScheduleRow {
         next: local(one.next_time.as_ref().map(wall_time)),
         times: times(&one),
-        last: one.recent.into_iter().next().map_or(Last::NotYet, last),
+        last: one.recent.into_iter().next().map_or(LastOutcome::NotYet, last),
         name: one.name,
         pipeline: one.pipeline,
     };
-    let rows: Vec<Recurring> = known.into_iter().map(row).collect();
+    let rows: Vec<ClusterScheduleRow> = known.into_iter().map(row).collect();
     let mut out = stdout();
     for line in recurring(&rows, &session.out) {
         writeln!(out, "{line}")?;

@@ -18,7 +18,7 @@ use crate::exit::Exit;
 use crate::failure::Done;
 use crate::render::queue::placement;
 use crate::scale::{
-    Call, Job, Jobs, Joined, Look, Manager, Pool, Scaler, Waiting, Worker, is_of_pool,
+    Call, Job, Jobs, JoinedWorker, Look, Manager, Pool, Scaler, Waiting, Worker, is_of_pool,
 };
 use dagmar_client::Client;
 
@@ -263,10 +263,10 @@ impl Scale<'_> {
     }
 }
 
-fn joined(worker: v1::WorkerSummary) -> (String, Joined) {
+fn joined(worker: v1::WorkerSummary) -> (String, JoinedWorker) {
     let labels = worker.labels.into_iter().map(|label| (label.key, label.value)).collect();
     let ends_in = worker.ends_in.as_ref().map(span);
-    (worker.name, Joined { labels, ends_in, is_idle: worker.leases == 0 })
+    (worker.name, JoinedWorker { labels, ends_in, is_idle: worker.leases == 0 })
 }
 
 fn random() -> Result<u32, Error> {

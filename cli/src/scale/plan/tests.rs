@@ -18,7 +18,7 @@ struct World {
     /// Larger jobs are refused.
     cpus_max: u32,
     /// The results of the last poll.
-    review: Review,
+    review: PoolReview,
     asked: Vec<Job>,
     now: BootTime,
 }
@@ -46,7 +46,7 @@ impl World {
         self.asked.iter().map(|job| job.cpus).collect()
     }
 
-    fn join(&mut self, worker: &Joined) {
+    fn join(&mut self, worker: &JoinedWorker) {
         let jobs = self.seen.jobs.keys();
         self.seen.workers = jobs.map(|job| (job.clone(), worker.clone())).collect();
     }
@@ -108,7 +108,7 @@ fn jobs_whose_workers_never_join_back_off() {
     assert_eq!(begun, [0, 11, 32, 73, 154]);
     world.now = BootTime(400_000_000);
     world.look(&[waits(1, 1_000)]);
-    world.join(&Joined::default());
+    world.join(&JoinedWorker::default());
     world.look(&[waits(1, 1_000)]);
     assert!(world.scaler.rests.is_empty(), "it has joined");
 }
@@ -135,7 +135,7 @@ fn a_rejected_kind_backs_off_and_frees_its_slots() {
     let waiting = [waits(9, 200_000), waits(2, 1_000)];
     assert_eq!(world.look(&waiting), [200, 1, 1]);
     assert_eq!(world.look(&waiting), [0; 0]);
-    assert_eq!(world.review, Review::default());
+    assert_eq!(world.review, PoolReview::default());
     world.now = world.now + REST;
     assert_eq!(world.look(&waiting), [200]);
 }
@@ -152,7 +152,7 @@ fn jobs_that_are_too_large_for_any_node_are_followed_by_smaller_ones() {
     assert_eq!(world.look(&waiting), [0; 0]);
     world.now = world.now + REST + REST;
     assert_eq!(world.look(&waiting), [3]);
-    world.join(&Joined::default());
+    world.join(&JoinedWorker::default());
     assert_eq!(world.look(&waiting), [3; 4]);
 }
 
@@ -172,9 +172,9 @@ fn workers_that_cannot_take_their_steps_are_named_and_tried_one_by_one() {
     let placement = Placement { requires: labels.clone(), ..Placement::default() };
     let time_limit = Some(Span::from_secs(50));
     let waiting = [Waiting { placement, time_limit, ..waits(2, 1_000) }];
-    let good = Joined { labels: labels.clone(), ends_in: None, is_idle: true };
-    let bare = Joined { labels: Vec::new(), ..good.clone() };
-    let brief = Joined { ends_in: Some(Span::from_secs(30)), ..good.clone() };
+    let good = JoinedWorker { labels: labels.clone(), ends_in: None, is_idle: true };
+    let bare = JoinedWorker { labels: Vec::new(), ..good.clone() };
+    let brief = JoinedWorker { ends_in: Some(Span::from_secs(30)), ..good.clone() };
     for (worker, why) in [(bare, "no variable `KEY`"), (brief, "ends in 30")] {
         let mut world = World::new(Pool { labels: labels.clone(), ..pool() });
         assert_eq!(world.look(&waiting), [1, 1]);
@@ -183,7 +183,7 @@ fn workers_that_cannot_take_their_steps_are_named_and_tried_one_by_one() {
         assert!(world.review.useless[0].1.contains(why), "{:?}", world.review);
         world.now = world.now + REST;
         assert_eq!(world.look(&waiting), [0; 0], "the idle workers are still there");
-        assert_eq!(world.review, Review::default());
+        assert_eq!(world.review, PoolReview::default());
         world.seen.jobs.clear();
         assert_eq!(world.look(&waiting), [1]);
         world.join(&good);

@@ -77,7 +77,7 @@ pub trait Follower: Send + 'static {
 impl Client {
     /// Retries up to `most` times while the coordinator is unreachable. The request must be
     /// idempotent.
-    pub(super) fn ask_patiently<M>(
+    pub(super) fn call_with_retries<M>(
         &self,
         most: usize,
         mut ask: impl FnMut() -> Result<M, Error>,
@@ -92,7 +92,7 @@ impl Client {
                 answer => return answer,
             }
             // A coordinator that is cut off from the others keeps its connections.
-            self.connect_anew();
+            self.reconnect_to_leader();
         }
     }
 
@@ -138,7 +138,7 @@ impl Client {
             false => "a coordinator is gone; the run goes on with the others",
         });
         let stream =
-            self.ask_patiently(usize::MAX, || self.ask(|service| follower.open(service)))?;
+            self.call_with_retries(usize::MAX, || self.ask(|service| follower.open(service)))?;
         if is_alone {
             self.tell::<F>("the coordinator is back");
         }
@@ -249,9 +249,9 @@ impl Follower for Changes {
 pub struct Output {
     run: RunId,
     question: LogQuery,
-    heard: BTreeMap<Attempt, Heard>,
+    heard: BTreeMap<Attempt, DeliveredOutput>,
     /// What the current stream has yet to repeat of the output already delivered.
-    known: BTreeMap<Attempt, Heard>,
+    known: BTreeMap<Attempt, DeliveredOutput>,
 }
 
 type Attempt = (Arc<str>, u32);
@@ -259,7 +259,7 @@ type Attempt = (Arc<str>, u32);
 /// The delivered output of one attempt: bytes, and end markers. There can be several of those,
 /// since a lost attempt and its replacement have the same number.
 #[derive(Clone, Copy, Debug, Default)]
-struct Heard {
+struct DeliveredOutput {
     bytes: usize,
     ends: u32,
 }

@@ -14,9 +14,9 @@ use super::{ANSWER_BYTES_MAX, REPEATS, malformed};
 use crate::Client;
 
 impl Client {
-    pub(super) fn read_story(&self, run: &RunId) -> Result<RunLog, Error> {
+    pub(super) fn read_run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let request = v1::GetRunRequest { run_id: run.as_str().to_owned() };
-        let stream = self.ask_patiently(REPEATS, || {
+        let stream = self.call_with_retries(REPEATS, || {
             let request = request.clone();
             self.ask(|mut service| async move { service.get_run(request).await })
         })?;

@@ -76,7 +76,7 @@ impl Certificate {
     }
 
     /// Whether it was signed by an external CA, which is then also responsible for renewing it.
-    pub fn is_from_outside(&self) -> bool {
+    pub fn is_externally_issued(&self) -> bool {
         let authority = self.chain.last().and_then(|authority| Facts::of(authority));
         authority.is_none_or(|authority| authority.member.is_none())
     }

@@ -108,7 +108,7 @@ pub async fn renew_if_due(
     connection: Connection,
 ) -> Result<(), Error> {
     let current = Certificate::read(path)?;
-    if current.is_from_outside() || !current.facts.is_due(now()) {
+    if current.is_externally_issued() || !current.facts.is_due(now()) {
         return Ok(());
     }
     let request = v1::RenewRequest { signing_request: current.signing_request()? };

@@ -34,9 +34,9 @@ pub use certificate::{CERTIFICATE, Certificate, Facts, now};
 pub use join::{JoinToken, NewKey, join, renew_if_due};
 pub use places::Places;
 pub use plain::{PROOF, QUESTION};
-pub use tls::{SERVER_NAME, authority_hash, choose_cryptography};
+pub use tls::{SERVER_NAME, authority_hash, install_crypto_provider};
 pub use token::{
-    OF_PROGRAMS, Token, named_file, no_certificate, read_text, runtime_directory, token_file,
+    API_TOKEN_PREFIX, Token, named_file, no_certificate, read_text, runtime_directory, token_file,
 };
 
 /// A channel whose every call carries the token, if there is one.
@@ -114,13 +114,13 @@ pub async fn connect(places: &Places, with: &Credentials) -> Result<Connection, 
 pub async fn connect_to_leader(places: &Places, with: &Credentials) -> Result<Connection, Error> {
     let connection = connect(places, with).await?;
     let here = places.first();
-    if let Some(leading) = leader_behind(&here, connection.clone(), places, with).await {
+    if let Some(leading) = connect_to_leader_via(&here, connection.clone(), places, with).await {
         return Ok(leading);
     }
     // This coordinator may be alone, cut off from the others, or removed.
     for other in places.all().into_iter().filter(|other| *other != here) {
         let Ok(theirs) = connect_at(&other, places, with).await else { continue };
-        if let Some(leading) = leader_behind(&other, theirs, places, with).await {
+        if let Some(leading) = connect_to_leader_via(&other, theirs, places, with).await {
             return Ok(leading);
         }
     }
@@ -129,7 +129,7 @@ pub async fn connect_to_leader(places: &Places, with: &Credentials) -> Result<Co
 
 /// Connects to the leader according to the coordinator at `address`. If the leader is unreachable,
 /// that coordinator forwards calls to it.
-async fn leader_behind(
+async fn connect_to_leader_via(
     address: &Address,
     connection: Connection,
     places: &Places,

@@ -34,7 +34,7 @@ const CONNECTED_WITHIN: Duration = Duration::from_millis(2_500);
 const GREETED_WITHIN: Duration = Duration::from_millis(2_000);
 
 /// Installs the process-wide crypto provider. Call it before the first use of TLS.
-pub fn choose_cryptography() {
+pub fn install_crypto_provider() {
     // An error means that one is already installed.
     let _ = aws_lc_rs::default_provider().install_default();
 }

@@ -17,7 +17,7 @@ use super::{Address, nobody};
 const VARIABLE: &str = "DAGMAR_TOKEN_FILE";
 
 /// The prefix of API tokens, which clients send with HTTP calls.
-pub const OF_PROGRAMS: &str = "dagmar-program";
+pub const API_TOKEN_PREFIX: &str = "dagmar-program";
 
 /// The size limit of a token file.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
@@ -120,7 +120,7 @@ pub fn read_text(path: &Path) -> Result<String, Error> {
         }
     };
     read.map_err(|error| Error::storage("read", path, &error))?;
-    if text.starts_with(OF_PROGRAMS) {
+    if text.starts_with(API_TOKEN_PREFIX) {
         let message = format!("the token in {} is for programs that call by HTTP", path.display());
         return Err(Error::new(Code::Forbidden, message)
             .with_detail("`dagmar` calls for a person or a worker, with a certificate")

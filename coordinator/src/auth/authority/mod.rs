@@ -36,7 +36,7 @@ const KEY: &str = "authority.key";
 pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
 
 /// Clocks of other machines may be behind.
-const BEGINS_EARLY: Span = Span::from_secs(3_600);
+const BACKDATE_BY: Span = Span::from_secs(3_600);
 const MEMBER_LIFETIME: Span = Span::from_secs(365 * 24 * 3_600);
 const AUTHORITY_LIFETIME: Span = Span::from_secs(20 * 365 * 24 * 3_600);
 /// Certificate times have a resolution of one second.
@@ -124,7 +124,7 @@ impl Authority {
         let key = Digest::of(request.der_bytes());
         let Admitted { role, name, after } = self.tokens.spend(admission, &key, now)?;
         if let Some(after) = after {
-            wait_behind(after, now)?;
+            wait_past_revocation(after, now)?;
         }
         self.sign(admission.signing_request, (role, &name), after, now)
     }
@@ -170,7 +170,7 @@ const WAIT_MAX: Span = Span::from_secs(2);
 
 /// Waits out the second of the revocation. A new certificate must start after it and has a
 /// resolution of one second, so it would otherwise not be valid yet.
-fn wait_behind(removal: WallTime, now: WallTime) -> Result<(), Error> {
+fn wait_past_revocation(removal: WallTime, now: WallTime) -> Result<(), Error> {
     let wait = removal.plus(SECOND).since(now);
     if wait > WAIT_MAX {
         let message = format!("a member of this name was removed at {}", removal.rfc3339());
@@ -198,7 +198,7 @@ fn make(certificate: &Path, key: &Path) -> Result<(), Error> {
 }
 
 fn early(now: WallTime) -> WallTime {
-    WallTime(now.0.saturating_sub_unsigned(BEGINS_EARLY.0))
+    WallTime(now.0.saturating_sub_unsigned(BACKDATE_BY.0))
 }
 
 /// A certificate's identity and validity period. It contains no address, since those change.

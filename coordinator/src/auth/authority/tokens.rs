@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use aws_lc_rs::hmac;
-use dagmar_client::connection::{Facts, OF_PROGRAMS};
+use dagmar_client::connection::{API_TOKEN_PREFIX, Facts};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::{MemberName, Role};
@@ -16,7 +16,7 @@ use dagmar_common::time::WallTime;
 use super::check_client_name;
 
 /// The prefix of join tokens.
-const JOINS: &str = "dagmar1";
+const JOIN_TOKEN_PREFIX: &str = "dagmar1";
 
 /// Lines `NONCE KEY`: a use of a token, and the key that was certified for it.
 const USED: &str = "tokens.used";
@@ -72,7 +72,7 @@ impl Tokens {
     pub fn make(&self, authority: &str, grant: Grant, nonce: &str) -> String {
         let Grant { role, until, uses } = grant;
         let until = until.0 / 1_000_000;
-        let claims = format!("{JOINS}.{authority}.{role}.{until}.{uses}.{nonce}");
+        let claims = format!("{JOIN_TOKEN_PREFIX}.{authority}.{role}.{until}.{uses}.{nonce}");
         self.sign(&claims)
     }
 
@@ -81,12 +81,12 @@ impl Tokens {
     pub fn for_program(&self, program: &MemberName, (from, until): (WallTime, WallTime)) -> String {
         let MemberName { role, name, .. } = program;
         // The name comes last because it can contain dots.
-        self.sign(&format!("{OF_PROGRAMS}.{role}.{}.{}.{name}", from.0, until.0))
+        self.sign(&format!("{API_TOKEN_PREFIX}.{role}.{}.{}.{name}", from.0, until.0))
     }
 
     /// The claims of an API token; `None` if it was not issued for this cluster.
     pub fn program(&self, cluster: &str, token: &str) -> Option<Facts> {
-        let claims = self.verified(token)?.strip_prefix(OF_PROGRAMS)?.strip_prefix('.')?;
+        let claims = self.verified(token)?.strip_prefix(API_TOKEN_PREFIX)?.strip_prefix('.')?;
         let [role, from, until, name] = claims.splitn(4, '.').collect::<Vec<_>>()[..] else {
             return None;
         };
@@ -124,7 +124,9 @@ impl Tokens {
         let unknown = || refused("the token is not one of this cluster");
         let claims = self.verified(token).ok_or_else(unknown)?;
         let parts: Vec<&str> = claims.split('.').collect();
-        let [JOINS, _, role, until, uses, nonce] = parts[..] else { return Err(unknown()) };
+        let [JOIN_TOKEN_PREFIX, _, role, until, uses, nonce] = parts[..] else {
+            return Err(unknown());
+        };
         let role = Role::from_word(role).ok_or_else(unknown)?;
         let until = WallTime(until.parse::<i64>().map_or(0, |it| it.saturating_mul(1_000_000)));
         if until < now {

@@ -12,7 +12,7 @@ use tower::ServiceExt;
 
 use super::*;
 use crate::auth::authority::Latest;
-use crate::grpc::connection_limits::Guests;
+use crate::grpc::connection_limits::ConnectionLimiter;
 
 const DAY: Span = Span::from_secs(24 * 3_600);
 
@@ -126,7 +126,7 @@ async fn ask_for(
     let address = "10.0.0.9:1".parse().unwrap();
     let is_local = token.is_some_and(|token| !token.contains('.'));
     let (socket, _) = std::os::unix::net::UnixStream::pair().unwrap();
-    let guest = Arc::new(Guests::default().enter([10, 0, 0, 9].into(), socket.into()));
+    let guest = Arc::new(ConnectionLimiter::default().enter([10, 0, 0, 9].into(), socket.into()));
     let here = "127.0.0.1:7420".parse().unwrap();
     let certificate = certificate.map(Arc::new);
     let visitor = Visitor { address, here, is_local, certificate, guest, calls: <_>::default() };

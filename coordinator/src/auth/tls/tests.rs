@@ -56,7 +56,7 @@ async fn external_certificates_work_if_both_ends_have_them() {
     let file = client.path().join("anna.pem");
     write(&file, &authority, SanType::URI(anna.try_into().unwrap()));
     assert_eq!(visit(server.path(), &file).await.as_deref(), Ok(anna));
-    assert!(Certificate::read(&file).unwrap().is_from_outside());
+    assert!(Certificate::read(&file).unwrap().is_externally_issued());
     // A coordinator with a different CA is not trusted.
     write(&server.path().join(CERTIFICATE), &outside(), host);
     let refused = visit(server.path(), &file).await.unwrap_err();

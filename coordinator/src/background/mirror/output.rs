@@ -145,7 +145,7 @@ impl SharedOutput {
     /// Adds the output of an attempt to a pack; false if it is not here.
     fn add(&self, place: &LogPlace, pack: &mut Vec<u8>) -> Result<bool, Error> {
         let mut body = ChunkBuilder::new(place.fence);
-        let is_here = self.logs.read_at_hand(place, &mut |text| {
+        let is_here = self.logs.read_if_available(place, &mut |text| {
             if body.len() >= CHUNK_BYTES {
                 body.seal_into(pack);
             }
@@ -219,7 +219,7 @@ impl Logs for Reader {
     ) -> Result<(), Error> {
         let mut wanted = true;
         let visit = &mut |text: LogText<&[u8]>| wanted = wanted && take(text);
-        if self.shared.logs.read_at_hand(place, visit)? {
+        if self.shared.logs.read_if_available(place, visit)? {
             return Ok(());
         }
         let Some(pack) = self.pack_with(place.fence)? else {

@@ -24,13 +24,13 @@ impl Blobs {
     }
 
     /// Records the checkpoints of a transferred run. Those from this cluster's own leases win.
-    pub fn take_kept(&self, submission: &mut Submission) -> Result<(), Error> {
+    pub fn import_checkpoints(&self, submission: &mut Submission) -> Result<(), Error> {
         let run = submission.run.as_str();
         let Some(transfer) = &mut submission.context.transfer else { return Ok(()) };
         for (key, list) in transfer.checkpoints.drain(..).filter_map(|it| it.key.zip(it.listing)) {
             // A record that points to anything but a listing would break every later deletion.
             DataFile::listed(&self.read(list)?)?;
-            self.runtime.block_on(self.mark_kept(run, list))?;
+            self.runtime.block_on(self.mark_checkpoint(run, list))?;
             checkpoints::keep(&self.store, key, (run, 0), Some(list))?;
         }
         Ok(())
@@ -50,7 +50,7 @@ impl Blobs {
     }
 
     /// Shares a listing with the other coordinators, since any of them may remove the run.
-    pub(crate) async fn mark_kept(&self, run: &str, list: Digest) -> Result<(), Error> {
+    pub(crate) async fn mark_checkpoint(&self, run: &str, list: Digest) -> Result<(), Error> {
         let Some(store) = self.shared_results() else { return Ok(()) };
         store.put_marker(&format!("{}/{list}", marks_of(run))).await
     }

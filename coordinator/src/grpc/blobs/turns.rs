@@ -24,15 +24,15 @@ pub struct Turns {
 }
 
 /// Held while a run starts. No `rm` deletes a blob meanwhile.
-pub type Beginning<'a> = RwLockReadGuard<'a, AtomicU64>;
+pub type RunStartGuard<'a> = RwLockReadGuard<'a, AtomicU64>;
 
 impl Blobs {
     /// Blocks deletions while a run with this code snapshot starts. Fails if the snapshot has lost
     /// files since its upload. Call it outside the async runtime.
-    pub fn turn_to_begin(&self, snapshot: Option<Digest>) -> Result<Beginning<'_>, Error> {
+    pub fn lock_for_run_start(&self, snapshot: Option<Digest>) -> Result<RunStartGuard<'_>, Error> {
         let turn = self.turns.begun.blocking_read();
         turn.fetch_add(1, Ordering::Relaxed);
-        if self.removed_of_late().is_empty() {
+        if self.recently_removed().is_empty() {
             return Ok(turn);
         }
         let mut named = HashSet::new();
@@ -40,7 +40,7 @@ impl Blobs {
             each_of_project(project, &|blob| self.read(blob), &mut |blob| _ = named.insert(blob))?;
         }
         let mut doubtful: Vec<Digest> = Vec::new();
-        for (_, blobs) in self.removed_of_late().iter() {
+        for (_, blobs) in self.recently_removed().iter() {
             doubtful.extend(blobs.iter().filter(|blob| named.remove(*blob)));
         }
         if self.sizes(&doubtful)?.len() == doubtful.len() {
@@ -53,14 +53,14 @@ impl Blobs {
 
     /// Blocks runs from starting, and returns how many have started so far. Call it outside the
     /// async runtime.
-    pub fn turn_to_remove(&self) -> (RwLockWriteGuard<'_, AtomicU64>, u64) {
+    pub fn lock_for_deletion(&self) -> (RwLockWriteGuard<'_, AtomicU64>, u64) {
         let turn = self.turns.begun.blocking_write();
         let begun = turn.load(Ordering::Relaxed);
         (turn, begun)
     }
 
     /// Recently deleted blobs that a client may still believe to exist, with their deletion times.
-    pub(crate) fn removed_of_late(&self) -> MutexGuard<'_, Vec<(Instant, Vec<Digest>)>> {
+    pub(crate) fn recently_removed(&self) -> MutexGuard<'_, Vec<(Instant, Vec<Digest>)>> {
         let mut removed = self.turns.removed.lock().unwrap_or_else(PoisonError::into_inner);
         removed.retain(|(at, blobs)| !blobs.is_empty() && at.elapsed() < REMEMBERED_FOR);
         removed

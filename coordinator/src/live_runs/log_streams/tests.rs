@@ -20,9 +20,9 @@ use dagmar_api::RunAccess;
 use dagmar_runs::logs::{LiveOutput, Logs};
 
 /// A running attempt that writes one byte after another.
-struct Chatter;
+struct ChattyLogs;
 
-impl Logs for Chatter {
+impl Logs for ChattyLogs {
     fn read(&self, _: &LogPlace, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
         Ok(())
     }
@@ -82,7 +82,7 @@ fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
             }
         }
     });
-    LiveRuns::new(handle, Arc::new(Chatter), || None)
+    LiveRuns::new(handle, Arc::new(ChattyLogs), || None)
 }
 
 fn one_task() -> Graph {

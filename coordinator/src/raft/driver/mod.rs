@@ -15,10 +15,10 @@ use dagmar_member::{FromStream, Halt, Member, MemberOutput};
 use dagmar_replica::{Outgoing, Role};
 use thiserror::Error;
 
-use self::tally::Tally;
+use self::tally::EndCounters;
 use self::watchers::Watchers;
 use crate::background::archiver::Archiver;
-use crate::background::evaluator::Decider;
+use crate::background::evaluator::Evaluator;
 use crate::quarantine::Quarantine;
 use crate::raft::disk::Disk;
 use crate::raft::handle::{DriverInput, Interest, Look};
@@ -26,7 +26,7 @@ use crate::raft::peers::{PeerInput, Peers, ReceivedSnapshot};
 use crate::raft::worker_links::Links;
 use dagmar_daemon::clock;
 
-pub use self::snapshotting::Snapshotting;
+pub use self::snapshotting::SnapshotWriter;
 
 /// The retry interval for resetting a watcher that fell behind.
 const REMIND_AFTER: Duration = Duration::from_millis(10);
@@ -51,10 +51,10 @@ pub enum DriverError {
 pub struct Parts<L> {
     pub member: DriverMember,
     pub disk: Disk,
-    pub snapshots: Snapshotting,
+    pub snapshots: SnapshotWriter,
     /// Archives ended runs; None if the owner of the coordinator does that.
     pub archiver: Option<Archiver>,
-    pub decider: Decider,
+    pub decider: Evaluator,
     pub quarantine: Quarantine,
     /// Whether to write nothing until the first command, with which a new log then starts.
     pub waits_for_first: bool,
@@ -66,7 +66,7 @@ pub struct Parts<L> {
 pub struct Driver<L> {
     parts: Parts<L>,
     watchers: Watchers,
-    tally: Tally,
+    tally: EndCounters,
     inputs: Receiver<DriverInput>,
     arrived: Vec<(StreamNo, FromStream)>,
     stopping: bool,
@@ -74,7 +74,7 @@ pub struct Driver<L> {
 
 impl<L: Links> Driver<L> {
     pub fn new(parts: Parts<L>, inputs: Receiver<DriverInput>) -> Self {
-        let (watchers, tally) = (Watchers::default(), Tally::default());
+        let (watchers, tally) = (Watchers::default(), EndCounters::default());
         Driver { parts, watchers, tally, inputs, arrived: Vec::new(), stopping: false }
     }
 

@@ -12,15 +12,15 @@ use crate::raft::store::{SnapshotStore, StoreError};
 /// Packed chunks that wait to be written.
 const CHUNKS_MAX: usize = 2;
 
-pub struct Snapshotting {
+pub struct SnapshotWriter {
     /// The snapshot store; None while a snapshot is being written.
     store: Option<Box<dyn SnapshotStore>>,
     driver: Handle,
 }
 
-impl Snapshotting {
+impl SnapshotWriter {
     pub fn new(store: Box<dyn SnapshotStore>, driver: Handle) -> Self {
-        Snapshotting { store: Some(store), driver }
+        SnapshotWriter { store: Some(store), driver }
     }
 
     /// Starts a thread that packs and writes the snapshot.

@@ -8,7 +8,7 @@ use metrics::{Counter, counter};
 const STEPS: &str = "dagmar_steps_ended_total";
 const RUNS: &str = "dagmar_runs_ended_total";
 
-pub struct Tally {
+pub struct EndCounters {
     succeeded: Ended,
     failed: Ended,
     skipped: Ended,
@@ -20,7 +20,7 @@ struct Ended {
     runs: Counter,
 }
 
-impl Default for Tally {
+impl Default for EndCounters {
     fn default() -> Self {
         metrics::describe_counter!(STEPS, "Steps that have ended, items of maps one by one");
         metrics::describe_counter!(RUNS, "Runs that have ended");
@@ -29,7 +29,7 @@ impl Default for Tally {
             runs: counter!(RUNS, "state" => state),
         };
         let skipped = Ended { steps: counter!(STEPS, "state" => "skipped"), runs: Counter::noop() };
-        Tally {
+        EndCounters {
             succeeded: ended("succeeded"),
             failed: ended("failed"),
             skipped,
@@ -38,7 +38,7 @@ impl Default for Tally {
     }
 }
 
-impl Tally {
+impl EndCounters {
     #[inline]
     pub fn count(&self, event: &RunEvent) {
         let counter = match event {

@@ -61,7 +61,7 @@ pub fn member_of(storage: StorageId) -> ReplicaId {
 }
 
 /// An empty coordinator that is looking for its cluster.
-pub struct Newcomer {
+pub struct JoiningMember {
     pub log: PathBuf,
     pub storage: StorageId,
     /// The same list at every coordinator.
@@ -74,7 +74,7 @@ pub struct Newcomer {
     pub stops: Arc<AtomicBool>,
 }
 
-impl Newcomer {
+impl JoiningMember {
     /// Waits until there is a cluster, and returns its initial log; `None` if the process is
     /// stopped first.
     pub fn settle(self) -> Result<Option<OpenLog>, OpenError> {
@@ -115,7 +115,7 @@ impl Newcomer {
     }
 }
 
-impl Newcomer {
+impl JoiningMember {
     /// Prevents a bootstrap while there is a backup to restore: the new cluster would overwrite the
     /// old backups.
     fn respect_backups(&self, step: Step) -> Step {

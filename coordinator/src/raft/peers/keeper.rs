@@ -54,7 +54,7 @@ pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
             );
         }
         was_removed = roster.is_removed();
-        if roster.leader() != Leader::LiveRuns {
+        if roster.leader() != Leader::Local {
             continue;
         }
         let members = roster.members();

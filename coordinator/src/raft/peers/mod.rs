@@ -26,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::raft::handle::{DriverInput, Handle};
 
-pub use founding::{Newcomer, identity, member_of};
+pub use founding::{JoiningMember, identity, member_of};
 pub use keeper::{keep, watch_store};
 pub use network::Network;
 pub use roster::{Comparison, Greeting, Leader, Report, Roster, Seen};

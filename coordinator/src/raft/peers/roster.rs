@@ -95,7 +95,7 @@ pub enum Comparison {
 /// Where leader-only calls must go.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leader {
-    LiveRuns,
+    Local,
     At(Address),
     Unknown,
 }
@@ -153,7 +153,7 @@ impl Roster {
     }
 
     /// Returns once this member has been without a leader for `most`.
-    pub async fn misses_leader(&self, most: Duration) {
+    pub async fn wait_until_leaderless(&self, most: Duration) {
         let mut is_led = self.is_led.subscribe();
         // The sender lives as long as this roster, so waiting cannot fail.
         while is_led.wait_for(|is_led| !is_led).await.is_ok()
@@ -278,7 +278,7 @@ impl Roster {
     pub fn leader(&self) -> Leader {
         let known = self.lock();
         match known.leader {
-            Some(leader) if leader == self.own => Leader::LiveRuns,
+            Some(leader) if leader == self.own => Leader::Local,
             Some(leader) => known
                 .addresses
                 .get(&leader)

@@ -14,7 +14,7 @@ use redb::StorageBackend;
 /// state that it saved about itself, and a flipped bit in that state made it panic; besides, a
 /// clean shutdown costs fsyncs that gain nothing.
 #[derive(Clone, Debug)]
-pub(super) struct LogBytes {
+pub(super) struct LogFileBackend {
     file: Arc<File>,
     /// Whether the file still has its temporary name. Nothing is acknowledged before it is renamed,
     /// so fsyncs are deferred until then.
@@ -33,10 +33,10 @@ pub(super) enum Done {
     Synced,
 }
 
-impl LogBytes {
+impl LogFileBackend {
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
-        Ok(LogBytes::new(file, true))
+        Ok(LogFileBackend::new(file, true))
     }
 
     /// Makes everything written so far durable; from now on every fsync is done.
@@ -46,7 +46,7 @@ impl LogBytes {
     }
 
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        Ok(LogBytes::new(File::options().read(true).write(true).open(path)?, false))
+        Ok(LogFileBackend::new(File::options().read(true).write(true).open(path)?, false))
     }
 
     pub(super) fn close(&self) {
@@ -55,7 +55,7 @@ impl LogBytes {
 
     fn new(file: File, unborn: bool) -> Self {
         let flag = |value| Arc::new(AtomicBool::new(value));
-        LogBytes {
+        LogFileBackend {
             file: Arc::new(file),
             unborn: flag(unborn),
             closed: flag(false),
@@ -77,7 +77,7 @@ impl LogBytes {
     }
 }
 
-impl StorageBackend for LogBytes {
+impl StorageBackend for LogFileBackend {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }

@@ -35,7 +35,7 @@ pub(super) struct LogState {
 
 /// The owner of a log, and its base snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Foundation {
+pub(super) struct LogBase {
     pub(super) owner: Owner,
     pub(super) base: SnapshotMeta,
 }
@@ -98,7 +98,7 @@ impl Form for LogState {
     }
 }
 
-impl Form for Foundation {
+impl Form for LogBase {
     const KIND: Kind = Kind::Membership;
 
     fn write(&self, out: &mut Vec<u8>) {
@@ -113,7 +113,7 @@ impl Form for Foundation {
         let cluster = ClusterId(from.u128()?);
         let replica = ReplicaId(from.u64()?);
         let storage = StorageId(from.u128()?);
-        Some(Foundation { owner: Owner { cluster, replica, storage }, base: from.meta()? })
+        Some(LogBase { owner: Owner { cluster, replica, storage }, base: from.meta()? })
     }
 }
 
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn the_foundation_is_frozen() {
         let owner = Owner { cluster: ClusterId(5), replica: ReplicaId(2), storage: StorageId(6) };
-        check(&Foundation { owner, base: meta() }, GOLDEN_FOUNDATION);
+        check(&LogBase { owner, base: meta() }, GOLDEN_FOUNDATION);
     }
 
     #[test]

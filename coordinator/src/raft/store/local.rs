@@ -8,7 +8,7 @@ use dagmar_replica::{Persist, Recovered, SnapshotMeta, Token};
 
 use super::Store;
 use super::error::StoreError;
-use super::form::{Foundation, LogState, Owner, Watermark};
+use super::form::{LogBase, LogState, Owner, Watermark};
 use super::lock::Lock;
 use super::log::{Contents, LogFile};
 use super::snapshots::LocalSnapshots;
@@ -33,7 +33,7 @@ pub struct Opened {
 }
 
 /// The contents of a store, for readers.
-pub struct Looked {
+pub struct StoreContents {
     pub snapshots: LocalSnapshots,
     pub recovered: Recovered,
     /// Whether the state must be loaded from the snapshot at `recovered.base`.
@@ -62,7 +62,7 @@ impl LocalStore {
         // watermark counts as damaged.
         let start = Watermark { storage: owner.storage, sequence: 0, last: base.index };
         let mut watermark = WatermarkFile::create(directory, start)?;
-        let foundation = Foundation { owner, base: base.clone() };
+        let foundation = LogBase { owner, base: base.clone() };
         let log = LogFile::create(directory, &foundation, first)?;
         super::directory::sync_name(directory)?;
         watermark.note(mark(owner, log.state()))?;
@@ -94,7 +94,7 @@ impl LocalStore {
         let (mut watermark, highest) = WatermarkFile::open(directory)?;
         let (mut log, contents) = LogFile::open(directory)?;
         let owner = log.owner();
-        refuse_a_step_back(directory, owner, contents.state, highest)?;
+        check_no_rollback(directory, owner, contents.state, highest)?;
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
         snapshots.tidy()?;
         let newest = snapshots.newest()?;
@@ -114,7 +114,7 @@ impl LocalStore {
     }
 
     /// Reads a store under a shared lock, without changing it. The lock is released on return.
-    pub fn look(directory: &Path) -> Result<Looked, StoreError> {
+    pub fn look(directory: &Path) -> Result<StoreContents, StoreError> {
         if !directory.join(super::log::NAME).exists() {
             return Err(StoreError::NoLog { path: directory.into() });
         }
@@ -122,11 +122,11 @@ impl LocalStore {
         let (_, highest) = WatermarkFile::open(directory)?;
         let contents = LogFile::look(directory)?;
         let owner = contents.foundation.owner;
-        refuse_a_step_back(directory, owner, contents.state, highest)?;
+        check_no_rollback(directory, owner, contents.state, highest)?;
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
         let newest = snapshots.newest()?;
         let (recovered, has_snapshot) = together(directory, contents, newest)?;
-        Ok(Looked { snapshots, recovered, has_snapshot })
+        Ok(StoreContents { snapshots, recovered, has_snapshot })
     }
 
     fn guarded<T>(
@@ -164,7 +164,7 @@ impl Store for LocalStore {
             let state = store.log.truncate_before(index)?;
             // Usually entries stay for followers. Truncating up to the snapshot is a purge.
             if index.0 == held {
-                store.log.write_anew(&store.directory)?;
+                store.log.rewrite_file(&store.directory)?;
             }
             store.watermark.note(mark(store.log.owner(), state))
         })
@@ -179,7 +179,7 @@ fn mark(owner: Owner, state: LogState) -> Watermark {
     Watermark { storage: owner.storage, sequence: state.sequence, last: state.last }
 }
 
-fn refuse_a_step_back(
+fn check_no_rollback(
     directory: &Path,
     owner: Owner,
     state: LogState,

@@ -13,13 +13,13 @@ use redb::{
 };
 
 use super::error::StoreError;
-use super::file::LogBytes;
-use super::form::{self, Form, Foundation, LogState, Owner};
+use super::file::LogFileBackend;
+use super::form::{self, Form, LogBase, LogState, Owner};
 use crate::raft::panic_context;
 
 pub(super) const NAME: &str = "log.redb";
 /// The file's name until its first transaction is durable. A leftover was never acknowledged.
-const UNBORN: &str = "log.redb.new";
+const TEMPORARY_NAME: &str = "log.redb.new";
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
@@ -31,7 +31,7 @@ const CACHE_BYTES: usize = 16 << 20;
 
 pub(super) struct LogFile {
     database: Database,
-    bytes: LogBytes,
+    bytes: LogFileBackend,
     path: PathBuf,
     owner: Owner,
     state: LogState,
@@ -41,7 +41,7 @@ pub(super) struct LogFile {
 
 /// The contents of a log file, every value verified.
 pub(super) struct Contents {
-    pub(super) foundation: Foundation,
+    pub(super) foundation: LogBase,
     pub(super) state: LogState,
     pub(super) entries: Vec<LogEntry>,
 }
@@ -50,11 +50,11 @@ impl LogFile {
     /// Creates a log in one transaction, which holds owner, foundation and the first write.
     pub(super) fn create(
         directory: &Path,
-        foundation: &Foundation,
+        foundation: &LogBase,
         first: &Persist,
     ) -> Result<Self, StoreError> {
-        let (unborn, path) = (directory.join(UNBORN), directory.join(NAME));
-        let bytes = LogBytes::create(&unborn).map_err(StoreError::io("create", &unborn))?;
+        let (unborn, path) = (directory.join(TEMPORARY_NAME), directory.join(NAME));
+        let bytes = LogFileBackend::create(&unborn).map_err(StoreError::io("create", &unborn))?;
         let database = start(bytes.clone(), &unborn)?;
         let base = foundation.base.index;
         let state = LogState { first: LogIndex(base.0 + 1), last: base, ..LogState::default() };
@@ -66,10 +66,10 @@ impl LogFile {
 
     /// Writes the log to a new file, in which nothing is left of removed entries: redb keeps their
     /// bytes in free pages.
-    pub(super) fn write_anew(&mut self, directory: &Path) -> Result<(), StoreError> {
+    pub(super) fn rewrite_file(&mut self, directory: &Path) -> Result<(), StoreError> {
         let Contents { foundation, state, entries } = read_all(&self.database, &self.path)?;
-        let unborn = directory.join(UNBORN);
-        let bytes = LogBytes::create(&unborn).map_err(StoreError::io("create", &unborn))?;
+        let unborn = directory.join(TEMPORARY_NAME);
+        let bytes = LogFileBackend::create(&unborn).map_err(StoreError::io("create", &unborn))?;
         let database = start(bytes.clone(), &unborn)?;
         let (path, owner, body, sealed) = (self.path.clone(), self.owner, Vec::new(), Vec::new());
         let empty = LogState { last: LogIndex(state.first.0 - 1), ..state };
@@ -91,7 +91,7 @@ impl LogFile {
 
     /// Renames a new file into place as the log.
     fn named(self, directory: &Path) -> Result<Self, StoreError> {
-        let unborn = directory.join(UNBORN);
+        let unborn = directory.join(TEMPORARY_NAME);
         // 1. The bytes, 2. the name, 3. the directory with the name: durable in this order.
         self.bytes.born().map_err(StoreError::io("fsync", &unborn))?;
         std::fs::rename(&unborn, &self.path).map_err(StoreError::io("rename", &unborn))?;
@@ -104,8 +104,8 @@ impl LogFile {
         if !path.exists() {
             return Err(StoreError::NoLog { path: directory.into() });
         }
-        let bytes = LogBytes::open(&path).map_err(StoreError::io("open", &path))?;
-        refuse_nothing(&path, bytes.len().map_err(StoreError::io("read", &path))?)?;
+        let bytes = LogFileBackend::open(&path).map_err(StoreError::io("open", &path))?;
+        refuse_empty_file(&path, bytes.len().map_err(StoreError::io("read", &path))?)?;
         let read = read_verified(directory, &path, bytes.clone());
         if read.is_err() {
             bytes.close();
@@ -121,7 +121,7 @@ impl LogFile {
     pub(super) fn look(directory: &Path) -> Result<Contents, StoreError> {
         let path = directory.join(NAME);
         let bytes = std::fs::read(&path).map_err(StoreError::io("read", &path))?;
-        refuse_nothing(&path, bytes.len() as u64)?;
+        refuse_empty_file(&path, bytes.len() as u64)?;
         let copy = InMemoryBackend::new();
         let copied = copy.set_len(bytes.len() as u64).and_then(|()| copy.write(0, &bytes));
         copied.map_err(StoreError::io("copy", &path))?;
@@ -210,7 +210,7 @@ impl LogFile {
         let mut records = transaction.open_table(RECORDS)?;
         let mut entries = transaction.open_table(ENTRIES)?;
         if let Some(base) = base {
-            let foundation = Foundation { owner: self.owner, base: base.clone() };
+            let foundation = LogBase { owner: self.owner, base: base.clone() };
             records.insert(FOUNDATION, &foundation.sealed()[..])?;
             entries.retain(|_, _| false)?;
         }
@@ -260,7 +260,7 @@ fn start(bytes: impl StorageBackend, path: &Path) -> Result<Database, StoreError
 }
 
 /// Rejects an empty file, in which redb would create a new database.
-fn refuse_nothing(path: &Path, length: u64) -> Result<(), StoreError> {
+fn refuse_empty_file(path: &Path, length: u64) -> Result<(), StoreError> {
     if length == 0 { Err(StoreError::corrupt(path, "it is empty")) } else { Ok(()) }
 }
 
@@ -284,7 +284,7 @@ fn read_verified(
 
 fn read_all(database: &Database, path: &Path) -> Result<Contents, StoreError> {
     let transaction = database.begin_read().map_err(|error| engine(path, error))?;
-    let foundation: Foundation = record(&transaction, FOUNDATION, path)?;
+    let foundation: LogBase = record(&transaction, FOUNDATION, path)?;
     let state: LogState = record(&transaction, STATE, path)?;
     let entries = entries(&transaction, state, path)?;
     Ok(Contents { foundation, state, entries })

@@ -14,7 +14,7 @@ mod watermark;
 
 pub use error::StoreError;
 pub use form::Owner;
-pub use local::{LocalStore, Looked, Opened};
+pub use local::{LocalStore, Opened, StoreContents};
 pub use snapshots::{CHUNK_BYTES_MAX, LocalSnapshots, read_file};
 
 use std::path::Path;
