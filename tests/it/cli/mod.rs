@@ -9,4 +9,5 @@ pub mod output;
 pub mod pause;
 pub mod shell;
 pub mod single_step;
+pub mod snapshots;
 pub mod status_messages;
