@@ -103,7 +103,7 @@ fn a_single_replica_writes_vote_mark_and_first_entry_in_one_transaction() {
     assert_eq!((persist.entries.len(), persist.hard_state.vote), (2, Some(A)));
     member.persisted(at(2), persist.token);
     let outputs = names(&mut member, at(3));
-    assert_eq!(outputs, ["Hear", "Applied", "Applied", "Reply", "Hear"]);
+    assert_eq!(outputs, ["PollWorkers", "Applied", "Applied", "Reply", "PollWorkers"]);
 }
 
 #[test]
@@ -114,10 +114,10 @@ fn commands_that_arrive_during_a_write_form_the_next_entry() {
     for ticket in 0..3 {
         member.propose(cancel(u128::from(ticket)), Some(ticket));
     }
-    assert_eq!(names(&mut member, at(2)), ["Hear"]);
+    assert_eq!(names(&mut member, at(2)), ["PollWorkers"]);
     member.persisted(at(3), first);
     let outputs = names(&mut member, at(3));
-    assert_eq!(outputs, ["Hear", "Persist", "Applied", "Applied", "Hear"]);
+    assert_eq!(outputs, ["PollWorkers", "Persist", "Applied", "Applied", "PollWorkers"]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use dagmar_client::connection::{API_TOKEN_PREFIX, Facts, PROOF, QUESTION, Token, now};
+use dagmar_client::connection::{Facts, PROOF, QUESTION, Token, now};
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::member::Role;
 use dagmar_common::time::{Span, WallTime};
@@ -201,11 +201,6 @@ impl Gate {
 
     fn admit(&self, request: &Request) -> Result<Caller, Error> {
         let path = request.uri().path();
-        if is_prerelease(request) {
-            let version = env!("CARGO_PKG_VERSION");
-            return Err(Error::new(Code::Older, "a pre-release build cannot use this coordinator")
-                .with_help(format!("install the coordinator's build, dagmar {version}")));
-        }
         let Some(right) = roles::right(path) else {
             let version = env!("CARGO_PKG_VERSION");
             return Err(Error::new(Code::Newer, format!("there is no method {}", shown(path)))
@@ -292,16 +287,6 @@ impl Gate {
             }
         }
     }
-}
-
-/// Pre-release builds sent only the user agent of their gRPC library. Other API clients may do the
-/// same, but those have an API token.
-fn is_prerelease(request: &Request) -> bool {
-    let text = |name| request.headers().get(name).and_then(|it| it.to_str().ok()).unwrap_or("");
-    let agent = text(header::USER_AGENT);
-    agent.starts_with("tonic/")
-        && !agent.contains("dagmar/")
-        && !text(header::AUTHORIZATION).contains(API_TOKEN_PREFIX)
 }
 
 fn nobody(request: &Request) -> Error {

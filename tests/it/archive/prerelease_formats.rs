@@ -1,13 +1,10 @@
-//! Data and clients of pre-release builds are refused, and their data stays unchanged.
+//! Data of pre-release builds is refused, and stays unchanged.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::envelope::{Kind, MAGIC, PRERELEASE_MAGIC};
-use dagmar_proto::convert::from_status;
-use dagmar_proto::v1::ListRunsRequest;
-use dagmar_proto::v1::run_service_client::RunServiceClient;
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{TWO_STEPS, TestProject};
@@ -92,16 +89,4 @@ fn backups_and_their_store_are_refused() {
     let restore = |from| ["coordinator", "--data", "c", "restore", from];
     let serve = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &url];
     check(&project, "store/backups", &[&restore(backup), &restore(&url), &serve]);
-}
-
-#[test]
-fn a_client_is_refused() {
-    let cluster = Cluster::with(ONE_STEP);
-    let refused = tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let url = format!("http://{}", cluster.address);
-        let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy();
-        RunServiceClient::new(channel).list_runs(ListRunsRequest::default()).await.unwrap_err()
-    });
-    let report = from_status(&refused).report();
-    assert!(report.contains("E0904") && report.contains("pre-release build"), "{report}");
 }

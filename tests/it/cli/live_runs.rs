@@ -144,7 +144,11 @@ fn an_interrupted_run_is_reported_with_a_resume_hint() {
     };
     check(&["ls"], 0, &["i    ⏸ interrupted  -  ", "pipeline.yaml", "dagmar resume i"]);
     check(&["ls", "-o", "json"], 0, &["\"counts\": null", "\"INTERRUPTED\""]);
-    check(&["show", "i"], 0, &["1 interrupted, 1 waiting", "talk   ⏸ interrupted", "go on"]);
+    check(
+        &["show", "i"],
+        0,
+        &["1 interrupted, 1 waiting", "talk   ⏸ interrupted", "dagmar resume i"],
+    );
     check(&["logs", "i"], 0, &["talk | first line\n"]);
     check(&["logs", "i/talk"], 0, &["first line\n"]);
     check(&["why", "i"], 0, &["attempt 1 was interrupted", "dagmar resume i"]);

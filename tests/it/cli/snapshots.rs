@@ -40,12 +40,16 @@ fn invalid_pipeline() {
 #[test]
 fn failed_run() {
     let project = TestProject::with(ETL);
-    assert_session("failed_run", &project, &[
-        "run --run-id etl-1",
-        "logs etl-1",
-        "why etl-1",
-        "retry etl-1 --dry-run",
-        "resume etl-1",
-        "show etl-2",
-    ]);
+    assert_session(
+        "failed_run",
+        &project,
+        &[
+            "run --run-id etl-1",
+            "logs etl-1",
+            "why etl-1",
+            "retry etl-1 --dry-run",
+            "resume etl-1",
+            "show etl-2",
+        ],
+    );
 }

@@ -44,8 +44,6 @@ impl Grpc {
     pub fn connect(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).expect("a URL");
         let endpoint =
-            endpoint.user_agent(dagmar_client::connection::USER_AGENT).expect("a header");
-        let endpoint =
             endpoint.initial_stream_window_size(64 << 10).initial_connection_window_size(1 << 30);
         self.wait(endpoint.connect()).expect("the coordinator listens")
     }

@@ -10,7 +10,7 @@ steps:
   load:
     mutex: db
     command: |
-      cd "${project:-.}"
+      cd "${room:-.}"
       echo "$DAGMAR_RUN begins" >> told
       until [ -e "go-$DAGMAR_RUN" ]; do sleep 0.01; done
       echo "$DAGMAR_RUN ends" >> told

@@ -258,7 +258,8 @@ fn seeds_that_once_found_a_bug() {
 #[test]
 fn one_life() {
     let asked = number_from("DAGMAR_SEED");
-    let seed = asked.unwrap_or(1);
+    // Seed 1 has a long fault phase, which is too slow for the fast tier.
+    let seed = asked.unwrap_or(u64::from(seeds() > DEFAULT_SEEDS));
     agree(&life(seed, asked.is_some()), &life(seed, false));
 }
 

@@ -46,9 +46,7 @@ pub type Connection = InterceptedService<Channel, Authorization>;
 /// forwarded.
 pub const FORWARDED: &str = "dagmar-forwarded";
 
-/// Distinguishes this build from pre-release builds, which sent only the name of their gRPC
-/// library.
-pub const USER_AGENT: &str = concat!("dagmar/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT: &str = concat!("dagmar/", env!("CARGO_PKG_VERSION"));
 
 /// Longer than the TLS connector's timeouts, whose errors are more specific.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(4_800);

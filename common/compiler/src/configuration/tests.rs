@@ -51,7 +51,7 @@ defaults:
         ("catalog", ".dagmar/catalog, and a copy in .catalog/RUN/PATH"),
         ("secrets", "in the file my.env"),
         ("metrics", "in the run log"),
-        ("notices", "exec:mail is told when a run has failed"),
+        ("notices", "exec:mail {\"when\": \"failure\"} is told when a run has failed"),
     ];
     assert_eq!(explained, Ok(expected.map(|(name, text)| (name, text.to_owned())).to_vec()));
     assert_eq!(read(&["", "# nothing"]), Ok(Configuration::default()));

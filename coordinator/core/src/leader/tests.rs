@@ -342,7 +342,7 @@ fn outcomes_of_one_turn_become_one_command_and_never_too_large_a_one() {
     harness.check("proposes Outcomes 2, proposes Outcomes 1");
     let larger = Outcome { last_lines: "x".repeat(70 << 10).into(), ..outcome(7) };
     harness.send_message(1, FromWorker::Outcomes(vec![larger]));
-    harness.check("closes 1 TooMuch");
+    harness.check("closes 1 LimitExceeded");
 }
 
 #[test]
@@ -382,7 +382,7 @@ fn a_checksum_mismatch_closes_the_stream() {
     harness.check("1: start [1, 2]");
     harness.send_message(1, outcomes(&[1]));
     harness.beats(1, &[1]);
-    harness.check("proposes Outcomes 1, closes 1 Disagrees");
+    harness.check("proposes Outcomes 1, closes 1 ChecksumMismatch");
 }
 
 #[test]

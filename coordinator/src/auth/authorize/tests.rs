@@ -56,8 +56,12 @@ const RIGHTS: &str = "
 /dagmar.v1.RunService/GetRunLog          .vsoa..
 /dagmar.v1.RunService/ListRuns           .vsoa..
 /dagmar.v1.RunService/PauseRun           ..soa..
+/dagmar.v1.RunService/PlanRun            .vsoa..
 /dagmar.v1.RunService/ReadLogs           .vsoa..
 /dagmar.v1.RunService/RemoveRuns         ...oa..
+/dagmar.v1.RunService/ReproduceRun       ..soa..
+/dagmar.v1.RunService/ResolveRun         .vsoa..
+/dagmar.v1.RunService/ResumeRun          ..soa..
 /dagmar.v1.RunService/RetryRun           ..soa..
 /dagmar.v1.RunService/Submit             ..soa..
 /dagmar.v1.RunService/WatchRun           .vsoa..
