@@ -123,6 +123,7 @@ impl TestProject {
             .args(arguments)
             .current_dir(&self.dir)
             .env_remove("DAGMAR_LOG")
+            .env_remove("COLUMNS")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
