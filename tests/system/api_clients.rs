@@ -26,15 +26,8 @@ fn the_example_in_python_submits_a_pipeline_and_fetches_its_result() {
     require_python("grpc, grpc_tools", "grpcio-tools");
     let protos = file("proto").display().to_string();
     let ours = ["-m", "grpc_tools.protoc", "-I", &protos, "--python_out=.", "--grpc_python_out=."];
-    let made = python(
-        project,
-        &[
-            &ours[..],
-            &["dagmar/v1/run.proto", "dagmar/v1/control.proto", "dagmar/v1/context.proto"],
-        ]
-        .concat(),
-    )
-    .output();
+    let files = std::fs::read_dir(file("proto/dagmar/v1")).expect("the API has files");
+    let made = python(project, &ours).args(files.map(|it| it.expect("a file").path())).output();
     said(&made.expect("python runs"));
     let client = file("examples/clients/python/submit.py").display().to_string();
     let ways = [

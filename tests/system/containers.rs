@@ -152,9 +152,9 @@ fn check_a_name_that_moves(engine: &Engine) {
     dagmar("run --run-id old");
     dagmar("run --run-id same");
     assert_eq!(dagmar("why --cache same/a").out, "same/a  took the result of old/a\n");
-    assert_eq!(dagmar("plan --use-cached old").out, "a  keeps its result\n");
+    assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  keeps its result\n");
     sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
-    assert_eq!(dagmar("plan --use-cached old").out, "a  runs: image app\n");
+    assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  runs: image app\n");
     dagmar("run --run-id new");
     assert_eq!(project.record("new").expect("the run has a log")["parameters"]["v"], 2);
     let again = dagmar("reproduce old");

@@ -2,7 +2,7 @@
 
 Make the modules from the proto files first (pip install grpcio grpcio-tools):
     python -m grpc_tools.protoc -I proto --python_out=. --grpc_python_out=. \\
-        dagmar/v1/run.proto dagmar/v1/control.proto dagmar/v1/context.proto
+        proto/dagmar/v1/*.proto
 Then: python submit.py pipeline.yaml, with DAGMAR_ADDR set, and with DAGMAR_TOKEN_FILE for a
 coordinator on this machine, or DAGMAR_CERTIFICATE (~/.config/dagmar/contexts/NAME.pem) for others.
 """
