@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, RunId};
+use dagmar_common::ids::{Fence, RunId, WorkerId};
 use dagmar_common::lease::LogPlace;
 use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_storage::SharedStore;
@@ -236,6 +236,10 @@ impl Logs for Reader {
 
     fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
         self.shared.logs.live(fence, from)
+    }
+
+    fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
+        self.shared.logs.host_faults()
     }
 }
 
