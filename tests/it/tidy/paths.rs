@@ -4,12 +4,8 @@ use super::assert_none;
 use crate::support::repository;
 
 /// Split, so that this file passes its own check.
-const LOCAL_PATHS: [&str; 4] = [
-    concat!("/wo", "rk/"),
-    concat!("/ro", "ot/"),
-    concat!("/var/tmp", "/wt"),
-    concat!("/ho", "me/"),
-];
+const LOCAL_PATHS: [&str; 4] =
+    [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/var", "/tmp/"), concat!("/ho", "me/")];
 
 /// Ignores matches inside a longer path.
 fn local_path(line: &str) -> Option<&'static str> {

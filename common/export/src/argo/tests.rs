@@ -145,7 +145,7 @@ fn resources_are_merged_key_by_key_and_no_limit_is_below_its_request() {
 
 #[test]
 fn sunday_is_zero_for_argo() {
-    for (ours, theirs) in [("7", "0"), ("5-7", "0,5,6"), ("2,3-7/2", "2,0,3,5"), ("1-5", "1-5")] {
+    for (ours, theirs) in [("7", "0"), ("5-7", "0,5,6"), ("2,3-7/2", "0,2,3,5"), ("1-5", "1-5")] {
         let steps = format!("schedule: 7 6 * * {ours}\nsteps: {{a: {{command: x}}}}");
         assert_eq!(exported(&steps, "")["spec"]["schedules"][0], format!("7 6 * * {theirs}"));
     }
