@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
+use dagmar_common::record::Submission;
 
 use dagmar_api::{Completion, Foreground, RunAccess, Started, new_request_id};
 use dagmar_common::error::{Code, Error};
@@ -96,6 +97,11 @@ pub fn start(
     let opened = EmbeddedCluster::of(&live, opening, None).and_then(|engine| {
         // Subscribe first, so that no change is missed.
         let changes = engine.runs().follow(detail)?;
+        if let FirstCommand::Launch(launch) = &command
+            && let Err(error) = record_inputs(&live, &launch.submission)
+        {
+            tracing::warn!(%error, "cannot record the inputs of the run");
+        }
         let is_accepted = command.apply(&engine.runs(), &run)?;
         Ok(is_accepted.then_some((engine, changes)))
     });
@@ -157,8 +163,11 @@ fn record_start(
 ) -> Result<(), Error> {
     let run = live.run();
     live.record_pipeline(&runs.summary(run)?.pipeline)?;
+    if opening == Opening::New {
+        return Ok(());
+    }
     let run_log = runs.run_log(run)?;
-    let context = &run_log.record.context;
+    let (record, context) = (&run_log.record, &run_log.record.context);
     if opening == Opening::Resume
         && let Some(changed) = pipeline_files::changed(directory.project.root(), context)
     {
@@ -167,7 +176,18 @@ fn record_start(
     if context.code_snapshot.is_some() {
         return Ok(());
     }
-    sources::begin(live, &run_log.decode_graph()?, &run_log.record)
+    let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
+    sources::begin(live, &run_log.decode_graph()?, context, values)
+}
+
+/// Fingerprints the files that steps read. This must happen before any step starts, or a file that
+/// a step is just writing would look like an input that changed during the run.
+fn record_inputs(live: &Live, submission: &Submission) -> Result<(), Error> {
+    if submission.context.code_snapshot.is_some() {
+        return Ok(());
+    }
+    let graph = submission.decode_graph()?;
+    sources::begin(live, &graph, &submission.context, submission.parameters.iter())
 }
 
 /// Removes a live directory whose process died before the submission was acknowledged, and returns

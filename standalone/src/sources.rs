@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
+use std::sync::Arc;
 
+use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::RunRecord;
+use dagmar_common::value::Value;
 use dagmar_storage::files;
 use dagmar_storage::{InputContext, InputFingerprints};
 use dagmar_worker::task::host_inputs;
@@ -25,9 +28,14 @@ const SALT_BYTES: usize = 32;
 
 /// Records the fingerprints while the first steps start. An earlier process or generation of the
 /// run may already have recorded some.
-pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Error> {
+pub fn begin<'v>(
+    live: &Live,
+    graph: &Graph,
+    context: &RunContext,
+    values: impl Iterator<Item = &'v (Arc<str>, Value)>,
+) -> Result<(), Error> {
     let earlier = noted(live.dir())?;
-    let given = of_record([live.project(), live.dir()], graph, record)?;
+    let given = input_context([live.project(), live.dir()], graph, context, values)?;
     let mut sources = InputFingerprints::read(live.project(), graph.tasks.iter(), &given, &earlier);
     sources.after(earlier);
     files::replace(&live.dir().join(NOTE), &sources.encode())
@@ -41,7 +49,8 @@ pub fn end(
     graph: &Graph,
     record: &RunRecord,
 ) -> Result<InputFingerprints, Error> {
-    let given = of_record([root, live], graph, record)?;
+    let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
+    let given = input_context([root, live], graph, &record.context, values)?;
     if record.context.code_snapshot.is_some() {
         return Ok(InputFingerprints::default().with_facts(&given));
     }
@@ -50,15 +59,15 @@ pub fn end(
     Ok(began.until(ended, graph.tasks.iter()))
 }
 
-fn of_record(
+fn input_context<'v>(
     [root, live]: [&Path; 2],
     graph: &Graph,
-    record: &RunRecord,
+    context: &RunContext,
+    values: impl Iterator<Item = &'v (Arc<str>, Value)>,
 ) -> Result<InputContext, Error> {
-    let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
     // The live directory is two levels below the state directory.
     let state = live.ancestors().nth(2).unwrap_or(live);
-    let given = InputContext::new(&record.context.pipeline_file, values).through(graph);
+    let given = InputContext::new(&context.pipeline_file, values).through(graph);
     Ok(given.beside(environment([root, state], graph)?))
 }
 
