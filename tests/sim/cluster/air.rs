@@ -85,8 +85,8 @@ impl SimEnvironment {
         self.history.note(self.now, line);
     }
 
-    pub fn send(&mut self, from: Place, to: Place, parcel: NetworkMessage) {
-        self.network.send((from, to), parcel, self.now, &mut self.random);
+    pub fn send(&mut self, from: Place, to: Place, payload: NetworkMessage) {
+        self.network.send((from, to), payload, self.now, &mut self.random);
     }
 
     pub fn say_to_leader(&mut self, stream: StreamNo, message: Sequenced<FromWorker>) {

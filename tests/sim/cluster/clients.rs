@@ -173,8 +173,8 @@ impl Client {
             self.tickets += 1;
             first = first.or(Some(self.tickets));
             let ticket = Ticket { client, serial, number: self.tickets, part, request };
-            let parcel = NetworkMessage::Asked { ticket, what };
-            air.send(Place::Client(client), Place::Node(self.target), parcel);
+            let payload = NetworkMessage::Asked { ticket, what };
+            air.send(Place::Client(client), Place::Node(self.target), payload);
         };
         match &asking.want {
             Want::Look(look) => send(Part::Whole, None, Asked::Look(look.clone())),

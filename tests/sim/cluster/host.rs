@@ -130,8 +130,8 @@ impl Host {
     }
 
     /// Handles a message from outside.
-    pub fn hears(&mut self, parcel: NetworkMessage, here: &mut Machine, air: &mut SimEnvironment) {
-        match parcel {
+    pub fn hears(&mut self, payload: NetworkMessage, here: &mut Machine, air: &mut SimEnvironment) {
+        match payload {
             NetworkMessage::Peer { from, bytes, .. } => self.member.from_peer(from.replica, &bytes),
             NetworkMessage::Snapshot { from, bytes, meta, chunks, .. } => {
                 match here.disk.receive(meta, chunks, air.now, &mut air.random) {
@@ -148,13 +148,13 @@ impl Host {
             NetworkMessage::Asked { ticket, what } => self.asked(ticket, what, air),
             NetworkMessage::Reported { .. }
             | NetworkMessage::Unreachable { .. }
-            | NetworkMessage::SimCounters { .. } => {}
+            | NetworkMessage::Answered { .. } => {}
         }
     }
 
     fn report(&self, to: Life, durable: bool, air: &mut SimEnvironment) {
-        let parcel = NetworkMessage::Reported { to, about: self.life.replica, durable };
-        air.send(Place::Node(self.life.node), Place::Node(to.node), parcel);
+        let payload = NetworkMessage::Reported { to, about: self.life.replica, durable };
+        air.send(Place::Node(self.life.node), Place::Node(to.node), payload);
     }
 
     /// Handles a request. A follower redirects to the leader if it knows one, or sometimes lets the
@@ -173,8 +173,8 @@ impl Host {
     }
 
     fn tell(&self, ticket: Ticket, answer: Answer, air: &mut SimEnvironment) {
-        let parcel = NetworkMessage::SimCounters { ticket, answer };
-        air.send(Place::Node(self.life.node), Place::Client(ticket.client), parcel);
+        let payload = NetworkMessage::Answered { ticket, answer };
+        air.send(Place::Node(self.life.node), Place::Client(ticket.client), payload);
     }
 
     /// Handles the progress of the disk.
@@ -390,7 +390,7 @@ impl Host {
         let Outgoing { to, bytes, snapshot } = message;
         let from = self.life;
         let place = air.members.iter().position(|one| *one == to);
-        let parcel = match snapshot {
+        let payload = match snapshot {
             None => NetworkMessage::Peer { from, to, bytes },
             Some(meta) => match here.disk.snapshot(&meta) {
                 Some(chunks) => NetworkMessage::Snapshot { from, to, bytes, meta, chunks },
@@ -399,7 +399,7 @@ impl Host {
             },
         };
         if let Some(place) = place {
-            air.send(Place::Node(from.node), Place::Node(place), parcel);
+            air.send(Place::Node(from.node), Place::Node(place), payload);
         }
     }
 

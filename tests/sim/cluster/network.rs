@@ -60,7 +60,7 @@ pub enum NetworkMessage {
         ticket: Ticket,
         what: Asked,
     },
-    SimCounters {
+    Answered {
         ticket: Ticket,
         answer: Answer,
     },
@@ -84,7 +84,7 @@ pub enum Answer {
 pub struct InFlightMessage {
     pub from: Place,
     pub to: Place,
-    pub parcel: NetworkMessage,
+    pub payload: NetworkMessage,
 }
 
 pub struct Network {
@@ -144,17 +144,17 @@ impl Network {
     pub fn send(
         &mut self,
         (from, to): (Place, Place),
-        parcel: NetworkMessage,
+        payload: NetworkMessage,
         now: BootTime,
         random: &mut Random,
     ) {
-        if matches!(parcel, NetworkMessage::Peer { .. }) && random.chance(self.doubles, 1_000) {
-            let twin = parcel.clone();
+        if matches!(payload, NetworkMessage::Peer { .. }) && random.chance(self.doubles, 1_000) {
+            let twin = payload.clone();
             let at = now + self.delay(random);
-            self.fly(at, InFlightMessage { from, to, parcel: twin });
+            self.fly(at, InFlightMessage { from, to, payload: twin });
         }
         let at = now + self.delay(random);
-        self.fly(at, InFlightMessage { from, to, parcel });
+        self.fly(at, InFlightMessage { from, to, payload });
     }
 
     fn fly(&mut self, at: BootTime, flight: InFlightMessage) {

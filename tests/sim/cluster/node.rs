@@ -83,18 +83,18 @@ impl Node {
     }
 
     /// Receives a message; without a process it is refused.
-    pub fn hears(&mut self, parcel: NetworkMessage, air: &mut SimEnvironment) {
-        if self.host.is_some() && self.is_for(&parcel) {
-            self.inbox.push(parcel);
+    pub fn hears(&mut self, payload: NetworkMessage, air: &mut SimEnvironment) {
+        if self.host.is_some() && self.is_for(&payload) {
+            self.inbox.push(payload);
             self.wakes = self.wakes.min(air.now);
         } else {
-            self.refuses(parcel, air);
+            self.refuses(payload, air);
         }
     }
 
     /// False for a message to an earlier replica on this machine.
-    fn is_for(&self, parcel: &NetworkMessage) -> bool {
-        match parcel {
+    fn is_for(&self, payload: &NetworkMessage) -> bool {
+        match payload {
             NetworkMessage::Peer { to, .. } | NetworkMessage::Snapshot { to, .. } => {
                 *to == self.replica
             }
@@ -103,8 +103,8 @@ impl Node {
     }
 
     /// Notifies the sender, as a broken connection would.
-    pub fn refuses(&self, parcel: NetworkMessage, air: &mut SimEnvironment) {
-        let (to, parcel) = match parcel {
+    pub fn refuses(&self, payload: NetworkMessage, air: &mut SimEnvironment) {
+        let (to, payload) = match payload {
             NetworkMessage::Snapshot { from, .. } => {
                 (from, NetworkMessage::Reported { to: from, about: self.replica, durable: false })
             }
@@ -113,7 +113,7 @@ impl Node {
             }
             _ => return,
         };
-        air.send(Place::Node(self.machine.place), Place::Node(to.node), parcel);
+        air.send(Place::Node(self.machine.place), Place::Node(to.node), payload);
     }
 
     pub fn stream_brings(&mut self, stream: StreamNo, what: FromStream, now: BootTime) {
@@ -173,8 +173,8 @@ impl Node {
         };
         machine.fuse.passes(Point::Anywhere)?;
         host.disk(machine, air)?;
-        for parcel in self.inbox.drain(..) {
-            host.hears(parcel, machine, air);
+        for payload in self.inbox.drain(..) {
+            host.hears(payload, machine, air);
         }
         host.turn(machine, air)
     }
@@ -212,8 +212,8 @@ impl Node {
         if let Some(inner) = &mut machine.inner {
             inner.dies_within(crash == Crash::Power, &mut air.random);
         }
-        for parcel in std::mem::take(&mut self.inbox) {
-            self.refuses(parcel, air);
+        for payload in std::mem::take(&mut self.inbox) {
+            self.refuses(payload, air);
         }
         let millis = match air.random.chance(1, 8) {
             true => air.random.pick(&[30_000, 100_000]),

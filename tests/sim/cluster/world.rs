@@ -224,21 +224,21 @@ impl World {
     fn deliver(&mut self) {
         let now = self.air.now;
         while let Some((flight, arrives)) = self.air.network.next(now, &mut self.air.random) {
-            let InFlightMessage { from, to, parcel } = flight;
-            match (to, parcel) {
+            let InFlightMessage { from, to, payload } = flight;
+            match (to, payload) {
                 (Place::Node(at), NetworkMessage::Reported { to, about, .. }) if !arrives => {
                     // The sender sees the connection break.
-                    let parcel = NetworkMessage::Reported { to, about, durable: false };
-                    self.nodes[at].hears(parcel, &mut self.air);
+                    let payload = NetworkMessage::Reported { to, about, durable: false };
+                    self.nodes[at].hears(payload, &mut self.air);
                 }
-                (Place::Node(at), parcel @ NetworkMessage::Unreachable { .. }) => {
-                    self.nodes[at].hears(parcel, &mut self.air);
+                (Place::Node(at), payload @ NetworkMessage::Unreachable { .. }) => {
+                    self.nodes[at].hears(payload, &mut self.air);
                 }
-                (Place::Node(at), parcel) if !arrives => {
-                    self.nodes[at].refuses(parcel, &mut self.air);
+                (Place::Node(at), payload) if !arrives => {
+                    self.nodes[at].refuses(payload, &mut self.air);
                 }
-                (Place::Node(at), parcel) => self.nodes[at].hears(parcel, &mut self.air),
-                (Place::Client(at), NetworkMessage::SimCounters { ticket, answer })
+                (Place::Node(at), payload) => self.nodes[at].hears(payload, &mut self.air),
+                (Place::Client(at), NetworkMessage::Answered { ticket, answer })
                     if arrives && !self.deaf =>
                 {
                     self.clients[at].hears(ticket, answer, &mut self.air, &mut self.served);
