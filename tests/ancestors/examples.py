@@ -38,7 +38,7 @@ VARIABLES = {
 }
 
 #: Examples that cannot run, and why.
-OTHER = {
+UNSUPPORTED = {
     "executors/step_overrides_container.py": "its image has to be built first",
     "fastapi_llm/main.py": "it is a server, which does not end",
     "parameters_api.py": "its function `examples.parameters.set_and_get` does not exist",
@@ -48,21 +48,21 @@ SECONDS_MAX = 300
 
 
 def main(clone: Path, parts: "list[str]") -> int:
-    wrong = 0
-    with tempfile.TemporaryDirectory() as folder:
-        copy = Path(folder, clone.name)
+    failures = 0
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, clone.name)
         shutil.copytree(clone / "examples", copy / "examples")
         for program in programs(copy) or sys.exit(f"{clone} has no examples in Python"):
             name = str(program.relative_to(copy / "examples"))
             if parts and not any(part in name for part in parts):
                 continue
-            if name in OTHER:
-                print(f"{name:50} not tried: {OTHER[name]}")
+            if name in UNSUPPORTED:
+                print(f"{name:50} not tried: {UNSUPPORTED[name]}")
                 continue
             outcome = run(copy, program, FAILING.get(name, ""))
-            wrong += outcome.startswith("WRONG")
+            failures += outcome.startswith("WRONG")
             print(f"{name:50} {outcome}", flush=True)
-    return 1 if wrong else 0
+    return 1 if failures else 0
 
 
 def programs(copy: Path) -> "list[Path]":
@@ -80,19 +80,19 @@ def programs(copy: Path) -> "list[Path]":
 def run(copy: Path, program: Path, failing: str) -> str:
     path = os.pathsep.join([os.environ.get("PYTHONPATH", ""), str(copy)])
     environment = {**os.environ, **VARIABLES, "PYTHONPATH": path}
-    words = [sys.executable, str(program.relative_to(copy))]
+    argv = [sys.executable, str(program.relative_to(copy))]
     try:
-        done = subprocess.run(
-            words, cwd=copy, env=environment, capture_output=True, text=True, timeout=SECONDS_MAX
+        result = subprocess.run(
+            argv, cwd=copy, env=environment, capture_output=True, text=True, timeout=SECONDS_MAX
         )
     except subprocess.TimeoutExpired:
         return "WRONG: it does not end"
-    last = (done.stderr.strip().splitlines() or [""])[-1]
+    last = (result.stderr.strip().splitlines() or [""])[-1]
     if "No module named" in last:
         return f"not tried: {last}"
     if failing:
         return f"fails at `{failing}`, as meant" if f"`{failing}`" in last else f"WRONG: {last}"
-    return "runs" if done.returncode == 0 else f"WRONG: {last}"
+    return "runs" if result.returncode == 0 else f"WRONG: {last}"
 
 
 if __name__ == "__main__":

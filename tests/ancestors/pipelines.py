@@ -41,33 +41,33 @@ def main(clone: Path, parts: "list[str]") -> int:
             continue
         if parts and not any(part in name for part in parts):
             continue
-        here, there = run(clone, name), run(clone, name, "--on", address)
-        if here != there and name in IN_PLACE:
-            print(f"{name:60} {here[0]:10} needs one directory; there: {there[0]}", flush=True)
+        local, remote = run(clone, name), run(clone, name, "--on", address)
+        if local != remote and name in IN_PLACE:
+            print(f"{name:60} {local[0]:10} needs one directory; there: {remote[0]}", flush=True)
             continue
-        is_equal = here == there
+        is_equal = local == remote
         different += not is_equal
-        print(f"{name:60} {here[0]:10} {'equal' if is_equal else 'DIFFERENT'}", flush=True)
+        print(f"{name:60} {local[0]:10} {'equal' if is_equal else 'DIFFERENT'}", flush=True)
         if not is_equal:
-            print(f"  here:  {here}\n  there: {there}")
+            print(f"  here:  {local}\n  there: {remote}")
     return 1 if different else 0
 
 
-def run(clone: Path, name: str, *where: str):
+def run(clone: Path, name: str, *options: str):
     """Returns the end of a run: its status, its parameters, and its steps with their states."""
-    with tempfile.TemporaryDirectory() as folder:
-        copy = Path(folder, clone.name)
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, clone.name)
         shutil.copytree(clone, copy, ignore=shutil.ignore_patterns(".git"))
         # The description of a pipeline says which parameters it wants.
         named = re.findall(r"-p (\S+\.yaml)", (copy / name).read_text()) + PARAMETERS.get(name, [])
         files = [file for one in named for file in (one, f"examples/{one}")]
         files = [file for file in files if (copy / file).exists()]
         parameters = [word for file in files[:1] for word in ("-p", file)]
-        words = [DAGMAR, "run", "-q", "-o", "json", *where, *parameters, name]
+        argv = [DAGMAR, "run", "-q", "-o", "json", *options, *parameters, name]
         python = Path(sys.executable).parent
         path = f"{python}{os.pathsep}{os.environ['PATH']}"
-        ran = subprocess.run(
-            words,
+        result = subprocess.run(
+            argv,
             cwd=copy,
             env={**os.environ, **VARIABLES, "PATH": path},
             capture_output=True,
@@ -75,9 +75,9 @@ def run(clone: Path, name: str, *where: str):
             timeout=SECONDS_MAX,
         )
         try:
-            log = json.loads(ran.stdout)
+            log = json.loads(result.stdout)
         except ValueError:
-            return "no run", ran.stdout + ran.stderr
+            return "no run", result.stdout + result.stderr
     return log.get("status", "refused"), log.get("parameters"), dict(states(log)), log.get("error")
 
 

@@ -1,5 +1,7 @@
 #!/usr/bin/env python3
-"""The figures of the language: python3 tests/bench/language.py DAGMAR [FIGURE…]
+"""Benchmarks of the pipeline language and of Python steps.
+
+    python3 tests/bench/language.py DAGMAR [BENCHMARK…]
 
 Python with pandas runs the functions; name it with DAGMAR_PYTHON.
 """
@@ -88,20 +90,20 @@ PROGRAMS = {
 }
 
 
-def measured(words, **options):
-    """Runs a command; returns its seconds, processor seconds of all processes, and its output."""
-    before, begun = resource.getrusage(resource.RUSAGE_CHILDREN), time.time()
-    ran = subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True, **options)
-    took, after = time.time() - begun, resource.getrusage(resource.RUSAGE_CHILDREN)
-    spent = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-    return took, spent, ran.stdout
+def measure(argv, **options):
+    """Runs a command; returns its seconds, CPU seconds of all processes, and its output."""
+    before, started_at = resource.getrusage(resource.RUSAGE_CHILDREN), time.time()
+    result = subprocess.run(argv, check=True, stdout=subprocess.PIPE, text=True, **options)
+    elapsed, after = time.time() - started_at, resource.getrusage(resource.RUSAGE_CHILDREN)
+    cpu_seconds = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    return elapsed, cpu_seconds, result.stdout
 
 
-def run(text, *words):
+def run(text, *argv):
     with open("pipeline.yaml", "w") as file:
         file.write(text)
-    took, spent, _ = measured([DAGMAR, "run", "-q", *words])
-    return took, spent
+    elapsed, cpu_seconds, _ = measure([DAGMAR, "run", "-q", *argv])
+    return elapsed, cpu_seconds
 
 
 def python_map(count, more=""):
@@ -118,68 +120,68 @@ def warm():
     those that import the module and call the function."""
     few, many = run(python_map(200)), run(python_map(2200))
     step = (many[1] - few[1]) / 2
-    took, _ = run(python_map(10_000))
-    print(f"warm step {step:.2f} ms of processor, map of 10,000: {10_000 / took:.0f}/s")
+    elapsed, _ = run(python_map(10_000))
+    print(f"warm step {step:.2f} ms of CPU, map of 10,000: {10_000 / elapsed:.0f}/s")
     for kind in ("bare", "calling"):
-        _, forked, _ = measured([PYTHON, "-c", FORKS, "2000", "1", kind])
-        _, none, _ = measured([PYTHON, "-c", FORKS, "0", "1", kind])
+        _, forked, _ = measure([PYTHON, "-c", FORKS, "2000", "1", kind])
+        _, none, _ = measure([PYTHON, "-c", FORKS, "0", "1", kind])
         fork = (forked - none) / 2
-        loop = float(measured([PYTHON, "-c", FORKS, "10000", str(os.cpu_count()), kind])[2])
+        loop = float(measure([PYTHON, "-c", FORKS, "10000", str(os.cpu_count()), kind])[2])
         print(
             f"{kind} fork {fork:.2f} ms, beyond it {step - fork:.2f};"
-            f" loop {10_000 / loop:.0f}/s, the map {loop / took:.2f} x"
+            f" loop {10_000 / loop:.0f}/s, the map {loop / elapsed:.2f} x"
         )
 
 
 def program():
     """A thousand functions from a Python program, beside a thousand bare forks of their parent."""
     package = os.path.join(os.path.dirname(__file__), "../../sdk/python/src")
-    known = {**os.environ, "DAGMAR_BIN": DAGMAR, "PYTHONPATH": os.path.realpath(package)}
+    environment = {**os.environ, "DAGMAR_BIN": DAGMAR, "PYTHONPATH": os.path.realpath(package)}
     for name in PROGRAMS:
-        rounds(name, "here", known)
-    known["PATH"] = os.pathsep.join([os.path.dirname(PYTHON), known["PATH"]])
-    dev = lambda word: measured([DAGMAR, "dev", word], env=known, stderr=subprocess.DEVNULL)[2]
+        rounds(name, "here", environment)
+    environment["PATH"] = os.pathsep.join([os.path.dirname(PYTHON), environment["PATH"]])
+    dev = lambda word: measure([DAGMAR, "dev", word], env=environment, stderr=subprocess.DEVNULL)[2]
     dev("--detach")
     try:
         cluster = dict(word.split("=") for word in dev("env").split() if "=" in word)
         for name in list(PROGRAMS)[:2]:
-            rounds(name, "on `dagmar dev`", {**known, **cluster})
+            rounds(name, "on `dagmar dev`", {**environment, **cluster})
         for number in range(200):
             with open(f"module{number}.py", "w") as file:
                 file.write("pass\n" * 800)
-        rounds("1,000 steps", "on `dagmar dev` with 200 files", {**known, **cluster})
+        rounds("1,000 steps", "on `dagmar dev` with 200 files", {**environment, **cluster})
     finally:
         dev("stop")
         for file in glob.glob("module*.py"):
             os.remove(file)
 
 
-def rounds(name, place, variables):
+def rounds(name, location, variables):
     """Runs one of the programs five times, and prints the median and the range."""
     at_import, pipeline = PROGRAMS[name]
     with open("program.py", "w") as file:
         file.write(PROGRAM.replace("AT_IMPORT", at_import).replace("PIPELINE", pipeline))
     times = []
     for _ in range(5):
-        _, _, said = measured([PYTHON, "program.py"], env=variables, stderr=subprocess.DEVNULL)
-        took, bare = map(float, said.split())
-        times.append((took - bare, took, bare))
-    best, _, (beyond, took, bare), _, worst = sorted(times)
+        _, _, output = measure([PYTHON, "program.py"], env=variables, stderr=subprocess.DEVNULL)
+        elapsed, bare = map(float, output.split())
+        times.append((elapsed - bare, elapsed, bare))
+    best, _, (overhead, elapsed, bare), _, worst = sorted(times)
     print(
-        f"{name}, {place}: {took:.2f} s; forks of the parent {bare:.2f},"
-        f" beyond {beyond:.2f} ({best[0]:.2f} to {worst[0]:.2f})"
+        f"{name}, {location}: {elapsed:.2f} s; forks of the parent {bare:.2f},"
+        f" beyond {overhead:.2f} ({best[0]:.2f} to {worst[0]:.2f})"
     )
 
 
 def cold():
     """A cold step beyond `python3 -c pass`."""
     few, many = (run(python_map(count, "warm: false\n"), "-j", "1")[0] for count in (5, 45))
-    begun = time.time()
+    started_at = time.time()
     for _ in range(40):
         subprocess.run([PYTHON, "-c", "import pandas"], check=True)
     print(
         f"cold step {(many - few) * 25:.0f} ms,"
-        f" import of pandas alone {(time.time() - begun) * 25:.0f} ms"
+        f" import of pandas alone {(time.time() - started_at) * 25:.0f} ms"
     )
 
 
@@ -194,9 +196,9 @@ def lint():
     with open("pipeline.yaml", "w") as file:
         file.write("steps:\n" + "\n".join(steps) + "\n")
     size = os.path.getsize("pipeline.yaml") / 1e6
-    took, _, _ = measured([DAGMAR, "lint", "pipeline.yaml"])
+    elapsed, _, _ = measure([DAGMAR, "lint", "pipeline.yaml"])
     peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1e6
-    print(f"lint of {size:.1f} MB: {took:.2f} s; the largest process so far had {peak:.2f} GB")
+    print(f"lint of {size:.1f} MB: {elapsed:.2f} s; the largest process so far had {peak:.2f} GB")
 
 
 def chain():
@@ -211,7 +213,7 @@ def chain():
             ]
             times.append(run("steps:\n" + "\n".join(steps) + "\n")[1])
         print(
-            f"chain of {count}: true {times[0]:.1f} s of processor,"
+            f"chain of {count}: true {times[0]:.1f} s of CPU,"
             f" with values {times[1]:.1f}, sh {times[2]:.1f}"
         )
 
@@ -240,14 +242,14 @@ def when():
 
 def main():
     os.environ["PYTHONDONTWRITEBYTECODE"] = ""
-    figures = [warm, program, cold, lint, chain, stubs, when]
-    chosen = [one for one in figures if not sys.argv[2:] or one.__name__ in sys.argv[2:]]
-    with tempfile.TemporaryDirectory() as room:
-        os.chdir(room)
+    benchmarks = [warm, program, cold, lint, chain, stubs, when]
+    chosen = [one for one in benchmarks if not sys.argv[2:] or one.__name__ in sys.argv[2:]]
+    with tempfile.TemporaryDirectory() as workdir:
+        os.chdir(workdir)
         with open("own.py", "w") as file:
             file.write("import pandas\n\n\ndef nothing():\n    pass\n")
-        for figure in chosen:
-            figure()
+        for benchmark in chosen:
+            benchmark()
             sys.stdout.flush()
         os.chdir("/")
 

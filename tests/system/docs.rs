@@ -12,12 +12,12 @@ const CANNOT: i32 = 77;
 
 #[test]
 fn documented_multi_machine_transcripts_match_the_output() {
-    run_all_scenes(&files("tests/docs/plays"), |file| play(file));
+    run_all_scenes(&files("tests/docs/scenarios"), |file| play(file));
 }
 
 fn play(file: &str) {
     let project = TestProject::new();
-    let mut stage = Command::new(repository::path("tests/docs/stage"));
+    let mut stage = Command::new(repository::path("tests/docs/run-scenario"));
     stage.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(project.path(""));
     let ended = stage.output().expect("the stage starts");
     let log = String::from_utf8_lossy(&ended.stdout);
@@ -27,6 +27,6 @@ fn play(file: &str) {
     assert!(!turns.is_empty(), "{file} compares nothing");
     for turn in turns {
         let part = |name: &str| project.read(&format!("{turn}/{name}"));
-        compare(part("command").trim(), &part("said"), &part("expected"));
+        compare(part("command").trim(), &part("output"), &part("expected"));
     }
 }

@@ -13,7 +13,7 @@ const FAILURE_LINES_MAX: usize = 15;
 fn every_example_runs_to_its_end() {
     let examples = [
         ("branches.yaml", "choose.small.tell", "small, 1 and 2\n"),
-        ("closing.yaml", "clean", "cleaned up after 3 rows\n"),
+        ("finalizers.yaml", "clean", "cleaned up after 3 rows\n"),
         ("diamond.yaml", "add", "34 + 50 = 84\n"),
         ("hello.yaml", "report", "letters in the names: [3, 5, 6]\n"),
         ("magnus.yaml", "load data", "loaded 42 rows\n"),
@@ -21,7 +21,7 @@ fn every_example_runs_to_its_end() {
         ("on-failure.yaml", "publish", "published what came from yesterday\n"),
         ("retry.yaml", "unsteady", "not yet\nnow it works\n"),
         ("switches.yaml", "tell", "no full training\n"),
-        ("written.yaml", "letters.dag.team 3", "letter 3\n"),
+        ("generated-steps.yaml", "letters.dag.team 3", "letter 3\n"),
     ];
     let entries = std::fs::read_dir(example("")).expect("there are examples").flatten();
     let there = entries.filter(|entry| entry.path().is_file()).count();

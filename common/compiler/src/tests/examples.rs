@@ -31,15 +31,15 @@ fn every_example_compiles_without_a_diagnostic() {
     names.sort();
     let expected = [
         "branches.yaml",
-        "closing.yaml",
         "diamond.yaml",
+        "finalizers.yaml",
+        "generated-steps.yaml",
         "hello.yaml",
         "magnus.yaml",
         "map.yaml",
         "on-failure.yaml",
         "retry.yaml",
         "switches.yaml",
-        "written.yaml",
     ];
     assert_eq!(names, expected);
 }

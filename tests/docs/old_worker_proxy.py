@@ -1,4 +1,4 @@
-"""A tunnel to the coordinator on c1, in which workers get version 0.0.9 and protocol 0."""
+"""A proxy to the coordinator on c1 that makes workers report version 0.0.9 and protocol 0."""
 
 import asyncio
 import ctypes
@@ -22,8 +22,8 @@ async def connect(from_worker, to_worker):
 
 
 async def copy(reader, writer):
-    while piece := await reader.read(1 << 16):
-        writer.write(VERSIONS.sub(b"\x4a\x050.0.9\x68\x00", piece))
+    while chunk := await reader.read(1 << 16):
+        writer.write(VERSIONS.sub(b"\x4a\x050.0.9\x68\x00", chunk))
     writer.close()
 
 

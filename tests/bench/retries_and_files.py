@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""The figures of runs that go on, and of files: python3 tests/bench/again.py DAGMAR [FIGURE…]
+"""Benchmarks of retries, the cache, containers and large files.
 
-`container` starts an engine of its own, which needs root. `keep` takes twelve minutes.
+    python3 tests/bench/retries_and_files.py DAGMAR [BENCHMARK…]
+
+`container` starts an engine of its own, which needs root. `checkpoints` takes twelve minutes.
 """
 
 import base64
@@ -32,14 +34,14 @@ tar -C root -c . | docker import - shell:1
 """
 
 
-def run(*words, text=None, **options):
-    """Runs Dagmar on a pipeline; returns the seconds that it took, and what it said."""
+def run(*argv, text=None, **options):
+    """Runs Dagmar on a pipeline; returns the seconds that it took, and its result."""
     if text is not None:
         with open("pipeline.yaml", "w") as file:
             file.write(text)
-    began = time.time()
-    ran = subprocess.run([DAGMAR, *words], capture_output=True, text=True, **options)
-    return time.time() - began, ran
+    started_at = time.time()
+    result = subprocess.run([DAGMAR, *argv], capture_output=True, text=True, **options)
+    return time.time() - started_at, result
 
 
 def dev(*arguments):
@@ -62,22 +64,22 @@ def lines(name):
 
 def retry():
     """From `dagmar retry` until the first of three failed items starts, beside a million others."""
-    room = os.getcwd()
+    workdir = os.getcwd()
     text = (
         "steps:\n"
         "  done: {type: map, iterate_on: many, iterate_as: x,"
         " branch: {steps: {s: {command: [/bin/true]}}}}\n"
         "  bad: {type: map, iterate_on: few, iterate_as: x, branch: {steps: {s: {command:"
-        f" 'date +%s.%N >> {room}/began; test -e {room}/ok'}}}}}}}}\n"
+        f" 'date +%s.%N >> {workdir}/started; test -e {workdir}/ok'}}}}}}}}\n"
     )
     with open("pipeline.yaml", "w") as file:
         file.write("parameters: {many: [], few: []}\n" + text)
     graph = subprocess.check_output([DAGMAR, "graph", "pipeline.yaml", "-o", "proto"])
     # The worker itself completes the tasks that ran `/bin/true`: a million processes take long.
-    words, noop = b"\x0a\x0b\x0a\x09/bin/true", b"\x1a\x00"
-    at = graph.index(words)
-    length = bytes([graph[at - 1] - len(words) + len(noop)])
-    graph = graph[: at - 1] + length + noop + graph[at + len(words) :]
+    argv, noop = b"\x0a\x0b\x0a\x09/bin/true", b"\x1a\x00"
+    at = graph.index(argv)
+    length = bytes([graph[at - 1] - len(argv) + len(noop)])
+    graph = graph[: at - 1] + length + noop + graph[at + len(argv) :]
     dev("--detach")
     try:
         with open("cluster/cluster.json") as file:
@@ -100,24 +102,24 @@ def retry():
         request = urllib.request.Request(address, json.dumps(message).encode(), headers)
         try:
             urllib.request.urlopen(request).close()
-        except urllib.error.HTTPError as refused:
-            sys.exit(refused.read().decode())
+        except urllib.error.HTTPError as error:
+            sys.exit(error.read().decode())
         environment = {**os.environ, "DAGMAR_ADDR": cluster["coordinators"][0]["address"]}
         environment["DAGMAR_TOKEN_FILE"] = token
-        took, _ = run("wait", "r", env=environment)
-        print(f"{FINISHED:,} finished and 3 failed items took {took:.1f} s")
+        elapsed, _ = run("wait", "r", env=environment)
+        print(f"{FINISHED:,} finished and 3 failed items took {elapsed:.1f} s")
         # At once, the retry waits until the run is archived.
-        places = ("on a cluster, at once", "on a cluster, 5 s later", "in a directory")
-        for name, more, pause in zip(places, (environment, environment, os.environ), (0, 5, 0)):
+        locations = ("on a cluster, at once", "on a cluster, 5 s later", "in a directory")
+        for name, variables, pause in zip(locations, (environment, environment, os.environ), (0, 5, 0)):
             time.sleep(pause)
-            if more is os.environ:
-                took, ran = run("import", "r", env=environment)
-                print(f"fetched in {took:.1f} s {ran.stderr}")
-            known, began = len(lines("began")), time.time()
-            again = subprocess.Popen([DAGMAR, "retry", "--quiet", "r"], env=more)
-            until(lambda: len(lines("began")) > known)
-            print(f"the first starts after {float(lines('began')[known]) - began:.2f} s, {name}")
-            again.wait()
+            if variables is os.environ:
+                elapsed, result = run("import", "r", env=environment)
+                print(f"fetched in {elapsed:.1f} s {result.stderr}")
+            known, started_at = len(lines("started")), time.time()
+            repeated = subprocess.Popen([DAGMAR, "retry", "--quiet", "r"], env=variables)
+            until(lambda: len(lines("started")) > known)
+            print(f"the first starts after {float(lines('started')[known]) - started_at:.2f} s, {name}")
+            repeated.wait()
     finally:
         dev("stop")
 
@@ -126,22 +128,22 @@ def cached():
     """A second run of 1,000 steps, all of which take their results from the first."""
     steps = "".join(f"  s{number}: {{cache: true, command: 'true'}}\n" for number in range(1_000))
     text = f"steps:\n{steps}"
-    first, ran = run("run", "-q", text=text)
-    assert ran.returncode == 0, ran.stderr
-    again = [run("run", "-q")[0] for _ in range(5)]
-    taken = [run("run", "-q", "--use-cached", "@latest")[0] for _ in range(5)]
-    print(f"1,000 steps {first:.2f} s; all cached {statistics.median(again):.2f} s;"
-          f" with --use-cached {statistics.median(taken):.2f} s")
+    first, result = run("run", "-q", text=text)
+    assert result.returncode == 0, result.stderr
+    repeated = [run("run", "-q")[0] for _ in range(5)]
+    reused = [run("run", "-q", "--use-cached", "@latest")[0] for _ in range(5)]
+    print(f"1,000 steps {first:.2f} s; all cached {statistics.median(repeated):.2f} s;"
+          f" with --use-cached {statistics.median(reused):.2f} s")
 
 
 def container():
     """A step in a container, beyond `docker run` of the same image."""
-    here = os.getcwd()
-    environment = {**os.environ, "DOCKER_HOST": f"unix://{here}/socket"}
-    places = [f"--data-root={here}/data", f"--exec-root={here}/run", f"--pidfile={here}/pid"]
-    places.append(f"--host={environment['DOCKER_HOST']}")
+    workdir = os.getcwd()
+    environment = {**os.environ, "DOCKER_HOST": f"unix://{workdir}/socket"}
+    locations = [f"--data-root={workdir}/data", f"--exec-root={workdir}/run", f"--pidfile={workdir}/pid"]
+    locations.append(f"--host={environment['DOCKER_HOST']}")
     daemon = subprocess.Popen(
-        ["dockerd", *places, "--bridge=none", "--iptables=false", "--ip6tables=false"],
+        ["dockerd", *locations, "--bridge=none", "--iptables=false", "--ip6tables=false"],
         stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
     )
     options = {"env": environment, "capture_output": True}
@@ -150,28 +152,28 @@ def container():
         subprocess.run(["sh", "-c", IMAGE], check=True, **options)
         bare, steps = [], []
         for _ in range(5):
-            began = time.time()
+            started_at = time.time()
             for _ in range(10):
-                words = ["docker", "run", "--rm", "--network=none", "shell:1", "/bin/sh", "-c", ":"]
-                subprocess.run(words, check=True, **options)
-            bare.append((time.time() - began) / 10)
+                argv = ["docker", "run", "--rm", "--network=none", "shell:1", "/bin/sh", "-c", ":"]
+                subprocess.run(argv, check=True, **options)
+            bare.append((time.time() - started_at) / 10)
             # What a run costs by itself is the same for one step and for eleven.
-            took = []
+            elapsed = []
             for count in (1, 11):
                 steps_before = ["", *(f"s{number}" for number in range(count))]
                 chain = "".join(
                     f"  s{number}: {{command: ':', needs: [{steps_before[number]}]}}\n"
                     for number in range(count)
                 )
-                seconds, ran = run("run", "-q", text=f"container: shell:1\nsteps:\n{chain}",
+                seconds, result = run("run", "-q", text=f"container: shell:1\nsteps:\n{chain}",
                                    env=environment)
-                assert ran.returncode == 0, ran.stderr
-                took.append(seconds)
-            steps.append((took[1] - took[0]) / 10)
-        beyond = [1_000 * (step - one) for step, one in zip(steps, bare)]
+                assert result.returncode == 0, result.stderr
+                elapsed.append(seconds)
+            steps.append((elapsed[1] - elapsed[0]) / 10)
+        overhead = [1_000 * (step - one) for step, one in zip(steps, bare)]
         print(f"docker run {1_000 * statistics.median(bare):.0f} ms; a step"
               f" {1_000 * statistics.median(steps):.0f} ms, beyond it"
-              f" {statistics.median(beyond):.0f} ms ({min(beyond):.0f} to {max(beyond):.0f})")
+              f" {statistics.median(overhead):.0f} ms ({min(overhead):.0f} to {max(overhead):.0f})")
     finally:
         daemon.terminate()
         daemon.wait()
@@ -189,20 +191,20 @@ def file():
         "  use: {needs: [make], command: 'true', catalog: {get: [big]}}\n"
     )
     for _ in range(3):
-        began = time.time()
+        started_at = time.time()
         bare = "tee copy < big | sha256sum > /dev/null; sync copy"
         subprocess.run(bare, shell=True, check=True)
-        bare = time.time() - began
+        bare = time.time() - started_at
         os.remove("copy")
         subprocess.run(["rm", "-rf", ".dagmar"], check=True)
-        put, ran = run("run", "-q", "--run-id", "r", "--step", "make", text=text)
-        assert ran.returncode == 0, ran.stderr
+        put, result = run("run", "-q", "--run-id", "r", "--step", "make", text=text)
+        assert result.returncode == 0, result.stderr
         subprocess.run(["rm", "-rf", ".dagmar"], check=True)
-        both, ran = run("run", "-q", "--run-id", "r", text=text)
-        assert ran.returncode == 0, ran.stderr
+        both, result = run("run", "-q", "--run-id", "r", text=text)
+        assert result.returncode == 0, result.stderr
         os.remove("big")
-        get, ran = run("run", "-q", "--step", "use", "--from", "r")
-        assert ran.returncode == 0, ran.stderr
+        get, result = run("run", "-q", "--step", "use", "--from", "r")
+        assert result.returncode == 0, result.stderr
         os.sync()
         print(f"cp and sha256sum {bare:.1f} s; put {put:.1f} s, {bare / put:.2f} x;"
               f" get {get:.1f} s, {bare / get:.2f} x; put and checked again {both:.1f} s")
@@ -217,7 +219,7 @@ def worker_and_supervisor():
         return [pid, *map(int, file.read().split())]
 
 
-def keep():
+def checkpoints():
     """Ten minutes of work in one step, whose worker is killed every three minutes."""
     work = (
         "mkdir -p ckpt; i=$(cat ckpt/i 2>/dev/null || echo 0); while [ $i -lt 600 ]; do "
@@ -233,26 +235,26 @@ def keep():
         environment["DAGMAR_TOKEN_FILE"] = cluster["token_file"]
         with open("pipeline.yaml", "w") as file:
             file.write(text)
-        began = time.time()
+        started_at = time.time()
         step = subprocess.Popen([DAGMAR, "run", "--quiet"], env=environment)
         kills = 0
         while step.poll() is None:
-            if time.time() - began > 180 * (kills + 1):
+            if time.time() - started_at > 180 * (kills + 1):
                 kills += 1
                 for pid in worker_and_supervisor():
                     os.kill(pid, signal.SIGKILL)
                 dev("start", worker)
             time.sleep(0.1)
-        print(f"ten minutes of work took {(time.time() - began) / 60:.1f}, with {kills} kills")
+        print(f"ten minutes of work took {(time.time() - started_at) / 60:.1f}, with {kills} kills")
     finally:
         dev("stop")
 
 
-FIGURES = {one.__name__: one for one in (retry, cached, container, file, keep)}
+BENCHMARKS = {one.__name__: one for one in (retry, cached, container, file, checkpoints)}
 
-for figure in sys.argv[2:] or FIGURES:
+for benchmark in sys.argv[2:] or BENCHMARKS:
     with tempfile.TemporaryDirectory() as directory:
         os.chdir(directory)
-        print(f"== {figure}: {FIGURES[figure].__doc__}")
-        FIGURES[figure]()
+        print(f"== {benchmark}: {BENCHMARKS[benchmark].__doc__}")
+        BENCHMARKS[benchmark]()
         os.chdir("/")

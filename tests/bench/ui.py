@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""The figures of the page and of the terminal: python3 tests/bench/face.py DAGMAR [FIGURE…]
+"""Benchmarks of the web UI and the CLI.
 
-The page is opened in a real browser, so chromium and chromedriver have to be there.
+    python3 tests/bench/ui.py DAGMAR [BENCHMARK…]
+
+Needs chromium and chromedriver.
 """
 
 import json
@@ -17,7 +19,7 @@ import urllib.request
 
 DAGMAR = os.path.realpath(sys.argv[1])
 STEPS = 100_000
-# Looks at the text of the page whenever it has changed, and notes when it says `wanted`.
+# Records the time at which the document first contains `wanted`.
 WATCH = """
 const [wanted] = arguments;
 window.seen = null;
@@ -29,7 +31,7 @@ window.watch = new MutationObserver(look);
 window.watch.observe(document.body, {childList: true, subtree: true, characterData: true});
 look();
 """
-# Lines say when they were written; notes how long each took to its place on the page.
+# Each line carries its timestamp; records how long it took to be displayed.
 LAGS = """
 window.lags = [];
 new MutationObserver((changes) => {
@@ -53,26 +55,26 @@ class Browser:
         self.driver = subprocess.Popen(["chromedriver", f"--port={port}"], **quiet)
         until(lambda: socket.create_connection(("127.0.0.1", port)).close() or True)
         flags = ["--headless", "--disable-gpu", "--no-sandbox", "--window-size=1300,900"]
-        wanted = {"alwaysMatch": {"goog:chromeOptions": {"args": flags}}}
+        capabilities = {"alwaysMatch": {"goog:chromeOptions": {"args": flags}}}
         self.session = ""
-        session = self.ask("/session", {"capabilities": wanted})
+        session = self.request("/session", {"capabilities": capabilities})
         self.session = f"/session/{session['sessionId']}"
 
-    def ask(self, path, message, method="POST"):
+    def request(self, path, message, method="POST"):
         body = json.dumps(message).encode()
         request = urllib.request.Request(self.address + self.session + path, body, method=method)
         request.add_header("content-type", "application/json")
-        with urllib.request.urlopen(request, timeout=60) as answer:
-            return json.load(answer)["value"]
+        with urllib.request.urlopen(request, timeout=60) as response:
+            return json.load(response)["value"]
 
     def run(self, script, *arguments):
-        return self.ask("/execute/sync", {"script": script, "args": list(arguments)})
+        return self.request("/execute/sync", {"script": script, "args": list(arguments)})
 
     def go(self, address):
-        self.ask("/url", {"url": address})
+        self.request("/url", {"url": address})
 
     def seen(self):
-        """The moment at which the page said what WATCH looks for, in milliseconds."""
+        """The time at which WATCH found its text, in milliseconds."""
         return until(lambda: self.run("return window.seen"))
 
     def memory(self):
@@ -91,35 +93,35 @@ class Browser:
         return max(sizes)
 
     def close(self):
-        self.ask("", {}, "DELETE")
+        self.request("", {}, "DELETE")
         self.driver.terminate()
         self.driver.wait()
 
 
-def until(look, seconds=120):
-    ends = time.time() + seconds
+def until(poll, seconds=120):
+    deadline = time.time() + seconds
     while True:
         try:
-            if found := look():
+            if found := poll():
                 return found
         except OSError:
             pass
-        if time.time() > ends:
-            sys.exit(f"waited in vain for {seconds} s")
+        if time.time() > deadline:
+            sys.exit(f"timed out after {seconds} s")
         time.sleep(0.01)
 
 
-def dagmar(*words):
-    subprocess.run([DAGMAR, *words], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+def dagmar(*argv):
+    subprocess.run([DAGMAR, *argv], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
 
 
-def begin(text, name):
+def start_run(text, name):
     with open(f"{name}.yaml", "w") as file:
         file.write(text)
     dagmar("run", f"{name}.yaml", "--detach", "--run-id", name)
 
 
-def page():
+def start_ui():
     """`dagmar ui`, and the address that it prints."""
     server = subprocess.Popen([DAGMAR, "ui", "--no-browser"], stdout=subprocess.PIPE,
                               stderr=subprocess.DEVNULL, text=True)
@@ -131,16 +133,16 @@ def large():
     steps = [f"  wait{n}: {{command: '{waits % (n, n)}'}}" for n in range(5)]
     steps += [f"  s{n}: {{type: stub, needs: [s{n - 1000}]}}" if n >= 1000 else
               f"  s{n}: {{type: stub}}" for n in range(STEPS)]
-    begin("steps:\n" + "\n".join(steps), "large")
-    server, address = page()
+    start_run("steps:\n" + "\n".join(steps), "large")
+    server, address = start_ui()
     opened, updated = [], []
     browser = Browser()
     for _ in range(5):
         browser.go("about:blank")
-        began = time.time() * 1000
+        started_at = time.time() * 1000
         browser.go(f"{address}/run/large")
         browser.run(WATCH, "s100")
-        opened.append(browser.seen() - began)
+        opened.append(browser.seen() - started_at)
     for n in range(5):
         time.sleep(1)
         browser.run(WATCH, f"wait{n}\n✓ done")
@@ -157,10 +159,10 @@ def large():
 
 
 def lines():
-    says = "for i in $(seq 200); do echo at $(date +%s%3N); sleep 0.02; done"
-    says = f"until [ -e talk ]; do sleep 0.01; done; {says}"
-    begin(f"steps: {{talk: {{command: '{says}'}}}}", "talks")
-    server, address = page()
+    command = "for i in $(seq 200); do echo at $(date +%s%3N); sleep 0.02; done"
+    command = f"until [ -e talk ]; do sleep 0.01; done; {command}"
+    start_run(f"steps: {{talk: {{command: '{command}'}}}}", "talks")
+    server, address = start_ui()
     browser = Browser()
     browser.go(f"{address}/run/talks")
     until(lambda: browser.run("return document.querySelector('.logs pre') !== null"))
@@ -205,7 +207,7 @@ def ls():
     print(f"`dagmar ls --state failed`: {times('ls', '--state', 'failed')} ms")
 
 
-def picture():
+def diagram():
     steps = [f"  s{n}: {{type: stub, needs: [s{n - 40}, s{n - 41 if n % 3 else n - 39}]}}"
              if n > 40 else f"  s{n}: {{type: stub}}" for n in range(2000)]
     with open("picture.yaml", "w") as file:
@@ -213,30 +215,30 @@ def picture():
     print(f"SVG of 2,000 steps: {times('graph', 'picture.yaml', '-o', 'svg')} ms")
 
 
-def program():
+def binary():
     print(f"`dagmar --help`: {times('--help')} ms")
     subprocess.run(["strip", "-o", "stripped", DAGMAR], check=True)
     print(f"the program, stripped: {os.path.getsize('stripped') / 1e6:.1f} MB")
 
 
-def times(*words):
-    taken = []
+def times(*argv):
+    durations = []
     for _ in range(7):
-        began = time.time()
-        dagmar(*words)
-        taken.append((time.time() - began) * 1000)
-    return spread(taken)
+        started_at = time.time()
+        dagmar(*argv)
+        durations.append((time.time() - started_at) * 1000)
+    return spread(durations)
 
 
 def spread(numbers):
     return f"{statistics.median(numbers):.0f} ({min(numbers):.0f} to {max(numbers):.0f})"
 
 
-FIGURES = {"large": large, "lines": lines, "ls": ls, "picture": picture, "program": program}
+BENCHMARKS = {"large": large, "lines": lines, "ls": ls, "diagram": diagram, "binary": binary}
 
 if __name__ == "__main__":
-    for name in sys.argv[2:] or FIGURES:
-        with tempfile.TemporaryDirectory() as folder:
-            os.chdir(folder)
-            FIGURES[name]()
+    for name in sys.argv[2:] or BENCHMARKS:
+        with tempfile.TemporaryDirectory() as directory:
+            os.chdir(directory)
+            BENCHMARKS[name]()
             os.chdir("/")

@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""Three coordinators that lose processes or disks: python3 tests/bench/three.py DAGMAR FIGURE
+"""Failover of three coordinators that lose processes or disks.
 
-FIGURE is `kills [CYCLES [SEED]]` or `disks`. Runs are submitted without a pause. With `kills` one
+    python3 tests/bench/failover.py DAGMAR BENCHMARK
+
+BENCHMARK is `kills [CYCLES [SEED]]` or `disks`. Runs are submitted without a pause. With `kills` one
 coordinator or worker gets SIGKILL in each cycle, and starts again. With `disks` all coordinators
 lose theirs, and the cluster is restored from its store. At the end every run that a coordinator has
 accepted has to be done, and each of its steps has to have run once. DAGMAR_ELECT_AFTER=300ms in the
@@ -25,27 +27,27 @@ import time
 DAGMAR = os.path.realpath(sys.argv[1])
 PIPELINE = """
 steps:
-  one: {command: "echo $name one $(date +%s.%N) >> $room/marks"}
-  two: {needs: [one], command: "sleep 0.2; echo $name two $(date +%s.%N) >> $room/marks"}
+  one: {command: "echo $name one $(date +%s.%N) >> $workdir/marks"}
+  two: {needs: [one], command: "sleep 0.2; echo $name two $(date +%s.%N) >> $workdir/marks"}
 """
 # The files of a coordinator that its owner keeps in a safe place.
 KEYS = ("authority.pem", "authority.key", "token")
 
 
 def main():
-    figure, *numbers = sys.argv[2:] or ["kills"]
-    with tempfile.TemporaryDirectory() as room:
-        os.chdir(room)
+    benchmark, *numbers = sys.argv[2:] or ["kills"]
+    with tempfile.TemporaryDirectory() as workdir:
+        os.chdir(workdir)
         os.mkdir("project")
         with open("project/p.yaml", "w") as file:
             file.write(PIPELINE)
         dev("--nodes", "3", "--workers", "3", "--detach")
         try:
-            load = Load(room)
-            is_well = {"kills": kills, "disks": disks}[figure](load, *map(int, numbers))
+            load = Load(workdir)
+            passed = {"kills": kills, "disks": disks}[benchmark](load, *map(int, numbers))
         finally:
             dev("stop")
-    sys.exit(not is_well)
+    sys.exit(not passed)
 
 
 def dev(*arguments):
@@ -54,9 +56,9 @@ def dev(*arguments):
 
 
 class Load:
-    """Submits runs without a pause, until it is told to stop."""
+    """Submits runs without a pause, until it is stopped."""
 
-    def __init__(self, room):
+    def __init__(self, workdir):
         with open("cluster/cluster.json") as file:
             self.cluster = json.load(file)
         addresses = ",".join(one["address"] for one in self.cluster["coordinators"])
@@ -64,41 +66,41 @@ class Load:
         self.environment = {**os.environ, "DAGMAR_ADDR": addresses, "DAGMAR_TOKEN_FILE": token}
         # The time at which the client of each run was told that it is accepted.
         self.accepted = {}
-        self.stops = threading.Event()
-        self.threads = [threading.Thread(target=self.submit, args=[room, name]) for name in "abc"]
+        self.stopping = threading.Event()
+        self.threads = [threading.Thread(target=self.submit, args=[workdir, name]) for name in "abc"]
         for thread in self.threads:
             thread.start()
 
-    def submit(self, room, name):
+    def submit(self, workdir, name):
         number = 0
-        while not self.stops.is_set():
+        while not self.stopping.is_set():
             number += 1
             run = f"{name}{number}"
             command = [DAGMAR, "run", "p.yaml", "--detach", "--run-id", run]
-            command += ["-p", f"name={run}", "-p", f"room={room}"]
-            tried = subprocess.run(
+            command += ["-p", f"name={run}", "-p", f"workdir={workdir}"]
+            result = subprocess.run(
                 command, cwd="project", env=self.environment, capture_output=True)
-            if tried.returncode == 0:
+            if result.returncode == 0:
                 self.accepted[run] = time.time()
 
     def stop(self):
-        self.stops.set()
+        self.stopping.set()
         for thread in self.threads:
             thread.join()
 
-    def ask(self, *arguments):
+    def dagmar(self, *arguments):
         command = [DAGMAR, *arguments]
         return subprocess.run(command, env=self.environment, capture_output=True, text=True)
 
     def entries(self):
         """Returns the times of the log entries with which runs begin."""
-        runs = json.loads(self.ask("ls", "--all", "-o", "json").stdout)
+        runs = json.loads(self.dagmar("ls", "--all", "-o", "json").stdout)
         return sorted(seconds(run["submitted"]) for run in runs)
 
     def kill_leader(self):
         """Kills the leader, and returns its name and the time of its death."""
         while True:
-            members = json.loads(self.ask("cluster", "members", "-o", "json").stdout or "[]")
+            members = json.loads(self.dagmar("cluster", "members", "-o", "json").stdout or "[]")
             leaders = [it["address"] for it in members if it["role"] == "leader"]
             with open("cluster/cluster.json") as file:
                 coordinators = json.load(file)["coordinators"]
@@ -111,18 +113,18 @@ class Load:
     def check(self, runs, since=0):
         """Waits for the end of runs. None of their steps may be missing, or have run again after
         it had ended before `since`."""
-        ended = self.ask("wait", "--timeout", "300s", *runs)
+        ended = self.dagmar("wait", "--timeout", "300s", *runs)
         times = {}
         with open("marks") as file:
             for line in file:
                 run, step, at = line.split()
                 times.setdefault((run, step), []).append(float(at))
-        never = [(run, step) for run in runs for step in ("one", "two") if (run, step) not in times]
-        again = [mark for mark, all in times.items() if len(all) > 1 and min(all) < since]
-        said = ended.stdout + ended.stderr
-        print(f"runs that did not succeed: {said if ended.returncode else 'none'}")
-        print(f"steps that never ran: {never}; that ran twice: {again}")
-        return not (ended.returncode or never or again)
+        missing = [(run, step) for run in runs for step in ("one", "two") if (run, step) not in times]
+        repeated = [mark for mark, all in times.items() if len(all) > 1 and min(all) < since]
+        output = ended.stdout + ended.stderr
+        print(f"runs that did not succeed: {output if ended.returncode else 'none'}")
+        print(f"steps that never ran: {missing}; that ran twice: {repeated}")
+        return not (ended.returncode or missing or repeated)
 
 
 def seconds(text):
@@ -130,24 +132,24 @@ def seconds(text):
 
 
 def kills(load, cycles=200, seed=1):
-    chance, deaths = random.Random(seed), []
+    rng, deaths = random.Random(seed), []
     names = [one["name"] for one in load.cluster["coordinators"] + load.cluster["workers"]]
     for cycle in range(cycles):
-        time.sleep(chance.uniform(0.1, 1.5))
+        time.sleep(rng.uniform(0.1, 1.5))
         if cycle % 4 == 0:
             name, died = load.kill_leader()
             deaths.append(died)
         else:
-            name = chance.choice(names)
+            name = rng.choice(names)
             dev("kill", name)
-        time.sleep(chance.uniform(0.1, 1))
+        time.sleep(rng.uniform(0.1, 1))
         dev("start", name)
     load.stop()
     entries = load.entries()
-    pauses = [entries[bisect.bisect(entries, died)] - died for died in deaths]
+    outages = [entries[bisect.bisect(entries, died)] - died for died in deaths]
     print(f"{cycles} processes were killed; {len(load.accepted)} runs were accepted")
-    middle, longest = statistics.median(pauses), max(pauses)
-    print(f"{len(pauses)} leaders died; the next run began after {middle:.2f} s, "
+    median, longest = statistics.median(outages), max(outages)
+    print(f"{len(outages)} leaders died; the next run began after {median:.2f} s, "
           f"at most {longest:.2f} s")
     return load.check(list(load.accepted), since=time.time())
 
@@ -155,7 +157,7 @@ def kills(load, cycles=200, seed=1):
 def disks(load):
     time.sleep(30)
     names = [one["name"] for one in load.cluster["coordinators"]]
-    began = time.time()
+    started_at = time.time()
     for name in names:
         dev("kill", name)
     for name in names:
@@ -166,23 +168,23 @@ def disks(load):
                 os.remove(entry)
     before = dict(load.accepted)
     store = f"file://{os.path.realpath('cluster/store')}"
-    restored = load.ask("coordinator", "restore", store, "--data", f"cluster/{names[0]}")
+    restored = load.dagmar("coordinator", "restore", store, "--data", f"cluster/{names[0]}")
     print((restored.stdout + restored.stderr).strip())
     # It says `lost is only what happened after TIME`.
     since = seconds(restored.stdout.split("happened after ")[1].split()[0])
     for name in names:
         dev("start", name)
-    while load.ask("cluster", "members").stdout.count("✓ ready") < len(names):
+    while load.dagmar("cluster", "members").stdout.count("✓ ready") < len(names):
         time.sleep(0.1)
-    green = time.time() - began
+    ready_after = time.time() - started_at
     time.sleep(5)
     load.stop()
-    accepts = min(entry for entry in load.entries() if entry > began) - began
-    known = [run for run in load.accepted if load.ask("show", run).returncode != 7]
+    accepting_after = min(entry for entry in load.entries() if entry > started_at) - started_at
+    known = [run for run in load.accepted if load.dagmar("show", run).returncode != 7]
     lost = [run for run in before if run not in known]
-    print(f"{began - since:.1f} s of the log were lost, with {len(lost)} of {len(before)} runs")
-    print(f"the next run began after {accepts:.1f} s, "
-          f"and three coordinators were ready after {green:.1f} s")
+    print(f"{started_at - since:.1f} s of the log were lost, with {len(lost)} of {len(before)} runs")
+    print(f"the next run began after {accepting_after:.1f} s, "
+          f"and three coordinators were ready after {ready_after:.1f} s")
     late = [run for run in lost if before[run] < since]
     print(f"lost runs that were accepted before: {late}")
     # The outcome of a step is in the log a moment after its mark.
