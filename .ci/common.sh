@@ -81,7 +81,7 @@ install_s3_server() {
 }
 
 install_system_test_tools() {
-  apt_install strace:strace dockerd:docker.io ip:iproute2 curl:curl sqlite3:sqlite3 \
+  apt_install git:git strace:strace dockerd:docker.io ip:iproute2 curl:curl sqlite3:sqlite3 \
     psql:postgresql chromedriver:chromium chromedriver:chromium-driver systemd-analyze:systemd \
     go:golang-go npm:npm
   # Debian ships the venv module separately.

@@ -26,7 +26,7 @@ const NOTE: &str = "sources";
 const SALT: &str = "salt";
 const SALT_BYTES: usize = 32;
 
-/// Records the fingerprints while the first steps start. An earlier process or generation of the
+/// Records the fingerprints before the first steps start. An earlier process or generation of the
 /// run may already have recorded some.
 pub fn begin<'v>(
     live: &Live,

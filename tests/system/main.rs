@@ -15,6 +15,7 @@ mod containers;
 mod docs;
 mod fsync;
 mod full_disks;
+mod git;
 mod mlflow;
 mod out_of_memory;
 mod outages;

@@ -400,3 +400,14 @@ fn a_run_can_be_retried_as_soon_as_it_was_watched_to_its_end() {
         assert_eq!(again.code, Some(1), "{again:?}");
     }
 }
+
+#[test]
+fn inputs_are_fingerprinted_before_the_first_step_starts() {
+    // Hashing `large` takes much longer than starting a step.
+    let project = TestProject::with(
+        "steps: {first: {command: 'test -e .dagmar/live/r/sources && test -e large'}}",
+    );
+    std::fs::write(project.path("large"), vec![0; 32 << 20]).expect("the project is writable");
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{run:?}");
+}

@@ -1,20 +1,14 @@
-//! Projects that must do no harm: links in `.dagmar`, credential files, and nested runs.
+//! Projects that must do no harm: links in `.dagmar`, and nested runs.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
 
 const ONE_STEP: &str = "steps:\n  a: {command: 'echo x > out', catalog: {put: [out]}}\n";
 const FORBIDDEN: Option<i32> = Some(4);
-
-fn git(project: &TestProject, arguments: &[&str]) {
-    let status = Command::new("git").args(arguments).current_dir(project.path("")).status();
-    assert!(status.expect("git is installed").success(), "git {arguments:?}");
-}
 
 fn write(path: &Path, text: &str) {
     fs::create_dir_all(path.parent().expect("it has a parent")).expect("it can be created");
@@ -67,54 +61,6 @@ fn the_state_directory_itself_may_link_to_an_empty_directory() {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
     assert_eq!(disk.names("runs"), ["first", "second"]);
-}
-
-#[test]
-fn a_state_directory_that_git_tracks_is_refused() {
-    let project = TestProject::new();
-    write(&project.path("sub/pipeline.yaml"), ONE_STEP);
-    write(&project.path("sub/.dagmar/index"), "");
-    write(&project.path("sub/.dagmar.yaml"), "");
-    git(&project, &["init", "-q"]);
-    git(&project, &["add", "-f", "."]);
-    let dagmar = |command: &str| {
-        let mut command = project.command(&[command]);
-        command.current_dir(project.path("sub"));
-        crate::support::project::RunningCommand::start(command).end()
-    };
-    assert_refused(&dagmar("run"), "git tracks .dagmar");
-    assert_refused(&dagmar("ls"), "git tracks .dagmar");
-    git(&project, &["-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "-qm", "a"]);
-    git(&project, &["update-index", "--split-index"]);
-    assert_refused(&dagmar("run"), "git tracks .dagmar");
-    git(&project, &["update-index", "--no-split-index"]);
-    git(&project, &["rm", "-q", "-r", "--cached", "sub/.dagmar"]);
-    assert_eq!(dagmar("run").code, Some(0));
-}
-
-#[test]
-fn untracked_credential_files_are_not_uploaded() {
-    let cluster = Cluster::with("steps:\n  list: {command: 'find . -type f | LC_ALL=C sort'}\n");
-    let project = &cluster.project;
-    for name in [".env", ".netrc", "keys/id_rsa", ".aws/credentials", "test.env", ".env.example"] {
-        write(&project.path(name), "secret");
-    }
-    let uploaded = |run: &str| {
-        let result = cluster.dagmar(&["run", "--run-id", run]);
-        assert_eq!(result.code, Some(0), "{result:?}");
-        (cluster.dagmar(&["logs", &format!("{run}/list")]).out, result.err)
-    };
-    let (files, warning) = uploaded("without-git");
-    assert_eq!(files, "./pipeline.yaml\n");
-    assert!(warning.contains("left out: .aws, .env, .netrc, keys/id_rsa, test.env\n"), "{warning}");
-    git(project, &["init", "-q"]);
-    git(project, &["add", "test.env"]);
-    let (files, warning) = uploaded("with-git");
-    assert_eq!(files, "./.env.example\n./pipeline.yaml\n./test.env\n");
-    assert!(
-        warning.contains("left out: .aws/credentials, .env, .netrc, keys/id_rsa\n"),
-        "{warning}"
-    );
 }
 
 #[test]

@@ -31,9 +31,7 @@ pub const SCENES: &[Scene] = &[
     Scene {
         page: "docs/tour.md",
         section: "Every day on a cluster",
-        before: "
-            printf 'bin\\n.*\\n' > .gitignore
-            git init -q; git add train.yaml; git -c user.name=a -c user.email=a@b commit -qm first",
+        before: "printf 'bin\\n.*\\n' > .gitignore",
         words: &[],
     },
     Scene { page: "docs/tour.md", section: "Mistakes", before: "", words: &[] },

@@ -51,10 +51,10 @@ fn only_the_copy_of_a_successful_trial_is_reused() {
 
 #[test]
 fn a_copy_owned_by_another_user_is_not_reused() {
-    // Only root can have a task user. With root in that role, file owners stay the same.
-    if rustix::process::geteuid().is_root() {
-        assert_eq!(spares_after(Ending::Succeeded, RunAs::find("0").ok()), 0);
-    }
+    // With the current user as the task user, file owners stay the same, so this needs no root.
+    let mut run_as = RunAs::find(&rustix::process::geteuid().as_raw().to_string()).unwrap();
+    run_as.gid = rustix::process::getegid().as_raw();
+    assert_eq!(spares_after(Ending::Succeeded, Some(run_as)), 0);
 }
 
 #[test]
