@@ -7,20 +7,18 @@ use dagmar_common::error::{Code, Error, shell_quote, shown};
 use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
 use dagmar_common::record::words;
 use dagmar_common::value::Value;
+use dagmar_compiler::{CompiledPipeline, ExportTarget, PipelineSource, graph_file};
 use dagmar_storage::files;
 use serde_json::json;
 
-use crate::compiled;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::options::OutputFormat;
-use crate::pipeline::{self, ExportTarget};
-use crate::pipeline::{Compiled, PipelineSource};
 use crate::render::text::escaped;
 use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
-use dagmar_standalone::code::{self, CodeSnapshot};
 use dagmar_standalone::exported::{ExportStore, Plan};
-use dagmar_standalone::git;
+use dagmar_submission::snapshot::{self, CodeSnapshot};
+use dagmar_submission::{git, run_context};
 
 use crate::session::Session;
 use crate::session::stdout;
@@ -30,14 +28,14 @@ use crate::session::stdout;
 /// in which the file name is printed.
 pub fn export(
     session: &Session,
-    (source, compiled): (&PipelineSource, &Compiled),
+    (source, compiled): (&PipelineSource, &CompiledPipeline),
     wanted: Option<&str>,
     output: Option<&Path>,
     answer: OutputFormat,
 ) -> Done {
-    let selected = pipeline::elsewhere(&source.configuration);
-    let selected = selected.filter(|(engine, _)| wanted.is_none_or(|name| name == engine.name()));
-    let Some((engine, store)) = selected else {
+    let selected = compiled.configuration.elsewhere();
+    let selected = selected.filter(|engine| wanted.is_none_or(|name| name == engine.name()));
+    let Some(engine) = selected else {
         let name = wanted.unwrap_or("another engine");
         let message = format!("the configuration does not select {name}");
         let settings = match wanted {
@@ -49,7 +47,7 @@ pub fn export(
             .with_help(format!("executor: {{{settings}}}    in the file of `-c`"))
             .into());
     };
-    let Some(store) = store else {
+    let Some(store) = compiled.configuration.shared_store() else {
         return Err(Error::new(Code::Usage, "the configuration names no store for all steps")
             .with_detail(
                 "each step runs in a container, and finds the results of others in a bucket",
@@ -69,16 +67,16 @@ pub fn export(
             .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
             .into());
     }
-    let depot = ExportStore::open(&store, &session.project.catalog())?;
-    let plan = plan(session, &depot, (source, compiled), &decoded)?.send(&depot)?;
+    let depot = ExportStore::open(store, &session.project.catalog())?;
+    let plan = plan(session, &depot, compiled, &decoded)?.send(&depot)?;
     let name = match decoded.name.is_empty() {
         true => source.file.display().to_string(),
         false => decoded.name.clone(),
     };
     let schedule = compiled.schedule.as_ref();
-    let request = ExportRequest { graph: &decoded, schedule, name: &name, store: &store, plan };
-    let workflow = exporter(&engine).export(request);
-    let workflow = workflow.map_err(|unsupported| refused(source, &engine, &unsupported))?;
+    let request = ExportRequest { graph: &decoded, schedule, name: &name, store, plan };
+    let workflow = exporter(engine).export(request);
+    let workflow = workflow.map_err(|unsupported| refused(source, engine, &unsupported))?;
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
     let (name, steps) = (output.display().to_string(), compiled.step_count as u64);
@@ -92,7 +90,7 @@ pub fn export(
         }
     }
     out.flush()?;
-    let next = exporter(&engine).submit_command(&shell_quote(&name), schedule.is_some());
+    let next = exporter(engine).submit_command(&shell_quote(&name), schedule.is_some());
     session.hint(&format!("  next   {next}"));
     Ok(Exit::Success)
 }
@@ -133,25 +131,26 @@ fn give(graph: &mut Graph, name: &str, value: &Value) {
 fn plan(
     session: &Session,
     depot: &ExportStore,
-    (source, compiled): (&PipelineSource, &Compiled),
+    compiled: &CompiledPipeline,
     decoded: &Graph,
 ) -> Result<Plan, Error> {
     session.project.prepare()?;
-    code::check_modules(&session.project, &compiled.graph)?;
-    let secrets = code::secrets(&session.project, &compiled.graph)?;
-    let snapshot = CodeSnapshot::take(&session.project, &secrets)?;
+    let project = session.project.dir();
+    snapshot::check_modules(project, &compiled.graph)?;
+    let secrets = snapshot::secret_paths(project, &compiled.graph)?;
+    let snapshot = CodeSnapshot::take(project, &secrets)?;
     check_secrets(decoded, &snapshot)?;
-    snapshot.left_out().inspect(|line| session.hint(line));
+    snapshot.exclusion_notice().inspect(|line| session.hint(line));
     snapshot.credentials_warning().inspect(|line| session.notices().warn(line));
-    let code = code::store(&session.project.catalog(), session.project.root(), &snapshot.manifest)?;
+    let code = snapshot::store(&session.project.catalog(), project.root(), &snapshot.manifest)?;
     let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();
     depot.wait(depot.shared.send(&depot.here, &blobs))?;
-    let mut context = crate::submission::context(session, source, compiled);
+    let mut context = run_context(project, compiled);
     context.code_snapshot = Some(code);
     context.export_time = Some(dagmar_daemon::clock::wall());
     // Uses the given values as defaults, since not every parameter is an input of the other engine.
-    let graph = depot.keep(&compiled::seal(&graph::encode(decoded)))?;
-    let identity = git::begin(session.project.root(), None, dagmar_daemon::clock::wall()).finish();
+    let graph = depot.keep(&graph_file::seal(&graph::encode(decoded)))?;
+    let identity = git::identity(project.root(), dagmar_daemon::clock::wall());
     Ok(Plan { graph, context, code: identity })
 }
 

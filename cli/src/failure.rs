@@ -3,9 +3,10 @@
 use std::io::{self, Write};
 
 use dagmar_common::error::{Code, Error};
+use dagmar_compiler::Diagnostics;
+use dagmar_submission::RetryError;
 
 use crate::exit::Exit;
-use crate::pipeline::Findings;
 use crate::render::{Screen, error};
 
 /// The result of a command.
@@ -15,7 +16,7 @@ pub type Done = Result<Exit, Failure>;
 pub enum Failure {
     Error(Box<Error>),
     /// The pipeline or its parameters have errors.
-    Rejected(Findings),
+    Rejected(Diagnostics),
     /// The reader of our stdout closed it.
     StdoutClosed,
     /// Ctrl-C before anything was submitted, or during a read-only command.
@@ -25,6 +26,15 @@ pub enum Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         Failure::Error(Box::new(error))
+    }
+}
+
+impl From<RetryError> for Failure {
+    fn from(error: RetryError) -> Self {
+        match error {
+            RetryError::Invalid(diagnostics) => Failure::Rejected(diagnostics),
+            RetryError::Other(error) => error.into(),
+        }
     }
 }
 
@@ -62,10 +72,10 @@ impl Failure {
             Failure::Error(error) => {
                 (error::lines(error, screen).join("\n") + "\n", Exit::of_problem(error))
             }
-            Failure::Rejected(findings) if as_json => {
-                (format!("{:#}\n", error::json_of_rejected(findings)), Exit::Usage)
+            Failure::Rejected(diagnostics) if as_json => {
+                (format!("{:#}\n", error::json_of_rejected(diagnostics)), Exit::Usage)
             }
-            Failure::Rejected(findings) => (findings.rendered.clone(), Exit::Usage),
+            Failure::Rejected(diagnostics) => (diagnostics.render(screen.has_color), Exit::Usage),
             Failure::StdoutClosed => (String::new(), Exit::Success),
             Failure::Interrupted => (String::new(), Exit::Interrupted),
         }
@@ -82,7 +92,7 @@ mod tests {
         assert_eq!(exit(io::ErrorKind::BrokenPipe.into()), Exit::Success);
         assert_eq!(exit(io::ErrorKind::StorageFull.into()), Exit::Failed);
         assert_eq!(
-            Failure::Rejected(Findings::default()).tell(&Screen::plain(), true),
+            Failure::Rejected(Diagnostics::default()).tell(&Screen::plain(), true),
             Exit::Usage
         );
     }

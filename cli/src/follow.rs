@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, after, at, never, select};
 use serde_json::json;
 
-use dagmar_api::{Completion, Foreground, RunService, StartMode, Started, new_request_id};
+use dagmar_api::{
+    Completion, Foreground, RunService, StartMode, Started, check_has_ended, new_request_id,
+};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::RunState;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery};
 use dagmar_daemon::clock;
@@ -295,20 +296,6 @@ fn timed_out(run: &RunId) -> Error {
 fn killed(run: &RunId) -> Error {
     Error::new(Code::Interrupted, format!("{run} was killed before its end was recorded"))
         .with_help(format!("dagmar resume {run}    to record it; no step runs again"))
-}
-
-/// Determines why the change stream of a run in another process closed before the run ended.
-fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
-    let lost = Error::new(Code::Unreachable, format!("the connection broke; {run} continues"))
-        .with_help(format!("dagmar show {run}"));
-    match service.summary(run) {
-        Ok(summary) if summary.status != RunStatus::Running => Ok(()),
-        Ok(summary) if summary.state() == RunState::Interrupted => {
-            Err(dagmar_api::interrupted(run))
-        }
-        Ok(_) => Err(lost),
-        Err(cause) => Err(lost.with_detail(cause.message)),
-    }
 }
 
 /// The error of a stopped engine, with its cause, which is usually a failed disk write.

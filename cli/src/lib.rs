@@ -2,9 +2,7 @@
 
 mod bench;
 mod commands;
-mod compiled;
 mod completion;
-mod configuration;
 mod dev;
 mod exit;
 mod export_pipeline;
@@ -12,7 +10,6 @@ mod failure;
 mod follow;
 mod options;
 mod panics;
-mod pipeline;
 mod reference;
 mod render;
 mod scale;
@@ -20,7 +17,6 @@ mod schedules;
 mod session;
 mod single_command;
 mod source;
-mod submission;
 mod usage;
 
 use std::process::ExitCode;

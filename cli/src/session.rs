@@ -10,9 +10,11 @@ use dagmar_client::connection::{PORT, Places};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
+use dagmar_compiler::Diagnostics;
 use dagmar_proto::v1;
 use dagmar_standalone::bundle::{self, OpenBundle};
 use dagmar_standalone::{Directory, Project};
+use dagmar_submission::SubmissionBuilder;
 
 use crate::failure::Failure;
 use crate::options::ColorChoice;
@@ -95,6 +97,18 @@ impl Session {
     /// The same session for the runs of its project's directory.
     pub fn local(&self) -> Self {
         Session { service: self.directory.service(), cluster: None, ..self.clone() }
+    }
+
+    /// Builds submissions for the service from the project's working tree.
+    pub fn submission_builder(&self) -> SubmissionBuilder<'_> {
+        SubmissionBuilder::new(&*self.service, self.project.dir(), self.notices())
+    }
+
+    /// Prints the warnings about a pipeline on stderr.
+    pub fn print_warnings(&self, warnings: &Diagnostics) {
+        if !warnings.is_empty() {
+            self.hint(warnings.render(self.err.has_color).trim_end());
+        }
     }
 
     /// Resolves the argument of `dagmar VERB RUN`, which must name a whole run.

@@ -3,19 +3,12 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
-use dagmar_common::output::OutputKind;
-use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
-use dagmar_common::record::RunRecord;
-use dagmar_common::value::Value;
-use serde_json::Value as Json;
+use dagmar_compiler::PipelineSource;
+use dagmar_submission::source::{self, Overrides, PipelineFile};
 
 use crate::options::ParameterArguments;
-use crate::pipeline::PipelineSource;
-
-use crate::configuration;
 use crate::session::Session;
 use crate::single_command::{self, InlinePipeline};
 
@@ -23,15 +16,7 @@ use crate::single_command::{self, InlinePipeline};
 pub const STDIN: &str = "-";
 const USUAL: [&str; 2] = ["pipeline.yaml", "pipeline.yml"];
 
-pub fn on_stdin(
-    session: &Session,
-    name: &Path,
-    parameters: &ParameterArguments,
-) -> Result<PipelineSource, Error> {
-    Ok(with(session, name.to_owned(), Some(read_stdin()?), parameters))
-}
-
-fn read_stdin() -> Result<String, Error> {
+pub fn read_stdin() -> Result<String, Error> {
     // The compiler rejects longer input.
     let most = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     std::io::read_to_string(std::io::stdin().take(most)).map_err(|error| {
@@ -54,73 +39,38 @@ pub fn of(
     file: Option<&Path>,
     parameters: &ParameterArguments,
 ) -> Result<PipelineSource, Error> {
-    if file == Some(Path::new(STDIN)) {
-        return on_stdin(session, Path::new(STDIN), parameters);
-    }
-    Ok(with(session, choose(session, verb, file)?, None, parameters))
+    Ok(with(session, locate(session, verb, file)?, parameters))
 }
 
 pub fn with(
     session: &Session,
-    file: PathBuf,
-    text: Option<String>,
+    file: PipelineFile,
     parameters: &ParameterArguments,
 ) -> PipelineSource {
-    let mut arguments = parameters.param.clone();
-    // `-p FILE`, for compatibility with Magnus and runnable.
-    let named = arguments.iter().position(|it| is_parameters_file(it));
-    let named = named.filter(|_| parameters.params.is_none());
-    let named = named.map(|at| PathBuf::from(arguments.remove(at)));
-    PipelineSource {
-        text,
-        file,
-        parameters_file: parameters.params.clone().or(named).or_else(parameters_file),
-        arguments,
-        values: serde_json::Map::new(),
-        environment: environment(),
-        configuration: configuration::choose(session, parameters.config.as_deref()),
-        is_for_later: false,
-        room: None,
-        with_color: session.err.has_color,
+    source::pipeline(session.project.dir(), file, overrides(parameters))
+}
+
+/// The pipeline that an argument names, by default `pipeline.yaml`.
+pub fn locate(session: &Session, verb: &str, file: Option<&Path>) -> Result<PipelineFile, Error> {
+    if file == Some(Path::new(STDIN)) {
+        return Ok(PipelineFile::inline(STDIN, read_stdin()?));
     }
+    choose(session, verb, file).map(PipelineFile::at)
 }
 
-/// The arguments with the configuration file of an earlier run, unless they name one.
-pub fn with_recorded_config(
-    arguments: &ParameterArguments,
-    context: &RunContext,
-) -> ParameterArguments {
-    let recorded = Some(&context.configuration_file).filter(|file| !file.is_empty());
-    let config = arguments.config.clone().or(recorded.map(PathBuf::from));
-    ParameterArguments { config, ..arguments.clone() }
-}
-
-/// Adds the parameters of an earlier run, with lower precedence than `-p` and the environment:
-/// those that the user set explicitly, and the others that `keeps` accepts unless a parameters file
-/// replaces them.
-pub fn inherit_parameters(
-    source: &mut PipelineSource,
-    record: &RunRecord,
-    keeps: impl Fn(&str, &Value) -> bool,
-) {
-    let is_explicit = |name: &str| record.context.explicit_parameters.iter().any(|it| it == name);
-    let has_file = source.parameters_file.is_some();
-    let inherited = record.parameters_at_start.iter().filter(|(name, value)| {
-        !OutputKind::File.matches(name) && (is_explicit(name) || !has_file && keeps(name, value))
+pub fn overrides(arguments: &ParameterArguments) -> Overrides {
+    let ParameterArguments { param: mut parameters, params, config } = arguments.clone();
+    // `-p FILE`, for compatibility with Magnus and runnable.
+    let parameters_file = params.or_else(|| {
+        let at = parameters.iter().position(|it| is_parameters_file(it))?;
+        Some(parameters.remove(at).into())
     });
-    // Passed as variables, they are parsed by their declared types. The last duplicate wins.
-    let inherited = inherited.map(|(name, it)| (parameter::variable(name), it.spelled().into()));
-    source.environment.splice(0..0, inherited);
+    Overrides { parameters, parameters_file, configuration_file: config }
 }
 
 fn is_parameters_file(argument: &str) -> bool {
     let extension = Path::new(argument).extension().and_then(|extension| extension.to_str());
     !argument.contains('=') && matches!(extension, Some("yaml" | "yml" | "json"))
-}
-
-/// The file that `RUNNABLE_PARAMETERS_FILE` names.
-fn parameters_file() -> Option<PathBuf> {
-    configuration::variable("PARAMETERS_FILE").map(PathBuf::from)
 }
 
 fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf, Error> {
@@ -173,43 +123,4 @@ fn similar(root: &Path, file: &Path) -> Option<PathBuf> {
         (distance <= 2).then_some((distance, name))
     });
     near.min().map(|(_, name)| parent.join(name))
-}
-
-/// The variables of parameters, without those that are not UTF-8 or are inherited from a step that
-/// this process runs in.
-pub fn environment() -> Vec<(String, String)> {
-    let all = std::env::vars_os();
-    let text = all.filter_map(|(n, v)| Some((n.into_string().ok()?, v.into_string().ok()?)));
-    let variables = text.filter(|(name, _)| parameter::is_variable(name));
-    let outer = std::env::var_os("DAGMAR_PARAMETERS").and_then(|path| std::fs::read(path).ok());
-    let outer = outer.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
-    variables.filter(|(name, text)| !is_inherited(name, text, &outer)).collect()
-}
-
-/// True if a variable only repeats a parameter of the surrounding step. Such a parameter belongs to
-/// another pipeline; a variable that the step has changed is meant for this one.
-fn is_inherited(variable: &str, text: &str, outer: &serde_json::Map<String, Json>) -> bool {
-    let is_known = |name: &str| outer.contains_key(name);
-    let mut names =
-        PREFIXES.iter().filter_map(|prefix| name_after_prefix(prefix, variable, is_known));
-    let value = names.next().and_then(|name| outer.get(&name));
-    value.is_some_and(|value| serde_json::from_str::<Json>(text).is_ok_and(|json| json == *value))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn variables_that_a_step_has_not_changed_are_inherited() {
-        let outer = r#"{"name": "Outer", "version": 1.10, "N": 1}"#;
-        let outer = serde_json::from_str(outer).expect("an object");
-        let is_inherited = |variable, text| is_inherited(variable, text, &outer);
-        assert!(is_inherited("DAGMAR_PRM_name", "\"Outer\""));
-        assert!(is_inherited("MAGNUS_PRM_version", "1.10"));
-        assert!(is_inherited("RUNNABLE_PRM_N", "1"));
-        assert!(!is_inherited("DAGMAR_PRM_name", "Outer"));
-        assert!(!is_inherited("DAGMAR_PRM_version", "1.1"));
-        assert!(!is_inherited("DAGMAR_PRM_other", "1"));
-    }
 }

@@ -129,8 +129,6 @@ impl ClusterBackend {
 }
 
 impl Backend for ClusterBackend {
-    const SHARES_WORKING_TREE: bool = false;
-
     fn history(&self) -> Result<History, Error> {
         // Earlier leaders may have archived runs that this coordinator has not seen.
         self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.catch_up())?;

@@ -10,8 +10,9 @@ use dagmar_common::error::Error;
 use dagmar_common::record::RunSummary;
 use dagmar_runs::archive::{self, Archive, Extras};
 use dagmar_runs::index;
+use dagmar_submission::git::CodeLookup;
 
-use crate::git::{self, CodeLookup};
+use crate::code_identities;
 use crate::live::{self, Live, Standing};
 use crate::{Project, logs, run_sinks, sources};
 
@@ -24,13 +25,13 @@ pub fn archive(
     lost_output: Option<String>,
 ) -> Result<Completion, Error> {
     let code = looking.finish();
-    git::remember(live.dir(), &code)?;
+    code_identities::append(live.dir(), &code)?;
     let lost = Arc::new(AtomicU64::new(0));
     run_log.entries = logs::located(run_log.entries, live.logs(), lost.clone());
     let context = run_log.record.context.clone();
     let pipeline = context.pipeline().to_owned();
     let (history, segments) = (project.history(), live.logs());
-    let code = git::remembered(live.dir())?;
+    let code = code_identities::read(live.dir())?;
     let graph = run_log.decode_graph()?;
     let sources = Some(sources::end([live.project(), live.dir()], &graph, &run_log.record)?);
     let extras = Extras { pipeline: &pipeline, code, logs: Some(&segments), sources };

@@ -21,12 +21,13 @@ use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{blobs, index};
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::{BlobStore, BlobWriter};
+use dagmar_submission::{pipeline_files, snapshot};
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
 use crate::directory::not_found;
 use crate::live::{self, Standing};
-use crate::{Directory, Project, archiving, code, download, pipeline_files};
+use crate::{Directory, Project, archiving, download};
 
 const RUNS: &str = "runs";
 const BLOBS: &str = "blobs";
@@ -92,13 +93,14 @@ fn attach_working_tree(directory: &Directory, archive: &mut Archive) -> Result<(
         return Ok(());
     }
     let graph = archive.graph()?;
-    let snapshot = match code::upload(&*directory.service(), project, &graph, &notices.warnings()) {
-        Ok((snapshot, _)) => snapshot,
-        Err(error) => {
-            notices.warn(format!("the bundle lacks the files of the project: {error}"));
-            return Ok(());
-        }
-    };
+    let snapshot =
+        match snapshot::upload(&*directory.service(), project.dir(), &graph, &notices.warnings()) {
+            Ok((snapshot, _)) => snapshot,
+            Err(error) => {
+                notices.warn(format!("the bundle lacks the files of the project: {error}"));
+                return Ok(());
+            }
+        };
     archive.manifest.record.context.exported_snapshot = Some(snapshot);
     let changes =
         InputFiles::of_backend(directory)?.changed_since(archive.run_log()?, Some(snapshot))?;

@@ -27,7 +27,7 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
     let place = |store: &Option<StoreConfig>| {
         let place = store.as_ref().and_then(|store| store.location.as_deref());
         // Dagmar's own folders need no copy.
-        let place = place.filter(|place| !place.starts_with(crate::project::DAGMAR));
+        let place = place.filter(|place| !place.starts_with(dagmar_submission::STATE_DIR));
         place.map(|place| Place::of(place, project.root())).transpose()
     };
     let logs = place(&context.run_log_store)?;
@@ -37,7 +37,7 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
         let path = match &place {
             Place::Folder(folder) => folder.join(&name),
             // Never committed: the file only exists for the upload.
-            Place::Bucket(_) => project.root().join(crate::project::DAGMAR).join(&name),
+            Place::Bucket(_) => project.root().join(dagmar_submission::STATE_DIR).join(&name),
         };
         make(path.parent().unwrap_or(project.root()))?;
         let fault = |error| Error::storage("write", &path, &error);
@@ -89,7 +89,8 @@ fn copy_files(
             })
         }
         Place::Bucket(bucket) => {
-            let aside = project.root().join(crate::project::DAGMAR).join(format!(".{run}.logs"));
+            let aside =
+                project.root().join(dagmar_submission::STATE_DIR).join(format!(".{run}.logs"));
             let written = write_outputs(archive, &logs, &aside);
             let copied = written.and_then(|()| {
                 let files = files.into_iter().map(|(path, file)| (path, store.path(file.blob)));

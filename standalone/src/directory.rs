@@ -21,12 +21,13 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::paging::page_of;
 use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs, WorkingTree};
 use dagmar_storage::{BlobStore, CodeManifest};
+use dagmar_submission::snapshot;
 use dagmar_worker::virtual_environment;
 
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
 use crate::live::{self, Live, Owner, Standing};
-use crate::{Project, archiving, code, detached, git, logs, nested, sent};
+use crate::{Project, archiving, code_identities, detached, logs, nested, sent};
 
 /// Maximum retries of a call whose run has moved, for example from its owner to its archive.
 const MOVES_MAX: u32 = 3;
@@ -200,8 +201,6 @@ impl Directory {
 }
 
 impl Backend for Directory {
-    const SHARES_WORKING_TREE: bool = true;
-
     fn history(&self) -> Result<History, Error> {
         Ok(self.project.history())
     }
@@ -315,7 +314,7 @@ impl Backend for Directory {
             let segments = directory.join(live::LOGS);
             run_log.entries = logs::located(run_log.entries, segments, Arc::default());
         }
-        let commits = git::remembered(&directory)?;
+        let commits = code_identities::read(&directory)?;
         if !commits.is_empty() {
             run_log.record.context.code_identities = commits;
         }
@@ -327,7 +326,7 @@ impl Backend for Directory {
     }
 
     fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
-        code::store(&self.project.catalog(), root, manifest)
+        snapshot::store(&self.project.catalog(), root, manifest)
     }
 }
 

@@ -15,13 +15,14 @@ use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_daemon::clock;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, Launch};
+use dagmar_submission::git::CodeLookup;
+use dagmar_submission::{names, pipeline_files};
 
 use crate::directory::{Directory, not_found, taken_over};
 use crate::embedded::{EmbeddedCluster, Opening};
-use crate::git::{self, CodeLookup};
 use crate::live::Live;
 use crate::owner::OwnerSocket;
-use crate::{Project, archiving, names, pipeline_files, signals, sources};
+use crate::{Project, archiving, code_identities, signals, sources};
 
 /// How many suffixes are tried for a generated name that is taken.
 const SUFFIXES_MAX: u32 = 1_000;
@@ -76,7 +77,7 @@ fn claim_generation(
     let live = Live::claim_next(project, run, generation)?.ok_or_else(|| taken_over(run))?;
     archive.link_logs_into(&live.logs())?;
     for code in &archive.manifest.code {
-        git::remember(live.dir(), code)?;
+        code_identities::append(live.dir(), code)?;
     }
     if !inputs_verified {
         sources::inherit(&live, &archive.sources()?)?;
@@ -92,7 +93,7 @@ pub fn start(
     detail: Detail,
 ) -> Result<Started, Error> {
     let interrupts = signals::listen();
-    let code = git::begin(directory.project.root(), Some(live.dir()), clock::wall());
+    let code = code_identities::start_lookup(directory.project.root(), live.dir(), clock::wall());
     let (run, opening) = (live.run().clone(), command.opening());
     let opened = EmbeddedCluster::of(&live, opening, None).and_then(|engine| {
         // Subscribe first, so that no change is missed.

@@ -16,10 +16,10 @@ pub fn check_detachable() -> Result<(), Error> {
         .with_help("dagmar run, without --detach: the step then waits for the run"))
 }
 
-/// Refuses a local run inside a cluster step, unless `--local` is given: its record would be
-/// deleted with the step's workspace.
-pub fn check_not_on_cluster(is_local: bool) -> Result<(), Error> {
-    let step = surrounding_step().filter(|step| step.is_on_cluster && !is_local);
+/// Refuses a run inside a cluster step that is local only by default: its record would be deleted
+/// with the step's workspace.
+pub fn check_not_on_cluster() -> Result<(), Error> {
+    let step = surrounding_step().filter(|step| step.is_on_cluster);
     let Some(step) = step else { return Ok(()) };
     let message =
         format!("`dagmar run` in the cluster step {} needs --on or --local", step.shown());

@@ -21,9 +21,10 @@ use dagmar_runs::retry::{end_paused, plan};
 use dagmar_runs::snapshots::SourceHistory;
 use dagmar_runs::steps::each_step;
 use dagmar_storage::{BlobStore, InputFingerprints};
+use dagmar_submission::{git, pipeline_files, snapshot};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
-use crate::{Directory, Project, code, git, live, pipeline_files, sent};
+use crate::{Directory, Project, live, sent};
 
 /// A transfer of runs from a directory to a cluster.
 pub struct Transfer<'a> {
@@ -72,7 +73,8 @@ impl Transfer<'_> {
 
         let mut submission =
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
-        let (snapshot, manifest) = code::upload(self.cluster, project, &submission.graph, notices)?;
+        let (snapshot, manifest) =
+            snapshot::upload(self.cluster, project.dir(), &submission.graph, notices)?;
         let (history, current) =
             (SourceHistory::of(archive, self.directory)?, InputFingerprints::of(&manifest));
         let edited = history.versions().iter().flat_map(|version| version.edited(&current));
@@ -95,7 +97,7 @@ impl Transfer<'_> {
         let context = &mut submission.context;
         (context.code_snapshot, context.transfer) = (Some(snapshot), Some(transfer));
         context.code_identities =
-            git::for_context(&archive.manifest.code, project.root(), clock::wall());
+            [&archive.manifest.code[..], &[git::identity(project.root(), clock::wall())]].concat();
         Ok((submission, plan))
     }
 

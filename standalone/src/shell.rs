@@ -13,19 +13,20 @@ use std::process::Command;
 use std::time::Duration;
 
 use dagmar_api::bracketed;
-use dagmar_api::{Notices, RunAccess, Started, new_request_id};
+use dagmar_api::{Notices, RunAccess, RunService, Started, new_request_id};
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::Detail;
-use dagmar_runs::single_step::{SingleStep, StepInputs};
 use dagmar_runs::{Launch, images, snapshots};
+use dagmar_submission::single_step::{SingleStep, StepInputs};
+use dagmar_submission::{names, snapshot};
 use dagmar_worker::container;
 
 use crate::foreground::{self, FirstCommand};
 use crate::live::Live;
-use crate::{Directory, archiving, code, names};
+use crate::{Directory, archiving, download};
 
 /// The folder in a live directory through which the step and the shell communicate.
 const FOLDER: &str = "shell";
@@ -36,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A run of one step that only provides its environment.
 pub struct StepShell {
     /// Still has the id of the earlier run.
-    pub submission: Submission,
+    submission: Submission,
     path: String,
     is_in_place: bool,
 }
@@ -73,8 +74,17 @@ impl StepShell {
         Ok(StepShell { submission, path: path.to_owned(), is_in_place })
     }
 
-    /// Starts the run and the shell. The directory must have the blobs that the submission names.
-    pub fn start(mut self, directory: &Directory) -> Result<Started, Error> {
+    /// Starts the run and the shell in `directory`, with the step's inputs from `source`.
+    pub fn start(
+        mut self,
+        source: &dyn RunService,
+        directory: &Directory,
+    ) -> Result<Started, Error> {
+        directory.project.prepare()?;
+        if !source.shares_working_tree() {
+            let Submission { context, parameters, .. } = &self.submission;
+            download::step_inputs(source, directory, context, parameters)?;
+        }
         archiving::clean_up(&directory.project)?;
         if !self.is_in_place {
             self.choose_snapshot(directory)?;
@@ -99,7 +109,7 @@ impl StepShell {
         }
         let step = shell_quote(&format!("{run}/{}", bracketed(&self.path)));
         let help = format!("dagmar shell --in-place {step}    starts it in this directory");
-        let uploaded = code::upload(&*directory.service(), project, graph, notices);
+        let uploaded = snapshot::upload(&*directory.service(), project.dir(), graph, notices);
         context.code_snapshot = Some(uploaded.map_err(|error| error.with_help(help))?.0);
         notices.info(format!(
             "a copy of today's files, as {run} kept none; it goes when you leave (--in-place: no copy)"

@@ -4,8 +4,9 @@ use std::fs;
 
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_storage::files;
+use dagmar_submission::git;
 
-use super::{Project, git};
+use super::Project;
 use crate::project::CATALOG;
 
 /// Refuses a state directory that git tracks, or that contains symbolic links.

@@ -1,25 +1,42 @@
 //! Support for steps that run directly in the project directory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
-use dagmar_api::RunLog;
+use dagmar_api::{LocalWorker, RunLog};
 use dagmar_common::error::Error;
-use dagmar_common::graph::Graph;
-use dagmar_common::ids::Digest;
+use dagmar_common::graph::{Graph, LocalCapacity, Task};
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
 use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::Plan;
 use dagmar_runs::WorkingTree;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::images::ImagesByName;
 use dagmar_storage::{BlobStore, InputFingerprints};
-use dagmar_worker::container::local_image_digests;
+use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::copy_into;
 
-use crate::{Directory, artifacts, forecast, sent, sources};
+use crate::{Directory, artifacts, embedded, forecast, sent, sources};
+
+impl LocalWorker for Directory {
+    fn capacity(&self, jobs: Option<u32>) -> LocalCapacity {
+        embedded::room(jobs)
+    }
+
+    fn check_step_inputs(
+        &self,
+        task: &Task,
+        parameters: &[(Arc<str>, Value)],
+        from: &RunId,
+    ) -> Result<(), Error> {
+        artifacts::check_single_step(&self.project, task, parameters, from)
+    }
+}
 
 impl WorkingTree for Directory {
     fn root(&self) -> &Path {
@@ -78,12 +95,4 @@ impl WorkingTree for Directory {
     fn forecast_cache(&self, submission: &Submission, graph: &Graph) -> CacheForecast {
         forecast::cache_hits(&self.project, submission, graph)
     }
-}
-
-/// The images on this machine that the container names of a graph refer to.
-pub fn local_images(graph: &Graph) -> ImagesByName {
-    let names: BTreeSet<&String> =
-        graph.tasks.iter().filter_map(|task| task.surroundings.container.as_ref()).collect();
-    let images = names.into_iter().map(|name| (name.clone(), local_image_digests(name)));
-    images.filter(|(_, digests)| !digests.is_empty()).collect()
 }

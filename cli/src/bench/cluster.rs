@@ -16,7 +16,7 @@ use super::{BenchArguments, BenchFunction, Shape};
 use super::{beside_it, hops_of, shapes, submission, submission_of_stubs};
 use dagmar_api::new_request_id as request;
 use dagmar_client::Client;
-use dagmar_standalone::names;
+use dagmar_submission::names;
 
 pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<Report> {
     let mut workers = cluster.workers()?;

@@ -4,14 +4,13 @@ use std::io::Write;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::words;
+use dagmar_compiler::{PipelineSource, graph_file};
 use dagmar_storage::files;
 
-use crate::compiled;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::options::OutputFormat;
 use crate::options::ParameterArguments;
-use crate::pipeline::PipelineSource;
 use crate::render::text::escaped;
 
 use crate::export_pipeline;
@@ -53,7 +52,7 @@ pub enum Target {
 
 pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
     if arguments.schema {
-        crate::session::print_json(&crate::pipeline::schema())?;
+        crate::session::print_json(&dagmar_compiler::schema())?;
         return Ok(Exit::Success);
     }
     let parameters =
@@ -61,10 +60,8 @@ pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
     let source = source::of(session, "compile", arguments.file.as_deref(), &parameters)?;
     // Parameter values are supplied when the graph is run.
     let source = PipelineSource { is_for_later: true, ..source };
-    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
-    if !compiled.warnings.rendered.is_empty() {
-        session.hint(compiled.warnings.rendered.trim_end());
-    }
+    let compiled = source.compile().map_err(Failure::Rejected)?;
+    session.print_warnings(&compiled.warnings);
     let output = match (arguments.to, &arguments.output) {
         (Target::Argo | Target::StepFunctions, output) => {
             let is_argo = arguments.to == Target::Argo;
@@ -86,7 +83,7 @@ pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
                 .into());
         }
     };
-    files::replace(&session.project.root().join(output), &compiled::seal(&compiled.graph))?;
+    files::replace(&session.project.root().join(output), &graph_file::seal(&compiled.graph))?;
     let mut out = stdout();
     let steps = words::format_count(compiled.step_count as u64, "step");
     writeln!(out, "{}: {steps}", escaped(&output.display().to_string()))?;

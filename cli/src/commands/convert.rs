@@ -5,10 +5,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_compiler::{Conversion, Note, convert};
 
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::pipeline::{Conversion, Note, convert};
 use crate::render::text::escaped;
 
 use crate::session::Session;

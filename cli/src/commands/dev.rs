@@ -19,7 +19,7 @@ use crate::dev::{Cluster, DevClusterDir};
 use crate::exit::Exit;
 use crate::failure::Done;
 use dagmar_client::Client;
-use dagmar_standalone::names;
+use dagmar_submission::names;
 
 use crate::session::Session;
 use crate::session::stdout;

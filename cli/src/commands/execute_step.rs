@@ -19,22 +19,22 @@ use dagmar_coordinator::background::mirror::Mirror;
 
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::pipeline::PipelineSource;
 use crate::render::progress;
 use dagmar_common::ids::check_run_id;
+use dagmar_compiler::PipelineSource;
 use dagmar_standalone::embedded::SecretVariables;
 use dagmar_standalone::exported::{
     ExportStore, Part, Plan, Records, StepRecord, claim_name, has_begun, mark_step_started,
 };
-use dagmar_standalone::git::CodeLookup;
 use dagmar_standalone::logs;
+use dagmar_submission::git::CodeLookup;
 
 use crate::follow::{Verbosity, View};
 use crate::session::Session;
-use crate::source;
 use clap::Args;
 use dagmar_standalone::archiving as finish;
 use dagmar_standalone::signals;
+use dagmar_submission::source;
 use std::path::PathBuf;
 
 /// Timeout for the remaining output of a step.
@@ -97,7 +97,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     session.project.prepare()?;
     let depot = ExportStore::open(&arguments.store, &session.project.catalog())?;
     let plan = Plan::fetch(&depot, &arguments.plan)?;
-    let mut submission = submission(session, &depot, &arguments.run, &plan)?;
+    let mut submission = submission(&depot, &arguments.run, &plan)?;
     let mut graph = graph::decode(&submission.graph)
         .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
     let step = arguments.step.as_deref().map(dagmar_export::unescaped_path);
@@ -149,20 +149,14 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
 }
 
 /// The submission of the run, which is the same in each of its processes.
-fn submission(
-    session: &Session,
-    depot: &ExportStore,
-    run: &str,
-    plan: &Plan,
-) -> Result<Submission, Failure> {
+fn submission(depot: &ExportStore, run: &str, plan: &Plan) -> Result<Submission, Failure> {
     depot.bring(vec![plan.graph])?;
     let source = PipelineSource {
         file: depot.here.path(plan.graph),
         environment: source::environment(),
-        with_color: session.err.has_color,
         ..PipelineSource::default()
     };
-    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
+    let compiled = source.compile().map_err(Failure::Rejected)?;
     Ok(Submission {
         request: dagmar_api::new_request_id()?,
         run: check_run_id(run)?,

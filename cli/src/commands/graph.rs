@@ -72,7 +72,7 @@ pub fn perform(session: &Session, arguments: &GraphArguments) -> Done {
     if !arguments.timeline && session.project.root().join(file).is_file() {
         let mut source = source::of(session, "graph", Some(file), &arguments.parameters)?;
         source.is_for_later = true;
-        let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
+        let compiled = source.compile().map_err(Failure::Rejected)?;
         let damaged = |error| Error::new(Code::Internal, format!("the graph is damaged: {error}"));
         let graph = decode(&compiled.graph).map_err(damaged)?;
         write(&mut out, &graph, Box::new(std::iter::empty()), format, &arguments.target)?;

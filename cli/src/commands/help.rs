@@ -70,7 +70,7 @@ fn about(topic: &str) -> Result<String, Error> {
     dagmar.build();
     let command = dagmar.find_subcommand_mut(topic).map(|it| it.render_long_help().to_string());
     let mut parts: Vec<String> = command.into_iter().collect();
-    for row in crate::pipeline::explain(topic) {
+    for row in dagmar_compiler::explain(topic) {
         let cells = row.cells.iter().filter_map(|(head, text)| match *head {
             // The machine-readable name of an error code.
             "reason" => None,

@@ -5,10 +5,10 @@ use std::path::Path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_standalone::{bundle, download};
+use dagmar_submission::source;
 
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::pipeline;
 use crate::session::{Session, print_line};
 use clap::Args;
 use std::path::PathBuf;
@@ -63,8 +63,9 @@ fn import_file(session: &Session, file: &str) -> Result<Vec<RunId>, Error> {
 }
 
 fn configured_store(session: &Session, arguments: &ImportArguments) -> Result<String, Error> {
-    pipeline::shared_store(&crate::configuration::choose(session, arguments.config.as_deref()))
-        .ok_or_else(|| with_usage(Error::new(Code::Usage, "no source is given")))
+    let files = source::configuration(session.project.dir(), arguments.config.as_deref());
+    let store = files.read().0.shared_store().map(str::to_owned);
+    store.ok_or_else(|| with_usage(Error::new(Code::Usage, "no source is given")))
 }
 
 fn with_usage(error: Error) -> Error {

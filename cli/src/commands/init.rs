@@ -8,7 +8,6 @@ use dagmar_storage::files;
 
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::pipeline;
 
 use crate::session::Session;
 use crate::session::stdout;
@@ -69,5 +68,5 @@ pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
 }
 
 fn text_of_schema() -> String {
-    format!("{:#}\n", pipeline::schema())
+    format!("{:#}\n", dagmar_compiler::schema())
 }

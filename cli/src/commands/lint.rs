@@ -8,7 +8,7 @@ use dagmar_common::record::words;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::options::OutputFormat;
-use crate::render::error::json_of_findings;
+use crate::render::error::json_of_diagnostics;
 use crate::render::text::escaped;
 
 use crate::options::ParameterArguments;
@@ -41,15 +41,14 @@ pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
         }
     }
     let mut source = source?;
-    source.with_color = session.out.has_color;
     source.is_for_later = true;
     let file = source.file.display().to_string();
-    let (findings, steps) = match crate::pipeline::compile(&source) {
+    let (diagnostics, steps) = match source.compile() {
         Ok(compiled) => (compiled.warnings, Some(compiled.step_count)),
-        Err(findings) if arguments.output == OutputFormat::Table => {
-            return Err(Failure::Rejected(findings));
+        Err(diagnostics) if arguments.output == OutputFormat::Table => {
+            return Err(Failure::Rejected(diagnostics));
         }
-        Err(findings) => (findings, None),
+        Err(diagnostics) => (diagnostics, None),
     };
     let mut out = stdout();
     match (arguments.output, steps) {
@@ -58,12 +57,12 @@ pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
                 "file": file,
                 "is_sound": steps.is_some(),
                 "steps": steps,
-                "findings": json_of_findings(&findings.all),
+                "findings": json_of_diagnostics(&diagnostics),
             });
             writeln!(out, "{answer:#}")?;
         }
         (OutputFormat::Table, steps) => {
-            out.write_all(findings.rendered.as_bytes())?;
+            out.write_all(diagnostics.render(session.out.has_color).as_bytes())?;
             let steps = words::format_count(steps.unwrap_or(0) as u64, "step");
             writeln!(out, "{}: {steps}, no errors", escaped(&file))?;
         }
@@ -74,9 +73,12 @@ pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
 
 /// Prints the services that a configuration selects.
 fn print_services(session: &Session, file: &std::path::Path) -> Result<(), Failure> {
-    let source = crate::configuration::choose(session, Some(file));
-    let services =
-        crate::pipeline::services(&source, session.err.has_color).map_err(Failure::Rejected)?;
+    let source = dagmar_submission::source::configuration(session.project.dir(), Some(file));
+    let (configuration, diagnostics) = source.read();
+    if diagnostics.has_errors() {
+        return Err(Failure::Rejected(diagnostics));
+    }
+    let services = configuration.explain();
     let files: Vec<String> = source.files.iter().map(|file| file.display().to_string()).collect();
     let mut out = stdout();
     for (name, text) in [("files", files.join(", then "))].into_iter().chain(services) {

@@ -243,7 +243,7 @@ pub fn perform(session: &Session, mut arguments: Arguments) -> Done {
         Command::Rm(arguments) => rm::perform(session, arguments),
         Command::Dev(arguments) => dev::perform(session, arguments),
         Command::ExecuteStep(arguments) => execute_step::perform(session, arguments),
-        Command::Run(run) => run::perform(session, run, arguments.local),
+        Command::Run(run) => run::perform(session, run, arguments.local || on.is_some()),
         Command::Import(arguments) => import::perform(session, arguments, on),
         Command::Schedule(arguments) => schedule::perform(session, &arguments.action),
         Command::Coordinator(arguments) => done(dagmar_coordinator::daemon::run(arguments)),
@@ -347,8 +347,11 @@ fn address(arguments: &Arguments) -> Option<String> {
     if let Some(Command::Send(send)) = &arguments.command {
         return Some(send.context.clone());
     }
-    let variable = || std::env::var("DAGMAR_ADDR").ok().filter(|address| !address.is_empty());
-    arguments.on.clone().or_else(variable).filter(|_| !arguments.local)
+    arguments
+        .on
+        .clone()
+        .or_else(dagmar_client::contexts::from_environment)
+        .filter(|_| !arguments.local)
 }
 
 #[cfg(test)]

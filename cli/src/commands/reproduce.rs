@@ -8,7 +8,7 @@ use dagmar_common::ids::check_run_id;
 use dagmar_common::record::compare::{self, ComparedRun, Output, outputs};
 use dagmar_common::record::words;
 use dagmar_runs::diff;
-use dagmar_standalone::names;
+use dagmar_submission::names;
 
 use crate::exit::Exit;
 use crate::failure::Done;

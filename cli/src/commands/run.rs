@@ -1,35 +1,28 @@
 //! `dagmar run`: compiles a pipeline, submits it, and follows the run.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use crate::single_command::{self, InlinePipeline};
-use dagmar_api::{Reuse, StartMode, SubmitRequest, list_runs};
-use dagmar_common::context::RunContext;
+use clap::Args;
+
+use dagmar_api::{Reuse, StartMode, SubmitRequest};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Graph};
+use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_common::parameter;
-use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::record::{Submission, words};
-use dagmar_runs::single_step::{SingleStep, StepInputs};
-use dagmar_standalone::{artifacts, code, embedded, names, nested};
+use dagmar_compiler::{CompiledPipeline, PipelineSource};
+use dagmar_standalone::nested;
+use dagmar_submission::RunOptions;
+use dagmar_submission::source::{PipelineFile, inherit_parameters, pipeline_of_run};
 
-use crate::export_pipeline;
+use crate::export_pipeline::export;
 use crate::failure::{Done, Failure};
 use crate::follow::{self, Verbosity, View};
-use crate::options::AmountArguments;
-use crate::options::OutputFormat;
-use crate::options::ParameterArguments;
-use crate::pipeline::{self, Compiled, PipelineSource};
+use crate::options::{AmountArguments, OutputFormat, ParameterArguments};
 use crate::reference::Reference;
 use crate::render::text::escaped;
 use crate::session::Session;
-use crate::{source, submission};
-use clap::Args;
-
-/// How many runs `--step --from @latest` looks through.
-const SEARCHED_RUNS_MAX: usize = 1_000;
+use crate::single_command::{self, InlinePipeline};
+use crate::source;
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct RunArguments {
@@ -91,77 +84,54 @@ pub struct RunArguments {
     pub amount: AmountArguments,
 }
 
-/// `is_local` is the flag `--local`.
-pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> Done {
+/// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.
+pub fn perform(session: &Session, arguments: &RunArguments, has_target: bool) -> Done {
     session.set_quiet(arguments.amount.quiet);
-    let can_run_in_place = session.service.shares_working_tree();
-    let is_in_place = can_run_in_place && !arguments.isolated;
     let (step, debug) = (arguments.step.as_deref(), arguments.debug);
-    if !can_run_in_place {
-        check_cluster_flags(arguments)?;
-    }
+    let builder = session.submission_builder().with_options(RunOptions {
+        run_id: arguments.run_id.as_deref().map(check_run_id).transpose()?,
+        tag: arguments.tag.clone(),
+        jobs: arguments.jobs,
+        is_isolated: arguments.isolated,
+        is_interactive: debug,
+    })?;
 
-    let mut source = match (&arguments.from, step) {
-        (Some(from), None) => source_from_run(session, arguments, from)?,
-        _ => pipeline_source(session, arguments)?,
+    let (source, recorded_step) = match (&arguments.from, step) {
+        (None, _) => (pipeline_source(session, arguments)?, None),
+        (Some(from), None) => (source_from_run(session, arguments, from)?, None),
+        (Some(from), Some(step)) => {
+            let mut source = pipeline_source(session, arguments)?;
+            let Reference { run, path, attempt } = Reference::parse(&format!("{from}/{step}"))?;
+            let path = path.unwrap_or_default();
+            let recorded = builder.inherit_step_inputs(&mut source, &run, &path, attempt)?;
+            (source, Some(recorded))
+        }
     };
-    source.room = can_run_in_place.then(|| embedded::room(arguments.jobs));
-    let recorded = arguments.from.as_deref().zip(step);
-    let recorded = recorded.map(|(from, step)| step_inputs(session, from, step, &mut source));
-    let recorded = recorded.transpose()?;
-    let mut compiled = pipeline::compile(&source).map_err(Failure::Rejected)?;
-    if can_run_in_place
-        && !arguments.dry_run
-        && pipeline::elsewhere(&source.configuration).is_some()
-    {
-        return export_pipeline::export(
-            session,
-            (&source, &compiled),
-            None,
-            None,
-            arguments.output,
-        );
+    let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
+    if builder.needs_export(&pipeline) && !arguments.dry_run {
+        return export(session, (&source, &pipeline), None, None, arguments.output);
     }
     let terminal = debug.then(terminal).transpose()?;
     if step.is_some() || debug {
-        compiled = single_step(session, arguments, &source, compiled, recorded, is_in_place)?;
+        pipeline = builder.select_step(&source, pipeline, step, recorded_step)?;
     }
     // A single step declares no parameters, and only its output is of interest.
-    let is_single = source.text.is_some() && !is_on_stdin(arguments) || step.is_some();
-    if !arguments.amount.quiet && !is_single && !compiled.warnings.rendered.is_empty() {
-        session.hint(compiled.warnings.rendered.trim_end());
+    let is_single = pipeline.is_inline && !is_on_stdin(arguments) || step.is_some();
+    if !arguments.amount.quiet && !is_single {
+        session.print_warnings(&pipeline.warnings);
     }
 
-    let description = describe(&source, &compiled);
-    let shares_files = compiled.has_nested_artifacts;
-    let asked = arguments.run_id.clone().or_else(run_id_from_environment);
-    let run = asked.as_deref().map_or_else(|| Ok(names::generate()), check_run_id)?;
-    let mut submission = submission::new(session, &source, compiled, run)?;
-    (submission.generated, submission.tag) = (asked.is_none(), arguments.tag.clone());
-    submission.context.jobs = arguments.jobs;
-    if step.is_some() || debug {
-        // A retry must not compile the whole pipeline in place of this step.
-        submission.context.pipeline_digest = None;
-    }
     let use_cached = arguments.use_cached.as_ref().map(|run| session.resolve_run("run", run));
     let use_cached = use_cached.transpose()?;
     if arguments.dry_run {
-        return dry_run(session, arguments, submission, use_cached, is_in_place);
+        let submission = builder.build_dry_run(pipeline, use_cached.is_some())?;
+        return dry_run(session, submission, use_cached, arguments.output);
     }
-
-    if can_run_in_place {
-        nested::check_not_on_cluster(is_local)?;
+    if !has_target {
+        nested::check_not_on_cluster()?;
     }
-    if !is_in_place {
-        // Only a program can have its modules outside of the project.
-        if source.text.is_some() {
-            code::check_modules(&session.project, &submission.graph)?;
-        }
-        submission::add_snapshot(session, &mut submission)?;
-    } else if shares_files {
-        submission::serialize_shared_writes(session, &mut submission)?;
-    }
-    submission::add_tracking(session, &mut submission)?;
+    let description = describe(&pipeline);
+    let submission = builder.build(pipeline)?;
 
     let verbosity = Verbosity::of(arguments.amount);
     let mode = if arguments.detach {
@@ -191,21 +161,10 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
 
 fn dry_run(
     session: &Session,
-    arguments: &RunArguments,
-    mut submission: Submission,
+    submission: Submission,
     use_cached: Option<RunId>,
-    is_in_place: bool,
+    output: OutputFormat,
 ) -> Done {
-    let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache);
-    if !is_in_place && (use_cached.is_some() || has_cache) {
-        match submission::add_snapshot(session, &mut submission) {
-            // A viewer may not upload files, and gets the rest of the plan.
-            Err(error) if use_cached.is_none() => {
-                session.hint(&format!("no results are compared: {error}"));
-            }
-            uploaded => uploaded?,
-        }
-    }
     let plan = session.service.plan_run(submission, use_cached)?;
     if !plan.forecast_run_id.is_empty() {
         session.notices().info(format!(
@@ -214,20 +173,7 @@ fn dry_run(
             plan.forecast_run_id
         ));
     }
-    follow::report_plan(&plan, arguments.output)
-}
-
-fn check_cluster_flags(arguments: &RunArguments) -> Result<(), Error> {
-    if arguments.debug {
-        return Err(Error::new(Code::Usage, "--debug is for runs on this machine")
-            .with_help("the same without --on, and without DAGMAR_ADDR"));
-    }
-    if arguments.jobs.is_some() {
-        return Err(Error::new(Code::Usage, "--jobs is for runs on this machine")
-            .with_detail("on a cluster, each worker has its own number of cpus")
-            .with_help("max_parallel: N on a step that holds others"));
-    }
-    Ok(())
+    follow::report_plan(&plan, output)
 }
 
 /// `--from RUN`: the current pipeline with the parameters of that run. The pipeline and the
@@ -239,96 +185,13 @@ fn source_from_run(
 ) -> Result<PipelineSource, Error> {
     let run = session.resolve_run("run --from", from)?;
     let record = session.service.run_log(&run)?.record;
-    let (context, mut arguments) = (&record.context, arguments.clone());
-    if arguments.file.is_none() && arguments.command.is_empty() {
-        let file = &context.pipeline_file;
-        if context.pipeline_digest.is_none() || !session.project.root().join(file).is_file() {
-            let message = format!("the pipeline file of {run} is not here");
-            return Err(Error::new(Code::NoPipelineFile, message)
-                .with_help(format!("dagmar run FILE --from {run}"))
-                .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")));
-        }
-        arguments.file = Some(file.into());
-        arguments.parameters = source::with_recorded_config(&arguments.parameters, context);
-    }
-    let mut source = pipeline_source(session, &arguments)?;
-    source::inherit_parameters(&mut source, &record, |_, _| true);
+    let mut source = if arguments.file.is_none() && arguments.command.is_empty() {
+        pipeline_of_run(session.project.dir(), &record, source::overrides(&arguments.parameters))?
+    } else {
+        pipeline_source(session, arguments)?
+    };
+    inherit_parameters(&mut source, &record, |_, _| true);
     Ok(source)
-}
-
-/// `--step STEP --from RUN`: adds the step's inputs from that run to `source`. `-p` overrides them.
-fn step_inputs(
-    session: &Session,
-    from: &str,
-    step: &str,
-    source: &mut PipelineSource,
-) -> Result<(RunId, StepInputs), Error> {
-    let Reference { run, path, attempt } = Reference::parse(&format!("{from}/{step}"))?;
-    let latest = if run == "@latest" { latest_whole_run(session, &source.file)? } else { None };
-    let run = latest.map_or_else(|| session.service.resolve(&run), Ok)?;
-    let run_log = session.service.run_log(&run)?;
-    let inputs = StepInputs::recorded(run_log, &path.unwrap_or_default(), attempt)?;
-    // Passed as variables, they are parsed by their declared types. The last duplicate wins.
-    let values = inputs.values.iter();
-    source
-        .environment
-        .extend(values.map(|(name, it)| (parameter::variable(name), it.spelled().into())));
-    Ok((run, inputs))
-}
-
-/// Skips single-step runs, so that `@latest` keeps referring to the run that supplied their inputs.
-fn latest_whole_run(session: &Session, file: &Path) -> Result<Option<RunId>, Error> {
-    let (mut runs, _) = list_runs(&*session.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
-    let file = file.display().to_string();
-    if runs.iter().any(|run| run.pipeline == file) {
-        runs.retain(|run| run.pipeline == file);
-    }
-    if runs.iter().any(|run| run.counts.all() > 1) {
-        runs.retain(|run| run.counts.all() != 1);
-    }
-    Ok(runs.into_iter().next().map(|run| run.run_id))
-}
-
-/// Reduces a pipeline to the step of `--step` or `--debug`.
-fn single_step(
-    session: &Session,
-    arguments: &RunArguments,
-    source: &PipelineSource,
-    compiled: Compiled,
-    recorded: Option<(RunId, StepInputs)>,
-    is_in_place: bool,
-) -> Result<Compiled, Error> {
-    let whole = graph::decode(&compiled.graph);
-    let whole = whole.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-    let (from, inputs) = recorded.unzip();
-    let mut inputs = inputs.unwrap_or_default();
-    let given = source.arguments.iter().filter_map(|argument| argument.split_once('='));
-    inputs.overrides.extend(given.map(|(name, _)| Arc::from(name)));
-    let mut step =
-        SingleStep::extract(&whole, arguments.step.as_deref(), compiled.parameters, inputs)?;
-    if arguments.debug {
-        step.make_interactive();
-    }
-    match from {
-        // Without artifacts of an earlier run, the step uses the files that are there.
-        None => step.task().catalog.is_optional = true,
-        Some(from) if is_in_place => {
-            artifacts::check_single_step(
-                &session.project,
-                &step.graph.tasks[0],
-                &step.parameters,
-                &from,
-            )?;
-        }
-        Some(_) => {}
-    }
-    Ok(Compiled {
-        graph: graph::encode(&step.graph).into(),
-        parameters: step.parameters,
-        step_count: 1,
-        context: RunContext { preceding_steps: step.preceding_steps, ..compiled.context },
-        ..compiled
-    })
 }
 
 /// The terminal of this process, to which `--debug` attaches the step.
@@ -342,18 +205,11 @@ fn terminal() -> Result<PathBuf, Error> {
     })
 }
 
-/// The run id from `RUNNABLE_RUN_ID`. Inside a step, that variable names the outer run.
-fn run_id_from_environment() -> Option<String> {
-    let name = std::env::var("RUNNABLE_RUN_ID").ok().filter(|name| !name.is_empty())?;
-    let is_outer = std::env::var("DAGMAR_RUN").is_ok_and(|outer| outer == name);
-    (!is_outer).then_some(name)
-}
-
 /// `pipeline.yaml@3f9c1e  5 steps`
-fn describe(source: &PipelineSource, compiled: &Compiled) -> String {
-    let file = escaped(&source.file.display().to_string());
-    let steps = words::format_count(compiled.step_count as u64, "step");
-    format!("{file}@{:.6}  {steps}", Graph::hash(&compiled.graph))
+fn describe(pipeline: &CompiledPipeline) -> String {
+    let file = escaped(&pipeline.context.pipeline_file);
+    let steps = words::format_count(pipeline.step_count as u64, "step");
+    format!("{file}@{:.6}  {steps}", Graph::hash(&pipeline.graph))
 }
 
 /// The source of `dagmar run`: a file, or a pipeline of one step.
@@ -374,7 +230,7 @@ fn pipeline_source(session: &Session, arguments: &RunArguments) -> Result<Pipeli
     let Some(InlinePipeline { name, text }) = single else {
         return source::of(session, "run", file, &arguments.parameters);
     };
-    Ok(source::with(session, name.into(), Some(text), &arguments.parameters))
+    Ok(source::with(session, PipelineFile::inline(name, text), &arguments.parameters))
 }
 
 /// Whether the pipeline comes from another program, over stdin.
@@ -388,7 +244,8 @@ fn from_program(
     name: &Path,
     arguments: &RunArguments,
 ) -> Result<PipelineSource, Error> {
-    let mut source = source::on_stdin(session, name, &arguments.parameters)?;
+    let file = PipelineFile::inline(name, source::read_stdin()?);
+    let mut source = source::with(session, file, &arguments.parameters);
     if arguments.stdin_parameters {
         let text = source.text.take().unwrap_or_default();
         let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));

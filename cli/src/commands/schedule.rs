@@ -109,7 +109,7 @@ fn install(session: &Session, file: Option<&Path>, parameters: &ParameterArgumen
     let mut source = source::of(session, "schedule install", file, parameters)?;
     // This shell's variables are not available to a scheduled run.
     source.environment.clear();
-    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
+    let compiled = source.compile().map_err(Failure::Rejected)?;
     let shown = shell_quote(&source.file.display().to_string());
     let schedule = compiled.schedule.ok_or_else(|| {
         Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(

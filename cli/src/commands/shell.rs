@@ -4,7 +4,6 @@ use clap::Args;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_proto::v1::RemoveRunsRequest;
-use dagmar_standalone::download;
 use dagmar_standalone::shell::StepShell;
 
 use crate::completion::runs;
@@ -34,17 +33,7 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     // The shell runs on this machine, wherever the step ran.
     let mut local = session.local();
     local.err.is_live = false;
-    local.project.prepare()?;
-    if !session.service.shares_working_tree() {
-        let step = &shell.submission;
-        download::step_inputs(
-            &*session.service,
-            &local.directory,
-            &step.context,
-            &step.parameters,
-        )?;
-    }
-    let started = shell.start(&local.directory)?;
+    let started = shell.start(&*session.service, &local.directory)?;
     let run_ids = vec![started.run.to_string()];
     let exit = follow::to_end(&local, started, View::of(Verbosity::Quiet))?;
     // The shell's run has values and files of the earlier run, which must not outlive that run. A

@@ -1,10 +1,10 @@
 //! Errors on stderr: message, details and help for people, or JSON for programs.
 
 use dagmar_common::error::{Code, Error};
+use dagmar_compiler::{Diagnostic, Diagnostics, Severity};
 
 use super::Screen;
 use super::text::escaped;
-use crate::pipeline::{Finding, Findings};
 
 /// Renders `error[E0702]: no run "etl-20" here`, then the details and the help.
 pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
@@ -19,29 +19,31 @@ pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
 }
 
 /// Renders a rejected pipeline as one error with all diagnostics.
-pub fn json_of_rejected(findings: &Findings) -> serde_json::Value {
+pub fn json_of_rejected(diagnostics: &Diagnostics) -> serde_json::Value {
     let code = Code::BadPipeline;
     serde_json::json!({
         "code": code.to_string(),
         "reason": code.reason(),
         "message": "the pipeline cannot run; nothing was submitted",
         "place": "",
-        "details": json_of_findings(&findings.all),
+        "details": json_of_diagnostics(diagnostics),
         "help": [],
     })
 }
 
-pub fn json_of_findings(findings: &[Finding]) -> Vec<serde_json::Value> {
-    let one = |finding: &Finding| {
+pub fn json_of_diagnostics(diagnostics: &Diagnostics) -> Vec<serde_json::Value> {
+    let to_json = |diagnostic: &Diagnostic| {
+        let place = diagnostic.place.as_ref();
+        let place = place.map(|it| format!("{}:{}:{}", it.file, it.line, it.column));
         serde_json::json!({
-            "code": finding.code,
-            "severity": if finding.is_error { "error" } else { "warning" },
-            "message": finding.message,
-            "place": finding.place,
-            "help": finding.help,
+            "code": diagnostic.code.to_string(),
+            "severity": if diagnostic.severity == Severity::Error { "error" } else { "warning" },
+            "message": diagnostic.message,
+            "place": place.unwrap_or_default(),
+            "help": diagnostic.help.as_deref().unwrap_or_default(),
         })
     };
-    findings.iter().map(one).collect()
+    diagnostics.iter().map(to_json).collect()
 }
 
 #[cfg(test)]

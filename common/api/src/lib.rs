@@ -3,6 +3,7 @@
 //! Clients use the same trait for a directory and for a cluster. `dagmar_runs::Runs` implements
 //! the operations, and `dagmar_client::Client` forwards them over gRPC.
 
+mod local_worker;
 mod notices;
 mod retry;
 mod run_log;
@@ -23,10 +24,11 @@ use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progr
 use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::timeline::{Timeline, TimelineQuery, timeline};
-use dagmar_common::record::{RunSummary, Submission};
+use dagmar_common::record::{RunState, RunStatus, RunSummary, Submission};
 use dagmar_proto::v1;
 use dagmar_storage::{BlobStore, CodeManifest};
 
+pub use local_worker::LocalWorker;
 pub use notices::{NoticeLevel, Notices};
 pub use retry::{ReproduceRequest, RetryRequest, RetrySource};
 pub use run_log::{Entries, JsonChunks, RunLog};
@@ -100,8 +102,13 @@ pub trait RunService: RunAccess {
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error>;
 
+    /// The worker that runs steps on the caller's machine; None for a cluster.
+    fn local_worker(&self) -> Option<&dyn LocalWorker>;
+
     /// Whether steps can run in the caller's working tree. If not, they need a snapshot of it.
-    fn shares_working_tree(&self) -> bool;
+    fn shares_working_tree(&self) -> bool {
+        self.local_worker().is_some()
+    }
 
     /// Stores the files below `root` that a manifest lists, and returns the manifest's hash.
     fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error>;
@@ -207,6 +214,18 @@ pub fn list_runs(
             runs.sort_by(|a, b| (b.submitted, &b.run_id).cmp(&(a.submitted, &a.run_id)));
             return Ok((runs, !query.after.is_empty()));
         }
+    }
+}
+
+/// Determines why the change stream of a run in another process closed before the run ended.
+pub fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
+    let lost = Error::new(Code::Unreachable, format!("the connection broke; {run} continues"))
+        .with_help(format!("dagmar show {run}"));
+    match service.summary(run) {
+        Ok(summary) if summary.status != RunStatus::Running => Ok(()),
+        Ok(summary) if summary.state() == RunState::Interrupted => Err(interrupted(run)),
+        Ok(_) => Err(lost),
+        Err(cause) => Err(lost.with_detail(cause.message)),
     }
 }
 

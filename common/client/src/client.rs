@@ -20,8 +20,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::connection::{self, Certificate, Connection, Credentials, Places};
 use dagmar_api::{
-    Approval, JsonChunks, Notices, ReproduceRequest, RetryRequest, RetrySource, Reuse, RunAccess,
-    RunLog, RunService, StartMode, Started, SubmitRequest,
+    Approval, JsonChunks, LocalWorker, Notices, ReproduceRequest, RetryRequest, RetrySource, Reuse,
+    RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
@@ -479,8 +479,8 @@ impl RunService for Client {
         self.ask_within(REMOVAL_TIMEOUT, async |mut rpc| rpc.collect_garbage(request).await)
     }
 
-    fn shares_working_tree(&self) -> bool {
-        false
+    fn local_worker(&self) -> Option<&dyn LocalWorker> {
+        None
     }
 
     fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {

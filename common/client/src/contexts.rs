@@ -9,6 +9,11 @@ use dagmar_common::member::is_name;
 
 const EXTENSION: &str = "pem";
 
+/// The cluster that `DAGMAR_ADDR` selects, as a context name or a list of addresses.
+pub fn from_environment() -> Option<String> {
+    std::env::var("DAGMAR_ADDR").ok().filter(|address| !address.is_empty())
+}
+
 /// Resolves a context name or a list of coordinator addresses to a cluster and its credentials.
 pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credentials), Error> {
     let directory = directory()?;

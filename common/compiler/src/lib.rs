@@ -2,6 +2,7 @@
 //!
 //! No other crate parses YAML. The text becomes a tree with spans (`yaml`), then a typed pipeline
 //! (`spec`), then a graph (`compile`). Each stage reports all errors it finds and continues.
+//! [`PipelineSource::compile`] adds the parameters and the configuration of a run.
 
 mod compile;
 mod condition;
@@ -10,8 +11,10 @@ mod convert;
 mod diagnostic;
 mod file;
 mod fire_times;
+pub mod graph_file;
 mod nesting;
 mod parameters;
+mod pipeline;
 mod reference;
 mod schema;
 mod section;
@@ -30,6 +33,7 @@ pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Place, Seve
 pub use file::read_file;
 pub use fire_times::{latest_time, next_moment, next_time, stamp};
 pub use parameters::{Declarations, Given, InitialParameters, initial_values};
+pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
 pub use reference::{DocEntry, explain};
 pub use schema::schema;
 pub use section::compile_section;

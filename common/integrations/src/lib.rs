@@ -1,5 +1,6 @@
 //! Everything that connects Dagmar to other services: plugins, secret providers and run sinks.
 
+pub mod container_engine;
 pub mod destinations;
 mod http;
 mod mlflow;

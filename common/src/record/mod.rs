@@ -189,6 +189,19 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
+    /// The snapshot in which an attempt ran, by default the last. None means the run's
+    /// `code_snapshot`.
+    pub fn code_snapshot(&self, context: &RunContext, attempt: Option<u32>) -> Option<Digest> {
+        let attempt = attempt.map_or(self.attempts.last(), |number| self.attempt(number));
+        let replaced = || {
+            // Results from `--use-cached` have no attempts, and match the first snapshot.
+            let reused = (self.status == NodeStatus::Succeeded).then_some(WallTime(0));
+            let started = attempt.map(|attempt| attempt.began).or(reused)?;
+            context.replaced_snapshots.iter().find(|it| it.until >= Some(started))?.snapshot
+        };
+        context.step_snapshots.get(&*self.path).copied().or_else(replaced)
+    }
+
     /// The number of the last attempt; 0 if there was none.
     pub fn last_attempt(&self) -> u32 {
         self.attempts.last().map_or(0, |attempt| attempt.number)

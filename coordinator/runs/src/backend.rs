@@ -17,9 +17,6 @@ use crate::{BlobSource, History, Retention, WorkingTree};
 
 /// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
 pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
-    /// Whether steps can run in the caller's working tree.
-    const SHARES_WORKING_TREE: bool;
-
     /// The archives of ended runs.
     fn history(&self) -> Result<History, Error>;
 

@@ -14,7 +14,7 @@ use dagmar_storage::{
 };
 
 use crate::archive::Archive;
-use crate::{Backend, BlobSource, History, blobs, snapshots};
+use crate::{Backend, BlobSource, History, blobs};
 
 /// Larger blobs are compared by hash only, so that they are never read into memory.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
@@ -93,7 +93,7 @@ impl<'a> InputFiles<'a> {
         record: &RunRecord,
         step: Option<&NodeRecord>,
     ) -> Result<InputFingerprints, Error> {
-        let own = step.and_then(|step| snapshots::of_step(&record.context, step, None));
+        let own = step.and_then(|step| step.code_snapshot(&record.context, None));
         let snapshot = own.or(record.context.code_snapshot);
         // A run may have been imported without its snapshot.
         let project = blobs::project(snapshot, &|blob| self.blobs.read_blob(blob));

@@ -28,7 +28,6 @@ pub mod retry;
 mod reuse;
 mod run_log_json;
 mod service;
-pub mod single_step;
 pub mod snapshots;
 pub mod steps;
 #[cfg(test)]

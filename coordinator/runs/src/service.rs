@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 
 use dagmar_api::{
-    Approval, JsonChunks, ReproduceRequest, RetryRequest, RunAccess, RunLog, RunService, StartMode,
-    Started, SubmitRequest,
+    Approval, JsonChunks, LocalWorker, ReproduceRequest, RetryRequest, RunAccess, RunLog,
+    RunService, StartMode, Started, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
@@ -121,8 +121,8 @@ impl<B: Backend> RunService for Runs<B> {
         gc::collect(&self.0, &request)
     }
 
-    fn shares_working_tree(&self) -> bool {
-        B::SHARES_WORKING_TREE
+    fn local_worker(&self) -> Option<&dyn LocalWorker> {
+        Some(self.0.working_tree()?)
     }
 
     fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {

@@ -7,8 +7,8 @@ use dagmar_api::RunLog;
 use dagmar_common::context::{ReplacedSnapshot, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::RunRecord;
 use dagmar_common::record::compare::general;
-use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord};
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_storage::InputFingerprints;
@@ -102,19 +102,6 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
     Ok(true)
 }
 
-/// The snapshot in which an attempt of a step ran, by default its last. None means the run's
-/// `code_snapshot`.
-pub fn of_step(context: &RunContext, step: &NodeRecord, attempt: Option<u32>) -> Option<Digest> {
-    let attempt = attempt.map_or(step.attempts.last(), |number| step.attempt(number));
-    let replaced = || {
-        // Results from `--use-cached` have no attempts, and match the first snapshot.
-        let reused = (step.status == NodeStatus::Succeeded).then_some(WallTime(0));
-        let started = attempt.map(|attempt| attempt.began).or(reused)?;
-        context.replaced_snapshots.iter().find(|it| it.until >= Some(started))?.snapshot
-    };
-    context.step_snapshots.get(&*step.path).copied().or_else(replaced)
-}
-
 /// Every snapshot in which steps of a run ran.
 pub fn all(context: &RunContext) -> Vec<Digest> {
     let replaced = context.replaced_snapshots.iter().filter_map(|it| it.snapshot);
@@ -179,7 +166,7 @@ impl SourceHistory {
         if versions.len() > 1 || all(last).len() > 1 {
             each_step(archive.entries(), |step| {
                 // A run that was fetched has no archives of its earlier generations.
-                let recorded = of_step(last, &step, None);
+                let recorded = step.code_snapshot(last, None);
                 let recorded = recorded.map(|snapshot| index_of(Some(snapshot), &mut versions));
                 let archived = step.attempts.last().map(|attempt| {
                     let version = since.iter().find(|(since, _)| *since <= attempt.began);

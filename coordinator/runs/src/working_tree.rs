@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use dagmar_api::RunLog;
+use dagmar_api::{LocalWorker, RunLog};
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::Digest;
@@ -17,7 +17,7 @@ use crate::dry_run::CacheForecast;
 use crate::images::ImagesByName;
 
 /// The project of a directory, in which steps without a code snapshot run.
-pub trait WorkingTree {
+pub trait WorkingTree: LocalWorker {
     fn root(&self) -> &Path;
 
     /// Hashes of the variables, secrets and packages that the tasks would get now.

@@ -3,10 +3,17 @@
 // The example on this page is compiled as a test.
 #![doc = include_str!("../../../docs/rust.md")]
 
+mod cluster;
+mod error;
 mod functions;
 mod pipeline;
 mod run;
 
+pub use dagmar_common::error::Error as ServiceError;
+pub use dagmar_compiler::{Diagnostic, Diagnostics, Severity};
+
+pub use cluster::Cluster;
+pub use error::Error;
 pub use functions::{Failure, Functions};
 pub use pipeline::{Pipeline, Step, Steps};
-pub use run::{Error, Run};
+pub use run::Run;

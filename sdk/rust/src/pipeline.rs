@@ -1,4 +1,4 @@
-//! The pipeline builder. It generates a pipeline file, which the `dagmar` binary validates.
+//! The pipeline builder. It generates a pipeline file, which the compiler validates.
 
 use serde_json::{Value as Json, json};
 

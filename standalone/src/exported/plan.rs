@@ -7,7 +7,7 @@ use dagmar_common::record::CodeIdentity;
 use serde_json::{Value as Json, json};
 
 use super::ExportStore;
-use crate::git;
+use crate::code_identities;
 
 /// Everything that the processes of an exported run share, except its name.
 pub struct Plan {
@@ -22,7 +22,7 @@ impl Plan {
     /// Stores the plan and returns the hash by which the exported steps refer to it.
     pub fn send(&self, depot: &ExportStore) -> Result<Digest, Error> {
         let graph = self.graph.to_string();
-        let code = git::to_json(&self.code);
+        let code = code_identities::to_json(&self.code);
         let plan =
             json!({ "graph": graph, "context": self.context.to_bytes().to_vec(), "code": code });
         depot.keep(plan.to_string().as_bytes())
@@ -36,7 +36,7 @@ impl Plan {
         let digest = Digest::from_hex(name).ok_or_else(bad)?;
         let plan: Json = serde_json::from_slice(&depot.content(digest)?).map_err(|_| bad())?;
         let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(bad)?;
-        let code = git::from_json(&plan["code"]).ok_or_else(bad)?;
+        let code = code_identities::from_json(&plan["code"]).ok_or_else(bad)?;
         let context: Vec<u8> =
             serde_json::from_value(plan["context"].clone()).map_err(|_| bad())?;
         Ok(Plan { graph, context: RunContext::from_bytes(&context)?, code })

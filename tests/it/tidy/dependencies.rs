@@ -33,8 +33,8 @@ const OWNERS: &[(&str, &str)] = &[
     ("raft protobuf", "coordinator/replica"),
     ("serde-saphyr", "common/compiler"),
     ("redb", "coordinator"),
-    ("bollard", "worker"),
-    ("git2", "cli standalone common/client"),
+    ("bollard", "worker common/integrations"),
+    ("git2", "common/submission"),
     ("object_store", "common/storage common/integrations"),
     (
         "tokio tonic",

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType};
 use dagmar_common::code;
+use dagmar_integrations::container_engine;
 use dagmar_supervisor::environment::{FENCE_NAME, MARK_NAME};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -87,7 +88,7 @@ pub async fn run(spec: &ContainerSpec, words: Vec<String>) -> Result<u8, String>
     }
     engine.remove(&name).await;
     reaper.release();
-    let digest = images::digests(image).into_iter().next().unwrap_or(id);
+    let digest = container_engine::digests(image).into_iter().next().unwrap_or(id);
     outputs::add(Path::new(&variable(OUTPUT)), &code::output(code::IMAGE, &digest))
         .and_then(|()| {
             if was_oom_killed {

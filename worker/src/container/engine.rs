@@ -13,6 +13,7 @@ use bollard::query_parameters::{
     KillContainerOptionsBuilder, RemoveContainerOptionsBuilder, ResizeContainerTTYOptionsBuilder,
     StartContainerOptions, WaitContainerOptions,
 };
+use dagmar_integrations::container_engine;
 use tokio_stream::{Stream, StreamExt};
 
 /// The interval between progress lines during a pull.
@@ -23,21 +24,8 @@ const NOT_FOUND: u16 = 404;
 pub struct Engine(Docker);
 
 impl Engine {
-    /// Connects to the engine that `DOCKER_HOST` names, else to the first one of this machine.
     pub async fn connect() -> Result<Engine, String> {
-        let connected = match std::env::var_os("DOCKER_HOST") {
-            Some(_) => Docker::connect_with_defaults(),
-            None if std::path::Path::new("/var/run/docker.sock").exists() => {
-                Docker::connect_with_unix_defaults()
-            }
-            None => Docker::connect_with_podman_defaults(),
-        };
-        // An engine may be older than the library.
-        match connected {
-            Ok(engine) => engine.negotiate_version().await.map(Engine),
-            Err(error) => Err(error),
-        }
-        .map_err(|error| {
+        container_engine::connect().await.map(Engine).map_err(|error| {
             let host = std::env::var("DOCKER_HOST");
             let host = host.map_or_else(|_| String::new(), |host| format!(" at {host}"));
             format!(

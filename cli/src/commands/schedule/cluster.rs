@@ -21,9 +21,8 @@ use crate::render::text::escaped;
 use crate::session::Session;
 use crate::session::stdout;
 use crate::source;
-use crate::submission;
 use dagmar_client::Client;
-use dagmar_standalone::git;
+use dagmar_submission::{RunOptions, git};
 
 /// Returns None for actions that only apply to this machine.
 pub fn perform(session: &Session, cluster: &Client, action: &ScheduleAction) -> Option<Done> {
@@ -63,7 +62,7 @@ fn add(
 ) -> Done {
     let file = file.map(|file| within_project(session, file));
     let source = source::of(session, "schedule add", file.as_deref(), parameters)?;
-    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
+    let compiled = source.compile().map_err(Failure::Rejected)?;
     let shown = shell_quote(&source.file.display().to_string());
     let schedule = compiled.schedule.clone().ok_or_else(|| {
         Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(
@@ -78,14 +77,12 @@ fn add(
     let is_foreign = |other: &str| !other.is_empty() && other != project;
     if let Some(other) = &replaced
         && wanted.name.is_empty()
-        && (other.pipeline != submission::context(session, &source, &compiled).pipeline()
-            || is_foreign(&other.project))
+        && (other.pipeline != compiled.context.pipeline() || is_foreign(&other.project))
     {
         return Err(taken(other, &shown).into());
     }
-    let mut submission = submission::new(session, &source, compiled, RunId::new(""))?;
-    submission::add_snapshot(session, &mut submission)?;
-    submission::add_tracking(session, &mut submission)?;
+    let options = RunOptions { run_id: Some(RunId::new("")), ..RunOptions::default() };
+    let submission = session.submission_builder().with_options(options)?.build(compiled)?;
     let wanted = v1::Schedule {
         name: name.clone(),
         cron: schedule.times.as_str().to_owned(),

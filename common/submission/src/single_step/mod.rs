@@ -3,27 +3,116 @@
 mod failures;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_api::RunLog;
-use dagmar_api::{bracketed, dotted, no_such_attempt, no_such_step};
-use dagmar_common::context::PrecedingSteps;
+use dagmar_api::{RunLog, bracketed, dotted, list_runs, no_such_attempt, no_such_step};
+use dagmar_common::context::{PrecedingSteps, RunContext};
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::graph::{
-    Composite, CompositeMode, Given, Graph, NodeKind, SectionBuilder, Task,
+    self, Composite, CompositeMode, Given, Graph, NodeKind, SectionBuilder, Task,
 };
-use dagmar_common::ids::{Digest, NodeNo, SectionNo, TaskNo};
+use dagmar_common::ids::{Digest, NodeNo, RunId, SectionNo, TaskNo};
 use dagmar_common::output::OutputKind;
+use dagmar_common::parameter;
+use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::record::{RunLogEntry, spread, words};
 use dagmar_common::value::Value;
+use dagmar_compiler::{CompiledPipeline, PipelineSource};
 
-use crate::snapshots;
+use crate::SubmissionBuilder;
 use failures::Failures;
 
 /// How many steps an error lists.
 const NAMED_MAX: usize = 20;
 
+/// How many runs are searched for `@latest`.
+const SEARCHED_RUNS_MAX: usize = 1_000;
+
 type Values = Vec<(Arc<str>, Value)>;
+
+/// The inputs that a step got in an earlier run.
+pub struct RecordedStep {
+    run: RunId,
+    inputs: StepInputs,
+}
+
+impl SubmissionBuilder<'_> {
+    /// Reads the inputs of a step in the run that `reference` refers to, and adds their values to
+    /// `source`. Its explicit parameters override them.
+    pub fn inherit_step_inputs(
+        &self,
+        source: &mut PipelineSource,
+        reference: &str,
+        path: &str,
+        attempt: Option<u32>,
+    ) -> Result<RecordedStep, Error> {
+        let latest =
+            if reference == "@latest" { self.latest_full_run(&source.file)? } else { None };
+        let run = latest.map_or_else(|| self.service.resolve(reference), Ok)?;
+        let inputs = StepInputs::recorded(self.service.run_log(&run)?, path, attempt)?;
+        // Passed as variables, they are parsed by their declared types. The last duplicate wins.
+        let values = inputs.values.iter();
+        let variables = values.map(|(name, it)| (parameter::variable(name), it.spelled().into()));
+        source.environment.extend(variables);
+        Ok(RecordedStep { run, inputs })
+    }
+
+    /// Skips single-step runs, so that `@latest` keeps referring to the run that supplied their
+    /// inputs.
+    fn latest_full_run(&self, file: &Path) -> Result<Option<RunId>, Error> {
+        let (mut runs, _) = list_runs(self.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
+        let file = file.display().to_string();
+        if runs.iter().any(|run| run.pipeline == file) {
+            runs.retain(|run| run.pipeline == file);
+        }
+        if runs.iter().any(|run| run.counts.all() > 1) {
+            runs.retain(|run| run.counts.all() != 1);
+        }
+        Ok(runs.into_iter().next().map(|run| run.run_id))
+    }
+
+    /// Reduces the pipeline that was compiled from `source` to one step, by default its only one.
+    pub fn select_step(
+        &self,
+        source: &PipelineSource,
+        pipeline: CompiledPipeline,
+        step: Option<&str>,
+        recorded: Option<RecordedStep>,
+    ) -> Result<CompiledPipeline, Error> {
+        let whole = graph::decode(&pipeline.graph);
+        let whole = whole.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+        let (from, inputs) = recorded.map(|it| (it.run, it.inputs)).unzip();
+        let mut inputs = inputs.unwrap_or_default();
+        let explicit = source.arguments.iter().filter_map(|argument| argument.split_once('='));
+        inputs.overrides.extend(explicit.map(|(name, _)| Arc::from(name)));
+        let mut step = SingleStep::extract(&whole, step, pipeline.parameters, inputs)?;
+        if self.options.is_interactive {
+            step.make_interactive();
+        }
+        match (from, self.service.local_worker()) {
+            // Without artifacts of an earlier run, the step uses the files that are there.
+            (None, _) => step.task().catalog.is_optional = true,
+            (Some(from), Some(worker)) if self.runs_in_place() => {
+                worker.check_step_inputs(&step.graph.tasks[0], &step.parameters, &from)?;
+            }
+            (Some(_), _) => {}
+        }
+        let context = RunContext {
+            preceding_steps: step.preceding_steps,
+            // A retry must not compile the whole pipeline in place of this step.
+            pipeline_digest: None,
+            ..pipeline.context
+        };
+        Ok(CompiledPipeline {
+            graph: graph::encode(&step.graph).into(),
+            parameters: step.parameters,
+            step_count: 1,
+            context,
+            ..pipeline
+        })
+    }
+}
 
 /// What a step got in an earlier run. The default is a step that gets nothing.
 #[derive(Debug, Default)]
@@ -67,7 +156,7 @@ impl StepInputs {
             })?,
         };
         let context = &record.context;
-        let snapshot = snapshots::of_step(context, &step, attempt).or(context.code_snapshot);
+        let snapshot = step.code_snapshot(context, attempt).or(context.code_snapshot);
         let overrides = chosen.parameters.iter().map(|(name, _)| name.clone()).collect();
         let all = record.parameters_at_start.iter().chain(&chosen.parameters).cloned();
         let (artifacts, values) = all.partition(|(name, _)| OutputKind::File.matches(name));

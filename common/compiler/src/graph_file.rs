@@ -7,13 +7,14 @@ use std::path::Path;
 use dagmar_common::envelope::{self, Kind};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::Digest;
-use dagmar_compiler::{Code, Compiled, Declarations, Diagnostics, check_conditions};
+
+use crate::{Code, Compiled, Declarations, Diagnostics, check_conditions};
 
 /// Version of the file, which is also that of the graph in a run's archive.
 const VERSION: u16 = 1;
 
 /// The contents of a compiled graph file.
-pub struct GraphFile {
+pub(crate) struct GraphFile {
     pub graph: Graph,
     /// Digest of the whole file.
     pub digest: Digest,
@@ -25,7 +26,7 @@ pub fn seal(graph: &[u8]) -> Vec<u8> {
 }
 
 /// Reads the graph in a file. None if the file holds something else, such as YAML.
-pub fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
+pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     let mut file = File::open(path).ok()?;
     let mut bytes = vec![0; envelope::MAGIC.len()];
     file.read_exact(&mut bytes).ok()?;
@@ -78,7 +79,7 @@ mod tests {
             std::fs::write(&path, bytes).unwrap();
             read(&path)
         };
-        let compiled = dagmar_compiler::compile("p.yaml", "steps: {a: {command: ls}}");
+        let compiled = crate::compile("p.yaml", "steps: {a: {command: ls}}");
         let graph = compiled.graph.unwrap();
         let mut bytes = seal(&graph::encode(&graph));
         assert_eq!(read_back(&bytes).unwrap().ok().unwrap().graph, graph);

@@ -25,13 +25,13 @@ use dagmar_storage::{
     stays_inside,
 };
 
-use super::Project;
-use super::credentials::is_credential;
+use crate::ProjectDir;
+use crate::credentials::is_credential;
 
 /// Maximum number of excluded paths that are listed by name; the rest are counted.
-const NAMED_MAX: usize = 5;
+const LISTED_PATHS_MAX: usize = 5;
 /// The variable through which steps find the modules next to the program that built their pipeline.
-const BESIDE: &str = "DAGMAR_PYTHONPATH";
+const MODULE_PATH: &str = "DAGMAR_PYTHONPATH";
 
 /// Maximum upload attempts for a project whose files keep changing.
 const UPLOAD_ATTEMPTS: usize = 4;
@@ -39,22 +39,22 @@ const UPLOAD_ATTEMPTS: usize = 4;
 pub struct CodeSnapshot {
     pub manifest: CodeManifest,
     /// Relative to the project.
-    left_out: BTreeSet<PathBuf>,
+    excluded: BTreeSet<PathBuf>,
     /// Well-known credential files, which are also excluded.
     credentials: BTreeSet<PathBuf>,
 }
 
 impl CodeSnapshot {
-    /// Reads all files of the project except those in [`secrets`].
-    pub fn take(project: &Project, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Error> {
+    /// Reads all files of the project except those in [`secret_paths`].
+    pub fn take(project: &ProjectDir, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Error> {
         let root = project.root();
-        let (files, left_out, credentials) = Default::default();
-        let mut listing = Listing { project, secrets, files, left_out, credentials };
-        match repository_of(root).map_err(|error| no_listing(&error))? {
+        let (files, excluded, credentials) = Default::default();
+        let mut listing = Listing { project, secrets, files, excluded, credentials };
+        match repository_of(root).map_err(|error| listing_error(&error))? {
             Some(repository) => listing.add_tracked(&repository, root)?,
             None => listing.add_visible(root)?,
         }
-        let Listing { files, mut left_out, credentials, .. } = listing;
+        let Listing { files, mut excluded, credentials, .. } = listing;
         let found = files.into_iter().filter_map(|path| {
             let metadata = fs::symlink_metadata(root.join(&path));
             // Git lists files that were deleted, too.
@@ -68,15 +68,15 @@ impl CodeSnapshot {
             let content = content.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
             match content {
                 Some(content) => entries.push(ManifestEntry { path, content }),
-                None => _ = left_out.insert(path),
+                None => _ = excluded.insert(path),
             }
         }
-        Ok(CodeSnapshot { manifest: CodeManifest::new(entries)?, left_out, credentials })
+        Ok(CodeSnapshot { manifest: CodeManifest::new(entries)?, excluded, credentials })
     }
 
     /// One line about the excluded files other than credentials; None if there are none.
-    pub fn left_out(&self) -> Option<String> {
-        list(&self.left_out).map(|names| format!("its steps get this project without {names}"))
+    pub fn exclusion_notice(&self) -> Option<String> {
+        list(&self.excluded).map(|names| format!("its steps get this project without {names}"))
     }
 
     /// A warning that lists the excluded credential files; None if there are none.
@@ -94,13 +94,13 @@ impl CodeSnapshot {
 /// identifies it in a submission.
 pub fn upload(
     service: &dyn RunService,
-    project: &Project,
+    project: &ProjectDir,
     graph: &[u8],
     notices: &Notices,
 ) -> Result<(Digest, CodeManifest), Error> {
-    let secrets = secrets(project, graph)?;
+    let secrets = secret_paths(project, graph)?;
     let mut snapshot = CodeSnapshot::take(project, &secrets)?;
-    snapshot.left_out().inspect(|line| notices.info(line));
+    snapshot.exclusion_notice().inspect(|line| notices.info(line));
     snapshot.credentials_warning().inspect(|line| notices.warn(line));
     for _ in 1..UPLOAD_ATTEMPTS {
         match service.upload_snapshot(project.root(), &snapshot.manifest) {
@@ -134,7 +134,7 @@ pub fn store(catalog: &Path, root: &Path, manifest: &CodeManifest) -> Result<Dig
 
 /// `a, b and 3 more`; None if there are no paths.
 fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
-    let names = paths.iter().take(NAMED_MAX);
+    let names = paths.iter().take(LISTED_PATHS_MAX);
     let names: Vec<String> =
         names.map(|path| dagmar_common::error::visible(&path.to_string_lossy())).collect();
     let more = match paths.len() - names.len() {
@@ -145,11 +145,11 @@ fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
 }
 
 /// The files and folders in which the steps of a graph look up their secrets.
-pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Error> {
+pub fn secret_paths(project: &ProjectDir, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Error> {
     let graph = graph::decode(graph);
     let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
-    let places = all.filter_map(|(source, name)| match source {
+    let paths = all.filter_map(|(source, name)| match source {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
         SecretSource::Files { folder } if !folder.is_empty() => {
             let folder = project.root().join(folder);
@@ -157,26 +157,27 @@ pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Err
         }
         _ => None,
     });
-    let places: BTreeSet<PathBuf> = places.collect();
+    let paths: BTreeSet<PathBuf> = paths.collect();
     // A symlink may point to another file of the project.
-    let real = places.iter().filter_map(|place| place.canonicalize().ok());
-    Ok(real.chain(places.clone()).collect())
+    let real = paths.iter().filter_map(|path| path.canonicalize().ok());
+    Ok(real.chain(paths.clone()).collect())
 }
 
 /// Rejects a graph whose functions are defined next to a program outside the project, because its
 /// steps only get a copy of the project.
-pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Error> {
+pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
     let graph = graph::decode(graph);
     let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     for task in &graph.tasks {
         let Function::Process(TaskCommand::Python(function)) = &task.function else { continue };
-        let beside = task.surroundings.env.iter().find(|(name, _)| name == BESIDE);
+        let module_path = task.surroundings.env.iter().find(|(name, _)| name == MODULE_PATH);
         let module = function.path.split([':', '.']).next().unwrap_or_default();
         let has = |folder: &Path| {
             let folder = project.root().join(folder);
             folder.join(module).is_dir() || folder.join(format!("{module}.py")).is_file()
         };
-        let folders = beside.into_iter().flat_map(|(_, folders)| folders.split(':').map(Path::new));
+        let folders =
+            module_path.into_iter().flat_map(|(_, folders)| folders.split(':').map(Path::new));
         let first = std::iter::once(Path::new("")).chain(folders).find(|folder| has(folder));
         if let Some(folder) = first.filter(|folder| folder.is_absolute()) {
             let folder = dagmar_common::error::visible(&folder.to_string_lossy());
@@ -206,7 +207,7 @@ fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
     Ok(is_part.then_some(repository))
 }
 
-fn no_listing(error: &git2::Error) -> Error {
+fn listing_error(error: &git2::Error) -> Error {
     Error::new(Code::Storage, "git cannot list the files of this project")
         .with_detail(error.message())
 }
@@ -229,10 +230,10 @@ fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<M
 
 /// The paths of a project, relative to it.
 struct Listing<'a> {
-    project: &'a Project,
+    project: &'a ProjectDir,
     secrets: &'a BTreeSet<PathBuf>,
     files: BTreeSet<PathBuf>,
-    left_out: BTreeSet<PathBuf>,
+    excluded: BTreeSet<PathBuf>,
     credentials: BTreeSet<PathBuf>,
 }
 
@@ -249,14 +250,14 @@ impl Listing<'_> {
             options.pathspec(inside).disable_pathspec_match(true);
         }
         let statuses = repository.statuses(Some(&mut options));
-        for entry in statuses.map_err(|error| no_listing(&error))?.iter() {
+        for entry in statuses.map_err(|error| listing_error(&error))?.iter() {
             let path = top.join(OsStr::from_bytes(entry.path_bytes()));
             if entry.status().contains(Status::IGNORED) {
                 // Git lists the content of a directory that ignores itself.
                 let parent = path.parent().filter(|it| *it != directory && is_ignored_dir(it));
-                self.leave_out(parent.unwrap_or(&path));
+                self.exclude(parent.unwrap_or(&path));
             } else if entry.status().contains(Status::WT_NEW) && self.is_private(&path) {
-                self.leave_out(&path);
+                self.exclude(&path);
             } else if entry.status().contains(Status::WT_NEW) && self.is_credential(&path) {
                 self.credentials.extend(self.inside(&path));
             } else if !path.is_dir() || path.is_symlink() {
@@ -280,7 +281,7 @@ impl Listing<'_> {
             if !self.is_private(path) && self.is_credential(path) {
                 self.credentials.extend(self.inside(path));
             } else if is_hidden || self.is_private(path) || is_dir && is_ignored_dir(path) {
-                self.leave_out(path);
+                self.exclude(path);
             } else if is_dir {
                 continue;
             } else {
@@ -295,7 +296,7 @@ impl Listing<'_> {
 
     /// Whether a file contains secrets, or is an export of one of this directory's runs.
     fn is_private(&self, path: &Path) -> bool {
-        let is_run = |name| self.project.history().runs().join(name).is_dir();
+        let is_run = |name| self.project.state().join("runs").join(name).is_dir();
         self.secrets.iter().any(|secrets| path.starts_with(secrets))
             || path.extension().is_some_and(|it| it == "tar")
                 && path.file_stem().is_some_and(is_run)
@@ -309,13 +310,13 @@ impl Listing<'_> {
         self.files.extend(self.inside(path));
     }
 
-    fn leave_out(&mut self, path: &Path) {
-        self.left_out.extend(self.inside(path));
+    fn exclude(&mut self, path: &Path) {
+        self.excluded.extend(self.inside(path));
     }
 
     /// The path relative to the project. None for the state directory and for `.git`.
     fn inside(&self, path: &Path) -> Option<PathBuf> {
-        let is_ours = path.starts_with(self.project.dagmar()) || path.ends_with(".git");
+        let is_ours = path.starts_with(self.project.state()) || path.ends_with(".git");
         let inside = path.strip_prefix(self.project.root()).ok().filter(|_| !is_ours);
         inside.map(Path::to_owned)
     }
@@ -338,13 +339,13 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(root: &Path, files: &[&str], left_out: &str) {
-        let code = CodeSnapshot::take(&Project::at(root), &BTreeSet::new()).unwrap();
+    fn check(root: &Path, files: &[&str], excluded: &str) {
+        let code = CodeSnapshot::take(&ProjectDir::new(root, None), &BTreeSet::new()).unwrap();
         let paths: Vec<&str> =
             code.manifest.entries().iter().map(|entry| entry.path.to_str().unwrap()).collect();
         assert_eq!(paths, files);
-        let said = code.left_out().unwrap_or_default();
-        assert_eq!(said.strip_prefix("its steps get this project without "), Some(left_out));
+        let notice = code.exclusion_notice().unwrap_or_default();
+        assert_eq!(notice.strip_prefix("its steps get this project without "), Some(excluded));
     }
 
     #[test]
@@ -355,8 +356,8 @@ mod tests {
         fs::write(root.join("venv/.gitignore"), "# by a tool\n*\n").unwrap();
         symlink("b", root.join("data/inside")).unwrap();
         symlink("/etc/hostname", root.join("data/outside")).unwrap();
-        let left_out = ".hidden, data/.c, data/outside, venv";
-        check(root, &["a.sh", "data/b", "data/inside"], left_out);
+        let excluded = ".hidden, data/.c, data/outside, venv";
+        check(root, &["a.sh", "data/b", "data/inside"], excluded);
     }
 
     #[test]

@@ -1,0 +1,22 @@
+//! What a client can ask a service whose steps run on the client's machine.
+
+use std::sync::Arc;
+
+use dagmar_common::error::Error;
+use dagmar_common::graph::{LocalCapacity, Task};
+use dagmar_common::ids::RunId;
+use dagmar_common::value::Value;
+
+/// The embedded worker of a directory, which can run steps in the caller's working tree.
+pub trait LocalWorker {
+    /// Its resources if steps may use `jobs` CPUs, by default all.
+    fn capacity(&self, jobs: Option<u32>) -> LocalCapacity;
+
+    /// Fails if the artifacts that a task got in the run `from` would overwrite unsaved files.
+    fn check_step_inputs(
+        &self,
+        task: &Task,
+        parameters: &[(Arc<str>, Value)],
+        from: &RunId,
+    ) -> Result<(), Error>;
+}

@@ -1,0 +1,212 @@
+//! Turns a compiled pipeline and the working tree into a submission.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_api::{Notices, RunService, new_request_id};
+use dagmar_common::context::{ImageDigests, RunContext};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, Graph};
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::record::Submission;
+use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
+use dagmar_daemon::clock;
+use dagmar_integrations::container_engine::local_image_digests;
+use dagmar_integrations::sinks::tracker;
+
+use crate::{ProjectDir, git, in_place, names, snapshot};
+
+/// Builds submissions for one service. It decides what differs between a directory and a cluster,
+/// such as whether steps need a snapshot of the code.
+#[derive(Clone)]
+pub struct SubmissionBuilder<'a> {
+    pub(crate) service: &'a dyn RunService,
+    pub(crate) project: &'a ProjectDir,
+    pub(crate) notices: Notices,
+    pub(crate) options: RunOptions,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct RunOptions {
+    /// By default `RUNNABLE_RUN_ID`, or else a generated name.
+    pub run_id: Option<RunId>,
+    pub tag: String,
+    /// How many CPUs the steps of a local run may use.
+    pub jobs: Option<u32>,
+    /// Whether steps run in copies of the project even if they could run in place.
+    pub is_isolated: bool,
+    /// Whether the only step of a local run is attached to the user's terminal.
+    pub is_interactive: bool,
+}
+
+impl<'a> SubmissionBuilder<'a> {
+    pub fn new(service: &'a dyn RunService, project: &'a ProjectDir, notices: Notices) -> Self {
+        SubmissionBuilder { service, project, notices, options: RunOptions::default() }
+    }
+
+    /// Fails if the service does not support an option.
+    pub fn with_options(self, options: RunOptions) -> Result<Self, Error> {
+        let is_cluster = !self.service.shares_working_tree();
+        if is_cluster && options.is_interactive {
+            return Err(Error::new(Code::Usage, "--debug is for runs on this machine")
+                .with_help("the same without --on, and without DAGMAR_ADDR"));
+        }
+        if is_cluster && options.jobs.is_some() {
+            return Err(Error::new(Code::Usage, "--jobs is for runs on this machine")
+                .with_detail("on a cluster, each worker has its own number of cpus")
+                .with_help("max_parallel: N on a step that holds others"));
+        }
+        Ok(SubmissionBuilder { options, ..self })
+    }
+
+    pub fn compile(&self, source: &PipelineSource) -> Result<CompiledPipeline, Diagnostics> {
+        let worker = self.service.local_worker();
+        source.compile_for(worker.map(|worker| worker.capacity(self.options.jobs)))
+    }
+
+    /// Whether the pipeline goes to the engine that its configuration selects, such as Argo,
+    /// instead of the service. A cluster runs every pipeline itself.
+    pub fn needs_export(&self, pipeline: &CompiledPipeline) -> bool {
+        self.service.shares_working_tree() && pipeline.configuration.elsewhere().is_some()
+    }
+
+    /// Uploads the code unless steps run in place, and creates the MLflow run if one is configured.
+    pub fn build(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
+        // Only a program can have its modules outside of the project.
+        if pipeline.is_inline && !self.runs_in_place() {
+            snapshot::check_modules(self.project, &pipeline.graph)?;
+        }
+        let mut submission = self.with_code(pipeline)?;
+        self.add_tracking(&mut submission)?;
+        Ok(submission)
+    }
+
+    /// A submission for `RunService::plan_run`. The code is uploaded only if it decides which
+    /// results can be reused: cached ones, or with `reuses_run` those of an earlier run.
+    pub fn build_dry_run(
+        &self,
+        pipeline: CompiledPipeline,
+        reuses_run: bool,
+    ) -> Result<Submission, Error> {
+        let mut submission = self.without_code(pipeline)?;
+        let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache);
+        if !self.runs_in_place() && (reuses_run || has_cache) {
+            match self.add_snapshot(&mut submission) {
+                // A viewer may not upload files, and gets the rest of the plan.
+                Err(error) if !reuses_run => {
+                    self.notices.info(format!("no results are compared: {error}"));
+                }
+                uploaded => uploaded?,
+            }
+        }
+        Ok(submission)
+    }
+
+    pub(crate) fn runs_in_place(&self) -> bool {
+        self.service.shares_working_tree() && !self.options.is_isolated
+    }
+
+    fn without_code(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
+        let run = match &self.options.run_id {
+            Some(run) => Some(run.clone()),
+            None => run_id_from_environment()?,
+        };
+        Ok(Submission {
+            request: new_request_id()?,
+            generated: run.is_none(),
+            run: run.unwrap_or_else(names::generate),
+            tag: self.options.tag.clone(),
+            context: RunContext { jobs: self.options.jobs, ..run_context(self.project, &pipeline) },
+            graph: pipeline.graph,
+            parameters: pipeline.parameters,
+        })
+    }
+
+    /// A submission whose steps run in the working tree, or in a snapshot of it.
+    pub(crate) fn with_code(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
+        let may_share_files = pipeline.has_nested_artifacts;
+        let mut submission = self.without_code(pipeline)?;
+        if !self.runs_in_place() {
+            self.add_snapshot(&mut submission)?;
+        } else if may_share_files {
+            edit_graph(&mut submission, |graph| {
+                for notice in in_place::serialize_conflicting_frames(graph) {
+                    self.notices.info(notice);
+                }
+            })?;
+        }
+        Ok(submission)
+    }
+
+    /// Uploads a snapshot of the working tree, and makes the steps run in it.
+    pub(crate) fn add_snapshot(&self, submission: &mut Submission) -> Result<(), Error> {
+        let (digest, _) =
+            snapshot::upload(self.service, self.project, &submission.graph, &self.notices)?;
+        submission.context.code_snapshot = Some(digest);
+        if !self.service.shares_working_tree() {
+            // A cluster cannot look these up itself.
+            let images = local_images(&submission.decode_graph()?).into_iter();
+            let context = &mut submission.context;
+            context.client_images =
+                images.map(|(name, digests)| (name, ImageDigests { digests })).collect();
+            context.code_identities = vec![git::identity(self.project.root(), clock::wall())];
+        }
+        Ok(())
+    }
+
+    /// Lets the steps log to MLflow, if the configuration names a tracking server.
+    pub(crate) fn add_tracking(&self, submission: &mut Submission) -> Result<(), Error> {
+        let variables =
+            tracker::begin(&mut submission.context, &submission.tag, submission.run.as_str());
+        // The metrics are still reported when the run has ended.
+        let variables = variables.inspect_err(|error| self.notices.warn(error)).unwrap_or_default();
+        if variables.is_empty() {
+            return Ok(());
+        }
+        edit_graph(submission, |graph| {
+            for env in graph.tasks.iter_mut().map(|task| &mut task.surroundings.env) {
+                for variable in &variables {
+                    if !env.iter().any(|(name, _)| *name == variable.0) {
+                        env.push(variable.clone());
+                    }
+                }
+                env.sort();
+            }
+        })
+    }
+}
+
+/// The context of a pipeline, with the client and the project that submit it.
+pub fn run_context(project: &ProjectDir, pipeline: &CompiledPipeline) -> RunContext {
+    RunContext {
+        client: format!("dagmar {}", env!("CARGO_PKG_VERSION")),
+        client_host: host_name(),
+        project: git::project_name(project.root()),
+        ..pipeline.context.clone()
+    }
+}
+
+/// The digests of the images on this machine that the container names of a graph refer to.
+pub fn local_images(graph: &Graph) -> BTreeMap<String, Vec<String>> {
+    let names: BTreeSet<&String> =
+        graph.tasks.iter().filter_map(|task| task.surroundings.container.as_ref()).collect();
+    let images = names.into_iter().map(|name| (name.clone(), local_image_digests(name)));
+    images.filter(|(_, digests)| !digests.is_empty()).collect()
+}
+
+pub(crate) fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Reads `RUNNABLE_RUN_ID`, unless it names the run of the step that started this process.
+fn run_id_from_environment() -> Result<Option<RunId>, Error> {
+    let is_outer = |name: &String| std::env::var("DAGMAR_RUN").is_ok_and(|outer| outer == *name);
+    let name = std::env::var("RUNNABLE_RUN_ID").ok().filter(|it| !it.is_empty() && !is_outer(it));
+    name.as_deref().map(check_run_id).transpose()
+}
+
+fn edit_graph(submission: &mut Submission, edit: impl FnOnce(&mut Graph)) -> Result<(), Error> {
+    let mut graph = submission.decode_graph()?;
+    edit(&mut graph);
+    submission.graph = graph::encode(&graph).into();
+    Ok(())
+}

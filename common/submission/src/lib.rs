@@ -1,0 +1,28 @@
+//! Builds the requests that start a run from a user's pipeline and working tree.
+//!
+//! Only a client has these files, so this is the one part of a request that the service cannot
+//! handle. The CLI and the Rust SDK both take these steps, for a directory and for a cluster:
+//!
+//! 1. [`source::pipeline`] collects the parameters and the configuration of a pipeline.
+//! 2. [`SubmissionBuilder::compile`] compiles it.
+//! 3. [`SubmissionBuilder::build`] uploads the code, and returns what `RunService::submit` takes.
+//!
+//! [`SubmissionBuilder::retry_request`] does the same for `RunService::retry`.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod builder;
+mod credentials;
+pub mod git;
+mod in_place;
+pub mod names;
+pub mod pipeline_files;
+mod project_dir;
+mod retry;
+pub mod single_step;
+pub mod snapshot;
+pub mod source;
+
+pub use builder::{RunOptions, SubmissionBuilder, local_images, run_context};
+pub use project_dir::{ProjectDir, STATE_DIR};
+pub use retry::{RetryError, RetryOptions};

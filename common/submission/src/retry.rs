@@ -1,0 +1,189 @@
+//! Chooses the pipeline and the code of a retry: those of the working tree, or the recorded ones.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use dagmar_api::{RetryRequest, RetrySource, new_request_id};
+use dagmar_common::context::RunContext;
+use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::{RunRecord, RunStatus, Submission};
+use dagmar_compiler::Diagnostics;
+
+use crate::builder::host_name;
+use crate::source::{self, Overrides, PipelineFile};
+use crate::{RunOptions, SubmissionBuilder, git, pipeline_files};
+
+#[derive(Clone, Debug)]
+pub struct RetryOptions {
+    pub selection: RetrySelection,
+    /// See [`RetryRequest::keep_successful`].
+    pub keep_successful: bool,
+    /// Whether the working tree is ignored.
+    pub use_original: bool,
+    /// The pipeline to continue with; by default the run's own file.
+    pub file: Option<PipelineFile>,
+    pub overrides: Overrides,
+}
+
+#[derive(Debug)]
+pub enum RetryError {
+    /// The current pipeline or its parameters have errors.
+    Invalid(Diagnostics),
+    Other(Error),
+}
+
+impl From<Error> for RetryError {
+    fn from(error: Error) -> Self {
+        RetryError::Other(error)
+    }
+}
+
+impl SubmissionBuilder<'_> {
+    /// The request that retries the run with this record and this encoded graph.
+    pub fn retry_request(
+        &self,
+        record: &RunRecord,
+        graph: Bytes,
+        options: &RetryOptions,
+    ) -> Result<RetryRequest, RetryError> {
+        let request = new_request_id()?;
+        let recorded = Submission::from_record(record.clone(), graph, request);
+        Ok(RetryRequest {
+            request,
+            run: record.run_id.clone(),
+            selection: options.selection.clone(),
+            source: self.retry_source(record, recorded, options)?,
+            keep_successful: options.keep_successful,
+            submitter: None,
+        })
+    }
+
+    fn retry_source(
+        &self,
+        record: &RunRecord,
+        mut recorded: Submission,
+        options: &RetryOptions,
+    ) -> Result<RetrySource, RetryError> {
+        let (run, context) = (&record.run_id, &record.context);
+        let has_overrides = options.file.is_some() || options.overrides != Overrides::default();
+        let names_steps = options.selection.named().is_some();
+        if record.status == RunStatus::Running && names_steps && !has_overrides {
+            return Ok(RetrySource::Recorded);
+        }
+        if options.use_original {
+            return Ok(RetrySource::Original);
+        }
+        let use_recorded = |reason: String, help: String| {
+            let message = format!("{reason}, so it is retried with its recorded pipeline and code");
+            if has_overrides {
+                return Err(Error::new(Code::Usage, message).with_help(help).into());
+            }
+            self.notices.info(message);
+            Ok(RetrySource::Recorded)
+        };
+        if let Some(owner) = self.other_owner(context)? {
+            let help = format!("dagmar run FILE --use-cached {run}    starts a run of your own");
+            return use_recorded(format!("{run} belongs to {owner}"), help);
+        }
+
+        let root = self.project.root();
+        let help = format!("dagmar retry {run} FILE    continues it with that pipeline");
+        let (file, is_from_file) = (&context.pipeline_file, context.pipeline_digest.is_some());
+        let file = match &options.file {
+            Some(file) => file.clone(),
+            None if !is_in_project(root, context) => {
+                return use_recorded(format!("this is not the project of {run}"), help);
+            }
+            None if is_from_file && root.join(file).is_file() => PipelineFile::at(file),
+            None if has_overrides => {
+                let message = format!("{run} has no pipeline file that could be compiled again");
+                return Err(Error::new(Code::Usage, message).with_help(help).into());
+            }
+            None => {
+                if is_from_file {
+                    self.notices.info(format!(
+                        "{file} is gone; {run} continues with the submitted version"
+                    ));
+                }
+                if context.code_snapshot.is_some() {
+                    self.add_snapshot(&mut recorded)?;
+                }
+                return Ok(RetrySource::Current(Box::new(recorded)));
+            }
+        };
+        if let Some(changed) = pipeline_files::changed(root, context) {
+            self.notices.info(changed);
+        }
+        let current = self.recompile(record, &recorded, file, options.overrides.clone())?;
+        Ok(RetrySource::Current(Box::new(current)))
+    }
+
+    /// The schedule or the other user that started the run. The working tree must not replace their
+    /// code.
+    fn other_owner(&self, context: &RunContext) -> Result<Option<String>, Error> {
+        if let Some(schedule) = &context.schedule {
+            return Ok(Some(format!("the schedule {schedule}")));
+        }
+        // In a directory, the recorded owner can come from `sudo`, a certificate or a pod even
+        // though the run is the caller's. Also, an in-place run has no code but the working tree.
+        if self.service.shares_working_tree()
+            && (!has_recorded_code(context) || context.client_host == host_name())
+        {
+            return Ok(None);
+        }
+        let Some(owner) = context.owner() else { return Ok(None) };
+        Ok((owner.name != self.service.caller()?.name).then(|| owner.name.clone()))
+    }
+
+    /// Compiles a pipeline with the options, configuration and explicit parameters of a run.
+    fn recompile(
+        &self,
+        record: &RunRecord,
+        recorded: &Submission,
+        file: PipelineFile,
+        overrides: Overrides,
+    ) -> Result<Submission, RetryError> {
+        let context = &record.context;
+        let builder = self.clone().with_options(RunOptions {
+            run_id: Some(record.run_id.clone()),
+            tag: record.tag.clone(),
+            jobs: context.jobs.filter(|_| self.service.shares_working_tree()),
+            is_isolated: context.code_snapshot.is_some(),
+            is_interactive: false,
+        })?;
+        let mut source = source::pipeline(self.project, file, overrides.or_recorded(context));
+        // A value that came from a default follows the pipeline's current default.
+        let declared = recorded.decode_graph()?.parameters;
+        let default = |name: &str| declared.iter().find(|it| it.name == name)?.default.as_ref();
+        source::inherit_parameters(&mut source, record, |name, value| default(name) != Some(value));
+        let pipeline = builder.compile(&source).map_err(|diagnostics| {
+            let run = shell_quote(record.run_id.as_str());
+            self.notices.info(format!("dagmar retry {run} --original    ignores the working tree"));
+            RetryError::Invalid(diagnostics)
+        })?;
+        let mut current = builder.with_code(pipeline)?;
+        // All generations log to one MLflow run.
+        if let (Some(tracker), Some(earlier)) = (&mut current.context.tracker, &context.tracker)
+            && tracker.target == earlier.target
+        {
+            tracker.mlflow_run_id.clone_from(&earlier.mlflow_run_id);
+            if tracker.mlflow_run_id.is_some() {
+                builder.add_tracking(&mut current)?;
+            }
+        }
+        Ok(current)
+    }
+}
+
+fn has_recorded_code(context: &RunContext) -> bool {
+    context.code_snapshot.or(context.exported_snapshot).is_some()
+}
+
+/// Many projects have a `pipeline.yaml`, so the file name alone proves nothing.
+fn is_in_project(root: &Path, context: &RunContext) -> bool {
+    context.project == git::project_name(root)
+        || pipeline_files::is_project_of(root, context)
+        || !has_recorded_code(context) && root.join(&context.pipeline_file).is_file()
+}

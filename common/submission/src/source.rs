@@ -1,0 +1,178 @@
+//! Collects what a pipeline is compiled with: from the caller, the environment, the project's
+//! default files, and earlier runs.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value as Json;
+
+use dagmar_common::context::RunContext;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::output::OutputKind;
+use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
+use dagmar_common::record::RunRecord;
+use dagmar_common::value::Value;
+use dagmar_compiler::{ConfigurationSource, PipelineSource};
+
+use crate::ProjectDir;
+
+/// Prefixes of the environment variables for settings, highest precedence first.
+const SETTING_PREFIXES: [&str; 3] = ["DAGMAR_", "RUNNABLE_", "MAGNUS_"];
+
+/// Files that runnable and Magnus read by default. The second only selects services that no other
+/// file has selected.
+const DEFAULT_CONFIGURATION_FILES: [&str; 2] = ["runnable-config.yaml", "magnus-config.yaml"];
+
+/// A pipeline in a file, or an inline pipeline with a name that stands for its file.
+#[derive(Clone, Debug)]
+pub struct PipelineFile {
+    path: PathBuf,
+    text: Option<String>,
+}
+
+impl PipelineFile {
+    pub fn at(path: impl Into<PathBuf>) -> Self {
+        PipelineFile { path: path.into(), text: None }
+    }
+
+    pub fn inline(name: impl Into<PathBuf>, text: String) -> Self {
+        PipelineFile { path: name.into(), text: Some(text) }
+    }
+}
+
+/// What the caller has set explicitly. It takes precedence over the environment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Overrides {
+    /// Each as `name=value`.
+    pub parameters: Vec<String>,
+    pub parameters_file: Option<PathBuf>,
+    pub configuration_file: Option<PathBuf>,
+}
+
+impl Overrides {
+    /// Makes the configuration file default to that of an earlier run.
+    pub(crate) fn or_recorded(self, context: &RunContext) -> Self {
+        let recorded = Some(&context.configuration_file).filter(|file| !file.is_empty());
+        let configuration_file = self.configuration_file.or(recorded.map(PathBuf::from));
+        Overrides { configuration_file, ..self }
+    }
+}
+
+/// A pipeline with the parameters and the configuration from `overrides` and the environment.
+pub fn pipeline(project: &ProjectDir, file: PipelineFile, overrides: Overrides) -> PipelineSource {
+    let from_environment = || setting("PARAMETERS_FILE").map(PathBuf::from);
+    PipelineSource {
+        file: file.path,
+        text: file.text,
+        parameters_file: overrides.parameters_file.or_else(from_environment),
+        arguments: overrides.parameters,
+        environment: environment(),
+        configuration: configuration(project, overrides.configuration_file.as_deref()),
+        ..PipelineSource::default()
+    }
+}
+
+/// The current version of the pipeline file and the configuration that an earlier run named.
+pub fn pipeline_of_run(
+    project: &ProjectDir,
+    record: &RunRecord,
+    overrides: Overrides,
+) -> Result<PipelineSource, Error> {
+    let (run, context) = (&record.run_id, &record.context);
+    let file = &context.pipeline_file;
+    if context.pipeline_digest.is_none() || !project.root().join(file).is_file() {
+        let message = format!("the pipeline file of {run} is not here");
+        return Err(Error::new(Code::NoPipelineFile, message)
+            .with_help(format!("dagmar run FILE --from {run}"))
+            .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")));
+    }
+    Ok(pipeline(project, PipelineFile::at(file), overrides.or_recorded(context)))
+}
+
+/// Adds the parameters of an earlier run, with lower precedence than `-p` and the environment:
+/// those that the user set explicitly, and the others that `keeps` accepts unless a parameters file
+/// replaces them.
+pub fn inherit_parameters(
+    source: &mut PipelineSource,
+    record: &RunRecord,
+    keeps: impl Fn(&str, &Value) -> bool,
+) {
+    let is_explicit = |name: &str| record.context.explicit_parameters.iter().any(|it| it == name);
+    let has_file = source.parameters_file.is_some();
+    let inherited = record.parameters_at_start.iter().filter(|(name, value)| {
+        !OutputKind::File.matches(name) && (is_explicit(name) || !has_file && keeps(name, value))
+    });
+    // Passed as variables, they are parsed by their declared types. The last duplicate wins.
+    let inherited = inherited.map(|(name, it)| (parameter::variable(name), it.spelled().into()));
+    source.environment.splice(0..0, inherited);
+}
+
+/// Finds the configuration files of a run: `file` or the one that the environment names, otherwise
+/// one with a default name.
+pub fn configuration(project: &ProjectDir, file: Option<&Path>) -> ConfigurationSource {
+    let file = file.map(Path::to_owned).or_else(|| setting("CONFIGURATION_FILE").map(Into::into));
+    let exists = |name: &&str| project.root().join(name).is_file();
+    let [default, fallback] =
+        DEFAULT_CONFIGURATION_FILES.map(|name| Some(name).filter(exists).map(PathBuf::from));
+    let mut files: Vec<PathBuf> = file.or(default).into_iter().chain(fallback).collect();
+    files.dedup();
+    ConfigurationSource { files, variables: configuration_variables() }
+}
+
+/// Reads an environment variable of Dagmar, runnable or Magnus.
+fn setting(name: &str) -> Option<String> {
+    let read = |prefix| std::env::var(format!("{prefix}{name}")).ok();
+    SETTING_PREFIXES.into_iter().filter_map(read).find(|text| !text.is_empty())
+}
+
+/// The values of `$name` in configuration files: variables such as `DAGMAR_VAR_name`.
+fn configuration_variables() -> BTreeMap<String, String> {
+    let lowest_precedence_first = SETTING_PREFIXES.iter().rev();
+    let variables = lowest_precedence_first.flat_map(|prefix| {
+        let prefix = format!("{prefix}VAR_");
+        std::env::vars_os().filter_map(move |(name, value)| {
+            let name = name.to_str()?.strip_prefix(&prefix)?.to_owned();
+            Some((name, value.into_string().ok()?))
+        })
+    });
+    variables.collect()
+}
+
+/// The variables of parameters, without those that are not UTF-8 or are inherited from a step that
+/// this process runs in.
+pub fn environment() -> Vec<(String, String)> {
+    let all = std::env::vars_os();
+    let text = all.filter_map(|(n, v)| Some((n.into_string().ok()?, v.into_string().ok()?)));
+    let variables = text.filter(|(name, _)| parameter::is_variable(name));
+    let outer = std::env::var_os("DAGMAR_PARAMETERS").and_then(|path| std::fs::read(path).ok());
+    let outer = outer.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+    variables.filter(|(name, text)| !is_inherited(name, text, &outer)).collect()
+}
+
+/// True if a variable only repeats a parameter of the surrounding step. Such a parameter belongs to
+/// another pipeline; a variable that the step has changed is meant for this one.
+fn is_inherited(variable: &str, text: &str, outer: &serde_json::Map<String, Json>) -> bool {
+    let is_known = |name: &str| outer.contains_key(name);
+    let mut names =
+        PREFIXES.iter().filter_map(|prefix| name_after_prefix(prefix, variable, is_known));
+    let value = names.next().and_then(|name| outer.get(&name));
+    value.is_some_and(|value| serde_json::from_str::<Json>(text).is_ok_and(|json| json == *value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_that_a_step_has_not_changed_are_inherited() {
+        let outer = r#"{"name": "Outer", "version": 1.10, "N": 1}"#;
+        let outer = serde_json::from_str(outer).expect("an object");
+        let is_inherited = |variable, text| is_inherited(variable, text, &outer);
+        assert!(is_inherited("DAGMAR_PRM_name", "\"Outer\""));
+        assert!(is_inherited("MAGNUS_PRM_version", "1.10"));
+        assert!(is_inherited("RUNNABLE_PRM_N", "1"));
+        assert!(!is_inherited("DAGMAR_PRM_name", "Outer"));
+        assert!(!is_inherited("DAGMAR_PRM_version", "1.1"));
+        assert!(!is_inherited("DAGMAR_PRM_other", "1"));
+    }
+}

@@ -1,0 +1,90 @@
+//! Runs pipelines on a cluster, through its API.
+
+use std::io::{self, Write};
+
+use dagmar_api::{NoticeLevel, Notices, RunAccess, RunService, bracketed, check_has_ended};
+use dagmar_client::{Client, connection, contexts};
+use dagmar_common::error::{Code, visible};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::follow::{Change, Detail, StepChange};
+use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_proto::v1::GetRunLogRequest;
+use dagmar_submission::{ProjectDir, SubmissionBuilder};
+
+use crate::{Error, Pipeline, Run, ServiceError};
+
+/// A connection to the coordinators of a cluster.
+#[derive(Clone)]
+pub struct Cluster {
+    client: Client,
+}
+
+impl Cluster {
+    /// Connects to a cluster that is named as for `dagmar --on`: by a context, or by addresses.
+    pub fn connect(target: &str) -> Result<Cluster, Error> {
+        connection::install_crypto_provider();
+        let (addresses, credentials) = contexts::find(target, None)?;
+        Ok(Cluster { client: Client::join(&addresses, &credentials)?.notifying(stderr()) })
+    }
+
+    /// Waits for the end of a run, and reports the steps that fail.
+    fn wait(&self, run: &RunId, notices: &Notices) -> Result<(), ServiceError> {
+        for change in self.client.watch(run, Detail::Steps)? {
+            match change {
+                Change::Step(StepChange {
+                    status: NodeStatus::Failed,
+                    path,
+                    ended,
+                    reason,
+                    ..
+                }) => {
+                    let cause = ended.map_or(reason, |attempt| attempt.last_line);
+                    let separator = if cause.is_empty() { "" } else { ": " };
+                    notices.info(format!("{run}/{} failed{separator}{cause}", bracketed(&path)));
+                }
+                Change::Ended { .. } => return Ok(()),
+                _ => {}
+            }
+        }
+        check_has_ended(&self.client, run)
+    }
+
+    fn read_run(&self, run: &RunId) -> Result<Run, ServiceError> {
+        let request = GetRunLogRequest { run_id: run.to_string(), ..Default::default() };
+        let json: String = self.client.run_log_json(request)?.collect::<Result<_, _>>()?;
+        let log = serde_json::from_str(&json).map_err(|error| {
+            ServiceError::new(Code::Damaged, format!("the run log of {run} is invalid: {error}"))
+        })?;
+        Ok(Run { log })
+    }
+}
+
+impl Pipeline {
+    /// Runs the pipeline on a cluster with a snapshot of the working directory, and blocks until it
+    /// ends. Warnings and failed steps are reported on stderr.
+    pub fn run_on(&self, cluster: &Cluster) -> Result<Run, Error> {
+        let (service, project, notices) = (&cluster.client, ProjectDir::current()?, stderr());
+        let builder = SubmissionBuilder::new(service, &project, notices.clone());
+        let pipeline = builder.compile(&self.source(&project))?;
+        notices.info(pipeline.warnings.render(false));
+        let started = service.submit(builder.build(pipeline)?.into())?;
+        let run = &started.run;
+        notices.info(format!("{run}  submitted; follow it: dagmar logs -f {run}"));
+        started.warnings.iter().for_each(|warning| notices.info(warning));
+        cluster.wait(run, &notices)?;
+        let has_succeeded = service.summary(run)?.status == RunStatus::Succeeded;
+        cluster.read_run(run)?.into_result(has_succeeded)
+    }
+}
+
+/// Prints notices on stderr, as the `dagmar` binary does for a local run.
+pub(crate) fn stderr() -> Notices {
+    Notices::new(|level, text| {
+        let prefix = if level == NoticeLevel::Warning { "warning: " } else { "" };
+        let lines: Vec<String> = text.lines().map(visible).collect();
+        if !lines.is_empty() {
+            // A closed stderr must not stop a run.
+            let _ = writeln!(io::stderr(), "{prefix}{}", lines.join("\n"));
+        }
+    })
+}
