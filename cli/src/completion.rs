@@ -49,13 +49,10 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
 
 /// All run ids, or all step names at the level that the text has reached.
 fn names(text: &str) -> Result<Vec<String>, Error> {
-    let mut session = Session::new(ColorChoice::Never)?;
     let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
-    if let Some(on) = on.filter(|on| !on.is_empty()) {
-        session = session.on_cluster(&on, flag_value("--token-file").as_deref().map(Path::new))?;
-    } else {
-        session.project.check_state()?;
-    }
+    let (on, token_file) = (on.filter(|on| !on.is_empty()), flag_value("--token-file"));
+    let session = Session::new(ColorChoice::Never)?;
+    let session = session.select(on.as_deref(), token_file.as_deref().map(Path::new))?;
     let Some((run, path)) = text.split_once('/') else {
         let (runs, _) = dagmar_api::list_runs(&*session.service, Default::default(), usize::MAX)?;
         let names = runs.iter().map(|run| run.run_id.as_str());

@@ -3,7 +3,6 @@
 mod bench;
 mod commands;
 mod completion;
-mod dev;
 mod exit;
 mod export_pipeline;
 mod failure;
@@ -12,8 +11,6 @@ mod options;
 mod panics;
 mod reference;
 mod render;
-mod scale;
-mod schedules;
 mod session;
 mod single_command;
 mod source;

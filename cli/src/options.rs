@@ -3,6 +3,7 @@
 use clap::Args;
 use clap::ValueEnum;
 use dagmar_common::graph::parse_bytes;
+use dagmar_common::record::RunState;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::RunSummary;
 use dagmar_common::record::list::ListRunsQuery;
@@ -92,13 +93,15 @@ impl RunFilter {
         }
     }
 
-    pub fn wants(&self, run: &RunSummary, is_interrupted: bool) -> bool {
-        let state = match run.status {
-            _ if is_interrupted => StateChoice::Interrupted,
-            RunStatus::Running => StateChoice::Running,
-            RunStatus::Succeeded => StateChoice::Done,
-            RunStatus::Failed => StateChoice::Failed,
-            RunStatus::Cancelled => StateChoice::Cancelled,
+    pub fn wants(&self, run: &RunSummary) -> bool {
+        let state = match run.state() {
+            RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
+                StateChoice::Running
+            }
+            RunState::Interrupted => StateChoice::Interrupted,
+            RunState::Succeeded => StateChoice::Done,
+            RunState::Failed => StateChoice::Failed,
+            RunState::Cancelled => StateChoice::Cancelled,
         };
         (self.state.is_empty() || self.state.contains(&state))
             && self.pipeline.as_ref().is_none_or(|name| run.is_of(name))

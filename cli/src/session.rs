@@ -1,11 +1,11 @@
-//! What every command gets: the run service, the project, and the terminal.
+//! What every command gets: the services, the project, and the terminal.
 
 use std::io::{BufWriter, Stdout, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dagmar_api::{NoticeLevel, Notices, RunService, StepFilter};
+use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
 use dagmar_client::connection::{PORT, Places};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::Error;
@@ -13,6 +13,7 @@ use dagmar_common::ids::RunId;
 use dagmar_compiler::Diagnostics;
 use dagmar_proto::v1;
 use dagmar_standalone::bundle::{self, OpenBundle};
+use dagmar_standalone::web_ui::UiBackend;
 use dagmar_standalone::{Directory, Project};
 use dagmar_submission::SubmissionBuilder;
 
@@ -26,10 +27,11 @@ use crate::render::text::escaped;
 pub struct Session {
     /// The runs that the command operates on: a cluster's, or the project directory's.
     pub service: Arc<dyn RunService>,
+    pub schedules: Arc<dyn ScheduleService>,
+    pub workers: Arc<dyn WorkerRegistry>,
+    pub ui: Arc<dyn UiBackend>,
     pub project: Project,
     pub directory: Directory,
-    /// The selected cluster; None for the runs of this directory.
-    pub cluster: Option<Arc<Client>>,
     /// The bundle that the service reads, if any.
     pub bundle: Option<Arc<OpenBundle>>,
     pub color: ColorChoice,
@@ -69,9 +71,11 @@ impl Session {
         let directory = Directory::new(project.clone(), stderr.notices());
         Ok(Session {
             service: directory.service(),
+            schedules: Arc::new(directory.clone()),
+            workers: Arc::new(directory.clone()),
+            ui: Arc::new(directory.clone()),
             project,
             directory,
-            cluster: None,
             bundle: None,
             color,
             out: Screen::stdout(color),
@@ -80,23 +84,51 @@ impl Session {
         })
     }
 
-    /// The same session for the runs of a cluster, named by a context or by addresses.
-    pub fn on_cluster(&self, address: &str, token_file: Option<&Path>) -> Result<Self, Error> {
+    /// The one place that chooses between a cluster and, without an address, the directory.
+    pub fn select(&self, address: Option<&str>, token_file: Option<&Path>) -> Result<Self, Error> {
+        if let Some(address) = address {
+            return Ok(self.on_cluster(self.connect(address, token_file)?));
+        }
+        self.project.check_state()?;
+        self.project.make_files_for_caller();
+        Ok(self.local())
+    }
+
+    /// Connects to a cluster, named by a context or by addresses.
+    pub fn connect(&self, address: &str, token_file: Option<&Path>) -> Result<Arc<Client>, Error> {
         let (addresses, credentials) = contexts::find(address, token_file)?;
-        let client = Arc::new(Client::join(&addresses, &credentials)?.notifying(self.notices()));
-        Ok(Session { service: client.clone(), cluster: Some(client), ..self.clone() })
+        Ok(Arc::new(Client::join(&addresses, &credentials)?.notifying(self.notices())))
+    }
+
+    /// The same session for a cluster.
+    pub fn on_cluster(&self, client: Arc<Client>) -> Self {
+        self.with_services(client.clone(), client)
     }
 
     /// The same session for the run in a bundle.
     pub fn on_bundle(&self, file: &str) -> Result<Self, Error> {
         let bundle = Arc::new(bundle::open(file, self.notices())?);
-        let service = bundle.service.clone();
-        Ok(Session { service, bundle: Some(bundle), cluster: None, ..self.clone() })
+        let (service, ui) = (bundle.service.clone(), bundle.clone());
+        Ok(Session { service, ui, bundle: Some(bundle), ..self.clone() })
     }
 
-    /// The same session for the runs of its project's directory.
+    /// The same session for its project's directory.
     pub fn local(&self) -> Self {
-        Session { service: self.directory.service(), cluster: None, ..self.clone() }
+        self.with_services(self.directory.service(), Arc::new(self.directory.clone()))
+    }
+
+    fn with_services(
+        &self,
+        service: Arc<dyn RunService>,
+        others: Arc<impl ScheduleService + WorkerRegistry + UiBackend + 'static>,
+    ) -> Self {
+        Session {
+            service,
+            schedules: others.clone(),
+            workers: others.clone(),
+            ui: others,
+            ..self.clone()
+        }
     }
 
     /// Builds submissions for the service from the project's working tree.

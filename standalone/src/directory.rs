@@ -11,12 +11,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, Started};
+use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, Started, WorkerRegistry};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::{Counts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
+use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::paging::page_of;
 use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs, WorkingTree};
@@ -327,6 +328,17 @@ impl Backend for Directory {
 
     fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
         snapshot::store(&self.project.catalog(), root, manifest)
+    }
+}
+
+/// Each run has its own embedded worker, so no workers join and no queue is shared.
+impl WorkerRegistry for Directory {
+    fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
+        Ok(Vec::new())
+    }
+
+    fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Error> {
+        Ok(Vec::new())
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 
-use dagmar_api::{RunAccess, RunService};
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::{Change, Detail};
@@ -14,12 +14,13 @@ use dagmar_proto::v1::WorkerStatus;
 use super::report::{Cluster, Report, quantile_ms};
 use super::{BenchArguments, BenchFunction, Shape};
 use super::{beside_it, hops_of, shapes, submission, submission_of_stubs};
+use crate::session::Session;
 use dagmar_api::new_request_id as request;
-use dagmar_client::Client;
 use dagmar_submission::names;
 
-pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<Report> {
-    let mut workers = cluster.workers()?;
+pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<Report> {
+    let cluster = &*session.service;
+    let mut workers = session.workers.workers()?;
     workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.drains);
     if workers.is_empty() && arguments.function != BenchFunction::Stub {
         let error = Error::new(Code::Usage, "the cluster has no worker to run the benchmark");
@@ -33,7 +34,7 @@ pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<R
     let start = Instant::now();
     let run = cluster.submit(measured.into())?.run;
     let submitted = start.elapsed();
-    let other = cluster.clone();
+    let other = session.service.clone();
     let large = large.map(|large| {
         std::thread::spawn(move || other.submit(large.into()).map(|started| started.run))
     });
@@ -75,7 +76,7 @@ fn unique(submission: Submission) -> Result<Submission, Error> {
     Ok(Submission { request: request()?, run, generated: true, tag: "bench".into(), ..submission })
 }
 
-fn wait(cluster: &Client, run: &RunId) -> anyhow::Result<()> {
+fn wait(cluster: &dyn RunService, run: &RunId) -> anyhow::Result<()> {
     for change in cluster.watch(run, Detail::Steps)? {
         match change {
             Change::Ended { status: RunStatus::Succeeded, .. } => return Ok(()),

@@ -27,9 +27,9 @@ use self::cpu::{Cpu, resident};
 use self::report::{BaselineReport, ConcurrentHops, Local, Rate, Report, Timed, quantile_ms};
 use self::shapes::Work;
 use crate::options::OutputFormat;
+use crate::session::Session;
 use clap::Args;
 use clap::ValueEnum;
-use dagmar_client::Client;
 use dagmar_standalone::Project;
 use dagmar_standalone::embedded::Opening;
 use dagmar_standalone::embedded::{EmbeddedCluster, Place};
@@ -102,31 +102,32 @@ impl BenchFunction {
     }
 }
 
-/// Runs the benchmark and prints its report.
-pub fn print(arguments: &BenchArguments, cluster: Option<&Client>) -> anyhow::Result<()> {
-    if arguments.beside.is_some() && arguments.shape != Shape::Chain {
-        let error = Error::new(Code::Usage, "a run beside it is timed by the hops of a chain");
-        return Err(error.with_help("dagmar bench --shape chain --beside STUBS").into());
-    }
-    let report = match cluster {
-        Some(cluster) => cluster::measure(arguments, cluster)?,
-        None => run(arguments)?,
-    };
-    let text = match arguments.output {
-        OutputFormat::Json => format!("{}\n", serde_json::to_string_pretty(&report)?),
-        OutputFormat::Table => report.for_people(),
-    };
-    std::io::stdout().write_all(text.as_bytes()).context("writing the figures")
+/// Benchmarks the embedded engine, in a temporary directory next to the runs.
+pub fn embedded(arguments: &BenchArguments) -> Result<(), Error> {
+    print_report(arguments, || run(arguments))
 }
 
-/// Runs the benchmark in a temporary directory next to the runs. Measures the cluster if one is
-/// given, otherwise the embedded engine.
-pub fn perform(
+/// Benchmarks the session's cluster from the outside.
+pub fn cluster(session: &Session, arguments: &BenchArguments) -> Result<(), Error> {
+    print_report(arguments, || cluster::measure(session, arguments))
+}
+
+fn print_report(
     arguments: &BenchArguments,
-    cluster: Option<&Client>,
-) -> Result<(), dagmar_common::error::Error> {
-    use dagmar_common::error::{Code, Error};
-    print(arguments, cluster).map_err(|error| {
+    measure: impl FnOnce() -> anyhow::Result<Report>,
+) -> Result<(), Error> {
+    if arguments.beside.is_some() && arguments.shape != Shape::Chain {
+        let error = Error::new(Code::Usage, "a run beside it is timed by the hops of a chain");
+        return Err(error.with_help("dagmar bench --shape chain --beside STUBS"));
+    }
+    let printed = measure().and_then(|report| {
+        let text = match arguments.output {
+            OutputFormat::Json => format!("{}\n", serde_json::to_string_pretty(&report)?),
+            OutputFormat::Table => report.for_people(),
+        };
+        std::io::stdout().write_all(text.as_bytes()).context("writing the figures")
+    });
+    printed.map_err(|error| {
         error.downcast().unwrap_or_else(|error: anyhow::Error| {
             let causes = error.chain().skip(1).map(ToString::to_string);
             causes.fold(Error::new(Code::Internal, error.to_string()), Error::with_detail)
@@ -295,12 +296,6 @@ fn through_the_stack(
         beside,
         hops: hops.iter().map(|(_, took)| *took).collect(),
     })
-}
-
-/// A run with one no-op task, which the worker completes without starting a process.
-pub fn one_noop(request: RequestId, run: &str) -> Submission {
-    let work = shapes::work(Shape::Wide, BenchFunction::Noop, 1);
-    Submission { request, ..submission(0, run, work) }
 }
 
 fn submission(request: u128, run: &str, work: Work) -> Submission {

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
+use dagmar_api::WorkerRegistry as _;
 use dagmar_client::connection::{self, Certificate, Credentials, JoinToken, NewKey, Places};
 use dagmar_common::error::{Code, Error, shell_quote, shown};
 use dagmar_common::member::Role;

@@ -1,39 +1,17 @@
 //! `dagmar dev`: a local cluster of real processes, with commands to kill and restart them.
 
-use std::io::Write;
-use std::net::TcpListener;
-use std::process::Child;
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Instant;
 
-use crossbeam_channel::RecvTimeoutError;
-use dagmar_api::{RunAccess, RunService};
-use dagmar_client::connection::{Credentials, Places, Token};
-use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::record::RunStatus;
-use dagmar_common::record::follow::{Change, Detail};
+use clap::{Args, Subcommand};
+use dagmar_common::error::shell_quote;
 use dagmar_common::record::words::format_count;
+use dagmar_standalone::dev_cluster::DevCluster;
 use rustix::process::Signal;
 
-use crate::bench;
-use crate::dev::{Cluster, DevClusterDir};
 use crate::exit::Exit;
 use crate::failure::Done;
-use dagmar_client::Client;
-use dagmar_submission::names;
-
-use crate::session::Session;
-use crate::session::stdout;
-use clap::Args;
-use clap::Subcommand;
-use dagmar_standalone::signals;
-use std::path::PathBuf;
-
-/// Interval for reaping exited processes.
-const REAP_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for the cluster's first task.
-const READY_WITHIN: Duration = Duration::from_secs(30);
-/// Interval for polling for a leader.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Args)]
 #[command(args_conflicts_with_subcommands = false)]
@@ -75,199 +53,45 @@ pub fn perform(session: &Session, arguments: &DevArguments) -> Done {
     if arguments.data.is_none() && arguments.action.is_none() {
         session.project.prepare()?;
     }
-    let usual = || session.project.dagmar().join("dev");
-    let home = DevClusterDir::at(&arguments.data.clone().unwrap_or_else(usual))?;
-    match &arguments.action {
-        None => start(session, &home, arguments),
-        Some(action) => {
-            let cluster = home.read()?.ok_or_else(|| no_cluster(&home))?;
-            act(&home, cluster, action)
+    let directory = arguments.data.clone().unwrap_or_else(|| session.project.dagmar().join("dev"));
+    let cluster = DevCluster::open(&directory)?;
+    let Some(action) = &arguments.action else { return start(session, &cluster, arguments) };
+    print_line(match action {
+        DevAction::Kill { name, signal } => {
+            format!("{} got {}", cluster.kill(name, *signal)?.name, name_of(*signal))
         }
-    }
+        DevAction::Start { name } => {
+            format!("{name} runs as process {}", cluster.restart(name)?.pid)
+        }
+        DevAction::Stop => {
+            cluster.stop()?;
+            format!("stopped; its runs are kept in {}", cluster.path().display())
+        }
+        DevAction::Env => {
+            let manifest = cluster.manifest()?;
+            let addresses = manifest.addresses();
+            let token_file = shell_quote(&manifest.token_file.display().to_string());
+            format!("export DAGMAR_ADDR={addresses}\nexport DAGMAR_TOKEN_FILE={token_file}")
+        }
+    })?;
+    Ok(Exit::Success)
 }
 
 /// Starts all processes, and runs until Ctrl-C unless detached.
-fn start(session: &Session, home: &DevClusterDir, arguments: &DevArguments) -> Done {
-    let held = home.hold()?;
-    if let Some(cluster) = home.read()?
-        && cluster.members().any(|member| home.runs(member))
-    {
-        let message = format!("a cluster runs in {} already", home.path().display());
-        return Err(Error::new(Code::StillRunning, message).with_help("dagmar dev stop").into());
-    }
-    let began = Instant::now();
-    let interrupts = signals::listen();
-    let mut children = Vec::new();
-    let mut cluster =
-        Cluster { token_file: home.token_file("coordinator-1"), ..Cluster::default() };
-    let started = start_all(home, arguments, &mut cluster, &mut children)
-        .and_then(|()| run_readiness_probe(&cluster))
-        .and_then(|()| find_leader(home, &mut cluster));
-    if let Err(error) = started {
-        home.stop(&cluster)?;
-        return Err(error.into());
-    }
-    drop(held);
-    let coordinators = format_count(cluster.coordinators.len() as u64, "coordinator");
-    let workers = format_count(cluster.workers.len() as u64, "worker");
-    let took = began.elapsed().as_secs_f64();
-    let mut out = stdout();
-    writeln!(out, "ready in {took:.1}s: {coordinators}, {workers}")?;
-    out.flush()?;
+fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> Done {
+    let start = Instant::now();
+    let started = cluster.start(arguments.nodes as usize, arguments.workers as usize)?;
+    let coordinators = format_count(started.manifest.coordinators.len() as u64, "coordinator");
+    let workers = format_count(started.manifest.workers.len() as u64, "worker");
+    let seconds = start.elapsed().as_secs_f64();
+    print_line(format!("ready in {seconds:.1}s: {coordinators}, {workers}"))?;
     session.hint(&format!("use it in another terminal: eval \"$({})\"", command("env", arguments)));
     if arguments.detach {
         session.hint(&format!("stop it: {}", command("stop", arguments)));
         return Ok(Exit::Success);
     }
     session.hint("stop it: Ctrl-C");
-    // Reap processes that `dev kill` has ended, or they remain as zombies.
-    while interrupts.recv_timeout(REAP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        children.retain_mut(|child: &mut Child| matches!(child.try_wait(), Ok(None)));
-    }
-    let current = home.read()?.unwrap_or(cluster);
-    home.stop(&current)?;
-    Ok(Exit::Success)
-}
-
-fn start_all(
-    home: &DevClusterDir,
-    arguments: &DevArguments,
-    cluster: &mut Cluster,
-    children: &mut Vec<Child>,
-) -> Result<(), Error> {
-    let names: Vec<_> = (1..=arguments.nodes).map(|it| format!("coordinator-{it}")).collect();
-    let addresses = addresses(home, names.len())?;
-    if names.len() > 1 {
-        home.prepare(&names)?;
-    }
-    let members = addresses.join(",");
-    for (name, address) in names.iter().zip(&addresses) {
-        let started = home.start_coordinator(name, address, &members);
-        // A single coordinator can use any port.
-        let (coordinator, child) = match names.len() {
-            1 => started.or_else(|_| home.start_coordinator(name, "", ""))?,
-            _ => started?,
-        };
-        children.push(child);
-        cluster.coordinators.push(coordinator);
-    }
-    for number in 1..=arguments.workers {
-        let (worker, child) =
-            home.start_worker(&format!("worker-{number}"), &cluster.addresses())?;
-        children.push(child);
-        cluster.workers.push(worker);
-    }
-    home.write(cluster)
-}
-
-/// Reuses the addresses of the last start, so that existing shells keep working, and allocates new
-/// ones for additional coordinators.
-fn addresses(home: &DevClusterDir, count: usize) -> Result<Vec<String>, Error> {
-    let before = home.read()?.unwrap_or_default().coordinators;
-    let mut all: Vec<_> = before.into_iter().map(|member| member.address).take(count).collect();
-    let mut held = Vec::new();
-    while all.len() < count {
-        let free = TcpListener::bind("127.0.0.1:0").and_then(|it| Ok((it.local_addr()?, it)));
-        let (address, listener) = free.map_err(|error| {
-            Error::new(Code::Unreachable, "there is no free port").with_detail(error.to_string())
-        })?;
-        // Keep each port bound until all are allocated, or one could be returned twice.
-        held.push(listener);
-        all.push(address.to_string());
-    }
-    Ok(all)
-}
-
-/// Records the leader in `cluster.json`, waiting for an election if there is none.
-fn find_leader(home: &DevClusterDir, cluster: &mut Cluster) -> Result<(), Error> {
-    if cluster.coordinators.len() == 1 {
-        return Ok(());
-    }
-    let (client, began) = (client(cluster)?, Instant::now());
-    let leader = loop {
-        if let Some(leader) = client.members()?.into_iter().find(|it| it.is_leader) {
-            break leader.address;
-        }
-        if began.elapsed() > READY_WITHIN {
-            return Err(Error::new(Code::Unreachable, "the coordinators have no leader")
-                .with_help("dagmar cluster status"));
-        }
-        std::thread::sleep(LOOK_EVERY);
-    };
-    cluster.coordinators.iter_mut().for_each(|it| it.leads = it.address == leader);
-    home.write(cluster)
-}
-
-fn client(cluster: &Cluster) -> Result<Client, Error> {
-    let token = Credentials::Token(Token::read(&cluster.token_file)?);
-    Client::join(&Places::parse(&cluster.addresses())?, &token)
-}
-
-/// A cluster is ready only once a worker has completed a task.
-fn run_readiness_probe(cluster: &Cluster) -> Result<(), Error> {
-    let client = client(cluster)?;
-    let name = names::generate();
-    let run = client
-        .submit(bench::one_noop(dagmar_api::new_request_id()?, &format!("ready-{name}")).into())?
-        .run;
-    let changes = client.watch(&run, Detail::Steps)?;
-    let began = Instant::now();
-    while let Some(left) = READY_WITHIN.checked_sub(began.elapsed()) {
-        match changes.recv_timeout(left) {
-            Ok(Change::Ended { status: RunStatus::Succeeded, .. }) => return Ok(()),
-            Ok(Change::Ended { .. }) | Err(_) => break,
-            Ok(_) => {}
-        }
-    }
-    Err(Error::new(Code::Unreachable, "the cluster started, and no worker ran its first task")
-        .with_detail("the logs of its processes lie beside cluster.json"))
-}
-
-fn act(home: &DevClusterDir, mut cluster: Cluster, action: &DevAction) -> Done {
-    let mut out = stdout();
-    match action {
-        DevAction::Kill { name, signal } => {
-            if name == "leader" {
-                find_leader(home, &mut cluster)?;
-            }
-            let leader = cluster.coordinators.iter().find(|it| it.leads && name == "leader");
-            let member = leader.or_else(|| cluster.members().find(|it| it.name == *name));
-            let member = member.ok_or_else(|| no_member(&cluster, name))?;
-            home.signal(member, *signal);
-            // Otherwise `start` would find a process that is about to exit.
-            if [Signal::KILL, Signal::TERM, Signal::INT].contains(signal) {
-                home.wait_for_end(member);
-            }
-            writeln!(out, "{} got {}", member.name, name_of(*signal))?;
-        }
-        DevAction::Start { name } => {
-            let member = cluster.members().find(|it| it.name == *name);
-            let member = member.ok_or_else(|| no_member(&cluster, name))?;
-            if home.runs(member) {
-                return Err(Error::new(Code::StillRunning, format!("{name} runs already")).into());
-            }
-            let (started, _) = if member.address.is_empty() {
-                home.start_worker(name, &cluster.addresses())?
-            } else {
-                home.start_coordinator(name, &member.address, &cluster.addresses())?
-            };
-            let members = cluster.coordinators.iter_mut().chain(&mut cluster.workers);
-            members.filter(|it| it.name == *name).for_each(|it| *it = started.clone());
-            home.write(&cluster)?;
-            writeln!(out, "{name} runs as process {}", started.pid)?;
-        }
-        DevAction::Stop => {
-            let _held = home.hold()?;
-            home.stop(&home.read()?.unwrap_or(cluster))?;
-            writeln!(out, "stopped; its runs are kept in {}", home.path().display())?;
-        }
-        DevAction::Env => {
-            let token = cluster.token_file.display().to_string();
-            writeln!(out, "export DAGMAR_ADDR={}", cluster.addresses())?;
-            writeln!(out, "export DAGMAR_TOKEN_FILE={}", shell_quote(&token))?;
-        }
-    }
-    out.flush()?;
+    started.run_until_interrupted()?;
     Ok(Exit::Success)
 }
 
@@ -279,17 +103,6 @@ fn command(verb: &str, arguments: &DevArguments) -> String {
         }
         None => format!("dagmar dev {verb}"),
     }
-}
-
-fn no_cluster(home: &DevClusterDir) -> Error {
-    Error::new(Code::NotFound, format!("there is no cluster in {}", home.path().display()))
-        .with_help("dagmar dev --detach")
-}
-
-fn no_member(cluster: &Cluster, name: &str) -> Error {
-    let names: Vec<&str> = cluster.members().map(|member| member.name.as_str()).collect();
-    Error::new(Code::NotFound, format!("the cluster has no process {name:?}"))
-        .with_detail(format!("its processes: {}", names.join(", ")))
 }
 
 const SIGNALS: [(&str, Signal); 6] = [

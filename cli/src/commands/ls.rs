@@ -4,16 +4,16 @@ use std::io::Write;
 
 use dagmar_api::list_runs;
 use dagmar_common::error::Error;
-use dagmar_common::record::RunStatus;
 use dagmar_common::record::json::{JsonWriter, write_summary};
 use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_daemon::clock;
 
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::options::OutputFormat;
 use crate::options::RunFilter;
-use crate::render::table::{self, RunRow};
+use crate::render;
 use crate::session::{Session, stdout};
 use clap::Args;
 
@@ -35,27 +35,29 @@ pub struct LsArguments {
 }
 
 pub fn perform(session: &Session, arguments: &LsArguments) -> Done {
-    let (rows, has_more) = rows(session, arguments)?;
+    let (runs, has_more) = select(session, arguments)?;
     let mut out = stdout();
     match arguments.output {
-        OutputFormat::Json => write_json(&mut out, &rows)?,
+        OutputFormat::Json => write_json(&mut out, &runs)?,
         OutputFormat::Table if arguments.quiet => {
-            rows.iter().try_for_each(|row| writeln!(out, "{}", row.summary.run_id))?;
+            runs.iter().try_for_each(|run| writeln!(out, "{}", run.run_id))?;
         }
-        OutputFormat::Table if rows.is_empty() && arguments.filter.is_empty() => {
+        OutputFormat::Table if runs.is_empty() && arguments.filter.is_empty() => {
             session.hint("no runs here yet: dagmar run FILE");
         }
-        OutputFormat::Table if rows.is_empty() => session.hint("no run matches"),
+        OutputFormat::Table if runs.is_empty() => session.hint("no run matches"),
         OutputFormat::Table => {
-            for line in table::runs(&rows, clock::wall(), &session.out) {
+            for line in render::runs::table(&runs, clock::wall(), &session.out) {
                 writeln!(out, "{line}")?;
             }
         }
     }
     out.flush()?;
     if arguments.output == OutputFormat::Table {
-        if let Some(row) = rows.iter().find(|row| row.is_interrupted && !arguments.quiet) {
-            session.hint(&format!("continue it: dagmar resume {}", row.summary.run_id));
+        if let Some(run) =
+            runs.iter().find(|run| run.state() == RunState::Interrupted && !arguments.quiet)
+        {
+            session.hint(&format!("continue it: dagmar resume {}", run.run_id));
         }
         if has_more {
             session.hint("older runs: dagmar ls --all");
@@ -64,8 +66,8 @@ pub fn perform(session: &Session, arguments: &LsArguments) -> Done {
     Ok(Exit::Success)
 }
 
-/// Returns the rows to show, and whether older runs are left out.
-fn rows(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunRow>, bool), Error> {
+/// Returns the runs to show, and whether older runs are left out.
+fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>, bool), Error> {
     let (service, query) = (&*session.service, arguments.filter.query());
     let limit = if arguments.all { usize::MAX } else { DEFAULT_LIMIT };
     let (mut runs, has_more) = list_runs(service, query.clone(), limit)?;
@@ -77,16 +79,15 @@ fn rows(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunRow>, bool
         runs.extend(live);
         runs.sort_by(|a, b| (b.submitted, &b.run_id).cmp(&(a.submitted, &a.run_id)));
     }
-    let rows = runs.into_iter().map(RunRow::from);
-    let rows = rows.filter(|row| arguments.filter.wants(&row.summary, row.is_interrupted));
-    Ok((rows.collect(), has_more))
+    runs.retain(|run| arguments.filter.wants(run));
+    Ok((runs, has_more))
 }
 
-fn write_json(out: &mut impl Write, rows: &[RunRow]) -> std::io::Result<()> {
+fn write_json(out: &mut impl Write, runs: &[RunSummary]) -> std::io::Result<()> {
     let mut json = JsonWriter::new(out);
     json.begin_array()?;
-    for row in rows {
-        write_summary(&mut json, &row.summary)?;
+    for run in runs {
+        write_summary(&mut json, run)?;
     }
     json.end_array()?;
     json.finish().map(drop)

@@ -15,7 +15,6 @@ use crate::render::text::{cut, escaped, padded, width};
 
 use crate::options::RunFilter;
 use crate::reference::bracketed;
-use crate::render::table::RunRow;
 use crate::session::{Session, stdout};
 use clap::Args;
 use clap::ValueEnum;
@@ -84,9 +83,7 @@ fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunId>,
     }
     let filter = &arguments.filter;
     let (runs, _) = dagmar_api::list_runs(&*session.service, filter.query(), RUNS_MAX)?;
-    let rows = runs.into_iter().rev().map(RunRow::from);
-    let rows = rows.filter(|row| filter.wants(&row.summary, row.is_interrupted));
-    Ok(rows.map(|row| row.summary.run_id).collect())
+    Ok(runs.into_iter().rev().filter(|run| filter.wants(run)).map(|run| run.run_id).collect())
 }
 
 fn load(session: &Session, run: RunId) -> Result<RunMetrics, Error> {

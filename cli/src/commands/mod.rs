@@ -204,16 +204,12 @@ pub fn perform(session: &Session, mut arguments: Arguments) -> Done {
     let address = address(&arguments);
     let (on, token_file) = (address.as_deref(), arguments.token_file.as_deref());
     let Some(command) = &mut arguments.command else { return help::first_steps() };
-    // The one place that chooses between a bundle, a cluster and the directory.
-    let session = &match (take_bundle(command), command.scope(), on) {
-        (Some(file), ..) => session.on_bundle(&file)?,
-        (None, Scope::Either | Scope::Cluster, Some(on)) => session.on_cluster(on, token_file)?,
-        (None, Scope::Either | Scope::Directory, _) => {
-            session.project.check_state()?;
-            session.project.make_files_for_caller();
-            session.clone()
-        }
-        (None, Scope::None | Scope::Cluster, _) => session.clone(),
+    let session = &match (take_bundle(command), command.scope()) {
+        (Some(file), _) => session.on_bundle(&file)?,
+        (None, Scope::Directory) => session.select(None, token_file)?,
+        (None, Scope::Either) => session.select(on, token_file)?,
+        (None, Scope::Cluster) if on.is_some() => session.select(on, token_file)?,
+        (None, Scope::None | Scope::Cluster) => session.clone(),
     };
     match &*command {
         Command::Init(arguments) => init::perform(session, arguments),
@@ -239,7 +235,7 @@ pub fn perform(session: &Session, mut arguments: Arguments) -> Done {
         Command::Reproduce(arguments) => reproduce::perform(session, arguments),
         Command::Shell(arguments) => shell::perform(session, arguments),
         Command::Export(arguments) => export::perform(session, arguments),
-        Command::Send(arguments) => send::perform(session, arguments),
+        Command::Send(arguments) => send::perform(session, arguments, token_file),
         Command::Rm(arguments) => rm::perform(session, arguments),
         Command::Dev(arguments) => dev::perform(session, arguments),
         Command::ExecuteStep(arguments) => execute_step::perform(session, arguments),
@@ -262,7 +258,8 @@ pub fn perform(session: &Session, mut arguments: Arguments) -> Done {
         Command::Completion(arguments) => completion::perform(arguments),
         Command::Version => help::version(),
         Command::Man(arguments) => completion::man(session, arguments),
-        Command::Bench(arguments) => done(bench::perform(arguments, session.cluster.as_deref())),
+        Command::Bench(arguments) if on.is_some() => done(bench::cluster(session, arguments)),
+        Command::Bench(arguments) => done(bench::embedded(arguments)),
         Command::Detached => detached::perform(session),
         Command::Supervisor => Ok(Exit::Usage),
     }
@@ -282,13 +279,14 @@ impl Command {
             Import(import) if !import::names_run(import) => Scope::Directory,
             Run(_) | Wait(_) | Cancel(_) | Pause(_) | Resume(_) | Retry(_) | Approve(_) | Ls(_)
             | Show(_) | Logs(_) | Why(_) | Diff(_) | Metrics(_) | Top(_) | Ui(_) | Graph(_)
-            | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Send(_) | Rm(_)
-            | Bench(_) => Scope::Either,
+            | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Rm(_) | Bench(_) => {
+                Scope::Either
+            }
             Init(_) | Dev(_) | ExecuteStep(_) | Detached => Scope::Directory,
             Schedule(_) => Scope::Cluster,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
             | Token(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version | Man(_)
-            | Supervisor => Scope::None,
+            | Supervisor | Send(_) => Scope::None,
         }
     }
 
@@ -344,14 +342,8 @@ fn take_bundle(command: &mut Command) -> Option<String> {
 
 /// The cluster that the command line or the environment names.
 fn address(arguments: &Arguments) -> Option<String> {
-    if let Some(Command::Send(send)) = &arguments.command {
-        return Some(send.context.clone());
-    }
-    arguments
-        .on
-        .clone()
-        .or_else(dagmar_client::contexts::from_environment)
-        .filter(|_| !arguments.local)
+    let address = arguments.on.clone().or_else(dagmar_client::contexts::from_environment);
+    address.filter(|_| !arguments.local)
 }
 
 #[cfg(test)]

@@ -1,37 +1,26 @@
 //! `dagmar schedule`: runs pipelines on a schedule.
 
-mod cluster;
+use std::path::{Path, PathBuf};
 
-use std::collections::BTreeMap;
-use std::io::Write;
-use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::Command;
-
+use clap::{Args, Subcommand};
+use dagmar_api::schedules::{
+    SchedulePolicy, ScheduleRequest, ScheduleSelector, check_same_pipeline, qualified_pipeline,
+};
 use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::record::RunSummary;
-use dagmar_runs::index;
+use dagmar_common::ids::RunId;
+use dagmar_common::schedule::Schedule;
+use dagmar_compiler::{CompiledPipeline, PipelineSource};
+use dagmar_standalone::schedules::{self, LocalSchedule};
+use dagmar_submission::{RunOptions, SubmissionBuilder, git, run_context};
 use jiff::Zoned;
 
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::options::ParameterArguments;
-use crate::render::schedules::{self as render, Row};
-use crate::schedules::{self, Keeper, Note, name_of};
-use dagmar_standalone::Project;
-
-use crate::session::Session;
-use crate::session::stdout;
+use crate::render::schedules as render;
+use crate::render::text::escaped;
+use crate::session::{Session, print_line};
 use crate::source;
-use clap::Args;
-use clap::Subcommand;
-use std::path::PathBuf;
-
-/// The tag of scheduled runs.
-const TAG: &str = "scheduled";
-
-/// Variables that scheduled runs inherit from the shell that added the schedule.
-const KEPT: [&str; 4] = ["PATH", "VIRTUAL_ENV", "PYTHONPATH", "DAGMAR_DIR"];
 
 #[derive(Clone, Debug, Args)]
 pub struct ScheduleArguments {
@@ -84,69 +73,155 @@ pub enum ScheduleAction {
 }
 
 pub fn perform(session: &Session, action: &ScheduleAction) -> Done {
-    if let Some(cluster) = &session.cluster
-        && let Some(done) = cluster::perform(session, cluster, action)
-    {
-        return done;
-    }
     match action {
-        ScheduleAction::Add { .. } => {
-            Err(Error::new(Code::Usage, "`schedule add` is for a cluster")
-                .with_help("dagmar schedule add FILE --on ADDRESS")
-                .with_help("dagmar schedule install FILE    for this machine")
-                .into())
-        }
         ScheduleAction::Install { file, parameters } => {
-            install(session, file.as_deref(), parameters)
+            install(&session.local(), file.as_deref(), parameters)?
         }
-        ScheduleAction::Ls => ls(session),
-        ScheduleAction::Remove { schedule } => remove(session, schedule),
-        ScheduleAction::Start { name, if_due } => start(name, *if_due),
+        ScheduleAction::Add { file, name, overlap, skip_missed, parameters } => {
+            let policy = SchedulePolicy { overlaps: *overlap, skips_missed: *skip_missed };
+            add(session, file.as_deref(), parameters, name.as_deref(), policy)?;
+        }
+        ScheduleAction::Ls => ls(session)?,
+        ScheduleAction::Remove { schedule } => remove(session, schedule)?,
+        ScheduleAction::Start { name, if_due } => start(session, name, *if_due)?,
     }
-}
-
-fn install(session: &Session, file: Option<&Path>, parameters: &ParameterArguments) -> Done {
-    let mut source = source::of(session, "schedule install", file, parameters)?;
-    // This shell's variables are not available to a scheduled run.
-    source.environment.clear();
-    let compiled = source.compile().map_err(Failure::Rejected)?;
-    let shown = shell_quote(&source.file.display().to_string());
-    let schedule = compiled.schedule.ok_or_else(|| {
-        Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(
-            "schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days",
-        )
-    })?;
-    let kept = KEPT.iter().filter_map(|name| {
-        let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
-        Some(((*name).to_owned(), value))
-    });
-    let note = Note {
-        directory: session.project.root().to_owned(),
-        file: source.file,
-        cron: schedule.times.as_str().to_owned(),
-        time_zone: schedule.time_zone.clone(),
-        arguments: words_of(parameters),
-        environment: kept.collect::<BTreeMap<_, _>>(),
-    };
-    let name = name_of(&note.directory, &note.file);
-    let keeper = schedules::install(&name, &note, &schedule)?;
-    let mut out = stdout();
-    let next = note.next(&Zoned::now()).map_or_else(String::new, |next| render::moment(&next));
-    writeln!(out, "{shown} runs by itself, next on {next}")?;
-    out.flush()?;
-    session.hint(&match keeper {
-        Keeper::Systemd => format!(
-            "  kept by    systemd, also without you after: loginctl enable-linger\n  \
-             messages   journalctl --user -u dagmar-{name}"
-        ),
-        Keeper::Cron => "  kept by    cron: crontab -l".to_owned(),
-    });
-    session.hint(&format!("  try it     dagmar schedule start {name}"));
     Ok(Exit::Success)
 }
 
+/// Schedules the pipeline as it will be in the working tree at each due time.
+fn install(
+    session: &Session,
+    file: Option<&Path>,
+    parameters: &ParameterArguments,
+) -> Result<(), Failure> {
+    let mut source = source::of(session, "schedule install", file, parameters)?;
+    // This shell's variables are not available to a scheduled run.
+    source.environment.clear();
+    let name = schedules::name_for(session.project.root(), &source.file);
+    let (pipeline, schedule) = compile(&source)?;
+    let request = ScheduleRequest {
+        name,
+        schedule,
+        submission: builder(session)?.without_code(pipeline)?,
+        run_arguments: run_arguments(parameters),
+        policy: SchedulePolicy::default(),
+    };
+    set(session, request, &format!("{} runs by itself", quoted(&source.file)))
+}
+
+/// Schedules a snapshot of the pipeline and its project.
+fn add(
+    session: &Session,
+    file: Option<&Path>,
+    parameters: &ParameterArguments,
+    name: Option<&str>,
+    policy: SchedulePolicy,
+) -> Result<(), Failure> {
+    if session.service.shares_working_tree() {
+        return Err(Error::new(Code::Usage, "`schedule add` is for a cluster")
+            .with_help("dagmar schedule add FILE --on ADDRESS")
+            .with_help("dagmar schedule install FILE    for this machine")
+            .into());
+    }
+    let file = file.map(|file| within_project(session, file));
+    let source = source::of(session, "schedule add", file.as_deref(), parameters)?;
+    let explicit_name = name.filter(|name| !name.is_empty());
+    let stem = source.file.file_stem().unwrap_or_default().to_string_lossy();
+    let name = explicit_name.unwrap_or(&stem);
+    let (pipeline, schedule) = compile(&source)?;
+    let replaced = session.schedules.find_schedule(name)?;
+    if let (Some(replaced), None) = (&replaced, explicit_name) {
+        check_same_pipeline(replaced, &run_context(session.project.dir(), &pipeline))?;
+    }
+    let request = ScheduleRequest {
+        name: name.to_owned(),
+        schedule,
+        submission: builder(session)?.build(pipeline)?,
+        run_arguments: run_arguments(parameters),
+        policy,
+    };
+    set(session, request, &format!("{name} runs by itself on the cluster"))?;
+    if let Some(replaced) = replaced {
+        let (pipeline, times) = (escaped(&qualified_pipeline(&replaced)), render::times(&replaced));
+        print_line(format!(
+            "  replaces the schedule of this name, which ran {pipeline} at {times}"
+        ))?;
+    }
+    Ok(())
+}
+
+fn compile(source: &PipelineSource) -> Result<(CompiledPipeline, Schedule), Failure> {
+    let pipeline = source.compile().map_err(Failure::Rejected)?;
+    let schedule = pipeline.schedule.clone().ok_or_else(|| {
+        let message = format!("{} does not say when it runs", quoted(&source.file));
+        Error::new(Code::Usage, message).with_help(
+            "schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days",
+        )
+    })?;
+    Ok((pipeline, schedule))
+}
+
+/// The scheduler names each run, so the submission has no run id.
+fn builder(session: &Session) -> Result<SubmissionBuilder<'_>, Error> {
+    let options = RunOptions { run_id: Some(RunId::new("")), ..RunOptions::default() };
+    session.submission_builder().with_options(options)
+}
+
+fn set(session: &Session, request: ScheduleRequest, headline: &str) -> Result<(), Failure> {
+    let time_zone = request.schedule.time_zone.clone().unwrap_or_default();
+    let response = session.schedules.set_schedule(request)?;
+    print_line(format!(
+        "{headline}, next on {}",
+        render::due_time(response.next_time, &time_zone)
+    ))?;
+    response.hints.iter().for_each(|hint| session.hint(&format!("  {hint}")));
+    Ok(())
+}
+
+fn ls(session: &Session) -> Result<(), Failure> {
+    let schedules = session.schedules.list_schedules()?;
+    if schedules.is_empty() {
+        session.hint(
+            "nothing runs by itself yet: dagmar schedule install FILE, or `add` for a cluster",
+        );
+        return Ok(());
+    }
+    Ok(print_line(render::table(&schedules, &session.out).join("\n"))?)
+}
+
+fn remove(session: &Session, name_or_path: &Path) -> Result<(), Failure> {
+    let is_yaml = name_or_path.extension().is_some_and(|it| it == "yaml" || it == "yml");
+    let may_be_file = is_yaml || name_or_path.is_file();
+    let name = session.schedules.remove_schedule(&ScheduleSelector {
+        name_or_path: name_or_path.to_owned(),
+        project: git::project_name(session.project.root()),
+        pipeline_file: may_be_file.then(|| within_project(session, name_or_path)),
+    })?;
+    Ok(print_line(format!("{name} runs by itself no more"))?)
+}
+
+/// Starts a schedule of this machine. This is the command that systemd and cron run.
+fn start(session: &Session, name: &str, if_due: bool) -> Result<(), Error> {
+    let schedule = LocalSchedule::load(name).map_err(|error| {
+        if !matches!(session.schedules.find_schedule(name), Ok(Some(_))) {
+            return error;
+        }
+        let message = format!("{name} is a schedule of the cluster, which keeps to its times");
+        Error::new(Code::Usage, message)
+            .with_detail("`schedule start` is for schedules of this machine")
+            .with_help("dagmar run FILE    runs a pipeline on the cluster now")
+            .with_help(
+                "dagmar run --from RUN    starts a run with the parameters of a scheduled one",
+            )
+    })?;
+    if if_due && !schedule.is_due(&Zoned::now()) {
+        return Ok(());
+    }
+    schedule.exec()
+}
+
 /// The arguments that pass the same parameters to `run`.
-fn words_of(parameters: &ParameterArguments) -> Vec<String> {
+fn run_arguments(parameters: &ParameterArguments) -> Vec<String> {
     let ParameterArguments { param, params, config } = parameters;
     let named = param.iter().flat_map(|text| ["--param".to_owned(), text.clone()]);
     let files = [("--params", params), ("--config", config)].into_iter();
@@ -155,57 +230,15 @@ fn words_of(parameters: &ParameterArguments) -> Vec<String> {
     named.chain(files).collect()
 }
 
-fn ls(session: &Session) -> Done {
-    let known = schedules::list()?;
-    if known.is_empty() {
-        session.hint("nothing runs by itself yet: dagmar schedule install FILE");
-    }
-    let now = Zoned::now();
-    let rows = known.into_iter().map(|(name, note)| {
-        let last = last_run(&note);
-        Row { next: note.next(&now), name, note, last }
+/// The canonical path of a file within the project.
+fn within_project(session: &Session, file: &Path) -> PathBuf {
+    let relative = session.project.root().canonicalize().ok().and_then(|root| {
+        let parent = root.join(file.parent()?).canonicalize().ok()?;
+        Some(parent.strip_prefix(root).ok()?.join(file.file_name()?))
     });
-    let rows: Vec<Row> = rows.collect();
-    let mut out = stdout();
-    for line in render::table(&rows, &session.out) {
-        writeln!(out, "{line}")?;
-    }
-    out.flush()?;
-    Ok(Exit::Success)
+    relative.unwrap_or_else(|| file.to_owned())
 }
 
-/// The latest scheduled run; None if there is none or the directory is unreadable.
-fn last_run(note: &Note) -> Option<RunSummary> {
-    let state = note.environment.get("DAGMAR_DIR");
-    let project = Project::with_state(&note.directory, state.map(String::as_str));
-    let runs = index::read(&project.history()).ok()?.runs;
-    let file = note.file.display().to_string();
-    runs.into_iter().rev().find(|run| run.tag == TAG && run.pipeline == file)
-}
-
-fn remove(session: &Session, schedule: &Path) -> Done {
-    let by_file = name_of(session.project.root(), schedule);
-    let text = schedule.display().to_string();
-    if !schedules::remove(&by_file)? && !schedules::remove(&text)? {
-        return Err(Error::new(Code::NotFound, format!("{text} has no schedule"))
-            .with_help("dagmar schedule ls")
-            .into());
-    }
-    let mut out = stdout();
-    writeln!(out, "{text} runs by itself no more")?;
-    out.flush()?;
-    Ok(Exit::Success)
-}
-
-fn start(name: &str, if_due: bool) -> Done {
-    let note = schedules::read(name)?;
-    if if_due && !note.is_due(&Zoned::now()) {
-        return Ok(Exit::Success);
-    }
-    let program = std::env::current_exe()?;
-    let mut run = Command::new(program);
-    run.args(["run", "--tag", TAG]).args(&note.arguments).arg(&note.file);
-    let error = run.current_dir(&note.directory).envs(&note.environment).exec();
-    let message = format!("cannot run {} in {}", note.file.display(), note.directory.display());
-    Err(Error::new(Code::Storage, message).with_detail(error.to_string()).into())
+fn quoted(file: &Path) -> String {
+    shell_quote(&file.display().to_string())
 }

@@ -1,6 +1,7 @@
 //! `dagmar send`: continues a run of this directory on a cluster.
 
-use dagmar_common::error::{Code, Error};
+use std::path::Path;
+
 use dagmar_standalone::send::Transfer;
 
 use crate::failure::Done;
@@ -29,15 +30,15 @@ pub struct SendArguments {
     pub amount: AmountArguments,
 }
 
-pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
-    let Some(cluster) = &session.cluster else {
-        return Err(Error::new(Code::Usage, "no cluster is named").into());
-    };
-    session.set_quiet(arguments.amount.quiet);
-    let (local, cluster_name) = (session.local(), &*arguments.context);
+pub fn perform(local: &Session, arguments: &SendArguments, token_file: Option<&Path>) -> Done {
+    let cluster_name = &*arguments.context;
+    let cluster = local.connect(cluster_name, token_file)?;
+    local.set_quiet(arguments.amount.quiet);
     local.project.check_state()?;
     let run = local.resolve_run("send", &arguments.run)?;
-    let started = Transfer { directory: &local.directory, cluster, cluster_name }.send(&run)?;
+    let started =
+        Transfer { directory: &local.directory, cluster: &cluster, cluster_name }.send(&run)?;
+    let session = &local.on_cluster(cluster);
 
     let kept = kept_steps(started.plan.as_ref().map_or(0, |plan| plan.kept));
     session.notices().info(format!(

@@ -15,7 +15,7 @@ use crate::follow::retry_hint;
 use crate::options::OutputFormat;
 use crate::render::failure::Failures;
 use crate::render::metrics::Metrics;
-use crate::render::table::{self, Origin, Steps};
+use crate::render::runs::{self, Origin, Steps};
 use crate::session::{Session, Target, stdout};
 use clap::Args;
 
@@ -55,8 +55,8 @@ fn tables(session: &Session, target: &Target) -> Result<Vec<String>, Error> {
     let (run, screen) = (&target.run, &session.out);
     let run_log = session.service.run_log(run)?;
     let summary = RunSummary::of(&run_log.record, run_log.record.context.pipeline());
-    let is_interrupted = summary.state() == RunState::Interrupted;
-    let mut steps = Steps::of(is_interrupted, target.path.is_some());
+    let state = summary.state();
+    let mut steps = Steps::of(state, target.path.is_some());
     let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
     let (mut filter, mut attempts) = (target.filter(), Vec::new());
     for entry in run_log.entries {
@@ -64,7 +64,7 @@ fn tables(session: &Session, target: &Target) -> Result<Vec<String>, Error> {
             if let RunLogEntry::Node(node) = &entry
                 && target.path.as_deref() == Some(&*node.path)
             {
-                attempts = table::attempts(node, screen);
+                attempts = runs::attempts(node, screen);
             }
             failures.take(&entry);
             metrics.take(&entry);
@@ -79,9 +79,9 @@ fn tables(session: &Session, target: &Target) -> Result<Vec<String>, Error> {
         code: &run_log.record.context.code_identities,
         submitter: run_log.record.context.submitter.as_ref(),
     };
-    let mut lines = table::head(&summary, is_interrupted, &origin, screen);
+    let mut lines = runs::head(&summary, &origin, screen);
     if summary.ended.is_none()
-        && !is_interrupted
+        && state != RunState::Interrupted
         && let Some(eta) = session.service.eta(run)?
     {
         lines.push(format!("  ends        {}", words::eta(eta, clock::wall())));
@@ -95,7 +95,7 @@ fn tables(session: &Session, target: &Target) -> Result<Vec<String>, Error> {
     let bundle = session.bundle.as_ref().map(|bundle| bundle.file.as_str());
     lines.extend(failures.lines(bundle.unwrap_or(run.as_str()), screen));
     let next = match (bundle, retry) {
-        _ if is_interrupted => vec![format!("  next   dagmar resume {run}")],
+        _ if state == RunState::Interrupted => vec![format!("  next   dagmar resume {run}")],
         (Some(file), Some(retry)) => {
             vec![format!("  first  dagmar import {}", shell_quote(file)), retry]
         }

@@ -10,14 +10,13 @@ use rustix::termios::{
 };
 
 use dagmar_common::error::Error;
-use dagmar_common::record::RunStatus;
 use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::record::words::format_count;
+use dagmar_common::record::{RunState, RunStatus};
 
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::render::table::{self, RunRow};
-use crate::render::{queue, workers};
+use crate::render::{self, queue, workers};
 
 use crate::session::Session;
 use crate::session::stdout;
@@ -119,19 +118,19 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
     let (newest, _) =
         dagmar_api::list_runs(&*session.service, Default::default(), runs.len() + ENDED)?;
     runs.extend(newest.into_iter().filter(|run| run.status != RunStatus::Running).take(ENDED));
-    let rows: Vec<RunRow> = runs.into_iter().map(RunRow::from).collect();
-    let is_running = |row: &&RunRow| !row.is_interrupted && row.summary.ended.is_none();
-    let running = rows.iter().filter(is_running).count() as u64;
+    let running =
+        runs.iter().filter(|run| run.ended.is_none() && run.state() != RunState::Interrupted);
+    let running = running.count() as u64;
     let mut lines = vec![format!("{} under way", format_count(running, "run")), String::new()];
-    lines.extend(table::runs(&rows, dagmar_daemon::clock::wall(), &session.out));
-    if let Some(cluster) = &session.cluster {
+    lines.extend(render::runs::table(&runs, dagmar_daemon::clock::wall(), &session.out));
+    let (workers, queue) = (session.workers.workers()?, session.workers.queue()?);
+    if !workers.is_empty() {
         lines.push(String::new());
-        lines.extend(workers::table(&cluster.workers()?, &session.out));
-        let waiting = cluster.queue()?;
-        if !waiting.is_empty() {
-            lines.extend([String::new(), "Steps that wait for a worker:".to_owned()]);
-            lines.extend(queue::table(&waiting, &session.out));
-        }
+        lines.extend(workers::table(&workers, &session.out));
+    }
+    if !queue.is_empty() {
+        lines.extend([String::new(), "Steps that wait for a worker:".to_owned()]);
+        lines.extend(queue::table(&queue, &session.out));
     }
     Ok(lines)
 }
@@ -139,10 +138,7 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
 fn json(session: &Session) -> Result<serde_json::Value, Error> {
     let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..ListRunsQuery::default() };
     let (runs, _) = dagmar_api::list_runs(&*session.service, live, LIVE_MAX)?;
-    let (workers, queue) = match &session.cluster {
-        Some(cluster) => (cluster.workers()?, cluster.queue()?),
-        None => Default::default(),
-    };
+    let (workers, queue) = (session.workers.workers()?, session.workers.queue()?);
     Ok(serde_json::json!({
         "live_runs": runs.iter().map(|run| run.run_id.as_str()).collect::<Vec<_>>(),
         "workers": workers.iter().map(workers::json).collect::<Vec<_>>(),

@@ -36,7 +36,7 @@ pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
     if let (true, Some(path)) = (reasons.is_empty(), &target.path) {
         return Err(no_such_step(&target.run, path).into());
     }
-    let is_interrupted = session.service.summary(&target.run)?.state() == RunState::Interrupted;
+    let state = session.service.summary(&target.run)?.state();
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
         let reasons = reasons.iter().map(|reason| {
@@ -45,7 +45,7 @@ pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
         });
         let answer = serde_json::json!({
             "run_id": target.run.as_str(),
-            "is_interrupted": is_interrupted,
+            "is_interrupted": state == RunState::Interrupted,
             "reasons": reasons.collect::<Vec<_>>(),
         });
         writeln!(out, "{answer:#}")?;
@@ -60,7 +60,7 @@ pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
                 writeln!(out, "  {}", escaped(detail))?;
             }
         }
-        if is_interrupted {
+        if state == RunState::Interrupted {
             writeln!(out, "{0} has no process; continue it: dagmar resume {0}", target.run)?;
         }
     }

@@ -5,6 +5,7 @@ mod scale;
 use std::io::Write;
 use std::path::Path;
 
+use dagmar_api::WorkerRegistry as _;
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_proto::v1;
 

@@ -37,7 +37,7 @@ pub fn lines(progress: &Progress, now: WallTime, screen: &Screen) -> Vec<String>
     }
     if progress.left_out > 0 {
         let more = if progress.steps.is_empty() { "" } else { "more " };
-        let (left_out, counts) = (progress.left_out, counted(&progress.summary, false));
+        let (left_out, counts) = (progress.left_out, counted(&progress.summary));
         let steps = words::format_count(left_out, &format!("{more}step"));
         lines.push(cut(&format!("  {steps}; of all {counts}"), screen.width));
     }
@@ -106,8 +106,8 @@ fn note(step: &StepProgress) -> String {
 }
 
 /// `3 done, 1 failed, 2 running, 4 waiting`
-pub fn counted(summary: &RunSummary, is_interrupted: bool) -> String {
-    let active = if is_interrupted { "interrupted" } else { "running" };
+pub fn counted(summary: &RunSummary) -> String {
+    let active = if summary.state() == RunState::Interrupted { "interrupted" } else { "running" };
     let counts = &summary.counts;
     let parts = [
         (counts.succeeded, "done"),

@@ -1,6 +1,5 @@
 //! The table of queued steps, with the reasons why no worker runs them.
 
-use dagmar_common::graph::Placement;
 use dagmar_common::record::words::{format_count, format_requirements};
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
@@ -14,18 +13,11 @@ pub fn table(waiting: &[v1::WaitingSteps], screen: &Screen) -> Vec<String> {
     for kind in waiting {
         table.row(vec![
             Cell::plain(&kind.steps.to_string()),
-            Cell::plain(&escaped(&format_requirements(kind.cpu_millis, &placement(kind)))),
+            Cell::plain(&escaped(&format_requirements(kind.cpu_millis, &kind.into()))),
             Cell::plain(&workers(kind)),
         ]);
     }
     table.lines(screen)
-}
-
-/// The requirements other than CPUs.
-pub fn placement(kind: &v1::WaitingSteps) -> Placement {
-    let amounts = kind.resources.iter().map(|one| (one.name.clone(), one.amount));
-    let requires = kind.labels.iter().map(|one| (one.key.clone(), one.value.clone()));
-    Placement { amounts: amounts.collect(), requires: requires.collect(), priority: 0 }
 }
 
 /// `2 busy, 1 too small`

@@ -1,83 +1,56 @@
 //! The table of schedules, with their next time and their last result.
 
 use dagmar_common::record::RunSummary;
-use jiff::Zoned;
+use dagmar_common::time::WallTime;
+use dagmar_proto::convert::wall_time;
+use dagmar_proto::v1;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 
 use super::Screen;
 use super::screen::{MISSED, mark_of_run};
 use super::table::{Cell, Table};
 use super::text::escaped;
-use crate::schedules::Note;
 
-/// A schedule on this machine.
-pub struct Row {
-    pub name: String,
-    pub note: Note,
-    pub next: Option<Zoned>,
-    pub last: Option<RunSummary>,
-}
-
-/// A schedule of a cluster.
-pub struct ClusterScheduleRow {
-    pub name: String,
-    pub last: LastOutcome,
-    pub next: String,
-    pub times: String,
-    pub pipeline: String,
-}
-
-/// The outcome of a schedule's last due time.
-pub enum LastOutcome {
-    NotYet,
-    Missed,
-    Removed,
-    Run(Box<RunSummary>),
-}
-
-pub fn recurring(rows: &[ClusterScheduleRow], screen: &Screen) -> Vec<String> {
-    let heads = ["SCHEDULE", "LAST", "RUN", "NEXT", "TIMES", "PIPELINE"];
-    let mut table = Table::new(&heads, &["TIMES", "RUN"]);
-    for row in rows {
-        let (state, run) = match &row.last {
-            LastOutcome::NotYet => (Cell::plain("-"), ""),
-            LastOutcome::Missed => (Cell::marked(MISSED), ""),
-            LastOutcome::Removed => (Cell::plain("removed"), ""),
-            LastOutcome::Run(run) => (Cell::marked(mark_of_run(run.status)), run.run_id.as_str()),
+pub fn table(schedules: &[v1::ScheduleSummary], screen: &Screen) -> Vec<String> {
+    let headers = ["SCHEDULE", "LAST", "RUN", "NEXT", "TIMES", "PIPELINE"];
+    let mut table = Table::new(&headers, &["TIMES", "RUN"]);
+    for schedule in schedules {
+        let due = schedule.recent.first();
+        let run = due.and_then(|due| RunSummary::try_from(due.run.clone()?).ok());
+        let last = match (&run, due) {
+            (Some(run), _) => Cell::marked(mark_of_run(run.status)),
+            (None, Some(due)) if due.is_removed => Cell::plain("removed"),
+            (None, Some(_)) => Cell::marked(MISSED),
+            (None, None) => Cell::plain("-"),
         };
+        let next = schedule.next_time.as_ref().map(wall_time);
         table.row(vec![
-            Cell::plain(&escaped(&row.name)),
-            state,
-            Cell::plain(run),
-            Cell::plain(&row.next),
-            Cell::plain(&escaped(&row.times)),
-            Cell::plain(&escaped(&row.pipeline)),
-        ]);
-    }
-    if rows.is_empty() { Vec::new() } else { table.lines(screen) }
-}
-
-pub fn table(rows: &[Row], screen: &Screen) -> Vec<String> {
-    if rows.is_empty() {
-        return Vec::new();
-    }
-    let heads = ["SCHEDULE", "LAST", "RUN", "NEXT", "TIMES", "PIPELINE"];
-    let mut table = Table::new(&heads, &["TIMES", "RUN"]);
-    for Row { name, note, next, last } in rows {
-        let state = last.as_ref().map(|run| Cell::marked(mark_of_run(run.status)));
-        let run = last.as_ref().map_or("", |run| run.run_id.as_str());
-        table.row(vec![
-            Cell::plain(name),
-            state.unwrap_or_else(|| Cell::plain("-")),
-            Cell::plain(run),
-            Cell::plain(&next.as_ref().map_or_else(String::new, moment)),
-            Cell::plain(&note.cron),
-            Cell::plain(&escaped(&note.directory.join(&note.file).display().to_string())),
+            Cell::plain(&escaped(&schedule.name)),
+            last,
+            Cell::plain(run.as_ref().map_or("", |run| run.run_id.as_str())),
+            Cell::plain(&due_time(next, &schedule.time_zone)),
+            Cell::plain(&times(schedule)),
+            Cell::plain(&escaped(&schedule.pipeline)),
         ]);
     }
     table.lines(screen)
 }
 
-/// `Mon 21 Dec 06:00 CET`
-pub fn moment(time: &Zoned) -> String {
-    time.strftime("%a %-d %b %H:%M %Z").to_string()
+/// The times of a schedule, with the options that it was added with.
+pub fn times(schedule: &v1::ScheduleSummary) -> String {
+    let mut words = vec![&*schedule.cron, &*schedule.time_zone];
+    words.extend(schedule.overlaps.then_some("--overlap"));
+    words.extend(schedule.skips_missed.then_some("--skip-missed"));
+    words.retain(|word| !word.is_empty());
+    escaped(&words.join(" "))
+}
+
+/// `Mon 21 Dec 06:00 CET`, in the schedule's time zone, or if that is empty, in the local one.
+pub fn due_time(time: Option<WallTime>, time_zone: &str) -> String {
+    let Some(time) = time.and_then(|time| Timestamp::from_microsecond(time.0).ok()) else {
+        return String::new();
+    };
+    let zone = TimeZone::get(time_zone).unwrap_or_else(|_| TimeZone::system());
+    time.to_zoned(zone).strftime("%a %-d %b %H:%M %Z").to_string()
 }

@@ -7,9 +7,11 @@ mod local_worker;
 mod notices;
 mod retry;
 mod run_log;
+pub mod schedules;
 mod start;
 mod step_filter;
 mod step_path;
+mod workers;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,9 +34,11 @@ pub use local_worker::LocalWorker;
 pub use notices::{NoticeLevel, Notices};
 pub use retry::{ReproduceRequest, RetryRequest, RetrySource};
 pub use run_log::{Entries, JsonChunks, RunLog};
+pub use schedules::ScheduleService;
 pub use start::{Completion, Foreground, Reuse, StartMode, Started, SubmitRequest};
 pub use step_filter::{StepFilter, no_such_attempt, no_such_step};
 pub use step_path::{bracketed, dotted, is_inside};
+pub use workers::WorkerRegistry;
 
 /// Every operation on the runs of a directory or a cluster.
 ///

@@ -105,7 +105,8 @@ impl<'a> SubmissionBuilder<'a> {
         self.service.shares_working_tree() && !self.options.is_isolated
     }
 
-    fn without_code(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
+    /// A submission with no code snapshot and no MLflow run. Nothing is uploaded.
+    pub fn without_code(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         let run = match &self.options.run_id {
             Some(run) => Some(run.clone()),
             None => run_id_from_environment()?,

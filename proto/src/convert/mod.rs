@@ -7,6 +7,7 @@ mod context;
 mod error;
 mod follow;
 mod list;
+mod queue;
 mod run;
 mod starts;
 mod timeline;

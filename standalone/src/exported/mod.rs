@@ -8,8 +8,8 @@ mod depot;
 mod part;
 mod plan;
 mod records;
+mod run;
 
 pub use depot::ExportStore;
-pub use part::Part;
 pub use plan::Plan;
-pub use records::{Records, StepRecord, claim_name, has_begun, mark_step_started};
+pub use run::{ExportedRun, Invocation};

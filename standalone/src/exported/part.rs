@@ -8,7 +8,8 @@ use dagmar_common::lease::TrialName;
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Change, Detail};
 
-use super::{ExportStore, Records};
+use super::ExportStore;
+use super::records::Records;
 use crate::Project;
 use crate::embedded::{EmbeddedCluster, Opening};
 use crate::embedded::{ProcessShare, SecretVariables};

@@ -1,5 +1,7 @@
 //! The plan of an exported run: its graph, its files and its configuration, in the shared store.
 
+use std::path::PathBuf;
+
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
@@ -26,6 +28,12 @@ impl Plan {
         let plan =
             json!({ "graph": graph, "context": self.context.to_bytes().to_vec(), "code": code });
         depot.keep(plan.to_string().as_bytes())
+    }
+
+    /// Downloads the graph, and returns its file.
+    pub fn download_graph(&self, store: &ExportStore) -> Result<PathBuf, Error> {
+        store.bring(vec![self.graph])?;
+        Ok(store.here.path(self.graph))
     }
 
     pub fn fetch(depot: &ExportStore, name: &str) -> Result<Plan, Error> {

@@ -21,6 +21,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("coordinator/core coordinator/replica worker/core worker/supervisor", "common"),
     ("coordinator/member", "common coordinator/core coordinator/replica"),
     ("coordinator/*", "common/* proto coordinator/*"),
+    ("worker/autoscaler", "common/* proto"),
     ("worker", "common/* proto worker/*"),
     ("standalone", "common/* proto coordinator/* worker/*"),
     ("cli", "common/* proto coordinator/* worker/* standalone"),

@@ -1,5 +1,6 @@
 //! Calls about the workers and the status of a cluster.
 
+use dagmar_api::WorkerRegistry;
 use dagmar_common::error::Error;
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -7,19 +8,20 @@ use dagmar_proto::v1::worker_list_service_client::WorkerListServiceClient;
 
 use crate::Client;
 
-impl Client {
-    pub fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
+impl WorkerRegistry for Client {
+    fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
         let mut service = WorkerListServiceClient::new(self.connection());
         let request = v1::ListWorkersRequest {};
         self.ask(|_| async move { service.list_workers(request).await }).map(|it| it.workers)
     }
 
-    /// The steps waiting for a worker, grouped by their requirements.
-    pub fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Error> {
+    fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Error> {
         self.queue_by(false)
     }
+}
 
-    /// Like [`queue`](Self::queue), optionally also grouped by time limit.
+impl Client {
+    /// Like [`WorkerRegistry::queue`], optionally also grouped by time limit.
     pub fn queue_by(&self, by_time_limit: bool) -> Result<Vec<v1::WaitingSteps>, Error> {
         let mut service = WorkerListServiceClient::new(self.connection());
         let request = v1::GetQueueRequest { by_time_limit };

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::schedule::Schedule;
 
-use super::ask;
+use super::capture_output;
 
 pub(super) fn install(name: &str, schedule: &Schedule, program: &Path) -> Result<(), Error> {
     let lines = read()?.ok_or_else(|| {
@@ -18,16 +18,16 @@ pub(super) fn install(name: &str, schedule: &Schedule, program: &Path) -> Result
             .with_detail("neither systemd nor a program `crontab` answers")
             .with_help("install cron, and then: dagmar schedule install FILE")
     })?;
-    let others = lines.into_iter().filter(|line| !is_of(name, line));
+    let others = lines.into_iter().filter(|line| !is_entry_of(name, line));
     write(others.chain([line(name, schedule, program)]))
 }
 
 pub(super) fn remove(name: &str) -> Result<(), Error> {
     let Some(lines) = read()? else { return Ok(()) };
-    match lines.iter().any(|line| is_of(name, line)) {
-        true => write(lines.into_iter().filter(|line| !is_of(name, line))),
-        false => Ok(()),
+    if !lines.iter().any(|line| is_entry_of(name, line)) {
+        return Ok(());
     }
+    write(lines.into_iter().filter(|line| !is_entry_of(name, line)))
 }
 
 /// The crontab entry of a schedule. Few crons support time zones, so an entry with one fires every
@@ -38,7 +38,7 @@ fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
     match &schedule.time_zone {
         Some(zone) => {
             let minutes = schedule.times.as_str().split(' ').next();
-            let minutes = minutes.filter(|_| shares_minutes(zone)).unwrap_or("*");
+            let minutes = minutes.filter(|_| has_whole_hour_offset(zone)).unwrap_or("*");
             format!("{minutes} * * * * {program} schedule start {name} --if-due")
         }
         None => format!("{} {program} schedule start {name}", schedule.times.as_str()),
@@ -46,7 +46,7 @@ fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
 }
 
 /// Whether a time zone's offset from ours is a whole number of hours, in summer and in winter.
-fn shares_minutes(zone: &str) -> bool {
+fn has_whole_hour_offset(zone: &str) -> bool {
     let Ok(theirs) = TimeZone::get(zone) else { return false };
     let (ours, now) = (TimeZone::system(), Timestamp::now());
     let half_a_year = SignedDuration::from_hours(182 * 24);
@@ -56,20 +56,20 @@ fn shares_minutes(zone: &str) -> bool {
     })
 }
 
-fn is_of(name: &str, line: &str) -> bool {
+fn is_entry_of(name: &str, line: &str) -> bool {
     let mut words = line.split_ascii_whitespace().rev().skip_while(|word| *word == "--if-due");
     [name, "start", "schedule"].into_iter().all(|word| words.next() == Some(word))
 }
 
 /// Returns the lines of the crontab; None if there is no cron here.
 fn read() -> Result<Option<Vec<String>>, Error> {
-    let Ok(output) = ask(Command::new("crontab").arg("-l")) else { return Ok(None) };
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let Ok(output) = capture_output(Command::new("crontab").arg("-l")) else { return Ok(None) };
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     // A missing crontab is reported as an error. After any other error, writing could destroy
     // existing entries.
-    let has_none = said.is_empty() || said.to_lowercase().contains("no crontab");
-    if !output.status.success() && !has_none {
-        return Err(Error::new(Code::Storage, "cannot read your crontab").with_detail(said));
+    let is_missing = stderr.is_empty() || stderr.to_lowercase().contains("no crontab");
+    if !output.status.success() && !is_missing {
+        return Err(Error::new(Code::Storage, "cannot read your crontab").with_detail(stderr));
     }
     let text = String::from_utf8(output.stdout)
         .map_err(|error| Error::new(Code::Damaged, format!("your crontab is no text: {error}")))?;
@@ -79,7 +79,7 @@ fn read() -> Result<Option<Vec<String>>, Error> {
 fn write(lines: impl Iterator<Item = String>) -> Result<(), Error> {
     let text: String = lines.map(|line| line + "\n").collect();
     let failed =
-        |why: String| Error::new(Code::Storage, "cannot write your crontab").with_detail(why);
+        |detail: String| Error::new(Code::Storage, "cannot write your crontab").with_detail(detail);
     let mut command = Command::new("crontab");
     command.arg("-").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn a_line_is_found_again_by_its_name() {
-        let times = "0 6 * * MON-FRI".parse::<CronExpression>().expect("it is sound");
+        let times = "0 6 * * MON-FRI".parse::<CronExpression>().unwrap();
         let line = |time_zone: Option<&str>| {
             let schedule =
                 Schedule { times: times.clone(), time_zone: time_zone.map(str::to_owned) };
@@ -108,7 +108,7 @@ mod tests {
         let expected = r"0 6 * * 1-5 '/opt/a b/100\%/dagmar' schedule start etl-3f9c1e";
         assert_eq!(line(None), expected);
         for line in [line(None), line(Some("Europe/Oslo"))] {
-            assert!(is_of("etl-3f9c1e", &line) && !is_of("etl", &line), "{line}");
+            assert!(is_entry_of("etl-3f9c1e", &line) && !is_entry_of("etl", &line), "{line}");
         }
     }
 }

@@ -1,60 +1,42 @@
-//! Job specifications for Nomad and Kubernetes, and parsers for their job listings.
+//! Kubernetes: Jobs with one pod each, through `kubectl`.
 
-use std::collections::BTreeSet;
-
-use dagmar_common::time::Span;
+use dagmar_common::error::Error;
 use serde_json::{Value as Json, json};
 
-use super::managers::script;
-use super::{Job, Worker};
+use super::command::SchedulerCommand;
+use crate::job::{ActiveJobs, Job, WorkerTemplate};
 
-/// The folder in which a container finds the Secret with its token, under the key `token`.
-const SECRET_FOLDER: &str = "/etc/dagmar";
-/// The grace period when Nomad stops a job; this is the default maximum of its clients.
-const KILL_TIMEOUT: Span = Span::from_secs(30);
+/// Where the Secret with the worker's token is mounted.
+const SECRET_MOUNT_PATH: &str = "/etc/dagmar";
 /// Seconds for which Kubernetes keeps an ended job with its log.
 const JOB_TTL_SECONDS: u32 = 3_600;
 
-/// A Nomad batch job that runs as a host process on a client.
-pub fn nomad(job: &Job, worker: &Worker) -> Json {
-    let mut resources = json!({"Cores": job.cpus});
-    if job.memory_mib > 0 {
-        resources["MemoryMB"] = job.memory_mib.into();
-    }
-    if job.gpus > 0 {
-        resources["Devices"] = json!([{"Name": "gpu", "Count": job.gpus}]);
-    }
-    let never = json!({"Attempts": 0, "Unlimited": false});
-    let mut group = json!({
-        "Name": "worker",
-        // A restart under the same name would be mistaken for the original worker.
-        "RestartPolicy": {"Attempts": 0, "Mode": "fail"},
-        "ReschedulePolicy": never,
-        "Tasks": [{
-            "Name": "worker",
-            "Driver": "raw_exec",
-            "Config": {"command": "/bin/sh", "args": ["-c", script(job, worker, "")]},
-            "KillTimeout": KILL_TIMEOUT.0 * 1_000,
-            "Resources": resources,
-        }],
-    });
-    if let Some(limit) = job.time_limit {
-        // In nanoseconds.
-        group["MaxRunDuration"] = (limit.0 * 1_000).into();
-    }
-    json!({"Job": {"ID": job.name, "Name": job.name, "Type": "batch", "TaskGroups": [group]}})
+pub fn submit_command(
+    job: &Job,
+    worker: &WorkerTemplate,
+    arguments: &[String],
+) -> SchedulerCommand {
+    kubectl(&["create", "--filename=-"], arguments).stdin(format!("{:#}", manifest(job, worker)))
 }
 
-/// The jobs that have not ended, from `/v1/jobs`.
-pub fn nomad_names(listed: &Json) -> BTreeSet<String> {
-    let jobs = listed.as_array().into_iter().flatten().filter(|job| job["Status"] != "dead");
-    jobs.filter_map(|job| job["ID"].as_str().map(str::to_owned)).collect()
+pub fn cancel(job: &str, arguments: &[String]) -> Result<(), Error> {
+    kubectl(&["delete", "job", job, "--wait=false"], arguments).run().map(drop)
 }
 
-/// A Kubernetes Job with one pod. Its worker reads the token and its variables from a Secret.
-pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
-    let token_file = worker.token_file.as_ref().map(|_| format!("{SECRET_FOLDER}/token"));
-    let mut arguments = Worker { token_file, ..worker.clone() }.arguments(job);
+pub fn list(arguments: &[String]) -> Result<ActiveJobs, Error> {
+    let selector = "--selector=app.kubernetes.io/name=dagmar-worker";
+    Ok(active_jobs(&kubectl(&["get", "jobs", selector, "--output=json"], arguments).run_json()?))
+}
+
+/// Every call gets the user's arguments, since the namespace is among them.
+fn kubectl(subcommand: &[&str], arguments: &[String]) -> SchedulerCommand {
+    SchedulerCommand::new("kubectl").args(subcommand).args(arguments)
+}
+
+/// The worker reads its token and its secret variables from one Secret.
+fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
+    let token_file = worker.token_file.as_ref().map(|_| format!("{SECRET_MOUNT_PATH}/token"));
+    let mut arguments = WorkerTemplate { token_file, ..worker.clone() }.arguments(job);
     arguments.extend(["--data".to_owned(), "/data".to_owned()]);
     let mut amounts = json!({"cpu": job.cpus.to_string()});
     if job.memory_mib > 0 {
@@ -82,7 +64,7 @@ pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
         // Mount only the token, or every step could read the other keys as files.
         let items = json!([{"key": "token", "path": "token"}]);
         volumes.push(json!({"name": "token", "secret": {"secretName": secret, "items": items}}));
-        mounts.push(json!({"name": "token", "mountPath": SECRET_FOLDER, "readOnly": true}));
+        mounts.push(json!({"name": "token", "mountPath": SECRET_MOUNT_PATH, "readOnly": true}));
     }
     container["volumeMounts"] = mounts.into();
     let labels = json!({"app.kubernetes.io/name": "dagmar-worker"});
@@ -113,15 +95,15 @@ pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
     })
 }
 
-/// The jobs that have not ended, from `kubectl get jobs`. A new one has no condition yet.
-pub fn kubernetes_names(listed: &Json) -> BTreeSet<String> {
+/// A new job has no condition yet.
+fn active_jobs(listing: &Json) -> ActiveJobs {
     let has_ended = |job: &Json| {
         let conditions = job["status"]["conditions"].as_array().into_iter().flatten();
         let ends = ["Complete", "Failed"].map(Json::from);
         conditions.into_iter().any(|one| ends.contains(&one["type"]) && one["status"] == "True")
     };
-    let jobs = listed["items"].as_array().into_iter().flatten().filter(|job| !has_ended(job));
-    jobs.filter_map(|job| job["metadata"]["name"].as_str().map(str::to_owned)).collect()
+    let jobs = listing["items"].as_array().into_iter().flatten().filter(|job| !has_ended(job));
+    jobs.filter_map(|job| Some((job["metadata"]["name"].as_str()?.to_owned(), None))).collect()
 }
 
 #[cfg(test)]
@@ -129,17 +111,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ended_jobs_are_left_out() {
-        let job = |name: &str, status: &str| json!({"ID": name, "Status": status});
-        let listed = json!([job("a", "running"), job("b", "dead"), job("c", "pending")]);
-        assert_eq!(nomad_names(&listed), BTreeSet::from(["a".to_owned(), "c".to_owned()]));
+    fn complete_and_failed_jobs_are_not_active() {
         let job = |name: &str, end: &str| {
             let conditions = json!([{"type": end, "status": "True"}]);
             json!({"metadata": {"name": name}, "status": {"conditions": conditions}})
         };
         let new = json!({"metadata": {"name": "d"}, "status": {}});
         let items = [job("a", "Complete"), job("b", "Failed"), job("c", "Suspended"), new];
-        let names = kubernetes_names(&json!({"items": items}));
-        assert_eq!(names, BTreeSet::from(["c".to_owned(), "d".to_owned()]));
+        let active = active_jobs(&json!({"items": items}));
+        assert_eq!(Vec::from_iter(active.into_keys()), ["c", "d"]);
     }
 }

@@ -1,23 +1,24 @@
 //! Golden tests of tables, and tests that names and states are never truncated.
 
 use dagmar_common::context::Submitter;
-use dagmar_common::record::Counts;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::{Counts, RunHold};
 
 use super::*;
+use crate::render::text::width;
 use dagmar_fixtures::{NOON, summary};
 
-fn rows() -> Vec<RunRow> {
-    let row = |summary, is_interrupted| RunRow { summary, is_interrupted };
+fn rows() -> Vec<RunSummary> {
     let mut running = summary("train-881", RunStatus::Running);
     running.counts = Counts { waiting: 13, active: 5, succeeded: 37, ..Counts::default() };
     let mut cancelled = summary("score-77", RunStatus::Cancelled);
     cancelled.reason = "cancelled by anna, who had started it with the wrong data".to_owned();
     vec![
-        row(running.clone(), false),
-        row(summary("greedy-yonath-1608", RunStatus::Failed), false),
-        row(summary("etl-2041", RunStatus::Succeeded), false),
-        row(cancelled, false),
-        row(RunSummary { run_id: dagmar_common::ids::RunId::new("lost-1"), ..running }, true),
+        running.clone(),
+        summary("greedy-yonath-1608", RunStatus::Failed),
+        summary("etl-2041", RunStatus::Succeeded),
+        cancelled,
+        RunSummary { run_id: RunId::new("lost-1"), hold: Some(RunHold::Interrupted), ..running },
     ]
 }
 
@@ -28,7 +29,7 @@ fn now() -> WallTime {
 #[test]
 fn runs_fit_eighty_columns() {
     assert_eq!(
-        runs(&rows(), now(), &Screen::plain()).join("\n"),
+        table(&rows(), now(), &Screen::plain()).join("\n"),
         "\
 RUN                 STATE          STEPS  AGE  TOOK   PIPELINE    WHY
 train-881           ● running      37/55  3m   3m12s  hello.yaml
@@ -44,7 +45,7 @@ fn a_list_names_the_pipeline_of_every_run() {
     let mut failed = summary("adventurous-yonath-1608-2", RunStatus::Cancelled);
     failed.pipeline = "pipelines/of/the/whole/department/nightly.yaml".to_owned();
     failed.reason = "cancelled by anna, who had started it with the wrong data".to_owned();
-    let lines = runs(&[RunRow { summary: failed, is_interrupted: false }], now(), &Screen::plain());
+    let lines = table(&[failed], now(), &Screen::plain());
     assert!(lines[1].contains("pipelines/o…nightly.yaml"), "{}", lines[1]);
     assert!(lines[1].contains("cancelled by"), "{}", lines[1]);
     assert!(width(&lines[1]) <= 80, "{}", lines[1]);
@@ -55,7 +56,7 @@ fn no_id_and_no_state_is_cut_at_any_width() {
     for columns in 20..100 {
         for has_symbols in [true, false] {
             let screen = Screen { width: columns, has_symbols, ..Screen::plain() };
-            let lines = runs(&rows(), now(), &screen);
+            let lines = table(&rows(), now(), &screen);
             let text = lines.join("\n");
             for whole in ["greedy-yonath-1608", "interrupted", "cancelled", "train-881"] {
                 assert!(text.contains(whole), "{columns}: {text}");
@@ -70,7 +71,7 @@ fn no_id_and_no_state_is_cut_at_any_width() {
 
 #[test]
 fn the_steps_of_a_run_are_a_table() {
-    let mut steps = Steps::default();
+    let mut steps = Steps::of(RunState::Running, false);
     for entry in dagmar_fixtures::entries() {
         steps.take(&entry);
     }
@@ -88,7 +89,7 @@ total               – skipped  -        -     upstream failed: square"
 
 #[test]
 fn many_steps_are_counted() {
-    let mut steps = Steps::default();
+    let mut steps = Steps::of(RunState::Running, false);
     for number in 0..STEPS_MAX + 7 {
         steps.take(&RunLogEntry::Node(dagmar_fixtures::node(
             &format!("s{number}"),
@@ -109,7 +110,7 @@ fn a_run_has_a_head() {
         parameters: &parameters,
         code: &[dagmar_fixtures::code(), dagmar_fixtures::code()],
     };
-    let lines = head(&summary("etl-2041", RunStatus::Failed), false, &origin, &Screen::plain());
+    let lines = head(&summary("etl-2041", RunStatus::Failed), &origin, &Screen::plain());
     let graph = format!("{:.12}", dagmar_fixtures::summary("x", RunStatus::Failed).graph);
     assert_eq!(
         lines.join("\n"),
@@ -130,7 +131,7 @@ etl-2041  ✗ failed
 
 #[test]
 fn a_long_table_keeps_what_failed_and_what_runs() {
-    let mut steps = Steps::default();
+    let mut steps = Steps::of(RunState::Running, false);
     for number in 0..STEPS_MAX + 5 {
         let status = match number {
             203 => NodeStatus::Failed,
@@ -149,9 +150,8 @@ fn a_long_table_keeps_what_failed_and_what_runs() {
 
 #[test]
 fn a_long_run_id_leaves_space_for_the_state() {
-    let row =
-        RunRow { summary: summary(&"x".repeat(128), RunStatus::Failed), is_interrupted: false };
-    let lines = runs(&[row], now(), &Screen::plain());
+    let row = summary(&"x".repeat(128), RunStatus::Failed);
+    let lines = table(&[row], now(), &Screen::plain());
     assert!(lines[1].contains('…') && lines[1].contains("failed"), "{}", lines[1]);
     assert!(lines[0].contains("PIPELINE"), "{}", lines[0]);
 }

@@ -1,0 +1,347 @@
+//! Tables of runs, and of the steps of one run. States are never truncated.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use dagmar_common::context::Submitter;
+use dagmar_common::record::json::Names;
+use dagmar_common::record::{
+    AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunState, RunStatus,
+    RunSummary, words,
+};
+use dagmar_common::time::{Span, WallTime};
+use dagmar_common::value::Value;
+
+use super::Screen;
+use super::files::Files;
+use super::items::{Items, ROWS_PER_STEP, in_any_item};
+use super::screen::{INTERRUPTED, Mark, mark_of_node, mark_of_run};
+use super::table::{Cell, Table};
+use super::text::{cut, cut_inside, escaped, padded};
+use crate::reference::bracketed;
+
+/// Rows of a step table; `-o json` has all steps.
+const STEPS_MAX: usize = 200;
+
+/// Longer run ids are truncated in a list; `ls -q` has them whole.
+const RUN_WIDTH_MAX: usize = 40;
+
+/// Longer values of parameters are truncated; `-o json` has them whole.
+const VALUE_WIDTH_MAX: usize = 30;
+
+/// Longer paths of pipelines are truncated in the middle.
+const PIPELINE_WIDTH_MAX: usize = 24;
+
+fn mark_of(run: &RunSummary) -> Mark {
+    if run.state() == RunState::Interrupted { INTERRUPTED } else { mark_of_run(run.status) }
+}
+
+/// Renders the list of runs in the given order.
+pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String> {
+    let headers = ["RUN", "STATE", "STEPS", "AGE", "TOOK", "PIPELINE", "WHY"];
+    let mut table = Table::new(&headers, &["TOOK", "STEPS", "AGE", "WHY", "PIPELINE"]);
+    for summary in runs {
+        let counts = &summary.counts;
+        let took = match (summary.ended, summary.state()) {
+            (Some(ended), _) => words::format_span_short(ended.since(summary.submitted)),
+            (None, RunState::Interrupted) => "-".to_owned(),
+            (None, _) => words::format_span_short(now.since(summary.submitted)),
+        };
+        // Counts of an interrupted run are only in its log, and a list must be quick.
+        let steps = match counts.all() {
+            _ if summary.state() == RunState::Interrupted => "-".to_owned(),
+            // The owner did not answer.
+            0 => "-".to_owned(),
+            all => format!("{}/{all}", counts.ended()),
+        };
+        let mut why = summary.reason.clone();
+        if why.is_empty() && counts.failed > 0 && summary.status != RunStatus::Succeeded {
+            why = format!("{} failed", counts.failed);
+        }
+        table.row(vec![
+            Cell::plain(&cut(summary.run_id.as_str(), RUN_WIDTH_MAX)),
+            Cell::marked(mark_of(summary)),
+            Cell::plain(&steps),
+            Cell::plain(&age(now.since(summary.first.unwrap_or(summary.submitted)))),
+            Cell::plain(&took),
+            Cell::plain(&cut_inside(&escaped(&summary.pipeline), PIPELINE_WIDTH_MAX)),
+            Cell::plain(&escaped(&why)),
+        ]);
+    }
+    table.lines(screen)
+}
+
+/// Collects the rows of a step table up to a bound. Failed and running steps displace others, and
+/// single items of maps are displaced first; the rest is counted.
+pub struct Steps {
+    /// Whether a part of the run is selected. Its items may then fill the table.
+    is_part: bool,
+    /// The rows of each step inside of maps, by its name and state.
+    groups: HashMap<(String, &'static str), Group>,
+    /// Leased steps of an interrupted run are not running.
+    run_state: RunState,
+    /// Rows by (rank, position).
+    kept: BTreeMap<(u8, u64), StepRow>,
+    next: u64,
+    left_out: u64,
+    items: Items,
+    files: Files,
+}
+
+#[derive(Default)]
+struct Group {
+    rows: usize,
+    /// The key of the row that summarizes the remaining items.
+    rest: Option<(u8, u64)>,
+}
+
+struct StepRow {
+    /// The number of steps that the row represents.
+    times: u64,
+    cells: Vec<Cell>,
+    /// The path of a composite, and the number of its frames.
+    frames: Option<(Arc<str>, u32)>,
+    /// Whether the row summarizes the items that have no row of their own.
+    is_rest: bool,
+}
+
+impl Steps {
+    pub fn of(run_state: RunState, is_part: bool) -> Self {
+        Steps {
+            is_part,
+            groups: HashMap::new(),
+            run_state,
+            kept: BTreeMap::new(),
+            next: 0,
+            left_out: 0,
+            items: Items::default(),
+            files: Files::default(),
+        }
+    }
+
+    pub fn take(&mut self, entry: &RunLogEntry) {
+        self.items.take(entry);
+        match entry {
+            RunLogEntry::Node(node) => {
+                let path = self.items.name(&node.path);
+                self.add(node, &path, in_any_item(&node.path), 1);
+            }
+            RunLogEntry::Frame(_) => {}
+            RunLogEntry::Alike(alike) => {
+                let last = alike.first + alike.count.saturating_sub(1);
+                let composite = escaped(&bracketed(&alike.composite));
+                for node in &alike.nodes {
+                    let path =
+                        format!("{composite}[{}..{last}].{}", alike.first, escaped(&node.path));
+                    let step = in_any_item(&format!("{}.0.{}", alike.composite, node.path));
+                    self.add(node, &path, step, alike.count.into());
+                }
+            }
+        }
+    }
+
+    /// `step` is the node's item-independent name, if the node is inside an item.
+    fn add(&mut self, node: &NodeRecord, path: &str, step: Option<String>, times: u64) {
+        self.files.take(node, path);
+        let mark = match node.status {
+            NodeStatus::Leased if self.run_state == RunState::Interrupted => INTERRUPTED,
+            status => mark_of_node(status),
+        };
+        let interest = match node.status {
+            NodeStatus::Failed => 0,
+            NodeStatus::Leased => 1,
+            NodeStatus::Cancelled => 2,
+            _ => 3,
+        };
+        let place = self.next;
+        self.next += 1;
+        let Some(step) = step else {
+            return self.keep((interest, place), StepRow::of(node, path, mark, times));
+        };
+        let group = self.groups.entry((step.clone(), mark.word)).or_default();
+        if group.rows < if self.is_part { STEPS_MAX } else { ROWS_PER_STEP } {
+            group.rows += 1;
+            let rank = if interest == 3 { 4 } else { interest };
+            return self.keep((rank, place), StepRow::of(node, path, mark, times));
+        }
+        let key = *group.rest.get_or_insert((interest, place));
+        if let Some(rest) = self.kept.get_mut(&key) {
+            rest.times += times;
+            return;
+        }
+        let mut cells = vec![Cell::plain(&escaped(&step)), Cell::marked(mark)];
+        cells.extend(["-", "-", ""].map(Cell::plain));
+        self.keep(key, StepRow { times, cells, frames: None, is_rest: true });
+    }
+
+    /// Adds a row; if the table is full, the row with the highest key is only counted.
+    fn keep(&mut self, key: (u8, u64), row: StepRow) {
+        self.kept.insert(key, row);
+        if self.kept.len() > STEPS_MAX {
+            self.left_out += self.kept.pop_last().map_or(0, |(_, row)| row.times);
+        }
+    }
+
+    pub fn has_composites(&self) -> bool {
+        self.kept.values().any(|row| row.frames.is_some())
+    }
+
+    /// Renders the table. `names` knows what the frames of composites are called.
+    pub fn lines(self, names: Option<&Names<'_>>, screen: &Screen) -> Vec<String> {
+        if self.kept.is_empty() {
+            return Vec::new();
+        }
+        let in_order = self.kept.into_iter().map(|((_, place), row)| (place, row));
+        let in_order: BTreeMap<_, _> = in_order.collect();
+        let headers = ["STEP", "STATE", "ATTEMPT", "TOOK", "WHY"];
+        let mut table = Table::new(&headers, &["TOOK", "ATTEMPT", "WHY"]);
+        for StepRow { mut cells, frames, times, is_rest } in in_order.into_values() {
+            if is_rest {
+                cells[0].text += &format!(" ({times} more)");
+            }
+            let word = frames.and_then(|(path, count)| Some((names?.frame_noun(&path)?, count)));
+            if let Some((word, count)) = word {
+                cells[0].text += &format!(" ({})", words::format_count(count.into(), word));
+            }
+            // Reserve half of the width for the state; `-o json` has the full name.
+            cells[0].text = cut_inside(&cells[0].text, screen.width / 2);
+            table.row(cells);
+        }
+        let mut lines = table.lines(screen);
+        if self.left_out > 0 {
+            lines.push(format!("and {} more; all of them: -o json", self.left_out));
+        }
+        lines.extend(self.files.lines(screen));
+        lines
+    }
+}
+
+impl StepRow {
+    fn of(node: &NodeRecord, path: &str, mark: Mark, times: u64) -> Self {
+        let last = node.deciding();
+        let why = match last.and_then(|last| last.reason) {
+            Some(reason) if node.status != NodeStatus::Succeeded => words::exit_reason(reason),
+            _ => escaped(&node.reason),
+        };
+        let lost = node.attempts.iter().filter(|one| one.status == AttemptStatus::Lost).count();
+        let lost = match lost {
+            0 => String::new(),
+            1 => "lost once".to_owned(),
+            times => format!("lost {times} times"),
+        };
+        let missing = last.map(words::missing_output).unwrap_or_default();
+        let mut whys = vec![why, lost, missing];
+        whys.retain(|why| !why.is_empty());
+        let why = whys.join("; ");
+        let ended = last.filter(|last| last.status != AttemptStatus::Running);
+        let took = ended.and_then(|last| words::format_attempt_duration(last.status, last.took));
+        let took = took.unwrap_or_else(|| "-".to_owned());
+        let cells = vec![
+            Cell::plain(path),
+            Cell::marked(mark),
+            Cell::plain(&last.map_or_else(|| "-".to_owned(), |last| last.number.to_string())),
+            Cell::plain(&took),
+            Cell::plain(&why),
+        ];
+        let frames = (node.frames > 0).then(|| (node.path.clone(), node.frames));
+        StepRow { times, cells, frames, is_rest: false }
+    }
+}
+
+/// The attempts at one step, if there were several.
+pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
+    if node.attempts.len() < 2 {
+        return Vec::new();
+    }
+    let mut table = Table::new(&["ATTEMPT", "ENDED", "TOOK", "WORKER", "WHY"], &["WORKER"]);
+    for attempt in &node.attempts {
+        let took = words::format_attempt_duration(attempt.status, attempt.took);
+        table.row(vec![
+            Cell::plain(&attempt.number.to_string()),
+            Cell::plain(words::attempt_status_label(attempt.status)),
+            Cell::plain(&took.unwrap_or_else(|| "-".to_owned())),
+            Cell::plain(&escaped(&attempt.worker)),
+            Cell::plain(&words::attempt_cause(attempt)),
+        ]);
+    }
+    [vec![String::new()], table.lines(screen)].concat()
+}
+
+/// Formats an age for a column: `3s`, `12m`, `5h`, `9d`.
+fn age(span: Span) -> String {
+    let seconds = span.0 / 1_000_000;
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m", seconds / 60),
+        3_600..86_400 => format!("{}h", seconds / 3_600),
+        _ => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// Renders the header of `show` as lines of `name  value`.
+pub fn head(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec<String> {
+    let mark = mark_of(summary);
+    let mut lines = vec![format!(
+        "{}  {} {}",
+        screen.bold(summary.run_id.as_str()),
+        screen.symbol(mark),
+        mark.word
+    )];
+    let mut field = |name: &str, value: String| {
+        if !value.is_empty() {
+            lines.push(format!(
+                "  {}  {}",
+                padded(name, 10),
+                cut(&value, screen.width.saturating_sub(14))
+            ));
+        }
+    };
+    field("why", escaped(&summary.reason));
+    field("pipeline", format!("{}  graph {:.12}", escaped(&summary.pipeline), summary.graph));
+    field("parameters", origin.parameters());
+    field("code", origin.code());
+    field("tag", escaped(&summary.tag));
+    field("submitter", origin.submitter.map(|it| escaped(&it.to_string())).unwrap_or_default());
+    field("began", summary.submitted.rfc3339());
+    if let Some(ended) = summary.ended {
+        let took = words::format_span_short(ended.since(summary.submitted));
+        field("ended", format!("{}  after {took}", ended.rfc3339()));
+    }
+    field("steps", super::progress::counted(summary));
+    lines
+}
+
+/// The inputs of a run besides its pipeline.
+#[derive(Clone, Copy, Default)]
+pub struct Origin<'a> {
+    pub submitter: Option<&'a Submitter>,
+    pub parameters: &'a [(Arc<str>, Value)],
+    /// The code in the directory, for each process that worked on the run.
+    pub code: &'a [CodeIdentity],
+}
+
+impl Origin<'_> {
+    /// `n=5  name=x`, as `-p` takes them.
+    fn parameters(&self) -> String {
+        let one = |(name, value): &(Arc<str>, Value)| {
+            format!("{}={}", escaped(name), cut(&escaped(&value.bare()), VALUE_WIDTH_MAX))
+        };
+        self.parameters.iter().map(one).collect::<Vec<_>>().join("  ")
+    }
+
+    /// The commit, and whether the files differed from it.
+    fn code(&self) -> String {
+        let known = self.code.iter().filter(|code| !code.identifier.is_empty());
+        let mut texts: Vec<String> = known
+            .map(|code| match code.message.as_str() {
+                "" => format!("{:.12}", code.identifier),
+                message => format!("{:.12}, {}", code.identifier, escaped(message)),
+            })
+            .collect();
+        texts.dedup();
+        texts.join("; then ")
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,499 @@
+//! A development cluster on this machine: real coordinator and worker processes, with their data
+//! and logs in one directory.
+
+use std::fs::{self, DirBuilder, File};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError};
+use dagmar_api::{RunAccess as _, RunService as _, new_request_id};
+use dagmar_client::Client;
+use dagmar_client::connection::{Credentials, Places, Token};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, Function, Graph, NodeKind, SectionBuilder, Task};
+use dagmar_common::ids::{RunId, TaskNo};
+use dagmar_common::record::follow::{Change, Detail};
+use dagmar_common::record::{RunStatus, Submission};
+use dagmar_coordinator::auth::authority::{self, Authority};
+use dagmar_coordinator::auth::local_token;
+use dagmar_storage::{files, ignore_if_empty};
+use dagmar_worker::daemon::end_tasks;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+
+use crate::signals;
+use dagmar_submission::names;
+
+const MANIFEST: &str = "cluster.json";
+/// The files to which a coordinator writes its address and its token.
+const ADDRESS: &str = "address";
+const TOKEN: &str = "token";
+/// The directory that several coordinators share.
+const STORE: &str = "store";
+/// Timeout for a process to start or stop.
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Timeout for the cluster's first task, and for an election.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REAP_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The contents of `cluster.json`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DevManifest {
+    pub coordinators: Vec<DevProcess>,
+    pub workers: Vec<DevProcess>,
+    /// The file with the token that every call carries.
+    pub token_file: PathBuf,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DevProcess {
+    pub name: String,
+    pub pid: u32,
+    /// The address of a coordinator.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// Whether this coordinator is the leader; a single coordinator always is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leads: bool,
+}
+
+/// A cluster that this process has started. Dropping it leaves the processes running.
+pub struct StartedCluster {
+    pub manifest: DevManifest,
+    cluster: DevCluster,
+    children: Vec<Child>,
+    interrupts: Receiver<()>,
+}
+
+/// The directory of a cluster.
+#[derive(Clone, Debug)]
+pub struct DevCluster(PathBuf);
+
+impl DevCluster {
+    pub fn open(directory: &Path) -> Result<DevCluster, Error> {
+        fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
+        ignore_if_empty(directory).map_err(|e| Error::storage("write into", directory, &e))?;
+        let absolute = directory.canonicalize();
+        Ok(DevCluster(absolute.map_err(|error| Error::storage("find", directory, &error))?))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// The manifest of the last start.
+    pub fn manifest(&self) -> Result<DevManifest, Error> {
+        self.read_manifest()?.ok_or_else(|| {
+            Error::new(Code::NotFound, format!("there is no cluster in {}", self.0.display()))
+                .with_help("dagmar dev --detach")
+        })
+    }
+
+    /// Starts all processes, and waits until the cluster is ready. Catches SIGINT and SIGTERM.
+    pub fn start(&self, coordinators: usize, workers: usize) -> Result<StartedCluster, Error> {
+        let _lock = self.lock()?;
+        let previous = self.read_manifest()?.unwrap_or_default();
+        if previous.processes().any(|process| self.is_running(process)) {
+            let message = format!("a cluster runs in {} already", self.0.display());
+            return Err(Error::new(Code::StillRunning, message).with_help("dagmar dev stop"));
+        }
+        let mut started = StartedCluster {
+            manifest: DevManifest { token_file: self.token_file(), ..DevManifest::default() },
+            cluster: self.clone(),
+            children: Vec::new(),
+            interrupts: signals::listen(),
+        };
+        let ready = allocate_addresses(previous, coordinators)
+            .and_then(|addresses| started.spawn_all(&addresses, workers))
+            .and_then(|()| run_readiness_probe(&started.manifest))
+            .and_then(|()| self.record_leader(&mut started.manifest));
+        if ready.is_err() {
+            self.stop_all(&started.manifest)?;
+        }
+        ready.map(|()| started)
+    }
+
+    /// Stops all processes, and keeps their data.
+    pub fn stop(&self) -> Result<(), Error> {
+        let _lock = self.lock()?;
+        self.stop_all(&self.manifest()?)
+    }
+
+    /// Sends a signal to the process with this name, or to the `leader`.
+    pub fn kill(&self, name: &str, signal: Signal) -> Result<DevProcess, Error> {
+        let mut manifest = self.manifest()?;
+        if name == "leader" {
+            self.record_leader(&mut manifest)?;
+        }
+        let leader = manifest.coordinators.iter().find(|it| it.leads && name == "leader");
+        let process = leader.map_or_else(|| manifest.process(name), Ok)?;
+        self.signal(process, signal);
+        // Otherwise a restart would find a process that is about to exit.
+        if [Signal::KILL, Signal::TERM, Signal::INT].contains(&signal) {
+            self.wait_for_exit(std::slice::from_ref(process));
+        }
+        Ok(process.clone())
+    }
+
+    /// Starts a process again that has exited.
+    pub fn restart(&self, name: &str) -> Result<DevProcess, Error> {
+        let mut manifest = self.manifest()?;
+        let process = manifest.process(name)?;
+        if self.is_running(process) {
+            return Err(Error::new(Code::StillRunning, format!("{name} runs already")));
+        }
+        let (restarted, _) = if process.address.is_empty() {
+            self.spawn_worker(name, &manifest.addresses())?
+        } else {
+            self.spawn_coordinator(name, &process.address, &manifest.addresses())?
+        };
+        let processes = manifest.coordinators.iter_mut().chain(&mut manifest.workers);
+        processes.filter(|it| it.name == name).for_each(|it| *it = restarted.clone());
+        self.write_manifest(&manifest)?;
+        Ok(restarted)
+    }
+
+    /// Locks the cluster against concurrent starts and stops until the file is dropped.
+    fn lock(&self) -> Result<File, Error> {
+        let locked = File::open(&self.0).and_then(|directory| directory.lock().map(|()| directory));
+        locked.map_err(|error| Error::storage("lock", &self.0, &error))
+    }
+
+    /// Reads `cluster.json`; None if no cluster was started here.
+    fn read_manifest(&self) -> Result<Option<DevManifest>, Error> {
+        let path = self.0.join(MANIFEST);
+        let Some(bytes) = files::read_if_exists(&path)? else { return Ok(None) };
+        serde_json::from_slice(&bytes).map(Some).map_err(|error| {
+            Error::new(Code::Damaged, "the file of this cluster cannot be read")
+                .at(path.display().to_string())
+                .with_detail(error.to_string())
+        })
+    }
+
+    fn write_manifest(&self, manifest: &DevManifest) -> Result<(), Error> {
+        let text = serde_json::to_string_pretty(manifest).unwrap_or_default() + "\n";
+        files::replace(&self.0.join(MANIFEST), text.as_bytes())
+    }
+
+    fn token_file(&self) -> PathBuf {
+        self.0.join("coordinator-1").join(TOKEN)
+    }
+
+    /// Sets up what all coordinators share: the certificate authority, the token and a store.
+    fn create_shared_state(&self, coordinators: &[String]) -> Result<(), Error> {
+        let create = |path: &Path| {
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+            created.map_err(|error| Error::storage("make", path, &error))
+        };
+        create(&self.0.join(STORE))?;
+        let Some((first, others)) = coordinators.split_first() else { return Ok(()) };
+        let first = self.0.join(first);
+        create(&first)?;
+        Authority::open(&first)?;
+        local_token::token(&first)?;
+        for other in others {
+            let other = self.0.join(other);
+            create(&other)?;
+            for name in authority::FILES.into_iter().chain([TOKEN]) {
+                let (from, to) = (first.join(name), other.join(name));
+                let copied = fs::copy(&from, &to);
+                copied.map_err(|error| Error::storage("copy", &from, &error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a coordinator and waits until it listens. An empty address lets the system choose.
+    /// With several coordinators, `members` has all their addresses.
+    fn spawn_coordinator(
+        &self,
+        name: &str,
+        address: &str,
+        members: &str,
+    ) -> Result<(DevProcess, Child), Error> {
+        let address_file = self.0.join(name).join(ADDRESS);
+        // Remove the stale address of an earlier process.
+        let _ = fs::remove_file(&address_file);
+        let listen = if address.is_empty() { "127.0.0.1:0" } else { address };
+        let store = format!("file://{}", self.0.join(STORE).display());
+        let common = ["coordinator", "--listen", listen, "--allow-any-url"];
+        let replicated = ["--members", members, "--store", &store];
+        let replicated = if members.contains(',') { &replicated[..] } else { &[] };
+        let mut child = self.spawn(name, &[&common, replicated].concat())?;
+        let start = Instant::now();
+        loop {
+            let text = fs::read_to_string(&address_file).unwrap_or_default();
+            let address = text.trim().to_owned();
+            if !address.is_empty() && TcpStream::connect(&address).is_ok() {
+                let (name, pid) = (name.to_owned(), child.id());
+                return Ok((DevProcess { name, pid, address, leads: true }, child));
+            }
+            if start.elapsed() > PROCESS_TIMEOUT || matches!(child.try_wait(), Ok(Some(_))) {
+                return Err(self.start_failure(name));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn spawn_worker(&self, name: &str, address: &str) -> Result<(DevProcess, Child), Error> {
+        // Steps in a development cluster may write wherever its user may.
+        let user = rustix::process::geteuid().as_raw().to_string();
+        let worker = ["worker", "--name", name, "--join", address, "--task-user", &user];
+        let child = self.spawn(name, &worker)?;
+        Ok((DevProcess { name: name.to_owned(), pid: child.id(), ..DevProcess::default() }, child))
+    }
+
+    /// Starts a daemon in a process group of its own, so that a Ctrl-C here does not reach it.
+    fn spawn(&self, name: &str, arguments: &[&str]) -> Result<Child, Error> {
+        let log = self.0.join(format!("{name}.log"));
+        let open = || File::options().create(true).append(true).open(&log);
+        let (out, err) = open()
+            .and_then(|out| Ok((out, open()?)))
+            .map_err(|error| Error::storage("write", &log, &error))?;
+        let program = std::env::current_exe();
+        let started = program.and_then(|program| {
+            Command::new(program)
+                .args(arguments)
+                .arg("--data")
+                .arg(self.0.join(name))
+                .env("DAGMAR_TOKEN_FILE", self.token_file())
+                .stdin(Stdio::null())
+                .stdout(out)
+                .stderr(err)
+                .process_group(0)
+                .spawn()
+        });
+        started.map_err(|error| Error::new(Code::Internal, format!("cannot start {name}: {error}")))
+    }
+
+    /// Whether a process is alive, judged by this cluster's directory in its command line.
+    fn is_running(&self, process: &DevProcess) -> bool {
+        let line = fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
+        let data = self.0.join(&process.name);
+        line.split(|byte| *byte == 0).any(|word| word == data.as_os_str().as_encoded_bytes())
+    }
+
+    /// Sends a signal; a process that has already exited is ignored.
+    fn signal(&self, process: &DevProcess, signal: Signal) {
+        if self.is_running(process)
+            && let Some(pid) = i32::try_from(process.pid).ok().and_then(Pid::from_raw)
+        {
+            // The process may have ended a moment ago.
+            let _ = kill_process(pid, signal);
+        }
+    }
+
+    /// Waits for processes to exit. Returns one that is still running at the timeout.
+    fn wait_for_exit<'a>(&self, processes: &'a [DevProcess]) -> Option<&'a DevProcess> {
+        let start = Instant::now();
+        loop {
+            let running = processes.iter().find(|process| self.is_running(process))?;
+            if start.elapsed() > PROCESS_TIMEOUT {
+                return Some(running);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Stops all processes, including the tasks of killed workers.
+    fn stop_all(&self, manifest: &DevManifest) -> Result<(), Error> {
+        // A worker's tasks would keep running after SIGTERM.
+        for (processes, signal) in
+            [(&manifest.workers, Signal::INT), (&manifest.coordinators, Signal::TERM)]
+        {
+            processes.iter().for_each(|process| self.signal(process, signal));
+            if let Some(DevProcess { name, .. }) = self.wait_for_exit(processes) {
+                return Err(Error::new(Code::Busy, format!("{name} does not stop"))
+                    .with_help(format!("dagmar dev kill {name}")));
+            }
+        }
+        let data = manifest.workers.iter().map(|worker| self.0.join(&worker.name));
+        data.filter(|data| data.exists()).try_for_each(|data| end_tasks(&data))
+    }
+
+    /// Records the leader in `cluster.json`, waiting for an election if there is none.
+    fn record_leader(&self, manifest: &mut DevManifest) -> Result<(), Error> {
+        if manifest.coordinators.len() == 1 {
+            return Ok(());
+        }
+        let (client, start) = (manifest.connect()?, Instant::now());
+        let leader = loop {
+            if let Some(leader) = client.members()?.into_iter().find(|it| it.is_leader) {
+                break leader.address;
+            }
+            if start.elapsed() > READY_TIMEOUT {
+                return Err(Error::new(Code::Unreachable, "the coordinators have no leader")
+                    .with_help("dagmar cluster status"));
+            }
+            std::thread::sleep(LEADER_POLL_INTERVAL);
+        };
+        manifest.coordinators.iter_mut().for_each(|it| it.leads = it.address == leader);
+        self.write_manifest(manifest)
+    }
+
+    fn start_failure(&self, name: &str) -> Error {
+        let log = self.0.join(format!("{name}.log"));
+        let text = fs::read_to_string(&log).unwrap_or_default();
+        let last = text.lines().last().unwrap_or("it said nothing").to_owned();
+        Error::new(Code::Unreachable, format!("{name} did not start"))
+            .at(log.display().to_string())
+            .with_detail(last)
+    }
+}
+
+impl StartedCluster {
+    /// Waits for SIGINT or SIGTERM, and then stops the cluster.
+    pub fn run_until_interrupted(mut self) -> Result<(), Error> {
+        // Reap processes that were killed, or they remain as zombies.
+        while self.interrupts.recv_timeout(REAP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            self.children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        }
+        // Processes may have been restarted since.
+        self.cluster.stop_all(&self.cluster.read_manifest()?.unwrap_or(self.manifest))
+    }
+
+    /// Starts a coordinator for each address, and the workers.
+    fn spawn_all(&mut self, addresses: &[String], workers: usize) -> Result<(), Error> {
+        let StartedCluster { manifest, cluster, children, .. } = self;
+        let names: Vec<_> = (1..=addresses.len()).map(|it| format!("coordinator-{it}")).collect();
+        if names.len() > 1 {
+            cluster.create_shared_state(&names)?;
+        }
+        let members = addresses.join(",");
+        for (name, address) in names.iter().zip(addresses) {
+            let (coordinator, child) = match cluster.spawn_coordinator(name, address, &members) {
+                // A single coordinator can use any port.
+                Err(_) if names.len() == 1 => cluster.spawn_coordinator(name, "", "")?,
+                spawned => spawned?,
+            };
+            children.push(child);
+            manifest.coordinators.push(coordinator);
+        }
+        for number in 1..=workers {
+            let (worker, child) =
+                cluster.spawn_worker(&format!("worker-{number}"), &manifest.addresses())?;
+            children.push(child);
+            manifest.workers.push(worker);
+        }
+        cluster.write_manifest(manifest)
+    }
+}
+
+impl DevManifest {
+    /// The comma-separated addresses for clients.
+    pub fn addresses(&self) -> String {
+        let addresses = self.coordinators.iter().map(|coordinator| &*coordinator.address);
+        addresses.collect::<Vec<_>>().join(",")
+    }
+
+    fn processes(&self) -> impl Iterator<Item = &DevProcess> {
+        self.coordinators.iter().chain(&self.workers)
+    }
+
+    fn process(&self, name: &str) -> Result<&DevProcess, Error> {
+        self.processes().find(|process| process.name == name).ok_or_else(|| {
+            let names: Vec<&str> = self.processes().map(|process| &*process.name).collect();
+            Error::new(Code::NotFound, format!("the cluster has no process {name:?}"))
+                .with_detail(format!("its processes: {}", names.join(", ")))
+        })
+    }
+
+    fn connect(&self) -> Result<Client, Error> {
+        let token = Credentials::Token(Token::read(&self.token_file)?);
+        Client::join(&Places::parse(&self.addresses())?, &token)
+    }
+}
+
+/// Reuses the addresses of the last start, so that existing shells keep working, and allocates new
+/// ones for additional coordinators.
+fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>, Error> {
+    let mut all: Vec<_> =
+        previous.coordinators.into_iter().map(|it| it.address).take(count).collect();
+    let mut listeners = Vec::new();
+    while all.len() < count {
+        let free = TcpListener::bind("127.0.0.1:0").and_then(|it| Ok((it.local_addr()?, it)));
+        let (address, listener) = free.map_err(|error| {
+            Error::new(Code::Unreachable, "there is no free port").with_detail(error.to_string())
+        })?;
+        // Keep each port bound until all are allocated, or one could be returned twice.
+        listeners.push(listener);
+        all.push(address.to_string());
+    }
+    Ok(all)
+}
+
+/// A cluster is ready only once a worker has completed a task.
+fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
+    let client = manifest.connect()?;
+    let run = client.submit(probe_submission()?.into())?.run;
+    let changes = client.watch(&run, Detail::Steps)?;
+    let start = Instant::now();
+    while let Some(left) = READY_TIMEOUT.checked_sub(start.elapsed()) {
+        match changes.recv_timeout(left) {
+            Ok(Change::Ended { status: RunStatus::Succeeded, .. }) => return Ok(()),
+            Ok(Change::Ended { .. }) | Err(_) => break,
+            Ok(_) => {}
+        }
+    }
+    Err(Error::new(Code::Unreachable, "the cluster started, and no worker ran its first task")
+        .with_detail("the logs of its processes lie beside cluster.json"))
+}
+
+/// A run with one no-op task, which a worker completes without starting a process.
+fn probe_submission() -> Result<Submission, Error> {
+    let mut section = SectionBuilder::default();
+    section.node("probe", NodeKind::Task(TaskNo(0)), true);
+    let graph = Graph {
+        name: "readiness".to_owned(),
+        tasks: vec![Task { function: Function::Noop, ..Task::default() }],
+        sections: vec![section.finish()],
+        ..Graph::default()
+    };
+    Ok(Submission {
+        request: new_request_id()?,
+        run: RunId::new(&format!("ready-{}", names::generate())),
+        generated: false,
+        tag: String::new(),
+        graph: graph::encode(&graph.finish()).into(),
+        parameters: Vec::new(),
+        context: Default::default(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn the_manifest_lists_every_process() {
+        let directory = TempDir::new().unwrap();
+        let cluster = DevCluster::open(directory.path()).unwrap();
+        assert_eq!(cluster.read_manifest(), Ok(None));
+        let coordinator = DevProcess {
+            name: "coordinator-1".to_owned(),
+            pid: 7,
+            address: "127.0.0.1:9".to_owned(),
+            leads: true,
+        };
+        let worker = DevProcess { name: "worker-1".to_owned(), pid: 8, ..DevProcess::default() };
+        let manifest = DevManifest {
+            coordinators: vec![coordinator],
+            workers: vec![worker],
+            token_file: "t".into(),
+        };
+        cluster.write_manifest(&manifest).unwrap();
+        assert_eq!(cluster.read_manifest(), Ok(Some(manifest.clone())));
+        let text = fs::read_to_string(cluster.path().join(MANIFEST)).unwrap();
+        assert!(text.contains("\"leads\": true") && !text.contains("\"leads\": false"), "{text}");
+        // These ids belong to other processes, if to any.
+        assert!(!manifest.processes().any(|process| cluster.is_running(process)));
+    }
+}

@@ -1,0 +1,450 @@
+//! One process of an exported run: executes a step, expands a composite, or finalizes the run.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use crossbeam_channel::{Receiver, after, never, select};
+use dagmar_api::{Completion, RunAccess, new_request_id};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, CompositeMode, Graph};
+use dagmar_common::ids::RunId;
+use dagmar_common::lease::TrialName;
+use dagmar_common::record::follow::{Change, LogFragment, LogQuery};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, Submission, spread};
+use dagmar_common::time::{Span, WallTime};
+use dagmar_common::value::Value;
+use dagmar_coordinator::background::mirror::Mirror;
+use dagmar_daemon::clock;
+use dagmar_storage::segments::segment_path;
+
+use super::part::Part;
+use super::records::{Records, StepRecord, claim_name, has_begun, mark_step_started};
+use super::{ExportStore, Plan};
+use crate::embedded::SecretVariables;
+use crate::{Project, archiving, logs, signals};
+use dagmar_submission::git::CodeLookup;
+
+/// Timeout for the remaining output of a step.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a signal that has ended a step may take to reach this process.
+const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(500);
+/// The reason given for steps that no process has started.
+const STOP_REASON: &str = "its workflow was stopped, or a pod could not start";
+/// The time limit for replaying a run that has exceeded its own limit.
+const REPLAY_TIME_LIMIT: Span = Span::from_secs(1);
+
+/// What the other engine passes to one process.
+pub struct Invocation<'a> {
+    pub run: RunId,
+    pub plan_hash: &'a str,
+    /// The dot path of this process's step; None for the process that finalizes the run.
+    pub step: Option<&'a str>,
+    /// The plan's graph, encoded.
+    pub graph: Bytes,
+    pub parameters: Vec<(Arc<str>, Value)>,
+    /// Variables whose values are masked in everything that steps write.
+    pub masked_variables: &'a [String],
+    /// The time from which the pipeline's time limit counts.
+    pub start_time: Option<WallTime>,
+}
+
+/// An exported run, as this process sees it.
+pub struct ExportedRun {
+    project: Project,
+    store: ExportStore,
+    plan: Plan,
+    submission: Submission,
+    graph: Graph,
+    secrets: SecretVariables,
+    /// The run's deadline, unless the other engine enforces it.
+    deadline: Option<WallTime>,
+}
+
+/// The result of one replay of the run's records.
+enum Replay<T> {
+    Done(T),
+    /// The path of a step that should have ended in another process, and has no record.
+    MissingRecord(Arc<str>),
+}
+
+impl ExportedRun {
+    /// Opens the run, and claims its name for the plan.
+    pub fn open(
+        project: &Project,
+        store: ExportStore,
+        plan: Plan,
+        invocation: Invocation<'_>,
+    ) -> Result<Self, Error> {
+        let Invocation { run, step, masked_variables, start_time, .. } = invocation;
+        let mut graph = graph::decode(&invocation.graph)
+            .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
+        if let Some(path) = step.filter(|path| graph.way_to(path).is_none()) {
+            return Err(no_such_step(path));
+        }
+        claim_name(&store, &run, invocation.plan_hash)?;
+        let deadline = start_time.zip(graph.time_limit).map(|(start, limit)| start.plus(limit));
+        if step.is_some() {
+            strip_limits(&mut graph);
+        }
+        let declared = graph.tasks.iter().flat_map(|task| task.secrets.variables());
+        let hidden = declared.filter(|name| masked_variables.contains(name)).collect();
+        let secrets = SecretVariables { masked: masked_variables.to_vec(), hidden };
+        let submission = Submission {
+            request: new_request_id()?,
+            run,
+            generated: false,
+            tag: String::new(),
+            context: plan.context.clone(),
+            graph: graph::encode(&graph).into(),
+            parameters: invocation.parameters,
+        };
+        Ok(ExportedRun {
+            project: project.clone(),
+            store,
+            plan,
+            submission,
+            graph,
+            secrets,
+            deadline,
+        })
+    }
+
+    pub fn is_past_deadline(&self) -> bool {
+        self.time_left() == Some(Duration::ZERO)
+    }
+
+    /// Executes a step on top of the ended steps, and stores its record.
+    pub fn execute_step(
+        &self,
+        path: &str,
+        on_output: &dyn Fn(&LogFragment),
+    ) -> Result<NodeRecord, Error> {
+        let run = &self.submission.run;
+        let mut records = Records::fetch(&self.store, run)?;
+        // A process may be restarted after it has stored its record.
+        if let Some(node) = records.take_result(path) {
+            return Ok(node);
+        }
+        mark_step_started(&self.store, run, path)?;
+        let signals = signals::listen();
+        let record = self.replay(records, Some(path), |part| {
+            self.wait_for_step(part, path, signals.clone(), on_output)
+        })?;
+        if !record.node.attempts.is_empty() || !record.node.status.has_ended() {
+            record.send(&self.store, run)?;
+        }
+        Ok(record.node)
+    }
+
+    /// Writes a JSON list of the frames of a composite that run now: all items, one branch, or one
+    /// iteration.
+    pub fn write_frames(&self, path: &str, file: &Path) -> Result<(), Error> {
+        let records = Records::fetch(&self.store, &self.submission.run)?;
+        let frames = if self.is_past_deadline() {
+            Vec::new()
+        } else {
+            self.replay(records, None, |part| self.wait_for_frames(part, path))?
+        };
+        std::fs::write(file, format!("{frames:?}"))
+            .map_err(|error| Error::storage("write", file, &error))
+    }
+
+    /// Like [`Self::write_frames`], to a new object in the shared store.
+    pub fn upload_frames(&self, path: &str, name: &str) -> Result<(), Error> {
+        let file = self.project.dagmar().join("frames");
+        self.write_frames(path, &file)?;
+        self.store.wait(self.store.shared.put_files(&[(format!("frames/{name}"), file)]))?;
+        Ok(())
+    }
+
+    /// Executes the run's closing steps in this process, and writes its archive.
+    pub fn finalize(&self) -> Result<Completion, Error> {
+        let run = &self.submission.run;
+        let mut records = Records::fetch(&self.store, run)?;
+        let mirror = Mirror::new(
+            self.store.shared.clone(),
+            self.project.history(),
+            (self.store.handle(), None),
+        );
+        let mut is_stopped = false;
+        let completion = loop {
+            let graph = self.graph.clone();
+            let is_closing = move |trial: &TrialName| graph.closes(&trial.path);
+            // Unlike a cancellation, a timeout fails the run and triggers its failure handlers.
+            let timed_out =
+                (is_stopped && self.is_past_deadline()).then(|| self.timed_out_submission());
+            let submission = timed_out.as_ref().unwrap_or(&self.submission);
+            let context = (&self.project, &self.store, &self.secrets);
+            let part = Part::begin(context, submission, (&mut records, true), is_closing)?;
+            if is_stopped && timed_out.is_none() {
+                let limit = self.graph.time_limit.map_or("", |_| "its time limit is over, ");
+                part.engine.runs().cancel(
+                    run,
+                    new_request_id()?,
+                    &format!("{limit}{STOP_REASON}"),
+                )?;
+            }
+            let Replay::MissingRecord(step) = wait_for_end(&part, is_stopped)? else {
+                let completion = self.archive(&part, &records)?;
+                part.end()?;
+                break completion;
+            };
+            part.end()?;
+            if has_begun(&self.store, run, &step)? && !records.was_stopped(&step) {
+                records.lose(&self.store, run, step)?;
+            } else {
+                is_stopped = true;
+            }
+        };
+        mirror.send(&completion.summary)?;
+        Ok(completion)
+    }
+
+    /// Replays the records in an engine that executes only `own_step`, until `wait` has a result.
+    /// Each step whose record is missing is marked as lost, and the replay starts over.
+    fn replay<T>(
+        &self,
+        mut records: Records,
+        own_step: Option<&str>,
+        wait: impl Fn(&Part) -> Result<Replay<T>, Error>,
+    ) -> Result<T, Error> {
+        loop {
+            let own_step = own_step.map(str::to_owned);
+            let is_own = move |trial: &TrialName| own_step.as_deref() == Some(&*trial.path);
+            let context = (&self.project, &self.store, &self.secrets);
+            let part = Part::begin(context, &self.submission, (&mut records, false), is_own)?;
+            let result = wait(&part);
+            part.end()?;
+            match result? {
+                Replay::Done(value) => return Ok(value),
+                Replay::MissingRecord(step) => {
+                    records.lose(&self.store, &self.submission.run, step)?
+                }
+            }
+        }
+    }
+
+    /// Waits until a step in one of the frames is ready, or the composite has ended.
+    fn wait_for_frames(&self, part: &Part, path: &str) -> Result<Replay<Vec<u32>>, Error> {
+        loop {
+            select! {
+                recv(part.changes) -> change => match change.map_err(|_| engine_stopped())? {
+                    Change::Step(step) if step.status.has_ended() && contains(&step.path, path) => {
+                        return Ok(Replay::Done(Vec::new()));
+                    }
+                    Change::Ended { .. } => return Err(no_such_step(path)),
+                    _ => {}
+                },
+                recv(part.others) -> step => {
+                    let Ok(step) = step else { continue };
+                    if self.graph.precedes(&step, path) {
+                        return Ok(Replay::MissingRecord(step));
+                    }
+                    let Some(frame) = self.graph.frame_in(path, &step) else { continue };
+                    if self.graph.is_map(path) {
+                        let items = self.step_record(part, path)?.node.frames;
+                        return Ok(Replay::Done((0..items).collect()));
+                    }
+                    // A loop is expanded again after each iteration, which must not be repeated.
+                    if has_begun(&self.store, &self.submission.run, &step)? {
+                        return Ok(Replay::MissingRecord(step));
+                    }
+                    return Ok(Replay::Done(vec![frame]));
+                },
+            }
+        }
+    }
+
+    /// Waits for a step to end while forwarding its output. A signal or the deadline stops it.
+    fn wait_for_step(
+        &self,
+        part: &Part,
+        path: &str,
+        mut signals: Receiver<()>,
+        on_output: &dyn Fn(&LogFragment),
+    ) -> Result<Replay<StepRecord>, Error> {
+        let run = &self.submission.run;
+        let query = LogQuery { path: Some(path.into()), follow: true, ..LogQuery::default() };
+        let mut fragments = part.engine.runs().logs(run, query)?;
+        let mut output = OutputForwarder { on_output, completed_attempt: 0 };
+        let deadline = self.time_left().map_or_else(never, after);
+        let mut is_stopped = false;
+        // The request fails if the run has already ended.
+        let cancel =
+            || new_request_id().map(|id| part.engine.runs().cancel(run, id, STOP_REASON).is_ok());
+        loop {
+            select! {
+                recv(part.changes) -> change => match change.map_err(|_| engine_stopped())? {
+                    Change::Step(step) if *step.path == *path && step.status.has_ended() => {
+                        let mut record = self.step_record(part, path)?;
+                        // Argo may signal all processes of a pod, and the step may end first.
+                        if matches!(step.status, NodeStatus::Cancelled | NodeStatus::Failed)
+                            && (is_stopped || signals.recv_timeout(SIGNAL_DELAY_MAX).is_ok())
+                        {
+                            record.node.status = NodeStatus::Waiting;
+                        }
+                        output.drain(&fragments, &record.node);
+                        return Ok(Replay::Done(record));
+                    }
+                    // The other engine also starts the steps of a skipped composite.
+                    Change::Step(step) if step.status.has_ended() && contains(&step.path, path) => {
+                        return Ok(Replay::Done(skipped_record(path, &step.path)));
+                    }
+                    Change::Ended { .. } => return Err(no_such_step(path)),
+                    _ => {}
+                },
+                recv(part.others) -> step => {
+                    if let Some(step) = step.ok().filter(|it| self.graph.precedes(it, path)) {
+                        return Ok(Replay::MissingRecord(step));
+                    }
+                },
+                recv(signals) -> signal => {
+                    if signal.is_ok() {
+                        cancel()?;
+                        is_stopped = true;
+                    }
+                    signals = never();
+                },
+                recv(deadline) -> _ => is_stopped |= cancel()?,
+                recv(fragments) -> fragment => match fragment {
+                    Ok(Ok(fragment)) => output.forward(&fragment),
+                    _ => fragments = never(),
+                },
+            }
+        }
+    }
+
+    /// The record of a step, with its output in the shared store.
+    fn step_record(&self, part: &Part, path: &str) -> Result<StepRecord, Error> {
+        let run_log = part.engine.runs().run_log(&self.submission.run)?;
+        let (directory, mut found) = (part.live.logs(), None);
+        for entry in logs::located(run_log.entries, directory.clone(), Arc::default()) {
+            spread(entry?, &mut |entry| {
+                if let RunLogEntry::Node(node) = entry
+                    && *node.path == *path
+                {
+                    found = Some(node);
+                }
+                Ok::<(), Error>(())
+            })?;
+        }
+        let node = found.ok_or_else(|| no_such_step(path))?;
+        let log = node.attempts.iter().find_map(|attempt| attempt.log);
+        let log = log.map(|log| self.store.keep_file(&segment_path(&directory, log.segment)));
+        Ok(StepRecord { node, log: log.transpose()? })
+    }
+
+    fn time_left(&self) -> Option<Duration> {
+        self.deadline.map(|deadline| deadline.since(clock::wall()).as_std())
+    }
+
+    /// The submission with [`REPLAY_TIME_LIMIT`].
+    fn timed_out_submission(&self) -> Submission {
+        let mut graph = self.graph.clone();
+        graph.time_limit = Some(REPLAY_TIME_LIMIT);
+        Submission { graph: graph::encode(&graph).into(), ..self.submission.clone() }
+    }
+
+    /// Archives the run with its original start time and graph instead of those of the replay.
+    fn archive(&self, part: &Part, records: &Records) -> Result<Completion, Error> {
+        let mut run_log = part.engine.runs().run_log(&self.submission.run)?;
+        run_log.record.submitted = records.began().unwrap_or(run_log.record.submitted);
+        run_log.record.graph = Graph::hash(&self.submission.graph);
+        run_log.graph = self.submission.graph.clone();
+        if run_log.record.context.catalog_address().is_some() {
+            // The catalog plugin needs them. A failure is reported as its error, not the run's.
+            let _ = records.download_artifacts(&self.store);
+        }
+        let code = CodeLookup::known(self.plan.code.clone());
+        archiving::archive(&self.project, &part.live, run_log, code, None)
+    }
+}
+
+/// Forwards the output of a step, and tracks how much of it is complete.
+struct OutputForwarder<'a> {
+    on_output: &'a dyn Fn(&LogFragment),
+    /// The last attempt whose output has ended.
+    completed_attempt: u32,
+}
+
+impl OutputForwarder<'_> {
+    fn forward(&mut self, fragment: &LogFragment) {
+        (self.on_output)(fragment);
+        if fragment.end.is_some() {
+            self.completed_attempt = self.completed_attempt.max(fragment.attempt);
+        }
+    }
+
+    /// Forwards the remaining output of a step that has ended.
+    fn drain(&mut self, fragments: &Receiver<Result<LogFragment, Error>>, node: &NodeRecord) {
+        let last = node.attempts.iter().rfind(|attempt| attempt.log.is_some());
+        while last.is_some_and(|last| self.completed_attempt < last.number) {
+            let Ok(Ok(fragment)) = fragments.recv_timeout(OUTPUT_TIMEOUT) else { return };
+            self.forward(&fragment);
+        }
+    }
+}
+
+/// Waits for the end of the run. A stopped run needs no further records.
+fn wait_for_end(part: &Part, is_stopped: bool) -> Result<Replay<()>, Error> {
+    let others = if is_stopped { &never() } else { &part.others };
+    loop {
+        select! {
+            recv(part.changes) -> change => {
+                if let Change::Ended { .. } = change.map_err(|_| engine_stopped())? {
+                    return Ok(Replay::Done(()));
+                }
+            },
+            recv(others) -> step => return Ok(step.map_or(Replay::Done(()), Replay::MissingRecord)),
+        }
+    }
+}
+
+/// Leaves concurrency limits and placement to the other engine. The run's time limit must not
+/// restart with each step.
+fn strip_limits(graph: &mut Graph) {
+    graph.time_limit = None;
+    for composite in &mut graph.composites {
+        if let CompositeMode::Map { max_parallel, .. }
+        | CompositeMode::Parallel { max_parallel, .. } = &mut composite.mode
+        {
+            *max_parallel = None;
+        }
+    }
+    for task in &mut graph.tasks {
+        (task.placement, task.resources) = Default::default();
+        task.mutex = None;
+    }
+}
+
+/// Whether a step is the one at `path`, or a composite that contains it.
+fn contains(step: &str, path: &str) -> bool {
+    path.strip_prefix(step).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// The record of a step in a composite that ended without it.
+fn skipped_record(path: &str, composite: &str) -> StepRecord {
+    let node = NodeRecord {
+        path: path.into(),
+        status: NodeStatus::Skipped,
+        reason: format!("{composite} has ended without it").into(),
+        attempts: Vec::new(),
+        ended: None,
+        outputs: Vec::new(),
+        exported: Vec::new(),
+        frames: 0,
+        approval: None,
+    };
+    StepRecord { node, log: None }
+}
+
+fn no_such_step(path: &str) -> Error {
+    Error::new(Code::NotFound, format!("the run has no step {path}"))
+        .with_help("dagmar compile FILE --to ENGINE    writes the steps as their plan has them")
+}
+
+fn engine_stopped() -> Error {
+    Error::new(Code::Internal, "the engine has stopped")
+}

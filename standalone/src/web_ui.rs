@@ -1,0 +1,140 @@
+//! The web UI on a loopback port, for a directory, a bundle or a cluster.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::header::AUTHORIZATION;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::serve::ListenerExt as _;
+use dagmar_api::{RunService, new_request_id};
+use dagmar_client::Client;
+use dagmar_client::connection::Token;
+use dagmar_common::error::{Code, Error, describe_io_error, shown};
+use dagmar_coordinator::grpc::blobs::Blobs;
+use dagmar_coordinator::grpc::runs::RunGrpc;
+use dagmar_coordinator::web;
+use dagmar_proto::convert::to_status;
+use dagmar_proto::json;
+use tokio::net::TcpListener;
+use tokio::runtime::{Handle, Runtime};
+use tonic::body::Body;
+use tonic::service::Routes;
+use tower::Service as _;
+
+use crate::Directory;
+use crate::bundle::OpenBundle;
+
+/// What answers the API calls of the web UI.
+pub trait UiBackend: Send + Sync {
+    fn routes(&self, runtime: &Handle) -> Result<Router, Error>;
+}
+
+pub struct UiServer {
+    pub address: SocketAddr,
+    /// The bearer token that API calls need.
+    pub token: String,
+    runtime: Runtime,
+}
+
+impl UiServer {
+    /// Starts serving in the background. Port 0 selects a free port.
+    pub fn start(backend: &dyn UiBackend, port: u16) -> Result<Self, Error> {
+        let runtime = dagmar_client::runtime()?;
+        let token = format!("{:032x}", new_request_id()?.0);
+        let authorization = from_fn_with_state(Arc::new(Token::new(&token)), authorize);
+        let routes = web::serve(backend.routes(runtime.handle())?).layer(authorization);
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let listen_error = |error: std::io::Error| {
+            Error::new(Code::Unreachable, format!("cannot listen on {address}"))
+                .with_detail(describe_io_error(&error))
+                .with_help("dagmar ui    without --port, on a free one")
+        };
+        let listener = runtime.block_on(TcpListener::bind(address)).map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
+        // Otherwise each small write waits for the previous one to be acknowledged.
+        let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
+        runtime.spawn(async move { axum::serve(listener, routes).await });
+        Ok(UiServer { address, token, runtime })
+    }
+
+    /// Stops without waiting for open streams.
+    pub fn shutdown(self) {
+        self.runtime.shutdown_background();
+    }
+}
+
+impl UiBackend for Directory {
+    fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
+        let mut routes = run_routes(self.service());
+        // The texts of large values.
+        let catalog = self.project.catalog();
+        if catalog.is_dir() {
+            routes = routes.add_service(Blobs::open(&catalog, None, runtime)?.server());
+        }
+        Ok(routes.into_axum_router())
+    }
+}
+
+impl UiBackend for OpenBundle {
+    fn routes(&self, _: &Handle) -> Result<Router, Error> {
+        Ok(run_routes(self.service.clone()).into_axum_router())
+    }
+}
+
+/// Proxies calls to the cluster with this user's credentials.
+impl UiBackend for Client {
+    fn routes(&self, _: &Handle) -> Result<Router, Error> {
+        let connection = self.connection();
+        let forward = move |request: Request| {
+            let mut connection = connection.clone();
+            async move {
+                let ready = std::future::poll_fn(|context| connection.poll_ready(context)).await;
+                let response = match ready {
+                    Ok(()) => connection.call(request.map(Body::new)).await,
+                    Err(error) => Err(error),
+                };
+                response.map(|it| it.map(axum::body::Body::new)).unwrap_or_else(|error| {
+                    let error = Error::new(Code::Unreachable, "the coordinator does not answer")
+                        .with_detail(error.to_string())
+                        .with_detail(
+                            "its runs go on once it is back; the page tries again by itself",
+                        );
+                    to_status(&error).into_http::<Body>().map(axum::body::Body::new).into_response()
+                })
+            }
+        };
+        Ok(Router::new().fallback(forward))
+    }
+}
+
+fn run_routes(runs: Arc<dyn RunService>) -> Routes {
+    Routes::new(RunGrpc::server(runs.clone())).add_service(RunGrpc::pictures(runs))
+}
+
+/// Accepts only requests with this server's token, which other users of the machine do not have.
+/// The token authorizes only the methods of the web UI, not everything that its user may do.
+async fn authorize(
+    State(token): State<Arc<Option<Token>>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let header = request.headers().get(AUTHORIZATION).map(|header| header.as_bytes());
+    let is_authenticated =
+        token.as_ref().as_ref().is_some_and(|it| header.is_some_and(|h| it.is(h)));
+    let path = request.uri().path();
+    if web::is_page(path) || (is_authenticated && web::is_ui_method(path)) {
+        return next.run(request).await;
+    }
+    let error = if is_authenticated {
+        Error::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", shown(path)))
+            .with_detail("it serves only the methods that the web UI calls")
+            .with_help("the same call at a coordinator")
+    } else {
+        Error::new(Code::Forbidden, "the call carries no valid token")
+            .with_help("the whole address that `dagmar ui` has printed")
+    };
+    json::refusal(&error).map(axum::body::Body::new)
+}

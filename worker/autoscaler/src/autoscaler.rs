@@ -1,0 +1,179 @@
+//! The control loop: observes the cluster and the job scheduler, and applies the scaling policy.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError};
+use dagmar_api::{Notices, WorkerRegistry as _};
+use dagmar_client::Client;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::record::words::format_span_short;
+use dagmar_daemon::clock;
+use dagmar_proto::convert::span;
+use dagmar_proto::v1::{self, WorkerStatus};
+
+use crate::job::{ActiveJobs, WorkerTemplate};
+use crate::policy::{Demand, JoinedWorker, Observation, PoolConfig, PoolReview, ScalingPolicy};
+use crate::scheduler::{JobScheduler, SchedulerCommand};
+
+pub struct Autoscaler {
+    client: Client,
+    scheduler: JobScheduler,
+    /// The user's arguments for the scheduler's command-line tool.
+    scheduler_arguments: Vec<String>,
+    template: WorkerTemplate,
+    policy: ScalingPolicy,
+    notices: Notices,
+    /// Unsatisfiable requirements are reported only once.
+    reported_requirements: BTreeSet<String>,
+}
+
+impl Autoscaler {
+    pub fn new(
+        client: Client,
+        scheduler: JobScheduler,
+        scheduler_arguments: Vec<String>,
+        pool: PoolConfig,
+        template: WorkerTemplate,
+        notices: Notices,
+    ) -> Self {
+        Autoscaler {
+            client,
+            scheduler,
+            scheduler_arguments,
+            template,
+            policy: ScalingPolicy::new(pool),
+            notices,
+            reported_requirements: BTreeSet::new(),
+        }
+    }
+
+    /// Polls until `stop` receives a message. Errors are only reported: the coordinator or the job
+    /// scheduler may be back by the next poll.
+    pub fn run(&mut self, interval: Duration, stop: &Receiver<()>) {
+        loop {
+            if let Err(error) = self.poll() {
+                self.notices.info(error.report());
+            }
+            if stop.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    }
+
+    /// Cancels stuck jobs, and submits jobs for the queued steps. An error of one job does not
+    /// block the others: the last one is returned, and earlier ones are reported as notices.
+    pub fn poll(&mut self) -> Result<(), Error> {
+        // List jobs first, so that a joined worker whose job is missing has really lost it.
+        let mut jobs = self.scheduler.list(&self.policy.pool().name, &self.scheduler_arguments)?;
+        jobs.retain(|name, _| self.policy.pool().owns(name));
+        let workers = self.client.workers()?;
+        self.remove_orphaned_workers(&jobs, &workers)?;
+        let workers = workers.into_iter().map(joined_worker).collect();
+        let mut observed = Observation { demand: self.demand()?, jobs, workers };
+
+        let mut errors = Vec::new();
+        for (job, reason) in self.review(&observed).stuck_jobs {
+            match self.cancel(&job, reason.as_deref()) {
+                Ok(()) => drop(observed.jobs.remove(&job)),
+                Err(error) => errors.push(error),
+            }
+        }
+        self.policy.scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
+            let submitted = self.scheduler.submit(job, &self.template, &self.scheduler_arguments);
+            let size = job.describe_size();
+            let Err(mut error) = submitted else {
+                self.notices.info(format!("{} is submitted: {size}", job.name));
+                return true;
+            };
+            error.message = format!("a job with {size} is refused: {}", error.message);
+            errors.push(error.with_help("dagmar top --once    lists what waits"));
+            false
+        });
+        let last = errors.pop();
+        errors.iter().for_each(|error| self.notices.info(error.report()));
+        last.map_or(Ok(()), Err)
+    }
+
+    /// Returns the commands that would submit jobs for the queued steps, if the pool were empty.
+    pub fn dry_run(mut self) -> Result<Vec<SchedulerCommand>, Error> {
+        let observed = Observation { demand: self.demand()?, ..Observation::default() };
+        self.review(&observed);
+        let (mut commands, arguments) = (Vec::new(), &self.scheduler_arguments);
+        self.policy.scale_up(clock::boot(), &observed, random_suffix()?, &mut |job| {
+            commands.push(self.scheduler.submit_command(job, &self.template, arguments));
+            true
+        });
+        Ok(commands)
+    }
+
+    /// Reviews the outcome of earlier jobs, and reports the problems.
+    fn review(&mut self, observed: &Observation) -> PoolReview {
+        let review = self.policy.review(clock::boot(), observed);
+        for job in &review.failed_jobs {
+            self.notices.info(format!("{job} has ended, and its worker never joined; see its log"));
+        }
+        for (job, reason) in &review.unusable_workers {
+            self.notices.info(format!("{job} has joined, and cannot take its steps: {reason}"));
+        }
+        for requirements in &review.unsatisfiable {
+            if self.reported_requirements.insert(requirements.clone()) {
+                self.notices.info(format!(
+                    "no worker is started for steps that need {requirements}; say what these \
+                     workers have with --label, --secret and --resource"
+                ));
+            }
+        }
+        review
+    }
+
+    /// Cancels a job that does not start, to free its slot.
+    fn cancel(&mut self, job: &str, reason: Option<&str>) -> Result<(), Error> {
+        if let Err(error) = self.scheduler.cancel(job, &self.scheduler_arguments) {
+            self.policy.cancel_failed(clock::boot(), job);
+            return Err(error);
+        }
+        let timeout = self.policy.pool().start_timeout.map(format_span_short).unwrap_or_default();
+        self.notices.info(match reason {
+            Some(reason) => format!("{job} is given back, since it can never start: {reason}"),
+            None => format!("{job} is given back, since it has not started within {timeout}"),
+        });
+        Ok(())
+    }
+
+    /// Removes workers whose jobs have ended, so that their lost steps are retried immediately.
+    fn remove_orphaned_workers(
+        &self,
+        jobs: &ActiveJobs,
+        workers: &[v1::WorkerSummary],
+    ) -> Result<(), Error> {
+        let mut orphaned = workers.iter().filter(|worker| {
+            self.policy.pool().owns(&worker.name)
+                && !jobs.contains_key(&worker.name)
+                && !matches!(worker.status(), WorkerStatus::Ready | WorkerStatus::Unhealthy)
+        });
+        orphaned.try_for_each(|worker| self.client.remove_worker(&worker.worker_id))
+    }
+
+    fn demand(&self) -> Result<Vec<Demand>, Error> {
+        let queue = self.client.queue_by(true)?;
+        let demand = queue.iter().map(|group| Demand {
+            steps: group.steps,
+            cpu_millis: group.cpu_millis,
+            placement: group.into(),
+            time_limit: group.time_limit.as_ref().map(span),
+        });
+        Ok(demand.collect())
+    }
+}
+
+fn joined_worker(worker: v1::WorkerSummary) -> (String, JoinedWorker) {
+    let labels = worker.labels.into_iter().map(|label| (label.key, label.value)).collect();
+    let ends_in = worker.ends_in.as_ref().map(span);
+    (worker.name, JoinedWorker { labels, ends_in, is_idle: worker.leases == 0 })
+}
+
+fn random_suffix() -> Result<u32, Error> {
+    getrandom::u32()
+        .map_err(|error| Error::new(Code::Internal, format!("cannot get random bytes: {error}")))
+}

@@ -1,0 +1,102 @@
+//! Jobs, and the worker that each of them runs.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::error::shell_quote;
+use dagmar_common::graph::{GPUS, MEMORY, Placement};
+use dagmar_common::record::words::{format_requirements, format_span_short};
+use dagmar_common::time::Span;
+
+/// A worker that runs as a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Job {
+    /// The name of the job and of its worker: the pool, the class of steps, and a random suffix.
+    pub name: String,
+    pub cpus: u32,
+    /// In MiB; 0 if no step asks for memory.
+    pub memory_mib: u64,
+    pub gpus: u64,
+    /// The time after which the job may be killed; None if its steps have no time limit.
+    pub time_limit: Option<Span>,
+}
+
+impl Job {
+    /// `2 cpus and 1 gpu for 1h5m`
+    pub fn describe_size(&self) -> String {
+        let amounts = [(GPUS, self.gpus), (MEMORY, self.memory_mib << 20)];
+        let amounts = amounts.into_iter().filter(|(_, amount)| *amount > 0);
+        let amounts = amounts.map(|(name, amount)| (name.to_owned(), amount)).collect();
+        let placement = Placement { amounts, ..Placement::default() };
+        let mut size = format_requirements(self.cpus * 1_000, &placement);
+        size.extend(self.time_limit.map(|limit| format!(" for {}", format_span_short(limit))));
+        size
+    }
+}
+
+/// Pending and running jobs by name, each with the scheduler's reason if it can never start.
+pub type ActiveJobs = BTreeMap<String, Option<String>>;
+
+/// The part of a worker's command line that is the same for all workers of a pool.
+#[derive(Clone, Debug, Default)]
+pub struct WorkerTemplate {
+    pub program: String,
+    /// The image for Kubernetes.
+    pub image: String,
+    /// The coordinator's address for workers.
+    pub join: String,
+    /// The token file on the worker's host. For Kubernetes, the name of a Secret.
+    pub token_file: Option<String>,
+    pub idle_timeout: Span,
+    pub lifetime: Span,
+    pub labels: Vec<(String, String)>,
+    pub secrets: Vec<String>,
+    pub resources: Vec<(String, u64)>,
+}
+
+impl WorkerTemplate {
+    /// The command line for one job, without the program and `--data`.
+    pub(crate) fn arguments(&self, job: &Job) -> Vec<String> {
+        let seconds = |span: Span| format!("{}s", span.0 / 1_000_000);
+        let mut all = vec![
+            ("--join", self.join.clone()),
+            ("--name", job.name.clone()),
+            ("--cpus", job.cpus.to_string()),
+            // Without these two, a worker offers all resources of its host.
+            ("--resource", format!("memory={}MiB", job.memory_mib)),
+            ("--resource", format!("gpus={}", job.gpus)),
+            ("--exit-when-idle", seconds(self.idle_timeout)),
+            ("--max-lifetime", seconds(self.lifetime)),
+        ];
+        all.extend(job.time_limit.map(|limit| ("--ends-in", seconds(limit))));
+        all.extend(self.token_file.iter().map(|file| ("--token-file", file.clone())));
+        all.extend(self.labels.iter().map(|(key, value)| ("--label", format!("{key}={value}"))));
+        all.extend(self.secrets.iter().map(|name| ("--secret", name.clone())));
+        all.extend(self.resources.iter().map(|(name, it)| ("--resource", format!("{name}={it}"))));
+        let words = all.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
+        std::iter::once("worker".to_owned()).chain(words).collect()
+    }
+
+    /// The job script, which removes the worker's data when it exits. `extra` are additional worker
+    /// arguments, in shell syntax.
+    pub(crate) fn script(&self, job: &Job, extra: &str) -> String {
+        let arguments = self.arguments(job);
+        let command = std::iter::once(&self.program).chain(&arguments);
+        let command: Vec<String> = command.map(|word| shell_quote(word)).collect();
+        format!(
+            r#"#!/bin/sh
+data=$(mktemp -d) || exit 1
+{} --data "$data"{extra} &
+worker=$!
+# Some schedulers signal all processes of a job, and others only the first.
+trap 'kill -TERM "$worker"' TERM INT
+wait "$worker"
+status=$?
+# A signal interrupts `wait` while the worker is still running.
+while kill -0 "$worker" 2>/dev/null; do wait "$worker"; status=$?; done
+rm -rf "$data"
+exit $status
+"#,
+            command.join(" ")
+        )
+    }
+}

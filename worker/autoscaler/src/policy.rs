@@ -1,0 +1,345 @@
+//! The scaling policy: how many workers to start, given the queued steps and earlier jobs. No I/O.
+//!
+//! Steps with the same requirements and time limit form a class. Each job is sized for one class.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::graph::{GPUS, MEMORY, Placement, SecretLocation, amount_of};
+use dagmar_common::ids::Digest;
+use dagmar_common::record::words::{format_requirements, format_span_short};
+use dagmar_common::time::{BootTime, Span};
+
+use crate::job::{ActiveJobs, Job};
+
+/// Time allowed for a worker's startup and shutdown, in addition to that of its steps.
+const STARTUP_MARGIN: Span = Span::from_secs(120);
+/// Initial backoff after a job that produced no usable worker; it doubles with each failure.
+const BACKOFF_INITIAL: Span = Span::from_secs(10);
+const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+
+/// The limits of a worker pool.
+#[derive(Clone, Debug, Default)]
+pub struct PoolConfig {
+    pub name: String,
+    /// Maximum concurrent jobs, including pending ones.
+    pub max_workers: u32,
+    pub steps_per_worker: u32,
+    /// Labels and resources that each worker of the pool has.
+    pub labels: Vec<(String, String)>,
+    pub resources: Vec<(String, u64)>,
+    pub lifetime: Span,
+    /// How long a job may stay pending; None means no limit.
+    pub start_timeout: Option<Span>,
+}
+
+/// The queued steps of one class.
+#[derive(Clone, Debug, Default)]
+pub struct Demand {
+    pub steps: u64,
+    pub cpu_millis: u32,
+    pub placement: Placement,
+    pub time_limit: Option<Span>,
+}
+
+/// A snapshot of the cluster and the external scheduler.
+#[derive(Clone, Debug, Default)]
+pub struct Observation {
+    pub demand: Vec<Demand>,
+    /// The pool's pending and running jobs.
+    pub jobs: ActiveJobs,
+    /// All workers that have joined, by name.
+    pub workers: BTreeMap<String, JoinedWorker>,
+}
+
+/// A worker as the coordinator knows it, which may differ from what its job asked for.
+#[derive(Clone, Debug, Default)]
+pub struct JoinedWorker {
+    pub labels: Vec<(String, String)>,
+    pub ends_in: Option<Span>,
+    pub is_idle: bool,
+}
+
+/// The state of the autoscaler between polls.
+pub struct ScalingPolicy {
+    pool: PoolConfig,
+    /// The number of queued steps of each class at the last poll; None before the first poll.
+    previous_demand: Option<BTreeMap<String, u64>>,
+    /// Jobs whose workers have not joined yet, with the time they were first seen.
+    pending: BTreeMap<String, BootTime>,
+    /// Backoffs for the classes of requirements whose last job produced no usable worker.
+    backoffs: BTreeMap<String, Backoff>,
+    /// Reduced limits on steps per job, for classes whose larger job was rejected or could never
+    /// start.
+    size_limits: BTreeMap<String, u64>,
+}
+
+/// The backoff before the next job of a class.
+#[derive(Clone, Copy, Debug)]
+struct Backoff {
+    /// Consecutive jobs that produced no usable worker.
+    failures: u32,
+    until: BootTime,
+}
+
+/// The problems found in one poll.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PoolReview {
+    /// Workers that cannot take the steps for which they were started, each with the reason.
+    pub unusable_workers: Vec<(String, String)>,
+    /// Jobs that ended before their worker joined.
+    pub failed_jobs: Vec<String>,
+    /// Pending jobs to cancel, each with the external scheduler's reason; None if it only timed
+    /// out.
+    pub stuck_jobs: Vec<(String, Option<String>)>,
+    /// Requirements that no worker of this pool can meet.
+    pub unsatisfiable: Vec<String>,
+}
+
+impl ScalingPolicy {
+    pub fn new(pool: PoolConfig) -> Self {
+        let (pending, backoffs, size_limits) = Default::default();
+        ScalingPolicy { pool, previous_demand: None, pending, backoffs, size_limits }
+    }
+
+    pub fn pool(&self) -> &PoolConfig {
+        &self.pool
+    }
+
+    /// Checks the outcome of earlier jobs. Call this first in each poll.
+    pub fn review(&mut self, now: BootTime, observed: &Observation) -> PoolReview {
+        if self.previous_demand.is_none() {
+            // Adopt the jobs that an earlier autoscaler submitted.
+            let is_unproven =
+                |job: &&String| observed.workers.get(*job).is_none_or(|it| it.is_idle);
+            let jobs = observed.jobs.keys().filter(is_unproven);
+            self.pending.extend(jobs.map(|job| (job.clone(), now)));
+        }
+        let unsatisfiable =
+            observed.demand.iter().filter(|demand| !self.pool.satisfies(&demand.placement));
+        let unsatisfiable =
+            unsatisfiable.map(|it| format_requirements(it.cpu_millis, &it.placement)).collect();
+        // First, so that only jobs without a worker are left for the other two.
+        let unusable_workers = self.unusable_workers(now, observed);
+        PoolReview {
+            unusable_workers,
+            failed_jobs: self.failed_jobs(now, observed),
+            stuck_jobs: self.stuck_jobs(now, observed),
+            unsatisfiable,
+        }
+    }
+
+    /// Decides which jobs to start now. `submit` returns whether the external scheduler accepted a
+    /// job; the slot of a rejected job goes to other steps. Job names count up from `suffix`.
+    pub fn scale_up(
+        &mut self,
+        now: BootTime,
+        observed: &Observation,
+        mut suffix: u32,
+        submit: &mut dyn FnMut(&Job) -> bool,
+    ) {
+        let mut classes = BTreeMap::new();
+        let mut free_slots =
+            u64::from(self.pool.max_workers).saturating_sub(observed.jobs.len() as u64);
+        for demand in &observed.demand {
+            let prefix = self.pool.prefix(demand);
+            for _ in 0..self.jobs_needed(now, observed, demand).min(free_slots) {
+                suffix = suffix.wrapping_add(1);
+                let job = self.pool.job(demand, self.job_size(demand));
+                let job = Job { name: format!("{prefix}{suffix:08x}"), ..job };
+                if !submit(&job) {
+                    self.shrink(demand);
+                    self.back_off(now, std::iter::once(&job.name));
+                    break;
+                }
+                self.pending.insert(job.name, now);
+                free_slots -= 1;
+            }
+            classes.insert(prefix, demand.steps);
+        }
+        self.size_limits.retain(|class, _| classes.contains_key(class));
+        self.previous_demand = Some(classes);
+    }
+
+    /// The number of these steps that the next job is sized for.
+    fn job_size(&self, demand: &Demand) -> u64 {
+        let limit = self.size_limits.get(&self.pool.prefix(demand)).copied();
+        // If fewer steps are queued than fit, a smaller worker is enough.
+        demand.steps.min(limit.unwrap_or(self.pool.steps_per_worker.into())).max(1)
+    }
+
+    /// Halves the size of future jobs for these steps: a node may fit each step, but not all of
+    /// them.
+    fn shrink(&mut self, demand: &Demand) {
+        self.size_limits.insert(self.pool.prefix(demand), self.job_size(demand) / 2);
+    }
+
+    /// Records that a job could not be cancelled and still occupies its slot.
+    pub fn cancel_failed(&mut self, now: BootTime, job: &str) {
+        self.pending.insert(job.to_owned(), now);
+    }
+
+    /// The number of additional jobs that these steps need.
+    fn jobs_needed(&self, now: BootTime, observed: &Observation, demand: &Demand) -> u64 {
+        let prefix = self.pool.prefix(demand);
+        let limit = match self.backoffs.get(&prefix) {
+            _ if !self.pool.satisfies(&demand.placement) => 0,
+            Some(backoff) if now < backoff.until => 0,
+            // Probe with a single job, which leaves capacity for other steps.
+            Some(_) => 1,
+            None => u64::MAX,
+        };
+        // A step that is queued only briefly between two others needs no worker of its own.
+        let previous =
+            self.previous_demand.as_ref().map(|classes| classes.get(&prefix).copied().unwrap_or(0));
+        let steps = previous.unwrap_or(u64::MAX).min(demand.steps);
+        let needed = steps.div_ceil(self.pool.concurrency(demand, self.job_size(demand)));
+        // If an idle worker cannot take the steps, an identical one would be idle too.
+        let is_unusable =
+            |worker: &JoinedWorker| worker.is_idle && worker.mismatch(demand).is_some();
+        let jobs = observed.jobs.keys().filter(|job| job.starts_with(&prefix));
+        let unused = jobs.filter(|job| observed.workers.get(*job).is_none_or(is_unusable));
+        needed.min(limit).saturating_sub(unused.count() as u64)
+    }
+
+    /// The new workers that cannot take their steps. Any other new worker resets the backoff of its
+    /// class.
+    fn unusable_workers(&mut self, now: BootTime, observed: &Observation) -> Vec<(String, String)> {
+        let mut unusable_workers = Vec::new();
+        for (job, worker) in &observed.workers {
+            if self.pending.remove(job).is_none() {
+                continue;
+            }
+            let demand = observed.demand.iter().find(|it| self.pool.prefix(it) == class_of(job));
+            if let Some(mismatch) = demand.and_then(|demand| worker.mismatch(demand)) {
+                unusable_workers.push((job.clone(), mismatch));
+            } else {
+                self.backoffs.remove(class_of(job));
+            }
+        }
+        self.back_off(now, unusable_workers.iter().map(|(job, _)| job));
+        unusable_workers
+    }
+
+    /// The jobs that ended before their worker joined. Each triggers a backoff.
+    fn failed_jobs(&mut self, now: BootTime, observed: &Observation) -> Vec<String> {
+        let is_gone = |job: &&String| !observed.jobs.contains_key(*job);
+        let failed_jobs: Vec<String> = self.pending.keys().filter(is_gone).cloned().collect();
+        self.back_off(now, failed_jobs.iter());
+        failed_jobs
+    }
+
+    /// The jobs that can never start, or have waited for too long.
+    fn stuck_jobs(
+        &mut self,
+        now: BootTime,
+        observed: &Observation,
+    ) -> Vec<(String, Option<String>)> {
+        let timeout = self.pool.start_timeout;
+        let jobs = self.pending.iter().filter_map(|(job, since)| {
+            let reason = observed.jobs.get(job).cloned().flatten();
+            let is_late = timeout.is_some_and(|timeout| now >= *since + timeout);
+            (reason.is_some() || is_late).then(|| (job.clone(), reason))
+        });
+        let stuck_jobs: Vec<_> = jobs.collect();
+        for demand in &observed.demand {
+            let class = self.pool.prefix(demand);
+            if stuck_jobs.iter().any(|(job, reason)| reason.is_some() && class_of(job) == class) {
+                self.shrink(demand);
+            }
+        }
+        self.back_off(now, stuck_jobs.iter().map(|(job, _)| job));
+        stuck_jobs
+    }
+
+    /// Starts or extends the backoff for the classes of these jobs.
+    fn back_off<'a>(&mut self, now: BootTime, jobs: impl Iterator<Item = &'a String>) {
+        let mut classes = BTreeSet::new();
+        for job in jobs {
+            self.pending.remove(job);
+            classes.insert(class_of(job));
+        }
+        for class in classes {
+            let failures = self.backoffs.get(class).map_or(0, |backoff| backoff.failures);
+            let until = now + Span(BACKOFF_INITIAL.0 << failures.min(BACKOFF_DOUBLINGS_MAX));
+            self.backoffs.insert(class.to_owned(), Backoff { failures: failures + 1, until });
+        }
+    }
+}
+
+impl JoinedWorker {
+    /// The reason why this worker cannot take these steps. Only secrets and time need checking:
+    /// everything else is set on the worker's command line.
+    fn mismatch(&self, demand: &Demand) -> Option<String> {
+        let mut missing = demand.placement.requires.iter().filter(|it| !self.labels.contains(it));
+        if let Some((location, name)) = missing.find_map(|(key, _)| SecretLocation::of_label(key)) {
+            return Some(match location {
+                SecretLocation::Variable => format!("the job has no variable `{name}`"),
+                SecretLocation::File => format!("the host has no file for the secret `{name}`"),
+            });
+        }
+        let (left, limit) = self.ends_in.zip(demand.time_limit).filter(|(left, it)| left < it)?;
+        let (left, limit) = (format_span_short(left), format_span_short(limit));
+        Some(format!("the job ends in {left}, and the steps have a `timeout` of {limit}"))
+    }
+}
+
+impl PoolConfig {
+    /// Whether an autoscaler generated this name. An ordinary host may be called `dagmar-worker-1`.
+    pub(crate) fn owns(&self, name: &str) -> bool {
+        let is_hex =
+            |part: &str, length| part.len() == length && u32::from_str_radix(part, 16).is_ok();
+        let parts =
+            name.strip_prefix(&self.name).and_then(|tail| tail.strip_prefix('-')?.split_once('-'));
+        parts.is_some_and(|(class, suffix)| is_hex(class, 6) && is_hex(suffix, 8))
+    }
+
+    /// The name prefix of all jobs for this class of step. It is deterministic, so that a new
+    /// autoscaler recognizes the jobs of an earlier one.
+    fn prefix(&self, demand: &Demand) -> String {
+        let mut needs = format_requirements(demand.cpu_millis, &demand.placement);
+        needs.extend(demand.time_limit.map(|limit| format!(" for {}", limit.0)));
+        format!("{}-{}-", self.name, &Digest::of(needs.as_bytes()).to_string()[..6])
+    }
+
+    /// Whether this pool's workers have the labels and custom resources that a step requires. CPUs,
+    /// memory and GPUs are requested per job.
+    fn satisfies(&self, placement: &Placement) -> bool {
+        let amounts =
+            placement.amounts.iter().filter(|(name, _)| ![MEMORY, GPUS].contains(&&**name));
+        placement.allows(&self.labels)
+            && amounts.into_iter().all(|(name, need)| amount_of(&self.resources, name) >= *need)
+    }
+
+    /// An unnamed job, sized for `steps` of these steps.
+    fn job(&self, demand: &Demand, steps: u64) -> Job {
+        let amount = |name| amount_of(&demand.placement.amounts, name);
+        let cpus = (u64::from(demand.cpu_millis) * steps).div_ceil(1_000).max(1);
+        Job {
+            name: String::new(),
+            cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
+            memory_mib: (amount(MEMORY) * steps).div_ceil(1 << 20),
+            gpus: amount(GPUS) * steps,
+            time_limit: demand
+                .time_limit
+                .map(|limit| Span(self.lifetime.0 + limit.0 + STARTUP_MARGIN.0)),
+        }
+    }
+
+    /// The number of these steps that such a worker can run concurrently. It is higher if each
+    /// needs only a fraction of a CPU.
+    fn concurrency(&self, demand: &Demand, steps: u64) -> u64 {
+        if !demand.placement.amounts.is_empty() {
+            return steps.max(1);
+        }
+        let cpu_millis = u64::from(self.job(demand, steps).cpus) * 1_000;
+        (cpu_millis / u64::from(demand.cpu_millis.max(1))).max(1)
+    }
+}
+
+/// The part of a job's name that all jobs of its class have.
+fn class_of(job: &str) -> &str {
+    job.rfind('-').map_or(job, |dash| &job[..=dash])
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,151 @@
+//! External job schedulers. `arguments` are always the user's arguments for the scheduler's tool.
+
+mod command;
+mod kubernetes;
+mod nomad;
+mod plugin;
+mod slurm;
+
+use std::str::FromStr;
+
+use dagmar_common::error::Error;
+use dagmar_common::plugin::Plugin;
+use dagmar_daemon::program;
+
+use crate::job::{ActiveJobs, Job, WorkerTemplate};
+
+pub use command::SchedulerCommand;
+
+/// An external job scheduler, called through its command-line tool.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobScheduler {
+    Slurm,
+    Nomad,
+    Kubernetes,
+    Plugin(Plugin),
+}
+
+impl FromStr for JobScheduler {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "slurm" => Ok(JobScheduler::Slurm),
+            "nomad" => Ok(JobScheduler::Nomad),
+            "k8s" => Ok(JobScheduler::Kubernetes),
+            _ if text.starts_with(Plugin::PREFIX) => {
+                text.parse::<Plugin>().map(JobScheduler::Plugin).map_err(|error| error.to_string())
+            }
+            _ => Err("one of slurm, nomad, k8s, exec:NAME".to_owned()),
+        }
+    }
+}
+
+impl JobScheduler {
+    /// The command that submits a job. It contains no secret: the worker reads its token from a
+    /// file.
+    pub(crate) fn submit_command(
+        &self,
+        job: &Job,
+        worker: &WorkerTemplate,
+        arguments: &[String],
+    ) -> SchedulerCommand {
+        match self {
+            JobScheduler::Slurm => slurm::submit_command(job, worker, arguments),
+            JobScheduler::Nomad => nomad::submit_command(job, worker, arguments),
+            JobScheduler::Kubernetes => kubernetes::submit_command(job, worker, arguments),
+            JobScheduler::Plugin(plugin) => SchedulerCommand::new(&plugin.program())
+                .stdin(plugin::submit_call(plugin, job, worker, arguments).request()),
+        }
+    }
+
+    pub(crate) fn submit(
+        &self,
+        job: &Job,
+        worker: &WorkerTemplate,
+        arguments: &[String],
+    ) -> Result<(), Error> {
+        if let JobScheduler::Plugin(plugin) = self {
+            plugin::submit_call(plugin, job, worker, arguments).send(program::command)?;
+        } else {
+            self.submit_command(job, worker, arguments).run()?;
+        }
+        Ok(())
+    }
+
+    /// Cancels a pending job.
+    pub(crate) fn cancel(&self, job: &str, arguments: &[String]) -> Result<(), Error> {
+        match self {
+            JobScheduler::Slurm => slurm::cancel(job),
+            JobScheduler::Nomad => nomad::cancel(job),
+            JobScheduler::Kubernetes => kubernetes::cancel(job, arguments),
+            JobScheduler::Plugin(plugin) => plugin::cancel(plugin, job, arguments),
+        }
+    }
+
+    /// Lists the active jobs of a pool, and possibly others.
+    pub(crate) fn list(&self, pool: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
+        match self {
+            JobScheduler::Slurm => slurm::list(),
+            JobScheduler::Nomad => nomad::list(pool),
+            JobScheduler::Kubernetes => kubernetes::list(arguments),
+            JobScheduler::Plugin(plugin) => plugin::list(plugin, pool, arguments),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::time::Span;
+    use serde_json::Value as Json;
+
+    use super::*;
+
+    fn job() -> Job {
+        let time_limit = Some(Span::from_secs(3_601));
+        Job { name: "p-1-2".to_owned(), cpus: 4, memory_mib: 512, gpus: 1, time_limit }
+    }
+
+    fn worker() -> WorkerTemplate {
+        WorkerTemplate {
+            program: "/opt/my tools/dagmar".to_owned(),
+            image: String::new(),
+            join: "c1:7420".to_owned(),
+            token_file: Some("/shared/token".to_owned()),
+            idle_timeout: Span::from_secs(300),
+            lifetime: Span::from_secs(3_600),
+            labels: vec![("zone".to_owned(), "a".to_owned())],
+            secrets: vec!["API_TOKEN".to_owned()],
+            resources: vec![("licences".to_owned(), 2)],
+        }
+    }
+
+    #[test]
+    fn sbatch_gets_the_requirements_and_a_script_without_a_secret() {
+        let call =
+            JobScheduler::Slurm.submit_command(&job(), &worker(), &["--partition=gpu".to_owned()]);
+        let expected = "sbatch --job-name=p-1-2 --nodes=1 --ntasks=1 --cpus-per-task=4 \
+                        --no-requeue --export=HOME,LANG,PATH,USER,API_TOKEN --mem=512M \
+                        --gres=gpu:1 --time=61 --partition=gpu";
+        assert_eq!(call.argv.join(" "), expected);
+        let command = "'/opt/my tools/dagmar' worker --join c1:7420 --name p-1-2 --cpus 4 \
+                       --resource memory=512MiB --resource gpus=1 --exit-when-idle_timeout 300s \
+                       --max-lifetime 3600s --token-file /shared/token --label zone=a \
+                       --secret API_TOKEN --resource licences=2 --data \"$data\" \
+                       $(\n  squeue";
+        assert!(call.stdin.contains(command), "{}", call.stdin);
+    }
+
+    #[test]
+    fn a_plugin_gets_the_script_and_the_requirements() {
+        let plugin: JobScheduler = "exec:pbs".parse().unwrap();
+        let call = plugin.submit_command(&job(), &worker(), &[]);
+        assert_eq!(call.argv, ["dagmar-pbs"]);
+        let request: Json = serde_json::from_str(&call.stdin).unwrap();
+        assert_eq!(request["params"]["time_limit_seconds"], 3601);
+        assert_eq!(request["params"]["script"], worker().script(&job(), ""));
+        for invalid in ["exec:", "exec:a/b", "pbs"] {
+            assert!(invalid.parse::<JobScheduler>().is_err(), "{invalid}");
+        }
+    }
+}

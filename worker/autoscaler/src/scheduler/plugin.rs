@@ -1,0 +1,42 @@
+//! Any other job scheduler, through the `exec:NAME` plugin protocol.
+
+use dagmar_common::error::Error;
+use dagmar_common::plugin::Plugin;
+use dagmar_daemon::program;
+use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
+use serde_json::json;
+
+use crate::job::{ActiveJobs, Job, WorkerTemplate};
+
+pub fn submit_call<'a>(
+    plugin: &'a Plugin,
+    job: &Job,
+    worker: &WorkerTemplate,
+    arguments: &[String],
+) -> PluginCall<'a> {
+    let params = json!({
+        "name": job.name,
+        "script": worker.script(job, ""),
+        "cpus": job.cpus,
+        "memory_mib": job.memory_mib,
+        "gpus": job.gpus,
+        "time_limit_seconds": job.time_limit.map(|limit| limit.0 / 1_000_000),
+        "secrets": worker.secrets,
+        "arguments": arguments,
+    });
+    PluginCall { plugin, operation: PluginOperation::SubmitJob, params }
+}
+
+pub fn cancel(plugin: &Plugin, job: &str, arguments: &[String]) -> Result<(), Error> {
+    let params = json!({ "name": job, "arguments": arguments });
+    PluginCall { plugin, operation: PluginOperation::CancelJob, params }.send(program::command)?;
+    Ok(())
+}
+
+pub fn list(plugin: &Plugin, pool: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
+    let params = json!({ "pool": pool, "arguments": arguments });
+    let call = PluginCall { plugin, operation: PluginOperation::ListJobs, params };
+    let names = strings(&call.send(program::command)?["jobs"])
+        .ok_or_else(|| call.invalid_result("a list of strings in `result.jobs`"))?;
+    Ok(names.into_iter().map(|name| (name, None)).collect())
+}

@@ -1,0 +1,97 @@
+//! Slurm: `sbatch`, `squeue` and `scancel`.
+
+use dagmar_common::error::Error;
+
+use super::command::SchedulerCommand;
+use crate::job::{ActiveJobs, Job, WorkerTemplate};
+
+/// Slurm's pending reasons that last until somebody changes the job or the cluster. Those with
+/// `PerJob` are limits that the job exceeds on its own.
+const PERMANENT_REASONS: &[&str] = &[
+    "AccountNotAllowed",
+    "BadConstraints",
+    "InvalidAccount",
+    "InvalidQOS",
+    "MaxMemPerLimit",
+    "PartitionConfig",
+    "PartitionNodeLimit",
+    "PartitionTimeLimit",
+    "QOSNotAllowed",
+];
+
+/// Computes the time that Slurm has granted the job, which the partition or the user may have
+/// changed from the request. `1-02:03:04` means 1 day, 2 hours, 3 minutes and 4 seconds.
+const TIME_LEFT: &str = r#" $(
+  squeue --noheader --jobs="$SLURM_JOB_ID" --format=%L | awk -F'[-:]' '
+  /^[0-9]+[0-9:-]*$/ {
+    for (i = 1; i <= NF; i++) left = left * (NF - i == 2 ? 24 : 60) + $i
+    print "--ends-in " left "s"
+  }'
+)"#;
+
+pub fn submit_command(
+    job: &Job,
+    worker: &WorkerTemplate,
+    arguments: &[String],
+) -> SchedulerCommand {
+    // Names only: `sbatch` reads the values from its environment, and `ALL` would export
+    // everything.
+    let secrets = worker.secrets.iter().filter(|name| !name.eq_ignore_ascii_case("ALL"));
+    let mut exported = vec!["HOME", "LANG", "PATH", "USER"];
+    exported.extend(secrets.map(String::as_str));
+    SchedulerCommand::new("sbatch")
+        .args([
+            format!("--job-name={}", job.name),
+            "--nodes=1".to_owned(),
+            "--ntasks=1".to_owned(),
+            format!("--cpus-per-task={}", job.cpus),
+            // A restart under the same name would be mistaken for the original worker.
+            "--no-requeue".to_owned(),
+            // Do not leak other secrets from this shell to the job.
+            format!("--export={}", exported.join(",")),
+        ])
+        .args((job.memory_mib > 0).then(|| format!("--mem={}M", job.memory_mib)))
+        .args((job.gpus > 0).then(|| format!("--gres=gpu:{}", job.gpus)))
+        .args(job.time_limit.map(|limit| format!("--time={}", limit.0.div_ceil(60_000_000))))
+        .args(arguments)
+        .stdin(worker.script(&Job { time_limit: None, ..job.clone() }, TIME_LEFT))
+}
+
+pub fn cancel(job: &str) -> Result<(), Error> {
+    // Cancel only if pending: a worker that has just started is still useful.
+    let arguments = ["--state=PENDING", &format!("--name={job}")];
+    SchedulerCommand::new("scancel").args(arguments).run().map(drop)
+}
+
+pub fn list() -> Result<ActiveJobs, Error> {
+    let squeue = SchedulerCommand::new("squeue").args(["--me", "--noheader", "--format=%j|%r"]);
+    Ok(squeue.run()?.lines().filter_map(parse_job).collect())
+}
+
+/// Parses a line of `squeue`: the job's name and its pending reason.
+fn parse_job(line: &str) -> Option<(String, Option<String>)> {
+    let (name, reason) = line.trim().split_once('|')?;
+    let is_permanent = PERMANENT_REASONS.contains(&reason) || reason.contains("PerJob");
+    Some((name.to_owned(), is_permanent.then(|| reason.to_owned())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_permanent_pending_reasons_are_kept() {
+        let check = |line, name: &str, reason: Option<&str>| {
+            assert_eq!(
+                parse_job(line),
+                Some((name.to_owned(), reason.map(str::to_owned))),
+                "{line}"
+            );
+        };
+        check("p-1-2|None", "p-1-2", None);
+        check("p-1-2|Priority\n", "p-1-2", None);
+        check("p-1-2|PartitionTimeLimit", "p-1-2", Some("PartitionTimeLimit"));
+        check("p-1-2|PartitionConfig", "p-1-2", Some("PartitionConfig"));
+        check("p-1-2|QOSMaxCpuPerJobLimit", "p-1-2", Some("QOSMaxCpuPerJobLimit"));
+    }
+}
