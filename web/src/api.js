@@ -1,60 +1,61 @@
-// Calls of the API: the methods of dagmar.v1 with messages in JSON.
+// The API client: calls the methods of dagmar.v1 with JSON messages.
 
-const TOKEN = "dagmar-token";
+const TOKEN_KEY = "dagmar-token";
 export const HIDDEN = "hidden";
-// The code of a server that does not answer.
-export const AWAY = "E0501";
-const HIDDEN_AFTER = 5000;
+// The error code for a server that cannot be reached.
+export const UNAVAILABLE = "E0501";
+const HIDDEN_TIMEOUT_MS = 5000;
 
-// Takes the token out of the address. `dagmar ui` puts it behind the #, which browsers send to no
-// server.
-export function takeToken() {
-  const given = /^#token=([\w.-]+)(.*)$/.exec(location.hash);
-  if (!given) return;
-  setToken(given[1]);
-  history.replaceState(null, "", `#${given[2]}`);
+// Moves the token from the URL to the session. `dagmar ui` puts it in the fragment, which browsers
+// never send to a server.
+export function consumeUrlToken() {
+  const match = /^#token=([\w.-]+)(.*)$/.exec(location.hash);
+  if (!match) return;
+  setToken(match[1]);
+  history.replaceState(null, "", `#${match[2]}`);
 }
 
 export function setToken(token) {
-  sessionStorage.setItem(TOKEN, token);
+  sessionStorage.setItem(TOKEN_KEY, token);
 }
 
-// A new tab gets the token from the open tabs of the same server. In `localStorage` the token would
-// stay for whichever program listens on this port later.
+// A new tab gets the token from open tabs of the same origin. In `localStorage` it would remain
+// readable by whichever program listens on this port later.
 export function shareToken() {
-  const tabs = new BroadcastChannel(TOKEN);
-  tabs.onmessage = ({ data: given }) => {
-    const own = sessionStorage.getItem(TOKEN);
-    if (own && !given) tabs.postMessage(own);
-    if (own || !given) return;
-    setToken(given);
+  const tabs = new BroadcastChannel(TOKEN_KEY);
+  tabs.onmessage = ({ data: received }) => {
+    const current = sessionStorage.getItem(TOKEN_KEY);
+    if (current && !received) tabs.postMessage(current);
+    if (current || !received) return;
+    setToken(received);
     location.reload();
   };
-  if (!sessionStorage.getItem(TOKEN)) tabs.postMessage("");
+  if (!sessionStorage.getItem(TOKEN_KEY)) tabs.postMessage("");
 }
 
-// The beginning of an address with the token, if it is good for every coordinator.
-export function tokenForAll() {
-  const token = sessionStorage.getItem(TOKEN) ?? "";
+// The URL fragment prefix with the token, if every coordinator accepts it.
+export function portableTokenFragment() {
+  const token = sessionStorage.getItem(TOKEN_KEY) ?? "";
   return token.startsWith("dagmar-program.") ? `token=${token}` : "";
 }
 
-// A problem as the server tells it: code, message, details and help.
-export class Problem extends Error {
-  constructor(told) {
-    super(told.message);
-    Object.assign(this, { code: "", details: [], help: [] }, told);
+// A structured error from the server: code, message, details and help.
+export class ApiError extends Error {
+  constructor(body) {
+    super(body.message);
+    Object.assign(this, { code: "", details: [], help: [] }, body);
   }
 }
 
-const away = () => new Problem({ code: AWAY, message: "the server does not answer" });
+const unavailable = () =>
+  new ApiError({ code: UNAVAILABLE, message: "the server does not answer" });
 
 async function post(method, message, signal) {
   const request = {
     method: "POST",
     headers: {
       "content-type": "application/json",
-      authorization: `Bearer ${sessionStorage.getItem(TOKEN) ?? ""}`,
+      authorization: `Bearer ${sessionStorage.getItem(TOKEN_KEY) ?? ""}`,
     },
     body: JSON.stringify(message),
     signal,
@@ -64,136 +65,132 @@ async function post(method, message, signal) {
     response = await fetch(`./dagmar.v1.${method}`, request);
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw away();
+    throw unavailable();
   }
   if (response.ok) return response;
-  const told = await response.json().catch(() => ({ message: `HTTP ${response.status}` }));
-  throw new Problem(told);
+  const body = await response.json().catch(() => ({ message: `HTTP ${response.status}` }));
+  throw new ApiError(body);
 }
 
-// One answer for one question: call("RunService/GetRun", {runId}).
+// A unary call, such as call("RunService/ListRuns", {}).
 export async function call(method, message, signal) {
   const response = await post(method, message, signal);
   return response.json().catch((error) => {
-    throw signal?.aborted ? error : away();
+    throw signal?.aborted ? error : unavailable();
   });
 }
 
-// Calls `take` with each message of a stream, until it ends or `take` returns false. Fails when the
-// page has been hidden for a while: `shown` says when to go on.
-export async function stream(method, message, take, signal) {
-  const hidden = whenHidden();
-  const ends = AbortSignal.any([signal, hidden.signal].filter(Boolean));
+// Calls `onMessage` with each message of a stream, until it ends or `onMessage` returns false.
+// Fails once the tab has been hidden for a while; reconnect after `untilVisible`.
+export async function stream(method, message, onMessage, signal) {
+  const hidden = abortWhenHidden();
+  const combined = AbortSignal.any([signal, hidden.signal].filter(Boolean));
   try {
-    await read(await post(method, message, ends), take);
+    await read(await post(method, message, combined), onMessage);
   } catch (error) {
-    throw ends.aborted ? ends.reason : error;
+    throw combined.aborted ? combined.reason : error;
   } finally {
     hidden.abort();
   }
 }
 
-async function read(response, take) {
+async function read(response, onMessage) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
+  let partial = "";
   for (;;) {
     const { done, value } = await reader.read().catch(() => {
-      throw away();
+      throw unavailable();
     });
     if (done) return;
-    const lines = (rest + value).split("\n");
-    rest = lines.pop();
+    const lines = (partial + value).split("\n");
+    partial = lines.pop();
     for (const line of lines) {
-      const one = JSON.parse(line);
-      if (one.error) throw new Problem(one.error);
-      if (take(one) === false) return reader.cancel();
+      const message = JSON.parse(line);
+      if (message.error) throw new ApiError(message.error);
+      if (onMessage(message) === false) return reader.cancel();
     }
   }
 }
 
-const ENTRIES_READ = 2000;
+const MAX_ENTRIES = 2000;
 
-// The record of a run, and the steps among the first entries of its history.
+// Returns the record of a run, and the steps among the first entries of its history.
 export async function readRun(runId, signal) {
-  const read = { record: null, nodes: [] };
-  let left = ENTRIES_READ;
+  const result = { record: null, nodes: [] };
+  let remaining = MAX_ENTRIES;
   await stream("RunService/GetRun", { runId }, (part) => {
-    read.record ??= part.record;
+    result.record ??= part.record;
     const { entries = [] } = part.entries ?? {};
-    read.nodes.push(...entries.flatMap(({ node }) => node ?? []));
-    left -= entries.length;
-    return left > 0;
+    result.nodes.push(...entries.flatMap(({ node }) => node ?? []));
+    remaining -= entries.length;
+    return remaining > 0;
   }, signal);
-  return { ...read, isWhole: left > 0 };
+  return { ...result, isComplete: remaining > 0 };
 }
 
-export function bytesOf(base64) {
-  const letters = atob(base64);
-  const bytes = new Uint8Array(letters.length);
-  for (let place = 0; place < bytes.length; place++) bytes[place] = letters.charCodeAt(place);
+export function decodeBase64(base64) {
+  const binary = atob(base64);
+  const bytes = new Uint8Array(binary.length);
+  for (let index = 0; index < bytes.length; index++) bytes[index] = binary.charCodeAt(index);
   return bytes;
 }
 
 let caller;
 
-function whoCalls() {
+function getCaller() {
   caller ??= call("RunService/GetCaller", {});
   return caller;
 }
 
-// Whether this user may change runs.
-export const mayChange = async () => (await whoCalls()).role !== "viewer";
+export const canModifyRuns = async () => (await getCaller()).role !== "viewer";
 
-// The addresses of all coordinators; none if `dagmar ui` serves this page, which finds them itself.
-export async function coordinators() {
-  if (!(await whoCalls()).isCoordinator) return [];
+// The addresses of all coordinators. Empty behind `dagmar ui`, which fails over by itself.
+export async function listCoordinators() {
+  if (!(await getCaller()).isCoordinator) return [];
   const { members = [] } = await call("ClusterService/ListMembers", {});
   return members.map(({ address }) => address);
 }
 
-// The object that stands for a large value, whose text lies in the catalog.
-const LARGE = /\{"dagmar_value": "([0-9a-f]{64})", "bytes": (\d+)\}/g;
-// More text than this is no use on a page.
-const LARGE_MAX = 1000000;
+// A reference to a large value, whose text is stored in the catalog.
+const LARGE_VALUE = /\{"dagmar_value": "([0-9a-f]{64})", "bytes": (\d+)\}/g;
+const MAX_EXPANDED_BYTES = 1000000;
 
-// A value with the texts of its large parts, unless these are too large.
-export async function wholeOf(json, signal) {
-  const parts = [...json.matchAll(LARGE)];
-  const length = parts.reduce((sum, [, , bytes]) => sum + Number(bytes), 0);
-  if (length === 0 || length > LARGE_MAX) return json;
-  const digests = parts.map(([, hash]) =>
+// Replaces references to large values with their text, unless the result would be too large.
+export async function expandLargeValues(json, signal) {
+  const references = [...json.matchAll(LARGE_VALUE)];
+  const length = references.reduce((sum, [, , bytes]) => sum + Number(bytes), 0);
+  if (length === 0 || length > MAX_EXPANDED_BYTES) return json;
+  const digests = references.map(([, hash]) =>
     btoa(hash.replace(/../g, (byte) => String.fromCharCode(parseInt(byte, 16)))));
   const texts = [];
   const decoder = new TextDecoder();
   let text = "";
   await stream("BlobService/GetBlobs", { digests }, ({ data = "", isLast }) => {
-    text += decoder.decode(bytesOf(data), { stream: !isLast });
+    text += decoder.decode(decodeBase64(data), { stream: !isLast });
     if (!isLast) return;
     texts.push(text);
     text = "";
   }, signal);
-  return json.replace(LARGE, () => texts.shift());
+  return json.replace(LARGE_VALUE, () => texts.shift());
 }
 
-// Browsers open no more than six connections to a server, for all tabs together. So hidden pages
-// end their streams.
-function whenHidden() {
+// Browsers allow six connections per server across all tabs, so hidden tabs close their streams.
+function abortWhenHidden() {
   const hidden = new AbortController();
   const { signal } = hidden;
-  const end = () => hidden.abort(new Problem({ code: HIDDEN, message: "the page is hidden" }));
+  const abort = () => hidden.abort(new ApiError({ code: HIDDEN, message: "the page is hidden" }));
   let timer;
-  const look = () => {
+  const restartTimer = () => {
     clearTimeout(timer);
-    if (document.hidden) timer = setTimeout(end, HIDDEN_AFTER);
+    if (document.hidden) timer = setTimeout(abort, HIDDEN_TIMEOUT_MS);
   };
-  document.addEventListener("visibilitychange", look, { signal });
-  addEventListener("pagehide", end, { signal });
-  look();
+  document.addEventListener("visibilitychange", restartTimer, { signal });
+  addEventListener("pagehide", abort, { signal });
+  restartTimer();
   return hidden;
 }
 
-// Waits until somebody can see the page.
-export async function shown(signal) {
+export async function untilVisible(signal) {
   while (document.hidden) {
     const listen = (resolve) =>
       document.addEventListener("visibilitychange", resolve, { once: true, signal });
@@ -201,13 +198,13 @@ export async function shown(signal) {
   }
 }
 
-// 16 random bytes, by which the server knows a repeated request again.
+// An idempotency key: 16 random bytes.
 export function requestId() {
   return btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(16))));
 }
 
-// Waits, and ends early with an error if the signal says so.
-export function pause(milliseconds, signal) {
+// Rejects early if the signal is aborted.
+export function sleep(milliseconds, signal) {
   return new Promise((resolve, reject) => {
     const timer = setTimeout(resolve, milliseconds);
     signal?.addEventListener("abort", () => {

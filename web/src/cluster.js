@@ -1,116 +1,122 @@
-// A cluster: its workers, the steps that wait for them, and its coordinators.
+// The cluster view: workers, queued steps and coordinators.
 
-import { call } from "page/api";
-import { Wide, html, useFresh } from "page/parts";
-import { plural, span, took } from "page/words";
+import { call } from "ui/api";
+import { ScrollBox, html, usePolling } from "ui/components";
+import { formatDuration, parseDuration, plural } from "ui/format";
 
-async function read(signal) {
-  const ask = (method) => call(method, {}, signal);
-  const [list, queue, status, coordinators] = await Promise.all([
-    "WorkerListService/ListWorkers",
-    "WorkerListService/GetQueue",
+async function loadCluster(signal) {
+  const load = (method) => call(method, {}, signal);
+  const [list, queue, status, membership] = await Promise.all([
+    "WorkerAdminService/ListWorkers",
+    "WorkerAdminService/GetQueue",
     "ClusterService/GetStatus",
     "ClusterService/ListMembers",
-  ].map(ask));
+  ].map(load));
   return {
     workers: list.workers ?? [],
-    waiting: queue.waiting ?? [],
-    members: coordinators.members ?? [],
+    groups: queue.groups ?? [],
+    members: membership.members ?? [],
     status,
   };
 }
 
-export function Cluster({ tell }) {
-  const shown = useFresh(read, tell, []);
-  if (!shown) return html`<h1>Workers</h1>`;
-  if (shown.isMissing) {
+export function Cluster({ setError }) {
+  const cluster = usePolling(loadCluster, setError, []);
+  if (!cluster) return html`<h1>Workers</h1>`;
+  if (cluster.isUnsupported) {
     return html`<h1>Workers</h1>
       <p>The steps of this directory's runs work on this machine.</p>`;
   }
-  const { workers, waiting, members, status } = shown;
+  const { workers, groups, members, status } = cluster;
   return html`
     <h1>Workers</h1>
-    <p>${plural(status.liveRuns ?? 0, "run")} under way,
-      ${" "}${plural(status.leases ?? 0, "step")} with workers.</p>
+    <p>${plural(status.liveRunCount ?? 0, "run")} under way,
+      ${" "}${plural(status.leaseCount ?? 0, "step")} with workers.</p>
     <${Workers} workers=${workers} />
     <h2>Waiting steps</h2>
-    <${Waiting} waiting=${waiting} />
+    <${Queue} groups=${groups} />
     <h2>Coordinators</h2>
     <${Members} members=${members} status=${status} />`;
 }
 
 function Workers({ workers }) {
   if (workers.length === 0) {
-    return html`<p class="quiet">None has joined. On a terminal:
+    return html`<p class="muted">None has joined. On a terminal:
       <code>dagmar worker --join ADDRESS</code></p>`;
   }
-  return html`<${Wide}><table>
+  return html`<${ScrollBox}><table>
     <thead><tr><th>Worker</th><th>State</th><th>Steps</th><th>Cpus</th><th>Resources</th>
       <th>Labels</th></tr></thead>
-    <tbody>${workers.map((worker) => html`<${Worker} key=${worker.workerId} of=${worker} />`)}
+    <tbody>${workers.map((worker) => html`<${Worker} key=${worker.workerId} worker=${worker} />`)}
     </tbody></table><//>`;
 }
 
-const amountOf = ({ name, amount = 0 }) =>
+const formatAmount = (name, amount = 0) =>
   name === "memory" ? `${(amount / 1e9).toFixed(1)} GB` : String(amount);
-const labelsOf = (labels = []) => labels.map(({ key, value }) => `${key}=${value}`);
+const formatLabels = (labels = []) => labels.map(({ key, value }) => `${key}=${value}`);
 
-function Worker({ of }) {
+function Worker({ worker }) {
+  const away = formatDuration(parseDuration(worker.timeSinceContact));
   const state = {
     WORKER_STATUS_READY: ["done", "✓ connected"],
-    WORKER_STATUS_AWAY: ["cancelled", `◌ away for ${took(span(of.away))}`],
-    WORKER_STATUS_UNHEALTHY: ["failed", `! unhealthy: ${of.unhealthyReason}`],
+    WORKER_STATUS_DISCONNECTED: ["cancelled", `◌ away for ${away}`],
+    WORKER_STATUS_UNHEALTHY: ["failed", `! unhealthy: ${worker.unhealthyReason}`],
     WORKER_STATUS_LOST: ["failed", "✗ lost"],
-  }[of.status] ?? ["", ""];
-  const used = new Map((of.resourcesUsed ?? []).map((one) => [one.name, one.amount]));
-  const resource = (one) =>
-    `${one.name} ${amountOf({ ...one, amount: used.get(one.name) })} of ${amountOf(one)}`;
+  }[worker.status] ?? ["", ""];
+  const used = new Map((worker.resourcesUsed ?? []).map(({ name, amount }) => [name, amount]));
+  const formatUsage = ({ name, amount }) =>
+    `${name} ${formatAmount(name, used.get(name))} of ${formatAmount(name, amount)}`;
   return html`<tr>
-    <th scope="row">${of.name}</th>
-    <td><span class="state ${state[0]}">${state[1]}</span>${of.drains && " (drains)"}</td>
-    <td class="number">${of.leases ?? 0}</td>
-    <td>${(of.cpuMillisUsed ?? 0) / 1000} of ${(of.cpuMillis ?? 0) / 1000}</td>
-    <td>${(of.resources ?? []).map(resource).join(", ")}</td>
-    <td>${labelsOf(of.labels).join(" ")}</td>
+    <th scope="row">${worker.name}</th>
+    <td><span class="state ${state[0]}">${state[1]}</span>${worker.draining && " (drains)"}</td>
+    <td class="number">${worker.leaseCount ?? 0}</td>
+    <td>${(worker.cpuMillisUsed ?? 0) / 1000} of ${(worker.cpuMillis ?? 0) / 1000}</td>
+    <td>${(worker.resources ?? []).map(formatUsage).join(", ")}</td>
+    <td>${formatLabels(worker.labels).join(" ")}</td>
   </tr>`;
 }
 
-// The words of `dagmar top --once`.
-const LACKS = [
-  ["busyWorkers", "busy"],
-  ["smallWorkers", "too small"],
-  ["unlabelledWorkers", "without its labels"],
-  ["drainingWorkers", "draining"],
-  ["awayWorkers", "away"],
-  ["unhealthyWorkers", "unhealthy"],
+// The same labels as in `dagmar top --once`.
+const BLOCKERS = [
+  ["busyWorkerCount", "busy"],
+  ["undersizedWorkerCount", "too small"],
+  ["unlabeledWorkerCount", "without its labels"],
+  ["drainingWorkerCount", "draining"],
+  ["disconnectedWorkerCount", "away"],
+  ["unhealthyWorkerCount", "unhealthy"],
 ];
 
-function Waiting({ waiting }) {
-  if (waiting.length === 0) return html`<p class="quiet">No step waits for a worker.</p>`;
-  const row = (one, place) => {
-    const amounts = (one.resources ?? []).map((it) => `${it.name} ${amountOf(it)}`);
-    const needs = [plural((one.cpuMillis ?? 0) / 1000, "cpu"), ...amounts, ...labelsOf(one.labels)];
-    const lacks = LACKS.filter(([name]) => one[name]).map(([name, word]) => `${one[name]} ${word}`);
-    const isHopeless = !one.busyWorkers && !one.drainingWorkers && !one.awayWorkers;
-    return html`<tr key=${place}><td class="number">${one.steps}</td>
-      <td>${needs.join(", ")}</td><td>${lacks.join(", ") || "none has joined"}</td>
-      <td>${isHopeless && html`<span class="state failed">no worker can run them</span>`}</td>
+function Queue({ groups }) {
+  if (groups.length === 0) return html`<p class="muted">No step waits for a worker.</p>`;
+  const row = (group, index) => {
+    const amounts = (group.resources ?? [])
+      .map(({ name, amount }) => `${name} ${formatAmount(name, amount)}`);
+    const cpus = plural((group.cpuMillis ?? 0) / 1000, "cpu");
+    const needs = [cpus, ...amounts, ...formatLabels(group.labels)];
+    const blockers = BLOCKERS.filter(([name]) => group[name])
+      .map(([name, label]) => `${group[name]} ${label}`);
+    const isUnschedulable =
+      !group.busyWorkerCount && !group.drainingWorkerCount && !group.disconnectedWorkerCount;
+    return html`<tr key=${index}><td class="number">${group.stepCount}</td>
+      <td>${needs.join(", ")}</td><td>${blockers.join(", ") || "none has joined"}</td>
+      <td>${isUnschedulable && html`<span class="state failed">no worker can run them</span>`}</td>
     </tr>`;
   };
-  return html`<${Wide}><table>
-    <thead><tr><th class="number">Steps</th><th>Each needs</th><th>Workers</th><td></td></tr></thead>
-    <tbody>${waiting.map(row)}</tbody></table><//>`;
+  return html`<${ScrollBox}><table>
+    <thead><tr><th class="number">Steps</th><th>Each needs</th><th>Workers</th>
+      <td></td></tr></thead>
+    <tbody>${groups.map(row)}</tbody></table><//>`;
 }
 
 function Members({ members, status }) {
-  const about = html`<p class="quiet">Version ${status.version}, cluster ${status.cluster}</p>`;
-  if (members.length === 0) return html`<p>One, without others to take over.</p>${about}`;
-  const row = (one) => html`<tr key=${one.replicaId}><th scope="row">${one.address}</th>
-    <td>${one.isReachable
+  const footer = html`<p class="muted">Version ${status.version}, cluster ${status.clusterId}</p>`;
+  if (members.length === 0) return html`<p>One, without others to take over.</p>${footer}`;
+  const row = (member) => html`<tr key=${member.replicaId}><th scope="row">${member.address}</th>
+    <td>${member.isReachable
       ? html`<span class="state done">✓ ready</span>`
       : html`<span class="state failed">✗ away</span>`}</td>
-    <td>${one.isLeader ? "leader" : one.isVoter ? "follower" : "catches up"}</td></tr>`;
-  return html`<${Wide}><table>
+    <td>${member.isLeader ? "leader" : member.isVoter ? "follower" : "catches up"}</td></tr>`;
+  return html`<${ScrollBox}><table>
     <thead><tr><th>Coordinator</th><th>State</th><th>Role</th></tr></thead>
-    <tbody>${members.map(row)}</tbody></table><//>${about}`;
+    <tbody>${members.map(row)}</tbody></table><//>${footer}`;
 }

@@ -1,31 +1,31 @@
-// The graph of a run, drawn by the server with the states of its steps.
+// The graph of a run, which the server renders with the statuses of its steps.
 
 import { useEffect, useRef, useState } from "preact/hooks";
-import { call } from "page/api";
-import { Told, html } from "page/parts";
-import { link } from "page/words";
+import { call } from "ui/api";
+import { ErrorAlert, html } from "ui/components";
+import { routeUrl } from "ui/format";
 
-export function Graph({ runId, when }) {
-  const [problem, setProblem] = useState(null);
-  const [isWide, setWide] = useState(false);
-  const [isWhole, setWhole] = useState(false);
+export function Graph({ runId, revision }) {
+  const [error, setError] = useState(null);
+  const [overflows, setOverflows] = useState(false);
+  const [isFitted, setFitted] = useState(false);
   const box = useRef(null);
   useEffect(() => {
-    const stop = new AbortController();
-    const request = { runId, link: `${link("run", runId)}/` };
+    const controller = new AbortController();
+    const request = { runId, linkPrefix: `${routeUrl("run", runId)}/` };
     const show = ({ svg }) => {
       // The server has escaped every name in it.
       box.current.innerHTML = svg;
-      setProblem(null);
-      setWide(box.current.firstElementChild.width.baseVal.value > box.current.clientWidth);
+      setError(null);
+      setOverflows(box.current.firstElementChild.width.baseVal.value > box.current.clientWidth);
     };
-    const drawn = call("PictureService/GetPicture", request, stop.signal);
-    drawn.then(show, (error) => stop.signal.aborted || setProblem(error));
-    return () => stop.abort();
-  }, [runId, when]);
+    const pending = call("DiagramService/GetDiagram", request, controller.signal);
+    pending.then(show, (error) => controller.signal.aborted || setError(error));
+    return () => controller.abort();
+  }, [runId, revision]);
   return html`
-    ${problem && html`<${Told} problem=${problem} />`}
-    ${isWide && html`<button class="small" aria-pressed=${isWhole}
-      onClick=${() => setWhole(!isWhole)}>Show all of it</button>`}
-    <div class=${isWhole ? "wide whole" : "wide"} ref=${box} tabindex="0"></div>`;
+    ${error && html`<${ErrorAlert} error=${error} />`}
+    ${overflows && html`<button class="small" aria-pressed=${isFitted}
+      onClick=${() => setFitted(!isFitted)}>Show all of it</button>`}
+    <div class=${isFitted ? "scroll-box fit" : "scroll-box"} ref=${box} tabindex="0"></div>`;
 }

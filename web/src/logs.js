@@ -1,212 +1,216 @@
-// What steps write, as it comes, with a search.
+// The live output of steps, with search.
 
 import { useEffect, useRef, useState } from "preact/hooks";
-import { AWAY, HIDDEN, bytesOf, pause, shown, stream } from "page/api";
-import { Told, html } from "page/parts";
-import { isLive, lifeOf, plural } from "page/words";
+import { HIDDEN, UNAVAILABLE, decodeBase64, sleep, stream, untilVisible } from "ui/api";
+import { ErrorAlert, html } from "ui/components";
+import { incarnationOf, isLive, plural } from "ui/format";
 
-// Lines that the page draws at once: the newest that match the search.
-const DRAWN = 2000;
-// Lines that the page keeps, and searches; `dagmar logs` has all of them.
-const KEPT = 1000000;
-// Escape sequences of terminals: colours and cursor movements.
+// Only the newest lines that match the search are rendered.
+const MAX_RENDERED_LINES = 2000;
+// Lines that are retained for searching; `dagmar logs` has all of them.
+const MAX_BUFFERED_LINES = 1000000;
+// ANSI escape sequences: colors and cursor movements.
 const ESCAPES = /\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[@-Z\\-_])/g;
 
-const NOTHING = { count: 0, found: 0, earlier: 0, lost: 0 };
+const NO_COUNTS = { count: 0, matching: 0, earlier: 0, dropped: 0 };
 
 export function Logs({ runId, path, attempt, run }) {
-  const latest = useRef(null);
-  latest.current = run;
+  const latestRun = useRef(null);
+  latestRun.current = run;
   const box = useRef(null);
-  const screen = useRef(null);
+  const view = useRef(null);
   const [search, setSearch] = useState("");
-  const [counts, setCounts] = useState(NOTHING);
-  const [problem, setProblem] = useState(null);
+  const [counts, setCounts] = useState(NO_COUNTS);
+  const [error, setError] = useState(null);
   useEffect(() => {
-    const stop = new AbortController();
+    const controller = new AbortController();
     const request = { runId, path, attempt: attempt ?? 0, follow: true };
-    screen.current = new Screen(box.current, path, search, setCounts);
-    const begin = () => {
-      setProblem(null);
-      return new Output(screen.current);
+    view.current = new LogView(box.current, path, search, setCounts);
+    const reset = () => {
+      setError(null);
+      return new LineSplitter(view.current);
     };
     const read = async () => {
-      let output = begin();
+      let splitter = reset();
       for (;;) {
         try {
-          await stream("RunService/ReadLogs", request, (piece) => {
-            output ??= begin();
-            output.take(piece);
-          }, stop.signal);
-          (output ?? begin()).finish();
-          // A run can lose its process and get another before the page has seen that.
-          await pause(1000, stop.signal);
-          if (!isLive(latest.current)) return;
+          await stream("RunService/ReadLogs", request, (chunk) => {
+            splitter ??= reset();
+            splitter.push(chunk);
+          }, controller.signal);
+          (splitter ?? reset()).finish();
+          // A run can be interrupted and resumed before the view notices.
+          await sleep(1000, controller.signal);
+          if (!isLive(latestRun.current)) return;
         } catch (error) {
-          if (stop.signal.aborted) return;
-          if (error.code !== HIDDEN) setProblem(error);
-          if (![AWAY, HIDDEN].includes(error.code)) return;
+          if (controller.signal.aborted) return;
+          if (error.code !== HIDDEN) setError(error);
+          if (![UNAVAILABLE, HIDDEN].includes(error.code)) return;
         }
-        await shown(stop.signal);
-        // The old lines stay until the server sends them again.
-        output = null;
-        await pause(1000, stop.signal);
+        await untilVisible(controller.signal);
+        // Keep the old lines until the server resends them.
+        splitter = null;
+        await sleep(1000, controller.signal);
       }
     };
-    read().catch((error) => stop.signal.aborted || setProblem(error));
-    return () => stop.abort();
-  }, [runId, path, attempt, lifeOf(run)]);
-  useEffect(() => screen.current.find(search), [search]);
-  const { count, found, earlier, lost } = counts;
+    read().catch((error) => controller.signal.aborted || setError(error));
+    return () => controller.abort();
+  }, [runId, path, attempt, incarnationOf(run)]);
+  useEffect(() => view.current.setSearch(search), [search]);
+  const { count, matching, earlier, dropped } = counts;
   return html`
     <div class="logs">
-      <div class="bar-of-tools">
+      <div class="toolbar">
         <h3>Output</h3>
         <input type="search" placeholder="search" aria-label="search in the output"
           value=${search} onInput=${(event) => setSearch(event.target.value)} />
-        <span class="quiet" role="status">
-          ${search && `${found} of ${plural(count, "line")}`}</span>
+        <span class="muted" role="status">
+          ${search && `${matching} of ${plural(count, "line")}`}</span>
       </div>
-      ${problem && html`<${Told} problem=${problem} />`}
-      ${count === 0 && !problem && html`<p class="quiet">nothing written</p>`}
-      ${lost > 0 && html`<p class="quiet">The first ${plural(lost, "line")} are too many for this
+      ${error && html`<${ErrorAlert} error=${error} />`}
+      ${count === 0 && !error && html`<p class="muted">nothing written</p>`}
+      ${dropped > 0 && html`<p class="muted">
+        The first ${plural(dropped, "line")} are too many for this
         page: <code>dagmar logs ${runId}${path && `/${path}`}</code></p>`}
-      ${earlier > 0 && html`<button class="small" onClick=${() => screen.current.more()}>
+      ${earlier > 0 && html`<button class="small" onClick=${() => view.current.showMore()}>
         ${plural(earlier, "earlier line")}</button>`}
-      <pre ref=${box} tabindex="0" aria-label="output" hidden=${found === 0}></pre>
+      <pre ref=${box} tabindex="0" aria-label="output" hidden=${matching === 0}></pre>
     </div>`;
 }
 
-const isAtEnd = (box) => box.scrollHeight - box.scrollTop - box.clientHeight < 30;
+const isScrolledToEnd = (box) => box.scrollHeight - box.scrollTop - box.clientHeight < 30;
 
-// A progress bar writes its line again after each carriage return.
-const lastState = (line) => line.slice(line.trimEnd().lastIndexOf("\r") + 1);
+// Progress bars overwrite their line after each carriage return.
+const afterLastReturn = (line) => line.slice(line.trimEnd().lastIndexOf("\r") + 1);
 
-// The pieces of a stream as lines.
-class Output {
-  constructor(screen) {
-    this.screen = screen;
-    this.open = new Map();
-    screen.begin();
+// Splits the chunks of a stream into lines.
+class LineSplitter {
+  constructor(view) {
+    this.view = view;
+    this.buffers = new Map();
+    view.reset();
   }
 
-  take({ path = "", isStderr = false, data = "", omitted = 0, end }) {
+  push({ path = "", isStderr = false, data = "", omittedBytes = 0, end }) {
     const key = `${path} ${isStderr}`;
-    const one = this.open.get(key) ?? { path, isStderr, rest: "", decoder: new TextDecoder() };
-    this.open.set(key, one);
-    if (omitted) this.screen.add({ ...one, text: `… ${omitted} bytes left out …` });
-    const lines = (one.rest + one.decoder.decode(bytesOf(data), { stream: true })).split("\n");
-    one.rest = lastState(lines.pop());
-    for (const text of lines) this.screen.add({ path, isStderr, text });
-    this.screen.hold([...this.open.values()].filter(({ rest }) => rest));
+    const buffer = this.buffers.get(key)
+      ?? { path, isStderr, partial: "", decoder: new TextDecoder() };
+    this.buffers.set(key, buffer);
+    if (omittedBytes) this.view.add({ ...buffer, text: `… ${omittedBytes} bytes left out …` });
+    const decoded = buffer.decoder.decode(decodeBase64(data), { stream: true });
+    const lines = (buffer.partial + decoded).split("\n");
+    buffer.partial = afterLastReturn(lines.pop());
+    for (const text of lines) this.view.add({ path, isStderr, text });
+    this.view.setPartialLines([...this.buffers.values()].filter(({ partial }) => partial));
     if (end) this.finish();
   }
 
   finish() {
-    for (const { path, isStderr, rest } of this.open.values()) {
-      if (rest) this.screen.add({ path, isStderr, text: rest });
+    for (const { path, isStderr, partial } of this.buffers.values()) {
+      if (partial) this.view.add({ path, isStderr, text: partial });
     }
-    this.open.clear();
-    this.screen.hold([]);
+    this.buffers.clear();
+    this.view.setPartialLines([]);
   }
 }
 
-// The lines of an output, of which the box shows the newest that match the search. New ones are
-// drawn together for each picture of the browser.
-class Screen {
-  constructor(box, asked, search, tell) {
-    Object.assign(this, { box, asked, tell, search: search.toLowerCase(), most: DRAWN });
-    this.place = null;
-    this.begin();
+// Buffers lines, and renders the newest that match the search, at most once per animation frame.
+class LogView {
+  constructor(box, path, search, onCounts) {
+    Object.assign(this, { box, path, onCounts, search: search.toLowerCase() });
+    this.limit = MAX_RENDERED_LINES;
+    this.savedScrollTop = null;
+    this.reset();
   }
 
-  // Forgets all lines: the server sends them again. A reader who was not at the end stays there.
-  begin() {
-    if (this.lines?.length && !isAtEnd(this.box)) this.place = this.box.scrollTop;
+  // Clears all lines before the server resends them. Preserves the scroll position unless it is at
+  // the end.
+  reset() {
+    if (this.lines?.length && !isScrolledToEnd(this.box)) this.savedScrollTop = this.box.scrollTop;
     this.lines = [];
-    this.held = [];
-    this.lost = 0;
-    this.again();
+    this.partialLines = [];
+    this.dropped = 0;
+    this.invalidate();
   }
 
-  lineOf({ path, isStderr, text }) {
-    const from = path === this.asked ? "" : `${path} `;
-    const plain = lastState(text).replaceAll("\r", "").replace(ESCAPES, "") || " ";
-    return { from, isStderr, text: plain };
+  toLine({ path, isStderr, text }) {
+    const prefix = path === this.path ? "" : `${path} `;
+    const plain = afterLastReturn(text).replaceAll("\r", "").replace(ESCAPES, "") || " ";
+    return { prefix, isStderr, text: plain };
   }
 
-  // Shows the lines that have no end yet below all others, in place of those that were held before.
-  hold(open) {
-    this.held = open.map((one) => this.lineOf({ ...one, text: one.rest }));
-    this.drawSoon();
+  // Replaces the unterminated lines, which are shown below all others.
+  setPartialLines(buffers) {
+    this.partialLines = buffers.map((buffer) => this.toLine({ ...buffer, text: buffer.partial }));
+    this.scheduleRender();
   }
 
   add(line) {
-    this.lines.push(this.lineOf(line));
-    if (this.lines.length > 1.1 * KEPT) {
-      this.lost += this.lines.splice(0, this.lines.length - KEPT).length;
-      this.again();
+    this.lines.push(this.toLine(line));
+    if (this.lines.length > 1.1 * MAX_BUFFERED_LINES) {
+      this.dropped += this.lines.splice(0, this.lines.length - MAX_BUFFERED_LINES).length;
+      this.invalidate();
     }
-    this.drawSoon();
+    this.scheduleRender();
   }
 
-  find(search) {
+  setSearch(search) {
     this.search = search.toLowerCase();
-    this.most = DRAWN;
-    this.again();
+    this.limit = MAX_RENDERED_LINES;
+    this.invalidate();
   }
 
-  more() {
-    this.most *= 4;
-    this.again();
+  showMore() {
+    this.limit *= 4;
+    this.invalidate();
   }
 
-  // Chooses and draws all lines anew.
-  again() {
-    Object.assign(this, { found: [], looked: 0, drawn: 0, isNew: true });
-    this.drawSoon();
+  // Filters and renders all lines again.
+  invalidate() {
+    Object.assign(this, { matching: [], scanned: 0, rendered: 0, isStale: true });
+    this.scheduleRender();
   }
 
-  drawSoon() {
-    if (!this.isDue) requestAnimationFrame(() => this.draw());
-    this.isDue = true;
+  scheduleRender() {
+    if (!this.isScheduled) requestAnimationFrame(() => this.render());
+    this.isScheduled = true;
   }
 
-  draw() {
-    this.isDue = false;
-    const { box, lines, search, found } = this;
-    const follows = this.place === null && isAtEnd(box);
-    const matches = (line) => !search || (line.from + line.text).toLowerCase().includes(search);
-    this.drawnHeld?.forEach((element) => element.remove());
-    for (; this.looked < lines.length; this.looked++) {
-      const line = lines[this.looked];
-      if (matches(line)) found.push(line);
+  render() {
+    this.isScheduled = false;
+    const { box, lines, search, matching } = this;
+    const isFollowing = this.savedScrollTop === null && isScrolledToEnd(box);
+    const matches = (line) => !search || (line.prefix + line.text).toLowerCase().includes(search);
+    this.partialElements?.forEach((element) => element.remove());
+    for (; this.scanned < lines.length; this.scanned++) {
+      const line = lines[this.scanned];
+      if (matches(line)) matching.push(line);
     }
-    const first = Math.max(0, found.length - this.most);
-    const elements = found.slice(Math.max(first, this.drawn)).map(elementOf);
-    if (this.isNew) box.replaceChildren(...elements);
+    const first = Math.max(0, matching.length - this.limit);
+    const elements = matching.slice(Math.max(first, this.rendered)).map(lineElement);
+    if (this.isStale) box.replaceChildren(...elements);
     else box.append(...elements);
-    while (box.childElementCount > this.most) box.firstElementChild.remove();
-    Object.assign(this, { drawn: found.length, isNew: false });
-    this.drawnHeld = this.held.filter(matches).map(elementOf);
-    box.append(...this.drawnHeld);
-    const count = lines.length + this.held.length + this.lost;
-    const all = found.length + this.drawnHeld.length;
-    this.tell({ count, found: all, earlier: first, lost: this.lost });
-    if (follows) requestAnimationFrame(() => (box.scrollTop = box.scrollHeight));
-    if (this.place !== null && box.scrollHeight > this.place + box.clientHeight) {
-      box.scrollTop = this.place;
-      this.place = null;
+    while (box.childElementCount > this.limit) box.firstElementChild.remove();
+    Object.assign(this, { rendered: matching.length, isStale: false });
+    this.partialElements = this.partialLines.filter(matches).map(lineElement);
+    box.append(...this.partialElements);
+    const count = lines.length + this.partialLines.length + this.dropped;
+    const matchCount = matching.length + this.partialElements.length;
+    this.onCounts({ count, matching: matchCount, earlier: first, dropped: this.dropped });
+    if (isFollowing) requestAnimationFrame(() => (box.scrollTop = box.scrollHeight));
+    if (this.savedScrollTop !== null && box.scrollHeight > this.savedScrollTop + box.clientHeight) {
+      box.scrollTop = this.savedScrollTop;
+      this.savedScrollTop = null;
     }
   }
 }
 
-function elementOf({ from, isStderr, text }) {
+function lineElement({ prefix, isStderr, text }) {
   const line = document.createElement("div");
   if (isStderr) line.className = "stderr";
-  if (from) {
+  if (prefix) {
     const step = document.createElement("b");
-    step.textContent = from;
+    step.textContent = prefix;
     line.append(step);
   }
   line.append(text);

@@ -1,117 +1,122 @@
-// The frame of the page: its address, its views, and the problems that they meet.
+// The entry point: routing, navigation and error display.
 
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { AWAY, coordinators, setToken, shareToken, takeToken, tokenForAll } from "page/api";
-import { Cluster } from "page/cluster";
-import { Compare } from "page/compare";
-import { Told, html } from "page/parts";
-import { Nights } from "page/nights";
-import { Run } from "page/run";
-import { Runs } from "page/runs";
-import { Schedules } from "page/schedules";
-import { link } from "page/words";
+import {
+  UNAVAILABLE, consumeUrlToken, listCoordinators, portableTokenFragment, setToken, shareToken,
+} from "ui/api";
+import { Cluster } from "ui/cluster";
+import { Compare } from "ui/compare";
+import { ErrorAlert, html } from "ui/components";
+import { routeUrl } from "ui/format";
+import { History } from "ui/history";
+import { Run } from "ui/run";
+import { Runs } from "ui/runs";
+import { Schedules } from "ui/schedules";
 
 const FORBIDDEN = "E0401";
-const OTHERS_ASKED_AFTER = 60000;
+const COORDINATORS_POLL_INTERVAL_MS = 60000;
 
-// The address: `#/run/NAME/STEP`, or `#/?status=failed`.
-function place() {
-  takeToken();
+// Routes look like `#/run/NAME/STEP` or `#/?status=failed`.
+function currentRoute() {
+  consumeUrlToken();
   const [path, query] = location.hash.slice(1).split("?");
-  const parts = path.split("/").filter(Boolean).map(decodeURIComponent);
-  return { parts, filter: Object.fromEntries(new URLSearchParams(query)) };
+  const segments = path.split("/").filter(Boolean).map(decodeURIComponent);
+  return { segments, filter: Object.fromEntries(new URLSearchParams(query)) };
 }
 
 function setFilter(filter) {
-  const given = Object.entries(filter).filter(([, value]) => value);
-  const query = new URLSearchParams(given).toString();
+  const entries = Object.entries(filter).filter(([, value]) => value);
+  const query = new URLSearchParams(entries).toString();
   location.hash = `/${query && `?${query}`}`;
 }
 
-// The key / goes to the search of a view.
-function search(event) {
+// The `/` key focuses the search field of the current view.
+function focusSearch(event) {
   if (event.key !== "/" || event.target.matches("input, select")) return;
   document.querySelector("input[type=search]")?.focus();
   event.preventDefault();
 }
 
-// The addresses of all coordinators, learnt while this one answers.
+// The addresses of the other coordinators, fetched while this one is still reachable.
 function useCoordinators() {
   const [addresses, setAddresses] = useState([]);
   useEffect(() => {
-    const ask = () => coordinators().then(setAddresses, () => {});
-    ask();
-    const timer = setInterval(ask, OTHERS_ASKED_AFTER);
+    const load = () => listCoordinators().then(setAddresses, () => {});
+    load();
+    const timer = setInterval(load, COORDINATORS_POLL_INTERVAL_MS);
     return () => clearInterval(timer);
   }, []);
   return addresses.filter((address) => address !== location.host);
 }
 
-// The same view of the page at other coordinators.
-function Others({ addresses }) {
-  const to = (address) => {
-    // Only on their own machine do coordinators serve without a certificate.
+// Links to the current view on other coordinators.
+function OtherCoordinators({ addresses }) {
+  const urlAt = (address) => {
+    // Coordinators serve plain HTTP only on loopback.
     const scheme = /^(127\.|localhost|\[::1\])/.test(address) ? "http" : "https";
-    return `${scheme}://${address}/#${tokenForAll()}${location.hash.slice(1)}`;
+    return `${scheme}://${address}/#${portableTokenFragment()}${location.hash.slice(1)}`;
   };
   return html`<p>Other coordinators have the same page:
-    ${addresses.map((address) => html` <a key=${address} href=${to(address)}>${address}</a>`)}</p>`;
+    ${addresses.map((address) =>
+      html` <a key=${address} href=${urlAt(address)}>${address}</a>`)}</p>`;
 }
 
-function Page() {
-  const others = useCoordinators();
-  const [{ parts, filter }, setPlace] = useState(place());
-  const [problem, tell] = useState(null);
+function App() {
+  const otherCoordinators = useCoordinators();
+  const [{ segments, filter }, setRoute] = useState(currentRoute());
+  const [error, setError] = useState(null);
   useEffect(() => {
-    const changed = () => setPlace(place());
-    addEventListener("hashchange", changed);
-    addEventListener("keydown", search);
+    const onHashChange = () => setRoute(currentRoute());
+    addEventListener("hashchange", onHashChange);
+    addEventListener("keydown", focusSearch);
     return () => {
-      removeEventListener("hashchange", changed);
-      removeEventListener("keydown", search);
+      removeEventListener("hashchange", onHashChange);
+      removeEventListener("keydown", focusSearch);
     };
   }, []);
-  const [view, name, path] = parts;
-  const shown = {
-    run: () => html`<${Run} key=${name} runId=${name} path=${path ?? ""} tell=${tell} />`,
-    pipeline: () => html`<${Nights} pipeline=${name} tell=${tell} />`,
-    compare: () => html`<${Compare} one=${name} other=${path} tell=${tell} />`,
-    schedules: () => html`<${Schedules} tell=${tell} />`,
-    workers: () => html`<${Cluster} tell=${tell} />`,
-  }[view] ?? (() => html`<${Runs} ...${{ filter, setFilter, tell }} />`);
-  useEffect(() => tell(null), [view, name]);
+  const [view, name, path] = segments;
+  const renderView = {
+    run: () => html`<${Run} key=${name} runId=${name} path=${path ?? ""} setError=${setError} />`,
+    pipeline: () => html`<${History} pipeline=${name} setError=${setError} />`,
+    compare: () => html`<${Compare} leftId=${name} rightId=${path} setError=${setError} />`,
+    schedules: () => html`<${Schedules} setError=${setError} />`,
+    workers: () => html`<${Cluster} setError=${setError} />`,
+  }[view] ?? (() => html`<${Runs} ...${{ filter, setFilter, setError }} />`);
+  useEffect(() => setError(null), [view, name]);
   useEffect(() => {
     document.title = name ? `${name} · Dagmar` : "Dagmar";
   }, [name]);
   return html`
-    <nav><a class="brand" href=${link()}>Dagmar</a> <a href=${link()}>Runs</a>
-      <a href=${link("schedules")}>Schedules</a> <a href=${link("workers")}>Workers</a></nav>
+    <nav><a class="brand" href=${routeUrl()}>Dagmar</a> <a href=${routeUrl()}>Runs</a>
+      <a href=${routeUrl("schedules")}>Schedules</a>${" "}
+      <a href=${routeUrl("workers")}>Workers</a></nav>
     <main>
-      ${problem && html`<${Told} problem=${forBrowser(problem)} />`}
-      ${problem?.code === FORBIDDEN && html`<${Token} />`}
-      ${problem?.code === AWAY && others.length > 0 && html`<${Others} addresses=${others} />`}
-      ${shown()}
+      ${error && html`<${ErrorAlert} error=${withoutCliHelp(error)} />`}
+      ${error?.code === FORBIDDEN && html`<${TokenForm} />`}
+      ${error?.code === UNAVAILABLE && otherCoordinators.length > 0 &&
+        html`<${OtherCoordinators} addresses=${otherCoordinators} />`}
+      ${renderView()}
     </main>`;
 }
 
-// The form for the token takes the place of the advice for terminals.
-function forBrowser({ code, message, details, help = [] }) {
+// The token form replaces the hint about `--token-file`.
+function withoutCliHelp({ code, message, details, help = [] }) {
   return { code, message, details, help: help.filter((line) => !line.includes("--token-file")) };
 }
 
-function Token() {
-  const take = (event) => {
+function TokenForm() {
+  const onSubmit = (event) => {
     event.preventDefault();
     setToken(event.target.elements.token.value.trim());
     location.reload();
   };
-  return html`<form class="filters" onSubmit=${take}>
+  return html`<form class="filters" onSubmit=${onSubmit}>
     <p>On a terminal, <code>dagmar ui</code> opens this page with your rights.</p>
     <label>Token <input name="token" type="password" autocomplete="off" required /></label>
     <button>Use it</button>
   </form>`;
 }
 
-render(html`<${Page} />`, document.body);
+render(html`<${App} />`, document.body);
 shareToken();

@@ -1,93 +1,99 @@
-// One run: its timeline, and everything about the run or the step that is selected.
+// The run view: a timeline or graph, and details of the run or the selected step.
 
 import { useEffect, useState } from "preact/hooks";
-import { call, readRun, requestId } from "page/api";
-import { Graph } from "page/graph";
-import { Logs } from "page/logs";
-import { Rights, RunState, Told, Values, Wide, html } from "page/parts";
-import { duration } from "page/runs";
-import { Timeline, useNow, useTimeline } from "page/timeline";
+import { call, readRun, requestId } from "ui/api";
+import { ErrorAlert, IfAuthorized, RunState, ScrollBox, Values, html } from "ui/components";
 import {
-  at, clock, countsOf, exitOf, isLive, isPaused, isRunning, link, rowIn, span, stateOf, took,
-  valueOf,
-} from "page/words";
+  describeValue, displayRow, formatCounts, formatDateTime, formatDuration, formatExit, isLive,
+  isPaused, isRunning, parseDuration, parseTime, routeUrl, statusStyle,
+} from "ui/format";
+import { Graph } from "ui/graph";
+import { Logs } from "ui/logs";
+import { formatRunDuration } from "ui/runs";
+import { Timeline, useNow, useTimeline } from "ui/timeline";
 
-const ROWS = 200;
+const PAGE_SIZE = 200;
 
-// Changes whenever something has happened in a run.
-const standing = (run) => JSON.stringify([run.generation, run.state, run.reason, run.counts]);
+// Changes whenever the run makes progress.
+const revisionOf = (run) => JSON.stringify([run.generation, run.state, run.reason, run.counts]);
 
-export function Run({ runId, path, tell }) {
-  const [parts, setParts] = useState(new Map([["", ROWS]]));
-  // The parts around a selected step open, so that its row can be seen.
+export function Run({ runId, path, setError }) {
+  const [expanded, setExpanded] = useState(new Map([["", PAGE_SIZE]]));
+  // Expand the ancestors of the selected step, so that its row is visible.
   useEffect(() => {
-    const closed = partsAround(path).filter((part) => !parts.has(part));
-    if (closed.length) setParts(new Map([...parts, ...closed.map((part) => [part, ROWS])]));
+    const collapsed = ancestorsOf(path).filter((ancestor) => !expanded.has(ancestor));
+    const added = collapsed.map((ancestor) => [ancestor, PAGE_SIZE]);
+    if (added.length) setExpanded(new Map([...expanded, ...added]));
   }, [path]);
   const [isGraph, setGraph] = useState(false);
-  const [round, setRound] = useState(0);
-  const again = () => setRound(round + 1);
-  const shown = useTimeline(runId, parts, path, tell, round);
-  if (!shown) return html`<h1>${runId}</h1>`;
-  const { run } = shown;
+  const [refreshCount, setRefreshCount] = useState(0);
+  const refresh = () => setRefreshCount(refreshCount + 1);
+  const timeline = useTimeline(runId, expanded, path, setError, refreshCount);
+  if (!timeline) return html`<h1>${runId}</h1>`;
+  const { run } = timeline;
   return html`
     <header class="run">
-      <h1><a href=${link("run", runId)}>${runId}</a></h1>
+      <h1><a href=${routeUrl("run", runId)}>${runId}</a></h1>
       <${RunState} run=${run} />
-      <a href=${link("pipeline", run.pipeline)} title="its last runs">${run.pipeline}</a>
+      <a href=${routeUrl("pipeline", run.pipeline)} title="its last runs">${run.pipeline}</a>
       ${run.tag && html`<span class="tag">${run.tag}</span>`}
-      <${Took} run=${run} />
-      <span class="quiet">${clock(at(run.submitTime))}</span>
-      ${isLive(run) && html`<${Outlook} run=${run} />`}
-      <span class="quiet">${countsOf(run.counts)}</span>
-      <a href=${link("compare", runId)}>compare</a>
-      <${Rights}>${isRunning(run) ? html`<${Pause} ...${{ run, tell, again }} />
-          <${Cancel} runId=${runId} tell=${tell} />`
-        : html`<${Retry} ...${{ run, tell, again }}>Retry<//>`}<//>
+      <${Elapsed} run=${run} />
+      <span class="muted">${formatDateTime(parseTime(run.submitTime))}</span>
+      ${isLive(run) && html`<${Eta} run=${run} />`}
+      <span class="muted">${formatCounts(run.counts)}</span>
+      <a href=${routeUrl("compare", runId)}>compare</a>
+      <${IfAuthorized}>${isRunning(run) ? html`<${PauseButton} ...${{ run, setError, refresh }} />
+          <${CancelButton} runId=${runId} setError=${setError} />`
+        : html`<${RetryButton} ...${{ run, setError, refresh }}>Retry<//>`}<//>
     </header>
-    <div class="halves">
+    <div class="split">
       <section aria-label="steps">
         <div class="tabs" role="group" aria-label="view">
           <button aria-pressed=${!isGraph} onClick=${() => setGraph(false)}>Timeline</button>
           <button aria-pressed=${isGraph} onClick=${() => setGraph(true)}>Graph</button>
         </div>
         ${isGraph
-          ? html`<${Graph} runId=${runId} when=${standing(run)} />`
-          : html`<${Timeline} ...${{ shown, selected: path, parts, setParts }} />`}
+          ? html`<${Graph} runId=${runId} revision=${revisionOf(run)} />`
+          : html`<${Timeline} ...${{ timeline, selected: path, expanded, setExpanded }} />`}
       </section>
       <section aria-label="details" class="details">
         ${path
-          ? html`<${Step} key=${path} ...${{ runId, path, run, tell, again }} />`
-          : html`<${Whole} runId=${runId} run=${run} />`}
+          ? html`<${StepDetails} key=${path} ...${{ runId, path, run, setError, refresh }} />`
+          : html`<${RunDetails} runId=${runId} run=${run} />`}
       </section>
     </div>`;
 }
 
-function Took({ run }) {
+function Elapsed({ run }) {
   useNow(isRunning(run));
-  return html`<span>${duration(run)}</span>`;
+  return html`<span>${formatRunDuration(run)}</span>`;
 }
 
-// When the run should end, as long as earlier runs say something about it.
-function Outlook({ run }) {
-  const ask = (signal) => call("RunService/EstimateEnd", { runId: run.runId }, signal);
-  const { value } = useAnswer(ask, [run.runId, standing(run)]);
+// The estimated end of the run, if earlier runs allow an estimate.
+function Eta({ run }) {
+  const load = (signal) => call("RunService/EstimateEndTime", { runId: run.runId }, signal);
+  const { value } = useQuery(load, [run.runId, revisionOf(run)]);
   const now = useNow(true);
-  if (!value?.runs) return null;
-  const says = `judged by ${value.runs} earlier runs of ${run.pipeline}`;
-  const [first, last] = [value.earliestTime, value.latestTime].map((time) => at(time) - now);
-  let ends = "takes longer than usual";
-  if (last > 0) ends = first > 0 ? `ends in ${took(first)} to ${took(last)}` : `ends within ${took(last)}`;
-  return html`<span title=${says}>${ends}</span>`;
+  if (!value?.runCount) return null;
+  const title = `judged by ${value.runCount} earlier runs of ${run.pipeline}`;
+  const earliest = parseTime(value.earliestTime) - now;
+  const latest = parseTime(value.latestTime) - now;
+  let text = "takes longer than usual";
+  if (latest > 0) {
+    text = earliest > 0
+      ? `ends in ${formatDuration(earliest)} to ${formatDuration(latest)}`
+      : `ends within ${formatDuration(latest)}`;
+  }
+  return html`<span title=${title}>${text}</span>`;
 }
 
-function partsAround(path) {
+function ancestorsOf(path) {
   const names = path ? path.split(".") : [];
-  return ["", ...names.slice(1).map((_, place) => names.slice(0, place + 1).join("."))];
+  return ["", ...names.slice(1).map((_, index) => names.slice(0, index + 1).join("."))];
 }
 
-// Runs failed steps again, or the one at `path`; then follows the run anew.
-function Retry({ run, path, tell, again, children }) {
+// Retries the failed steps, or the one at `path`, and then refreshes the view.
+function RetryButton({ run, path, setError, refresh, children }) {
   const [isBusy, setBusy] = useState(false);
   if (!path && run.status === "RUN_STATUS_SUCCEEDED") return null;
   const retry = async () => {
@@ -95,135 +101,140 @@ function Retry({ run, path, tell, again, children }) {
     const steps = path ? [path] : [];
     try {
       await call("RunService/RetryRun", { requestId: requestId(), runId: run.runId, steps });
-      again();
-    } catch (problem) {
-      tell(problem);
+      refresh();
+    } catch (error) {
+      setError(error);
     }
     setBusy(false);
   };
   return html`<button disabled=${isBusy} onClick=${retry}>${children}</button>`;
 }
 
-function Pause({ run, tell, again }) {
-  const goesOn = isPaused(run);
-  const pause = () => {
-    const request = { requestId: requestId(), runId: run.runId, goesOn };
-    return call("RunService/PauseRun", request).then(again, tell);
+function PauseButton({ run, setError, refresh }) {
+  const resume = isPaused(run);
+  const toggle = () => {
+    const request = { requestId: requestId(), runId: run.runId, resume };
+    return call("RunService/PauseRun", request).then(refresh, setError);
   };
-  const says = goesOn ? "Steps begin again" : "Steps that run go on, and no other begins";
-  return html`<button title=${says} onClick=${pause}>${goesOn ? "Continue" : "Pause"}</button>`;
+  const title = resume ? "Steps begin again" : "Steps that run go on, and no other begins";
+  return html`<button title=${title} onClick=${toggle}>${resume ? "Continue" : "Pause"}</button>`;
 }
 
-function Cancel({ runId, tell }) {
-  const [isAsked, setAsked] = useState(false);
+function CancelButton({ runId, setError }) {
+  const [isConfirming, setConfirming] = useState(false);
   const cancel = async () => {
     const request = { requestId: requestId(), runId, reason: "cancelled on the page" };
     try {
       await call("RunService/CancelRun", request);
-    } catch (problem) {
-      tell(problem);
+    } catch (error) {
+      setError(error);
     }
-    setAsked(false);
+    setConfirming(false);
   };
-  if (!isAsked) return html`<button onClick=${() => setAsked(true)}>Cancel</button>`;
+  if (!isConfirming) return html`<button onClick=${() => setConfirming(true)}>Cancel</button>`;
   return html`<span role="group">End this run and its steps?
     <button class="danger" onClick=${cancel}>Cancel the run</button>
-    <button onClick=${() => setAsked(false)}>No</button></span>`;
+    <button onClick=${() => setConfirming(false)}>No</button></span>`;
 }
 
-// Asks again whenever `when` changes.
-function useAnswer(ask, when) {
-  const [answer, setAnswer] = useState({});
+// Calls `load` whenever `deps` change.
+function useQuery(load, deps) {
+  const [result, setResult] = useState({});
   useEffect(() => {
-    const stop = new AbortController();
-    const take = (told) => stop.signal.aborted || setAnswer(told);
-    ask(stop.signal).then((value) => take({ value }), (problem) => take({ problem }));
-    return () => stop.abort();
-  }, when);
-  return answer;
+    const controller = new AbortController();
+    const settle = (outcome) => controller.signal.aborted || setResult(outcome);
+    load(controller.signal).then((value) => settle({ value }), (error) => settle({ error }));
+    return () => controller.abort();
+  }, deps);
+  return result;
 }
 
-function Why({ runId, path, when }) {
-  const ask = (signal) => call("RunService/Why", { runId, path }, signal);
-  const { value, problem } = useAnswer(ask, [runId, path, when]);
-  if (problem) return html`<${Told} problem=${problem} />`;
-  const reason = ({ path: place, sentence, details = [], asks }) => html`
-    <li>${place && place !== path && html`<a href=${link("run", runId, place)}>${place}</a>: `}
-      ${sentence}${asks && html` <${Rights}>
-        <${Approve} key=${place} runId=${runId} path=${place || path} /><//>`}
-      ${details.map((detail) => html`<div class="quiet">${detail}</div>`)}</li>`;
-  return html`<ul class="why">${(value?.reasons ?? []).map(reason)}</ul>`;
+function Explanations({ runId, path, revision }) {
+  const load = (signal) => call("RunService/ExplainRun", { runId, path }, signal);
+  const { value, error } = useQuery(load, [runId, path, revision]);
+  if (error) return html`<${ErrorAlert} error=${error} />`;
+  const item = ({ path: stepPath, message, details = [], awaitingApproval }) => html`
+    <li>${stepPath && stepPath !== path &&
+        html`<a href=${routeUrl("run", runId, stepPath)}>${stepPath}</a>: `}
+      ${message}${awaitingApproval && html` <${IfAuthorized}>
+        <${ApprovalButtons} key=${stepPath} runId=${runId} path=${stepPath || path} /><//>`}
+      ${details.map((detail) => html`<div class="muted">${detail}</div>`)}</li>`;
+  return html`<ul class="explanations">${(value?.explanations ?? []).map(item)}</ul>`;
 }
 
-function Approve({ runId, path }) {
-  const [answer, setAnswer] = useState("");
-  const tell = (refuse) => async () => {
-    setAnswer("…");
-    const asked = call("RunService/ApproveStep", { runId, path, refuse });
-    const words = refuse ? "refused" : "approved";
-    setAnswer(await asked.then(() => words, (problem) => problem.message));
+function ApprovalButtons({ runId, path }) {
+  const [result, setResult] = useState("");
+  const decide = (reject) => async () => {
+    setResult("…");
+    const pending = call("RunService/ApproveStep", { runId, path, reject });
+    const decision = reject ? "refused" : "approved";
+    setResult(await pending.then(() => decision, (error) => error.message));
   };
-  if (answer) return html`<span role="status">${answer}</span>`;
+  if (result) return html`<span role="status">${result}</span>`;
   return html`<span role="group" aria-label="answer">
-    <button class="small" onClick=${tell(false)}>Approve</button>${" "}
-    <button class="small danger" onClick=${tell(true)}>Refuse</button></span>`;
+    <button class="small" onClick=${decide(false)}>Approve</button>${" "}
+    <button class="small danger" onClick=${decide(true)}>Refuse</button></span>`;
 }
 
-function Whole({ runId, run }) {
-  const ask = (signal) => readRun(runId, signal);
-  const { value } = useAnswer(ask, [runId, run.generation, run.status]);
-  const { record, nodes = [], isWhole } = value ?? {};
-  const [before, after] = [record?.parametersAtStart, record?.parametersAtEnd];
+function RunDetails({ runId, run }) {
+  const load = (signal) => readRun(runId, signal);
+  const { value } = useQuery(load, [runId, run.generation, run.status]);
+  const { record, nodes = [], isComplete } = value ?? {};
+  const [initial, final] = [record?.initialParameters, record?.finalParameters];
   const files = nodes.flatMap(({ path, outputs = [] }) => outputs
-    .filter((output) => valueOf(output).kind === "file")
+    .filter((output) => describeValue(output).kind === "file")
     .map((output) => ({ ...output, name: `${output.name} of ${path}` })));
-  const which = isWhole && files.length <= ROWS ? "Files" : "The first files";
-  const hasChanged = !isRunning(run) && JSON.stringify(before) !== JSON.stringify(after);
+  const filesTitle = isComplete && files.length <= PAGE_SIZE ? "Files" : "The first files";
+  const hasChanged = !isRunning(run) && JSON.stringify(initial) !== JSON.stringify(final);
   return html`
     <h2>Why</h2>
-    <${Why} runId=${runId} path="" when=${standing(run)} />
+    <${Explanations} runId=${runId} path="" revision=${revisionOf(run)} />
     <${Logs} runId=${runId} path="" run=${run} />
-    <${Values} title="Parameters" values=${before} />
-    ${hasChanged && html`<${Values} title="Parameters at the end" values=${after} />`}
-    ${!isRunning(run) && html`<${Values} files=${which} values=${files.slice(0, ROWS)} />`}`;
+    <${Values} title="Parameters" values=${initial} />
+    ${hasChanged && html`<${Values} title="Parameters at the end" values=${final} />`}
+    ${!isRunning(run) &&
+      html`<${Values} filesTitle=${filesTitle} values=${files.slice(0, PAGE_SIZE)} />`}`;
 }
 
-function Step({ runId, path, run, tell, again }) {
+function StepDetails({ runId, path, run, setError, refresh }) {
   const [attempt, setAttempt] = useState(0);
-  const when = [runId, path, standing(run)];
-  const ask = (signal) => call("PictureService/GetTimeline", { runId, path }, signal);
-  const { value } = useAnswer(ask, when);
-  const row = rowIn(run, value?.rows?.find((one) => one.path === path));
+  const deps = [runId, path, revisionOf(run)];
+  const load = (signal) => call("DiagramService/GetTimeline", { runId, path }, signal);
+  const { value } = useQuery(load, deps);
+  const row = displayRow(run, value?.rows?.find((candidate) => candidate.path === path));
   const attempts = row?.attempts ?? [];
   const parameters = attempts.at(-1)?.parameters;
-  const mayRetry = !isRunning(run) || stateOf(row?.status).word === "failed";
+  const canRetry = !isRunning(run) || statusStyle(row?.status).label === "failed";
   return html`
     <h2>${path}</h2>
-    ${mayRetry && html`<${Rights}><p><${Retry} ...${{ run, path, tell, again }}>
+    ${canRetry && html`<${IfAuthorized}><p><${RetryButton} ...${{ run, path, setError, refresh }}>
       Run this step again, and what follows<//></p><//>`}
-    <${Why} runId=${runId} path=${path} when=${when.join()} />
+    <${Explanations} runId=${runId} path=${path} revision=${deps.join()} />
     ${attempts.length === 0 && row?.reason && html`<p>${row.reason}</p>`}
     ${attempts.length > 0 && html`<${Attempts} ...${{ attempts, attempt, setAttempt }} />`}
     <${Logs} ...${{ runId, path, attempt, run }} />
-    <${Values} title="Parameters of the step" files="Files of earlier steps" values=${parameters} />
+    <${Values} title="Parameters of the step" filesTitle="Files of earlier steps"
+      values=${parameters} />
     <${Values} title="Results" values=${row?.outputs} />`;
 }
 
 function Attempts({ attempts, attempt, setAttempt }) {
-  const row = (one, place) => {
-    const isChosen = one.number === attempt;
-    const { word } = stateOf(one.status);
-    const hasNoEnd = ["running", "interrupted"].includes(word);
-    return html`<tr key=${place}>
+  const row = (record, index) => {
+    const isSelected = record.number === attempt;
+    const { label } = statusStyle(record.status);
+    const isUnfinished = ["running", "interrupted"].includes(label);
+    return html`<tr key=${index}>
       <th scope="row">${attempts.length > 1
-        ? html`<button class="small" aria-pressed=${isChosen}
-            onClick=${() => setAttempt(isChosen ? 0 : one.number)}>attempt ${one.number}</button>`
+        ? html`<button class="small" aria-pressed=${isSelected}
+            onClick=${() => setAttempt(isSelected ? 0 : record.number)}>
+            attempt ${record.number}</button>`
         : "attempt 1"}</th>
-      <td>${word} ${exitOf(one)}</td>
-      <td class="number">${hasNoEnd ? "" : took(span(one.duration))}</td>
-      <td>${one.worker}</td>
-      <td title=${clock(at(one.startTime))}>${new Date(one.startTime).toLocaleTimeString()}</td>
+      <td>${label} ${formatExit(record)}</td>
+      <td class="number">${isUnfinished ? "" : formatDuration(parseDuration(record.duration))}</td>
+      <td>${record.worker}</td>
+      <td title=${formatDateTime(parseTime(record.startTime))}>
+        ${new Date(record.startTime).toLocaleTimeString()}</td>
     </tr>`;
   };
-  return html`<${Wide}><table><tbody>${attempts.map(row)}</tbody></table><//>`;
+  return html`<${ScrollBox}><table><tbody>${attempts.map(row)}</tbody></table><//>`;
 }

@@ -1,11 +1,14 @@
 // The list of runs, newest first, with its filters.
 
 import { useState } from "preact/hooks";
-import { call } from "page/api";
-import { RunState, Wide, html, useFresh } from "page/parts";
-import { ago, at, begun, clock, countsOf, isInterrupted, isRunning, link, took } from "page/words";
+import { call } from "ui/api";
+import { RunState, ScrollBox, html, usePolling } from "ui/components";
+import {
+  firstSubmittedAt, formatAge, formatCounts, formatDateTime, formatDuration, isInterrupted,
+  isRunning, parseTime, routeUrl,
+} from "ui/format";
 
-// The words of `dagmar ls --state`, and the statuses of the API.
+// Maps the values of `dagmar ls --state` to API statuses.
 const STATUSES = {
   running: "RUNNING",
   done: "SUCCEEDED",
@@ -14,7 +17,7 @@ const STATUSES = {
   interrupted: "RUNNING",
 };
 
-// Filters live in the address, so that a list can be kept and sent to others.
+// Filters are part of the URL, so that a list can be bookmarked and shared.
 function toRequest(filter) {
   const request = { pageSize: 50 };
   const status = STATUSES[filter.status] ?? filter.status?.toUpperCase();
@@ -26,24 +29,25 @@ function toRequest(filter) {
   return request;
 }
 
-// The beginning of a day here, or of one of the days after it.
-function midnight(day, later) {
+// Local midnight at the start of `day` plus `offsetDays`.
+function midnight(day, offsetDays) {
   const [year, month, date] = day.split("-").map(Number);
-  return new Date(year, month - 1, date + later).toISOString();
+  return new Date(year, month - 1, date + offsetDays).toISOString();
 }
 
-export function Runs({ filter, setFilter, tell }) {
-  const [more, setMore] = useState(1);
+export function Runs({ filter, setFilter, setError }) {
+  const [pageCount, setPageCount] = useState(1);
   const key = JSON.stringify(filter);
-  const pages = useFresh((signal) => read(filter, more, signal), tell, [key, more]);
+  const load = (signal) => loadRuns(filter, pageCount, signal);
+  const pages = usePolling(load, setError, [key, pageCount]);
   const change = (name) => (event) => setFilter({ ...filter, [name]: event.target.value });
-  const text = (label, name) => html`<label>${label}
+  const textField = (label, name) => html`<label>${label}
     <input type="search" value=${filter[name] ?? ""} list=${`${name}s`} onChange=${change(name)} />
     <datalist id=${`${name}s`}>
-      ${[...new Set(pages?.runs.map((run) => run[name]))].map((one) => one && html`
-        <option key=${one}>${one}</option>`)}
+      ${[...new Set(pages?.runs.map((run) => run[name]))].map((value) => value && html`
+        <option key=${value}>${value}</option>`)}
     </datalist></label>`;
-  const day = (label, name) => html`<label>${label}
+  const dateField = (label, name) => html`<label>${label}
     <input type="date" value=${filter[name] ?? ""} onChange=${change(name)} /></label>`;
   return html`
     <h1>Runs</h1>
@@ -54,50 +58,52 @@ export function Runs({ filter, setFilter, tell }) {
           ${Object.keys(STATUSES).map((status) => html`<option value=${status}>${status}</option>`)}
         </select>
       </label>
-      ${text("Pipeline", "pipeline")} ${text("Tag", "tag")}
-      ${day("From", "since")} ${day("To", "until")}
-      ${key !== "{}" && html`<a href=${link()}>all runs</a>`}
+      ${textField("Pipeline", "pipeline")} ${textField("Tag", "tag")}
+      ${dateField("From", "since")} ${dateField("To", "until")}
+      ${key !== "{}" && html`<a href=${routeUrl()}>all runs</a>`}
     </form>
-    ${pages && html`<${List} runs=${pages.runs} isFiltered=${key !== "{}"} />`}
-    ${pages?.next && html`<button onClick=${() => setMore(more + 1)}>Older runs</button>`}
+    ${pages && html`<${RunTable} runs=${pages.runs} isFiltered=${key !== "{}"} />`}
+    ${pages?.next && html`<button onClick=${() => setPageCount(pageCount + 1)}>Older runs</button>`}
   `;
 }
 
-async function read(filter, pages, signal) {
+async function loadRuns(filter, pageCount, signal) {
   const request = toRequest(filter);
   // Interrupted runs count as running in the API.
-  const isWanted = (run) =>
+  const matches = (run) =>
     request.statuses?.[0] !== "RUN_STATUS_RUNNING"
     || isInterrupted(run) === (filter.status === "interrupted");
   const runs = [];
   let next = "";
-  for (let page = 0; page < pages; page++) {
-    const answer = await call("RunService/ListRuns", { ...request, pageToken: next }, signal);
-    runs.push(...(answer.runs ?? []).filter(isWanted));
-    next = answer.nextPageToken;
+  for (let page = 0; page < pageCount; page++) {
+    const response = await call("RunService/ListRuns", { ...request, pageToken: next }, signal);
+    runs.push(...(response.runs ?? []).filter(matches));
+    next = response.nextPageToken;
     if (!next) break;
   }
   return { runs, next };
 }
 
-function List({ runs, isFiltered }) {
+function RunTable({ runs, isFiltered }) {
   if (runs.length === 0) {
     const hint = isFiltered ? "No run is like that." : "No runs yet. On a terminal: ";
-    return html`<p class="quiet">${hint}${!isFiltered && html`<code>dagmar run FILE</code>`}</p>`;
+    return html`<p class="muted">${hint}${!isFiltered && html`<code>dagmar run FILE</code>`}</p>`;
   }
   const row = (run) => html`
     <tr key=${run.runId}>
-      <th scope="row"><a href=${link("run", run.runId)}>${run.runId}</a></th>
+      <th scope="row"><a href=${routeUrl("run", run.runId)}>${run.runId}</a></th>
       <td><${RunState} run=${run} /></td>
-      <td><a href=${link("pipeline", run.pipeline)} title="its last runs">${run.pipeline}</a></td>
+      <td><a href=${routeUrl("pipeline", run.pipeline)} title="its last runs">
+        ${run.pipeline}</a></td>
       <td>${run.tag}</td>
-      <td>${countsOf(run.counts)}</td>
-      <td class="number">${duration(run)}</td>
-      <td title=${clock(begun(run))}>${ago(begun(run))}${run.firstSubmitTime &&
-        html`<span class="quiet">, retried ${ago(at(run.submitTime))}</span>`}</td>
+      <td>${formatCounts(run.counts)}</td>
+      <td class="number">${formatRunDuration(run)}</td>
+      <td title=${formatDateTime(firstSubmittedAt(run))}>
+        ${formatAge(firstSubmittedAt(run))}${run.firstSubmitTime &&
+        html`<span class="muted">, retried ${formatAge(parseTime(run.submitTime))}</span>`}</td>
     </tr>`;
   return html`
-    <${Wide}><table class="runs">
+    <${ScrollBox}><table class="runs">
       <thead><tr>
         <th>Run</th><th>State</th><th>Pipeline</th><th>Tag</th><th>Steps</th>
         <th class="number">Took</th><th>Started</th>
@@ -106,7 +112,7 @@ function List({ runs, isFiltered }) {
     </table><//>`;
 }
 
-export function duration(run) {
+export function formatRunDuration(run) {
   if (!run.endTime && (!isRunning(run) || isInterrupted(run))) return "";
-  return took((at(run.endTime) ?? Date.now()) - at(run.submitTime));
+  return formatDuration((parseTime(run.endTime) ?? Date.now()) - parseTime(run.submitTime));
 }

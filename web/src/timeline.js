@@ -1,248 +1,253 @@
 // The timeline of a run: a row for each step, with the times at which it waited and ran.
 
 import { useEffect, useRef, useState } from "preact/hooks";
-import { call, pause, shown, stream } from "page/api";
-import { State, html } from "page/parts";
+import { call, sleep, stream, untilVisible } from "ui/api";
+import { Status, html } from "ui/components";
 import {
-  at, countsOf, exitOf, isLive, lifeOf, link, plural, rowIn, span, stateOf, took,
-} from "page/words";
+  displayRow, formatCounts, formatDuration, formatExit, incarnationOf, isLive, parseDuration,
+  parseTime, plural, routeUrl, statusStyle,
+} from "ui/format";
 
-const ROWS = 200;
-// A change is shown at once, and then no more often than this.
-const REFRESHED_AFTER = 100;
-const TRIED_AGAIN_AFTER = 1000;
-// Workers begin steps without a change of the run. While a step could begin, the page looks again:
-// soon after a change, then less and less often.
-const LOOKED_AGAIN_WITHIN = 2000;
+const PAGE_SIZE = 200;
+// The first change is shown immediately, and later ones at most this often.
+const MIN_REFRESH_MS = 100;
+const RETRY_DELAY_MS = 1000;
+// A worker starts a step without a change event, so the view polls while any step is ready, with
+// exponential backoff up to this interval.
+const MAX_POLL_MS = 2000;
 const TICKS = 5;
 
-// Keeps the rows of all open parts up to date; `parts` maps each path to the number of its rows.
-// The row of the `selected` step is among them, however many stand before it. A run that is retried
-// is followed again with another `round`.
-export function useTimeline(runId, parts, selected, tell, round) {
-  const [shown, setShown] = useState(null);
-  const wanted = useRef(null);
-  const bell = useRef(null);
-  wanted.current = { parts, selected };
-  const life = lifeOf(shown?.run);
-  const rests = Boolean(shown) && !isLive(shown.run);
+// Keeps the rows of all expanded groups up to date; `expanded` maps each path to its row limit. The
+// `selected` step is included even beyond that limit. Increment `refreshCount` to follow a run
+// again after a retry.
+export function useTimeline(runId, expanded, selected, setError, refreshCount) {
+  const [timeline, setTimeline] = useState(null);
+  const query = useRef(null);
+  const wakeup = useRef(null);
+  query.current = { expanded, selected };
+  const incarnation = incarnationOf(timeline?.run);
+  const isIdle = Boolean(timeline) && !isLive(timeline.run);
   useEffect(() => {
-    const stop = new AbortController();
-    bell.current = new Bell();
-    // The steps that have changed since the last reading began, by path.
+    const controller = new AbortController();
+    wakeup.current = new Wakeup();
+    // Status changes since the last reload started, by path.
     let changes = new Map();
-    const read = async () => {
+    const reload = async () => {
       changes = new Map();
-      const answer = await readAll(runId, wanted.current, stop.signal);
-      setShown(withChanges(answer, changes));
-      return answer;
+      const response = await loadTimeline(runId, query.current, controller.signal);
+      setTimeline(withChanges(response, changes));
+      return response;
     };
-    const take = (change) => {
+    const onChange = (change) => {
       const { path, status } = change.step ?? {};
       if (path) {
         changes.set(path, status);
-        setShown((before) => before && withChanges(before, new Map([[path, status]])));
+        setTimeline((previous) => previous && withChanges(previous, new Map([[path, status]])));
       }
-      bell.current.ring();
+      wakeup.current.notify();
     };
-    keep(runId, bell.current, read, take, tell, stop.signal).catch(() => {});
-    return () => stop.abort();
-  }, [runId, round, life]);
-  useEffect(() => bell.current.ring(), [parts, selected, runId, round, life]);
+    follow(runId, wakeup.current, reload, onChange, setError, controller.signal).catch(() => {});
+    return () => controller.abort();
+  }, [runId, refreshCount, incarnation]);
+  useEffect(() => wakeup.current.notify(), [expanded, selected, runId, refreshCount, incarnation]);
   useEffect(() => {
-    const stop = new AbortController();
-    if (rests) awaitLife(runId, life, () => bell.current.ring(), stop.signal).catch(() => {});
-    return () => stop.abort();
-  }, [runId, life, rests]);
-  return shown?.runId === runId ? shown : null;
+    const controller = new AbortController();
+    const notify = () => wakeup.current.notify();
+    if (isIdle) pollIncarnation(runId, incarnation, notify, controller.signal).catch(() => {});
+    return () => controller.abort();
+  }, [runId, incarnation, isIdle]);
+  return timeline?.runId === runId ? timeline : null;
 }
 
-// No stream tells that somebody resumes or retries a run, so the page asks; less often about
-// large runs, which take long to read.
-async function awaitLife(runId, life, ring, signal) {
-  let took = 0;
+// No stream reports that a run was resumed or retried, so poll for it; less often for large runs,
+// which are slow to load.
+async function pollIncarnation(runId, incarnation, notify, signal) {
+  let elapsed = 0;
   while (!signal.aborted) {
-    await pause(LOOKED_AGAIN_WITHIN + 10 * Math.min(took, TRIED_AGAIN_AFTER), signal);
-    await shown(signal);
-    const began = performance.now();
+    await sleep(MAX_POLL_MS + 10 * Math.min(elapsed, RETRY_DELAY_MS), signal);
+    await untilVisible(signal);
+    const startedAt = performance.now();
     const { summary } = await call("RunService/GetProgress", { runId }, signal).catch(() => ({}));
-    if (summary && lifeOf(summary) !== life) ring();
-    took = performance.now() - began;
+    if (summary && incarnationOf(summary) !== incarnation) notify();
+    elapsed = performance.now() - startedAt;
   }
 }
 
-// Shows what a step does now; its times come with the next reading, which takes longer.
-function withChanges(shown, changes) {
+// Applies status changes immediately. Their times arrive with the next reload.
+function withChanges(timeline, changes) {
   const change = (row) => ({ ...row, status: changes.get(row.path) });
-  const parts = [...shown.parts].map(([path, part]) => {
-    const hasChanged = part.rows.some((row) => changes.has(row.path));
-    const rows = part.rows.map((row) => (changes.has(row.path) ? change(row) : row));
-    return [path, hasChanged ? { ...part, rows } : part];
+  const groups = [...timeline.groups].map(([path, group]) => {
+    const hasChanged = group.rows.some((row) => changes.has(row.path));
+    const rows = group.rows.map((row) => (changes.has(row.path) ? change(row) : row));
+    return [path, hasChanged ? { ...group, rows } : group];
   });
-  return { ...shown, parts: new Map(parts) };
+  return { ...timeline, groups: new Map(groups) };
 }
 
-class Bell {
-  ring() {
-    this.isRung = true;
+class Wakeup {
+  notify() {
+    this.isNotified = true;
     this.wake?.();
   }
 
-  // Waits for a ring, or no longer than this; true if there was one.
-  async heard(milliseconds) {
+  // Waits for a notification or the timeout, and returns whether there was a notification.
+  async wait(milliseconds) {
     let timer;
-    if (!this.isRung) {
+    if (!this.isNotified) {
       await new Promise((resolve) => {
         this.wake = resolve;
         if (milliseconds) timer = setTimeout(resolve, milliseconds);
       });
     }
     clearTimeout(timer);
-    const { isRung } = this;
-    this.isRung = false;
-    return isRung;
+    const { isNotified } = this;
+    this.isNotified = false;
+    return isNotified;
   }
 }
 
-async function readAll(runId, { parts, selected }, signal) {
-  const ask = async (path, page) => {
+async function loadTimeline(runId, { expanded, selected }, signal) {
+  const load = async (path, page) => {
     const request = { runId, path, ...page };
-    const answer = await call("PictureService/GetTimeline", request, signal);
-    return { rows: answer.rows ?? [], total: answer.total ?? 0, run: answer.summary };
+    const response = await call("DiagramService/GetTimeline", request, signal);
+    return { rows: response.rows ?? [], total: response.totalSize ?? 0, run: response.summary };
   };
-  const one = async ([path, pageSize]) => {
-    const part = await ask(path, { pageSize });
-    const inside = childTowards(selected, path);
-    if (inside && part.rows.length < part.total && !part.rows.some((row) => row.path === inside)) {
-      // The name of an item is its place in the map.
-      const place = Number(inside.split(".").pop());
-      const found = await (Number.isNaN(place) ? ask(inside, {})
-        : ask(path, { offset: place, pageSize: 1 }));
-      part.far = found.rows.filter((row) => row.path === inside);
+  const loadGroup = async ([path, pageSize]) => {
+    const group = await load(path, { pageSize });
+    const child = childTowards(selected, path);
+    if (child && group.rows.length < group.total && !group.rows.some((row) => row.path === child)) {
+      // The name of a map item is its index.
+      const index = Number(child.split(".").pop());
+      const found = await (Number.isNaN(index) ? load(child, {})
+        : load(path, { offset: index, pageSize: 1 }));
+      group.pinned = found.rows.filter((row) => row.path === child);
     }
-    return [path, part];
+    return [path, group];
   };
-  const all = new Map(await Promise.all([...parts].map(one)));
-  return { runId, run: all.get("").run, parts: all };
+  const loaded = new Map(await Promise.all([...expanded].map(loadGroup)));
+  return { runId, run: loaded.get("").run, groups: loaded };
 }
 
-// The path directly inside of a part that is or leads to a step; none if the step is elsewhere.
-function childTowards(path, part) {
-  const start = part && `${part}.`;
-  return path.startsWith(start) ? start + path.slice(start.length).split(".")[0] : "";
+// The child of `parent` that is or contains the step at `path`; empty if there is none.
+function childTowards(path, parent) {
+  const prefix = parent && `${parent}.`;
+  return path.startsWith(prefix) ? prefix + path.slice(prefix.length).split(".")[0] : "";
 }
 
-// Reads everything again after each change. A stream that broke costs nothing: the next reading
-// has what it missed.
-async function keep(runId, bell, read, take, tell, signal) {
-  let isWatched = false;
+// Reloads after each change. A broken stream loses nothing, since the next reload covers the gap.
+async function follow(runId, wakeup, reload, onChange, setError, signal) {
+  let isWatching = false;
   const watch = async () => {
     let hasEnded = false;
-    const note = (change) => {
+    const onMessage = (change) => {
       hasEnded = Boolean(change.ended);
-      take(change);
+      onChange(change);
     };
     while (!hasEnded) {
-      await shown(signal);
+      await untilVisible(signal);
       try {
-        await stream("RunService/WatchRun", { runId, everything: true }, note, signal);
-      } catch (problem) {
+        await stream("RunService/WatchRun", { runId, allChanges: true }, onMessage, signal);
+      } catch (error) {
         if (signal.aborted) return;
       }
-      bell.ring();
-      await pause(TRIED_AGAIN_AFTER, signal);
+      wakeup.notify();
+      await sleep(RETRY_DELAY_MS, signal);
     }
   };
-  let [patience, last] = [0, Infinity];
+  let [pollInterval, lastElapsed] = [0, Infinity];
   for (;;) {
-    const isRung = await bell.heard(patience);
+    const isNotified = await wakeup.wait(pollInterval);
     if (signal.aborted) return;
-    const began = performance.now();
-    let answer;
+    const startedAt = performance.now();
+    let response;
     try {
-      answer = await read();
-      tell(null);
-    } catch (problem) {
+      response = await reload();
+      setError(null);
+    } catch (error) {
       if (signal.aborted) return;
-      tell(problem);
-      await pause(TRIED_AGAIN_AFTER, signal);
-      bell.ring();
+      setError(error);
+      await sleep(RETRY_DELAY_MS, signal);
+      wakeup.notify();
       continue;
     }
-    if (!isWatched) watch().catch(() => {});
-    isWatched = true;
-    const next = isRung ? REFRESHED_AFTER : Math.min(2 * patience, LOOKED_AGAIN_WITHIN);
-    patience = couldBegin(answer) ? next : 0;
-    // Large runs take longer to read, and are read less often. One slow answer says nothing: a
-    // coordinator may have taken over meanwhile.
-    const took = performance.now() - began;
-    await pause(Math.max(REFRESHED_AFTER, 3 * Math.min(took, last)), signal);
-    last = took;
+    if (!isWatching) watch().catch(() => {});
+    isWatching = true;
+    const next = isNotified ? MIN_REFRESH_MS : Math.min(2 * pollInterval, MAX_POLL_MS);
+    pollInterval = hasReadyStep(response) ? next : 0;
+    // Reload large runs less often. Ignore a single slow response, which a failover may have
+    // caused.
+    const elapsed = performance.now() - startedAt;
+    await sleep(Math.max(MIN_REFRESH_MS, 3 * Math.min(elapsed, lastElapsed)), signal);
+    lastElapsed = elapsed;
   }
 }
 
-function couldBegin({ run, parts }) {
+function hasReadyStep({ run, groups }) {
   const isReady = (row) => row.status === "NODE_STATUS_READY";
-  return isLive(run) && [...parts.values()].some(({ rows }) => rows.some(isReady));
+  return isLive(run) && [...groups.values()].some(({ rows }) => rows.some(isReady));
 }
 
-export function Timeline({ shown, selected, parts, setParts }) {
-  const now = useNow(isLive(shown.run));
-  const start = at(shown.run.submitTime);
-  const since = shown.run.generation ? start : -Infinity;
-  const scale = { start, since, length: Math.max(1, (at(shown.run.endTime) ?? now) - start), now };
+export function Timeline({ timeline, selected, expanded, setExpanded }) {
+  const now = useNow(isLive(timeline.run));
+  const start = parseTime(timeline.run.submitTime);
+  const since = timeline.run.generation ? start : -Infinity;
+  const end = parseTime(timeline.run.endTime) ?? now;
+  const scale = { start, since, length: Math.max(1, end - start), now };
   const toggle = (path) => {
-    const next = new Map(parts);
-    if (!next.delete(path)) next.set(path, ROWS);
-    setParts(next);
+    const next = new Map(expanded);
+    if (!next.delete(path)) next.set(path, PAGE_SIZE);
+    setExpanded(next);
   };
-  const more = (path) => setParts(new Map(parts).set(path, parts.get(path) + ROWS));
+  const showMore = (path) =>
+    setExpanded(new Map(expanded).set(path, expanded.get(path) + PAGE_SIZE));
   const rows = [];
-  const add = (path, depth) => {
-    const part = shown.parts.get(path);
-    if (!part) return;
-    addRows(part.rows, depth);
-    const { far = [] } = part;
-    const rest = part.total - part.rows.length;
-    if (rest > 0) {
+  const addGroup = (path, depth) => {
+    const group = timeline.groups.get(path);
+    if (!group) return;
+    addRows(group.rows, depth);
+    const { pinned = [] } = group;
+    const remaining = group.total - group.rows.length;
+    if (remaining > 0) {
       rows.push(html`<li key="${path} more" class="more">
-        <button onClick=${() => more(path)}>${plural(rest, "more row")}</button></li>`);
+        <button onClick=${() => showMore(path)}>${plural(remaining, "more row")}</button></li>`);
     }
-    addRows(far, depth);
+    addRows(pinned, depth);
   };
-  const addRows = (several, depth) => {
-    for (const row of several) {
-      const isOpen = parts.has(row.path);
+  const addRows = (siblings, depth) => {
+    for (const row of siblings) {
+      const isOpen = expanded.has(row.path);
       const isSelected = row.path === selected;
-      rows.push(html`<${Row} key=${row.path} runId=${shown.runId}
-        row=${rowIn(shown.run, row)} ...${{ depth, scale, isOpen, isSelected, toggle }} />`);
-      if (isOpen) add(row.path, depth + 1);
+      rows.push(html`<${Row} key=${row.path} runId=${timeline.runId}
+        row=${displayRow(timeline.run, row)}
+        ...${{ depth, scale, isOpen, isSelected, toggle }} />`);
+      if (isOpen) addGroup(row.path, depth + 1);
     }
   };
-  add("", 0);
+  addGroup("", 0);
   return html`
-    <div class="timeline" onKeyDown=${move}>
+    <div class="timeline" onKeyDown=${moveFocus}>
       <${Axis} length=${scale.length} />
       <ol>${rows}</ol>
-      <p class="quiet">A bar is an attempt. A thin grey line: the step could run and waited.
-        ${shown.run.generation ? " A frame at the left: attempts before the run was retried." : ""}
+      <p class="muted">A bar is an attempt. A thin grey line: the step could run and waited.
+        ${timeline.run.generation
+          ? " A frame at the left: attempts before the run was retried." : ""}
       </p>
     </div>`;
 }
 
-// The present for bars that still grow.
-export function useNow(isMoving) {
+// The current time, which advances while `isTicking`.
+export function useNow(isTicking) {
   const [now, setNow] = useState(Date.now());
   useEffect(() => {
-    if (!isMoving) return undefined;
+    if (!isTicking) return undefined;
     const timer = setInterval(() => setNow(Date.now()), 250);
     return () => clearInterval(timer);
-  }, [isMoving]);
+  }, [isTicking]);
   return now;
 }
 
-// Arrow keys go from row to row, as in a list.
-function move(event) {
+// The arrow keys move the focus between rows.
+function moveFocus(event) {
   const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
   if (!step || event.target.tagName !== "A") return;
   const links = [...event.currentTarget.querySelectorAll("li > .name a")];
@@ -251,73 +256,75 @@ function move(event) {
 }
 
 function Axis({ length }) {
-  const ticks = Array.from({ length: TICKS }, (_, place) => place / TICKS);
+  const ticks = Array.from({ length: TICKS }, (_, index) => index / TICKS);
   return html`<div class="axis" aria-hidden="true"><span></span><span></span>
     <div>${ticks.map((tick) => html`
-      <span style=${{ left: `${tick * 100}%` }}>${took(tick * length)}</span>`)}</div>
+      <span style=${{ left: `${tick * 100}%` }}>${formatDuration(tick * length)}</span>`)}</div>
   </div>`;
 }
 
 function Row({ runId, row, depth, scale, isOpen, isSelected, toggle }) {
-  const isComposite = row.frames > 0 || countsOf(row.counts) !== "";
+  const isComposite = row.frameCount > 0 || formatCounts(row.counts) !== "";
   const name = row.path.split(".").pop();
   const line = useRef(null);
   useEffect(() => isSelected && line.current.scrollIntoView({ block: "nearest" }), [isSelected]);
-  const long = row.startTime && (at(row.endTime) ?? scale.now) - at(row.startTime);
+  const elapsed = row.startTime && (parseTime(row.endTime) ?? scale.now) - parseTime(row.startTime);
   return html`
     <li class=${isSelected ? "selected" : ""} ref=${line}>
       <div class="name" style=${{ paddingLeft: `${depth * 1.2}rem` }}>
         ${isComposite
-          ? html`<button class="fold" aria-expanded=${isOpen} aria-label="steps of ${row.path}"
+          ? html`<button class="toggle" aria-expanded=${isOpen} aria-label="steps of ${row.path}"
               onClick=${() => toggle(row.path)}>${isOpen ? "▾" : "▸"}</button>`
-          : html`<span class="fold"></span>`}
-        <a href=${link("run", runId, row.path)} aria-current=${isSelected ? "true" : null}>
+          : html`<span class="toggle"></span>`}
+        <a href=${routeUrl("run", runId, row.path)} aria-current=${isSelected ? "true" : null}>
           ${row.label ? `${name}: ${row.label}` : name}</a>
       </div>
-      <div class="stand"><${State} of=${row.status} />
-        <span class="number">${long === undefined ? "" : took(long)}</span></div>
+      <div class="status-cell"><${Status} status=${row.status} />
+        <span class="number">${elapsed === undefined ? "" : formatDuration(elapsed)}</span></div>
       <div class="lane">${bars(row, scale).map((bar) => html`<${Bar} ...${bar} scale=${scale} />`)}
       </div>
     </li>`;
 }
 
-// A mark for what ran before a retry, then waiting and each attempt, with the pauses between them.
+// A marker for attempts before a retry, then a bar for each wait and each attempt.
 function bars(row, { start, since, now }) {
-  const all = [];
-  const before = [];
-  let last = at(row.readyTime);
+  const result = [];
+  const earlier = [];
+  let lastEnd = parseTime(row.readyTime);
   const add = (kind, from, to, title) => {
-    if (last !== undefined && from > last) {
-      all.push({ kind: "ready", from: last, to: from, title: `waited ${took(from - last)}` });
+    if (lastEnd !== undefined && from > lastEnd) {
+      const waited = `waited ${formatDuration(from - lastEnd)}`;
+      result.push({ kind: "ready", from: lastEnd, to: from, title: waited });
     }
-    all.push({ kind, from, to, title: `${title} ${took(to - from)}` });
-    last = to;
+    result.push({ kind, from, to, title: `${title} ${formatDuration(to - from)}` });
+    lastEnd = to;
   };
   for (const attempt of row.attempts ?? []) {
-    const { kind, word } = stateOf(attempt.status);
-    const from = at(attempt.startTime);
-    const title = `attempt ${attempt.number}: ${word} ${exitOf(attempt)}`.trim();
+    const { kind, label } = statusStyle(attempt.status);
+    const from = parseTime(attempt.startTime);
+    const title = `attempt ${attempt.number}: ${label} ${formatExit(attempt)}`.trim();
     if (from < since) {
-      before.push(`${title} ${took(span(attempt.duration))}`);
+      earlier.push(`${title} ${formatDuration(parseDuration(attempt.duration))}`);
       continue;
     }
-    const to = kind === "running" ? now : from + span(attempt.duration);
+    const to = kind === "running" ? now : from + parseDuration(attempt.duration);
     add(kind, from, to, title);
   }
-  if (before.length) {
-    const title = `before the run was retried: ${before.join(", ")}`;
-    all.unshift({ kind: "before", from: start, to: start, title });
+  if (earlier.length) {
+    const title = `before the run was retried: ${earlier.join(", ")}`;
+    result.unshift({ kind: "earlier", from: start, to: start, title });
   }
   if (!row.attempts?.length && row.startTime) {
-    const { kind, word } = stateOf(row.status);
-    add(`${kind} whole`, at(row.startTime), at(row.endTime) ?? now, word);
+    const { kind, label } = statusStyle(row.status);
+    add(`${kind} composite`, parseTime(row.startTime), parseTime(row.endTime) ?? now, label);
   }
-  // Of the waiting steps, those for a person have a time.
-  const waits = ["NODE_STATUS_READY", "NODE_STATUS_WAITING"].includes(row.status);
-  if (waits && last !== undefined) {
-    all.push({ kind: "ready", from: last, to: now, title: `waits for ${took(now - last)}` });
+  // Among waiting steps, only those that await approval have a ready time.
+  const isWaiting = ["NODE_STATUS_READY", "NODE_STATUS_WAITING"].includes(row.status);
+  if (isWaiting && lastEnd !== undefined) {
+    const title = `waits for ${formatDuration(now - lastEnd)}`;
+    result.push({ kind: "ready", from: lastEnd, to: now, title });
   }
-  return all;
+  return result;
 }
 
 function Bar({ kind, from, to, title, scale }) {

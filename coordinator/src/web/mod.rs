@@ -18,41 +18,42 @@ const MODULES: [(&str, &str); 16] = [
     ("preact", include_str!("../../../web/vendor/preact.js")),
     ("preact/hooks", include_str!("../../../web/vendor/hooks.js")),
     ("htm", include_str!("../../../web/vendor/htm.js")),
-    ("page/api", include_str!("../../../web/src/api.js")),
-    ("page/words", include_str!("../../../web/src/words.js")),
-    ("page/parts", include_str!("../../../web/src/parts.js")),
-    ("page/runs", include_str!("../../../web/src/runs.js")),
-    ("page/timeline", include_str!("../../../web/src/timeline.js")),
-    ("page/logs", include_str!("../../../web/src/logs.js")),
-    ("page/graph", include_str!("../../../web/src/graph.js")),
-    ("page/nights", include_str!("../../../web/src/nights.js")),
-    ("page/compare", include_str!("../../../web/src/compare.js")),
-    ("page/schedules", include_str!("../../../web/src/schedules.js")),
-    ("page/cluster", include_str!("../../../web/src/cluster.js")),
-    ("page/run", include_str!("../../../web/src/run.js")),
-    ("page/main", include_str!("../../../web/src/main.js")),
+    ("ui/api", include_str!("../../../web/src/api.js")),
+    ("ui/format", include_str!("../../../web/src/format.js")),
+    ("ui/components", include_str!("../../../web/src/components.js")),
+    ("ui/runs", include_str!("../../../web/src/runs.js")),
+    ("ui/timeline", include_str!("../../../web/src/timeline.js")),
+    ("ui/logs", include_str!("../../../web/src/logs.js")),
+    ("ui/graph", include_str!("../../../web/src/graph.js")),
+    ("ui/history", include_str!("../../../web/src/history.js")),
+    ("ui/compare", include_str!("../../../web/src/compare.js")),
+    ("ui/schedules", include_str!("../../../web/src/schedules.js")),
+    ("ui/cluster", include_str!("../../../web/src/cluster.js")),
+    ("ui/run", include_str!("../../../web/src/run.js")),
+    ("ui/main", include_str!("../../../web/src/main.js")),
 ];
 const STYLE: &str = include_str!("../../../web/src/style.css");
-const PAGE: &str = include_str!("../../../web/src/page.html");
+const PAGE: &str = include_str!("../../../web/src/index.html");
 
 /// Paths of static assets, which reveal nothing about any run.
 const ROOT: &str = "/";
-const STYLE_PATH: &str = "/page/style.css";
-const PICTURE_PATH: &str = "/page/picture.css";
+const STYLE_PATH: &str = "/ui/style.css";
+const PICTURE_PATH: &str = "/ui/diagram.css";
 /// The OpenAPI document, which is also the same in every cluster.
 const OPENAPI_PATH: &str = "/openapi.json";
-const MODULE_PATH: &str = "/page/";
+const MODULE_PATH: &str = "/ui/";
 
 /// The methods that the web UI calls. `dagmar ui` serves no others.
 const METHODS: [&str; 21] = [
     "BlobService/GetBlobs",
     "ClusterService/GetStatus",
     "ClusterService/ListMembers",
-    "PictureService/GetPicture",
-    "PictureService/GetTimeline",
+    "DiagramService/GetDiagram",
+    "DiagramService/GetTimeline",
     "RunService/ApproveStep",
     "RunService/CancelRun",
-    "RunService/EstimateEnd",
+    "RunService/EstimateEndTime",
+    "RunService/ExplainRun",
     "RunService/GetCaller",
     "RunService/GetProgress",
     "RunService/GetRun",
@@ -61,11 +62,10 @@ const METHODS: [&str; 21] = [
     "RunService/ReadLogs",
     "RunService/RetryRun",
     "RunService/WatchRun",
-    "RunService/Why",
     "ScheduleService/ListSchedules",
     "ScheduleService/RemoveSchedule",
-    "WorkerListService/GetQueue",
-    "WorkerListService/ListWorkers",
+    "WorkerAdminService/GetQueue",
+    "WorkerAdminService/ListWorkers",
 ];
 
 /// The HTML page with its import map, and the matching CSP header.
@@ -80,7 +80,7 @@ static WHOLE: LazyLock<(String, HeaderValue)> = LazyLock::new(|| {
 static DESCRIPTION: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", json::openapi()));
 
 fn path_of(module: &str) -> String {
-    format!("{MODULE_PATH}{}.js", module.trim_start_matches("page/").replace('/', "-"))
+    format!("{MODULE_PATH}{}.js", module.trim_start_matches("ui/").replace('/', "-"))
 }
 
 /// Whether a path is a static asset. These are public, since they are the same in every cluster.
