@@ -11,10 +11,10 @@ const FILES: [&str; 13] = [
     "dagmar/v1/control.proto",
     "dagmar/v1/inspect.proto",
     "dagmar/v1/run.proto",
-    "dagmar/v1/picture.proto",
+    "dagmar/v1/diagram.proto",
     "dagmar/v1/schedule.proto",
     "dagmar/v1/worker.proto",
-    "dagmar/v1/workers.proto",
+    "dagmar/v1/worker_admin.proto",
     "dagmar/v1/blob.proto",
     "dagmar/v1/access.proto",
     "dagmar/v1/cluster.proto",
@@ -34,16 +34,16 @@ fn main() -> Result<(), Box<dyn Error>> {
     // prost drops unknown fields, which a submitted context must not have. So the generated request
     // keeps it as bytes, which is the same on the wire, for `convert::submitted_context`.
     let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
-    for message in messages.filter(|message| message.name() == "SubmitRequest") {
+    for message in messages.filter(|message| message.name() == "SubmitRunRequest") {
         for field in message.field.iter_mut().filter(|field| field.name() == "context") {
             field.set_type(Type::Bytes);
             field.type_name = None;
         }
     }
     let mut builder = tonic_prost_build::configure()
-        .bytes(".dagmar.v1.SubmitRequest.graph")
-        .bytes(".dagmar.v1.SubmitRequest.context")
-        .bytes(".dagmar.v1.ExchangeRequest.data");
+        .bytes(".dagmar.v1.SubmitRunRequest.graph")
+        .bytes(".dagmar.v1.SubmitRunRequest.context")
+        .bytes(".dagmar.v1.SendRaftMessagesRequest.data");
     // `dagmar-common` has the types of `context.proto`.
     let shared = descriptors.file.iter().filter(|file| file.name() == "dagmar/v1/context.proto");
     for name in shared.flat_map(|file| &file.message_type).map(|message| message.name()) {

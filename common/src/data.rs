@@ -247,12 +247,13 @@ mod tests {
             assert_eq!(DataFile::read(&output.name, &output.value), Some(file));
         }
         let value = plain.to_output().value;
-        for name in ["x", "file ", "file ../x", "file /x", "file a/../../x", "file a\n", "file a/"]
-        {
-            assert_eq!(DataFile::read(name, &value), None, "{name:?}");
+        assert_eq!(DataFile::read("x", &value), None);
+        let key = |path| OutputKind::File.key(path);
+        for path in ["", "../x", "/x", "a/../../x", "a\n", "a/"] {
+            assert_eq!(DataFile::read(&key(path), &value), None, "{path:?}");
         }
         for value in ["", "x 1", "1"] {
-            assert_eq!(DataFile::read("file x", &Value::text(value)), None, "{value:?}");
+            assert_eq!(DataFile::read(&key("x"), &Value::text(value)), None, "{value:?}");
         }
     }
 

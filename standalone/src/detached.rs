@@ -26,7 +26,7 @@ pub const SUBCOMMAND: &str = "__detached";
 pub(crate) struct Request {
     /// Absent if a run is resumed.
     #[prost(message, tag = "1")]
-    submission: Option<v1::SubmitRequest>,
+    submission: Option<v1::SubmitRunRequest>,
     #[prost(uint32, tag = "2")]
     generation: u32,
     #[prost(bytes = "vec", optional, tag = "3")]

@@ -337,7 +337,7 @@ impl WorkerRegistry for Directory {
         Ok(Vec::new())
     }
 
-    fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Error> {
+    fn queue(&self) -> Result<Vec<v1::QueuedSteps>, Error> {
         Ok(Vec::new())
     }
 }

@@ -57,7 +57,7 @@ impl Transfer<'_> {
         if started.is_err() && self.check_name(&archive).is_ok() {
             sent::forget(project, run)?;
         }
-        let plan = v1::RunPlan { generation, kept: plan.kept(), ..Default::default() };
+        let plan = v1::RunPlan { generation, reused_count: plan.kept(), ..Default::default() };
         Ok(Started { plan: Some(plan), ..started? })
     }
 
@@ -90,7 +90,7 @@ impl Transfer<'_> {
         for (key, listing) in checkpoints(project, &store, archive, snapshot)? {
             let files = DataFile::listed(&store.content(listing)?)?;
             blobs.extend(files.iter().map(|file| file.blob).chain([listing]));
-            transfer.checkpoints.push(Checkpoint { key: Some(key), listing: Some(listing) });
+            transfer.checkpoints.push(Checkpoint { key: Some(key), manifest: Some(listing) });
         }
         self.cluster.send_blobs(&store, blobs.into_iter())?;
 

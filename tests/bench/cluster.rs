@@ -93,14 +93,14 @@ impl Cluster {
             Task { function, max_attempts: 1, resources: Resources::default(), ..Task::default() };
         let (tasks, sections) = (vec![task], vec![section.finish()]);
         let graph = Graph { name: "figures".into(), tasks, sections, ..Graph::default() }.finish();
-        let request = v1::SubmitRequest {
+        let request = v1::SubmitRunRequest {
             request_id: clock::boot_us().to_be_bytes().repeat(2),
             graph: encode(&graph).into(),
-            ..v1::SubmitRequest::default()
+            ..v1::SubmitRunRequest::default()
         };
         let mut service =
             RunServiceClient::new(self.connect().await?).max_encoding_message_size(1 << 30);
-        Ok(service.submit(request).await?.into_inner().run_id)
+        Ok(service.submit_run(request).await?.into_inner().run_id)
     }
 
     /// Runs independent steps, or a chain, to their end.
@@ -208,7 +208,7 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), Fault> {
     let mut service = RunServiceClient::new(cluster.connect().await?);
     let request_id = clock::boot_us().to_be_bytes().repeat(2);
     let (run_id, reason) = (run, "measured".to_owned());
-    let request = v1::CancelRunRequest { request_id, run_id, reason, goes_on: false };
+    let request = v1::CancelRunRequest { request_id, run_id, reason, skip_finalizers: false };
     service.cancel_run(request).await?;
     Ok(())
 }
@@ -220,7 +220,7 @@ async fn idle(cluster: &Cluster, count: u32) -> Result<(), Fault> {
         Ok(service.get_status(v1::GetStatusRequest {}).await?.into_inner())
     };
     let coordinator = cluster.coordinators[0];
-    let (before, wanted) = (memory(coordinator), status().await?.ready_workers + count);
+    let (before, wanted) = (memory(coordinator), status().await?.ready_worker_count + count);
     for number in 0..count {
         let connection = cluster.connect().await?;
         tokio::spawn(async move {
@@ -229,7 +229,7 @@ async fn idle(cluster: &Cluster, count: u32) -> Result<(), Fault> {
             }
         });
     }
-    while status().await?.ready_workers < wanted {
+    while status().await?.ready_worker_count < wanted {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let each = memory(coordinator).saturating_sub(before) / u64::from(count);

@@ -97,7 +97,7 @@ def retry():
             "graph": base64.b64encode(graph).decode(),
             "parameters": parameters,
         }
-        address = f"http://{address}/dagmar.v1.RunService/Submit"
+        address = f"http://{address}/dagmar.v1.RunService/SubmitRun"
         headers["content-type"] = "application/json"
         request = urllib.request.Request(address, json.dumps(message).encode(), headers)
         try:

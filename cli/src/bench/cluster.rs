@@ -21,7 +21,7 @@ use dagmar_submission::names;
 pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<Report> {
     let cluster = &*session.service;
     let mut workers = session.workers.workers()?;
-    workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.drains);
+    workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.draining);
     if workers.is_empty() && arguments.function != BenchFunction::Stub {
         let error = Error::new(Code::Usage, "the cluster has no worker to run the benchmark");
         return Err(error.with_help("dagmar worker ls").into());

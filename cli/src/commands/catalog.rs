@@ -77,7 +77,7 @@ fn lineage(session: &Session, file: &str, output: OutputFormat) -> Result<(), Fa
     loop {
         let page = session.service.lineage(request.clone())?;
         runs.extend(page.runs);
-        omitted += page.omitted_steps;
+        omitted += page.omitted_step_count;
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
             break;
@@ -169,7 +169,7 @@ fn collect_garbage(
     output: OutputFormat,
 ) -> Result<(), Failure> {
     let request = v1::CollectGarbageRequest { grace_period: Some(duration(grace_period)), dry_run };
-    let v1::CollectGarbageResponse { files, bytes, added_grace_period } =
+    let v1::CollectGarbageResponse { blob_count: files, size_bytes: bytes, added_grace_period } =
         session.service.collect_garbage(request)?;
     if let added @ 1.. = span(&added_grace_period.unwrap_or_default()).0 {
         let days = format_count(added / DAY.0, "day");

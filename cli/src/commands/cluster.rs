@@ -222,7 +222,7 @@ fn status(client: &Client, known: &[Coordinator], out: &mut impl Write) -> Resul
     let status = client.status()?;
     let leader = known.iter().find(|member| member.is_leader);
     let reached = known.iter().filter(|member| member.is_reachable).count();
-    let mut lines = vec![format!("cluster {} with dagmar {}", status.cluster, status.version)];
+    let mut lines = vec![format!("cluster {} with dagmar {}", status.cluster_id, status.version)];
     if let Some(leader) = leader {
         lines.push(format!(
             "{} leads; {reached} of {} coordinators run",
@@ -230,12 +230,12 @@ fn status(client: &Client, known: &[Coordinator], out: &mut impl Write) -> Resul
             known.len()
         ));
     }
-    let away = match status.away_workers {
+    let away = match status.disconnected_worker_count {
         0 => String::new(),
         away => format!(", and {away} away"),
     };
-    lines.push(format!("{} ready{away}", format_count(status.ready_workers.into(), "worker")));
-    let (runs, steps) = (status.live_runs, status.leases);
+    lines.push(format!("{} ready{away}", format_count(status.ready_worker_count.into(), "worker")));
+    let (runs, steps) = (status.live_run_count, status.lease_count);
     lines.push(format!(
         "{} live, {} with workers",
         format_count(runs, "run"),
@@ -275,7 +275,7 @@ fn as_json(member: &Coordinator) -> Json {
         "id": id_text(member),
         "role": role(member),
         "reachable": member.is_reachable,
-        "store_fault": member.store_fault,
+        "store_fault": member.store_error,
     })
 }
 

@@ -61,8 +61,8 @@ fn write_text(out: &mut impl Write, runs: &str, diff: &v1::DiffRunsResponse) -> 
         writeln!(out, "\n{}", step_name(&step.path))?;
         step.differences.iter().try_for_each(|it| writeln!(out, "{}", line(it)))?;
     }
-    if diff.omitted_steps > 0 {
-        writeln!(out, "\nand {} more steps", diff.omitted_steps)?;
+    if diff.omitted_step_count > 0 {
+        writeln!(out, "\nand {} more steps", diff.omitted_step_count)?;
     }
     out.flush()
 }
@@ -77,6 +77,6 @@ fn to_json(diff: &v1::DiffRunsResponse) -> Json {
     json!({
         "causes": list(&diff.causes),
         "steps": steps.collect::<Json>(),
-        "omitted_steps": diff.omitted_steps,
+        "omitted_steps": diff.omitted_step_count,
     })
 }

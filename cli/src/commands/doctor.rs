@@ -134,7 +134,12 @@ fn cluster_status(cluster: &Client) -> Check {
             format!("the coordinator has version {}, this program {ours}", status.version);
         return Err(Error::new(Code::Newer, message).with_help("update the older one"));
     }
-    let v1::GetStatusResponse { ready_workers, away_workers, live_runs, .. } = status;
+    let v1::GetStatusResponse {
+        ready_worker_count: ready_workers,
+        disconnected_worker_count: away_workers,
+        live_run_count: live_runs,
+        ..
+    } = status;
     if ready_workers == 0 {
         return Err(Error::new(Code::Unreachable, "no worker is connected")
             .with_detail(format!("{} wait", format_count(live_runs, "run")))

@@ -84,7 +84,7 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     let view = View { answer: arguments.output, ..View::of(Verbosity::of(arguments.amount)) };
     let started = session.service.retry(request, view.attached())?;
     let Some(plan) = &started.plan else { return report_live_retry(&record, &options.selection) };
-    let kept = render::plan::kept_steps(plan.kept);
+    let kept = render::plan::kept_steps(plan.reused_count);
     session.notices().info(format!("{run}  retry {}: {kept}", plan.generation));
     follow::report_start(session, &started);
     follow::to_end(session, started, view)

@@ -48,7 +48,7 @@ pub fn perform(session: &Session, arguments: &RemoveArguments) -> Done {
         dry_run: arguments.dry_run,
     })?;
     removed.warnings.iter().for_each(|warning| session.notices().warn(warning));
-    if let spared @ 1.. = removed.spared_files {
+    if let spared @ 1.. = removed.retained_blob_count {
         let (files, verb) =
             (format_count(spared, "file"), if spared == 1 { "stays" } else { "stay" });
         session.hint(&format!(
@@ -59,15 +59,15 @@ pub fn perform(session: &Session, arguments: &RemoveArguments) -> Done {
     match arguments.output {
         OutputFormat::Json => print_json(&json!({
             "run_ids": removed.run_ids,
-            "deleted_files": removed.deleted_files,
-            "spared_files": removed.spared_files,
+            "deleted_files": removed.deleted_blob_count,
+            "spared_files": removed.retained_blob_count,
         }))?,
         OutputFormat::Table if arguments.quiet || arguments.dry_run => {
             removed.run_ids.iter().try_for_each(print_line)?;
         }
         OutputFormat::Table => {
             let runs = format_count(removed.run_ids.len() as u64, "run");
-            let files = format_count(removed.deleted_files, "file");
+            let files = format_count(removed.deleted_blob_count, "file");
             print_line(format!("removed {runs} and {files}"))?;
         }
     }

@@ -142,7 +142,7 @@ pub fn perform(session: &Session, arguments: &RunArguments, has_target: bool) ->
     let reuse = use_cached.clone().map(Reuse::ValidResults);
     let started = session.service.submit(SubmitRequest { submission, reuse, mode })?;
     if let (Some(earlier), Some(plan)) = (use_cached, &started.plan) {
-        let kept = words::format_count(plan.kept, "result");
+        let kept = words::format_count(plan.reused_count, "result");
         session.notices().info(format!("{}  takes {kept} of {earlier}", started.run));
     }
     follow::report_start(session, &started);

@@ -40,7 +40,7 @@ pub fn perform(local: &Session, arguments: &SendArguments, token_file: Option<&P
         Transfer { directory: &local.directory, cluster: &cluster, cluster_name }.send(&run)?;
     let session = &local.on_cluster(cluster);
 
-    let kept = kept_steps(started.plan.as_ref().map_or(0, |plan| plan.kept));
+    let kept = kept_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
     session.notices().info(format!(
         "{run}  continues on {cluster_name}: {kept}\n  \
          its earlier output stays in this directory: dagmar logs {run}"

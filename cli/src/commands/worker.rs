@@ -103,7 +103,7 @@ pub fn perform(
 
 fn drained(worker: &v1::WorkerSummary, undo: bool) -> String {
     let name = &worker.name;
-    match (undo, worker.leases) {
+    match (undo, worker.lease_count) {
         (true, _) => format!("{name} gets steps again"),
         (false, 0) => format!("{name} gets no more steps, and has none"),
         (false, 1) => format!("{name} gets no more steps; one still runs"),

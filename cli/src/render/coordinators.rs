@@ -14,7 +14,7 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
             "" => "not known",
             address => address,
         };
-        let state = if member.store_fault.is_empty() { READY } else { NO_STORE };
+        let state = if member.store_error.is_empty() { READY } else { NO_STORE };
         table.row(vec![
             Cell::plain(&escaped(address)),
             Cell::marked(if member.is_reachable { state } else { AWAY }),
@@ -22,8 +22,8 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
             Cell::plain(&id_text(member)[..8]),
         ]);
     }
-    let faulty = members.iter().filter(|member| !member.store_fault.is_empty());
-    let faults = faulty.map(|it| format!("{}: {}", escaped(&it.address), escaped(&it.store_fault)));
+    let faulty = members.iter().filter(|member| !member.store_error.is_empty());
+    let faults = faulty.map(|it| format!("{}: {}", escaped(&it.address), escaped(&it.store_error)));
     table.lines(screen).into_iter().chain(faults).collect()
 }
 

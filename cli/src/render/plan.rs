@@ -23,19 +23,19 @@ pub fn lines(plan: &RunPlan) -> Vec<String> {
         let workers = total.map(|total| format!("  ({})", workers(step, total)));
         escaped(&format!("{name:width$}  {}{}", action(step), workers.unwrap_or_default()))
     });
-    let files = files.chain(more(plan.omitted_files, "more file"));
-    files.chain(steps).chain(more(plan.omitted_steps, "more step")).collect()
+    let files = files.chain(more(plan.omitted_file_count, "more file"));
+    files.chain(steps).chain(more(plan.omitted_step_count, "more step")).collect()
 }
 
 pub fn json(plan: &RunPlan) -> Json {
     let step = |step: &PlannedStep| {
         let action = match step.action() {
-            StepAction::Keep => "keep",
+            StepAction::Reuse => "keep",
             StepAction::Skip => "skip",
             StepAction::Run | StepAction::Unspecified => "run",
         };
         let mut json = json!({
-            "step": step.path, "action": action, "keeps": step.kept, "runs": step.rerun,
+            "step": step.path, "action": action, "keeps": step.reused_count, "runs": step.rerun_count,
             "reasons": step.reasons,
         });
         if plan.worker_count.is_some() {
@@ -45,7 +45,7 @@ pub fn json(plan: &RunPlan) -> Json {
     };
     let changed: Vec<_> = plan.changed_files.iter().map(|file| &file.subject).collect();
     let steps: Vec<_> = plan.steps.iter().map(step).collect();
-    json!({ "changed_files": changed, "steps": steps, "omitted_steps": plan.omitted_steps })
+    json!({ "changed_files": changed, "steps": steps, "omitted_steps": plan.omitted_step_count })
 }
 
 /// `3 steps keep their results`
@@ -60,16 +60,16 @@ pub fn task_path(path: &str) -> String {
 }
 
 fn action(step: &PlannedStep) -> String {
-    let action = match (step.action(), step.kept) {
+    let action = match (step.action(), step.reused_count) {
         (StepAction::Skip, _) => "is skipped".to_owned(),
-        (StepAction::Keep, 0 | 1) => "keeps its result".to_owned(),
-        (StepAction::Keep, kept) => format!("keeps its {kept} results"),
+        (StepAction::Reuse, 0 | 1) => "keeps its result".to_owned(),
+        (StepAction::Reuse, kept) => format!("keeps its {kept} results"),
         (_, 0) => "runs".to_owned(),
         (_, kept) => {
             format!(
                 "keeps {}, runs {}",
                 format_count(kept, "result"),
-                format_count(step.rerun, "time")
+                format_count(step.rerun_count, "time")
             )
         }
     };

@@ -16,7 +16,7 @@ pub fn table(schedules: &[v1::ScheduleSummary], screen: &Screen) -> Vec<String> 
     let headers = ["SCHEDULE", "LAST", "RUN", "NEXT", "TIMES", "PIPELINE"];
     let mut table = Table::new(&headers, &["TIMES", "RUN"]);
     for schedule in schedules {
-        let due = schedule.recent.first();
+        let due = schedule.recent_ticks.first();
         let run = due.and_then(|due| RunSummary::try_from(due.run.clone()?).ok());
         let last = match (&run, due) {
             (Some(run), _) => Cell::marked(mark_of_run(run.status)),
@@ -24,7 +24,7 @@ pub fn table(schedules: &[v1::ScheduleSummary], screen: &Screen) -> Vec<String> 
             (None, Some(_)) => Cell::marked(MISSED),
             (None, None) => Cell::plain("-"),
         };
-        let next = schedule.next_time.as_ref().map(wall_time);
+        let next = schedule.next_run_time.as_ref().map(wall_time);
         table.row(vec![
             Cell::plain(&escaped(&schedule.name)),
             last,
@@ -40,8 +40,8 @@ pub fn table(schedules: &[v1::ScheduleSummary], screen: &Screen) -> Vec<String> 
 /// The times of a schedule, with the options that it was added with.
 pub fn times(schedule: &v1::ScheduleSummary) -> String {
     let mut words = vec![&*schedule.cron, &*schedule.time_zone];
-    words.extend(schedule.overlaps.then_some("--overlap"));
-    words.extend(schedule.skips_missed.then_some("--skip-missed"));
+    words.extend(schedule.allow_overlap.then_some("--overlap"));
+    words.extend(schedule.skip_missed.then_some("--skip-missed"));
     words.retain(|word| !word.is_empty());
     escaped(&words.join(" "))
 }

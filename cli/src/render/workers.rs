@@ -26,7 +26,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         table.row(vec![
             Cell::plain(&escaped(&worker.name)),
             Cell::marked(mark_of(worker)),
-            Cell::plain(&worker.leases.to_string()),
+            Cell::plain(&worker.lease_count.to_string()),
             Cell::plain(&format!("{used}/{all}")),
             Cell::plain(&escaped(&resources(worker))),
             Cell::plain(&id_text(worker)[..8]),
@@ -46,7 +46,7 @@ fn resources(worker: &v1::WorkerSummary) -> String {
         "memory" => format_bytes(amount),
         _ => amount.to_string(),
     };
-    let one = |all: &v1::NamedAmount| {
+    let one = |all: &v1::ResourceAmount| {
         let mut used = worker.resources_used.iter().filter(|used| used.name == all.name);
         let used = used.next().map_or(0, |used| used.amount);
         format!("{} {}/{}", all.name, amount(&all.name, used), amount(&all.name, all.amount))
@@ -57,9 +57,9 @@ fn resources(worker: &v1::WorkerSummary) -> String {
 fn mark_of(worker: &v1::WorkerSummary) -> Mark {
     match worker.status() {
         v1::WorkerStatus::Lost => LOST,
-        v1::WorkerStatus::Away => AWAY,
+        v1::WorkerStatus::Disconnected => AWAY,
         v1::WorkerStatus::Unhealthy => UNHEALTHY,
-        _ if worker.drains => DRAINING,
+        _ if worker.draining => DRAINING,
         _ => READY,
     }
 }
@@ -67,7 +67,7 @@ fn mark_of(worker: &v1::WorkerSummary) -> Mark {
 pub fn status_word(worker: &v1::WorkerSummary) -> &'static str {
     match worker.status() {
         v1::WorkerStatus::Lost => "lost",
-        v1::WorkerStatus::Away => "away",
+        v1::WorkerStatus::Disconnected => "away",
         v1::WorkerStatus::Unhealthy => "unhealthy",
         v1::WorkerStatus::Ready | v1::WorkerStatus::Unspecified => "ready",
     }
@@ -83,7 +83,7 @@ pub fn id_text(worker: &v1::WorkerSummary) -> String {
 }
 
 pub fn json(worker: &v1::WorkerSummary) -> Json {
-    let amounts = |all: &[v1::NamedAmount]| -> Json {
+    let amounts = |all: &[v1::ResourceAmount]| -> Json {
         all.iter().map(|one| (one.name.clone(), Json::from(one.amount))).collect()
     };
     let labels: Json =
@@ -94,13 +94,13 @@ pub fn json(worker: &v1::WorkerSummary) -> Json {
         "status": status_word(worker),
         "unhealthy_reason": worker.unhealthy_reason,
         "lost_after_seconds": worker.lost_after.as_ref().map(|time| time.seconds),
-        "drains": worker.drains,
-        "steps": worker.leases,
+        "drains": worker.draining,
+        "steps": worker.lease_count,
         "cpus": f64::from(worker.cpu_millis) / 1_000.0,
         "cpus_used": worker.cpu_millis_used as f64 / 1_000.0,
         "resources": amounts(&worker.resources),
         "resources_used": amounts(&worker.resources_used),
         "labels": labels,
-        "version": worker.program_version,
+        "version": worker.binary_version,
     })
 }

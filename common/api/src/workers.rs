@@ -8,5 +8,5 @@ pub trait WorkerRegistry: Send + Sync {
     fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error>;
 
     /// The queued steps, grouped by their requirements.
-    fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Error>;
+    fn queue(&self) -> Result<Vec<v1::QueuedSteps>, Error>;
 }

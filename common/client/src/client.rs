@@ -310,7 +310,7 @@ impl Client {
             request_id: id_bytes(request),
             run_id: run.as_str().to_owned(),
             reason: reason.to_owned(),
-            goes_on,
+            skip_finalizers: goes_on,
         };
         // Safe to retry: the coordinator recognizes the request id.
         let cancelled = self.call_with_retries(REPEATS, || {
@@ -358,11 +358,12 @@ impl RunService for Client {
             None => {}
         }
         // The coordinator recognizes the request id, so a retry creates no second run.
-        let v1::SubmitResponse { run_id, warnings, plan } =
+        let v1::SubmitRunResponse { run_id, warnings, plan } =
             self.call_with_retries(REPEATS, || {
                 let message = message.clone();
-                let submit =
-                    |mut service: RunServiceClient<_>| async move { service.submit(message).await };
+                let submit = |mut service: RunServiceClient<_>| async move {
+                    service.submit_run(message).await
+                };
                 self.ask_within(SUBMITTED_WITHIN, submit)
             })?;
         Ok(Started { run: RunId::new(&run_id), plan, warnings, foreground: None })
@@ -405,7 +406,7 @@ impl RunService for Client {
     ) -> Result<v1::RunPlan, Error> {
         let use_cached_run_id = use_cached.map(|run| run.to_string()).unwrap_or_default();
         let submission =
-            Some(v1::SubmitRequest { use_cached_run_id, ..submit_request(submission) });
+            Some(v1::SubmitRunRequest { use_cached_run_id, ..submit_request(submission) });
         let request = v1::PlanRunRequest { submission };
         let response = self.ask_within(SUBMITTED_WITHIN, |mut service| async move {
             service.plan_run(request).await
@@ -432,8 +433,9 @@ impl RunService for Client {
     }
 
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {
-        let request = v1::EstimateEndRequest { run_id: run.to_string() };
-        self.ask(|mut service| async move { service.estimate_end(request).await }).map(Into::into)
+        let request = v1::EstimateEndTimeRequest { run_id: run.to_string() };
+        self.ask(|mut service| async move { service.estimate_end_time(request).await })
+            .map(Into::into)
     }
 
     fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
@@ -509,7 +511,7 @@ impl RunAccess for Client {
 
     fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
         let most = u32::try_from(most).unwrap_or(u32::MAX);
-        let request = v1::GetProgressRequest { run_id: run.as_str().to_owned(), most };
+        let request = v1::GetProgressRequest { run_id: run.as_str().to_owned(), max_steps: most };
         let answer = self.ask(|mut service| async move { service.get_progress(request).await })?;
         answer.try_into().map_err(malformed)
     }
@@ -540,8 +542,8 @@ impl RunAccess for Client {
         let request = v1::PauseRunRequest {
             request_id: id_bytes(request),
             run_id: run.as_str().to_owned(),
-            goes_on: by.is_none(),
-            by: by.unwrap_or_default().to_owned(),
+            resume: by.is_none(),
+            user: by.unwrap_or_default().to_owned(),
         };
         let paused = self.call_with_retries(REPEATS, || {
             let request = request.clone();
@@ -554,7 +556,7 @@ impl RunAccess for Client {
         let request = v1::ApproveStepRequest {
             run_id: run.as_str().to_owned(),
             path: answer.path.clone().unwrap_or_default(),
-            refuse: !answer.is_approved,
+            reject: !answer.is_approved,
             comment: answer.comment.clone(),
             caller: answer.by.clone(),
         };
@@ -573,9 +575,9 @@ impl RunAccess for Client {
 
     fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
         let path = path.unwrap_or_default().to_owned();
-        let request = v1::WhyRequest { run_id: run.as_str().to_owned(), path };
-        let answer = self.ask(|mut service| async move { service.why(request).await })?;
-        Ok(answer.reasons.into_iter().map(Into::into).collect())
+        let request = v1::ExplainRunRequest { run_id: run.as_str().to_owned(), path };
+        let answer = self.ask(|mut service| async move { service.explain_run(request).await })?;
+        Ok(answer.explanations.into_iter().map(Into::into).collect())
     }
 }
 

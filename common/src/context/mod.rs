@@ -109,7 +109,7 @@ impl RunContext {
             require("replaced_snapshots", replaced.until.is_some() && replaced.snapshot.is_some())?;
         }
         for one in self.transfer.iter().flat_map(|transfer| &transfer.checkpoints) {
-            require("transfer.checkpoints", one.key.is_some() && one.listing.is_some())?;
+            require("transfer.checkpoints", one.key.is_some() && one.manifest.is_some())?;
         }
         if let Some(PrecedingSteps { state, failures_json }) = &self.preceding_steps {
             let is_state = matches!(state.as_str(), "succeeded" | "failed" | "cancelled");

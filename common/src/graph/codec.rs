@@ -118,7 +118,7 @@ fn section_to_wire(section: &Section) -> wire::Section {
     let kinds = kinds.collect();
     wire::Section {
         names: section.names.clone(),
-        name_bytes: lengths(&section.name_ends),
+        name_lengths: lengths(&section.name_ends),
         kinds,
         references,
         heads: section.heads.iter().map(|head| u8::from(*head)).collect(),
@@ -164,7 +164,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
     use wire::task::Function as Wire;
     let function = match &task.function {
         Function::Process(TaskCommand::Words(words)) => {
-            Wire::Words(wire::Words { words: words.clone() })
+            Wire::Argv(wire::Argv { args: words.clone() })
         }
         Function::Process(TaskCommand::Script { text, shell }) => {
             Wire::Script(script_to_wire(text.clone(), shell))
@@ -180,9 +180,9 @@ fn task_to_wire(task: &Task) -> wire::Task {
             path: function.path.clone(),
             interpreter: function.interpreter.clone().unwrap_or_default(),
             import_as: function.import_as.clone(),
-            reduces: function.reduces,
-            is_cold: function.is_cold,
-            ahead: function.ahead.clone(),
+            is_reducer: function.reduces,
+            cold_start: function.is_cold,
+            preload: function.ahead.clone(),
         }),
         Function::Noop => Wire::Noop(wire::Noop {}),
     };
@@ -191,16 +191,16 @@ fn task_to_wire(task: &Task) -> wire::Task {
         max_attempts: task.max_attempts,
         retry_on: task.retry_on.clone(),
         backoff: task.backoff.map(|backoff| wire::Backoff {
-            first_micros: backoff.first.0,
-            most_micros: backoff.most.0,
+            initial_micros: backoff.first.0,
+            max_micros: backoff.most.0,
         }),
         time_limit_micros: task.time_limit.map(|limit| limit.0),
         resources: Some(wire::Resources {
             cpu_millis: task.resources.cpu_millis,
-            others: task.placement.amounts.iter().cloned().map(amount_to_wire).collect(),
+            requests: task.placement.amounts.iter().cloned().map(amount_to_wire).collect(),
         }),
         exclusive: task.care.exclusive,
-        once: task.care.once,
+        at_most_once: task.care.once,
         mutex: task.mutex.clone().unwrap_or_default(),
         env: task.surroundings.env.iter().cloned().map(variable_to_wire).collect(),
         working_dir: task.surroundings.working_dir.clone().unwrap_or_default(),
@@ -232,7 +232,7 @@ fn return_to_wire(one: &Return) -> wire::Return {
     wire::Return {
         name: one.name.clone(),
         kind: kind.into(),
-        declared: declared.map(|declared| type_to_wire(declared).into()),
+        declared_type: declared.map(|declared| type_to_wire(declared).into()),
     }
 }
 
@@ -245,23 +245,23 @@ fn return_from_wire(message: wire::Return) -> Result<Return, DecodeError> {
             return Err(malformed("a returned value has an unknown kind"));
         }
     };
-    let declared = message.declared.map(type_from_wire).transpose()?.unwrap_or_default();
+    let declared = message.declared_type.map(type_from_wire).transpose()?.unwrap_or_default();
     Ok(Return { name: message.name, kind, declared })
 }
 
 fn catalog_to_wire(catalog: &Catalog) -> wire::Catalog {
     let Catalog { get, asked, put, is_optional, is_hash_only } = catalog.clone();
-    wire::Catalog { get, put, optional: is_optional, hash_only: is_hash_only, asked }
+    wire::Catalog { get, put, optional: is_optional, hash_only: is_hash_only, on_demand: asked }
 }
 
 fn catalog_from_wire(catalog: wire::Catalog) -> Result<Catalog, DecodeError> {
-    let wire::Catalog { get, put, optional, hash_only, asked } = catalog;
+    let wire::Catalog { get, put, optional, hash_only, on_demand: asked } = catalog;
     let catalog = Catalog { get, asked, put, is_optional: optional, is_hash_only: hash_only };
     if catalog.is_empty() { Err(malformed("a task has an empty catalog")) } else { Ok(catalog) }
 }
 
-fn amount_to_wire((name, amount): (String, u64)) -> wire::Amount {
-    wire::Amount { name, amount }
+fn amount_to_wire((name, amount): (String, u64)) -> wire::ResourceRequest {
+    wire::ResourceRequest { name, amount }
 }
 
 fn variable_to_wire((name, value): (String, String)) -> wire::Variable {
@@ -272,19 +272,19 @@ fn script_to_wire(text: String, shell: &Shell) -> wire::Script {
     let (shell, program) = match shell {
         Shell::Sh => (wire::Shell::Sh, Vec::new()),
         Shell::Bash => (wire::Shell::Bash, Vec::new()),
-        Shell::ShLastLine => (wire::Shell::ShLastLine, Vec::new()),
-        Shell::Program(words) => (wire::Shell::Program, words.clone()),
+        Shell::ShLastLine => (wire::Shell::ShNoErrexit, Vec::new()),
+        Shell::Program(words) => (wire::Shell::Custom, words.clone()),
     };
     wire::Script { text, shell: shell.into(), program }
 }
 
 fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
     let shell = match (wire::Shell::try_from(script.shell), script.program) {
-        (Ok(wire::Shell::Program), words) => Shell::Program(words),
+        (Ok(wire::Shell::Custom), words) => Shell::Program(words),
         (_, words) if !words.is_empty() => return Err(malformed("a shell has a program")),
         (Ok(wire::Shell::Sh), _) => Shell::Sh,
         (Ok(wire::Shell::Bash), _) => Shell::Bash,
-        (Ok(wire::Shell::ShLastLine), _) => Shell::ShLastLine,
+        (Ok(wire::Shell::ShNoErrexit), _) => Shell::ShLastLine,
         (Ok(wire::Shell::Unspecified) | Err(_), _) => {
             return Err(malformed("a script has an unknown shell"));
         }
@@ -295,7 +295,7 @@ fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
 pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
     use wire::task::Function as Wire;
     let function = match message.function {
-        Some(Wire::Words(words)) => Function::Process(TaskCommand::Words(words.words)),
+        Some(Wire::Argv(words)) => Function::Process(TaskCommand::Words(words.args)),
         Some(Wire::Script(script)) => Function::Process(script_from_wire(script)?),
         Some(Wire::Notebook(notebook)) => Function::Process(TaskCommand::Notebook(Notebook {
             path: notebook.path,
@@ -308,9 +308,9 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             path: function.path,
             interpreter: Some(function.interpreter).filter(|path| !path.is_empty()),
             import_as: function.import_as,
-            reduces: function.reduces,
-            is_cold: function.is_cold,
-            ahead: function.ahead,
+            reduces: function.is_reducer,
+            is_cold: function.cold_start,
+            ahead: function.preload,
         })),
         Some(Wire::Noop(wire::Noop {})) => Function::Noop,
         None => return Err(malformed("a task has an unknown function")),
@@ -323,17 +323,17 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         max_attempts: message.max_attempts,
         retry_on: message.retry_on,
         backoff: message.backoff.map(|backoff| Backoff {
-            first: Span(backoff.first_micros),
-            most: Span(backoff.most_micros),
+            first: Span(backoff.initial_micros),
+            most: Span(backoff.max_micros),
         }),
         time_limit: message.time_limit_micros.map(Span),
         resources: Resources { cpu_millis: resources.cpu_millis },
         placement: Placement {
-            amounts: resources.others.into_iter().map(|one| (one.name, one.amount)).collect(),
+            amounts: resources.requests.into_iter().map(|one| (one.name, one.amount)).collect(),
             requires: message.requires.into_iter().map(|one| (one.name, one.value)).collect(),
             priority: message.priority,
         },
-        care: ExecutionGuarantees { exclusive: message.exclusive, once: message.once },
+        care: ExecutionGuarantees { exclusive: message.exclusive, once: message.at_most_once },
         mutex: Some(message.mutex).filter(|name| !name.is_empty()),
         surroundings: Environment {
             env: message.env.into_iter().map(|one| (one.name, one.value)).collect(),
@@ -361,7 +361,7 @@ fn type_to_wire(kind: ParameterKind) -> wire::ParameterKind {
         ParameterKind::Boolean => wire::ParameterKind::Boolean,
         ParameterKind::Integer => wire::ParameterKind::Integer,
         ParameterKind::Number => wire::ParameterKind::Number,
-        ParameterKind::Text => wire::ParameterKind::Text,
+        ParameterKind::Text => wire::ParameterKind::String,
         ParameterKind::List => wire::ParameterKind::List,
         ParameterKind::Object => wire::ParameterKind::Object,
     }
@@ -373,7 +373,7 @@ fn type_from_wire(kind: i32) -> Result<ParameterKind, DecodeError> {
         Ok(wire::ParameterKind::Boolean) => Ok(ParameterKind::Boolean),
         Ok(wire::ParameterKind::Integer) => Ok(ParameterKind::Integer),
         Ok(wire::ParameterKind::Number) => Ok(ParameterKind::Number),
-        Ok(wire::ParameterKind::Text) => Ok(ParameterKind::Text),
+        Ok(wire::ParameterKind::String) => Ok(ParameterKind::Text),
         Ok(wire::ParameterKind::List) => Ok(ParameterKind::List),
         Ok(wire::ParameterKind::Object) => Ok(ParameterKind::Object),
         Ok(wire::ParameterKind::Unspecified) | Err(_) => {

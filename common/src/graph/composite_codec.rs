@@ -24,12 +24,12 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
         }),
         CompositeMode::Nested { body, with } => Mode::Nested(wire::Nested {
             body: body.0,
-            with: with.iter().map(given_to_wire).collect(),
+            arguments: with.iter().map(given_to_wire).collect(),
         }),
         CompositeMode::Written { parameter, with, data_folder, secrets, executor, sections } => {
-            Mode::Written(wire::Written {
+            Mode::Dynamic(wire::Dynamic {
                 parameter: parameter.clone(),
-                with: with.iter().map(given_to_wire).collect(),
+                arguments: with.iter().map(given_to_wire).collect(),
                 sections: sections.iter().map(written_to_wire).collect(),
                 data_folder: data_folder.clone(),
                 executor: executor.as_ref().map(ToString::to_string),
@@ -72,9 +72,9 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
         },
         Some(Mode::Nested(nested)) => CompositeMode::Nested {
             body: SectionNo(nested.body),
-            with: nested.with.into_iter().map(given_from_wire).collect::<Result<_, _>>()?,
+            with: nested.arguments.into_iter().map(given_from_wire).collect::<Result<_, _>>()?,
         },
-        Some(Mode::Written(written)) => CompositeMode::Written {
+        Some(Mode::Dynamic(written)) => CompositeMode::Written {
             parameter: written.parameter,
             data_folder: written.data_folder,
             executor: written.executor.map(plugin_from_wire).transpose()?,
@@ -82,7 +82,7 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
                 let secrets = written.secrets.map(secrets::from_wire).transpose()?;
                 secrets.unwrap_or_default().source
             },
-            with: written.with.into_iter().map(given_from_wire).collect::<Result<_, _>>()?,
+            with: written.arguments.into_iter().map(given_from_wire).collect::<Result<_, _>>()?,
             sections: written.sections.iter().map(written_from_wire).collect::<Result<_, _>>()?,
         },
         Some(Mode::Conditional(conditional)) => CompositeMode::Conditional {
@@ -111,27 +111,27 @@ fn branches_from_wire(branches: Vec<wire::Branch>) -> Vec<Branch> {
     branches.into_iter().map(branch).collect()
 }
 
-fn written_to_wire(section: &WrittenSection) -> wire::WrittenSection {
-    wire::WrittenSection { source: section.source.0.to_vec(), body: section.body.0 }
+fn written_to_wire(section: &WrittenSection) -> wire::DynamicSection {
+    wire::DynamicSection { source_digest: section.source.0.to_vec(), body: section.body.0 }
 }
 
-fn written_from_wire(message: &wire::WrittenSection) -> Result<WrittenSection, DecodeError> {
-    let source = message.source.as_slice().try_into();
+fn written_from_wire(message: &wire::DynamicSection) -> Result<WrittenSection, DecodeError> {
+    let source = message.source_digest.as_slice().try_into();
     let source = source.map_err(|_| malformed("a written section has no digest"))?;
     Ok(WrittenSection { source: Digest(source), body: SectionNo(message.body) })
 }
 
-fn given_to_wire(given: &Given) -> wire::Given {
-    use wire::given::Source;
+fn given_to_wire(given: &Given) -> wire::Argument {
+    use wire::argument::Source;
     let source = match given {
         Given::Value { value, .. } => Source::Value(value.spelled().to_owned()),
         Given::Parameter { from, .. } => Source::Parameter(from.clone()),
     };
-    wire::Given { name: given.name().to_owned(), source: Some(source) }
+    wire::Argument { name: given.name().to_owned(), source: Some(source) }
 }
 
-fn given_from_wire(message: wire::Given) -> Result<Given, DecodeError> {
-    use wire::given::Source;
+fn given_from_wire(message: wire::Argument) -> Result<Given, DecodeError> {
+    use wire::argument::Source;
     let name = message.name;
     match message.source {
         Some(Source::Parameter(from)) => Ok(Given::Parameter { name, from }),

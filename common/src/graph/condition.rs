@@ -112,32 +112,32 @@ impl Condition {
 
 pub(super) fn condition_to_wire(condition: &Condition) -> wire::Condition {
     let closing = match condition.closing {
-        None => wire::Closing::Unspecified,
-        Some(Closing::Failure) => wire::Closing::Failure,
-        Some(Closing::Always) => wire::Closing::Always,
+        None => wire::FinalizerKind::Unspecified,
+        Some(Closing::Failure) => wire::FinalizerKind::OnFailure,
+        Some(Closing::Always) => wire::FinalizerKind::Always,
     };
     wire::Condition {
         section: condition.section.0,
         node: condition.node.0,
         when: condition.when.clone(),
-        states: condition.states.iter().map(|node| node.0).collect(),
-        closing: closing.into(),
+        referenced_steps: condition.states.iter().map(|node| node.0).collect(),
+        finalizer: closing.into(),
         ends_section: condition.ends_section,
     }
 }
 
 pub(super) fn condition_from_wire(message: wire::Condition) -> Result<Condition, DecodeError> {
-    let closing = match wire::Closing::try_from(message.closing) {
-        Ok(wire::Closing::Unspecified) => None,
-        Ok(wire::Closing::Failure) => Some(Closing::Failure),
-        Ok(wire::Closing::Always) => Some(Closing::Always),
+    let closing = match wire::FinalizerKind::try_from(message.finalizer) {
+        Ok(wire::FinalizerKind::Unspecified) => None,
+        Ok(wire::FinalizerKind::OnFailure) => Some(Closing::Failure),
+        Ok(wire::FinalizerKind::Always) => Some(Closing::Always),
         Err(_) => return Err(malformed("a closing step is of an unknown kind")),
     };
     Ok(Condition {
         section: SectionNo(message.section),
         node: NodeNo(message.node),
         when: message.when,
-        states: message.states.into_iter().map(NodeNo).collect(),
+        states: message.referenced_steps.into_iter().map(NodeNo).collect(),
         closing,
         ends_section: message.ends_section,
     })

@@ -13,7 +13,13 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
     let Secrets { names, asked, masked, source: _, others: _ } = secrets.clone();
     let others = secrets.others.iter().map(other).collect();
     let source = Some(source(&secrets.source));
-    (!secrets.is_empty()).then_some(wire::Secrets { names, masked, source, asked, others })
+    (!secrets.is_empty()).then_some(wire::Secrets {
+        names,
+        masked,
+        source,
+        on_demand: asked,
+        other_sources: others,
+    })
 }
 
 /// A source without names; None for the default source.
@@ -53,10 +59,10 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         }
         None => return Err(malformed("secrets have an unknown source")),
     };
-    let others = message.others.into_iter().map(from_wire);
+    let others = message.other_sources.into_iter().map(from_wire);
     let others = others.map(|other| other.map(|other| (other.source, other.masked)));
     let others = others.collect::<Result<_, _>>()?;
-    let wire::Secrets { names, masked, asked, .. } = message;
+    let wire::Secrets { names, masked, on_demand: asked, .. } = message;
     Ok(Secrets { names, asked, masked, source, others })
 }
 

@@ -41,7 +41,11 @@ pub(crate) fn diff(
     let steps = comparison.steps.into_iter().take(max_steps).map(|(path, differences)| {
         v1::StepDifference { path: path.to_string(), differences: messages(differences) }
     });
-    Ok(v1::DiffRunsResponse { causes: messages(causes), steps: steps.collect(), omitted_steps })
+    Ok(v1::DiffRunsResponse {
+        causes: messages(causes),
+        steps: steps.collect(),
+        omitted_step_count: omitted_steps,
+    })
 }
 
 /// Breaks a difference between two Python environments down into packages, if the backend

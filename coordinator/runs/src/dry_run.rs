@@ -37,10 +37,10 @@ pub(crate) fn plan(
         None => plan_from_cache(backend, submission, &graph)?,
     };
     let mut skipped = skipped_steps(submission, &graph);
-    for step in plan.steps.iter_mut().filter(|step| step.kept == 0) {
+    for step in plan.steps.iter_mut().filter(|step| step.reused_count == 0) {
         if let Some(reason) = skipped.remove(&step.path) {
             step.set_action(StepAction::Skip);
-            (step.rerun, step.reasons) = (0, vec![reason]);
+            (step.rerun_count, step.reasons) = (0, vec![reason]);
         }
     }
     if let Some(workers) = backend.workers()? {
@@ -65,16 +65,22 @@ fn plan_from_cache(
     }
     let step = |(path, task): (String, &Task)| {
         let (action, reasons) = match forecast.remove(&path) {
-            Some(reasons) if reasons.is_empty() => (StepAction::Keep, reasons),
+            Some(reasons) if reasons.is_empty() => (StepAction::Reuse, reasons),
             Some(reasons) => (StepAction::Run, reasons),
             None => (StepAction::Run, Vec::from_iter(task.cache.then(|| UNLESS_CACHED.to_owned()))),
         };
-        let kept = (action == StepAction::Keep).into();
-        v1::PlannedStep { path, action: action.into(), kept, reasons, ..Default::default() }
+        let kept = (action == StepAction::Reuse).into();
+        v1::PlannedStep {
+            path,
+            action: action.into(),
+            reused_count: kept,
+            reasons,
+            ..Default::default()
+        }
     };
     let mut steps = graph.steps();
     plan.steps = steps.by_ref().take(Listing::All.limit()).map(step).collect();
-    plan.omitted_steps = steps.count() as u64;
+    plan.omitted_step_count = steps.count() as u64;
     Ok(plan)
 }
 
@@ -183,7 +189,7 @@ fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, Str
 }
 
 fn add_workers(plan: &mut v1::RunPlan, graph: &Graph, mut workers: Vec<v1::WorkerSummary>) {
-    workers.retain(|worker| !worker.drains && worker.status() != WorkerStatus::Lost);
+    workers.retain(|worker| !worker.draining && worker.status() != WorkerStatus::Lost);
     plan.worker_count = Some(workers.len() as u32);
     let offers = workers.iter().map(|worker| {
         let amounts = worker.resources.iter().map(|it| (it.name.clone(), it.amount));

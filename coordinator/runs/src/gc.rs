@@ -57,8 +57,8 @@ pub(crate) fn collect(
         sizes.retain(|(blob, _)| deleted.contains(blob));
     }
     Ok(v1::CollectGarbageResponse {
-        files: sizes.len() as u64,
-        bytes: sizes.iter().map(|(_, size)| size).sum(),
+        blob_count: sizes.len() as u64,
+        size_bytes: sizes.iter().map(|(_, size)| size).sum(),
         added_grace_period: Some(duration(added)),
     })
 }

@@ -56,7 +56,11 @@ pub(crate) fn search(
         }
     }
     let omitted_steps = matches.saturating_sub(STEPS_PER_PAGE);
-    Ok(v1::GetLineageResponse { runs, next_page_token: page.next, omitted_steps })
+    Ok(v1::GetLineageResponse {
+        runs,
+        next_page_token: page.next,
+        omitted_step_count: omitted_steps,
+    })
 }
 
 /// The last artifact with this path in a run log.

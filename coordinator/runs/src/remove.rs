@@ -50,11 +50,11 @@ pub(crate) fn remove(
     backend.begin_removal(&runs, &mut footprint)?;
     let mut deleted = Vec::new();
     match delete_blobs_of(backend, &runs, footprint.blobs.clone(), &mut deleted) {
-        Ok(spared) => response.spared_files = spared as u64,
+        Ok(spared) => response.retained_blob_count = spared as u64,
         // Garbage collection deletes them later.
         Err(error) => response.warnings.push(format!("files of these runs remain: {error}")),
     }
-    response.deleted_files = deleted.len() as u64;
+    response.deleted_blob_count = deleted.len() as u64;
     backend.finish_removal(&runs, footprint, &deleted)?;
     // The archives go last: after a crash they still say what else has to be deleted.
     history.remove(&runs)?;

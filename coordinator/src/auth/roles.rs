@@ -23,19 +23,19 @@ pub enum MethodAccess {
 
 use MethodAccess::{Anybody, Roles};
 
-pub const RENEW: &str = "/dagmar.v1.AccessService/Renew";
+pub const RENEW: &str = "/dagmar.v1.AccessService/RenewCertificate";
 pub const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
 /// The methods that need the shared store.
 pub const BLOBS: &str = "/dagmar.v1.BlobService/";
 
 /// Keyed by gRPC method or HTTP path.
 const RIGHTS: &[(&str, MethodAccess)] = &[
-    ("/dagmar.v1.RunService/Submit", Roles(SUBMITTERS)),
+    ("/dagmar.v1.RunService/SubmitRun", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/ListRuns", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetProgress", Roles(VIEWERS)),
-    ("/dagmar.v1.PictureService/GetTimeline", Roles(VIEWERS)),
-    ("/dagmar.v1.PictureService/GetPicture", Roles(VIEWERS)),
+    ("/dagmar.v1.DiagramService/GetTimeline", Roles(VIEWERS)),
+    ("/dagmar.v1.DiagramService/GetDiagram", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/WatchRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/ReadLogs", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/CancelRun", Roles(SUBMITTERS)),
@@ -53,8 +53,8 @@ const RIGHTS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.RunService/GetMetrics", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetRunLog", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/ApproveStep", Roles(SUBMITTERS)),
-    ("/dagmar.v1.RunService/Why", Roles(VIEWERS)),
-    ("/dagmar.v1.RunService/EstimateEnd", Roles(VIEWERS)),
+    ("/dagmar.v1.RunService/ExplainRun", Roles(VIEWERS)),
+    ("/dagmar.v1.RunService/EstimateEndTime", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetCaller", Roles(VIEWERS)),
     ("/dagmar.v1.ScheduleService/SetSchedule", Roles(SUBMITTERS)),
     ("/dagmar.v1.ScheduleService/ListSchedules", Roles(VIEWERS)),
@@ -63,17 +63,17 @@ const RIGHTS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.BlobService/FindMissingBlobs", Roles(SUBMITTERS_AND_WORKERS)),
     ("/dagmar.v1.BlobService/PutBlobs", Roles(SUBMITTERS_AND_WORKERS)),
     ("/dagmar.v1.BlobService/GetBlobs", Roles(VIEWERS_AND_WORKERS)),
-    ("/dagmar.v1.BlobService/KeepProgress", Roles(WORKERS)),
-    ("/dagmar.v1.BlobService/FindProgress", Roles(WORKERS)),
-    ("/dagmar.v1.BlobService/KeepResult", Roles(WORKERS)),
-    ("/dagmar.v1.BlobService/FindResult", Roles(WORKERS)),
-    ("/dagmar.v1.WorkerListService/ListWorkers", Roles(VIEWERS)),
-    ("/dagmar.v1.WorkerListService/GetQueue", Roles(VIEWERS)),
-    ("/dagmar.v1.WorkerListService/DrainWorker", Roles(OPERATORS)),
-    ("/dagmar.v1.WorkerListService/RemoveWorker", Roles(OPERATORS)),
+    ("/dagmar.v1.BlobService/PutCheckpoint", Roles(WORKERS)),
+    ("/dagmar.v1.BlobService/GetCheckpoint", Roles(WORKERS)),
+    ("/dagmar.v1.BlobService/PutCacheEntry", Roles(WORKERS)),
+    ("/dagmar.v1.BlobService/GetCacheEntry", Roles(WORKERS)),
+    ("/dagmar.v1.WorkerAdminService/ListWorkers", Roles(VIEWERS)),
+    ("/dagmar.v1.WorkerAdminService/GetQueue", Roles(VIEWERS)),
+    ("/dagmar.v1.WorkerAdminService/DrainWorker", Roles(OPERATORS)),
+    ("/dagmar.v1.WorkerAdminService/RemoveWorker", Roles(OPERATORS)),
     ("/dagmar.v1.WorkerService/Lease", Roles(WORKERS)),
     (STORE_LOGS, Roles(WORKERS)),
-    ("/dagmar.v1.WorkerService/FindRemoval", Roles(WORKERS)),
+    ("/dagmar.v1.WorkerService/GetNextRemoval", Roles(WORKERS)),
     // The method itself verifies the join token in the request.
     ("/dagmar.v1.AccessService/Join", Anybody),
     (RENEW, Roles(&Role::ALL)),
@@ -85,10 +85,10 @@ const RIGHTS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.ClusterService/RemoveCoordinator", Roles(ADMINS)),
     // A backup contains the parameters of all runs.
     ("/dagmar.v1.ClusterService/GetBackup", Roles(ADMINS)),
-    ("/dagmar.v1.PeerService/Greet", Roles(PEERS)),
-    ("/dagmar.v1.PeerService/Admit", Roles(PEERS)),
-    ("/dagmar.v1.PeerService/Exchange", Roles(PEERS)),
-    ("/dagmar.v1.PeerService/StoreSnapshot", Roles(PEERS)),
+    ("/dagmar.v1.PeerService/Handshake", Roles(PEERS)),
+    ("/dagmar.v1.PeerService/AddLearner", Roles(PEERS)),
+    ("/dagmar.v1.PeerService/SendRaftMessages", Roles(PEERS)),
+    ("/dagmar.v1.PeerService/InstallSnapshot", Roles(PEERS)),
     ("/grpc.health.v1.Health/Check", Roles(VIEWERS_AND_WORKERS)),
     ("/grpc.health.v1.Health/Watch", Roles(VIEWERS_AND_WORKERS)),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Roles(VIEWERS)),
@@ -110,18 +110,18 @@ pub fn right(path: &str) -> Option<MethodAccess> {
 /// Methods that only the leader can answer, by service or by name. All coordinators serve the
 /// others.
 const FOR_LEADER: [&str; 11] = [
-    "/dagmar.v1.PictureService/",
+    "/dagmar.v1.DiagramService/",
     "/dagmar.v1.RunService/",
     "/dagmar.v1.ScheduleService/",
     // Output goes to every coordinator.
     "/dagmar.v1.WorkerService/Lease",
-    "/dagmar.v1.WorkerListService/",
+    "/dagmar.v1.WorkerAdminService/",
     "/dagmar.v1.AccessService/",
     "/dagmar.v1.ClusterService/GetStatus",
     "/dagmar.v1.ClusterService/TransferLeadership",
     "/dagmar.v1.ClusterService/RemoveCoordinator",
     "/dagmar.v1.ClusterService/GetBackup",
-    "/dagmar.v1.PeerService/Admit",
+    "/dagmar.v1.PeerService/AddLearner",
 ];
 
 pub fn is_for_leader(path: &str) -> bool {

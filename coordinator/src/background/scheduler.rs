@@ -140,7 +140,7 @@ fn decide(
     let open = open.take_while(|(moment, run)| !past.begun.contains(moment) && !is_there(run));
     let open: Vec<RunId> = open.map(|(_, run)| run).collect();
     let mut notices: Vec<Notice> = open.get(1..).and_then(missed).into_iter().collect();
-    let patience = if message.skips_missed { LATE_AFTER } else { LATE_MAX };
+    let patience = if message.skip_missed { LATE_AFTER } else { LATE_MAX };
     let left_out = if open.is_empty() {
         None
     } else if now.since(moment) > patience {
@@ -265,14 +265,14 @@ impl Needs {
 
     /// Starts a run, or returns the earlier run that blocks it.
     fn begin(&self, message: &v1::Schedule, run: &RunId) -> Result<Option<RunId>, Error> {
-        if !message.overlaps
+        if !message.allow_overlap
             && let Some(earlier) = self.still_running(&message.name)?
         {
             return Ok(Some(earlier));
         }
         let request = message.submission.clone().unwrap_or_default();
         let tag = if request.tag.is_empty() { TAG.to_owned() } else { request.tag.clone() };
-        let request = v1::SubmitRequest {
+        let request = v1::SubmitRunRequest {
             request_id: Digest::of(run.as_str().as_bytes()).0[..16].to_vec(),
             run_id: run.as_str().to_owned(),
             run_id_generated: false,

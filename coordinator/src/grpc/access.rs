@@ -100,13 +100,13 @@ impl AccessService for Access {
         // The others must know of the use before the new member gets its certificate.
         self.compare_tokens().await?;
         let authority = self.authority.text().to_owned();
-        Ok(Response::new(v1::JoinResponse { certificate, authority }))
+        Ok(Response::new(v1::JoinResponse { certificate, ca_certificate: authority }))
     }
 
-    async fn renew(
+    async fn renew_certificate(
         &self,
-        request: Request<v1::RenewRequest>,
-    ) -> Result<Response<v1::RenewResponse>, Status> {
+        request: Request<v1::RenewCertificateRequest>,
+    ) -> Result<Response<v1::RenewCertificateResponse>, Status> {
         let Caller::Member(member) = Caller::of(request.extensions()) else {
             let error = Error::new(Code::Forbidden, "only a certificate can be renewed");
             return Err(to_status(&error));
@@ -119,7 +119,7 @@ impl AccessService for Access {
         };
         let certificate = blocking(&self.authority, sign).await?;
         let authority = self.authority.text().to_owned();
-        Ok(Response::new(v1::RenewResponse { certificate, authority }))
+        Ok(Response::new(v1::RenewCertificateResponse { certificate, ca_certificate: authority }))
     }
 
     async fn remove_member(
@@ -155,16 +155,16 @@ impl AccessService for Access {
                 .with_help("copy authority.pem and authority.key into its data directory");
             return Err(to_status(&error));
         }
-        let lifetime = request.lifetime.as_ref().map(span);
-        let (token, until) = if request.program.is_empty() {
+        let lifetime = request.ttl.as_ref().map(span);
+        let (token, until) = if request.client_name.is_empty() {
             let lifetime = lifetime.unwrap_or(TOKEN_LIFETIME);
             let until = now().plus(lifetime.min(TOKEN_LIFETIME_MAX));
-            let grant = Grant { role, until, uses: request.uses.clamp(1, TOKEN_USES_MAX) };
+            let grant = Grant { role, until, uses: request.max_uses.clamp(1, TOKEN_USES_MAX) };
             (self.authority.token(grant), until)
         } else {
             let lifetime = lifetime.unwrap_or(PROGRAM_LIFETIME);
             let until = now().plus(lifetime.min(PROGRAM_LIFETIME_MAX));
-            (self.for_program(role, request.program, until), until)
+            (self.for_program(role, request.client_name, until), until)
         };
         let token = token.map_err(|error| to_status(&error))?;
         Ok(Response::new(v1::CreateTokenResponse {

@@ -247,7 +247,7 @@ fn of_this_host(error: Error) -> Status {
 
 #[tonic::async_trait]
 impl BlobService for Blobs {
-    type GetBlobsStream = Messages<v1::BlobPiece>;
+    type GetBlobsStream = Messages<v1::BlobChunk>;
 
     async fn get_store(
         &self,
@@ -256,7 +256,7 @@ impl BlobService for Blobs {
         let public = self.shared.as_ref().filter(|shared| !shared.store.is_private());
         let answer = public.map(|shared| v1::GetStoreResponse {
             url: shared.store.url().to_owned(),
-            name: shared.name.clone(),
+            store_id: shared.name.clone(),
         });
         Ok(Response::new(answer.unwrap_or_default()))
     }
@@ -279,7 +279,7 @@ impl BlobService for Blobs {
 
     async fn put_blobs(
         &self,
-        request: Request<Streaming<v1::BlobPiece>>,
+        request: Request<Streaming<v1::BlobChunk>>,
     ) -> Result<Response<v1::PutBlobsResponse>, Status> {
         let came = put(&self.store, request.into_inner()).await;
         let came = came.map_err(|error| to_status(&may_pass(error, &self.store)))?;
@@ -288,7 +288,7 @@ impl BlobService for Blobs {
             sent.map_err(of_this_host)?;
         }
         let has_removed = !self.recently_removed().is_empty();
-        Ok(Response::new(v1::PutBlobsResponse { has_removed }))
+        Ok(Response::new(v1::PutBlobsResponse { has_recent_deletions: has_removed }))
     }
 
     async fn get_blobs(
@@ -304,11 +304,11 @@ impl BlobService for Blobs {
         Ok(Response::new(on_demand(extensions, pieces(self.store.clone(), blobs))))
     }
 
-    async fn keep_progress(
+    async fn put_checkpoint(
         &self,
-        request: Request<v1::KeepProgressRequest>,
-    ) -> Result<Response<v1::KeepProgressResponse>, Status> {
-        let v1::KeepProgressRequest { key, fence, digest, run_id } = request.into_inner();
+        request: Request<v1::PutCheckpointRequest>,
+    ) -> Result<Response<v1::PutCheckpointResponse>, Status> {
+        let v1::PutCheckpointRequest { key, fence, digest, run_id } = request.into_inner();
         let (key, list) = (one_digest(&key)?, (!digest.is_empty()).then(|| one_digest(&digest)));
         let list = list.transpose()?;
         if let Some(list) = list {
@@ -316,14 +316,14 @@ impl BlobService for Blobs {
         }
         blocking(&self.store, move |store| checkpoints::keep(store, key, (&run_id, fence), list))
             .await?;
-        Ok(Response::new(v1::KeepProgressResponse {}))
+        Ok(Response::new(v1::PutCheckpointResponse {}))
     }
 
-    async fn keep_result(
+    async fn put_cache_entry(
         &self,
-        request: Request<v1::KeepResultRequest>,
-    ) -> Result<Response<v1::KeepResultResponse>, Status> {
-        let v1::KeepResultRequest { name, note } = request.into_inner();
+        request: Request<v1::PutCacheEntryRequest>,
+    ) -> Result<Response<v1::PutCacheEntryResponse>, Status> {
+        let v1::PutCacheEntryRequest { key: name, entry: note } = request.into_inner();
         check_note(&name)?;
         let (notes, file) =
             (self.results(), (format!("{RESULTS}/{name}"), self.results().path(&name)));
@@ -335,14 +335,14 @@ impl BlobService for Blobs {
         if let Some(store) = self.shared_results() {
             store.put_files(&[file]).await.map_err(|error| to_status(&error))?;
         }
-        Ok(Response::new(v1::KeepResultResponse {}))
+        Ok(Response::new(v1::PutCacheEntryResponse {}))
     }
 
-    async fn find_result(
+    async fn get_cache_entry(
         &self,
-        request: Request<v1::FindResultRequest>,
-    ) -> Result<Response<v1::FindResultResponse>, Status> {
-        let name = request.into_inner().name;
+        request: Request<v1::GetCacheEntryRequest>,
+    ) -> Result<Response<v1::GetCacheEntryResponse>, Status> {
+        let name = request.into_inner().key;
         check_note(&name)?;
         if let Some(store) = self.shared_results() {
             self.find_shared(store, &name).await;
@@ -352,17 +352,17 @@ impl BlobService for Blobs {
             let read = notes.read(&name);
             read.map_err(|error| Error::storage("read", &notes.path(&name), &error))
         };
-        Ok(Response::new(v1::FindResultResponse { note: blocking(&self.store, read).await? }))
+        Ok(Response::new(v1::GetCacheEntryResponse { entry: blocking(&self.store, read).await? }))
     }
 
-    async fn find_progress(
+    async fn get_checkpoint(
         &self,
-        request: Request<v1::FindProgressRequest>,
-    ) -> Result<Response<v1::FindProgressResponse>, Status> {
+        request: Request<v1::GetCheckpointRequest>,
+    ) -> Result<Response<v1::GetCheckpointResponse>, Status> {
         let key = one_digest(&request.into_inner().key)?;
         let found = blocking(&self.store, move |store| checkpoints::find(store, key)).await?;
         let digest = found.map_or_else(Vec::new, |(_, list)| list.0.to_vec());
-        Ok(Response::new(v1::FindProgressResponse { digest }))
+        Ok(Response::new(v1::GetCheckpointResponse { digest }))
     }
 }
 
@@ -379,7 +379,7 @@ fn one_digest(bytes: &[u8]) -> Result<Digest, Status> {
 /// while it waits for the client.
 async fn put(
     store: &BlobStore,
-    mut pieces: Streaming<v1::BlobPiece>,
+    mut pieces: Streaming<v1::BlobChunk>,
 ) -> Result<Vec<Digest>, Error> {
     let mut writer = block_in_place(|| store.writer())?;
     while let Some(piece) = pieces.message().await.map_err(|it| from_status(&it))? {
@@ -403,7 +403,7 @@ fn may_pass(error: Error, store: &BlobStore) -> Error {
 fn pieces(
     store: Arc<BlobStore>,
     blobs: Vec<Digest>,
-) -> impl Iterator<Item = Result<v1::BlobPiece, Error>> {
+) -> impl Iterator<Item = Result<v1::BlobChunk, Error>> {
     let (mut blobs, mut open) = (blobs.into_iter(), None::<(Digest, File)>);
     let mut next = move || -> Result<_, Error> {
         let (blob, file) = match open.take() {
@@ -418,7 +418,7 @@ fn pieces(
         read.map_err(|error| Error::storage("read", &store.path(blob), &error))?;
         let is_last = (data.len() as u64) < FILE_PIECE_BYTES;
         open = (!is_last).then_some((blob, file));
-        Ok(Some(v1::BlobPiece { digest: blob.0.to_vec(), data, is_last }))
+        Ok(Some(v1::BlobChunk { digest: blob.0.to_vec(), data, is_last }))
     };
     std::iter::from_fn(move || next().transpose())
 }

@@ -95,7 +95,7 @@ impl ClusterService for ClusterStatus {
         };
         Ok(Response::new(v1::GetStatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster: self.cluster.clone(),
+            cluster_id: self.cluster.clone(),
             start_time: Some(timestamp(self.started)),
             ..status
         }))
@@ -114,7 +114,7 @@ impl ClusterService for ClusterStatus {
             is_leader: seen.is_leader,
             is_voter: seen.is_voter,
             is_reachable: seen.is_reachable,
-            store_fault: seen.report.store_fault.unwrap_or_default(),
+            store_error: seen.report.store_fault.unwrap_or_default(),
         });
         Ok(Response::new(v1::ListMembersResponse { members: members.collect() }))
     }
@@ -205,13 +205,13 @@ fn status(state: &State) -> v1::GetStatusResponse {
     let runs = state.runs().filter(|run| run.status() == RunStatus::Running);
     let mut status = v1::GetStatusResponse {
         log_index: state.last_applied().0,
-        live_runs: runs.count() as u64,
+        live_run_count: runs.count() as u64,
         ..v1::GetStatusResponse::default()
     };
     for worker in state.workers() {
-        status.ready_workers += u32::from(worker.ready.is_some());
-        status.away_workers += u32::from(worker.suspended_since.is_some());
-        status.leases += u64::from(worker.leases);
+        status.ready_worker_count += u32::from(worker.ready.is_some());
+        status.disconnected_worker_count += u32::from(worker.suspended_since.is_some());
+        status.lease_count += u64::from(worker.leases);
     }
     status
 }

@@ -190,7 +190,7 @@ fn responses(
 /// Rejects a worker with another protocol version, or one that claims another worker's id.
 fn check(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
     if hello.protocol_version != PROTOCOL {
-        let (theirs, ours) = (shown(&hello.program_version), env!("CARGO_PKG_VERSION"));
+        let (theirs, ours) = (shown(&hello.binary_version), env!("CARGO_PKG_VERSION"));
         let message = format!("a worker of version {theirs} cannot work for this coordinator");
         return Err(Error::new(Code::Newer, message)
             .with_detail(format!("the coordinator has version {ours}"))
@@ -244,8 +244,12 @@ mod tests {
         let said = |worker: u128, protocol_version| {
             let worker_id = worker.to_be_bytes().to_vec();
             let program_version = "0.0.9".to_owned();
-            let hello =
-                v1::Hello { worker_id, protocol_version, program_version, ..v1::Hello::default() };
+            let hello = v1::Hello {
+                worker_id,
+                protocol_version,
+                binary_version: program_version,
+                ..v1::Hello::default()
+            };
             check(&caller, &hello).map_err(|error| error.report())
         };
         assert_eq!(said(7, PROTOCOL), Ok(()));

@@ -49,7 +49,7 @@ impl PeerGrpc {
     }
 
     /// Refuses what is meant for another member, such as the one that had this address before.
-    fn check(&self, head: Option<&v1::ExchangeHead>) -> Result<ReplicaId, Status> {
+    fn check(&self, head: Option<&v1::StreamHeader>) -> Result<ReplicaId, Status> {
         let cluster = self.roster.cluster();
         match head {
             Some(head) if head.to == self.roster.own().0 && cluster == cluster_of(head) => {
@@ -62,72 +62,72 @@ impl PeerGrpc {
 
 #[tonic::async_trait]
 impl PeerService for PeerGrpc {
-    async fn greet(
+    async fn handshake(
         &self,
-        request: Request<v1::GreetRequest>,
-    ) -> Result<Response<v1::GreetResponse>, Status> {
+        request: Request<v1::HandshakeRequest>,
+    ) -> Result<Response<v1::HandshakeResponse>, Status> {
         let caller = request.into_inner().caller.unwrap_or_default();
         if let Ok(address) = Address::parse(&caller.address) {
             self.roster.learn(ReplicaId(caller.replica_id), address);
         }
         let Greeting { process, replica, cluster, members, report } = self.roster.greeting();
-        let check = |check: Check| v1::StateCheck { index: check.index.0, hash: check.hash };
+        let check = |check: Check| v1::StateChecksum { index: check.index.0, hash: check.hash };
         let text = |address: Option<&Address>| address.map_or_else(String::new, Address::to_string);
         let member = |(replica, address): (ReplicaId, Option<Address>)| v1::PeerAddress {
             replica_id: replica.0,
             address: text(address.as_ref()),
         };
-        Ok(Response::new(v1::GreetResponse {
-            process: process.to_be_bytes().to_vec(),
+        Ok(Response::new(v1::HandshakeResponse {
+            instance_id: process.to_be_bytes().to_vec(),
             replica_id: replica.0,
             cluster_id: cluster.map_or_else(Vec::new, |cluster| cluster.0.to_be_bytes().to_vec()),
             members: members.into_iter().map(member).collect(),
-            is_short_of_room: free_space::is_short(&self.log),
+            low_disk_space: free_space::is_short(&self.log),
             public_address: text(self.public.as_ref()),
-            level: report.level,
-            store_fault: report.store_fault.unwrap_or_default(),
+            rule_level: report.level,
+            store_error: report.store_fault.unwrap_or_default(),
             clock_micros: clock::wall().0,
-            checks: report.checks.into_iter().map(check).collect(),
+            state_checksums: report.checks.into_iter().map(check).collect(),
         }))
     }
 
-    async fn admit(
+    async fn add_learner(
         &self,
-        request: Request<v1::AdmitRequest>,
-    ) -> Result<Response<v1::AdmitResponse>, Status> {
+        request: Request<v1::AddLearnerRequest>,
+    ) -> Result<Response<v1::AddLearnerResponse>, Status> {
         let change = MembershipChange::AddLearner(ReplicaId(request.into_inner().replica_id));
         match Peers::change(&self.driver, change).await {
             Some(Ok(()) | Err(ChangeError::AlreadyMember(_))) => {
-                Ok(Response::new(v1::AdmitResponse {}))
+                Ok(Response::new(v1::AddLearnerResponse {}))
             }
             Some(Err(refused)) => Err(to_status(&Error::new(Code::Busy, refused.to_string()))),
             None => Err(to_status(&Error::new(Code::Interrupted, "the coordinator stops"))),
         }
     }
 
-    async fn exchange(
+    async fn send_raft_messages(
         &self,
-        request: Request<Streaming<v1::ExchangeRequest>>,
-    ) -> Result<Response<v1::ExchangeResponse>, Status> {
+        request: Request<Streaming<v1::SendRaftMessagesRequest>>,
+    ) -> Result<Response<v1::SendRaftMessagesResponse>, Status> {
         let mut messages = request.into_inner();
         let first = messages.message().await?;
-        let from = self.check(first.and_then(|first| first.head).as_ref())?;
+        let from = self.check(first.and_then(|first| first.header).as_ref())?;
         while let Some(message) = messages.message().await? {
             tell(&self.driver, PeerInput::Message(from, message.data))
                 .map_err(|error| to_status(&error))?;
         }
-        Ok(Response::new(v1::ExchangeResponse {}))
+        Ok(Response::new(v1::SendRaftMessagesResponse {}))
     }
 
-    type StoreSnapshotStream = ReceiverStream<Result<v1::StoreSnapshotResponse, Status>>;
+    type InstallSnapshotStream = ReceiverStream<Result<v1::InstallSnapshotResponse, Status>>;
 
-    async fn store_snapshot(
+    async fn install_snapshot(
         &self,
-        request: Request<Streaming<v1::StoreSnapshotRequest>>,
-    ) -> Result<Response<Self::StoreSnapshotStream>, Status> {
+        request: Request<Streaming<v1::InstallSnapshotRequest>>,
+    ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         let mut pieces = request.into_inner();
         let first = pieces.message().await?.unwrap_or_default();
-        self.check(first.head.as_ref())?;
+        self.check(first.header.as_ref())?;
         let Ok(only) = self.receives.clone().try_lock_owned() else {
             let error = Error::new(Code::Busy, "another snapshot is on its way");
             return Err(to_status(&error));
@@ -139,7 +139,7 @@ impl PeerService for PeerGrpc {
             let received = receive(&log, first, pieces, (&runtime, &answers));
             let told = received
                 .and_then(|received| tell(&driver, PeerInput::Snapshot(Box::new(received))));
-            let answer = told.map(|()| v1::StoreSnapshotResponse::default());
+            let answer = told.map(|()| v1::InstallSnapshotResponse::default());
             // The sender may have gone away.
             let _ = answers.blocking_send(answer.map_err(|error| to_status(&error)));
         });

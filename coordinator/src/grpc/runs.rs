@@ -15,7 +15,7 @@ use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Detail, LogQuery};
 use dagmar_proto::convert::{Malformed, list_question, request_id, submission, to_status};
 use dagmar_proto::v1;
-use dagmar_proto::v1::picture_service_server::PictureServiceServer;
+use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
 
 use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
@@ -61,8 +61,8 @@ impl RunGrpc {
     }
 
     /// The diagram service for the same runs.
-    pub fn pictures(runs: Arc<dyn RunService>) -> PictureServiceServer<RunGrpc> {
-        PictureServiceServer::new(RunGrpc::new(runs))
+    pub fn pictures(runs: Arc<dyn RunService>) -> DiagramServiceServer<RunGrpc> {
+        DiagramServiceServer::new(RunGrpc::new(runs))
     }
 
     /// Runs a query on the blocking pool.
@@ -113,10 +113,10 @@ impl run_service_server::RunService for RunGrpc {
     type WatchRunStream = Messages<v1::WatchRunResponse>;
     type ReadLogsStream = Messages<v1::ReadLogsResponse>;
 
-    async fn submit(
+    async fn submit_run(
         &self,
-        request: Request<v1::SubmitRequest>,
-    ) -> Result<Response<v1::SubmitResponse>, Status> {
+        request: Request<v1::SubmitRunRequest>,
+    ) -> Result<Response<v1::SubmitRunResponse>, Status> {
         let submitter = Caller::of(request.extensions()).submitter();
         let mut request = request.into_inner();
         let transferred = request.transferred.take().map(TransferredSteps::try_from);
@@ -126,7 +126,7 @@ impl run_service_server::RunService for RunGrpc {
             let submission = checked(request, submitter)?;
             let Started { run, plan, warnings, .. } =
                 runs.submit(SubmitRequest { submission, reuse, mode: StartMode::Detached })?;
-            Ok(v1::SubmitResponse { run_id: run.to_string(), warnings, plan })
+            Ok(v1::SubmitRunResponse { run_id: run.to_string(), warnings, plan })
         };
         Ok(Response::new(self.ask(submit).await?))
     }
@@ -175,7 +175,7 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::GetProgressRequest>,
     ) -> Result<Response<v1::GetProgressResponse>, Status> {
         let request = request.into_inner();
-        let most = (request.most as usize).min(PROGRESS_STEPS_MAX);
+        let most = (request.max_steps as usize).min(PROGRESS_STEPS_MAX);
         let run = run_id(&request.run_id)?;
         let progress = self.ask(move |runs| runs.progress(&run, most)).await?;
         Ok(Response::new((&progress).into()))
@@ -186,7 +186,7 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::WatchRunRequest>,
     ) -> Result<Response<Self::WatchRunStream>, Status> {
         let request = request.into_inner();
-        let detail = if request.everything { Detail::Everything } else { Detail::Steps };
+        let detail = if request.all_changes { Detail::Everything } else { Detail::Steps };
         let run = run_id(&request.run_id)?;
         let after = request.after_index.map(|index| LogIndex(index.saturating_sub(1)));
         let changes = self.subscribe(move |runs| match after {
@@ -206,7 +206,7 @@ impl run_service_server::RunService for RunGrpc {
             path: (!request.path.is_empty()).then(|| request.path.into()),
             attempt: (request.attempt > 0).then_some(request.attempt),
             follow: request.follow,
-            ends_with_step: request.ends_with_step,
+            ends_with_step: request.stop_at_step_end,
             from: request.offset,
         };
         // Offsets are tracked here, per attempt, because the output of steps is interleaved.
@@ -235,7 +235,7 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed)?;
         let run = run_id(&request.run_id)?;
-        let cancel = move |runs: &dyn RunService| match request.goes_on {
+        let cancel = move |runs: &dyn RunService| match request.skip_finalizers {
             true => runs.leave(&run, id, &request.reason),
             false => runs.cancel(&run, id, &request.reason),
         };
@@ -306,7 +306,7 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed)?;
         let run = run_id(&request.run_id)?;
-        let by = (!request.goes_on).then_some(request.by);
+        let by = (!request.resume).then_some(request.user);
         self.ask(move |runs| runs.pause(&run, id, by.as_deref())).await?;
         Ok(Response::new(v1::PauseRunResponse {}))
     }
@@ -325,7 +325,7 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ApproveStepRequest>,
     ) -> Result<Response<v1::ApproveStepResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::ApproveStepRequest { run_id: run, path, refuse, comment, caller: local } =
+        let v1::ApproveStepRequest { run_id: run, path, reject: refuse, comment, caller: local } =
             request.into_inner();
         let by = match caller {
             Caller::Member(member) => member.name,
@@ -354,7 +354,7 @@ impl run_service_server::RunService for RunGrpc {
             let v1::RetryRunRequest { request_id, steps, current, keep_successful, .. } = request;
             let source = match current {
                 Some(current) => {
-                    let current = v1::SubmitRequest { request_id, ..current };
+                    let current = v1::SubmitRunRequest { request_id, ..current };
                     RetrySource::Current(Box::new(checked(current, submitter.clone())?))
                 }
                 None if request.original => RetrySource::Original,
@@ -385,7 +385,7 @@ impl run_service_server::RunService for RunGrpc {
         let use_cached = use_cached(&request)?;
         self.analyze(move |runs| {
             // Nothing is stored, so the caller need not send a request id.
-            let request = v1::SubmitRequest { request_id: vec![0; 16], ..request };
+            let request = v1::SubmitRunRequest { request_id: vec![0; 16], ..request };
             let plan = runs.plan_run(checked(request, submitter)?, use_cached)?;
             Ok(v1::PlanRunResponse { plan: Some(plan) })
         })
@@ -412,34 +412,34 @@ impl run_service_server::RunService for RunGrpc {
         self.ask(reproduce).await.map(Response::new)
     }
 
-    async fn why(
+    async fn explain_run(
         &self,
-        request: Request<v1::WhyRequest>,
-    ) -> Result<Response<v1::WhyResponse>, Status> {
+        request: Request<v1::ExplainRunRequest>,
+    ) -> Result<Response<v1::ExplainRunResponse>, Status> {
         let request = request.into_inner();
         let run = run_id(&request.run_id)?;
         let path = (!request.path.is_empty()).then_some(request.path);
         let reasons = self.ask(move |runs| runs.why(&run, path.as_deref())).await?;
-        Ok(Response::new(v1::WhyResponse {
-            reasons: reasons.into_iter().map(Into::into).collect(),
+        Ok(Response::new(v1::ExplainRunResponse {
+            explanations: reasons.into_iter().map(Into::into).collect(),
         }))
     }
 
-    async fn estimate_end(
+    async fn estimate_end_time(
         &self,
-        request: Request<v1::EstimateEndRequest>,
-    ) -> Result<Response<v1::EstimateEndResponse>, Status> {
+        request: Request<v1::EstimateEndTimeRequest>,
+    ) -> Result<Response<v1::EstimateEndTimeResponse>, Status> {
         let run = run_id(&request.into_inner().run_id)?;
         Ok(Response::new(self.ask(move |runs| runs.eta(&run)).await?.into()))
     }
 }
 
 /// Validates a submission, and compiles its pipeline if it has one.
-fn checked(request: v1::SubmitRequest, submitter: Submitter) -> Result<Submission, Error> {
+fn checked(request: v1::SubmitRunRequest, submitter: Submitter) -> Result<Submission, Error> {
     submission(submit::compiled(request, submitter)?).map_err(|fault| unreadable(&fault))
 }
 
-fn use_cached(request: &v1::SubmitRequest) -> Result<Option<RunId>, Status> {
+fn use_cached(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status> {
     let run = &request.use_cached_run_id;
     (!run.is_empty()).then(|| run_id(run)).transpose()
 }

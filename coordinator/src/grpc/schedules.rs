@@ -116,10 +116,10 @@ impl Kept {
             cron: schedule.cron,
             time_zone: schedule.time_zone,
             pipeline: context.pipeline().to_owned(),
-            next_time: next_time(&times, now).map(timestamp),
-            recent,
-            overlaps: schedule.overlaps,
-            skips_missed: schedule.skips_missed,
+            next_run_time: next_time(&times, now).map(timestamp),
+            recent_ticks: recent,
+            allow_overlap: schedule.allow_overlap,
+            skip_missed: schedule.skip_missed,
             project: schedule.project,
             file: context.pipeline_file,
         })
@@ -133,7 +133,7 @@ fn recent(
     past: &Past,
     now: WallTime,
     find: &dyn Fn(&RunId) -> Option<v1::RunSummary>,
-) -> Vec<v1::DueTime> {
+) -> Vec<v1::ScheduleTick> {
     let created = past.created;
     let before = |moment: &WallTime| latest_time(times, created, WallTime(moment.0 - 1));
     let due = std::iter::successors(latest_time(times, created, now), before);
@@ -141,7 +141,11 @@ fn recent(
         let run = find(&run_at(name, times, moment)?);
         let is_removed = run.is_none() && past.begun.contains(&moment);
         let is_just_beginning = run.is_none() && !is_removed && now.since(moment) < LATE_AFTER;
-        (!is_just_beginning).then(|| v1::DueTime { time: Some(timestamp(moment)), run, is_removed })
+        (!is_just_beginning).then(|| v1::ScheduleTick {
+            time: Some(timestamp(moment)),
+            run,
+            is_removed,
+        })
     };
     due.take(RECENT_MAX).filter_map(tell).collect()
 }
@@ -157,7 +161,7 @@ impl ScheduleService for Schedules {
         let next =
             blocking(&self.0, move |schedules| isolated(|| schedules.set(wanted, submitter)))
                 .await?;
-        Ok(Response::new(v1::SetScheduleResponse { next_time: Some(timestamp(next)) }))
+        Ok(Response::new(v1::SetScheduleResponse { next_run_time: Some(timestamp(next)) }))
     }
 
     async fn list_schedules(

@@ -15,9 +15,9 @@ const NAME: &str = "pipeline.yaml";
 /// Validates the context and records the submitter in it, and replaces a pipeline by its graph and
 /// its merged parameters.
 pub fn compiled(
-    mut request: v1::SubmitRequest,
+    mut request: v1::SubmitRunRequest,
     submitter: Submitter,
-) -> Result<v1::SubmitRequest, Error> {
+) -> Result<v1::SubmitRunRequest, Error> {
     let mut context = submitted_context(&request.context)?;
     (context.submitter, context.first_submitter, context.schedule) = (Some(submitter), None, None);
     if request.run_id.is_empty() {
@@ -96,18 +96,21 @@ fn rejected(diagnostics: &Diagnostics) -> Error {
 mod tests {
     use super::*;
 
-    fn submitted(pipeline: &str, parameters: &[(&str, &str)]) -> Result<v1::SubmitRequest, Error> {
+    fn submitted(
+        pipeline: &str,
+        parameters: &[(&str, &str)],
+    ) -> Result<v1::SubmitRunRequest, Error> {
         let parameters = parameters.iter().map(|(name, json)| v1::NamedValue {
             name: (*name).to_owned(),
             json: (*json).to_owned(),
             ..v1::NamedValue::default()
         });
         compiled(
-            v1::SubmitRequest {
+            v1::SubmitRunRequest {
                 request_id: vec![7; 16],
                 pipeline: pipeline.to_owned(),
                 parameters: parameters.collect(),
-                ..v1::SubmitRequest::default()
+                ..v1::SubmitRunRequest::default()
             },
             Submitter::default(),
         )
@@ -121,7 +124,7 @@ mod tests {
         assert_eq!(values.collect::<Vec<_>>(), [("x", "1"), ("y", "3")]);
         assert!(!request.graph.is_empty() && request.pipeline.is_empty());
         assert_eq!(request.run_id, submitted(pipeline, &[]).unwrap().run_id);
-        let graph = v1::SubmitRequest { context: Default::default(), ..request };
+        let graph = v1::SubmitRunRequest { context: Default::default(), ..request };
         assert!(
             dagmar_proto::convert::submission(compiled(graph, Submitter::default()).unwrap())
                 .is_ok()
@@ -132,7 +135,7 @@ mod tests {
     fn the_conditions_of_a_compiled_graph_are_checked() {
         let mut graph = compile(NAME, "steps: {a: {type: stub, when: params.x}}").graph.unwrap();
         let submit = |graph| {
-            compiled(v1::SubmitRequest { graph, ..Default::default() }, Submitter::default())
+            compiled(v1::SubmitRunRequest { graph, ..Default::default() }, Submitter::default())
         };
         assert!(submit(encode(&graph).into()).is_ok());
         graph.conditions[0].when = Some(format!("params.x{}", "[0]".repeat(1_300)));

@@ -66,23 +66,24 @@ impl WorkerService for Workers {
         Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
 
-    async fn find_removal(
+    async fn get_next_removal(
         &self,
-        request: Request<v1::FindRemovalRequest>,
+        request: Request<v1::GetNextRemovalRequest>,
     ) -> Result<Response<v1::Removal>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::FindRemovalRequest { worker_id: worker, after } = request.into_inner();
+        let v1::GetNextRemovalRequest { worker_id: worker, after_sequence: after } =
+            request.into_inner();
         let worker = own(&caller, &worker)?;
         let found = blocking(&self.logs, move |logs| logs.next_removal(worker, after)).await?;
         let before = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
         let removal = found.map_or_else(v1::Removal::default, |(number, notice)| v1::Removal {
-            number,
-            attempts: notice.attempts.iter().map(|fence| fence.0).collect(),
+            sequence: number,
+            fences: notice.attempts.iter().map(|fence| fence.0).collect(),
             digests: digest_bytes(notice.blobs),
-            since: Some(timestamp(notice.since)),
-            output_before: None,
+            earliest_output_time: Some(timestamp(notice.since)),
+            output_cutoff_time: None,
         });
-        Ok(Response::new(v1::Removal { output_before: before, ..removal }))
+        Ok(Response::new(v1::Removal { output_cutoff_time: before, ..removal }))
     }
 }
 
@@ -131,7 +132,7 @@ async fn store(
             }
         };
         let Some(request) = request else { return Ok(()) };
-        if let Some(why) = request.host_fault {
+        if let Some(why) = request.host_error {
             logs.note_fault(worker, why);
             continue;
         }

@@ -1,4 +1,4 @@
-//! `dagmar.v1.WorkerListService`: lists, drains and removes workers.
+//! `dagmar.v1.WorkerAdminService`: lists, drains and removes workers.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use dagmar_coordinator_core::ask::{Demand, WorkerView};
 use dagmar_coordinator_core::command::Command;
 use dagmar_proto::convert::{duration, to_status, worker_id, worker_id_bytes};
 use dagmar_proto::v1;
-use dagmar_proto::v1::worker_list_service_server::{WorkerListService, WorkerListServiceServer};
+use dagmar_proto::v1::worker_admin_service_server::{WorkerAdminService, WorkerAdminServiceServer};
 use tonic::{Request, Response, Status};
 
 use crate::auth::revocations::Revocations;
@@ -26,8 +26,8 @@ impl WorkerList {
     pub fn server(
         here: LiveRuns,
         revocations: Arc<Revocations>,
-    ) -> WorkerListServiceServer<WorkerList> {
-        WorkerListServiceServer::new(WorkerList { here: Arc::new(here), revocations })
+    ) -> WorkerAdminServiceServer<WorkerList> {
+        WorkerAdminServiceServer::new(WorkerList { here: Arc::new(here), revocations })
     }
 
     /// Runs a query on the blocking pool.
@@ -75,7 +75,7 @@ impl LiveRuns {
 }
 
 #[tonic::async_trait]
-impl WorkerListService for WorkerList {
+impl WorkerAdminService for WorkerList {
     async fn list_workers(
         &self,
         _request: Request<v1::ListWorkersRequest>,
@@ -88,19 +88,19 @@ impl WorkerListService for WorkerList {
         &self,
         request: Request<v1::GetQueueRequest>,
     ) -> Result<Response<v1::GetQueueResponse>, Status> {
-        let v1::GetQueueRequest { by_time_limit } = request.into_inner();
+        let v1::GetQueueRequest { group_by_time_limit: by_time_limit } = request.into_inner();
         let list = move |state: &State, _| {
             state.demand_by(by_time_limit).into_iter().map(waiting).collect()
         };
         let waiting = self.ask(move |here| here.look_at_workers(list)).await?;
-        Ok(Response::new(v1::GetQueueResponse { waiting }))
+        Ok(Response::new(v1::GetQueueResponse { groups: waiting }))
     }
 
     async fn drain_worker(
         &self,
         request: Request<v1::DrainWorkerRequest>,
     ) -> Result<Response<v1::DrainWorkerResponse>, Status> {
-        let v1::DrainWorkerRequest { worker_id, undo } = request.into_inner();
+        let v1::DrainWorkerRequest { worker_id, undrain: undo } = request.into_inner();
         self.command(&worker_id, move |worker| Command::Drain { worker, is_on: !undo }).await?;
         Ok(Response::new(v1::DrainWorkerResponse {}))
     }
@@ -118,21 +118,21 @@ impl WorkerListService for WorkerList {
     }
 }
 
-fn waiting(kind: Demand) -> v1::WaitingSteps {
+fn waiting(kind: Demand) -> v1::QueuedSteps {
     let Placement { amounts, requires, .. } = kind.placement;
-    let amounts = amounts.into_iter().map(|(name, amount)| v1::NamedAmount { name, amount });
-    v1::WaitingSteps {
-        steps: kind.steps,
+    let amounts = amounts.into_iter().map(|(name, amount)| v1::ResourceAmount { name, amount });
+    v1::QueuedSteps {
+        step_count: kind.steps,
         cpu_millis: kind.cpu_millis,
         resources: amounts.collect(),
         labels: requires.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
         time_limit: kind.time_limit.map(duration),
-        busy_workers: kind.workers.busy,
-        small_workers: kind.workers.too_small,
-        unlabelled_workers: kind.workers.unlabelled,
-        draining_workers: kind.workers.draining,
-        away_workers: kind.workers.away,
-        unhealthy_workers: kind.workers.unhealthy,
+        busy_worker_count: kind.workers.busy,
+        undersized_worker_count: kind.workers.too_small,
+        unlabeled_worker_count: kind.workers.unlabelled,
+        draining_worker_count: kind.workers.draining,
+        disconnected_worker_count: kind.workers.away,
+        unhealthy_worker_count: kind.workers.unhealthy,
     }
 }
 
@@ -141,17 +141,21 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         (Some(_), _) if worker.unhealthy.is_some() => v1::WorkerStatus::Unhealthy,
         (Some(_), _) => v1::WorkerStatus::Ready,
         (None, true) => v1::WorkerStatus::Lost,
-        (None, false) => v1::WorkerStatus::Away,
+        (None, false) => v1::WorkerStatus::Disconnected,
     };
-    let amount =
-        |(name, amount): (&String, &u64)| v1::NamedAmount { name: name.clone(), amount: *amount };
+    let amount = |(name, amount): (&String, &u64)| v1::ResourceAmount {
+        name: name.clone(),
+        amount: *amount,
+    };
     let end = worker.resources.iter().find(|(name, _)| name == LIFETIME);
     v1::WorkerSummary {
         worker_id: worker_id_bytes(worker.id),
         name: worker.name.to_string(),
         status: status.into(),
-        away: worker.suspended_since.map(|since| duration(Span(now.0.saturating_sub(since.0)))),
-        drains: worker.drains,
+        time_since_contact: worker
+            .suspended_since
+            .map(|since| duration(Span(now.0.saturating_sub(since.0)))),
+        draining: worker.drains,
         cpu_millis: worker.cpu_millis,
         cpu_millis_used: worker.used,
         resources: worker
@@ -164,9 +168,9 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         labels: (worker.labels.iter().cloned())
             .map(|(key, value)| v1::Label { key, value })
             .collect(),
-        leases: worker.leases,
-        ends_in: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
-        program_version: worker.program.to_owned(),
+        lease_count: worker.leases,
+        remaining_lifetime: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
+        binary_version: worker.program.to_owned(),
         unhealthy_reason: worker.ready.and(worker.unhealthy).map(str::to_owned),
         lost_after: Some(duration(worker.lost_after)),
     }

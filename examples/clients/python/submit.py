@@ -30,14 +30,14 @@ def main(path: str) -> int:
     with channel:
         runs = run_pb2_grpc.RunServiceStub(channel)
         # A retry with the same request id gives the same run, never a second one.
-        request = dagmar.SubmitRequest(request_id=uuid.uuid4().bytes, pipeline=open(path).read())
-        run = runs.Submit(request, metadata=call).run_id
+        request = dagmar.SubmitRunRequest(request_id=uuid.uuid4().bytes, pipeline=open(path).read())
+        run = runs.SubmitRun(request, metadata=call).run_id
         print("submitted", run, file=sys.stderr)
-        for piece in runs.ReadLogs(dagmar.ReadLogsRequest(run_id=run, follow=True), metadata=call):
-            sys.stdout.write(piece.data.decode(errors="replace"))
+        for chunk in runs.ReadLogs(dagmar.ReadLogsRequest(run_id=run, follow=True), metadata=call):
+            sys.stdout.write(chunk.data.decode(errors="replace"))
         # The first part of a run is its record; the parameters at its end are its results.
         record = next(runs.GetRun(dagmar.GetRunRequest(run_id=run), metadata=call)).record
-        for result in record.parameters_at_end:
+        for result in record.final_parameters:
             print(result.name, "=", result.json)
         print(run, dagmar.RunStatus.Name(record.summary.status), file=sys.stderr)
         return 0 if record.summary.status == dagmar.RUN_STATUS_SUCCEEDED else 1

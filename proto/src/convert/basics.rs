@@ -106,16 +106,16 @@ pub(super) fn json(text: &str) -> Result<Value, Malformed> {
     Value::parse(text).map_err(|_| Malformed("json"))
 }
 
-impl From<Counts> for v1::Counts {
+impl From<Counts> for v1::NodeCounts {
     fn from(counts: Counts) -> Self {
         let Counts { waiting, active, succeeded, failed, skipped, cancelled } = counts;
-        v1::Counts { waiting, active, succeeded, failed, skipped, cancelled }
+        v1::NodeCounts { waiting, active, succeeded, failed, skipped, cancelled }
     }
 }
 
-impl From<v1::Counts> for Counts {
-    fn from(counts: v1::Counts) -> Self {
-        let v1::Counts { waiting, active, succeeded, failed, skipped, cancelled } = counts;
+impl From<v1::NodeCounts> for Counts {
+    fn from(counts: v1::NodeCounts) -> Self {
+        let v1::NodeCounts { waiting, active, succeeded, failed, skipped, cancelled } = counts;
         Counts { waiting, active, succeeded, failed, skipped, cancelled }
     }
 }
@@ -185,7 +185,7 @@ pub(super) fn exit(reason: ExitReason) -> v1::ExitReason {
         ExitReason::Signal(signal) => Reason::Signal(signal.into()),
         ExitReason::TimeLimit => Reason::TimeLimit(true),
         ExitReason::NotStarted(errno) => Reason::NotStarted(errno),
-        ExitReason::BadOutput => Reason::BadOutput(true),
+        ExitReason::BadOutput => Reason::InvalidOutput(true),
         ExitReason::OutOfMemory => Reason::OutOfMemory(true),
     };
     v1::ExitReason { reason: Some(reason) }
@@ -199,21 +199,21 @@ pub(super) fn exit_back(message: v1::ExitReason) -> Result<ExitReason, Malformed
         Reason::Signal(signal) => ExitReason::Signal(byte(signal)?),
         Reason::TimeLimit(_) => ExitReason::TimeLimit,
         Reason::NotStarted(errno) => ExitReason::NotStarted(errno),
-        Reason::BadOutput(_) => ExitReason::BadOutput,
+        Reason::InvalidOutput(_) => ExitReason::BadOutput,
         Reason::OutOfMemory(_) => ExitReason::OutOfMemory,
     })
 }
 
-impl From<LogPlace> for v1::LogPlace {
+impl From<LogPlace> for v1::LogRange {
     fn from(place: LogPlace) -> Self {
         let LogPlace { fence, segment, offset, length, dropped } = place;
-        v1::LogPlace { segment, offset, length, dropped, fence: fence.0 }
+        v1::LogRange { segment, offset, length, dropped_bytes: dropped, fence: fence.0 }
     }
 }
 
-impl From<v1::LogPlace> for LogPlace {
-    fn from(place: v1::LogPlace) -> Self {
-        let v1::LogPlace { segment, offset, length, dropped, fence } = place;
+impl From<v1::LogRange> for LogPlace {
+    fn from(place: v1::LogRange) -> Self {
+        let v1::LogRange { segment, offset, length, dropped_bytes: dropped, fence } = place;
         LogPlace { fence: Fence(fence), segment, offset, length, dropped }
     }
 }

@@ -15,7 +15,7 @@ const PIECE_BYTES: u64 = 1 << 20;
 pub fn blob_pieces(
     blob: Digest,
     mut content: impl Read,
-) -> impl Iterator<Item = io::Result<v1::BlobPiece>> {
+) -> impl Iterator<Item = io::Result<v1::BlobChunk>> {
     let mut is_last = false;
     std::iter::from_fn(move || {
         if is_last {
@@ -24,12 +24,12 @@ pub fn blob_pieces(
         let mut data = Vec::new();
         let read = content.by_ref().take(PIECE_BYTES).read_to_end(&mut data);
         is_last = !matches!(read, Ok(read) if read as u64 == PIECE_BYTES);
-        Some(read.map(|_| v1::BlobPiece { digest: blob.0.to_vec(), data, is_last }))
+        Some(read.map(|_| v1::BlobChunk { digest: blob.0.to_vec(), data, is_last }))
     })
 }
 
 /// The blob of a piece, its bytes, and whether it is the last one.
-pub fn blob_piece(piece: v1::BlobPiece) -> Result<(Digest, Vec<u8>, bool), Malformed> {
+pub fn blob_piece(piece: v1::BlobChunk) -> Result<(Digest, Vec<u8>, bool), Malformed> {
     Ok((digest(&piece.digest)?, piece.data, piece.is_last))
 }
 

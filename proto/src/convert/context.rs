@@ -4,7 +4,7 @@ use dagmar_common::context::{InvalidContext, RunContext};
 use dagmar_common::limits::RUN_CONTEXT_BYTES_MAX;
 use prost_reflect::{DynamicMessage, ReflectMessage as _, Value};
 
-/// Decodes and validates `SubmitRequest.context`. Unlike other messages it may have no unknown
+/// Decodes and validates `SubmitRunRequest.context`. Unlike other messages it may have no unknown
 /// fields, since the run would silently ignore a part of its configuration.
 pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
     if bytes.len() > RUN_CONTEXT_BYTES_MAX {

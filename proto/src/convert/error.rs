@@ -26,7 +26,7 @@ impl From<&Error> for v1::Error {
             code: error.code.number().into(),
             reason: error.code.reason().to_owned(),
             message: error.message.clone(),
-            place: error.place.clone(),
+            location: error.place.clone(),
             details: error.details.clone(),
             help: error.help.clone(),
         }
@@ -77,7 +77,7 @@ impl From<v1::Error> for Error {
         Error {
             code: code.unwrap_or(Code::Internal),
             message: message.message,
-            place: message.place,
+            place: message.location,
             details: message.details,
             help: message.help,
         }

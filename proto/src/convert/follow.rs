@@ -104,15 +104,15 @@ impl From<&Progress> for v1::GetProgressResponse {
             attempt: step.attempt,
             start_time: step.began.map(timestamp),
             duration: step.took.map(duration),
-            frames: step.frames,
-            frames_ended: step.frames_ended,
+            frame_count: step.frames,
+            ended_frame_count: step.frames_ended,
             counts: Some(step.counts.into()),
             reason: step.reason.to_string(),
         };
         v1::GetProgressResponse {
             summary: Some((&progress.summary).into()),
             steps: progress.steps.iter().map(step).collect(),
-            left_out: progress.left_out,
+            omitted_step_count: progress.left_out,
         }
     }
 }
@@ -128,8 +128,8 @@ impl TryFrom<v1::GetProgressResponse> for Progress {
                 attempt: step.attempt,
                 began: step.start_time.as_ref().map(wall_time),
                 took: step.duration.as_ref().map(span),
-                frames: step.frames,
-                frames_ended: step.frames_ended,
+                frames: step.frame_count,
+                frames_ended: step.ended_frame_count,
                 counts: needed(step.counts, "counts")?.into(),
                 reason: step.reason.into(),
             })
@@ -137,7 +137,7 @@ impl TryFrom<v1::GetProgressResponse> for Progress {
         Ok(Progress {
             summary: needed(message.summary, "summary")?.try_into()?,
             steps: message.steps.into_iter().map(step).collect::<Result<_, _>>()?,
-            left_out: message.left_out,
+            left_out: message.omitted_step_count,
         })
     }
 }
@@ -150,8 +150,11 @@ impl From<LogFragment> for v1::ReadLogsResponse {
             is_stderr: piece.stream == Stream::Stderr,
             data: piece.bytes,
             time: piece.at.map(timestamp),
-            omitted: piece.omitted,
-            end: piece.end.map(|LogEnd { dropped, is_cut }| v1::LogEnd { dropped, is_cut }),
+            omitted_bytes: piece.omitted,
+            end: piece.end.map(|LogEnd { dropped, is_cut }| v1::LogEnd {
+                dropped_bytes: dropped,
+                is_truncated: is_cut,
+            }),
             next_offset: 0,
         }
     }
@@ -164,23 +167,30 @@ impl From<v1::ReadLogsResponse> for LogFragment {
             attempt: message.attempt,
             stream: if message.is_stderr { Stream::Stderr } else { Stream::Stdout },
             at: message.time.as_ref().map(wall_time),
-            omitted: message.omitted,
+            omitted: message.omitted_bytes,
             bytes: message.data,
-            end: message.end.map(|v1::LogEnd { dropped, is_cut }| LogEnd { dropped, is_cut }),
+            end: message.end.map(|v1::LogEnd { dropped_bytes: dropped, is_truncated: is_cut }| {
+                LogEnd { dropped, is_cut }
+            }),
         }
     }
 }
 
-impl From<Reason> for v1::WhyReason {
+impl From<Reason> for v1::Explanation {
     fn from(reason: Reason) -> Self {
         let Reason { path, sentence, details, asks } = reason;
-        v1::WhyReason { path: path.to_string(), sentence, details, asks }
+        v1::Explanation {
+            path: path.to_string(),
+            message: sentence,
+            details,
+            awaiting_approval: asks,
+        }
     }
 }
 
-impl From<v1::WhyReason> for Reason {
-    fn from(message: v1::WhyReason) -> Self {
-        let v1::WhyReason { path, sentence, details, asks } = message;
+impl From<v1::Explanation> for Reason {
+    fn from(message: v1::Explanation) -> Self {
+        let v1::Explanation { path, message: sentence, details, awaiting_approval: asks } = message;
         Reason { path: path.into(), sentence, details, asks }
     }
 }

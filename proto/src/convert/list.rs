@@ -37,29 +37,29 @@ pub fn list_request(question: &ListRunsQuery) -> v1::ListRunsRequest {
     }
 }
 
-impl From<Option<Eta>> for v1::EstimateEndResponse {
+impl From<Option<Eta>> for v1::EstimateEndTimeResponse {
     fn from(eta: Option<Eta>) -> Self {
         match eta {
-            None => v1::EstimateEndResponse::default(),
-            Some(Eta::Between { earliest, latest, runs }) => v1::EstimateEndResponse {
+            None => v1::EstimateEndTimeResponse::default(),
+            Some(Eta::Between { earliest, latest, runs }) => v1::EstimateEndTimeResponse {
                 earliest_time: Some(timestamp(earliest)),
                 latest_time: Some(timestamp(latest)),
-                runs: runs as u32,
-                longest: None,
+                run_count: runs as u32,
+                longest_duration: None,
             },
-            Some(Eta::Late { longest, runs }) => v1::EstimateEndResponse {
-                runs: runs as u32,
-                longest: Some(duration(longest)),
-                ..v1::EstimateEndResponse::default()
+            Some(Eta::Late { longest, runs }) => v1::EstimateEndTimeResponse {
+                run_count: runs as u32,
+                longest_duration: Some(duration(longest)),
+                ..v1::EstimateEndTimeResponse::default()
             },
         }
     }
 }
 
-impl From<v1::EstimateEndResponse> for Option<Eta> {
-    fn from(response: v1::EstimateEndResponse) -> Self {
-        let runs = response.runs as usize;
-        if let Some(longest) = &response.longest {
+impl From<v1::EstimateEndTimeResponse> for Option<Eta> {
+    fn from(response: v1::EstimateEndTimeResponse) -> Self {
+        let runs = response.run_count as usize;
+        if let Some(longest) = &response.longest_duration {
             return Some(Eta::Late { longest: super::basics::span(longest), runs });
         }
         let (earliest, latest) = response.earliest_time.zip(response.latest_time)?;

@@ -16,8 +16,8 @@ use super::basics::{
 };
 use crate::v1;
 
-pub fn submit_request(submission: Submission) -> v1::SubmitRequest {
-    v1::SubmitRequest {
+pub fn submit_request(submission: Submission) -> v1::SubmitRunRequest {
+    v1::SubmitRunRequest {
         request_id: id_bytes(submission.request),
         run_id: submission.run.as_str().to_owned(),
         run_id_generated: submission.generated,
@@ -49,7 +49,7 @@ impl TryFrom<v1::TransferredSteps> for TransferredSteps {
 }
 
 /// Checks the fields only; decoding the graph validates it.
-pub fn submission(message: v1::SubmitRequest) -> Result<Submission, Malformed> {
+pub fn submission(message: v1::SubmitRunRequest) -> Result<Submission, Malformed> {
     let mut parameters = values_back(message.parameters)?;
     parameters.sort_by(|(a, _), (b, _)| a.cmp(b));
     if parameters.windows(2).any(|pair| pair[0].0 == pair[1].0) {
@@ -110,8 +110,8 @@ impl From<&RunRecord> for v1::RunRecord {
     fn from(record: &RunRecord) -> Self {
         v1::RunRecord {
             summary: Some((&RunSummary::of(record, "")).into()),
-            parameters_at_start: values(&record.parameters_at_start),
-            parameters_at_end: values(&record.parameters_at_end),
+            initial_parameters: values(&record.parameters_at_start),
+            final_parameters: values(&record.parameters_at_end),
             context: Some(record.context.clone()),
             first_index: record.first_index.0,
             last_index: record.last_index.0,
@@ -134,8 +134,8 @@ impl TryFrom<v1::RunRecord> for RunRecord {
             reason: summary.reason,
             submitted: summary.submitted,
             ended: summary.ended,
-            parameters_at_start: values_back(message.parameters_at_start)?,
-            parameters_at_end: values_back(message.parameters_at_end)?,
+            parameters_at_start: values_back(message.initial_parameters)?,
+            parameters_at_end: values_back(message.final_parameters)?,
             context: message.context.unwrap_or_default(),
             counts: summary.counts,
             first_index: LogIndex(message.first_index),
@@ -154,9 +154,9 @@ impl From<&RunLogEntry> for v1::RunLogEntry {
                 label: frame.label.to_string(),
                 status: node_status(frame.status),
             }),
-            RunLogEntry::Alike(alike) => Wire::Alike(v1::Alike {
+            RunLogEntry::Alike(alike) => Wire::RepeatedFrames(v1::RepeatedFrames {
                 composite: alike.composite.to_string(),
-                first: alike.first,
+                first_index: alike.first,
                 count: alike.count,
                 labels: alike.labels.iter().map(ToString::to_string).collect(),
                 status: node_status(alike.status),
@@ -179,15 +179,15 @@ impl TryFrom<v1::RunLogEntry> for RunLogEntry {
                 label: frame.label.into(),
                 status: node_status_back(frame.status)?,
             }),
-            Wire::Alike(alike) => RunLogEntry::Alike(alike_back(alike)?),
+            Wire::RepeatedFrames(alike) => RunLogEntry::Alike(alike_back(alike)?),
         })
     }
 }
 
-fn alike_back(message: v1::Alike) -> Result<Alike, Malformed> {
+fn alike_back(message: v1::RepeatedFrames) -> Result<Alike, Malformed> {
     let alike = Alike {
         composite: message.composite.into(),
-        first: message.first,
+        first: message.first_index,
         count: message.count,
         labels: message.labels.into_iter().map(Into::into).collect(),
         status: node_status_back(message.status)?,
@@ -212,7 +212,7 @@ impl From<&NodeRecord> for v1::NodeRecord {
                     ..named_value(key, value)
                 })
                 .collect(),
-            frames: node.frames,
+            frame_count: node.frames,
             approval: node.approval.as_deref().map(Into::into),
         }
     }
@@ -236,7 +236,7 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
                 .map(|output| output_key(output.kind, &output.name))
                 .collect::<Result<_, _>>()?,
             outputs: values_back(message.outputs)?,
-            frames: message.frames,
+            frames: message.frame_count,
             approval: message.approval.map(|it| it.try_into().map(Box::new)).transpose()?,
         })
     }
@@ -247,7 +247,7 @@ impl From<&ApprovalDecision> for v1::ApprovalDecision {
         let ApprovalDecision { is_approved, by, comment, at } = decision.clone();
         v1::ApprovalDecision {
             approved: is_approved,
-            by,
+            user: by,
             comment,
             decide_time: Some(timestamp(at)),
         }
@@ -258,7 +258,7 @@ impl TryFrom<v1::ApprovalDecision> for ApprovalDecision {
     type Error = Malformed;
 
     fn try_from(message: v1::ApprovalDecision) -> Result<Self, Malformed> {
-        let v1::ApprovalDecision { approved, by, comment, decide_time } = message;
+        let v1::ApprovalDecision { approved, user: by, comment, decide_time } = message;
         let at = wall_time(&needed(decide_time, "decide_time")?);
         Ok(ApprovalDecision { is_approved: approved, by, comment, at })
     }

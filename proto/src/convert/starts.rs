@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use dagmar_common::context::PrecedingSteps;
 use dagmar_common::graph::{
     ParameterKinds, Task, decode_kinds, decode_task, encode_kinds, encode_task,
 };
@@ -56,9 +57,9 @@ impl StartEncoder {
                 grant_index: granted.0,
                 lists: maps.iter().map(|map| map.list.to_string()).collect(),
                 code_snapshot: start.code.map_or_else(Vec::new, |code| code.0.to_vec()),
-                before: start.before.as_deref().map(|before| v1::Before {
+                preceding_steps: start.before.as_deref().map(|before| PrecedingSteps {
                     state: before.state.to_string(),
-                    failures: before.failures.to_string(),
+                    failures_json: before.failures.to_string(),
                 }),
             };
             entries.push(entry(v1::start_entry::Entry::Trial(trial)));
@@ -214,8 +215,8 @@ impl StartDecoder {
             scope: self.scope(needed(trial.scope, "scope")?)?,
             kinds,
             code,
-            before: trial.before.map(|before| {
-                let (state, failures) = (before.state.into(), before.failures.into());
+            before: trial.preceding_steps.map(|before| {
+                let (state, failures) = (before.state.into(), before.failures_json.into());
                 Arc::new(Before { state, failures })
             }),
         })

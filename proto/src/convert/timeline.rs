@@ -35,7 +35,7 @@ pub fn timeline_request(run: &RunId, question: &TimelineQuery) -> v1::GetTimelin
 
 pub fn timeline_back(response: v1::GetTimelineResponse) -> Result<Timeline, Malformed> {
     let rows = response.rows.into_iter().map(Row::try_from).collect::<Result<_, _>>()?;
-    Ok(Timeline { rows, total: response.total })
+    Ok(Timeline { rows, total: response.total_size })
 }
 
 /// Values can be large, so only the row at `path` includes them.
@@ -55,7 +55,7 @@ pub fn timeline_response(
     v1::GetTimelineResponse {
         summary: Some(summary.into()),
         rows: timeline.rows.iter().map(row).collect(),
-        total: timeline.total,
+        total_size: timeline.total,
     }
 }
 
@@ -71,7 +71,7 @@ impl From<&Row> for v1::TimelineRow {
             end_time: row.ended.map(timestamp),
             attempts: row.attempts.iter().map(Into::into).collect(),
             outputs: values(&row.outputs),
-            frames: row.frames,
+            frame_count: row.frames,
             counts: Some(row.counts.into()),
         }
     }
@@ -92,7 +92,7 @@ impl TryFrom<v1::TimelineRow> for Row {
             ended: row.end_time.as_ref().map(wall_time),
             attempts: attempts.collect::<Result<_, _>>()?,
             outputs: values_back(row.outputs)?,
-            frames: row.frames,
+            frames: row.frame_count,
             counts: row.counts.unwrap_or_default().into(),
         })
     }

@@ -23,14 +23,14 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
         FromWorker::Hello(hello) => Message::Hello(hello_to_wire(*hello)),
         FromWorker::Heartbeat(heartbeat) => {
             let Heartbeat { received, sent, begun_sum } = heartbeat;
-            Message::Heartbeat(v1::Heartbeat { received, sent, begun_sum })
+            Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum: begun_sum })
         }
         FromWorker::Begun(begun) => {
-            let trials = begun.iter().map(|Begun { fence, at }| v1::BegunTrial {
+            let trials = begun.iter().map(|Begun { fence, at }| v1::StartedTrial {
                 fence: fence.0,
                 start_time: Some(timestamp(*at)),
             });
-            Message::Begun(v1::BegunTrials { trials: trials.collect() })
+            Message::Started(v1::StartedTrials { trials: trials.collect() })
         }
         FromWorker::Outcomes(outcomes) => {
             let outcomes = outcomes.iter().map(outcome_to_wire).collect();
@@ -45,17 +45,17 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
             Message::Returned(v1::ReturnedLeases { leases: leases.collect() })
         }
     };
-    v1::LeaseRequest { number, message: Some(message) }
+    v1::LeaseRequest { sequence: number, message: Some(message) }
 }
 
 pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, Malformed> {
     use v1::lease_request::Message;
     let message = match needed(request.message, "lease request")? {
         Message::Hello(hello) => FromWorker::Hello(Box::new(hello_back(hello)?)),
-        Message::Heartbeat(v1::Heartbeat { received, sent, begun_sum }) => {
+        Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum: begun_sum }) => {
             FromWorker::Heartbeat(Heartbeat { received, sent, begun_sum })
         }
-        Message::Begun(begun) => {
+        Message::Started(begun) => {
             let begun = begun.trials.into_iter().map(|trial| {
                 let at = wall_time(&needed(trial.start_time, "start_time")?);
                 Ok(Begun { fence: Fence(trial.fence), at })
@@ -74,7 +74,7 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
             FromWorker::Returned(returned.collect())
         }
     };
-    Ok(Sequenced { number: request.number, message })
+    Ok(Sequenced { number: request.sequence, message })
 }
 
 /// `starts` remembers what this stream has defined already.
@@ -85,20 +85,20 @@ pub fn lease_response(
     use v1::lease_response::Message;
     let Sequenced { number, message } = message;
     let message = match message {
-        ToWorker::HelloAnswer(answer) => Message::HelloAnswer(v1::HelloAnswer {
+        ToWorker::HelloAnswer(answer) => Message::HelloResponse(v1::HelloResponse {
             session: answer.session.0,
             verdicts: answer.verdicts.into_iter().map(verdict_to_wire).collect(),
         }),
-        ToWorker::HeartbeatAcknowledged { number } => Message::HeartbeatAcknowledged(number),
+        ToWorker::HeartbeatAcknowledged { number } => Message::HeartbeatAck(number),
         ToWorker::Start(trials) => Message::Start(starts.encode(&trials)),
         ToWorker::Recorded(fences) => Message::Recorded(fences_to_wire(&fences)),
-        ToWorker::Refused(fences) => Message::Refused(fences_to_wire(&fences)),
+        ToWorker::Refused(fences) => Message::Rejected(fences_to_wire(&fences)),
         ToWorker::Cancel(fences) => Message::Cancel(fences_to_wire(&fences)),
         ToWorker::Kill(fences) => Message::Kill(fences_to_wire(&fences)),
         ToWorker::Recall(fences) => Message::Recall(fences_to_wire(&fences)),
         ToWorker::Stale => Message::Stale(v1::Stale {}),
     };
-    v1::LeaseResponse { number, message: Some(message) }
+    v1::LeaseResponse { sequence: number, message: Some(message) }
 }
 
 /// `starts` holds what this stream has defined so far.
@@ -108,23 +108,23 @@ pub fn to_worker(
 ) -> Result<Sequenced<ToWorker>, Malformed> {
     use v1::lease_response::Message;
     let message = match needed(response.message, "lease response")? {
-        Message::HelloAnswer(answer) => {
+        Message::HelloResponse(answer) => {
             let verdicts = answer.verdicts.into_iter().map(verdict_back);
             ToWorker::HelloAnswer(HelloAnswer {
                 session: Session(answer.session),
                 verdicts: verdicts.collect::<Result<_, _>>()?,
             })
         }
-        Message::HeartbeatAcknowledged(number) => ToWorker::HeartbeatAcknowledged { number },
+        Message::HeartbeatAck(number) => ToWorker::HeartbeatAcknowledged { number },
         Message::Start(trials) => ToWorker::Start(starts.decode(trials)?),
         Message::Recorded(fences) => ToWorker::Recorded(fences_back(fences)),
-        Message::Refused(fences) => ToWorker::Refused(fences_back(fences)),
+        Message::Rejected(fences) => ToWorker::Refused(fences_back(fences)),
         Message::Cancel(fences) => ToWorker::Cancel(fences_back(fences)),
         Message::Kill(fences) => ToWorker::Kill(fences_back(fences)),
         Message::Recall(fences) => ToWorker::Recall(fences_back(fences)),
         Message::Stale(v1::Stale {}) => ToWorker::Stale,
     };
-    Ok(Sequenced { number: response.number, message })
+    Ok(Sequenced { number: response.sequence, message })
 }
 
 pub fn worker_id_bytes(worker: WorkerId) -> Vec<u8> {
@@ -139,15 +139,15 @@ pub fn worker_id(bytes: &[u8]) -> Result<WorkerId, Malformed> {
 
 fn hello_to_wire(hello: Hello) -> v1::Hello {
     let labels = hello.labels.into_iter().map(|(key, value)| v1::Label { key, value });
-    let amount = |(name, amount)| v1::NamedAmount { name, amount };
+    let amount = |(name, amount)| v1::ResourceAmount { name, amount };
     let resources = hello.resources.into_iter().map(amount);
     let held = hello.held.iter().map(|held| v1::HeldLease {
         fence: held.fence.0,
         state: match held.state {
-            HeldAs::Queued => v1::HeldState::Queued,
-            HeldAs::Running => v1::HeldState::Running,
-            HeldAs::Finished => v1::HeldState::Finished,
-            HeldAs::Gone => v1::HeldState::Gone,
+            HeldAs::Queued => v1::LeaseState::Queued,
+            HeldAs::Running => v1::LeaseState::Running,
+            HeldAs::Finished => v1::LeaseState::Finished,
+            HeldAs::Gone => v1::LeaseState::Gone,
         }
         .into(),
     });
@@ -160,7 +160,7 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
         labels: labels.collect(),
         held: held.collect(),
         resources: resources.collect(),
-        program_version: hello.program,
+        binary_version: hello.program,
         protocol_version: hello.protocol,
         lost_after: hello.lost_after.map(duration),
         unhealthy_reason: hello.unhealthy,
@@ -172,12 +172,12 @@ fn hello_back(hello: v1::Hello) -> Result<Hello, Malformed> {
         return Err(Malformed("protocol version that this coordinator speaks"));
     }
     let held = hello.held.into_iter().map(|held| {
-        let state = match v1::HeldState::try_from(held.state) {
-            Ok(v1::HeldState::Queued) => HeldAs::Queued,
-            Ok(v1::HeldState::Running) => HeldAs::Running,
-            Ok(v1::HeldState::Finished) => HeldAs::Finished,
-            Ok(v1::HeldState::Gone) => HeldAs::Gone,
-            Ok(v1::HeldState::Unspecified) | Err(_) => return Err(Malformed("held state")),
+        let state = match v1::LeaseState::try_from(held.state) {
+            Ok(v1::LeaseState::Queued) => HeldAs::Queued,
+            Ok(v1::LeaseState::Running) => HeldAs::Running,
+            Ok(v1::LeaseState::Finished) => HeldAs::Finished,
+            Ok(v1::LeaseState::Gone) => HeldAs::Gone,
+            Ok(v1::LeaseState::Unspecified) | Err(_) => return Err(Malformed("held state")),
         };
         Ok(HeldFence { fence: Fence(held.fence), state })
     });
@@ -193,7 +193,7 @@ fn hello_back(hello: v1::Hello) -> Result<Hello, Malformed> {
         name: hello.name,
         cpu_millis: hello.cpu_millis,
         labels,
-        program: hello.program_version,
+        program: hello.binary_version,
         protocol: hello.protocol_version,
         resources,
         lost_after: hello.lost_after.as_ref().map(span),
@@ -240,10 +240,10 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
     let outputs = outcome.outputs.iter().map(|output| {
         let v1::NamedValue { name, json, kind, .. } = named_value(&output.name, &output.value);
         let way = match output.way {
-            OutputWay::File => v1::OutputWay::File,
-            OutputWay::Variable => v1::OutputWay::Variable,
+            OutputWay::File => v1::OutputSource::File,
+            OutputWay::Variable => v1::OutputSource::Variable,
         };
-        v1::TrialOutput { name, json, kind, way: way.into() }
+        v1::TrialOutput { name, json, kind, source: way.into() }
     });
     v1::Outcome {
         fence: outcome.fence.0,
@@ -268,10 +268,10 @@ fn outcome_back(message: v1::Outcome) -> Result<Outcome, Malformed> {
     };
     let mut outputs = Vec::with_capacity(message.outputs.len());
     for output in message.outputs {
-        let way = match v1::OutputWay::try_from(output.way) {
-            Ok(v1::OutputWay::File) => OutputWay::File,
-            Ok(v1::OutputWay::Variable) => OutputWay::Variable,
-            Ok(v1::OutputWay::Unspecified) | Err(_) => return Err(Malformed("output way")),
+        let way = match v1::OutputSource::try_from(output.source) {
+            Ok(v1::OutputSource::File) => OutputWay::File,
+            Ok(v1::OutputSource::Variable) => OutputWay::Variable,
+            Ok(v1::OutputSource::Unspecified) | Err(_) => return Err(Malformed("output way")),
         };
         outputs.push(OutputValue {
             name: output_key(output.kind, &output.name)?,

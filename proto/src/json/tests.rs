@@ -72,9 +72,9 @@ fn every_method_without_a_request_stream_is_described() {
 
 #[tokio::test]
 async fn a_response_is_json_and_a_stream_has_a_line_per_message() {
-    let why = v1::WhyResponse { reasons: vec![v1::WhyReason::default()] };
-    let (status, text) = call("/dagmar.v1.RunService/Why", "{}", frame(&why)).await;
-    assert_eq!((status, text.as_str()), (200, "{\"reasons\":[{}]}\n"));
+    let why = v1::ExplainRunResponse { explanations: vec![v1::Explanation::default()] };
+    let (status, text) = call("/dagmar.v1.RunService/ExplainRun", "{}", frame(&why)).await;
+    assert_eq!((status, text.as_str()), (200, "{\"explanations\":[{}]}\n"));
 
     let logs = |next_offset| v1::ReadLogsResponse { next_offset, ..Default::default() };
     let both = [frame(&logs(1)), frame(&logs(1 << 40))].concat();
@@ -87,9 +87,9 @@ async fn a_response_is_json_and_a_stream_has_a_line_per_message() {
 
 #[tokio::test]
 async fn errors_are_json_with_an_http_status() {
-    let (status, text) = call("/dagmar.v1.RunService/Why", "{\"x\":1}", Vec::new()).await;
+    let (status, text) = call("/dagmar.v1.RunService/ExplainRun", "{\"x\":1}", Vec::new()).await;
     assert_eq!(status, 400);
-    assert!(text.contains("WhyRequest") && text.contains("E0002"), "{text}");
+    assert!(text.contains("ExplainRunRequest") && text.contains("E0002"), "{text}");
     for path in ["/dagmar.v1.RunService/No", "/dagmar.v1.BlobService/PutBlobs", "/"] {
         let (status, text) = call(path, "{}", Vec::new()).await;
         assert_eq!(status, 404, "{text}");
@@ -99,7 +99,8 @@ async fn errors_are_json_with_an_http_status() {
 #[tokio::test]
 async fn a_wrong_content_type_gets_a_json_error() {
     for kind in [None, Some("application/x-www-form-urlencoded")] {
-        let mut request = Request::post("/dagmar.v1.RunService/Why").body("{}".to_owned()).unwrap();
+        let mut request =
+            Request::post("/dagmar.v1.RunService/ExplainRun").body("{}".to_owned()).unwrap();
         if let Some(kind) = kind {
             request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
         }

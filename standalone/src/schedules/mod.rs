@@ -181,15 +181,15 @@ impl LocalSchedule {
     }
 
     fn into_summary(self, name: String) -> v1::ScheduleSummary {
-        let last = self.last_run().map(|run| v1::DueTime {
+        let last = self.last_run().map(|run| v1::ScheduleTick {
             time: Some(timestamp(run.submitted)),
             run: Some((&run).into()),
             is_removed: false,
         });
         v1::ScheduleSummary {
             name,
-            next_time: self.next_time().map(timestamp),
-            recent: Vec::from_iter(last),
+            next_run_time: self.next_time().map(timestamp),
+            recent_ticks: Vec::from_iter(last),
             pipeline: self.directory.join(&self.file).display().to_string(),
             file: self.file.display().to_string(),
             cron: self.cron,

@@ -25,7 +25,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn check(bytes: &[u8]) {
-    if let Ok(Ok(ours)) = v1::SubmitRequest::decode(bytes).map(submission) {
+    if let Ok(Ok(ours)) = v1::SubmitRunRequest::decode(bytes).map(submission) {
         assert_eq!(submission(submit_request(ours.clone())), Ok(ours));
     }
     both_ways::<v1::RunLogEntry, RunLogEntry>(bytes);

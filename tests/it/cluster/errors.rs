@@ -85,7 +85,7 @@ fn a_worker_of_another_version_is_told_which_one_it_needs() {
     let token = Token::read(&cluster.project.path("c/token")).expect("it has a token");
     let hello = v1::Hello {
         worker_id: vec![7; 16],
-        program_version: "0.0.1".to_owned(),
+        binary_version: "0.0.1".to_owned(),
         ..v1::Hello::default()
     };
     let hello = v1::lease_request::Message::Hello(hello);

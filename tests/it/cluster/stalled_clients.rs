@@ -78,7 +78,7 @@ impl Grpc {
     }
 
     /// Asks for far more than all buffers hold.
-    fn download(&self, connection: Connection) -> Result<Streaming<v1::BlobPiece>, Status> {
+    fn download(&self, connection: Connection) -> Result<Streaming<v1::BlobChunk>, Status> {
         let request = v1::GetBlobsRequest { digests: vec![piece(true).digest; 200] };
         self.wait(BlobServiceClient::new(connection).get_blobs(request)).map(Response::into_inner)
     }
@@ -118,8 +118,8 @@ pub fn post(address: &str, token: &str, method: &str, body: &str) -> TcpStream {
     stream
 }
 
-fn piece(is_last: bool) -> v1::BlobPiece {
-    v1::BlobPiece { digest: Digest::of(&BLOB).0.to_vec(), data: BLOB.to_vec(), is_last }
+fn piece(is_last: bool) -> v1::BlobChunk {
+    v1::BlobChunk { digest: Digest::of(&BLOB).0.to_vec(), data: BLOB.to_vec(), is_last }
 }
 
 async fn stalled_upload(connection: Connection) -> Result<(), Status> {

@@ -40,7 +40,7 @@ fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
         "pipeline": "steps: {a: {command: 'false'}}",
         "context": {"submitter": {"name": "mallory", "role": "admin"}},
     });
-    let answer = call(&cluster, "RunService/Submit", &request);
+    let answer = call(&cluster, "RunService/SubmitRun", &request);
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     cluster.dagmar(&["wait", "r"]);
     let user = said(&Command::new("id").arg("-un").output().unwrap());

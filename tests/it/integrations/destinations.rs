@@ -102,7 +102,7 @@ pub fn assert_refused(cluster: &Cluster, context: &Json, why: &str) {
     let schedule =
         json!({"schedule": {"name": "s", "cron": "0 6 * * *", "submission": submission}});
     for (method, request) in
-        [("RunService/Submit", &submission), ("ScheduleService/SetSchedule", &schedule)]
+        [("RunService/SubmitRun", &submission), ("ScheduleService/SetSchedule", &schedule)]
     {
         let answer = call(cluster, method, request);
         assert!(answer.starts_with("HTTP/1.1 4") && answer.contains(why), "{context}: {answer}");

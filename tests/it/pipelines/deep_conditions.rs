@@ -79,7 +79,7 @@ fn a_coordinator_refuses_a_deep_condition_in_every_kind_of_submission() {
         for run in [json!({"graph": graph}), json!({"pipeline": pipeline(&when)})] {
             let schedule =
                 json!({"schedule": {"name": "s", "cron": "* * * * *", "submission": run}});
-            let calls = [("RunService/Submit", run), ("ScheduleService/SetSchedule", schedule)];
+            let calls = [("RunService/SubmitRun", run), ("ScheduleService/SetSchedule", schedule)];
             for (method, request) in calls {
                 let response = post(&cluster, method, &request);
                 assert!(response.contains(REFUSAL), "{method}: {response}");

@@ -67,7 +67,7 @@ fn runs_are_compared_and_their_metrics_collected() {
         };
         assert_eq!(diff("b", 0).unwrap().steps, []);
         let changed = diff("c", 1).unwrap();
-        assert_eq!((changed.steps[0].path.as_str(), changed.omitted_steps), ("load", 1));
+        assert_eq!((changed.steps[0].path.as_str(), changed.omitted_step_count), ("load", 1));
         let (left, right) = (Some("1".into()), Some("2".into()));
         assert_eq!(
             changed.causes[0],

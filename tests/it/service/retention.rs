@@ -47,7 +47,7 @@ fn a_policy_selects_the_runs_to_remove() {
 
         let removed = remove(RetentionPolicy { keep_count: Some(1), ..failed }, false).unwrap();
         assert_eq!((removed.run_ids, removed.warnings), (vec!["a".to_owned()], Vec::new()));
-        assert!(removed.deleted_files >= 1);
+        assert!(removed.deleted_blob_count >= 1);
         assert_eq!(run_ids(target), ["c", "b"]);
         assert_eq!(target.dagmar(&["catalog", "path", "b:same", "c:own"]).code, Some(0));
     });
@@ -76,7 +76,7 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
         target.wait(&target.start("r", &[]));
         let collect = |grace: Option<Span>, dry_run| {
             let request = CollectGarbageRequest { grace_period: grace.map(duration), dry_run };
-            target.service.collect_garbage(request).map(|response| response.files)
+            target.service.collect_garbage(request).map(|response| response.blob_count)
         };
         assert_eq!(collect(None, false).unwrap_err().code, Code::Usage);
         // The manifest of a snapshot that is never submitted.

@@ -171,7 +171,7 @@ fn the_service_plans_a_retry_with_the_recorded_code() {
         };
         let plan =
             |run, steps| plan(run, steps).map_err(|error: dagmar_common::error::Error| error.code);
-        let (keep, run) = (StepAction::Keep, StepAction::Run);
+        let (keep, run) = (StepAction::Reuse, StepAction::Run);
         assert_eq!(plan("r", &[]), Ok(vec![keep, run, keep]));
         assert_eq!(plan("r", &["a"]), Ok(vec![run, run, keep]));
         assert_eq!(plan("r", &["none"]), Err(Code::NotFound));

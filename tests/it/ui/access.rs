@@ -19,10 +19,10 @@ fn only_the_methods_of_the_web_ui_are_served() {
             ("AccessService/CreateToken", r#"{"role": "ROLE_ADMIN"}"#),
             ("AccessService/RemoveMember", r#"{"name": "anna"}"#),
             ("ClusterService/GetBackup", "{}"),
-            ("RunService/Submit", "{}"),
+            ("RunService/SubmitRun", "{}"),
             ("RunService/RemoveRuns", "{}"),
             ("ScheduleService/SetSchedule", "{}"),
-            ("RunService/ListRuns/../Submit", "{}"),
+            ("RunService/ListRuns/../SubmitRun", "{}"),
         ] {
             let answer = call(method, body);
             assert!(answer.starts_with("HTTP/1.1 403"), "{method}: {answer}");

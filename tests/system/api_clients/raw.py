@@ -56,12 +56,12 @@ def main(address: str, certificate: str):
     # The same request twice is one run.
     request = uuid.uuid4().bytes
     first, again = (
-        server.runs("Submit", request_id=request, pipeline=PIPELINE).run_id for _ in range(2)
+        server.runs("SubmitRun", request_id=request, pipeline=PIPELINE).run_id for _ in range(2)
     )
     assert first == again
     list(server.runs("WatchRun", run_id=first, after_index=0))
     for run in ("x1", "x2", "x3"):
-        server.runs("Submit", request_id=uuid.uuid4().bytes, run_id=run, pipeline=PIPELINE)
+        server.runs("SubmitRun", request_id=uuid.uuid4().bytes, run_id=run, pipeline=PIPELINE)
         changes = list(server.runs("WatchRun", run_id=run, after_index=0))
         assert changes[-1].ended.status == 2, changes
         steps = [change.step for change in changes if change.HasField("step")]
@@ -85,7 +85,7 @@ def main(address: str, certificate: str):
     assert list(dict.fromkeys(listed)) == ["x3", "x2", "x1", first], listed
 
     status = server.call("dagmar.v1.ClusterService/GetStatus")
-    assert status.ready_workers == 1 and status.log_index > 0 and status.version, status
+    assert status.ready_worker_count == 1 and status.log_index > 0 and status.version, status
 
     denied = grpc.StatusCode.PERMISSION_DENIED
     said = refused(denied, lambda: server.call("dagmar.v1.AccessService/CreateToken", role=4))

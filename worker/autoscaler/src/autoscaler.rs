@@ -158,7 +158,7 @@ impl Autoscaler {
     fn demand(&self) -> Result<Vec<Demand>, Error> {
         let queue = self.client.queue_by(true)?;
         let demand = queue.iter().map(|group| Demand {
-            steps: group.steps,
+            steps: group.step_count,
             cpu_millis: group.cpu_millis,
             placement: group.into(),
             time_limit: group.time_limit.as_ref().map(span),
@@ -169,8 +169,8 @@ impl Autoscaler {
 
 fn joined_worker(worker: v1::WorkerSummary) -> (String, JoinedWorker) {
     let labels = worker.labels.into_iter().map(|label| (label.key, label.value)).collect();
-    let ends_in = worker.ends_in.as_ref().map(span);
-    (worker.name, JoinedWorker { labels, ends_in, is_idle: worker.leases == 0 })
+    let ends_in = worker.remaining_lifetime.as_ref().map(span);
+    (worker.name, JoinedWorker { labels, ends_in, is_idle: worker.lease_count == 0 })
 }
 
 fn random_suffix() -> Result<u32, Error> {

@@ -112,7 +112,7 @@ async fn open(named: &v1::GetStoreResponse) -> Result<SharedStore, Error> {
             .with_detail("this worker runs as root"));
     }
     let store = SharedStore::open(&named.url)?;
-    if store.probe(None).await? == named.name {
+    if store.probe(None).await? == named.store_id {
         return Ok(store);
     }
     let message = format!("{} leads to another place on this host", named.url);
@@ -158,37 +158,37 @@ impl Remote for ClusterStore {
     ) -> Result<(), Error> {
         let (key, digest) = (key.0.to_vec(), list.map_or_else(Vec::new, |list| list.0.to_vec()));
         let request =
-            v1::KeepProgressRequest { key, fence: fence.0, digest, run_id: run.to_owned() };
+            v1::PutCheckpointRequest { key, fence: fence.0, digest, run_id: run.to_owned() };
         self.runtime.block_on(async {
-            let response = self.service().await?.keep_progress(request).await;
+            let response = self.service().await?.put_checkpoint(request).await;
             response.map(|_| ()).map_err(|status| from_status(&status))
         })
     }
 
     fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
-        let request = v1::FindProgressRequest { key: key.0.to_vec() };
+        let request = v1::GetCheckpointRequest { key: key.0.to_vec() };
         let found = self.runtime.block_on(async {
-            let found = self.service().await?.find_progress(request).await;
+            let found = self.service().await?.get_checkpoint(request).await;
             found.map_err(|status| from_status(&status))
         })?;
         Ok(<[u8; 32]>::try_from(found.into_inner().digest).ok().map(Digest))
     }
 
     fn put_cache_entry(&self, name: &str, note: Vec<u8>) -> Result<(), Error> {
-        let request = v1::KeepResultRequest { name: name.to_owned(), note };
+        let request = v1::PutCacheEntryRequest { key: name.to_owned(), entry: note };
         self.runtime.block_on(async {
-            let response = self.service().await?.keep_result(request).await;
+            let response = self.service().await?.put_cache_entry(request).await;
             response.map(|_| ()).map_err(|status| from_status(&status))
         })
     }
 
     fn get_cache_entry(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
-        let request = v1::FindResultRequest { name: name.to_owned() };
+        let request = v1::GetCacheEntryRequest { key: name.to_owned() };
         let found = self.runtime.block_on(async {
-            let found = self.service().await?.find_result(request).await;
+            let found = self.service().await?.get_cache_entry(request).await;
             found.map_err(|status| from_status(&status))
         })?;
-        Ok(found.into_inner().note)
+        Ok(found.into_inner().entry)
     }
 }
 
@@ -229,7 +229,7 @@ async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Resu
 fn pieces(
     files: Vec<(Digest, File)>,
     read_error: Arc<Mutex<Option<io::Error>>>,
-) -> impl Iterator<Item = v1::BlobPiece> {
+) -> impl Iterator<Item = v1::BlobChunk> {
     let pieces = files.into_iter().flat_map(|(blob, file)| blob_pieces(blob, file));
     pieces.map_while(move |piece| piece.map_err(|error| *lock(&read_error) = Some(error)).ok())
 }

@@ -134,8 +134,10 @@ impl Upload {
             let host_fault = Some(join.fault.borrow().clone());
             if host_fault != reported {
                 reported.clone_from(&host_fault);
-                let request =
-                    v1::StoreLogsRequest { host_fault, ..v1::StoreLogsRequest::default() };
+                let request = v1::StoreLogsRequest {
+                    host_error: host_fault,
+                    ..v1::StoreLogsRequest::default()
+                };
                 self.requests.send(request).await.map_err(io::Error::other)?;
             }
             let now = join.segments.written();

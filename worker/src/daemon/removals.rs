@@ -56,15 +56,15 @@ impl Removals {
     /// Returns false if some data could not be removed yet.
     async fn follow_all(&mut self) -> Result<bool, Error> {
         loop {
-            let request = v1::FindRemovalRequest {
+            let request = v1::GetNextRemovalRequest {
                 worker_id: worker_id_bytes(self.worker),
-                after: self.done,
+                after_sequence: self.done,
             };
-            let removal = self.service.find_removal(request).await;
+            let removal = self.service.get_next_removal(request).await;
             let removal = removal.map_err(|status| from_status(&status))?.into_inner();
             let blobs = digests(&removal.digests)
                 .map_err(|malformed| Error::new(Code::Newer, malformed.to_string()))?;
-            let (segments, number) = (self.segments.clone(), removal.number);
+            let (segments, number) = (self.segments.clone(), removal.sequence);
             let cleaned = tokio::task::spawn_blocking(move || clean(&segments, &removal)).await;
             cleaned.map_err(|error| Error::new(Code::Internal, error.to_string()))??;
             if number == 0 {
@@ -92,12 +92,12 @@ fn clean(segments: &Segments, removal: &v1::Removal) -> Result<(), Error> {
             .at(segments.directory().display().to_string())
             .with_detail(why)
     };
-    if let Some(since) = &removal.since {
-        let attempts = removal.attempts.iter().copied().map(Fence).collect();
+    if let Some(since) = &removal.earliest_output_time {
+        let attempts = removal.fences.iter().copied().map(Fence).collect();
         let blanked = segments.blank(&attempts, system_time(since));
         blanked.map_err(|error| to_error(error.to_string()))?;
     }
-    if let Some(time) = &removal.output_before {
+    if let Some(time) = &removal.output_cutoff_time {
         segments.remove_before(system_time(time)).map_err(|error| to_error(error.to_string()))?;
     }
     Ok(())

@@ -286,7 +286,7 @@ mod tests {
         check(b"export MAGNUS_PRM_text='a b'\n", &[("text", "\"a b\"")]);
         check(b"declare -x RUNNABLE_PRM_y=\"[1,\n2]\"\nexport MAGNUS_PRM_z\n", &[("y", "[1, 2]")]);
         check(b"export MAGNUS_PRM_=1\nexport JUNK=\xff\n", &[]);
-        check(b"export MAGNUS_TRACK_m='1'\n", &[("metric m", "1")]);
+        check(b"export MAGNUS_TRACK_m='1'\n", &[(&OutputKind::Metric.key("m"), "1")]);
     }
 
     #[test]

@@ -434,12 +434,13 @@ mod tests {
         let found: Vec<_> =
             outputs.iter().map(|one| (&*one.name, one.value.spelled(), one.way)).collect();
         use OutputWay::{File, Variable};
+        let metric = OutputKind::Metric.key("b");
         let expected = [
             ("a", "\"1\"", File),
             ("b", "1", File),
             ("c", "[1, 2]", Variable),
             ("d", "\"7\"", Variable),
-            ("metric b", "0.5", Variable),
+            (&*metric, "0.5", Variable),
             ("version", "\"1.10\"", File),
         ];
         assert_eq!(found, expected);

@@ -366,8 +366,10 @@ mod tests {
         check("x", "pass\"word!", ["x", "\"***!\""]);
         check("x", "[1,2]", ["x", "[1, 2]"]);
         check("of12345678", "1", ["of***", "1"]);
-        check("metric 12345678", "1", ["metric ***", "1"]);
-        check("put 12345678.csv", "null", ["put 12345678.csv", "null"]);
+        let metric = |name| OutputKind::Metric.key(name);
+        check(&metric("12345678"), "1", [&metric("***"), "1"]);
+        let request = OutputKind::FileRequest.key("12345678.csv");
+        check(&request, "null", [&request, "null"]);
     }
 
     #[test]

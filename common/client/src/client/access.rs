@@ -25,7 +25,12 @@ impl Client {
     ) -> Result<v1::CreateTokenResponse, Error> {
         let (lifetime, program) =
             (Some(duration(lifetime)), program.unwrap_or_default().to_owned());
-        let request = v1::CreateTokenRequest { role: role_number(role), lifetime, uses, program };
+        let request = v1::CreateTokenRequest {
+            role: role_number(role),
+            ttl: lifetime,
+            max_uses: uses,
+            client_name: program,
+        };
         let mut service = AccessServiceClient::new(self.connection());
         self.ask(|_| async move { service.create_token(request).await })
     }

@@ -212,7 +212,7 @@ impl Follower for Changes {
     async fn open(&mut self, mut service: Service) -> Opened<Self::Message> {
         let request = v1::WatchRunRequest {
             run_id: self.run.as_str().to_owned(),
-            everything: self.detail == Detail::Everything,
+            all_changes: self.detail == Detail::Everything,
             // Other changes of the last entry may not have arrived yet.
             after_index: self.last.map(|last| last.0),
         };
@@ -303,7 +303,7 @@ impl Follower for Output {
             path: self.question.path.as_deref().unwrap_or_default().to_owned(),
             attempt: self.question.attempt.unwrap_or(0),
             follow: self.question.follow,
-            ends_with_step: self.question.ends_with_step,
+            stop_at_step_end: self.question.ends_with_step,
             offset: self.question.from,
         };
         service.read_logs(request).await

@@ -8,7 +8,7 @@ use dagmar_common::record::timeline::{Timeline, TimelineQuery};
 use dagmar_common::record::{RunLogEntry, RunRecord};
 use dagmar_proto::convert::{Malformed, timeline_back, timeline_request};
 use dagmar_proto::v1;
-use dagmar_proto::v1::picture_service_client::PictureServiceClient;
+use dagmar_proto::v1::diagram_service_client::DiagramServiceClient;
 
 use super::{ANSWER_BYTES_MAX, REPEATS, malformed};
 use crate::Client;
@@ -60,7 +60,7 @@ impl Client {
             let (skip, most) = (question.skip + whole.rows.len(), question.most - whole.rows.len());
             let question = TimelineQuery { skip, most, ..question.clone() };
             let request = timeline_request(run, &question);
-            let mut service = PictureServiceClient::new(self.connection())
+            let mut service = DiagramServiceClient::new(self.connection())
                 .max_decoding_message_size(ANSWER_BYTES_MAX);
             let answer = self.ask(|_| async move { service.get_timeline(request).await })?;
             let page = timeline_back(answer).map_err(malformed)?;

@@ -16,8 +16,8 @@ impl ScheduleService for Client {
             name: request.name,
             cron: request.schedule.times.as_str().to_owned(),
             time_zone: request.schedule.time_zone.unwrap_or_default(),
-            overlaps: request.policy.overlaps,
-            skips_missed: request.policy.skips_missed,
+            allow_overlap: request.policy.overlaps,
+            skip_missed: request.policy.skips_missed,
             create_time: None,
             project: request.submission.context.project.clone(),
             submission: Some(submit_request(request.submission)),
@@ -26,7 +26,7 @@ impl ScheduleService for Client {
         let request = v1::SetScheduleRequest { schedule: Some(schedule) };
         let response = self.ask(|_| async move { service.set_schedule(request).await })?;
         Ok(ScheduleResponse {
-            next_time: response.next_time.as_ref().map(wall_time),
+            next_time: response.next_run_time.as_ref().map(wall_time),
             hints: Vec::new(),
         })
     }

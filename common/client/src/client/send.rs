@@ -130,7 +130,7 @@ impl Client {
             let answer = self.ask_within(SENT_WITHIN, put);
             match reader.join() {
                 // A read error takes precedence, since it explains whatever the response is.
-                Ok(read) => read.and(answer.map(|answer| answer.has_removed)),
+                Ok(read) => read.and(answer.map(|answer| answer.has_recent_deletions)),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         })
@@ -147,7 +147,7 @@ fn read(
     missing: &[Digest],
     files: &Files,
     manifest: &[u8],
-    sender: mpsc::Sender<v1::BlobPiece>,
+    sender: mpsc::Sender<v1::BlobChunk>,
 ) -> Result<(), Error> {
     for blob in missing {
         let Some(file) = files.get(blob) else {

@@ -4,28 +4,28 @@ use dagmar_api::WorkerRegistry;
 use dagmar_common::error::Error;
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
-use dagmar_proto::v1::worker_list_service_client::WorkerListServiceClient;
+use dagmar_proto::v1::worker_admin_service_client::WorkerAdminServiceClient;
 
 use crate::Client;
 
 impl WorkerRegistry for Client {
     fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
-        let mut service = WorkerListServiceClient::new(self.connection());
+        let mut service = WorkerAdminServiceClient::new(self.connection());
         let request = v1::ListWorkersRequest {};
         self.ask(|_| async move { service.list_workers(request).await }).map(|it| it.workers)
     }
 
-    fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Error> {
+    fn queue(&self) -> Result<Vec<v1::QueuedSteps>, Error> {
         self.queue_by(false)
     }
 }
 
 impl Client {
     /// Like [`WorkerRegistry::queue`], optionally also grouped by time limit.
-    pub fn queue_by(&self, by_time_limit: bool) -> Result<Vec<v1::WaitingSteps>, Error> {
-        let mut service = WorkerListServiceClient::new(self.connection());
-        let request = v1::GetQueueRequest { by_time_limit };
-        self.ask(|_| async move { service.get_queue(request).await }).map(|it| it.waiting)
+    pub fn queue_by(&self, by_time_limit: bool) -> Result<Vec<v1::QueuedSteps>, Error> {
+        let mut service = WorkerAdminServiceClient::new(self.connection());
+        let request = v1::GetQueueRequest { group_by_time_limit: by_time_limit };
+        self.ask(|_| async move { service.get_queue(request).await }).map(|it| it.groups)
     }
 
     pub fn status(&self) -> Result<v1::GetStatusResponse, Error> {
@@ -34,13 +34,13 @@ impl Client {
     }
 
     pub fn drain_worker(&self, worker_id: &[u8], undo: bool) -> Result<(), Error> {
-        let mut service = WorkerListServiceClient::new(self.connection());
-        let request = v1::DrainWorkerRequest { worker_id: worker_id.to_vec(), undo };
+        let mut service = WorkerAdminServiceClient::new(self.connection());
+        let request = v1::DrainWorkerRequest { worker_id: worker_id.to_vec(), undrain: undo };
         self.ask(|_| async move { service.drain_worker(request).await }).map(|_| ())
     }
 
     pub fn remove_worker(&self, worker_id: &[u8]) -> Result<(), Error> {
-        let mut service = WorkerListServiceClient::new(self.connection());
+        let mut service = WorkerAdminServiceClient::new(self.connection());
         let request = v1::RemoveWorkerRequest { worker_id: worker_id.to_vec() };
         self.ask(|_| async move { service.remove_worker(request).await }).map(|_| ())
     }

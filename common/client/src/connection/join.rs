@@ -81,7 +81,7 @@ pub async fn join(
     };
     let signed = AccessServiceClient::new(connection).join(request).await;
     let signed = signed.map_err(|status| from_status(&status))?.into_inner();
-    let signed = [&*signed.certificate, &*signed.authority];
+    let signed = [&*signed.certificate, &*signed.ca_certificate];
     Certificate::write(path, places, signed, &key.0.serialize_pem())
 }
 
@@ -111,10 +111,10 @@ pub async fn renew_if_due(
     if current.is_externally_issued() || !current.facts.is_due(now()) {
         return Ok(());
     }
-    let request = v1::RenewRequest { signing_request: current.signing_request()? };
-    let signed = AccessServiceClient::new(connection).renew(request).await;
+    let request = v1::RenewCertificateRequest { signing_request: current.signing_request()? };
+    let signed = AccessServiceClient::new(connection).renew_certificate(request).await;
     let signed = signed.map_err(|status| from_status(&status))?.into_inner();
-    current.replace(path, places, [&signed.certificate, &signed.authority])
+    current.replace(path, places, [&signed.certificate, &signed.ca_certificate])
 }
 
 #[cfg(test)]

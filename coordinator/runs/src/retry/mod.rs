@@ -137,7 +137,7 @@ impl NextGeneration {
         v1::RunPlan {
             generation: self.generation,
             changed_files: listed.map(diff::message).collect(),
-            omitted_files: self.changed_files.len().saturating_sub(LISTED_FILES_MAX) as u64,
+            omitted_file_count: self.changed_files.len().saturating_sub(LISTED_FILES_MAX) as u64,
             ..plan::describe(&self.plan, listing)
         }
     }

@@ -75,16 +75,28 @@ pub(crate) fn describe(plan: &Plan, listing: Listing) -> v1::RunPlan {
     let mut tasks = plan.tasks().filter(|task| listing == Listing::All || is_notable(task));
     let steps = tasks.by_ref().take(listing.limit()).map(planned_step).collect();
     let omitted_steps = tasks.count() as u64;
-    v1::RunPlan { kept: plan.kept(), steps, omitted_steps, ..Default::default() }
+    v1::RunPlan {
+        reused_count: plan.kept(),
+        steps,
+        omitted_step_count: omitted_steps,
+        ..Default::default()
+    }
 }
 
 fn planned_step(TaskPlan { path, action, kept, rerun, reasons }: TaskPlan) -> v1::PlannedStep {
     let action = match action {
         TaskAction::Run => v1::StepAction::Run,
-        TaskAction::Keep => v1::StepAction::Keep,
+        TaskAction::Keep => v1::StepAction::Reuse,
         TaskAction::Skip => v1::StepAction::Skip,
     };
-    v1::PlannedStep { path, action: action.into(), kept, rerun, reasons, ..Default::default() }
+    v1::PlannedStep {
+        path,
+        action: action.into(),
+        reused_count: kept,
+        rerun_count: rerun,
+        reasons,
+        ..Default::default()
+    }
 }
 
 /// Refuses to keep results whose blobs are missing, as after an import without files.

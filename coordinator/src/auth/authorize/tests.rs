@@ -19,63 +19,63 @@ const DAY: Span = Span::from_secs(24 * 3_600);
 /// The expected permissions: `n` nobody, `v` viewer, `s` submitter, `o` operator, `a` admin, `w`
 /// worker, `p` peer.
 const RIGHTS: &str = "
-/dagmar.v1.AccessService/CreateToken     ....a..
-/dagmar.v1.AccessService/Join            nvsoawp
-/dagmar.v1.AccessService/RemoveMember    ....a..
-/dagmar.v1.AccessService/Renew           .vsoawp
-/dagmar.v1.BlobService/FindMissingBlobs  ..soaw.
-/dagmar.v1.BlobService/FindProgress      .....w.
-/dagmar.v1.BlobService/FindResult        .....w.
-/dagmar.v1.BlobService/GetBlobs          .vsoaw.
-/dagmar.v1.BlobService/GetStore          ..soaw.
-/dagmar.v1.BlobService/KeepProgress      .....w.
-/dagmar.v1.BlobService/KeepResult        .....w.
-/dagmar.v1.BlobService/PutBlobs          ..soaw.
-/dagmar.v1.ClusterService/GetBackup      ....a..
-/dagmar.v1.ClusterService/GetStatus      .vsoa..
-/dagmar.v1.ClusterService/ListMembers    .vsoaw.
+/dagmar.v1.AccessService/CreateToken        ....a..
+/dagmar.v1.AccessService/Join               nvsoawp
+/dagmar.v1.AccessService/RemoveMember       ....a..
+/dagmar.v1.AccessService/RenewCertificate   .vsoawp
+/dagmar.v1.BlobService/FindMissingBlobs     ..soaw.
+/dagmar.v1.BlobService/GetBlobs             .vsoaw.
+/dagmar.v1.BlobService/GetCacheEntry        .....w.
+/dagmar.v1.BlobService/GetCheckpoint        .....w.
+/dagmar.v1.BlobService/GetStore             ..soaw.
+/dagmar.v1.BlobService/PutBlobs             ..soaw.
+/dagmar.v1.BlobService/PutCacheEntry        .....w.
+/dagmar.v1.BlobService/PutCheckpoint        .....w.
+/dagmar.v1.ClusterService/GetBackup         ....a..
+/dagmar.v1.ClusterService/GetStatus         .vsoa..
+/dagmar.v1.ClusterService/ListMembers       .vsoaw.
 /dagmar.v1.ClusterService/RemoveCoordinator ....a..
-/dagmar.v1.ClusterService/TransferLeadership ...oa..
-/dagmar.v1.PeerService/Admit             ......p
-/dagmar.v1.PeerService/Exchange          ......p
-/dagmar.v1.PeerService/Greet             ......p
-/dagmar.v1.PeerService/StoreSnapshot     ......p
-/dagmar.v1.PictureService/GetPicture     .vsoa..
-/dagmar.v1.PictureService/GetTimeline    .vsoa..
-/dagmar.v1.RunService/ApproveStep        ..soa..
-/dagmar.v1.RunService/CancelRun          ..soa..
-/dagmar.v1.RunService/CollectGarbage     ...oa..
-/dagmar.v1.RunService/DiffRuns           .vsoa..
-/dagmar.v1.RunService/EstimateEnd        .vsoa..
-/dagmar.v1.RunService/GetArtifact        .vsoa..
-/dagmar.v1.RunService/GetCaller          .vsoa..
-/dagmar.v1.RunService/GetLineage         .vsoa..
-/dagmar.v1.RunService/GetMetrics         .vsoa..
-/dagmar.v1.RunService/GetProgress        .vsoa..
-/dagmar.v1.RunService/GetRun             .vsoa..
-/dagmar.v1.RunService/GetRunLog          .vsoa..
-/dagmar.v1.RunService/ListRuns           .vsoa..
-/dagmar.v1.RunService/PauseRun           ..soa..
-/dagmar.v1.RunService/PlanRun            .vsoa..
-/dagmar.v1.RunService/ReadLogs           .vsoa..
-/dagmar.v1.RunService/RemoveRuns         ...oa..
-/dagmar.v1.RunService/ReproduceRun       ..soa..
-/dagmar.v1.RunService/ResolveRun         .vsoa..
-/dagmar.v1.RunService/ResumeRun          ..soa..
-/dagmar.v1.RunService/RetryRun           ..soa..
-/dagmar.v1.RunService/Submit             ..soa..
-/dagmar.v1.RunService/WatchRun           .vsoa..
-/dagmar.v1.RunService/Why                .vsoa..
-/dagmar.v1.ScheduleService/ListSchedules .vsoa..
-/dagmar.v1.ScheduleService/RemoveSchedule ..soa..
-/dagmar.v1.ScheduleService/SetSchedule   ..soa..
-/dagmar.v1.WorkerListService/DrainWorker ...oa..
-/dagmar.v1.WorkerListService/GetQueue    .vsoa..
-/dagmar.v1.WorkerListService/ListWorkers .vsoa..
-/dagmar.v1.WorkerListService/RemoveWorker ...oa..
-/dagmar.v1.WorkerService/FindRemoval     .....w.
-/dagmar.v1.WorkerService/Lease           .....w.
-/dagmar.v1.WorkerService/StoreLogs       .....w.
+/dagmar.v1.ClusterService/TransferLeadership...oa..
+/dagmar.v1.DiagramService/GetDiagram        .vsoa..
+/dagmar.v1.DiagramService/GetTimeline       .vsoa..
+/dagmar.v1.PeerService/AddLearner           ......p
+/dagmar.v1.PeerService/Handshake            ......p
+/dagmar.v1.PeerService/InstallSnapshot      ......p
+/dagmar.v1.PeerService/SendRaftMessages     ......p
+/dagmar.v1.RunService/ApproveStep           ..soa..
+/dagmar.v1.RunService/CancelRun             ..soa..
+/dagmar.v1.RunService/CollectGarbage        ...oa..
+/dagmar.v1.RunService/DiffRuns              .vsoa..
+/dagmar.v1.RunService/EstimateEndTime       .vsoa..
+/dagmar.v1.RunService/ExplainRun            .vsoa..
+/dagmar.v1.RunService/GetArtifact           .vsoa..
+/dagmar.v1.RunService/GetCaller             .vsoa..
+/dagmar.v1.RunService/GetLineage            .vsoa..
+/dagmar.v1.RunService/GetMetrics            .vsoa..
+/dagmar.v1.RunService/GetProgress           .vsoa..
+/dagmar.v1.RunService/GetRun                .vsoa..
+/dagmar.v1.RunService/GetRunLog             .vsoa..
+/dagmar.v1.RunService/ListRuns              .vsoa..
+/dagmar.v1.RunService/PauseRun              ..soa..
+/dagmar.v1.RunService/PlanRun               .vsoa..
+/dagmar.v1.RunService/ReadLogs              .vsoa..
+/dagmar.v1.RunService/RemoveRuns            ...oa..
+/dagmar.v1.RunService/ReproduceRun          ..soa..
+/dagmar.v1.RunService/ResolveRun            .vsoa..
+/dagmar.v1.RunService/ResumeRun             ..soa..
+/dagmar.v1.RunService/RetryRun              ..soa..
+/dagmar.v1.RunService/SubmitRun             ..soa..
+/dagmar.v1.RunService/WatchRun              .vsoa..
+/dagmar.v1.ScheduleService/ListSchedules    .vsoa..
+/dagmar.v1.ScheduleService/RemoveSchedule   ..soa..
+/dagmar.v1.ScheduleService/SetSchedule      ..soa..
+/dagmar.v1.WorkerAdminService/DrainWorker   ...oa..
+/dagmar.v1.WorkerAdminService/GetQueue      .vsoa..
+/dagmar.v1.WorkerAdminService/ListWorkers   .vsoa..
+/dagmar.v1.WorkerAdminService/RemoveWorker  ...oa..
+/dagmar.v1.WorkerService/GetNextRemoval     .....w.
+/dagmar.v1.WorkerService/Lease              .....w.
+/dagmar.v1.WorkerService/StoreLogs          .....w.
 ";
 
 /// The paths of all methods, from the protobuf descriptors.
@@ -173,7 +173,7 @@ fn every_streaming_method_counts_as_a_stream() {
 #[tokio::test]
 async fn revocation_never_applies_to_peers() {
     let peer = of_bob(facts(Role::Peer, "c", now()));
-    assert_eq!(ask("/dagmar.v1.PeerService/Exchange", Some(peer), None).await, None);
+    assert_eq!(ask("/dagmar.v1.PeerService/SendRaftMessages", Some(peer), None).await, None);
 }
 
 #[tokio::test]
@@ -186,7 +186,7 @@ async fn a_client_with_a_reserved_name_is_refused() {
 
 #[tokio::test]
 async fn only_coordinators_call_on_behalf_of_others() {
-    let (submit, show) = ("/dagmar.v1.RunService/Submit", "/dagmar.v1.RunService/GetRun");
+    let (submit, show) = ("/dagmar.v1.RunService/SubmitRun", "/dagmar.v1.RunService/GetRun");
     let refuses = async |role, path, caller: &str| {
         let certificate = Some(facts(role, "c", now()));
         ask_for(path, certificate, None, Some(caller)).await.is_some()
@@ -241,7 +241,7 @@ async fn an_api_token_works_from_other_machines() {
         let program = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
         tokens().for_program(&program, (now, until))
     };
-    let (list, submit) = ("/dagmar.v1.RunService/ListRuns", "/dagmar.v1.RunService/Submit");
+    let (list, submit) = ("/dagmar.v1.RunService/ListRuns", "/dagmar.v1.RunService/SubmitRun");
     let tomorrow = now.plus(DAY);
     let viewer = token(Role::Viewer, "my.grafana", tomorrow);
     assert_eq!(ask(list, None, Some(&viewer)).await, None);

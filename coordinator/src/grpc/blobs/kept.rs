@@ -27,7 +27,7 @@ impl Blobs {
     pub fn import_checkpoints(&self, submission: &mut Submission) -> Result<(), Error> {
         let run = submission.run.as_str();
         let Some(transfer) = &mut submission.context.transfer else { return Ok(()) };
-        for (key, list) in transfer.checkpoints.drain(..).filter_map(|it| it.key.zip(it.listing)) {
+        for (key, list) in transfer.checkpoints.drain(..).filter_map(|it| it.key.zip(it.manifest)) {
             // A record that points to anything but a listing would break every later deletion.
             DataFile::listed(&self.read(list)?)?;
             self.runtime.block_on(self.mark_checkpoint(run, list))?;

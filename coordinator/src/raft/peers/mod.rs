@@ -136,9 +136,9 @@ impl Peers {
         let _ = self.streams.get(&to).map(|stream| stream.try_send(bytes.into()));
     }
 
-    fn head(&self, to: ReplicaId) -> v1::ExchangeHead {
+    fn head(&self, to: ReplicaId) -> v1::StreamHeader {
         let cluster_id = self.cluster.0.to_be_bytes().to_vec();
-        v1::ExchangeHead { cluster_id, from: self.roster.own().0, to: to.0 }
+        v1::StreamHeader { cluster_id, from: self.roster.own().0, to: to.0 }
     }
 
     /// Starts the task that keeps a stream to this member open.
@@ -154,7 +154,7 @@ impl Peers {
 /// The message stream to one member, reopened whenever it breaks.
 struct Stream {
     to: ReplicaId,
-    head: v1::ExchangeHead,
+    head: v1::StreamHeader,
     roster: Arc<Roster>,
     network: Arc<Network>,
     waiting: mpsc::Receiver<Bytes>,
@@ -179,10 +179,11 @@ impl Stream {
         let Some(address) = self.roster.address(self.to) else { return };
         let Ok(channel) = self.network.channel(&address) else { return };
         let (requests, stream) = mpsc::channel(ON_THE_WAY_MAX);
-        let head = v1::ExchangeRequest { head: Some(self.head.clone()), ..<_>::default() };
-        let message = |data| v1::ExchangeRequest { head: None, data };
+        let head =
+            v1::SendRaftMessagesRequest { header: Some(self.head.clone()), ..<_>::default() };
+        let message = |data| v1::SendRaftMessagesRequest { header: None, data };
         let mut service = PeerServiceClient::new(channel);
-        let exchange = service.exchange(ReceiverStream::new(stream));
+        let exchange = service.send_raft_messages(ReceiverStream::new(stream));
         let feed = async {
             let mut next = Some(message(first));
             let mut sent = requests.send(head).await;

@@ -52,7 +52,7 @@ impl Network {
         let lane = 1 + self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES;
         let channel = self.shared(address, lane)?;
         let mut service = PeerServiceClient::new(channel.clone());
-        let greeted = service.greet(v1::GreetRequest::default());
+        let greeted = service.handshake(v1::HandshakeRequest::default());
         match tokio::time::timeout(ANSWERS_WITHIN, greeted).await {
             Ok(answer) => answer.map(|_| channel).map_err(|status| from_status(&status)),
             Err(_) => Err(Error::new(Code::Unreachable, "it does not answer")),
@@ -87,7 +87,7 @@ impl Network {
     /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.
     pub fn ask_for_admission(&self, through: &Address, own: ReplicaId) -> Result<(), Error> {
         let mut service = PeerServiceClient::new(self.shared(through, 0)?);
-        let asked = service.admit(v1::AdmitRequest { replica_id: own.0 });
+        let asked = service.add_learner(v1::AddLearnerRequest { replica_id: own.0 });
         let asked = async { tokio::time::timeout(ANSWERS_WITHIN, asked).await };
         match self.runtime.block_on(asked) {
             Ok(answer) => answer.map(|_| ()).map_err(|status| from_status(&status)),
@@ -110,7 +110,7 @@ impl Network {
                     address: address.to_string(),
                 });
                 greetings.spawn(async move {
-                    let answer = network.greet(&place, v1::GreetRequest { caller }).await;
+                    let answer = network.greet(&place, v1::HandshakeRequest { caller }).await;
                     roster.hears(&place, answer.map_err(|error| why_silent(&error)));
                 });
             }
@@ -120,13 +120,17 @@ impl Network {
         }
     }
 
-    async fn greet(&self, place: &Address, request: v1::GreetRequest) -> Result<Greeting, Error> {
+    async fn greet(
+        &self,
+        place: &Address,
+        request: v1::HandshakeRequest,
+    ) -> Result<Greeting, Error> {
         let mut service = PeerServiceClient::new(self.shared(place, 0)?);
-        let answer = tokio::time::timeout(ANSWERS_WITHIN, service.greet(request)).await;
+        let answer = tokio::time::timeout(ANSWERS_WITHIN, service.handshake(request)).await;
         let silent = || Error::new(Code::Unreachable, format!("{place} does not answer"));
         let answer = answer.map_err(|_| silent())?.map_err(|status| from_status(&status))?;
         let answer = answer.into_inner();
-        if answer.level == 0 {
+        if answer.rule_level == 0 {
             return Err(Error::new(Code::Older, format!("{place} runs a pre-release build"))
                 .with_help("start all coordinators with this build and empty data directories"));
         }
@@ -135,18 +139,18 @@ impl Network {
     }
 }
 
-fn check(check: v1::StateCheck) -> Check {
+fn check(check: v1::StateChecksum) -> Check {
     Check { index: LogIndex(check.index), hash: check.hash }
 }
 
-fn read(greeting: v1::GreetResponse) -> Option<Greeting> {
+fn read(greeting: v1::HandshakeResponse) -> Option<Greeting> {
     let report = Report {
         public: Address::parse(&greeting.public_address).ok(),
-        is_short_of_room: greeting.is_short_of_room,
-        store_fault: Some(greeting.store_fault).filter(|why| !why.is_empty()),
+        is_short_of_room: greeting.low_disk_space,
+        store_fault: Some(greeting.store_error).filter(|why| !why.is_empty()),
         clock: (greeting.clock_micros != 0).then_some(WallTime(greeting.clock_micros)),
-        level: greeting.level,
-        checks: greeting.checks.into_iter().map(check).collect(),
+        level: greeting.rule_level,
+        checks: greeting.state_checksums.into_iter().map(check).collect(),
     };
     let number = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(u128::from_be_bytes);
     let cluster = match greeting.cluster_id.is_empty() {
@@ -156,7 +160,7 @@ fn read(greeting: v1::GreetResponse) -> Option<Greeting> {
     let members = greeting.members.into_iter();
     let members =
         members.map(|it| (ReplicaId(it.replica_id), Address::parse(&it.address).ok())).collect();
-    let (process, replica) = (number(&greeting.process)?, ReplicaId(greeting.replica_id));
+    let (process, replica) = (number(&greeting.instance_id)?, ReplicaId(greeting.replica_id));
     Some(Greeting { process, replica, cluster, members, report })
 }
 

@@ -23,7 +23,7 @@ use crate::raft::replay;
 use crate::raft::store::{CHUNK_BYTES_MAX, LocalSnapshots, SnapshotStore};
 
 /// The response channel to the sender of a snapshot.
-pub type Answers = mpsc::Sender<Result<v1::StoreSnapshotResponse, Status>>;
+pub type Answers = mpsc::Sender<Result<v1::InstallSnapshotResponse, Status>>;
 
 /// Chunks that are read ahead of the network.
 const CHUNKS_AHEAD_MAX: usize = 4;
@@ -33,7 +33,7 @@ pub struct Sending {
     pub network: Arc<Network>,
     pub roster: Arc<Roster>,
     pub log: PathBuf,
-    pub head: v1::ExchangeHead,
+    pub head: v1::StreamHeader,
     pub meta: SnapshotMeta,
     pub announcement: Vec<u8>,
 }
@@ -45,22 +45,22 @@ impl Sending {
         let unknown = || Error::new(Code::Unreachable, "its address is not known yet");
         let channel = self.network.channel(&address.ok_or_else(unknown)?)?;
         let (pieces, stream) = mpsc::channel(CHUNKS_AHEAD_MAX);
-        let first = v1::StoreSnapshotRequest {
-            head: Some(self.head.clone()),
-            announcement: self.announcement.clone(),
+        let first = v1::InstallSnapshotRequest {
+            header: Some(self.head.clone()),
+            raft_message: self.announcement.clone(),
             ..<_>::default()
         };
         // Cannot fail: the channel is empty and its receiver is alive.
         let _ = pieces.try_send(first);
         let mut service = PeerServiceClient::new(channel);
-        let answers = service.store_snapshot(ReceiverStream::new(stream)).await;
+        let answers = service.install_snapshot(ReceiverStream::new(stream)).await;
         let mut answers = answers.map_err(|status| from_status(&status))?.into_inner();
         let mut next = async || match answers.message().await {
             Ok(Some(answer)) => Ok(answer),
             Ok(None) => Err(Error::new(Code::Unreachable, "its receiver has gone")),
             Err(status) => Err(from_status(&status)),
         };
-        let there = next().await?.chunks;
+        let there = next().await?.received_chunk_count;
         let read = tokio::task::spawn_blocking(move || self.read(there, &pieces));
         let unread = |why: String| Error::new(Code::Storage, "it cannot be read").with_detail(why);
         let stored = next().await;
@@ -73,11 +73,11 @@ impl Sending {
     fn read(
         self,
         there: u32,
-        pieces: &mpsc::Sender<v1::StoreSnapshotRequest>,
+        pieces: &mpsc::Sender<v1::InstallSnapshotRequest>,
     ) -> Result<(), String> {
         let send = |chunk: &[u8], is_last| {
             let piece =
-                v1::StoreSnapshotRequest { chunk: chunk.to_vec(), is_last, ..<_>::default() };
+                v1::InstallSnapshotRequest { chunk: chunk.to_vec(), is_last, ..<_>::default() };
             pieces.blocking_send(piece).map_err(|_| "the receiver has gone".to_owned())
         };
         let mut left = there;
@@ -103,7 +103,7 @@ impl Sending {
     }
 }
 
-pub fn cluster_of(head: &v1::ExchangeHead) -> Option<ClusterId> {
+pub fn cluster_of(head: &v1::StreamHeader) -> Option<ClusterId> {
     let id = <[u8; 16]>::try_from(&*head.cluster_id).ok()?;
     Some(ClusterId(u128::from_be_bytes(id)))
 }
@@ -112,14 +112,14 @@ pub fn cluster_of(head: &v1::ExchangeHead) -> Option<ClusterId> {
 /// chunks already exist. Blocks the thread.
 pub fn receive(
     log: &Path,
-    first: v1::StoreSnapshotRequest,
-    mut pieces: Streaming<v1::StoreSnapshotRequest>,
+    first: v1::InstallSnapshotRequest,
+    mut pieces: Streaming<v1::InstallSnapshotRequest>,
     (runtime, answers): (&Handle, &Answers),
 ) -> Result<ReceivedSnapshot, Error> {
     let unreadable = || Error::new(Code::Usage, "the message announces no snapshot");
-    let head = first.head.as_ref().ok_or_else(unreadable)?;
+    let head = first.header.as_ref().ok_or_else(unreadable)?;
     let (from, cluster) = (ReplicaId(head.from), cluster_of(head).ok_or_else(unreadable)?);
-    let meta = announced_snapshot(&first.announcement).ok_or_else(unreadable)?;
+    let meta = announced_snapshot(&first.raft_message).ok_or_else(unreadable)?;
     let mut is_whole = false;
     let mut chunks = std::iter::from_fn(|| {
         if is_whole {
@@ -144,8 +144,9 @@ pub fn receive(
     let snapshots = LocalSnapshots::new(log, cluster);
     let begun = snapshots.begin(&meta, true).map_err(|error| unusable(error.to_string()))?;
     // A sender that has gone closes its stream of chunks, too.
-    let _ = answers.blocking_send(Ok(v1::StoreSnapshotResponse { chunks: begun.chunks() }));
+    let _ = answers
+        .blocking_send(Ok(v1::InstallSnapshotResponse { received_chunk_count: begun.chunks() }));
     begun.finish(&mut chunks).map_err(|error| unusable(error.to_string()))?;
     let state = replay::restore(&snapshots, &meta).map_err(|error| unusable(error.to_string()))?;
-    Ok(ReceivedSnapshot { from, announcement: Bytes::from(first.announcement), meta, state })
+    Ok(ReceivedSnapshot { from, announcement: Bytes::from(first.raft_message), meta, state })
 }

@@ -1,6 +1,7 @@
 //! Environments as the supervisor gets them: shared, released, and with names of ours alone.
 
 use dagmar_common::lease::MapNames;
+use dagmar_common::output::OutputKind;
 use dagmar_supervisor::protocol::Frames;
 use tempfile::TempDir;
 
@@ -163,7 +164,7 @@ fn a_step_that_sees_more_than_the_latest_extends_its_environment() {
         Scope { overlay: scope.overlay.with(&name.into(), rank, value), base: None }
     };
     let one = with(&Scope::default(), "b", "1", 0);
-    let two = with(&with(&one, "a", "2", 1), "file x", "3", 1);
+    let two = with(&with(&one, "a", "2", 1), &OutputKind::File.key("x"), "3", 1);
     // One parameter has another value, and one is missing.
     let other = with(&two, "b", "4", 2);
     let large = with(&two, "c", &"x".repeat(90 << 10), 1);
