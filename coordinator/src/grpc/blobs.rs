@@ -367,7 +367,7 @@ impl BlobService for Blobs {
 }
 
 fn check_note(name: &str) -> Result<(), Status> {
-    if is_valid_entry_name(name) { Ok(()) } else { Err(refused(Malformed("name"))) }
+    if is_valid_entry_name(name) { Ok(()) } else { Err(refused(Malformed("key"))) }
 }
 
 fn one_digest(bytes: &[u8]) -> Result<Digest, Status> {
