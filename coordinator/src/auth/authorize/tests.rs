@@ -19,63 +19,63 @@ const DAY: Span = Span::from_secs(24 * 3_600);
 /// The expected permissions: `n` nobody, `v` viewer, `s` submitter, `o` operator, `a` admin, `w`
 /// worker, `p` peer.
 const RIGHTS: &str = "
-/dagmar.v1.AccessService/CreateToken        ....a..
-/dagmar.v1.AccessService/Join               nvsoawp
-/dagmar.v1.AccessService/RemoveMember       ....a..
-/dagmar.v1.AccessService/RenewCertificate   .vsoawp
-/dagmar.v1.BlobService/FindMissingBlobs     ..soaw.
-/dagmar.v1.BlobService/GetBlobs             .vsoaw.
-/dagmar.v1.BlobService/GetCacheEntry        .....w.
-/dagmar.v1.BlobService/GetCheckpoint        .....w.
-/dagmar.v1.BlobService/GetStore             ..soaw.
-/dagmar.v1.BlobService/PutBlobs             ..soaw.
-/dagmar.v1.BlobService/PutCacheEntry        .....w.
-/dagmar.v1.BlobService/PutCheckpoint        .....w.
-/dagmar.v1.ClusterService/GetBackup         ....a..
-/dagmar.v1.ClusterService/GetStatus         .vsoa..
-/dagmar.v1.ClusterService/ListMembers       .vsoaw.
-/dagmar.v1.ClusterService/RemoveCoordinator ....a..
-/dagmar.v1.ClusterService/TransferLeadership...oa..
-/dagmar.v1.DiagramService/GetDiagram        .vsoa..
-/dagmar.v1.DiagramService/GetTimeline       .vsoa..
-/dagmar.v1.PeerService/AddLearner           ......p
-/dagmar.v1.PeerService/Handshake            ......p
-/dagmar.v1.PeerService/InstallSnapshot      ......p
-/dagmar.v1.PeerService/SendRaftMessages     ......p
-/dagmar.v1.RunService/ApproveStep           ..soa..
-/dagmar.v1.RunService/CancelRun             ..soa..
-/dagmar.v1.RunService/CollectGarbage        ...oa..
-/dagmar.v1.RunService/DiffRuns              .vsoa..
-/dagmar.v1.RunService/EstimateEndTime       .vsoa..
-/dagmar.v1.RunService/ExplainRun            .vsoa..
-/dagmar.v1.RunService/GetArtifact           .vsoa..
-/dagmar.v1.RunService/GetCaller             .vsoa..
-/dagmar.v1.RunService/GetLineage            .vsoa..
-/dagmar.v1.RunService/GetMetrics            .vsoa..
-/dagmar.v1.RunService/GetProgress           .vsoa..
-/dagmar.v1.RunService/GetRun                .vsoa..
-/dagmar.v1.RunService/GetRunLog             .vsoa..
-/dagmar.v1.RunService/ListRuns              .vsoa..
-/dagmar.v1.RunService/PauseRun              ..soa..
-/dagmar.v1.RunService/PlanRun               .vsoa..
-/dagmar.v1.RunService/ReadLogs              .vsoa..
-/dagmar.v1.RunService/RemoveRuns            ...oa..
-/dagmar.v1.RunService/ReproduceRun          ..soa..
-/dagmar.v1.RunService/ResolveRun            .vsoa..
-/dagmar.v1.RunService/ResumeRun             ..soa..
-/dagmar.v1.RunService/RetryRun              ..soa..
-/dagmar.v1.RunService/SubmitRun             ..soa..
-/dagmar.v1.RunService/WatchRun              .vsoa..
-/dagmar.v1.ScheduleService/ListSchedules    .vsoa..
-/dagmar.v1.ScheduleService/RemoveSchedule   ..soa..
-/dagmar.v1.ScheduleService/SetSchedule      ..soa..
-/dagmar.v1.WorkerAdminService/DrainWorker   ...oa..
-/dagmar.v1.WorkerAdminService/GetQueue      .vsoa..
-/dagmar.v1.WorkerAdminService/ListWorkers   .vsoa..
-/dagmar.v1.WorkerAdminService/RemoveWorker  ...oa..
-/dagmar.v1.WorkerService/GetNextRemoval     .....w.
-/dagmar.v1.WorkerService/Lease              .....w.
-/dagmar.v1.WorkerService/StoreLogs          .....w.
+/dagmar.v1.AccessService/CreateToken         ....a..
+/dagmar.v1.AccessService/Join                nvsoawp
+/dagmar.v1.AccessService/RemoveMember        ....a..
+/dagmar.v1.AccessService/RenewCertificate    .vsoawp
+/dagmar.v1.BlobService/FindMissingBlobs      ..soaw.
+/dagmar.v1.BlobService/GetBlobs              .vsoaw.
+/dagmar.v1.BlobService/GetCacheEntry         .....w.
+/dagmar.v1.BlobService/GetCheckpoint         .....w.
+/dagmar.v1.BlobService/GetStore              ..soaw.
+/dagmar.v1.BlobService/PutBlobs              ..soaw.
+/dagmar.v1.BlobService/PutCacheEntry         .....w.
+/dagmar.v1.BlobService/PutCheckpoint         .....w.
+/dagmar.v1.ClusterService/GetBackup          ....a..
+/dagmar.v1.ClusterService/GetStatus          .vsoa..
+/dagmar.v1.ClusterService/ListMembers        .vsoaw.
+/dagmar.v1.ClusterService/RemoveCoordinator  ....a..
+/dagmar.v1.ClusterService/TransferLeadership ...oa..
+/dagmar.v1.DiagramService/GetDiagram         .vsoa..
+/dagmar.v1.DiagramService/GetTimeline        .vsoa..
+/dagmar.v1.PeerService/AddLearner            ......p
+/dagmar.v1.PeerService/Handshake             ......p
+/dagmar.v1.PeerService/InstallSnapshot       ......p
+/dagmar.v1.PeerService/SendRaftMessages      ......p
+/dagmar.v1.RunService/ApproveStep            ..soa..
+/dagmar.v1.RunService/CancelRun              ..soa..
+/dagmar.v1.RunService/CollectGarbage         ...oa..
+/dagmar.v1.RunService/DiffRuns               .vsoa..
+/dagmar.v1.RunService/EstimateEndTime        .vsoa..
+/dagmar.v1.RunService/ExplainRun             .vsoa..
+/dagmar.v1.RunService/GetArtifact            .vsoa..
+/dagmar.v1.RunService/GetCaller              .vsoa..
+/dagmar.v1.RunService/GetLineage             .vsoa..
+/dagmar.v1.RunService/GetMetrics             .vsoa..
+/dagmar.v1.RunService/GetProgress            .vsoa..
+/dagmar.v1.RunService/GetRun                 .vsoa..
+/dagmar.v1.RunService/GetRunLog              .vsoa..
+/dagmar.v1.RunService/ListRuns               .vsoa..
+/dagmar.v1.RunService/PauseRun               ..soa..
+/dagmar.v1.RunService/PlanRun                .vsoa..
+/dagmar.v1.RunService/ReadLogs               .vsoa..
+/dagmar.v1.RunService/RemoveRuns             ...oa..
+/dagmar.v1.RunService/ReproduceRun           ..soa..
+/dagmar.v1.RunService/ResolveRun             .vsoa..
+/dagmar.v1.RunService/ResumeRun              ..soa..
+/dagmar.v1.RunService/RetryRun               ..soa..
+/dagmar.v1.RunService/SubmitRun              ..soa..
+/dagmar.v1.RunService/WatchRun               .vsoa..
+/dagmar.v1.ScheduleService/ListSchedules     .vsoa..
+/dagmar.v1.ScheduleService/RemoveSchedule    ..soa..
+/dagmar.v1.ScheduleService/SetSchedule       ..soa..
+/dagmar.v1.WorkerAdminService/DrainWorker    ...oa..
+/dagmar.v1.WorkerAdminService/GetQueue       .vsoa..
+/dagmar.v1.WorkerAdminService/ListWorkers    .vsoa..
+/dagmar.v1.WorkerAdminService/RemoveWorker   ...oa..
+/dagmar.v1.WorkerService/GetNextRemoval      .....w.
+/dagmar.v1.WorkerService/Lease               .....w.
+/dagmar.v1.WorkerService/StoreLogs           .....w.
 ";
 
 /// The paths of all methods, from the protobuf descriptors.
@@ -219,7 +219,7 @@ async fn each_role_may_call_what_the_table_says() {
             }
             letters.push(if refused.is_none() { letter } else { '.' });
         }
-        writeln!(found, "{method:<40} {letters}").unwrap();
+        writeln!(found, "{method:<44} {letters}").unwrap();
     }
     assert_eq!(found, RIGHTS, "a new method needs a row here and in roles.rs:{found}");
 }
