@@ -1,5 +1,4 @@
-//! Packs the pages of the documentation into the program, and lets the linker keep equal functions
-//! once.
+//! Embeds the documentation in the binary, and enables identical code folding in the linker.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -10,43 +9,43 @@ use std::process::{Command, Stdio};
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
 
-/// Makes the program 4 % smaller. Not every linker knows it.
-const FOLD: &str = "-Wl,--icf=all";
+/// Makes the binary 4 % smaller. Not every linker supports it.
+const ICF_FLAG: &str = "-Wl,--icf=all";
 
 fn main() -> Result<(), Box<dyn Error>> {
-    if std::env::var("PROFILE")? == "release" && links_with(FOLD)? {
-        println!("cargo::rustc-link-arg-bins={FOLD}");
+    if std::env::var("PROFILE")? == "release" && linker_supports(ICF_FLAG)? {
+        println!("cargo::rustc-link-arg-bins={ICF_FLAG}");
     }
-    let folder = Path::new("../docs");
-    println!("cargo::rerun-if-changed={}", folder.display());
+    let docs_dir = Path::new("../docs");
+    println!("cargo::rerun-if-changed={}", docs_dir.display());
     let mut pages = BTreeMap::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(docs_dir)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|ending| ending == "md") {
+        if path.extension().is_some_and(|extension| extension == "md") {
             let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
             pages.insert(name, fs::read_to_string(&path)?);
         }
     }
-    let place = PathBuf::from(std::env::var("OUT_DIR")?).join("docs");
-    let mut packed = ZlibEncoder::new(File::create(place)?, Compression::best());
+    let archive_path = PathBuf::from(std::env::var("OUT_DIR")?).join("docs");
+    let mut packed = ZlibEncoder::new(File::create(archive_path)?, Compression::best());
     serde_json::to_writer(&mut packed, &pages)?;
     packed.finish()?;
     Ok(())
 }
 
 /// Tries an option of the linker on an empty program.
-fn links_with(option: &str) -> Result<bool, Box<dyn Error>> {
-    let place = PathBuf::from(std::env::var("OUT_DIR")?);
-    fs::write(place.join("empty.rs"), "fn main() {}")?;
+fn linker_supports(option: &str) -> Result<bool, Box<dyn Error>> {
+    let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
+    fs::write(out_dir.join("empty.rs"), "fn main() {}")?;
     let mut rustc = Command::new(std::env::var("RUSTC")?);
-    rustc.current_dir(place).args(["empty.rs", "--target", &std::env::var("TARGET")?]);
+    rustc.current_dir(out_dir).args(["empty.rs", "--target", &std::env::var("TARGET")?]);
     if let Ok(linker) = std::env::var("RUSTC_LINKER") {
         rustc.arg(format!("-Clinker={linker}"));
     }
-    let tried = rustc
+    let status = rustc
         .arg(format!("-Clink-arg={option}"))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status();
-    Ok(tried?.success())
+    Ok(status?.success())
 }

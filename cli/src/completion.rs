@@ -5,13 +5,11 @@ use std::path::Path;
 
 use clap_complete::engine::{PathCompleter, ValueCompleter as _};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
-
 use dagmar_common::error::Error;
 use dagmar_common::record::timeline::TimelineQuery;
 
 use crate::options::ColorChoice;
-use crate::reference::bracketed;
-
+use crate::reference::format_step_path;
 use crate::session::Session;
 
 const CANDIDATES_MAX: usize = 200;
@@ -35,15 +33,15 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
     let text = current.to_string_lossy().replace('\\', "");
     // Other shells quote what they insert.
     let is_bash = std::env::var_os("_CLAP_COMPLETE_COMP_TYPE").is_some();
-    let quoted = |letter: char| {
-        let is_plain = letter.is_alphanumeric() || "-_./@%[]".contains(letter);
-        (is_bash && !is_plain).then_some('\\').into_iter().chain([letter])
+    let escape = |character: char| {
+        let is_plain = character.is_alphanumeric() || "-_./@%[]".contains(character);
+        (is_bash && !is_plain).then_some('\\').into_iter().chain([character])
     };
     // A shell shows only candidates, so errors are dropped.
     let names = names(&text).unwrap_or_default();
     let names = names.iter().filter(|name| name.starts_with(&text)).take(CANDIDATES_MAX);
     names
-        .map(|it| CompletionCandidate::new(it.chars().flat_map(quoted).collect::<String>()))
+        .map(|it| CompletionCandidate::new(it.chars().flat_map(escape).collect::<String>()))
         .collect()
 }
 
@@ -61,17 +59,17 @@ fn names(text: &str) -> Result<Vec<String>, Error> {
     let (part, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
     let target = session.resolve(&format!("{run}/{part}"))?;
     let path = target.path.unwrap_or_default();
-    let query = TimelineQuery { path, most: STEPS_MAX, ..TimelineQuery::default() };
+    let query = TimelineQuery { path, limit: STEPS_MAX, ..TimelineQuery::default() };
     let rows = session.service.timeline(&target.run, &query)?.rows;
-    Ok(rows.iter().map(|row| format!("{run}/{}", bracketed(&row.path))).collect())
+    Ok(rows.iter().map(|row| format!("{run}/{}", format_step_path(&row.path))).collect())
 }
 
 /// The words of the line. Bash splits `--on HOST:PORT` at the colon, and names the current word by
 /// its number; so the four words become `--on HOST --on HOST:PORT`.
 pub fn words() -> Vec<OsString> {
     let mut words: Vec<OsString> = std::env::args_os().collect();
-    for place in 0..words.len() {
-        if let [flag, host, colon, port, ..] = &mut words[place..]
+    for index in 0..words.len() {
+        if let [flag, host, colon, port, ..] = &mut words[index..]
             && *flag == *"--on"
             && *colon == *":"
         {

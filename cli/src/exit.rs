@@ -20,7 +20,7 @@ pub enum Exit {
 }
 
 /// Text of `dagmar help exit-codes`.
-pub const TEXT: &str = "\
+pub const EXIT_CODES_HELP: &str = "\
 Exit codes of dagmar
 
     0  success (an empty list too)
@@ -50,7 +50,7 @@ impl Exit {
         Exit::Interrupted,
     ];
 
-    pub fn of_run(status: RunStatus) -> Self {
+    pub fn from_run_status(status: RunStatus) -> Self {
         match status {
             RunStatus::Succeeded => Exit::Success,
             RunStatus::Cancelled => Exit::Cancelled,
@@ -59,7 +59,7 @@ impl Exit {
         }
     }
 
-    pub fn of_problem(error: &Error) -> Self {
+    pub fn from_error(error: &Error) -> Self {
         match error.code {
             Code::NoPipelineFile
             | Code::Usage
@@ -100,17 +100,17 @@ mod tests {
     #[test]
     fn errors_and_failed_runs_never_exit_with_success() {
         for code in Code::ALL {
-            assert_ne!(Exit::of_problem(&Error::new(code, "x")), Exit::Success);
+            assert_ne!(Exit::from_error(&Error::new(code, "x")), Exit::Success);
         }
         for status in [RunStatus::Failed, RunStatus::Cancelled, RunStatus::Running] {
-            assert_ne!(Exit::of_run(status), Exit::Success);
+            assert_ne!(Exit::from_run_status(status), Exit::Success);
         }
     }
 
     #[test]
     fn every_exit_code_is_listed_in_the_help() {
         for exit in Exit::ALL {
-            assert!(TEXT.contains(&format!("{:>5}  ", exit as u8)), "{exit:?}");
+            assert!(EXIT_CODES_HELP.contains(&format!("{:>5}  ", exit as u8)), "{exit:?}");
         }
     }
 }

@@ -3,42 +3,41 @@
 use std::io::Write;
 use std::path::Path;
 
-use dagmar_common::error::{Code, Error, shell_quote, shown};
+use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
-use dagmar_common::record::words;
+use dagmar_common::record::display;
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, ExportTarget, PipelineSource, graph_file};
+use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
+use dagmar_standalone::exported::{ExportPlan, ExportStore};
 use dagmar_storage::files;
+use dagmar_submission::snapshot::{self, CodeSnapshot};
+use dagmar_submission::{git, run_context};
 use serde_json::json;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::text::escaped;
-use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
-use dagmar_standalone::exported::{ExportStore, Plan};
-use dagmar_submission::snapshot::{self, CodeSnapshot};
-use dagmar_submission::{git, run_context};
-
-use crate::session::Session;
-use crate::session::stdout;
+use crate::session::{Session, stdout};
 
 /// Exports a pipeline for the engine that the configuration selects, to the given file or the
-/// configured one. `wanted` is the engine named on the command line, if any. `answer` is the format
+/// configured one. `requested_engine` comes from the command line. `format` is the format
 /// in which the file name is printed.
 pub fn export(
     session: &Session,
     (source, compiled): (&PipelineSource, &CompiledPipeline),
-    wanted: Option<&str>,
+    requested_engine: Option<&str>,
     output: Option<&Path>,
-    answer: OutputFormat,
-) -> Done {
-    let selected = compiled.configuration.elsewhere();
-    let selected = selected.filter(|engine| wanted.is_none_or(|name| name == engine.name()));
+    format: OutputFormat,
+) -> CommandResult {
+    let selected = compiled.configuration.export_target();
+    let selected =
+        selected.filter(|engine| requested_engine.is_none_or(|name| name == engine.name()));
     let Some(engine) = selected else {
-        let name = wanted.unwrap_or("another engine");
+        let name = requested_engine.unwrap_or("another engine");
         let message = format!("the configuration does not select {name}");
-        let settings = match wanted {
+        let settings = match requested_engine {
             Some("Step Functions") => "type: step-functions, cluster: …, task_definition: …",
             _ => "type: argo, image: python:3.12",
         };
@@ -58,31 +57,34 @@ pub fn export(
     let decoded = graph::decode(&compiled.graph);
     let mut decoded = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     for (name, value) in &compiled.parameters {
-        give(&mut decoded, name, value);
+        set_default(&mut decoded, name, value);
     }
     let missing = decoded.parameters.iter().find(|parameter| parameter.default.is_none());
     if let Some(missing) = missing.filter(|_| compiled.schedule.is_some()) {
-        let message = format!("a schedule gives the parameter `{}` no value", shown(&missing.name));
+        let message =
+            format!("a schedule gives the parameter `{}` no value", sanitize(&missing.name));
         return Err(Error::new(Code::Usage, message)
             .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
             .into());
     }
-    let depot = ExportStore::open(store, &session.project.catalog())?;
-    let plan = plan(session, &depot, compiled, &decoded)?.send(&depot)?;
-    let name = match decoded.name.is_empty() {
-        true => source.file.display().to_string(),
-        false => decoded.name.clone(),
+    let export_store = ExportStore::open(store, &session.project.catalog())?;
+    let plan = upload_plan(session, &export_store, compiled, &decoded)?.upload(&export_store)?;
+    let name = if decoded.name.is_empty() {
+        source.file.display().to_string()
+    } else {
+        decoded.name.clone()
     };
     let schedule = compiled.schedule.as_ref();
     let request = ExportRequest { graph: &decoded, schedule, name: &name, store, plan };
     let workflow = exporter(engine).export(request);
-    let workflow = workflow.map_err(|unsupported| refused(source, engine, &unsupported))?;
+    let workflow =
+        workflow.map_err(|unsupported| unsupported_error(source, engine, &unsupported))?;
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
     let (name, steps) = (output.display().to_string(), compiled.step_count as u64);
-    let line = format!("{}: {}", escaped(&name), words::format_count(steps, "step"));
+    let line = format!("{}: {}", escaped(&name), display::format_count(steps, "step"));
     let mut out = stdout();
-    match answer {
+    match format {
         OutputFormat::Table => writeln!(out, "{line}")?,
         OutputFormat::Json => {
             session.hint(&line);
@@ -96,16 +98,21 @@ pub fn export(
 }
 
 /// Lists each step that the engine does not support, with its source location.
-fn refused(source: &PipelineSource, engine: &ExportTarget, unsupported: &[Unsupported]) -> Error {
+fn unsupported_error(
+    source: &PipelineSource,
+    engine: &ExportTarget,
+    unsupported: &[Unsupported],
+) -> Error {
     let file = source.file.display().to_string();
     let text = source.text.clone().or_else(|| std::fs::read_to_string(&source.file).ok());
-    let message = format!("{} cannot run all steps of {}", engine.name(), shown(&file));
+    let message = format!("{} cannot run all steps of {}", engine.name(), sanitize(&file));
     let mut error = Error::new(Code::Usage, message);
-    for Unsupported { subject, limitation: Limitation { why, help } } in unsupported {
-        let place = text.as_ref().and_then(|text| subject.place(&file, text));
-        let place = place.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
-        let told = format!("{}`{}` {why}", place.unwrap_or_default(), shown(subject.name()));
-        error = error.with_detail(told);
+    for Unsupported { element: subject, limitation: Limitation { reason, help } } in unsupported {
+        let location = text.as_ref().and_then(|text| subject.location(&file, text));
+        let location = location.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
+        let detail =
+            format!("{}`{}` {reason}", location.unwrap_or_default(), sanitize(subject.name()));
+        error = error.with_detail(detail);
         if !error.help.iter().any(|other| other == help) {
             error = error.with_help(*help);
         }
@@ -114,7 +121,7 @@ fn refused(source: &PipelineSource, engine: &ExportTarget, unsupported: &[Unsupp
 }
 
 /// Makes a command-line value the default of the workflow's input.
-fn give(graph: &mut Graph, name: &str, value: &Value) {
+fn set_default(graph: &mut Graph, name: &str, value: &Value) {
     let default = Some(value.clone());
     match graph.parameters.iter_mut().find(|parameter| parameter.name == name) {
         Some(declared) => declared.default = default,
@@ -128,12 +135,12 @@ fn give(graph: &mut Graph, name: &str, value: &Value) {
 }
 
 /// Uploads the graph and the project's files to the shared store.
-fn plan(
+fn upload_plan(
     session: &Session,
-    depot: &ExportStore,
+    export_store: &ExportStore,
     compiled: &CompiledPipeline,
     decoded: &Graph,
-) -> Result<Plan, Error> {
+) -> Result<ExportPlan, Error> {
     session.project.prepare()?;
     let project = session.project.dir();
     snapshot::check_modules(project, &compiled.graph)?;
@@ -144,14 +151,14 @@ fn plan(
     snapshot.credentials_warning().inspect(|line| session.notices().warn(line));
     let code = snapshot::store(&session.project.catalog(), project.root(), &snapshot.manifest)?;
     let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();
-    depot.wait(depot.shared.send(&depot.here, &blobs))?;
+    export_store.block_on(export_store.shared.upload(&export_store.cache, &blobs))?;
     let mut context = run_context(project, compiled);
     context.code_snapshot = Some(code);
     context.export_time = Some(dagmar_daemon::clock::wall());
     // Uses the given values as defaults, since not every parameter is an input of the other engine.
-    let graph = depot.keep(&graph_file::seal(&graph::encode(decoded)))?;
+    let graph = export_store.put(&graph_file::seal(&graph::encode(decoded)))?;
     let identity = git::identity(project.root(), dagmar_daemon::clock::wall());
-    Ok(Plan { graph, context, code: identity })
+    Ok(ExportPlan { graph, context, code: identity })
 }
 
 /// Rejects steps that need a secret file which is not uploaded. A file with an absolute path may be
@@ -162,7 +169,7 @@ fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Error> {
         let path = Path::new(file.trim_start_matches("./"));
         let entries = snapshot.manifest.entries();
         if path.is_relative() && !entries.iter().any(|entry| path.starts_with(&entry.path)) {
-            let message = format!("steps need secrets from `{}`, which stays here", shown(file));
+            let message = format!("steps need secrets from `{}`, which stays here", sanitize(file));
             return Err(Error::new(Code::Usage, message)
                 .with_help("secrets: {type: env}    in the file of `-c`: variables of containers")
                 .with_help("location: /etc/app.env    a file of the image, or of a volume"));

@@ -10,7 +10,7 @@ use crate::exit::Exit;
 use crate::render::{Screen, error};
 
 /// The result of a command.
-pub type Done = Result<Exit, Failure>;
+pub type CommandResult = Result<Exit, Failure>;
 
 #[derive(Debug)]
 pub enum Failure {
@@ -50,30 +50,30 @@ impl From<io::Error> for Failure {
 
 impl Failure {
     /// Reports the failure on stderr and returns the exit code.
-    pub fn tell(&self, screen: &Screen, as_json: bool) -> Exit {
-        let (text, exit) = self.report(screen, as_json);
+    pub fn print_to_stderr(&self, screen: &Screen, as_json: bool) -> Exit {
+        let (text, exit) = self.render(screen, as_json);
         // If stderr is closed, there is nowhere to report to.
         let _ = io::stderr().write_all(text.as_bytes());
         exit
     }
 
     /// Prints the failure as JSON on stdout, for a command whose progress is on stderr.
-    pub fn answer(&self) -> Exit {
-        let (text, exit) = self.report(&Screen::plain(), true);
+    pub fn print_json_to_stdout(&self) -> Exit {
+        let (text, exit) = self.render(&Screen::plain(), true);
         let _ = io::stdout().write_all(text.as_bytes());
         exit
     }
 
-    fn report(&self, screen: &Screen, as_json: bool) -> (String, Exit) {
+    fn render(&self, screen: &Screen, as_json: bool) -> (String, Exit) {
         match self {
             Failure::Error(error) if as_json => {
-                (format!("{:#}\n", error.to_json()), Exit::of_problem(error))
+                (format!("{:#}\n", error.to_json()), Exit::from_error(error))
             }
             Failure::Error(error) => {
-                (error::lines(error, screen).join("\n") + "\n", Exit::of_problem(error))
+                (error::lines(error, screen).join("\n") + "\n", Exit::from_error(error))
             }
             Failure::Rejected(diagnostics) if as_json => {
-                (format!("{:#}\n", error::json_of_rejected(diagnostics)), Exit::Usage)
+                (format!("{:#}\n", error::rejection_json(diagnostics)), Exit::Usage)
             }
             Failure::Rejected(diagnostics) => (diagnostics.render(screen.has_color), Exit::Usage),
             Failure::StdoutClosed => (String::new(), Exit::Success),
@@ -88,11 +88,11 @@ mod tests {
 
     #[test]
     fn a_closed_pipe_is_not_a_failure_but_other_io_errors_are() {
-        let exit = |error: io::Error| Failure::from(error).tell(&Screen::plain(), false);
+        let exit = |error: io::Error| Failure::from(error).print_to_stderr(&Screen::plain(), false);
         assert_eq!(exit(io::ErrorKind::BrokenPipe.into()), Exit::Success);
         assert_eq!(exit(io::ErrorKind::StorageFull.into()), Exit::Failed);
         assert_eq!(
-            Failure::Rejected(Diagnostics::default()).tell(&Screen::plain(), true),
+            Failure::Rejected(Diagnostics::default()).print_to_stderr(&Screen::plain(), true),
             Exit::Usage
         );
     }

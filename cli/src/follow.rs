@@ -4,28 +4,26 @@ use std::io::{BufWriter, ErrorKind, IsTerminal, Stdout, Write};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, after, at, never, select};
-use serde_json::json;
-
 use dagmar_api::{
-    Completion, Foreground, RunService, StartMode, Started, check_has_ended, new_request_id,
+    CompletedRun, ForegroundRun, RunService, StartMode, StartedRun, check_has_ended, new_request_id,
 };
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery};
+use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
 use dagmar_standalone::signals;
+use serde_json::json;
 
 use crate::exit::Exit;
-use crate::failure::{Done, Failure};
-use crate::options::AmountArguments;
-use crate::options::OutputFormat;
+use crate::failure::{CommandResult, Failure};
+use crate::options::{OutputFormat, VerbosityArguments};
 use crate::render::failure::Failures;
-use crate::render::left::LeftBehind;
 use crate::render::output::{OutputPrinter, OutputStyle};
+use crate::render::unstored::UnstoredFiles;
 use crate::render::{self, events, progress};
-use crate::session::{Session, Target, default_cancel_reason, print_line, stdout};
+use crate::session::{RunTarget, Session, default_cancel_reason, print_line, stdout};
 
 /// Minimum time between two redraws.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,36 +41,36 @@ pub enum Verbosity {
 }
 
 impl Verbosity {
-    pub fn of(amount: AmountArguments) -> Self {
-        match amount {
-            AmountArguments { quiet: true, .. } => Verbosity::Quiet,
-            AmountArguments { verbose: true, .. } => Verbosity::Verbose,
-            AmountArguments { .. } => Verbosity::Normal,
+    pub fn from_flags(flags: VerbosityArguments) -> Self {
+        match flags {
+            VerbosityArguments { quiet: true, .. } => Verbosity::Quiet,
+            VerbosityArguments { verbose: true, .. } => Verbosity::Verbose,
+            VerbosityArguments { .. } => Verbosity::Normal,
         }
     }
 
-    pub fn detail(self) -> Detail {
-        if self == Verbosity::Verbose { Detail::Everything } else { Detail::Steps }
+    pub fn detail(self) -> WatchDetail {
+        if self == Verbosity::Verbose { WatchDetail::AllChanges } else { WatchDetail::Steps }
     }
 }
 
 /// What is shown of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct View {
+pub struct FollowOptions {
     pub verbosity: Verbosity,
     /// Whether the output of steps is printed.
     pub has_output: bool,
     /// The result on stdout: a line, or the run log.
-    pub answer: OutputFormat,
+    pub format: OutputFormat,
 }
 
-impl View {
-    pub fn of(verbosity: Verbosity) -> Self {
-        View { verbosity, has_output: false, answer: OutputFormat::Table }
+impl FollowOptions {
+    pub fn new(verbosity: Verbosity) -> Self {
+        FollowOptions { verbosity, has_output: false, format: OutputFormat::Table }
     }
 
     /// The start mode that this view requires.
-    pub fn attached(self) -> StartMode {
+    pub fn start_mode(self) -> StartMode {
         StartMode::Attached { detail: self.verbosity.detail(), terminal: None }
     }
 }
@@ -81,8 +79,8 @@ impl View {
 ///
 /// If this process executes the run, Ctrl-C cancels it and a second one kills its steps. Otherwise
 /// Ctrl-C only stops following.
-pub fn to_end(session: &Session, started: Started, view: View) -> Done {
-    let Started { run, foreground, .. } = started;
+pub fn to_end(session: &Session, started: StartedRun, view: FollowOptions) -> CommandResult {
+    let StartedRun { run, foreground, .. } = started;
     let Some(foreground) = foreground else { return wait(session, &run, view, None) };
     session.set_quiet(view.verbosity == Verbosity::Quiet);
     show(session, &run, view, Some(&*foreground), None)?;
@@ -90,17 +88,22 @@ pub fn to_end(session: &Session, started: Started, view: View) -> Done {
 }
 
 /// Follows a run that another process executes, and reports its end.
-pub fn wait(session: &Session, run: &RunId, view: View, deadline: Option<Instant>) -> Done {
+pub fn wait(
+    session: &Session,
+    run: &RunId,
+    view: FollowOptions,
+    deadline: Option<Instant>,
+) -> CommandResult {
     session.set_quiet(view.verbosity == Verbosity::Quiet);
     show(session, run, view, None, deadline)?;
     let summary = session.service.summary(run)?;
     let completion =
-        Completion { summary, has_output: true, ran_in_place: false, warnings: Vec::new() };
+        CompletedRun { summary, has_output: true, ran_in_place: false, warnings: Vec::new() };
     report(session, completion, view)
 }
 
 /// Prints what runs in a run that has just started, and the service's warnings about it.
-pub fn report_start(session: &Session, started: &Started) {
+pub fn report_start(session: &Session, started: &StartedRun) {
     let notices = session.notices();
     for line in started.plan.iter().flat_map(render::plan::lines) {
         notices.info(format!("  {line}"));
@@ -109,7 +112,7 @@ pub fn report_start(session: &Session, started: &Started) {
 }
 
 /// Prints the result of a dry run.
-pub fn report_plan(plan: &RunPlan, output: OutputFormat) -> Done {
+pub fn report_plan(plan: &RunPlan, output: OutputFormat) -> CommandResult {
     match output {
         OutputFormat::Json => print_line(format!("{:#}", render::plan::json(plan)))?,
         OutputFormat::Table => render::plan::lines(plan).iter().try_for_each(print_line)?,
@@ -118,24 +121,24 @@ pub fn report_plan(plan: &RunPlan, output: OutputFormat) -> Done {
 }
 
 /// Prints the name of a run that continues without this process.
-pub fn report_detached(session: &Session, run: &RunId, output: OutputFormat) -> Done {
+pub fn report_detached(session: &Session, run: &RunId, output: OutputFormat) -> CommandResult {
     match output {
         OutputFormat::Json => print_line(json!({ "run_id": run.as_str() }))?,
         OutputFormat::Table => print_line(run)?,
     }
-    session.notices().info(continues(run));
+    session.notices().info(detach_hint(run));
     Ok(Exit::Success)
 }
 
-fn continues(run: &RunId) -> String {
+fn detach_hint(run: &RunId) -> String {
     format!("the run continues: dagmar logs -f {run}    stop it: dagmar cancel {run}")
 }
 
 fn show(
     session: &Session,
     run: &RunId,
-    View { verbosity, has_output, .. }: View,
-    foreground: Option<&dyn Foreground>,
+    FollowOptions { verbosity, has_output, .. }: FollowOptions,
+    foreground: Option<&dyn ForegroundRun>,
     deadline: Option<Instant>,
 ) -> Result<(), Failure> {
     let service = &*session.service;
@@ -145,7 +148,7 @@ fn show(
     };
     let is_drawn = verbosity == Verbosity::Normal && session.err.is_live;
     let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
-    let mut display = StatusDisplay { session, run, lines: 0, last: Instant::now() };
+    let mut display = StatusDisplay { session, run, lines: 0, last_drawn: Instant::now() };
     let mut output = StepOutput::open(service, run, has_output)?;
     let timeout = deadline.map_or_else(never, at);
     let mut interrupt_count = 0;
@@ -155,12 +158,12 @@ fn show(
             recv(changes) -> change => {
                 let Ok(change) = change else {
                     return match foreground {
-                        Some(_) if interrupt_count > 1 => Err(killed(run).into()),
+                        Some(_) if interrupt_count > 1 => Err(killed_error(run).into()),
                         Some(_) => Err(engine_stopped(service, run).into()),
                         None => Ok(check_has_ended(service, run)?),
                     };
                 };
-                let has_ended = matches!(change, Change::Ended { .. });
+                let has_ended = matches!(change, RunChange::Ended { .. });
                 if has_ended {
                     display.clear();
                     output.print_rest();
@@ -177,7 +180,7 @@ fn show(
             }
             recv(interrupts) -> _ => {
                 let Some(foreground) = foreground else {
-                    session.hint(&continues(run));
+                    session.hint(&detach_hint(run));
                     return Err(Failure::Interrupted);
                 };
                 interrupt_count += 1;
@@ -188,16 +191,16 @@ fn show(
                 // The engine is stopping, and the stream of changes reports why.
                 Err(_) => notices = never(),
             },
-            recv(output.pieces) -> piece => {
+            recv(output.fragments) -> fragment => {
                 display.clear();
-                output.print(piece.ok());
+                output.print(fragment.ok());
             }
             recv(timeout) -> _ => {
                 // An ended run is reported however short the timeout is.
                 if service.summary(run)?.status != RunStatus::Running {
                     return Ok(());
                 }
-                return Err(timed_out(run).into());
+                return Err(timeout_error(run).into());
             }
             recv(tick) -> _ => {}
         }
@@ -211,7 +214,7 @@ fn show(
 fn stop(
     session: &Session,
     run: &RunId,
-    foreground: &dyn Foreground,
+    foreground: &dyn ForegroundRun,
     interrupt_count: u32,
 ) -> Result<(), Error> {
     let kills = interrupt_count > 1;
@@ -232,11 +235,11 @@ fn stop(
 }
 
 /// Prints the result of a run, its failures, and suggested next commands.
-pub fn report(session: &Session, completion: Completion, view: View) -> Done {
-    let Completion { summary, has_output, ran_in_place, warnings } = completion;
+pub fn report(session: &Session, completion: CompletedRun, view: FollowOptions) -> CommandResult {
+    let CompletedRun { summary, has_output, ran_in_place, warnings } = completion;
     let (run, is_quiet) = (&summary.run_id, view.verbosity == Verbosity::Quiet);
     // The run has ended whether or not anyone reads stdout.
-    let printed = match view.answer {
+    let printed = match view.format {
         OutputFormat::Table if is_quiet => print_line(run),
         OutputFormat::Table => print_line(progress::end_line(&summary, &session.out)),
         OutputFormat::Json if is_quiet => Ok(()),
@@ -246,28 +249,28 @@ pub fn report(session: &Session, completion: Completion, view: View) -> Done {
         }
     };
     if !is_quiet {
-        let (mut failures, mut left) = (Failures::default(), LeftBehind::default());
+        let (mut failures, mut unstored) = (Failures::default(), UnstoredFiles::default());
         if summary.counts.failed > 0 || !ran_in_place {
             for entry in session.service.run_log(run)?.entries {
                 let entry = entry?;
-                failures.take(&entry);
-                left.take(&entry);
+                failures.push(&entry);
+                unstored.push(&entry);
             }
         }
-        let retry = retry_hint(run, summary.status, failures.unsure());
+        let retry = retry_hint(run, summary.status, failures.first_unknown_step());
         let failures = failures.lines(run.as_str(), &session.err);
         let show = (!failures.is_empty()).then(|| format!("  look   dagmar show {run}"));
-        for line in left.lines().into_iter().chain(failures).chain(show).chain(retry) {
+        for line in unstored.lines().into_iter().chain(failures).chain(show).chain(retry) {
             session.hint(&line);
         }
     }
-    let exit = Exit::of_run(summary.status);
-    if exit == Exit::Success && has_output && view == View::of(view.verbosity) {
+    let exit = Exit::from_run_status(summary.status);
+    if exit == Exit::Success && has_output && view == FollowOptions::new(view.verbosity) {
         session.hint(&format!("  logs   dagmar logs {run}"));
     }
     warnings.iter().for_each(|warning| session.notices().warn(warning));
-    if view.answer == OutputFormat::Json {
-        session.print_run_log(&Target::run(run.clone()))?;
+    if view.format == OutputFormat::Json {
+        session.print_run_log(&RunTarget::run(run.clone()))?;
     }
     match printed {
         Err(error) if exit == Exit::Success => Err(error.into()),
@@ -287,13 +290,13 @@ pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) 
     })
 }
 
-fn timed_out(run: &RunId) -> Error {
+fn timeout_error(run: &RunId) -> Error {
     Error::new(Code::StillRunning, format!("{run} still runs"))
         .with_detail("only the wait has ended")
         .with_help(format!("dagmar why {run}"))
 }
 
-fn killed(run: &RunId) -> Error {
+fn killed_error(run: &RunId) -> Error {
     Error::new(Code::Interrupted, format!("{run} was killed before its end was recorded"))
         .with_help(format!("dagmar resume {run}    to record it; no step runs again"))
 }
@@ -311,40 +314,40 @@ fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
 
 /// Step output, printed on stdout while the run is in progress.
 struct StepOutput {
-    pieces: Receiver<Result<LogFragment, Error>>,
+    fragments: Receiver<Result<LogFragment, Error>>,
     is_open: bool,
     printer: OutputPrinter<BufWriter<Stdout>>,
 }
 
 impl StepOutput {
-    fn open(runs: &dyn RunService, run: &RunId, is_wanted: bool) -> Result<StepOutput, Error> {
-        let question = LogQuery { follow: true, ..LogQuery::default() };
-        let pieces = if is_wanted { runs.logs(run, question)? } else { never() };
+    fn open(runs: &dyn RunService, run: &RunId, is_enabled: bool) -> Result<StepOutput, Error> {
+        let query = LogQuery { follow: true, ..LogQuery::default() };
+        let fragments = if is_enabled { runs.logs(run, query)? } else { never() };
         let is_terminal = std::io::stdout().is_terminal();
         let style = OutputStyle { is_terminal, ..OutputStyle::default() };
         let printer = OutputPrinter::new(stdout(), style);
-        Ok(StepOutput { pieces, is_open: is_wanted, printer })
+        Ok(StepOutput { fragments, is_open: is_enabled, printer })
     }
 
-    /// Prints one piece; None if there are no more. If stdout is closed, the run continues.
-    fn print(&mut self, piece: Option<Result<LogFragment, Error>>) {
-        let printed = match piece {
-            Some(Ok(piece)) => self.printer.print(&piece, &mut |_| {}),
+    /// Prints one fragment; None if there are no more. If stdout is closed, the run continues.
+    fn print(&mut self, fragment: Option<Result<LogFragment, Error>>) {
+        let printed = match fragment {
+            Some(Ok(fragment)) => self.printer.print(&fragment, &mut |_| {}),
             // Unreadable output is reported by `logs`, with all details.
             Some(Err(_)) => Ok(()),
             None => Err(ErrorKind::BrokenPipe.into()),
         };
-        let is_last = self.pieces.is_empty();
+        let is_last = self.fragments.is_empty();
         if printed.and_then(|()| if is_last { self.printer.flush() } else { Ok(()) }).is_err() {
-            (self.pieces, self.is_open) = (never(), false);
+            (self.fragments, self.is_open) = (never(), false);
         }
     }
 
     /// Prints what is left once the run has ended.
     fn print_rest(&mut self) {
         while self.is_open {
-            let piece = self.pieces.recv();
-            self.print(piece.ok());
+            let fragment = self.fragments.recv();
+            self.print(fragment.ok());
         }
         // Ignore a closed stdout: nobody is reading it.
         let _ = self.printer.finish();
@@ -357,12 +360,12 @@ struct StatusDisplay<'a> {
     run: &'a RunId,
     /// Lines of the last display that are still on the screen.
     lines: usize,
-    last: Instant,
+    last_drawn: Instant,
 }
 
 impl StatusDisplay<'_> {
     fn until_next(&self) -> Duration {
-        REDRAW_INTERVAL.saturating_sub(self.last.elapsed())
+        REDRAW_INTERVAL.saturating_sub(self.last_drawn.elapsed())
     }
 
     /// Removes the display before other output.
@@ -384,9 +387,9 @@ impl StatusDisplay<'_> {
     }
 
     fn draw(&mut self) -> Result<(), Error> {
-        let pause = self.last.elapsed();
-        self.last = Instant::now();
-        if pause > SUSPENDED_AFTER {
+        let gap = self.last_drawn.elapsed();
+        self.last_drawn = Instant::now();
+        if gap > SUSPENDED_AFTER {
             self.lines = 0;
         }
         if !is_foreground_process() {
@@ -394,8 +397,8 @@ impl StatusDisplay<'_> {
             return Ok(());
         }
         let screen = &self.session.err;
-        let most = progress::steps_that_fit(screen);
-        let progress = match self.session.service.progress(self.run, most) {
+        let max_steps = progress::steps_that_fit(screen);
+        let progress = match self.session.service.progress(self.run, max_steps) {
             // Keep the last display until the coordinator is back or the change stream ends.
             Err(error) if error.code == Code::Unreachable => return Ok(()),
             progress => progress?,
@@ -415,6 +418,7 @@ impl StatusDisplay<'_> {
 
 /// Whether this process may draw on the terminal; a run in the background stays silent.
 fn is_foreground_process() -> bool {
-    let ours = rustix::process::getpgrp();
-    rustix::termios::tcgetpgrp(std::io::stderr()).is_ok_and(|front| front == ours)
+    let own_group = rustix::process::getpgrp();
+    rustix::termios::tcgetpgrp(std::io::stderr())
+        .is_ok_and(|foreground_group| foreground_group == own_group)
 }

@@ -34,7 +34,7 @@ pub fn main() -> ExitCode {
     commands::complete_if_requested();
     let arguments = match dagmar_daemon::config::parse::<Arguments>(std::env::args_os()) {
         Ok(arguments) => arguments,
-        Err(error) => return usage::tell(&error),
+        Err(error) => return usage::report(&error),
     };
     // Daemons set up their own logging, even without DAGMAR_LOG.
     if !matches!(arguments.command, Some(Command::Coordinator(_) | Command::Worker(_))) {
@@ -42,16 +42,18 @@ pub fn main() -> ExitCode {
     }
     dagmar_client::connection::install_crypto_provider();
     let as_json = arguments.command.as_ref().is_some_and(Command::reports_json_errors);
-    let is_for_program = arguments.command.as_ref().is_some_and(Command::prints_run_log);
+    let prints_run_log = arguments.command.as_ref().is_some_and(Command::prints_run_log);
     panics::install_panic_hook(as_json);
     let color = arguments.color;
-    let done = Session::new(color)
+    let result = Session::new(color)
         .map_err(Failure::from)
-        .and_then(|session| commands::perform(&session, arguments));
-    match done {
+        .and_then(|session| commands::execute(&session, arguments));
+    match result {
         Ok(exit) => exit.into(),
-        Err(failure) if is_for_program => failure.answer().into(),
-        Err(failure) => failure.tell(&Screen::stderr(error_color(color, as_json)), as_json).into(),
+        Err(failure) if prints_run_log => failure.print_json_to_stdout().into(),
+        Err(failure) => {
+            failure.print_to_stderr(&Screen::stderr(error_color(color, as_json)), as_json).into()
+        }
     }
 }
 
@@ -61,13 +63,15 @@ fn error_color(color: ColorChoice, as_json: bool) -> ColorChoice {
 }
 
 /// Default log levels of chatty libraries; DAGMAR_LOG can raise them by name.
-const OTHERS: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
+const LIBRARY_LOG_LEVELS: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
 
 /// Sets up logging to stderr if DAGMAR_LOG is set.
 fn log_to_stderr() {
     let Ok(filter) = std::env::var("DAGMAR_LOG") else { return };
     let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::new(format!("{OTHERS},{filter}")))
+        .with_env_filter(tracing_subscriber::EnvFilter::new(format!(
+            "{LIBRARY_LOG_LEVELS},{filter}"
+        )))
         .with_writer(std::io::stderr)
         .with_ansi(Screen::stderr(ColorChoice::Auto).has_color)
         // Errors of the writer would be printed on stderr too, which panics if it is closed.

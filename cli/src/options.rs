@@ -1,15 +1,12 @@
 //! Options and value parsers that several commands share.
 
-use clap::Args;
-use clap::ValueEnum;
-use dagmar_common::graph::parse_bytes;
-use dagmar_common::record::RunState;
-use dagmar_common::record::RunStatus;
-use dagmar_common::record::RunSummary;
-use dagmar_common::record::list::ListRunsQuery;
-use dagmar_common::time::Span;
-use dagmar_common::time::WallTime;
 use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use dagmar_common::graph::parse_bytes;
+use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::{RunState, RunStatus, RunSummary};
+use dagmar_common::time::{Span, WallTime};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum ColorChoice {
@@ -30,7 +27,7 @@ pub enum OutputFormat {
 
 /// How much a command prints of a run that it follows.
 #[derive(Clone, Copy, Debug, Default, Args)]
-pub struct AmountArguments {
+pub struct VerbosityArguments {
     /// Print the run id and nothing else
     #[arg(short, long)]
     pub quiet: bool,
@@ -65,7 +62,7 @@ pub struct RunFilter {
     #[arg(long, value_name = "TAG")]
     pub tag: Option<String>,
     /// Runs that began within this time (12h, 7d), or since a day (2026-12-24)
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<WallTime>,
 }
 
@@ -93,7 +90,7 @@ impl RunFilter {
         }
     }
 
-    pub fn wants(&self, run: &RunSummary) -> bool {
+    pub fn matches(&self, run: &RunSummary) -> bool {
         let state = match run.state() {
             RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
                 StateChoice::Running
@@ -104,9 +101,9 @@ impl RunFilter {
             RunState::Cancelled => StateChoice::Cancelled,
         };
         (self.state.is_empty() || self.state.contains(&state))
-            && self.pipeline.as_ref().is_none_or(|name| run.is_of(name))
+            && self.pipeline.as_ref().is_none_or(|name| run.is_of_pipeline(name))
             && self.tag.as_ref().is_none_or(|tag| *tag == run.tag)
-            && self.since.is_none_or(|since| run.submitted >= since)
+            && self.since.is_none_or(|since| run.submitted_at >= since)
     }
 }
 
@@ -121,23 +118,23 @@ pub enum StateChoice {
     Interrupted,
 }
 
-pub fn since(text: &str) -> Result<WallTime, String> {
+pub fn parse_since(text: &str) -> Result<WallTime, String> {
     let now = jiff::Zoned::now();
-    let length = text.parse::<jiff::Span>().ok().and_then(|span| now.checked_sub(span).ok());
+    let duration = text.parse::<jiff::Span>().ok().and_then(|span| now.checked_sub(span).ok());
     let day = || text.parse::<jiff::civil::Date>().ok()?.to_zoned(now.time_zone().clone()).ok();
-    let since = length.or_else(day).map(|since| since.timestamp());
+    let since = duration.or_else(day).map(|since| since.timestamp());
     let since = since.or_else(|| text.parse().ok());
     let since = since.ok_or("a time is written 12h, 7d, 2026-12-24 or 2026-12-24T08:00:00Z")?;
     Ok(WallTime(since.as_microsecond()))
 }
 
-pub fn length(text: &str) -> Result<Span, String> {
-    let length = text.parse::<jiff::SignedDuration>().ok();
-    let length = length.and_then(|length| std::time::Duration::try_from(length).ok());
-    length.map(Span::from).ok_or_else(|| "a length of time is written 90s, 10m or 2h".to_owned())
+pub fn parse_duration(text: &str) -> Result<Span, String> {
+    let duration = text.parse::<jiff::SignedDuration>().ok();
+    let duration = duration.and_then(|duration| std::time::Duration::try_from(duration).ok());
+    duration.map(Span::from).ok_or_else(|| "a length of time is written 90s, 10m or 2h".to_owned())
 }
 
-pub fn size(text: &str) -> Result<u64, &'static str> {
+pub fn parse_size(text: &str) -> Result<u64, &'static str> {
     parse_bytes(text).ok_or("a size is written 500MB, 20GB or 1.5TB")
 }
 
@@ -148,14 +145,14 @@ mod tests {
     #[test]
     fn times_parse_as_durations_or_dates() {
         let hours = |text: &str| {
-            let then = since(text).unwrap().0;
+            let then = parse_since(text).unwrap().0;
             (jiff::Timestamp::now().as_microsecond() - then) / 3_600_000_000
         };
         assert_eq!((hours("12h"), hours("2 days 1h")), (12, 49));
-        assert!(since("2026-12-24").unwrap() < since("2026-12-25").unwrap());
-        assert_eq!(since("1970-01-02T00:00:00Z"), Ok(WallTime(86_400_000_000)));
-        assert!(since("yesterday-ish").is_err() && since("").is_err());
-        assert_eq!(length("90s"), Ok(Span::from_secs(90)));
-        assert!(length("-1s").is_err() && length("soon").is_err());
+        assert!(parse_since("2026-12-24").unwrap() < parse_since("2026-12-25").unwrap());
+        assert_eq!(parse_since("1970-01-02T00:00:00Z"), Ok(WallTime(86_400_000_000)));
+        assert!(parse_since("yesterday-ish").is_err() && parse_since("").is_err());
+        assert_eq!(parse_duration("90s"), Ok(Span::from_secs(90)));
+        assert!(parse_duration("-1s").is_err() && parse_duration("soon").is_err());
     }
 }

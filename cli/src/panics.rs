@@ -5,10 +5,10 @@ use std::panic::PanicHookInfo;
 use dagmar_common::error::{Code, Error};
 use dagmar_coordinator::raft::panic_context::{self, LogOperation};
 use dagmar_daemon::panics;
+use dagmar_standalone::damage;
 
 use crate::failure::Failure;
 use crate::render::Screen;
-use dagmar_standalone::damage;
 
 /// Installs the hook. A panic that is not isolated ends the process at once, on any thread.
 /// Acknowledged data is durable, and the supervisor kills the running tasks.
@@ -16,29 +16,32 @@ use dagmar_standalone::damage;
 /// A panic while a log is being opened means damage: the storage engine panics on bad bytes.
 pub fn install_panic_hook(as_json: bool) {
     panics::set_hook(move |info| {
-        let error = match panic_context::here() {
+        let error = match panic_context::current() {
             Some(LogOperation::Opening(directory)) => {
-                let why = "the storage engine cannot read it";
-                damage::store_directory_error(&directory, format!("{why}: {}", said(info)))
+                let reason = "the storage engine cannot read it";
+                damage::store_directory_error(
+                    &directory,
+                    format!("{reason}: {}", panic_message(info)),
+                )
             }
             Some(LogOperation::Applying(index)) => {
-                fault(info).with_detail(format!("while applying entry {index} of the log"))
+                internal_error(info).with_detail(format!("while applying entry {index} of the log"))
             }
-            None => fault(info),
+            None => internal_error(info),
         };
-        let exit = Failure::from(error).tell(&Screen::plain(), as_json);
+        let exit = Failure::from(error).print_to_stderr(&Screen::plain(), as_json);
         std::process::exit(exit as i32);
     });
 }
 
-fn said(info: &PanicHookInfo<'_>) -> String {
+fn panic_message(info: &PanicHookInfo<'_>) -> String {
     panics::message(info.payload()).to_owned()
 }
 
-fn fault(info: &PanicHookInfo<'_>) -> Error {
-    let place = info.location().map_or_else(String::new, ToString::to_string);
-    Error::new(Code::Internal, format!("internal error: {}", said(info)))
-        .at(place)
+fn internal_error(info: &PanicHookInfo<'_>) -> Error {
+    let location = info.location().map_or_else(String::new, ToString::to_string);
+    Error::new(Code::Internal, format!("internal error: {}", panic_message(info)))
+        .at(location)
         .with_detail("acknowledged data is on disk")
         .with_help("report this text and `dagmar version`; then dagmar resume RUN")
 }

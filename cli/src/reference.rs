@@ -1,6 +1,6 @@
 //! References to runs and steps: `etl-42`, `etl`, `@latest`, `etl-42/square[3].work:2`.
 
-pub use dagmar_api::{bracketed, dotted};
+pub use dagmar_api::{format_step_path, parse_step_path};
 use dagmar_common::error::{Code, Error};
 
 /// A parsed reference. Which run it means is resolved later, by the run service.
@@ -18,15 +18,15 @@ impl Reference {
             Some((run, rest)) => (run, Some(rest)),
             None => (text, None),
         };
-        let bad = |why: &str| {
+        let invalid = |reason: &str| {
             Error::new(
                 Code::Usage,
-                format!("{text:?} is not a reference to a run or a step: {why}"),
+                format!("{text:?} is not a reference to a run or a step: {reason}"),
             )
             .with_help("RUN, RUN/STEP, RUN/MAP[ITEM], RUN/STEP:ATTEMPT, @latest or @failed")
         };
         if run.is_empty() {
-            return Err(bad("it names no run"));
+            return Err(invalid("it names no run"));
         }
         let Some(rest) = rest.filter(|rest| !rest.is_empty()) else {
             return Ok(Reference { run: run.to_owned(), path: None, attempt: None });
@@ -39,7 +39,8 @@ impl Reference {
             },
             None => (rest, None),
         };
-        let path = dotted(path).ok_or_else(|| bad("an item is written [3], with a number"))?;
+        let path = parse_step_path(path)
+            .ok_or_else(|| invalid("an item is written [3], with a number"))?;
         Ok(Reference { run: run.to_owned(), path: Some(path), attempt })
     }
 
@@ -88,9 +89,9 @@ mod tests {
     #[test]
     fn paths_survive_a_round_trip() {
         for path in ["square", "a.b", "p%3A1[3].%5Bx%5D", "m[3]", "m[3].work", "a[1].b[2].c"] {
-            let there = dotted(path).unwrap();
-            let back = if path == "a.b" { "a.b".to_owned() } else { path.to_owned() };
-            assert_eq!(bracketed(&there), back);
+            let dot_path = parse_step_path(path).unwrap();
+            let expected = if path == "a.b" { "a.b".to_owned() } else { path.to_owned() };
+            assert_eq!(format_step_path(&dot_path), expected);
         }
     }
 }

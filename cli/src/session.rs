@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dagmar_api::{NoticeLevel, Notices, RunService, ScheduleService, StepFilter, WorkerRegistry};
-use dagmar_client::connection::{PORT, Places};
+use dagmar_client::connection::{AddressList, DEFAULT_PORT};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
@@ -14,7 +14,7 @@ use dagmar_compiler::Diagnostics;
 use dagmar_proto::v1;
 use dagmar_standalone::bundle::{self, OpenBundle};
 use dagmar_standalone::web_ui::UiBackend;
-use dagmar_standalone::{Directory, Project};
+use dagmar_standalone::{Project, StandaloneBackend};
 use dagmar_submission::SubmissionBuilder;
 
 use crate::failure::Failure;
@@ -31,7 +31,7 @@ pub struct Session {
     pub workers: Arc<dyn WorkerRegistry>,
     pub ui: Arc<dyn UiBackend>,
     pub project: Project,
-    pub directory: Directory,
+    pub directory: StandaloneBackend,
     /// The bundle that the service reads, if any.
     pub bundle: Option<Arc<OpenBundle>>,
     pub color: ColorChoice,
@@ -41,16 +41,16 @@ pub struct Session {
 }
 
 /// The run, step or attempt that an argument refers to.
-pub struct Target {
+pub struct RunTarget {
     pub run: RunId,
     /// The dot path of a step, a composite or a frame.
     pub path: Option<String>,
     pub attempt: Option<u32>,
 }
 
-impl Target {
+impl RunTarget {
     pub fn run(run: RunId) -> Self {
-        Target { run, path: None, attempt: None }
+        RunTarget { run, path: None, attempt: None }
     }
 
     pub fn filter(&self) -> StepFilter {
@@ -67,8 +67,8 @@ struct Stderr {
 impl Session {
     /// A session for the runs of the working directory.
     pub fn new(color: ColorChoice) -> Result<Self, Error> {
-        let (project, stderr) = (Project::here()?, Arc::<Stderr>::default());
-        let directory = Directory::new(project.clone(), stderr.notices());
+        let (project, stderr) = (Project::current()?, Arc::<Stderr>::default());
+        let directory = StandaloneBackend::new(project.clone(), stderr.notices());
         Ok(Session {
             service: directory.service(),
             schedules: Arc::new(directory.clone()),
@@ -90,14 +90,14 @@ impl Session {
             return Ok(self.on_cluster(self.connect(address, token_file)?));
         }
         self.project.check_state()?;
-        self.project.make_files_for_caller();
+        self.project.act_as_sudo_caller();
         Ok(self.local())
     }
 
     /// Connects to a cluster, named by a context or by addresses.
     pub fn connect(&self, address: &str, token_file: Option<&Path>) -> Result<Arc<Client>, Error> {
         let (addresses, credentials) = contexts::find(address, token_file)?;
-        Ok(Arc::new(Client::join(&addresses, &credentials)?.notifying(self.notices())))
+        Ok(Arc::new(Client::connect(&addresses, &credentials)?.with_notices(self.notices())))
     }
 
     /// The same session for a cluster.
@@ -149,13 +149,13 @@ impl Session {
     }
 
     /// Resolves an argument that may also name a step or an attempt.
-    pub fn resolve(&self, argument: &str) -> Result<Target, Error> {
+    pub fn resolve(&self, argument: &str) -> Result<RunTarget, Error> {
         let Reference { run, path, attempt } = Reference::parse(argument)?;
-        Ok(Target { run: self.service.resolve(&run)?, path, attempt })
+        Ok(RunTarget { run: self.service.resolve(&run)?, path, attempt })
     }
 
     /// Prints a run log as JSON on stdout.
-    pub fn print_run_log(&self, target: &Target) -> Result<(), Failure> {
+    pub fn print_run_log(&self, target: &RunTarget) -> Result<(), Failure> {
         let chunks = self.service.run_log_json(v1::GetRunLogRequest {
             run_id: target.run.to_string(),
             path: target.path.clone().unwrap_or_default(),
@@ -236,9 +236,12 @@ pub fn default_cancel_reason() -> String {
 }
 
 /// Connects to the coordinator at `on`, or by default to the one on this machine.
-pub fn nearest(on: Option<&str>, token_file: Option<&Path>) -> Result<(Places, Client), Error> {
-    let usual = format!("127.0.0.1:{PORT}");
-    let (places, credentials) = contexts::find(on.unwrap_or(&usual), token_file)?;
-    let client = Client::join(&places, &credentials)?;
-    Ok((places, client))
+pub fn connect_or_local(
+    on: Option<&str>,
+    token_file: Option<&Path>,
+) -> Result<(AddressList, Client), Error> {
+    let default_address = format!("127.0.0.1:{DEFAULT_PORT}");
+    let (endpoints, credentials) = contexts::find(on.unwrap_or(&default_address), token_file)?;
+    let client = Client::connect(&endpoints, &credentials)?;
+    Ok((endpoints, client))
 }

@@ -24,16 +24,16 @@ pub fn function(text: &str) -> Option<InlinePipeline> {
     Some(single(text, &function.replace('.', " "), step))
 }
 
-pub fn command(words: &[String]) -> InlinePipeline {
-    let program = words.first().map_or("", String::as_str);
+pub fn command(argv: &[String]) -> InlinePipeline {
+    let program = argv.first().map_or("", String::as_str);
     let name = program.rsplit('/').next().unwrap_or_default();
     let name = name.split('.').next().unwrap_or_default();
-    single(&words.join(" "), name, json!({ "command": words }))
+    single(&argv.join(" "), name, json!({ "command": argv }))
 }
 
 fn single(name: &str, step: &str, body: serde_json::Value) -> InlinePipeline {
-    let is_free = check_step_name(step).is_ok() && !["success", "fail"].contains(&step);
-    let step = if is_free { step } else { "command" };
+    let is_valid = check_step_name(step).is_ok() && !["success", "fail"].contains(&step);
+    let step = if is_valid { step } else { "command" };
     // JSON is YAML.
     InlinePipeline { name: name.to_owned(), text: json!({ "steps": { step: body } }).to_string() }
 }
@@ -51,10 +51,10 @@ mod tests {
             let steps = pipeline["steps"].as_object().expect("there are steps");
             assert_eq!(steps.keys().collect::<Vec<_>>(), [step]);
         }
-        let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        check(Some(command(&words("/usr/bin/python3.11 fit.py"))), "python3");
-        check(Some(command(&words("./.hidden"))), "command");
-        check(Some(command(&words("fail"))), "command");
+        let argv = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        check(Some(command(&argv("/usr/bin/python3.11 fit.py"))), "python3");
+        check(Some(command(&argv("./.hidden"))), "command");
+        check(Some(command(&argv("fail"))), "command");
         check(function("a.b:C.load"), "C load");
         check(function("notebooks/fit.ipynb"), "fit");
         for text in ["report.yaml", "report.load", "a/b:c", ":c", "a b:c"] {

@@ -14,12 +14,12 @@ use crate::single_command::{self, InlinePipeline};
 
 /// The name that stands for stdin on the command line.
 pub const STDIN: &str = "-";
-const USUAL: [&str; 2] = ["pipeline.yaml", "pipeline.yml"];
+const DEFAULT_FILES: [&str; 2] = ["pipeline.yaml", "pipeline.yml"];
 
 pub fn read_stdin() -> Result<String, Error> {
     // The compiler rejects longer input.
-    let most = PIPELINE_FILE_BYTES_MAX as u64 + 1;
-    std::io::read_to_string(std::io::stdin().take(most)).map_err(|error| {
+    let max_bytes = PIPELINE_FILE_BYTES_MAX as u64 + 1;
+    std::io::read_to_string(std::io::stdin().take(max_bytes)).map_err(|error| {
         Error::new(Code::NoPipelineFile, format!("cannot read a pipeline from stdin: {error}"))
     })
 }
@@ -33,16 +33,16 @@ pub fn function(path: &Path) -> Option<InlinePipeline> {
 }
 
 /// Collects the pipeline file and all sources of parameters. `verb` is the command, for hints.
-pub fn of(
+pub fn collect(
     session: &Session,
     verb: &str,
     file: Option<&Path>,
     parameters: &ParameterArguments,
 ) -> Result<PipelineSource, Error> {
-    Ok(with(session, locate(session, verb, file)?, parameters))
+    Ok(build(session, locate(session, verb, file)?, parameters))
 }
 
-pub fn with(
+pub fn build(
     session: &Session,
     file: PipelineFile,
     parameters: &ParameterArguments,
@@ -55,7 +55,7 @@ pub fn locate(session: &Session, verb: &str, file: Option<&Path>) -> Result<Pipe
     if file == Some(Path::new(STDIN)) {
         return Ok(PipelineFile::inline(STDIN, read_stdin()?));
     }
-    choose(session, verb, file).map(PipelineFile::at)
+    find_pipeline_file(session, verb, file).map(PipelineFile::at)
 }
 
 pub fn overrides(arguments: &ParameterArguments) -> Overrides {
@@ -73,7 +73,11 @@ fn is_parameters_file(argument: &str) -> bool {
     !argument.contains('=') && matches!(extension, Some("yaml" | "yml" | "json"))
 }
 
-fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf, Error> {
+fn find_pipeline_file(
+    session: &Session,
+    verb: &str,
+    file: Option<&Path>,
+) -> Result<PathBuf, Error> {
     let root = session.project.root();
     match file {
         Some(file) if file.extension().is_some_and(|it| it == "py") => {
@@ -98,13 +102,13 @@ fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf,
             })
         }
         None => {
-            let found = USUAL.into_iter().find(|name| root.join(name).is_file());
+            let found = DEFAULT_FILES.into_iter().find(|name| root.join(name).is_file());
             found.map(PathBuf::from).ok_or_else(|| {
-                let looked = USUAL.join(", ");
-                let here = root.display();
+                let searched = DEFAULT_FILES.join(", ");
+                let dir = root.display();
                 Error::new(
                     Code::NoPipelineFile,
-                    format!("no pipeline file: looked for {looked} in {here}"),
+                    format!("no pipeline file: looked for {searched} in {dir}"),
                 )
                 .with_help(format!("dagmar {verb} path/to/file.yaml"))
             })
@@ -114,13 +118,13 @@ fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf,
 
 /// Finds a file in the same directory with a similar name.
 fn similar(root: &Path, file: &Path) -> Option<PathBuf> {
-    let wanted = file.file_name()?.to_str()?;
+    let requested = file.file_name()?.to_str()?;
     let parent = file.parent().unwrap_or(Path::new(""));
     let entries = std::fs::read_dir(root.join(parent)).ok()?;
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let near = names.filter_map(|name| {
-        let distance = strsim::damerau_levenshtein(&name, wanted);
+    let candidates = names.filter_map(|name| {
+        let distance = strsim::damerau_levenshtein(&name, requested);
         (distance <= 2).then_some((distance, name))
     });
-    near.min().map(|(_, name)| parent.join(name))
+    candidates.min().map(|(_, name)| parent.join(name))
 }

@@ -10,40 +10,41 @@ use crate::options::ColorChoice;
 use crate::render::Screen;
 
 /// Reports a parse error; help and version texts go to stdout.
-pub fn tell(error: &clap::Error) -> ExitCode {
+pub fn report(error: &clap::Error) -> ExitCode {
     // A closed stdout or stderr is ignored: the exit code still reports the error.
-    let _ = match error.use_stderr() {
-        true => io::stderr().write_all(text(error, std::env::args_os()).as_bytes()),
-        false => error.print(),
+    let _ = if error.use_stderr() {
+        io::stderr().write_all(text(error, std::env::args_os()).as_bytes())
+    } else {
+        error.print()
     };
     ExitCode::from(error.exit_code() as u8)
 }
 
 fn text(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> String {
-    let said = error.render();
-    if asks_for_json(arguments) {
-        return format!("{:#}\n", error_from_clap(&said.to_string()).to_json());
+    let rendered = error.render();
+    if requests_json(arguments) {
+        return format!("{:#}\n", error_from_clap(&rendered.to_string()).to_json());
     }
     let has_color = Screen::stderr(ColorChoice::Auto).has_color;
-    let said = if has_color { said.ansi().to_string() } else { said.to_string() };
-    said.replacen("error:", &format!("error[{}]:", Code::Usage), 1)
+    let rendered = if has_color { rendered.ansi().to_string() } else { rendered.to_string() };
+    rendered.replacen("error:", &format!("error[{}]:", Code::Usage), 1)
 }
 
 /// Whether JSON output was asked for, even though the command line does not parse.
-fn asks_for_json(arguments: impl Iterator<Item = OsString>) -> bool {
+fn requests_json(arguments: impl Iterator<Item = OsString>) -> bool {
     let words: Vec<String> = arguments
         .map(|word| word.to_string_lossy().into_owned())
         .take_while(|w| w != "--")
         .collect();
-    let together = |word: &String| matches!(word.as_str(), "-ojson" | "-o=json" | "--output=json");
-    let apart =
+    let is_joined = |word: &String| matches!(word.as_str(), "-ojson" | "-o=json" | "--output=json");
+    let is_split =
         |pair: &[String]| matches!(pair[0].as_str(), "-o" | "--output") && pair[1] == "json";
-    words.iter().any(together) || words.windows(2).any(apart)
+    words.iter().any(is_joined) || words.windows(2).any(is_split)
 }
 
 /// Converts clap's message: tips become help, all other lines become details.
-fn error_from_clap(said: &str) -> Error {
-    let mut lines = said.lines().map(str::trim).filter(|line| !line.is_empty());
+fn error_from_clap(rendered: &str) -> Error {
+    let mut lines = rendered.lines().map(str::trim).filter(|line| !line.is_empty());
     let first = lines.next().unwrap_or_default();
     let error = Error::new(Code::Usage, first.trim_start_matches("error: "));
     lines.fold(error, |error, line| match line.strip_prefix("tip: ") {
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
     use crate::commands::Arguments;
 
-    fn told(line: &str) -> String {
+    fn rendered_error(line: &str) -> String {
         let words = || std::iter::once("dagmar").chain(line.split_whitespace());
         let error = Arguments::try_parse_from(words()).expect_err(line);
         text(&error, words().map(OsString::from))
@@ -67,16 +68,18 @@ mod tests {
 
     #[test]
     fn usage_errors_have_a_code() {
-        assert!(told("ls --bogus").starts_with("error[E0002]: unexpected argument '--bogus'"));
-        assert!(told("shwo").contains("E0002"));
+        assert!(
+            rendered_error("ls --bogus").starts_with("error[E0002]: unexpected argument '--bogus'")
+        );
+        assert!(rendered_error("shwo").contains("E0002"));
     }
 
     #[test]
-    fn usage_errors_are_json_if_asked() {
+    fn usage_errors_are_json_if_requested() {
         for line in ["ls -o json --bogus", "ls --bogus --output=json", "show -ojson"] {
-            let told: serde_json::Value = serde_json::from_str(&told(line)).expect(line);
-            assert_eq!(told["code"], "E0002", "{line}");
-            assert_eq!(told["reason"], "USAGE", "{line}");
+            let json: serde_json::Value = serde_json::from_str(&rendered_error(line)).expect(line);
+            assert_eq!(json["code"], "E0002", "{line}");
+            assert_eq!(json["reason"], "USAGE", "{line}");
         }
     }
 }

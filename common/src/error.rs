@@ -10,7 +10,7 @@ pub struct Error {
     /// One sentence that names what failed.
     pub message: String,
     /// `file:line:column`, a run or a step; empty if the message names it.
-    pub place: String,
+    pub location: String,
     /// Causes, one line each.
     pub details: Vec<String>,
     /// Suggested commands or changes, one line each.
@@ -50,7 +50,7 @@ pub enum Code {
     FilesMissing = 309,
     /// The object belongs to another user, or the request is not allowed.
     Forbidden = 401,
-    /// The owner of the run does not answer.
+    /// The owner of the run does not respond.
     Unreachable = 501,
     Ambiguous = 701,
     NotFound = 702,
@@ -142,17 +142,17 @@ impl Error {
         Error {
             code,
             message: message.into(),
-            place: String::new(),
+            location: String::new(),
             details: Vec::new(),
             help: Vec::new(),
         }
     }
 
-    /// The error for a system call that failed on `path` during `what`.
-    pub fn storage(what: &str, path: &std::path::Path, cause: &std::io::Error) -> Self {
+    /// The error for a system call that failed on `path` during `action`.
+    pub fn storage(action: &str, path: &std::path::Path, cause: &std::io::Error) -> Self {
         let description = describe_io_error(cause);
         let error =
-            Error::new(Code::Storage, format!("cannot {what} {}: {description}", path.display()));
+            Error::new(Code::Storage, format!("cannot {action} {}: {description}", path.display()));
         match io_error_help(cause.kind()) {
             Some(help) => error.with_help(help),
             None => error,
@@ -161,7 +161,7 @@ impl Error {
 
     /// The error for a symbolic link inside a state directory, which is never followed.
     pub fn symlink_in_state(link: &std::path::Path) -> Self {
-        let link = visible(&link.to_string_lossy());
+        let link = escape_invisible(&link.to_string_lossy());
         Error::new(Code::Forbidden, format!("{link} is a symbolic link"))
             .with_detail(
                 "Dagmar follows no links in its state: it could delete the files behind them",
@@ -172,8 +172,8 @@ impl Error {
     /// Renders the error as plain text: message, location, details and help.
     pub fn report(&self) -> String {
         let mut text = format!("error[{}]: {}", self.code, self.message);
-        if !self.place.is_empty() {
-            text += &format!("\n  --> {}", self.place);
+        if !self.location.is_empty() {
+            text += &format!("\n  --> {}", self.location);
         }
         self.details.iter().for_each(|detail| text += &format!("\n  {detail}"));
         self.help.iter().for_each(|help| text += &format!("\n  try: {help}"));
@@ -185,15 +185,15 @@ impl Error {
             "code": self.code.to_string(),
             "reason": self.code.reason(),
             "message": self.message,
-            "place": self.place,
+            "place": self.location,
             "details": self.details,
             "help": self.help,
         })
     }
 
     #[must_use]
-    pub fn at(mut self, place: impl Into<String>) -> Self {
-        self.place = place.into();
+    pub fn at(mut self, location: impl Into<String>) -> Self {
+        self.location = location.into();
         self
     }
 
@@ -238,25 +238,25 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// Prepares untrusted text for a message: truncated, with control characters escaped.
-pub fn shown(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     const CHARS_MAX: usize = 60;
     match text.char_indices().nth(CHARS_MAX) {
-        Some((end, _)) => format!("{}…", visible(&text[..end])),
-        None => visible(text),
+        Some((end, _)) => format!("{}…", escape_invisible(&text[..end])),
+        None => escape_invisible(text),
     }
 }
 
 /// Escapes control and invisible characters, for example in file names.
-pub fn visible(text: &str) -> String {
+pub fn escape_invisible(text: &str) -> String {
     let mut out = String::new();
-    for symbol in text.chars() {
-        let is_hidden = symbol.is_control()
-            || matches!(symbol, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
+    for c in text.chars() {
+        let is_hidden = c.is_control()
+            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
                 | '\u{2060}'..='\u{2069}' | '\u{61c}' | '\u{feff}');
         if is_hidden {
-            out.extend(symbol.escape_default());
+            out.extend(c.escape_default());
         } else {
-            out.push(symbol);
+            out.push(c);
         }
     }
     out
@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_has_a_number_and_a_reason_of_its_own() {
+    fn every_code_is_unique_and_documented() {
         for code in Code::ALL {
             assert_eq!(Code::from_number(code.number()), Some(code));
             let same = Code::ALL.iter().filter(|other| other.reason() == code.reason());
@@ -290,8 +290,8 @@ mod tests {
 
     #[test]
     fn invisible_characters_are_escaped() {
-        assert_eq!(shown("a\u{202e}b\0\n"), "a\\u{202e}b\\u{0}\\n");
-        assert_eq!(shown(&"x".repeat(99)), format!("{}…", "x".repeat(60)));
+        assert_eq!(sanitize("a\u{202e}b\0\n"), "a\\u{202e}b\\u{0}\\n");
+        assert_eq!(sanitize(&"x".repeat(99)), format!("{}…", "x".repeat(60)));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use crate::error::{Code, Error, shown};
+use crate::error::{Code, Error, sanitize};
 use crate::limits::RUN_ID_BYTES_MAX;
 
 /// Declares a number that can only be compared with its own kind.
@@ -118,9 +118,9 @@ pub struct Incarnation {
 
 impl Incarnation {
     /// Whether this worker knows every trial that it started in an earlier incarnation.
-    pub fn remembers(self, before: Incarnation) -> bool {
-        let row = |incarnation: Incarnation| incarnation.nonce >> 32;
-        before.number < self.number && row(self) != 0 && row(self) == row(before)
+    pub fn has_records_of(self, earlier: Incarnation) -> bool {
+        let series = |incarnation: Incarnation| incarnation.nonce >> 32;
+        earlier.number < self.number && series(self) != 0 && series(self) == series(earlier)
     }
 }
 
@@ -159,8 +159,11 @@ pub fn check_run_id(text: &str) -> Result<RunId, Error> {
     } else {
         return Ok(RunId::new(text));
     };
-    Err(Error::new(Code::BadRunId, format!("\"{}\" is not a valid run id: {reason}", shown(text)))
-        .with_help("letters, digits, `-`, `_` and `.`, such as nightly-2026-11-20"))
+    Err(Error::new(
+        Code::BadRunId,
+        format!("\"{}\" is not a valid run id: {reason}", sanitize(text)),
+    )
+    .with_help("letters, digits, `-`, `_` and `.`, such as nightly-2026-11-20"))
 }
 
 /// The SHA-256 of canonical bytes: of a graph, a staged blob, a segment.
@@ -175,13 +178,13 @@ impl Digest {
 
     /// Parses the `Display` form.
     pub fn from_hex(text: &str) -> Option<Self> {
-        let digit = |at: usize| char::from(text.as_bytes()[at]).to_digit(16);
+        let digit = |index: usize| char::from(text.as_bytes()[index]).to_digit(16);
         let mut digest = Digest::default();
         if text.len() != 2 * digest.0.len() {
             return None;
         }
-        for (at, byte) in digest.0.iter_mut().enumerate() {
-            *byte = (digit(2 * at)? << 4 | digit(2 * at + 1)?) as u8;
+        for (index, byte) in digest.0.iter_mut().enumerate() {
+            *byte = (digit(2 * index)? << 4 | digit(2 * index + 1)?) as u8;
         }
         Some(digest)
     }
@@ -202,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_id_is_a_plain_name() {
+    fn run_ids_are_validated() {
         for good in ["a", "greedy-yonath-1608", "nightly_2026.11", "7"] {
             assert_eq!(check_run_id(good), Ok(RunId::new(good)));
         }

@@ -1,14 +1,14 @@
 //! Shared types: ids, time, values, limits, graphs, lease messages, run records.
 
-pub mod code;
+pub mod artifact;
+pub mod code_identity;
 pub mod context;
-pub mod data;
 pub mod encoding;
 pub mod envelope;
 pub mod error;
 pub mod graph;
 pub mod ids;
-pub mod large;
+pub mod large_value;
 pub mod lease;
 pub mod level;
 pub mod limits;
@@ -19,7 +19,7 @@ pub mod parameter;
 pub mod plugin;
 pub mod record;
 pub mod schedule;
+pub mod scope;
 pub mod time;
 pub mod trace;
 pub mod value;
-pub mod view;

@@ -10,15 +10,15 @@ pub const PIPELINE_YAML_NODES_MAX: usize = 4_000_000;
 pub const PIPELINE_STEPS_MAX: usize = 1_000_000;
 /// Deeper nesting of YAML is rejected.
 pub const PIPELINE_DEPTH_MAX: usize = 64;
-/// Distinct generated sections that one step may run. One more fails the step.
-pub const GENERATED_SECTIONS_MAX: usize = 1_000;
-/// A larger generated section fails the step that runs it.
-pub const GENERATED_SECTION_BYTES_MAX: usize = 64 << 10;
+/// Distinct dynamic sections that one step may run. One more fails the step.
+pub const DYNAMIC_SECTIONS_MAX: usize = 1_000;
+/// A larger dynamic section fails the step that runs it.
+pub const DYNAMIC_SECTION_BYTES_MAX: usize = 64 << 10;
 /// Graphs with more nodes in one section are rejected by the compiler and by verify.
 pub const SECTION_NODES_MAX: usize = 4_000_000;
-/// A closing step of a stopped run ends after this time, unless it has a time limit of its own.
-pub const CLOSING_STEP_TIMEOUT: Span = Span::from_secs(300);
-/// Failures that a handler or a closing step finds in `$DAGMAR_FAILURES`.
+/// A finalizer of a stopped run ends after this time, unless it has a time limit of its own.
+pub const FINALIZER_TIMEOUT: Span = Span::from_secs(300);
+/// Failures that a handler or a finalizer finds in `$DAGMAR_FAILURES`.
 pub const FAILURES_REPORTED_MAX: usize = 100;
 /// Longer expressions of `when` are rejected by the compiler.
 pub const CONDITION_BYTES_MAX: usize = 4 << 10;
@@ -41,7 +41,7 @@ pub const PRIORITY_MAX: i32 = 1_000_000;
 /// The maximum number of resources and labels of one task or one worker.
 pub const PLACEMENT_ENTRIES_MAX: usize = 64;
 /// One argument of a command; this is Linux's limit.
-pub const COMMAND_WORD_BYTES_MAX: usize = (128 << 10) - 1;
+pub const COMMAND_ARGUMENT_BYTES_MAX: usize = (128 << 10) - 1;
 /// One script; the rest of the argument is reserved for the worker's preamble.
 pub const SCRIPT_BYTES_MAX: usize = 127 << 10;
 /// All words of a command together; more is rejected by the compiler.
@@ -68,7 +68,7 @@ pub const PROJECT_BYTES_MAX: u64 = 250_000_000;
 /// recently used blobs are evicted, and fetched again on demand.
 pub const BLOB_CACHE_BYTES_MAX: u64 = 20_000_000_000;
 /// Longer patterns in the `catalog` of a step are rejected by the compiler.
-pub const DATA_PATTERN_BYTES_MAX: usize = 4 << 10;
+pub const PATH_PATTERN_BYTES_MAX: usize = 4 << 10;
 
 /// Suffixes tried for a generated run id that is taken; after them the run's number is appended.
 pub const RUN_ID_SUFFIXES_MAX: u64 = 64;
@@ -89,7 +89,7 @@ pub const RUN_CONTEXT_NAME_BYTES_MAX: usize = 4 << 10;
 pub const STAGE_CHUNK_BYTES: usize = 96 << 10;
 /// All data staged at the same time; more is rejected.
 pub const STAGED_BYTES_MAX: usize = 512 << 20;
-/// How long the answer to a request is remembered (log time), so that a retry gets it again.
+/// How long the response to a request is retained (log time), so that a retry gets it again.
 pub const REQUEST_DEDUP_TTL: Span = Span::from_secs(24 * 3_600);
 
 /// Pairs of class and worker examined in one entry; the next entry continues where this one
@@ -132,7 +132,7 @@ pub const ENVIRONMENT_BYTES_MAX: usize = 1 << 20;
 /// MiB is kept too, and the rest is read and counted.
 pub const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// A worker that is away for this long (log time) can lose its leases: the default of
+/// A worker that is disconnected for this long (log time) can lose its leases: the default of
 /// `--lost-after`.
 pub const LOST_AFTER: Span = Span::from_secs(300);
 /// The shortest time after which a worker may be declared lost.
@@ -140,7 +140,7 @@ pub const LOST_AFTER_MIN: Span = Span::from_secs(60);
 /// A trial whose worker or supervisor was lost this many times fails with `crash limit`.
 pub const CRASH_LIMIT: u8 = 5;
 /// After this many crashes the trial runs alone on its worker, so that it cannot take others down.
-pub const ALONE_AFTER: u8 = 3;
+pub const ISOLATE_AFTER_CRASHES: u8 = 3;
 /// Lost attempts of one trial that the run log shows: the first ones and the last.
 pub const LOST_ATTEMPTS_MAX: u32 = 32;
 /// If a worker could not start a process, the lease is granted again after this time (log time).
@@ -158,9 +158,9 @@ pub const MIN_FREE_BYTES: u64 = PROJECT_BYTES_MAX;
 pub const UNHEALTHY_DURATION_MIN: Span = WORKER_HEARTBEAT_TIMEOUT;
 /// The interval of heartbeats between worker and leader.
 pub const WORKER_HEARTBEAT_INTERVAL: Span = Span::from_secs(5);
-/// A worker that has not heard from its leader for this long looks for another leader.
+/// A worker that receives nothing from its leader for this long tries another coordinator.
 pub const LEADER_SILENCE_TIMEOUT: Span = Span::from_secs(15);
-/// A ready worker that was not heard for this long (two heartbeats) is suspended.
+/// A ready worker that is silent for this long (two heartbeats) is suspended.
 pub const WORKER_HEARTBEAT_TIMEOUT: Span = Span::from_secs(10);
 /// A worker whose stream broke is suspended unless it sends a new hello within this time.
 pub const RECONNECT_GRACE: Span = Span::from_secs(2);
@@ -168,7 +168,7 @@ pub const RECONNECT_GRACE: Span = Span::from_secs(2);
 /// possible drift of clocks (1 %) and the time to stop the processes (7 s).
 pub const EXCLUSIVE_LEASE_TIME: Span = Span::from_millis(30_000 * 99 / 100 - 7_000);
 /// An exclusive trial does not start if it may run for less time than this.
-pub const EXCLUSIVE_LEFT_MIN: Span = Span::from_secs(1);
+pub const EXCLUSIVE_REMAINING_MIN: Span = Span::from_secs(1);
 /// How long a supervisor that expects a new daemon waits for it.
 pub const DISCONNECTED_MAX: Span = Span::from_secs(24 * 3_600);
 /// Heartbeats are collected for this long and confirmed by one quorum round.
@@ -187,7 +187,7 @@ pub const SUPERVISOR_QUEUE_FACTOR: u32 = 24;
 /// Outcomes in one message of a stream; the rest goes into the next message.
 pub const OUTCOMES_MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The time between TERM and KILL.
-pub const GRACE: Span = Span::from_secs(10);
+pub const TERMINATION_GRACE_PERIOD: Span = Span::from_secs(10);
 
 /// One segment of an archive; a longer run log continues in the next one.
 pub const SEGMENT_BYTES_MAX: usize = 4 << 20;

@@ -24,7 +24,7 @@ impl Role {
     pub const ALL: [Role; 6] =
         [Role::Viewer, Role::Submitter, Role::Operator, Role::Admin, Role::Worker, Role::Peer];
 
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Role::Viewer => "viewer",
             Role::Submitter => "submitter",
@@ -35,14 +35,14 @@ impl Role {
         }
     }
 
-    pub fn from_word(word: &str) -> Option<Self> {
-        Role::ALL.into_iter().find(|role| role.word() == word)
+    pub fn parse(text: &str) -> Option<Self> {
+        Role::ALL.into_iter().find(|role| role.as_str() == text)
     }
 }
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.word())
+        f.pad(self.as_str())
     }
 }
 
@@ -63,9 +63,9 @@ impl MemberName {
     pub fn parse(uri: &str) -> Option<MemberName> {
         let mut parts = uri.strip_prefix(SCHEME)?.split('/');
         let (cluster, role, name) = (parts.next()?, parts.next()?, parts.next()?);
-        let is_whole = parts.next().is_none() && is_name(cluster) && is_name(name);
-        let role = Role::from_word(role)?;
-        is_whole.then(|| MemberName { cluster: cluster.to_owned(), role, name: name.to_owned() })
+        let is_valid = parts.next().is_none() && is_name(cluster) && is_name(name);
+        let role = Role::parse(role)?;
+        is_valid.then(|| MemberName { cluster: cluster.to_owned(), role, name: name.to_owned() })
     }
 }
 
@@ -92,9 +92,10 @@ mod tests {
             let member = MemberName { cluster: "c0ffee".into(), role, name: "anna@host-1".into() };
             assert_eq!(MemberName::parse(&member.to_string()), Some(member));
         }
-        for other in ["", "dagmar://c", "dagmar://c/admin/", "dagmar://c/owner/a", "spiffe://c/a/b"]
+        for invalid in
+            ["", "dagmar://c", "dagmar://c/admin/", "dagmar://c/owner/a", "spiffe://c/a/b"]
         {
-            assert_eq!(MemberName::parse(other), None, "{other}");
+            assert_eq!(MemberName::parse(invalid), None, "{invalid}");
         }
         assert_eq!(MemberName::parse("dagmar://c/admin/a/b"), None);
         assert!(!is_name("a b") && !is_name("a/b") && !is_name(&"x".repeat(65)));

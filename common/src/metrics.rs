@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::lease::{OutputValue, OutputWay};
+use crate::lease::{OutputSource, OutputValue};
 use crate::output::OutputKind;
 use crate::value::Value;
 
@@ -10,15 +10,16 @@ use crate::value::Value;
 const PREFIXES: [&str; 3] = ["MAGNUS_TRACK_", "RUNNABLE_TRACK_", "DAGMAR_TRACK_"];
 
 /// Separates the name of the metric from the step number in such a variable.
-const STEP: &str = "_STEP_";
+const STEP_SEPARATOR: &str = "_STEP_";
 
 /// The values of a metric: with their positions if it is a series, else one.
 pub fn points(value: &Value) -> Vec<(Option<i64>, serde_json::Value)> {
     match value.to_json() {
         serde_json::Value::Object(series)
-            if !series.is_empty() && series.keys().all(|at| at.parse::<i64>().is_ok()) =>
+            if !series.is_empty()
+                && series.keys().all(|position| position.parse::<i64>().is_ok()) =>
         {
-            series.into_iter().map(|(at, value)| (at.parse().ok(), value)).collect()
+            series.into_iter().map(|(position, value)| (position.parse().ok(), value)).collect()
         }
         value => vec![(None, value)],
     }
@@ -32,7 +33,7 @@ pub fn is_variable(variable: &str) -> bool {
 /// A metric as an output.
 pub fn output(name: &str, value: Value) -> OutputValue {
     let name = OutputKind::Metric.key(name);
-    OutputValue { name, value, way: OutputWay::Variable }
+    OutputValue { name, value, source: OutputSource::Variable }
 }
 
 /// Metrics from environment variables: `MAGNUS_TRACK_loss`, or `MAGNUS_TRACK_loss_STEP_3`.
@@ -44,7 +45,7 @@ impl TrackedMetrics {
     pub fn add(&mut self, variable: &str, text: &str) -> bool {
         let mut names = PREFIXES.iter().filter_map(|prefix| variable.strip_prefix(prefix));
         let Some(name) = names.next().filter(|name| !name.is_empty()) else { return false };
-        let (name, step) = match name.rsplit_once(STEP) {
+        let (name, step) = match name.rsplit_once(STEP_SEPARATOR) {
             Some((name, step)) if step.parse::<u32>().is_ok() => (name, step.parse().unwrap_or(0)),
             _ => (name, 0),
         };
@@ -58,9 +59,10 @@ impl TrackedMetrics {
         self.0.into_iter().map(|(name, steps)| match steps.get(&0) {
             Some(value) if steps.len() == 1 => output(&name, value.clone()),
             _ => {
-                let steps = steps.iter().map(|(step, it)| format!("\"{step}\": {}", it.spelled()));
+                let steps =
+                    steps.iter().map(|(step, value)| format!("\"{step}\": {}", value.raw_json()));
                 let steps = steps.collect::<Vec<_>>().join(", ");
-                output(&name, Value::from_spelled(format!("{{{steps}}}")))
+                output(&name, Value::from_raw_json(format!("{{{steps}}}")))
             }
         })
     }
@@ -72,7 +74,7 @@ mod tests {
     use crate::parameter;
 
     #[test]
-    fn variables_with_steps_make_one_metric() {
+    fn variables_with_step_numbers_form_one_series() {
         let mut tracked = TrackedMetrics::default();
         for (variable, text) in [
             ("MAGNUS_TRACK_spam", "hello"),
@@ -85,10 +87,12 @@ mod tests {
         }
         assert!(!tracked.add("MAGNUS_PRM_x", "1") && !tracked.add("MAGNUS_TRACK_", "1"));
         let outputs: Vec<_> = tracked.outputs().collect();
-        assert!(outputs.iter().all(|one| !parameter::is_name(&one.name)));
+        assert!(outputs.iter().all(|output| !parameter::is_name(&output.name)));
         let found: Vec<_> = outputs
             .iter()
-            .map(|one| (OutputKind::Metric.name_in(&one.name).unwrap(), one.value.spelled()))
+            .map(|output| {
+                (OutputKind::Metric.name_in(&output.name).unwrap(), output.value.raw_json())
+            })
             .collect();
         let expected = [
             ("a_step_b", "1"),

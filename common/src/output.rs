@@ -3,17 +3,17 @@
 //! Outputs of all kinds share one sorted map in views, outcomes and records, so that the same rules
 //! decide who sees them and a join costs one string comparison for each entry. The key of that map
 //! encodes the kind and the name. Only this module knows how: everything else, the API included,
-//! works with an [`Output`]. The key of a parameter with a valid name is that name.
+//! works with an [`OutputId`]. The key of a parameter with a valid name is that name.
 
 use std::sync::Arc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OutputKind {
     Parameter,
-    /// An artifact in the catalog, named by its path. The value is a [`crate::data::DataFile`].
+    /// An artifact, named by its path. The value is a [`crate::artifact::ArtifactFile`].
     File,
     Metric,
-    /// The code that ran, such as the digest of an image. The name is one of [`crate::code`].
+    /// The code that ran, such as an image digest. The name is one of [`crate::code_identity`].
     CodeIdentity,
     /// A path that a running step asks to store. Its worker replaces this by a
     /// [`OutputKind::File`].
@@ -26,7 +26,7 @@ pub enum OutputKind {
 
 /// What identifies an output within its step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Output<'a> {
+pub struct OutputId<'a> {
     pub kind: OutputKind,
     pub name: &'a str,
 }
@@ -59,13 +59,13 @@ impl OutputKind {
 
     #[inline]
     pub fn of(key: &str) -> OutputKind {
-        Output::from_key(key).kind
+        OutputId::from_key(key).kind
     }
 
     /// The key of the output of this kind with a name. Whatever the name is, it decodes as this
     /// kind.
     pub fn key(self, name: &str) -> Arc<str> {
-        if self == OutputKind::Parameter && prefixed(name).is_none() {
+        if self == OutputKind::Parameter && split_prefix(name).is_none() {
             return name.into();
         }
         [self.prefix(), name].concat().into()
@@ -75,7 +75,7 @@ impl OutputKind {
     #[inline]
     pub fn name_in(self, key: &str) -> Option<&str> {
         if self == OutputKind::Parameter {
-            let output = Output::from_key(key);
+            let output = OutputId::from_key(key);
             return (output.kind == self).then_some(output.name);
         }
         key.strip_prefix(self.prefix())
@@ -97,16 +97,16 @@ impl OutputKind {
     }
 }
 
-impl<'a> Output<'a> {
+impl<'a> OutputId<'a> {
     #[inline]
     pub fn from_key(key: &'a str) -> Self {
-        prefixed(key).unwrap_or(Output { kind: OutputKind::Parameter, name: key })
+        split_prefix(key).unwrap_or(OutputId { kind: OutputKind::Parameter, name: key })
     }
 }
 
 #[inline]
-fn prefixed(key: &str) -> Option<Output<'_>> {
-    let decode = |kind: OutputKind| Some(Output { kind, name: key.strip_prefix(kind.prefix())? });
+fn split_prefix(key: &str) -> Option<OutputId<'_>> {
+    let decode = |kind: OutputKind| Some(OutputId { kind, name: key.strip_prefix(kind.prefix())? });
     OutputKind::ALL.into_iter().find_map(decode)
 }
 
@@ -122,7 +122,7 @@ mod tests {
         for name in names {
             for kind in OutputKind::ALL {
                 let key = kind.key(name);
-                assert_eq!(Output::from_key(&key), Output { kind, name });
+                assert_eq!(OutputId::from_key(&key), OutputId { kind, name });
                 for other in OutputKind::ALL {
                     assert_eq!(other.name_in(&key), (other == kind).then_some(name));
                 }

@@ -13,7 +13,7 @@ pub const PREFIXES: [&str; 3] = ["MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_"];
 const DAGMAR_PREFIX: &str = "DAGMAR_PRM_";
 
 /// Variables that programs depend on, which a parameter must not replace.
-const HIDDEN: [&str; 11] = [
+const RESERVED: [&str; 11] = [
     "PATH",
     "HOME",
     "TMPDIR",
@@ -28,17 +28,17 @@ const HIDDEN: [&str; 11] = [
 ];
 
 /// Likewise, all variables with these prefixes.
-const HIDDEN_PREFIXES: [&str; 3] = ["LD_", "PYTHON", "DAGMAR_"];
+const RESERVED_PREFIXES: [&str; 3] = ["LD_", "PYTHON", "DAGMAR_"];
 
 /// True if `name` can be part of an environment variable and holds no invisible characters.
 pub fn is_name(name: &str) -> bool {
-    let hidden = |symbol: char| symbol.is_control() || symbol.is_whitespace() || symbol == '=';
-    !name.is_empty() && name.len() <= PARAMETER_NAME_BYTES_MAX && !name.chars().any(hidden)
+    let is_forbidden = |c: char| c.is_control() || c.is_whitespace() || c == '=';
+    !name.is_empty() && name.len() <= PARAMETER_NAME_BYTES_MAX && !name.chars().any(is_forbidden)
 }
 
 /// True for a name that tasks see only with a prefix and in the parameters file.
-pub fn is_hidden(name: &str) -> bool {
-    HIDDEN.contains(&name) || HIDDEN_PREFIXES.iter().any(|first| name.starts_with(first))
+pub fn is_reserved(name: &str) -> bool {
+    RESERVED.contains(&name) || RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// True for a variable that a task would read as a parameter.
@@ -58,9 +58,9 @@ pub fn name_after_prefix(
     variable: &str,
     is_known: impl Fn(&str) -> bool,
 ) -> Option<String> {
-    let written = variable.strip_prefix(prefix)?;
-    let is_as_written = prefix == DAGMAR_PREFIX || is_known(written);
-    Some(if is_as_written { written.to_owned() } else { written.to_lowercase() })
+    let name = variable.strip_prefix(prefix)?;
+    let keeps_case = prefix == DAGMAR_PREFIX || is_known(name);
+    Some(if keeps_case { name.to_owned() } else { name.to_lowercase() })
 }
 
 #[cfg(test)]
@@ -79,12 +79,12 @@ mod tests {
     }
 
     #[test]
-    fn variables_of_programs_are_not_replaced() {
-        for name in HIDDEN.into_iter().chain(["LD_PRELOAD", "PYTHONPATH", "DAGMAR_RUN"]) {
-            assert!(is_hidden(name), "{name}");
+    fn system_variables_are_reserved() {
+        for name in RESERVED.into_iter().chain(["LD_PRELOAD", "PYTHONPATH", "DAGMAR_RUN"]) {
+            assert!(is_reserved(name), "{name}");
         }
         for name in ["path", "HOMES", "LD", "python", "MY_PATH", "x"] {
-            assert!(!is_hidden(name), "{name}");
+            assert!(!is_reserved(name), "{name}");
         }
     }
 

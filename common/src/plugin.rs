@@ -36,7 +36,7 @@ impl Plugin {
             return Err(InvalidPlugin::Name);
         }
         let text = Value::from_json(config);
-        if !config.is_object() || text.spelled().len() > CONFIG_BYTES_MAX {
+        if !config.is_object() || text.raw_json().len() > CONFIG_BYTES_MAX {
             return Err(InvalidPlugin::Config);
         }
         Ok(Plugin { name: name.to_owned(), config: text })
@@ -47,7 +47,7 @@ impl Plugin {
         format!("{}{}", Plugin::PREFIX, self.name)
     }
 
-    pub fn program(&self) -> String {
+    pub fn binary_name(&self) -> String {
         format!("dagmar-{}", self.name)
     }
 
@@ -68,7 +68,7 @@ impl FromStr for Plugin {
 
 impl fmt::Display for Plugin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.config.spelled() {
+        match self.config.raw_json() {
             "{}" => write!(f, "{}", self.type_name()),
             config => write!(f, "{} {config}", self.type_name()),
         }
@@ -83,13 +83,13 @@ mod tests {
     fn the_text_form_round_trips() {
         for text in ["exec:mail", r#"exec:mail {"to": "a b"}"#] {
             let plugin: Plugin = text.parse().unwrap();
-            assert_eq!(plugin.program(), "dagmar-mail");
+            assert_eq!(plugin.binary_name(), "dagmar-mail");
             assert_eq!(plugin.to_string().parse(), Ok(plugin));
         }
     }
 
     #[test]
-    fn paths_and_malformed_settings_are_refused() {
+    fn paths_and_malformed_settings_are_rejected() {
         for text in ["mail", "exec:", "exec:a/b", "exec:../sh", "exec:a\0"] {
             assert_eq!(text.parse::<Plugin>(), Err(InvalidPlugin::Name), "{text}");
         }

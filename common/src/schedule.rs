@@ -8,7 +8,7 @@ use croner::{CronComponent, CronPattern, Weekday};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
-    pub times: CronExpression,
+    pub cron: CronExpression,
     /// An IANA name such as `Europe/Oslo`; None for the time zone of the machine.
     pub time_zone: Option<String>,
 }
@@ -89,9 +89,9 @@ fn normalize(index: usize, word: &str) -> Option<String> {
         _ => Some(item.to_owned()),
     });
     let field = items.collect::<Option<Vec<_>>>()?.join(",");
-    let mut alone = ["*"; 5];
-    alone[index] = &field;
-    let cron = CronParser::new().parse(&alone.join(" ")).ok()?;
+    let mut isolated = ["*"; 5];
+    isolated[index] = &field;
+    let cron = CronParser::new().parse(&isolated.join(" ")).ok()?;
     let numeric = cron.as_str().split(' ').nth(index)?;
     numeric.chars().all(|c| c.is_ascii_digit() || "*,-/".contains(c)).then(|| numeric.to_owned())
 }
@@ -129,7 +129,8 @@ impl CronExpression {
 
     /// The hours and minutes on a matching date, in order.
     pub fn times_of_day(&self) -> impl Iterator<Item = (u16, u16)> {
-        let minutes = move |hour| self.0.minutes.values().into_iter().map(move |it| (hour, it));
+        let minutes =
+            move |hour| self.0.minutes.values().into_iter().map(move |minute| (hour, minute));
         self.0.hours.values().into_iter().flat_map(minutes)
     }
 
@@ -227,10 +228,11 @@ mod tests {
     #[test]
     fn either_day_matches_unless_one_starts_with_a_star() {
         // 13 August 2027 is a Friday, and 13 September a Monday.
-        let fits = |text, month, day, weekday| parse(text).matches_date(2027, month, day, weekday);
-        assert!(fits("0 0 13 * FRI", 8, 13, 5) && fits("0 0 13 * FRI", 9, 13, 1));
-        assert!(fits("0 0 13 * FRI", 8, 20, 5) && !fits("0 0 13 * FRI", 8, 21, 6));
-        assert!(!fits("0 0 */2 * FRI", 9, 13, 1) && fits("0 0 */2 * FRI", 8, 13, 5));
-        assert!(fits("0 0 * * 7", 8, 15, 0) && !fits("0 0 * 9 *", 8, 15, 0));
+        let matches =
+            |text, month, day, weekday| parse(text).matches_date(2027, month, day, weekday);
+        assert!(matches("0 0 13 * FRI", 8, 13, 5) && matches("0 0 13 * FRI", 9, 13, 1));
+        assert!(matches("0 0 13 * FRI", 8, 20, 5) && !matches("0 0 13 * FRI", 8, 21, 6));
+        assert!(!matches("0 0 */2 * FRI", 9, 13, 1) && matches("0 0 */2 * FRI", 8, 13, 5));
+        assert!(matches("0 0 * * 7", 8, 15, 0) && !matches("0 0 * 9 *", 8, 15, 0));
     }
 }

@@ -122,7 +122,7 @@ impl WallTime {
     pub fn from_rfc3339(text: &str) -> Option<WallTime> {
         let parts = text.strip_suffix('Z')?.split(['-', 'T', ':', '.']);
         let parts: Vec<i64> =
-            parts.map(|it| it.parse::<u16>().ok().map(i64::from)).collect::<Option<_>>()?;
+            parts.map(|part| part.parse::<u16>().ok().map(i64::from)).collect::<Option<_>>()?;
         let [year, month, day, hour, minute, second, millis] = parts[..] else { return None };
         // Years start in March here, so that the leap day is the last.
         let (year, month) = (year - i64::from(month < 3), (month + 9) % 12);
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wall_time_reads_as_utc() {
+    fn wall_time_is_formatted_in_utc() {
         let check = |micros, text: &str| assert_eq!(WallTime(micros).rfc3339(), text);
         check(0, "1970-01-01T00:00:00.000Z");
         check(-1, "1969-12-31T23:59:59.999Z");

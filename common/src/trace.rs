@@ -9,7 +9,7 @@ pub const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// The same for traces alone.
 pub const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 /// The variable that passes the parent span to a step.
-pub const PARENT: &str = "TRACEPARENT";
+pub const TRACEPARENT: &str = "TRACEPARENT";
 
 const TRACE_DIGITS: usize = 32;
 const SPAN_DIGITS: usize = 16;
@@ -17,19 +17,19 @@ const SPAN_DIGITS: usize = 16;
 /// The trace id of a run. `origin` distinguishes runs with the same id: it is the submission time,
 /// unless the run was exported to another engine.
 pub fn trace_id(run: &RunId, origin: WallTime) -> String {
-    digits(&format!("{run} {}", origin.0), TRACE_DIGITS)
+    hash_prefix(&format!("{run} {}", origin.0), TRACE_DIGITS)
 }
 
 /// The span id of an attempt or, for attempt 0, of its parent. The path of a run is empty.
 pub fn span_id(run: &RunId, path: &str, attempt: u32) -> String {
-    digits(&format!("{run}/{path}:{attempt}"), SPAN_DIGITS)
+    hash_prefix(&format!("{run}/{path}:{attempt}"), SPAN_DIGITS)
 }
 
-/// The text of [`PARENT`] for an attempt.
-pub fn parent(run: &RunId, origin: WallTime, path: &str, attempt: u32) -> String {
+/// The value of [`TRACEPARENT`] for an attempt.
+pub fn traceparent(run: &RunId, origin: WallTime, path: &str, attempt: u32) -> String {
     format!("00-{}-{}-01", trace_id(run, origin), span_id(run, path, attempt))
 }
 
-fn digits(text: &str, count: usize) -> String {
+fn hash_prefix(text: &str, count: usize) -> String {
     Digest::of(text.as_bytes()).to_string()[..count].to_owned()
 }

@@ -1,4 +1,4 @@
-//! Values of parameters: JSON text in the spelling of Python's `json.dumps`.
+//! Values of parameters: JSON text in the format of Python's `json.dumps`.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 
 /// Whitespace as JSON allows it around values.
-const SPACES: [char; 4] = [' ', '\t', '\n', '\r'];
+const JSON_WHITESPACE: [char; 4] = [' ', '\t', '\n', '\r'];
 
 /// One JSON value as text. Spacing and escapes are those of `json.dumps`; numbers keep their
 /// digits, so that `1.10` is still `1.10` when a shell sees it.
@@ -26,11 +26,11 @@ impl Value {
         if !is_plain_list {
             serde_json::from_str::<serde_json::Value>(json)?;
         }
-        Ok(Value(respell(json).into()))
+        Ok(Value(canonicalize(json).into()))
     }
 
     pub fn from_json(json: &serde_json::Value) -> Self {
-        Value(respell(&json.to_string()).into())
+        Value(canonicalize(&json.to_string()).into())
     }
 
     /// Infers the type of a text that has no declared one, such as `-p name=text` or a line in
@@ -39,7 +39,7 @@ impl Value {
     /// A number with an exponent must have a sign there (`1e-5`), because `12e4567` is more likely
     /// a part of a hash.
     pub fn infer(text: &str) -> Self {
-        let json = text.trim_matches(SPACES);
+        let json = text.trim_matches(JSON_WHITESPACE);
         let is_number = json.starts_with(|first: char| first == '-' || first.is_ascii_digit());
         let exponent = json.split_once(['e', 'E']).filter(|_| is_number);
         if exponent.is_some_and(|(_, power)| !power.starts_with(['+', '-'])) {
@@ -50,23 +50,23 @@ impl Value {
 
     /// A JSON string with this content.
     pub fn text(text: &str) -> Self {
-        let mut spelled = String::with_capacity(text.len() + 2);
-        spell_text(text, &mut spelled);
-        Value(spelled.into())
+        let mut json = String::with_capacity(text.len() + 2);
+        write_json_string(text, &mut json);
+        Value(json.into())
     }
 
-    /// Takes text that is spelled correctly already, such as the result of [`Value::spelled`].
-    pub fn from_spelled(text: impl Into<Arc<str>>) -> Self {
+    /// Wraps text that is already canonical, such as the result of [`Value::raw_json`].
+    pub fn from_raw_json(text: impl Into<Arc<str>>) -> Self {
         Value(text.into())
     }
 
     /// The value as JSON text.
-    pub fn spelled(&self) -> &str {
+    pub fn raw_json(&self) -> &str {
         &self.0
     }
 
     /// Pointer equality, for when comparing long texts would be too slow.
-    pub fn is_same(&self, other: &Value) -> bool {
+    pub fn ptr_eq(&self, other: &Value) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
@@ -75,7 +75,7 @@ impl Value {
     }
 
     /// The value for users and shells: a string without quotes, anything else as JSON text.
-    pub fn bare(&self) -> String {
+    pub fn unquoted(&self) -> String {
         self.as_text().unwrap_or_else(|| self.0.to_string())
     }
 
@@ -90,28 +90,28 @@ impl Value {
 
 /// Changes spacing and escapes of valid JSON to those of `json.dumps`: `, ` and `: `, non-ASCII
 /// escaped. Everything else is copied, so that no number is rounded.
-fn respell(json: &str) -> String {
+fn canonicalize(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
-    let (bytes, mut copied, mut at) = (json.as_bytes(), 0, 0);
-    while let Some(byte) = bytes.get(at) {
-        let start = at;
-        at += 1;
+    let (bytes, mut copied, mut position) = (json.as_bytes(), 0, 0);
+    while let Some(byte) = bytes.get(position) {
+        let start = position;
+        position += 1;
         match byte {
             b'"' => {
-                at = start + string_length(&json[start..]);
-                let text: String = serde_json::from_str(&json[start..at]).unwrap_or_default();
+                position = start + string_length(&json[start..]);
+                let text: String = serde_json::from_str(&json[start..position]).unwrap_or_default();
                 out.push_str(&json[copied..start]);
-                spell_text(&text, &mut out);
+                write_json_string(&text, &mut out);
             }
-            b',' | b':' if bytes.get(at) == Some(&b' ') => {
-                at += 1;
+            b',' | b':' if bytes.get(position) == Some(&b' ') => {
+                position += 1;
                 continue;
             }
-            b',' | b':' => out.extend([&json[copied..at], " "]),
+            b',' | b':' => out.extend([&json[copied..position], " "]),
             b' ' | b'\t' | b'\n' | b'\r' => out.push_str(&json[copied..start]),
             _ => continue,
         }
-        copied = at;
+        copied = position;
     }
     out + &json[copied..]
 }
@@ -127,10 +127,10 @@ fn string_length(json: &str) -> usize {
     end.map_or(json.len(), |end| end + 2)
 }
 
-fn spell_text(text: &str, out: &mut String) {
+fn write_json_string(text: &str, out: &mut String) {
     out.push('"');
-    for symbol in text.chars() {
-        match symbol {
+    for c in text.chars() {
+        match c {
             '"' => out.push_str("\\\""),
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
@@ -138,9 +138,9 @@ fn spell_text(text: &str, out: &mut String) {
             '\t' => out.push_str("\\t"),
             '\u{8}' => out.push_str("\\b"),
             '\u{c}' => out.push_str("\\f"),
-            ' '..='~' => out.push(symbol),
+            ' '..='~' => out.push(c),
             _ => {
-                for unit in symbol.encode_utf16(&mut [0; 2]) {
+                for unit in c.encode_utf16(&mut [0; 2]) {
                     let _ = write!(out, "\\u{unit:04x}");
                 }
             }
@@ -154,12 +154,12 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(written: &str, spelled: &str) {
-        assert_eq!(Value::infer(written).spelled(), spelled);
+    fn check(input: &str, expected: &str) {
+        assert_eq!(Value::infer(input).raw_json(), expected);
     }
 
     #[test]
-    fn strings_and_spacing_are_spelled_as_python_does() {
+    fn strings_and_spacing_are_formatted_like_python() {
         check(r#"{"x":10,"foo":"bar"}"#, r#"{"x": 10, "foo": "bar"}"#);
         check("\n[ 1 ,{ } , [\t]]\n", "[1, {}, []]");
         check(r#""é😀\u0000\"\\""#, r#""\u00e9\ud83d\ude00\u0000\"\\""#);
@@ -195,33 +195,33 @@ mod tests {
     /// A step that reads a text as a shell variable and writes it again must not change it.
     #[test]
     fn a_scalar_text_keeps_every_byte() {
-        let pieces = [
+        let tokens = [
             "0", "1", "12", "90", ".", "e", "E", "+", "-", "e+", "e-", "a", "f", "true", "null",
             "\"", "\\", "é", "\n", "x", ":", ",", "=",
         ];
         let mut random = Random(11);
         for _ in 0..200_000 {
             let count = 1 + random.below(6);
-            let text: String = (0..count).map(|_| pieces[random.below(pieces.len())]).collect();
+            let text: String = (0..count).map(|_| tokens[random.below(tokens.len())]).collect();
             let value = Value::infer(&text);
-            if text.trim_matches(SPACES).starts_with('"') && value.bare() != text {
+            if text.trim_matches(JSON_WHITESPACE).starts_with('"') && value.unquoted() != text {
                 let quoted: String = serde_json::from_str(&text).expect("a JSON string");
-                assert_eq!(value.bare(), quoted);
+                assert_eq!(value.unquoted(), quoted);
                 continue;
             }
             let is_text = value.as_text().is_some();
-            let expected = if is_text { text.as_str() } else { text.trim_matches(SPACES) };
-            assert_eq!(value.bare(), expected);
-            assert_eq!(Value::infer(&value.bare()), value, "{text:?} is stable");
-            let json = Value::parse(value.spelled()).expect("it is JSON");
-            assert_eq!(json, value, "{text:?} is spelled once and for all");
+            let expected = if is_text { text.as_str() } else { text.trim_matches(JSON_WHITESPACE) };
+            assert_eq!(value.unquoted(), expected);
+            assert_eq!(Value::infer(&value.unquoted()), value, "{text:?} is stable");
+            let json = Value::parse(value.raw_json()).expect("valid JSON");
+            assert_eq!(json, value, "{text:?} is canonical");
         }
     }
 
     #[test]
     fn a_string_has_no_quotes_for_a_shell() {
-        assert_eq!(Value::text("a b").bare(), "a b");
-        assert_eq!(Value::infer("[1]").bare(), "[1]");
-        assert_eq!(Value::text("1.10").bare(), "1.10");
+        assert_eq!(Value::text("a b").unquoted(), "a b");
+        assert_eq!(Value::infer("[1]").unquoted(), "[1]");
+        assert_eq!(Value::text("1.10").unquoted(), "1.10");
     }
 }

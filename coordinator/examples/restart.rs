@@ -12,28 +12,30 @@ use dagmar_common::ids::{
     ClusterId, Digest, Fence, Incarnation, LogIndex, NodeNo, ReplicaId, RequestId, RunId, Session,
     StorageId, TaskNo, WorkerId,
 };
-use dagmar_common::lease::{Ending, Outcome};
+use dagmar_common::lease::{Outcome, TrialStatus};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_coordinator::raft::replay;
-use dagmar_coordinator::raft::store::{LocalSnapshots, LocalStore, Owner, SnapshotStore, Store};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{
-    Batch, Command, Payload, Position, StagedPart, Submit, WorkerHello,
+use dagmar_coordinator::raft::store::{
+    LocalLogStore, LocalSnapshots, LogOwner, RaftLogStore, SnapshotStore,
 };
-use dagmar_coordinator_core::effect::{Applied, Effect, Reply};
-use dagmar_coordinator_core::stored;
+use dagmar_coordinator_core::command::{
+    Command, CommandBatch, LogPosition, Payload, StagedPart, SubmitRun, WorkerHello,
+};
+use dagmar_coordinator_core::effect::{ApplyOutput, Effect, Reply};
+use dagmar_coordinator_core::{State, stored};
 use dagmar_replica::durable::{EntryKind, HardState};
-use dagmar_replica::{LogEntry, Persist, Recovered, SnapshotMeta, Token};
+use dagmar_replica::{LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
 use rustix::time::{ClockId, clock_gettime};
 
-const OWNER: Owner = Owner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
+const OWNER: LogOwner =
+    LogOwner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
 const WORKER: WorkerId = WorkerId(1);
 const NODES: u32 = 1_000_000;
-const LAYER: u32 = 1_000;
+const LAYER_WIDTH: u32 = 1_000;
 const LOG_BYTES: usize = 64 << 20;
 /// Entries per transaction. Commit latency does not matter here.
-const ENTRIES: usize = 64;
+const ENTRIES_PER_WRITE: usize = 64;
 const RESTARTS: usize = 3;
 
 fn main() -> anyhow::Result<()> {
@@ -46,13 +48,13 @@ fn main() -> anyhow::Result<()> {
 
 fn measure(directory: &Path) -> anyhow::Result<()> {
     for _ in 0..RESTARTS {
-        let (begun, processor) = (Instant::now(), cpu());
-        let opened = LocalStore::open(directory)?;
-        let opening = begun.elapsed();
-        let Recovered { base, mut entries, .. } = opened.recovered;
+        let (started_at, cpu_at_start) = (Instant::now(), cpu_time());
+        let opened = LocalLogStore::open(directory)?;
+        let opening = started_at.elapsed();
+        let RecoveredLog { base, mut entries, .. } = opened.recovered;
         let mut state = replay::restore(&opened.snapshots, &base)?;
-        let restored = begun.elapsed();
-        let (mut out, mut bytes) = (Applied::default(), 0);
+        let restored = started_at.elapsed();
+        let (mut applied, mut bytes) = (ApplyOutput::default(), 0);
         entries.retain(|entry| entry.index > state.last_applied());
         entries.retain(|entry| {
             bytes < LOG_BYTES && {
@@ -60,56 +62,56 @@ fn measure(directory: &Path) -> anyhow::Result<()> {
                 true
             }
         });
-        for (position, batch) in replay::decoded(&entries, state.last_applied()) {
-            state.apply(position, batch?, &mut out);
+        for (position, batch) in replay::decode_batches(&entries, state.last_applied()) {
+            state.apply(position, batch?, &mut applied);
         }
         anyhow::ensure!(bytes >= LOG_BYTES, "{bytes} bytes of log behind the snapshot");
-        let whole = begun.elapsed();
+        let total = started_at.elapsed();
         println!(
-            "restart in {whole:.2?}, {:.2?} of them on a processor: opened and verified in \
+            "restart in {total:.2?}, {:.2?} of them on a processor: opened and verified in \
              {opening:.2?}, snapshot restored in {:.2?}, {} MiB replayed in {:.2?}",
-            cpu().saturating_sub(processor),
+            cpu_time().saturating_sub(cpu_at_start),
             restored - opening,
             bytes >> 20,
-            whole - restored
+            total - restored
         );
     }
     Ok(())
 }
 
 /// CPU time of all threads, which is meaningful even on a busy machine.
-fn cpu() -> Duration {
+fn cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
 /// Writes the snapshot and the log after it.
 fn write(directory: &Path) -> anyhow::Result<()> {
-    let (mut log, mut snapshots) = Log::begin(directory)?;
+    let (mut log, mut snapshots) = Log::create(directory)?;
     log.submit(1)?;
     log.flush()?;
     let (index, term) = (log.state.last_applied(), log.base.term);
     let meta = SnapshotMeta { index, term, membership: log.base.membership.clone() };
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let frozen = log.state.freeze();
-    let froze = begun.elapsed();
+    let frozen_in = started_at.elapsed();
     let mut chunks = Vec::new();
     frozen.write(&mut |chunk| {
         chunks.push(chunk.to_vec());
         Ok(())
     })?;
-    let (packed, size) = (begun.elapsed(), chunks.iter().map(Vec::len).sum::<usize>());
+    let (packed, size) = (started_at.elapsed(), chunks.iter().map(Vec::len).sum::<usize>());
     snapshots.save(&meta, &mut chunks.into_iter())?;
     println!(
-        "snapshot of {NODES} live nodes: {} MiB, frozen in {froze:.2?}, packed in {packed:.2?}, \
+        "snapshot of {NODES} live nodes: {} MiB, frozen in {frozen_in:.2?}, packed in {packed:.2?}, \
          durable in {:.2?}",
         size >> 20,
-        begun.elapsed()
+        started_at.elapsed()
     );
     log.bytes = 0;
     let mut runs = 1;
     while log.bytes < LOG_BYTES {
-        if !log.hop()? {
+        if !log.complete_trials()? {
             runs += 1;
             log.submit(runs)?;
         }
@@ -121,33 +123,34 @@ fn write(directory: &Path) -> anyhow::Result<()> {
 
 /// A leader's state and log, without Raft.
 struct Log {
-    store: LocalStore,
+    store: LocalLogStore,
     base: SnapshotMeta,
     hard_state: HardState,
     pending: Vec<LogEntry>,
     state: State,
-    out: Applied,
+    applied: ApplyOutput,
     bytes: usize,
 }
 
 impl Log {
-    fn begin(directory: &Path) -> anyhow::Result<(Self, LocalSnapshots)> {
-        let Recovered { base, hard_state, .. } = Recovered::bootstrap(&[OWNER.replica]);
-        let (mut state, mut out) = (State::new(), Applied::default());
+    fn create(directory: &Path) -> anyhow::Result<(Self, LocalSnapshots)> {
+        let RecoveredLog { base, hard_state, .. } = RecoveredLog::bootstrap(&[OWNER.replica]);
+        let (mut state, mut applied) = (State::new(), ApplyOutput::default());
         let commands = vec![Command::leader_up(), Command::Hello(hello())];
-        let entry = apply(&mut state, &base, commands, &mut out);
+        let entry = apply(&mut state, &base, commands, &mut applied);
         let entries = vec![entry];
-        let first = Persist { token: Token::UNSOLICITED, snapshot: None, entries, hard_state };
-        let (store, snapshots) = LocalStore::create(directory, OWNER, &base, &first)?;
+        let first =
+            PersistRequest { token: WriteToken::UNSOLICITED, snapshot: None, entries, hard_state };
+        let (store, snapshots) = LocalLogStore::create(directory, OWNER, &base, &first)?;
         let pending = Vec::new();
-        Ok((Log { store, base, hard_state, pending, state, out, bytes: 0 }, snapshots))
+        Ok((Log { store, base, hard_state, pending, state, applied, bytes: 0 }, snapshots))
     }
 
     fn add(&mut self, commands: Vec<Command>) -> anyhow::Result<()> {
-        let entry = apply(&mut self.state, &self.base, commands, &mut self.out);
+        let entry = apply(&mut self.state, &self.base, commands, &mut self.applied);
         self.bytes += entry.data.len();
         self.pending.push(entry);
-        if self.pending.len() >= ENTRIES { self.flush() } else { Ok(()) }
+        if self.pending.len() >= ENTRIES_PER_WRITE { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> anyhow::Result<()> {
@@ -155,39 +158,40 @@ impl Log {
         let Some(last) = entries.last() else { return Ok(()) };
         self.hard_state.commit = last.index;
         let hard_state = self.hard_state;
-        let persist = Persist { token: Token::UNSOLICITED, snapshot: None, entries, hard_state };
+        let persist =
+            PersistRequest { token: WriteToken::UNSOLICITED, snapshot: None, entries, hard_state };
         Ok(self.store.persist(&persist)?)
     }
 
     /// Stages and starts a run of [`NODES`] no-ops in layers.
     fn submit(&mut self, number: u32) -> anyhow::Result<()> {
-        let bytes = graph::encode(&layers(number));
+        let bytes = graph::encode(&layered_graph(number));
         let (part, digest, total) = (StagedPart::Graph, Digest::of(&bytes), bytes.len() as u64);
-        for (place, chunk) in (0..).zip(bytes.chunks(STAGE_CHUNK_BYTES)) {
-            let offset = place * STAGE_CHUNK_BYTES as u64;
+        for (index, chunk) in (0..).zip(bytes.chunks(STAGE_CHUNK_BYTES)) {
+            let offset = index * STAGE_CHUNK_BYTES as u64;
             let bytes = chunk.to_vec();
             self.add(vec![Command::Stage { part, digest, offset, total, bytes }])?;
         }
         while self.state.has_agenda() {
             self.add(vec![Command::Continue])?;
         }
-        self.add(vec![Command::Submit(Submit {
+        self.add(vec![Command::Submit(SubmitRun {
             request: RequestId(number.into()),
             run: RunId::new(&format!("run-{number}")),
-            generated: false,
+            is_generated_id: false,
             tag: String::new(),
             graph: Payload::Staged(digest),
             parameters: Payload::Inline(stored::encode_parameters(&[])),
             context: Default::default(),
         })])?;
-        let is_begun = matches!(self.out.replies[..], [Reply::Submitted { .. }]);
-        anyhow::ensure!(is_begun, "{:?}", self.out.replies);
+        let is_submitted = matches!(self.applied.replies[..], [Reply::Submitted { .. }]);
+        anyhow::ensure!(is_submitted, "{:?}", self.applied.replies);
         Ok(())
     }
 
     /// Reports success for all started trials; false if there were none.
-    fn hop(&mut self) -> anyhow::Result<bool> {
-        let starts = self.out.effects.iter().filter_map(|effect| match effect {
+    fn complete_trials(&mut self) -> anyhow::Result<bool> {
+        let starts = self.applied.effects.iter().filter_map(|effect| match effect {
             Effect::Start { fence, .. } => Some(outcome(*fence)),
             _ => None,
         });
@@ -204,20 +208,20 @@ fn apply(
     state: &mut State,
     base: &SnapshotMeta,
     commands: Vec<Command>,
-    out: &mut Applied,
+    applied: &mut ApplyOutput,
 ) -> LogEntry {
     let index = LogIndex(state.last_applied().max(base.index).0 + 1);
     let (term, at) = (base.term, LogTime(index.0 * 100));
-    let batch = Batch { term, at, wall: WallTime(1_700_000_000_000_000), commands };
+    let batch = CommandBatch { term, at, wall: WallTime(1_700_000_000_000_000), commands };
     let mut data = Vec::new();
     stored::encode_batch(&batch, &mut data);
-    state.apply(Position { index, term }, batch, out);
+    state.apply(LogPosition { index, term }, batch, applied);
     LogEntry { index, term, kind: EntryKind::Data, data: Bytes::from(data) }
 }
 
-fn layers(number: u32) -> Graph {
+fn layered_graph(number: u32) -> Graph {
     let task = Task {
-        care: Default::default(),
+        guarantees: Default::default(),
         function: Function::Noop,
         max_attempts: 1,
         backoff: None,
@@ -232,9 +236,10 @@ fn layers(number: u32) -> Graph {
     for node in 0..NODES {
         section.node(&format!("t{node}"), NodeKind::Task(TaskNo(0)), true);
     }
-    for node in LAYER..NODES {
+    for node in LAYER_WIDTH..NODES {
         for parent in 0..3 {
-            let parent = node / LAYER * LAYER - LAYER + (node + parent * 7) % LAYER;
+            let parent =
+                node / LAYER_WIDTH * LAYER_WIDTH - LAYER_WIDTH + (node + parent * 7) % LAYER_WIDTH;
             section.edge(NodeNo(parent), EdgeKind::Needs, NodeNo(node));
         }
     }
@@ -245,9 +250,9 @@ fn layers(number: u32) -> Graph {
 fn outcome(fence: Fence) -> Outcome {
     Outcome {
         fence,
-        ending: Ending::Succeeded,
-        began: WallTime(1_700_000_000_000_000),
-        took: Span(1),
+        status: TrialStatus::Succeeded,
+        started_at: WallTime(1_700_000_000_000_000),
+        duration: Span(1),
         outputs: Vec::new(),
         log: None,
         last_lines: Default::default(),
@@ -262,7 +267,7 @@ fn hello() -> WorkerHello {
         cpu_millis: 4_000,
         labels: Vec::new(),
         held: Vec::new(),
-        born_ready: Some(Session(1)),
+        local_session: Some(Session(1)),
         lost_after: None,
         ..WorkerHello::default()
     }

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use dagmar_common::ids::{ClusterId, ReplicaId, StorageId};
-use dagmar_coordinator::raft::store::{LocalStore, Owner, Store};
-use dagmar_replica::{Persist, Recovered, Replica, ReplicaConfig};
+use dagmar_coordinator::raft::store::{LocalLogStore, LogOwner, RaftLogStore};
+use dagmar_replica::{PersistRequest, RecoveredLog, Replica, ReplicaConfig};
 
-const OWNER: Owner = Owner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
+const OWNER: LogOwner =
+    LogOwner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
@@ -30,61 +31,67 @@ fn measure(directory: &Path, commits: usize) -> anyhow::Result<()> {
         "{:>8}  {:>30}  {:>30}",
         "entry", "log store p50 / p99", "append + fdatasync p50 / p99"
     );
-    let mut bare = File::create(directory.join("bare"))?;
-    let (mut replica, mut store, created) = born(&directory.join("log"))?;
+    let mut baseline_file = File::create(directory.join("bare"))?;
+    let (mut replica, mut store, created) = create_store(&directory.join("log"))?;
     for bytes in [512, 64 << 10] {
         let data = vec![7; bytes];
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let (mut store_times, mut baseline_times) = (Vec::new(), Vec::new());
         // Alternate, so that other load on the machine affects both equally.
         for _ in 0..commits {
             let persist = propose(&mut replica, &data)?;
-            ours.push(timed(|| store.persist(&persist))?);
-            settle(&mut replica, persist);
-            theirs.push(timed(|| bare.write_all(&data).and_then(|()| bare.sync_data()))?);
+            store_times.push(timed(|| store.persist(&persist))?);
+            process_ready(&mut replica, persist);
+            baseline_times.push(timed(|| {
+                baseline_file.write_all(&data).and_then(|()| baseline_file.sync_data())
+            })?);
         }
-        println!("{bytes:>8}  {:>30}  {:>30}", percentiles(ours), percentiles(theirs));
+        println!(
+            "{bytes:>8}  {:>30}  {:>30}",
+            percentiles(store_times),
+            percentiles(baseline_times)
+        );
     }
     drop(store);
-    let started = Instant::now();
-    let opened = LocalStore::open(&directory.join("log"))?;
-    let (opening, entries) = (started.elapsed(), opened.recovered.entries.len());
+    let started_at = Instant::now();
+    let opened = LocalLogStore::open(&directory.join("log"))?;
+    let (opening, entries) = (started_at.elapsed(), opened.recovered.entries.len());
     println!("created with its first transaction in {created:.2?}");
     println!("opened, {entries} entries verified, in {opening:.2?}");
     Ok(())
 }
 
-fn born(directory: &Path) -> anyhow::Result<(Replica, LocalStore, Duration)> {
-    let recovered = Recovered::bootstrap(&[OWNER.replica]);
+fn create_store(directory: &Path) -> anyhow::Result<(Replica, LocalLogStore, Duration)> {
+    let recovered = RecoveredLog::bootstrap(&[OWNER.replica]);
     let base = recovered.base.clone();
     let config = ReplicaConfig { id: OWNER.replica, seed: 1, boot_nonce: 1 };
     let mut replica = Replica::new(config, recovered)?;
     replica.campaign();
     let first = propose(&mut replica, b"first")?;
-    let started = Instant::now();
-    let (store, _) = LocalStore::create(directory, OWNER, &base, &first)?;
-    let created = started.elapsed();
-    settle(&mut replica, first);
+    let started_at = Instant::now();
+    let (store, _) = LocalLogStore::create(directory, OWNER, &base, &first)?;
+    let created = started_at.elapsed();
+    process_ready(&mut replica, first);
     Ok((replica, store, created))
 }
 
-fn propose(replica: &mut Replica, data: &[u8]) -> anyhow::Result<Persist> {
+fn propose(replica: &mut Replica, data: &[u8]) -> anyhow::Result<PersistRequest> {
     replica.propose(data.to_vec())?;
-    let work = replica.ready().context("a proposal makes work")?;
-    work.persist.context("a proposal is written")
+    let ready = replica.ready().context("a proposal makes work")?;
+    ready.persist.context("a proposal is written")
 }
 
-fn settle(replica: &mut Replica, persist: Persist) {
-    replica.persisted(persist.token);
-    while let Some(work) = replica.ready() {
-        if let Some(last) = work.committed.last() {
-            replica.applied(last.index);
+fn process_ready(replica: &mut Replica, persist: PersistRequest) {
+    replica.on_persisted(persist.token);
+    while let Some(ready) = replica.ready() {
+        if let Some(last) = ready.committed.last() {
+            replica.on_applied(last.index);
         }
     }
 }
 
-fn timed<E>(act: impl FnOnce() -> Result<(), E>) -> Result<Duration, E> {
-    let started = Instant::now();
-    act().map(|()| started.elapsed())
+fn timed<E>(operation: impl FnOnce() -> Result<(), E>) -> Result<Duration, E> {
+    let started_at = Instant::now();
+    operation().map(|()| started_at.elapsed())
 }
 
 fn percentiles(mut samples: Vec<Duration>) -> String {

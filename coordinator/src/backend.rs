@@ -1,4 +1,4 @@
-//! The [`Backend`] of a coordinator: live runs are in its state, and ended ones in its archives.
+//! The [`RunBackend`] of a coordinator: live runs are in its state, and ended ones in its archives.
 
 mod retention;
 
@@ -8,42 +8,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use dagmar_api::{RunAccess, StartMode, StartedRun};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::list::{ListRunsQuery, Page};
+use dagmar_common::record::list::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
-
-use crate::background::mirror::Mirror;
-use crate::background::run_sinks::RunSinks;
-use crate::free_space;
-use crate::grpc::blobs::Blobs;
-use crate::grpc::blobs::RunStartGuard;
-use crate::live_runs::LiveRuns;
-use crate::raft::backup::Backups;
-use crate::worker_logs::WorkerLogs;
-use dagmar_api::{RunAccess, StartMode, Started};
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::logs::Logs;
-use dagmar_runs::paging;
-use dagmar_runs::{ArchivedRuns, History};
-use dagmar_runs::{Backend, Launch, Recovery};
+use dagmar_runs::logs::LogReader;
+use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, paging};
 use dagmar_storage::CodeManifest;
 
+use crate::background::mirror::ArchiveMirror;
+use crate::background::run_sinks::RunSinks;
+use crate::free_space;
+use crate::grpc::blobs::{ClusterBlobs, RunStartGuard};
+use crate::live_runs::LiveRuns;
+use crate::raft::backup::Backups;
+use crate::worker_logs::WorkerLogs;
+
 /// The poll interval and limit when waiting for the archive of an ended run.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
-const LOOKS_MAX: u32 = 500;
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const ARCHIVE_POLLS_MAX: u32 = 500;
 
 /// Live and ended runs.
 #[derive(Clone)]
 pub struct ClusterBackend {
     live: LiveRuns,
-    history: History,
-    mirror: Option<Arc<Mirror>>,
-    logs: Arc<dyn Logs>,
+    history: RunHistory,
+    mirror: Option<Arc<ArchiveMirror>>,
+    logs: Arc<dyn LogReader>,
     /// Holds the code snapshots of runs.
-    blobs: Option<Blobs>,
+    blobs: Option<ClusterBlobs>,
     output: Option<Arc<WorkerLogs>>,
     backups: Option<Arc<Backups>>,
     destinations: Arc<Destinations>,
@@ -52,8 +49,8 @@ pub struct ClusterBackend {
 impl ClusterBackend {
     pub fn new(
         live: LiveRuns,
-        (history, mirror): (History, Option<Arc<Mirror>>),
-        logs: Arc<dyn Logs>,
+        (history, mirror): (RunHistory, Option<Arc<ArchiveMirror>>),
+        logs: Arc<dyn LogReader>,
     ) -> Self {
         ClusterBackend {
             live,
@@ -70,7 +67,7 @@ impl ClusterBackend {
     /// Adds the stores in which runs have data besides their archives.
     pub(crate) fn with_stores(
         self,
-        blobs: Blobs,
+        blobs: ClusterBlobs,
         output: Arc<WorkerLogs>,
         backups: Option<Arc<Backups>>,
     ) -> Self {
@@ -78,7 +75,7 @@ impl ClusterBackend {
     }
 
     /// Accepts runs with the destinations that these sinks deliver to.
-    pub fn allowing(self, run_sinks: &RunSinks) -> Self {
+    pub fn with_destinations(self, run_sinks: &RunSinks) -> Self {
         ClusterBackend { destinations: run_sinks.destinations().clone(), ..self }
     }
 
@@ -93,12 +90,12 @@ impl ClusterBackend {
     }
 
     /// Waits for the archive of a run that has just ended.
-    fn until_archived(&self, run: &RunId) -> Result<(), Error> {
-        for _ in 0..LOOKS_MAX {
+    fn wait_until_archived(&self, run: &RunId) -> Result<(), Error> {
+        for _ in 0..ARCHIVE_POLLS_MAX {
             match self.live.progress(run, 0) {
-                Ok(now) if now.summary.status != RunStatus::Running => {
+                Ok(progress) if progress.summary.status != RunStatus::Running => {
                     self.live.handle.quarantine().check(run)?;
-                    std::thread::sleep(LOOK_AGAIN_AFTER);
+                    std::thread::sleep(ARCHIVE_POLL_INTERVAL);
                 }
                 _ => return Ok(()),
             }
@@ -107,29 +104,30 @@ impl ClusterBackend {
             .with_help("the same again in a moment"))
     }
 
-    fn merge(live: Vec<RunSummary>, history: &History) -> Result<Vec<RunSummary>, Error> {
-        let names: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
+    fn merge(live: Vec<RunSummary>, history: &RunHistory) -> Result<Vec<RunSummary>, Error> {
+        let live_ids: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
         let ended = history.list(|name| Some(RunId::new(name)))?;
         for damage in &ended.damage {
             tracing::warn!("{damage}");
         }
         let mut runs = ended.runs;
-        runs.retain(|run| !names.contains(&run.run_id));
+        runs.retain(|run| !live_ids.contains(&run.run_id));
         runs.extend(live);
-        runs.sort_by(|a, b| (a.submitted, &a.run_id).cmp(&(b.submitted, &b.run_id)));
+        runs.sort_by(|a, b| (a.submitted_at, &a.run_id).cmp(&(b.submitted_at, &b.run_id)));
         Ok(runs)
     }
 
     /// The history, or while the shared store is unreachable, this coordinator's copy of it. Live
     /// runs need no store, so they must stay listed.
-    fn available_history(&self) -> Result<History, Error> {
-        let is_away = self.mirror.as_ref().is_some_and(|mirror| mirror.is_away());
-        if is_away { Ok(self.history.clone()) } else { self.history() }
+    fn available_history(&self) -> Result<RunHistory, Error> {
+        let is_store_unavailable =
+            self.mirror.as_ref().is_some_and(|mirror| mirror.is_store_unavailable());
+        if is_store_unavailable { Ok(self.history.clone()) } else { self.history() }
     }
 }
 
-impl Backend for ClusterBackend {
-    fn history(&self) -> Result<History, Error> {
+impl RunBackend for ClusterBackend {
+    fn history(&self) -> Result<RunHistory, Error> {
         // Earlier leaders may have archived runs that this coordinator has not seen.
         self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.catch_up())?;
         Ok(self.history.clone())
@@ -153,12 +151,12 @@ impl Backend for ClusterBackend {
                     None => Err(error),
                 }
             }
-            answer => answer,
+            result => result,
         }
     }
 
-    fn ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
-        self.until_archived(run)?;
+    fn archive_if_ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
+        self.wait_until_archived(run)?;
         match self.live.summary(run) {
             Err(error) if error.code == Code::NotFound => {
                 Archive::newest(&self.history()?, run)?.ok_or(error).map(Some)
@@ -174,7 +172,7 @@ impl Backend for ClusterBackend {
     fn contains(&self, run: &RunId) -> Result<bool, Error> {
         match self.live.summary(run) {
             Err(error) if error.code == Code::NotFound => self.available_history()?.contains(run),
-            found => found.map(|_| true),
+            result => result.map(|_| true),
         }
     }
 
@@ -183,12 +181,12 @@ impl Backend for ClusterBackend {
         Self::merge(live, &self.available_history()?)
     }
 
-    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error> {
+    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
         let history = self.available_history()?;
         paging::page(self.live.list()?, &history, query)
     }
 
-    fn start(&self, mut launch: Launch, _mode: StartMode) -> Result<Started, Error> {
+    fn start(&self, mut launch: RunLaunch, _mode: StartMode) -> Result<StartedRun, Error> {
         free_space::check(self.history.directory())?;
         let run = &launch.submission.run;
         if let Some(import) = launch.import.as_ref().filter(|import| import.generation > 0)
@@ -198,18 +196,22 @@ impl Backend for ClusterBackend {
             return Err(Error::new(Code::RunIdTaken, format!("{run} has gone on here already"))
                 .with_help(format!("dagmar show {run} --on ADDRESS")));
         }
-        let _turn = self.admit(&launch.submission)?;
+        let _guard = self.admit(&launch.submission)?;
         if let Some(blobs) = self.blobs.as_ref().filter(|_| launch.import.is_some()) {
             blobs.import_checkpoints(&mut launch.submission)?;
         }
         let run = self.live.launch(&launch)?;
         // The run is accepted even if its warnings cannot be computed.
-        let warnings = self.live.misfits(&run).unwrap_or_default();
-        Ok(Started { warnings, ..Started::detached(run) })
+        let warnings = self.live.unschedulable_steps(&run).unwrap_or_default();
+        Ok(StartedRun { warnings, ..StartedRun::detached(run) })
     }
 
     /// Runs on a cluster are never interrupted: the next leader continues them.
-    fn recover(&self, _run: &RunId, _recovery: Recovery) -> Result<Option<Started>, Error> {
+    fn recover(
+        &self,
+        _run: &RunId,
+        _recovery: RecoveryAction,
+    ) -> Result<Option<StartedRun>, Error> {
         Ok(None)
     }
 

@@ -7,102 +7,102 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-use dagmar_common::large;
+use dagmar_common::large_value;
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::command::WorkerHello;
+use dagmar_daemon::clock;
 use dagmar_member::{Member, MemberConfig, SnapshotPolicy};
 use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
+use dagmar_runs::RunHistory;
+use dagmar_runs::logs::LogReader;
 
 use crate::ClusterBackend;
 use crate::background::archiver::Archiver;
 use crate::background::evaluator::Evaluator;
-use crate::background::mirror::Mirror;
+use crate::background::mirror::ArchiveMirror;
 use crate::background::run_sinks::RunSinks;
 use crate::live_runs::LiveRuns;
-use crate::raft::disk::Disk;
-use crate::raft::driver::{Driver, DriverError, Parts, SnapshotWriter};
-use crate::raft::handle::{DriverInput, Handle};
-use crate::raft::opening::OpenLog;
-use crate::raft::peers::{JoiningMember, Network, Peers, Roster};
-use crate::raft::worker_links::Links;
-use dagmar_daemon::clock;
-use dagmar_runs::History;
-use dagmar_runs::logs::Logs;
+use crate::raft::disk::DiskThread;
+use crate::raft::driver::{Driver, DriverError, DriverParts, SnapshotWriter};
+use crate::raft::handle::{DriverHandle, DriverInput};
+use crate::raft::open::OpenLog;
+use crate::raft::peers::{JoiningMember, PeerNetwork, Peers, Roster};
+use crate::raft::worker_transport::WorkerTransport;
 
 /// The longest wait for a driver that has closed its channel to report the reason.
-const REASON_WITHIN: Duration = Duration::from_secs(1);
-const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
+const EXIT_REASON_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The source of a coordinator's log.
-pub enum Begin {
-    Log(Box<OpenLog>),
+pub enum InitialLog {
+    Open(Box<OpenLog>),
     /// A new member, which waits for a cluster before it opens a log.
-    Settle(JoiningMember),
+    Joining(JoiningMember),
 }
 
 pub struct CoordinatorConfig {
-    pub begin: Begin,
+    pub initial_log: InitialLog,
     /// The other coordinators, with the directory of the log; None if this one is alone.
-    pub peers: Option<(Arc<Roster>, Arc<Network>, PathBuf)>,
+    pub peers: Option<(Arc<Roster>, Arc<PeerNetwork>, PathBuf)>,
     /// The election timeout; `None` means the default.
-    pub elect_after: Option<Span>,
+    pub election_timeout: Option<Span>,
     /// The worker in this process, if any.
     pub local_worker: Option<WorkerHello>,
     /// How long a worker may be unreachable before its leases end; `None` means the default.
     pub lost_after: Option<Span>,
     /// Where ended runs are archived; None if the owner of the coordinator does that.
-    pub history: Option<History>,
+    pub history: Option<RunHistory>,
     /// Shares the archives with other coordinators.
-    pub mirror: Option<Arc<Mirror>>,
+    pub mirror: Option<Arc<ArchiveMirror>>,
     /// Delivers notifications and ended runs.
     pub run_sinks: RunSinks,
     /// Reads the texts of large values.
-    pub texts: large::Read,
+    pub read_large: large_value::LargeValueReader,
 }
 
 /// Set when the driver has ended, to the failure if there was one.
-type Ended = OnceLock<Option<String>>;
+type DriverExit = OnceLock<Option<String>>;
 
 /// A running coordinator. Dropping it stops it; acknowledged data stays on disk.
 pub struct Coordinator {
-    handle: Handle,
-    ended: Arc<Ended>,
+    handle: DriverHandle,
+    exit: Arc<DriverExit>,
     driver: Option<JoinHandle<()>>,
 }
 
 impl Coordinator {
-    /// Starts the driver on a thread of its own. `handle` and `inputs` are [`Handle::new`]'s, made
+    /// Starts the driver on a thread of its own. `handle` and `inputs` are [`DriverHandle::new`]'s, made
     /// by the caller so that `links` can wake the driver.
-    pub fn start<L: Links + Send + 'static>(
+    pub fn start<L: WorkerTransport + Send + 'static>(
         config: CoordinatorConfig,
-        (handle, inputs): (Handle, Receiver<DriverInput>),
+        (handle, inputs): (DriverHandle, Receiver<DriverInput>),
         links: L,
     ) -> io::Result<Coordinator> {
-        let ended: Arc<Ended> = Arc::default();
-        let (noted, driver) = (ended.clone(), handle.clone());
+        let exit: Arc<DriverExit> = Arc::default();
+        let (exit_slot, driver) = (exit.clone(), handle.clone());
         let work = move || {
             let failure = drive(config, driver, inputs, links).err();
             // This thread alone sets the reason, so it cannot be set already.
-            let _ = noted.set(failure.map(|error| error.to_string()));
+            let _ = exit_slot.set(failure.map(|error| error.to_string()));
         };
         let driver = std::thread::Builder::new().name("driver".to_owned()).spawn(work)?;
-        Ok(Coordinator { handle, ended, driver: Some(driver) })
+        Ok(Coordinator { handle, exit, driver: Some(driver) })
     }
 
-    pub fn handle(&self) -> &Handle {
+    pub fn handle(&self) -> &DriverHandle {
         &self.handle
     }
 
     /// The runs in the state. `logs` reads their output.
-    pub fn live_runs(&self, logs: Arc<dyn Logs>) -> LiveRuns {
-        let ended = self.ended.clone();
+    pub fn live_runs(&self, logs: Arc<dyn LogReader>) -> LiveRuns {
+        let exit = self.exit.clone();
         // A client notices the closed channel a moment before the driver reports the reason.
         let failure = move || {
-            let asked = Instant::now();
-            while ended.get().is_none() && asked.elapsed() < REASON_WITHIN {
-                std::thread::sleep(BETWEEN_LOOKS);
+            let started_at = Instant::now();
+            while exit.get().is_none() && started_at.elapsed() < EXIT_REASON_TIMEOUT {
+                std::thread::sleep(POLL_INTERVAL);
             }
-            ended.get().cloned().flatten()
+            exit.get().cloned().flatten()
         };
         LiveRuns::new(self.handle.clone(), logs, failure)
     }
@@ -110,21 +110,21 @@ impl Coordinator {
     /// The runs in the state, and those in the archives of `history`.
     pub fn backend(
         &self,
-        history: History,
-        mirror: Option<Arc<Mirror>>,
-        logs: Arc<dyn Logs>,
+        history: RunHistory,
+        mirror: Option<Arc<ArchiveMirror>>,
+        logs: Arc<dyn LogReader>,
     ) -> ClusterBackend {
         ClusterBackend::new(self.live_runs(logs.clone()), (history, mirror), logs)
     }
 
     /// Whether the driver has ended, by itself or because it was asked to.
     pub fn has_ended(&self) -> bool {
-        self.ended.get().is_some()
+        self.exit.get().is_some()
     }
 
     /// The reason why the driver ended by itself, if it did.
     pub fn failure(&self) -> Option<String> {
-        self.ended.get().cloned().flatten()
+        self.exit.get().cloned().flatten()
     }
 
     /// Stops the driver and disk threads, and waits for both.
@@ -133,7 +133,7 @@ impl Coordinator {
         if let Some(driver) = self.driver.take()
             && driver.join().is_err()
         {
-            self.ended.get_or_init(|| Some("its driver panicked".to_owned()));
+            self.exit.get_or_init(|| Some("its driver panicked".to_owned()));
         }
     }
 }
@@ -144,65 +144,65 @@ impl Drop for Coordinator {
     }
 }
 
-fn drive<L: Links>(
+fn drive<L: WorkerTransport>(
     config: CoordinatorConfig,
-    handle: Handle,
+    handle: DriverHandle,
     inputs: Receiver<DriverInput>,
     links: L,
 ) -> Result<(), DriverError> {
     let CoordinatorConfig {
-        begin,
+        initial_log,
         peers,
-        elect_after,
+        election_timeout,
         local_worker,
         lost_after,
         history,
         mirror,
         run_sinks,
-        texts,
+        read_large,
     } = config;
-    let log = match begin {
-        Begin::Log(log) => *log,
-        Begin::Settle(newcomer) => match newcomer.settle() {
+    let log = match initial_log {
+        InitialLog::Open(log) => *log,
+        InitialLog::Joining(joining) => match joining.wait_for_cluster() {
             Ok(Some(log)) => log,
             Ok(None) => return Ok(()),
             Err(error) => return Err(DriverError::Disk(error.to_string())),
         },
     };
-    let OpenLog { log, snapshots, owner, recovered, state, begins_with_command } = log;
+    let OpenLog { log, snapshots, owner, recovered, state, starts_with_command } = log;
     let now = clock::now();
-    // Hosts that start together must not stand for election together.
+    // Hosts that start together must not campaign at the same time.
     let seed = now.boot.0 ^ owner.replica.0;
     // A local run's log starts with its submission; a daemon does not wait for one.
-    let waits_for_first = begins_with_command && local_worker.is_some();
+    let waits_for_first_command = starts_with_command && local_worker.is_some();
     let config = MemberConfig {
         replica: ReplicaConfig { id: owner.replica, seed, boot_nonce: seed },
-        elect_after: elect_after.unwrap_or(ELECTION_TIMEOUT),
+        election_timeout: election_timeout.unwrap_or(ELECTION_TIMEOUT),
         lost_after,
         local_worker,
         snapshots: SnapshotPolicy::default(),
     };
     let member = Member::new(config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
-    let disk = Disk::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let decider = Evaluator::new(handle.clone(), texts, run_sinks.clone());
+    let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
+    let evaluator = Evaluator::new(handle.clone(), read_large, run_sinks.clone());
     let archiver =
         history.map(|history| Archiver::start((history, mirror), run_sinks, handle.clone()));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;
     let peers = peers.map(|(roster, network, log)| {
-        roster.belongs_to(owner.cluster);
+        roster.set_cluster(owner.cluster);
         Peers::new((roster, network), handle.clone(), log, owner.cluster)
     });
     let quarantine = handle.quarantine().clone();
     let snapshots = SnapshotWriter::new(Box::new(snapshots), handle);
-    let parts = Parts {
+    let parts = DriverParts {
         member,
         disk,
         snapshots,
         archiver,
-        decider,
+        evaluator,
         quarantine,
-        waits_for_first,
+        waits_for_first_command,
         links,
         peers,
     };

@@ -3,47 +3,47 @@
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::record::words::format_bytes;
+use dagmar_common::record::display::format_bytes;
 
-/// The part of a disk that must be free for a new run.
+/// The share of a disk that must be free for a new run.
 const FREE_PERCENT_MIN: u64 = 10;
 
 /// The size of a disk and its free part, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskSpace {
     pub free: u64,
     pub total: u64,
 }
 
-impl Space {
+impl DiskSpace {
     /// The space on a directory's disk; `None` if it cannot be determined.
-    pub fn of(directory: &Path) -> Option<Space> {
-        let found = rustix::fs::statvfs(directory).ok()?;
+    pub fn of(directory: &Path) -> Option<DiskSpace> {
+        let stats = rustix::fs::statvfs(directory).ok()?;
         // Like `df`, exclude the blocks reserved for root.
-        let used = found.f_blocks.saturating_sub(found.f_bfree);
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        Some(Space { free: bytes(found.f_bavail), total: bytes(used + found.f_bavail) })
+        let used = stats.f_blocks.saturating_sub(stats.f_bfree);
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        Some(DiskSpace { free: bytes(stats.f_bavail), total: bytes(used + stats.f_bavail) })
     }
 
-    fn is_short(self) -> bool {
+    fn is_low(self) -> bool {
         self.free / FREE_PERCENT_MIN < self.total / 100
     }
 }
 
 /// Whether the disk of `directory` is nearly full.
-pub fn is_short(directory: &Path) -> bool {
-    Space::of(directory).is_some_and(Space::is_short)
+pub fn is_low(directory: &Path) -> bool {
+    DiskSpace::of(directory).is_some_and(DiskSpace::is_low)
 }
 
 /// Refuses a new run if the disk of `directory` is nearly full.
 pub fn check(directory: &Path) -> Result<(), Error> {
-    match Space::of(directory) {
-        Some(space) if space.is_short() => Err(full(directory, space)),
+    match DiskSpace::of(directory) {
+        Some(space) if space.is_low() => Err(disk_full_error(directory, space)),
         _ => Ok(()),
     }
 }
 
-fn full(directory: &Path, space: Space) -> Error {
+fn disk_full_error(directory: &Path, space: DiskSpace) -> Error {
     let (free, total) = (format_bytes(space.free), format_bytes(space.total));
     let message = "the coordinator takes no new runs, because its disk is nearly full";
     Error::new(Code::Busy, message)
@@ -59,12 +59,12 @@ mod tests {
 
     #[test]
     fn a_tenth_of_the_disk_must_be_free() {
-        for (free, total, is_short) in
+        for (free, total, is_low) in
             [(0, 1_000, true), (99, 1_000, true), (100, 1_000, false), (1_000, 1_000, false)]
         {
-            assert_eq!(Space { free, total }.is_short(), is_short, "{free} of {total}");
+            assert_eq!(DiskSpace { free, total }.is_low(), is_low, "{free} of {total}");
         }
-        let space = Space::of(Path::new(".")).unwrap();
+        let space = DiskSpace::of(Path::new(".")).unwrap();
         assert!(0 < space.total && space.free <= space.total);
     }
 }

@@ -14,4 +14,4 @@ pub mod web;
 pub mod worker_logs;
 
 pub use backend::ClusterBackend;
-pub use coordinator::{Begin, Coordinator, CoordinatorConfig};
+pub use coordinator::{Coordinator, CoordinatorConfig, InitialLog};

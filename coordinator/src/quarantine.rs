@@ -8,7 +8,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 
 /// The user-facing description of quarantine.
-pub(crate) const EFFECT: &str =
+pub(crate) const DESCRIPTION: &str =
     "its conditions and sections are not evaluated, it sends no notifications and is not archived";
 
 /// The runs named by `--quarantine`. Cheap to clone.
@@ -17,9 +17,9 @@ pub struct Quarantine(Arc<BTreeSet<RunId>>);
 
 impl Quarantine {
     /// Logs each run, so that a forgotten flag is noticed.
-    pub(crate) fn announced(runs: &[RunId]) -> Quarantine {
+    pub(crate) fn with_warnings(runs: &[RunId]) -> Quarantine {
         for run in runs {
-            tracing::warn!(%run, "the run is quarantined: {EFFECT}");
+            tracing::warn!(%run, "the run is quarantined: {DESCRIPTION}");
         }
         runs.iter().cloned().collect()
     }

@@ -13,24 +13,24 @@ use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{BootTime, WallTime};
 use dagmar_coordinator::background::run_sinks::RunSinks;
-use dagmar_coordinator::raft::handle::Handle;
-use dagmar_coordinator::raft::opening::OpenLog;
-use dagmar_coordinator::raft::worker_links::Links;
-use dagmar_coordinator::{Begin, Coordinator, CoordinatorConfig};
-use dagmar_coordinator_core::command::{Command, Payload, Submit};
+use dagmar_coordinator::raft::handle::DriverHandle;
+use dagmar_coordinator::raft::open::OpenLog;
+use dagmar_coordinator::raft::worker_transport::WorkerTransport;
+use dagmar_coordinator::{Coordinator, CoordinatorConfig, InitialLog};
+use dagmar_coordinator_core::command::{Command, Payload, SubmitRun};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_coordinator_core::stored::encode_parameters;
-use dagmar_member::FromStream;
-use dagmar_runs::History;
+use dagmar_member::StreamEvent;
+use dagmar_runs::RunHistory;
 
-struct Counting;
+struct CountingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 
 // SAFETY: all calls go to the system's allocator unchanged.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATED.fetch_add(layout.size(), Ordering::Relaxed);
         // SAFETY: the caller's promises are passed on.
@@ -45,49 +45,49 @@ unsafe impl GlobalAlloc for Counting {
 
 struct NoWorkers;
 
-impl Links for NoWorkers {
-    fn born_ready(&mut self, _: StreamNo, _: Session) {}
+impl WorkerTransport for NoWorkers {
+    fn on_local_worker_ready(&mut self, _: StreamNo, _: Session) {}
 
     fn send(&mut self, _: StreamNo, _: Sequenced<ToWorker>) {}
 
     fn close(&mut self, _: StreamNo) {}
 
-    fn exchange(&mut self, _: &mut Vec<(StreamNo, FromStream)>) -> std::io::Result<()> {
+    fn exchange(&mut self, _: &mut Vec<(StreamNo, StreamEvent)>) -> std::io::Result<()> {
         Ok(())
     }
 
-    fn wakes_at(&self) -> Option<BootTime> {
+    fn next_wakeup(&self) -> Option<BootTime> {
         None
     }
 }
 
 /// Starts a coordinator whose state remembers `earlier_runs` runs that have no archive any more.
-fn coordinator(data: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
-    let mut log = OpenLog::open_or_create(&data.join("log"))?;
+fn coordinator(data_dir: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
+    let mut log = OpenLog::open_or_create(&data_dir.join("log"))?;
     for number in 0..earlier_runs {
         let (run, times) = (RunId::new(&format!("earlier-{number}")), (WallTime(0), WallTime(0)));
         log.state.mark_archived_after_backup((&run, 0), RunStatus::Succeeded, times);
     }
     let config = CoordinatorConfig {
-        begin: Begin::Log(Box::new(log)),
+        initial_log: InitialLog::Open(Box::new(log)),
         peers: None,
         local_worker: None,
-        elect_after: None,
+        election_timeout: None,
         lost_after: None,
-        history: Some(History::at(data)),
+        history: Some(RunHistory::at(data_dir)),
         mirror: None,
         run_sinks: RunSinks::new(Default::default(), Default::default()),
-        texts: dagmar_common::large::no_catalog(),
+        read_large: dagmar_common::large_value::no_catalog(),
     };
-    Ok(Coordinator::start(config, Handle::new(), NoWorkers)?)
+    Ok(Coordinator::start(config, DriverHandle::new(), NoWorkers)?)
 }
 
 fn submission(number: u128, step: &str) -> Command {
     let compiled = dagmar_compiler::compile("p.yaml", &format!("steps: {{a: {step}}}"));
-    Command::Submit(Submit {
+    Command::Submit(SubmitRun {
         request: RequestId(number),
         run: RunId::new(&format!("run-{number}")),
-        generated: false,
+        is_generated_id: false,
         tag: String::new(),
         graph: Payload::Inline(encode(&compiled.graph.expect("the pipeline is valid"))),
         parameters: Payload::Inline(encode_parameters(&[])),
@@ -96,14 +96,14 @@ fn submission(number: u128, step: &str) -> Command {
 }
 
 /// The minimum that one of several runs allocates; the others may pay for a table's growth.
-fn bytes_of_a_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<usize> {
-    let data = tempfile::tempdir()?;
-    let coordinator = coordinator(data.path(), earlier_runs)?;
+fn allocated_per_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<usize> {
+    let data_dir = tempfile::tempdir()?;
+    let coordinator = coordinator(data_dir.path(), earlier_runs)?;
     let handle = coordinator.handle();
     let waiting = (0..waiting_runs).map(|number| submission(100 + number, "{command: x}"));
     let replies = handle.propose_all(waiting.collect())?;
     assert!(replies.iter().all(|reply| matches!(reply, Reply::Submitted { .. })));
-    let mut least = usize::MAX;
+    let mut min_bytes = usize::MAX;
     for number in 1..=10 {
         let submit = submission(number, "{type: stub}");
         let before = ALLOCATED.load(Ordering::Relaxed);
@@ -113,17 +113,17 @@ fn bytes_of_a_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<usize
         while handle.read(move |state| state.run(number).is_some())? {
             std::thread::sleep(Duration::from_millis(20));
         }
-        least = least.min(ALLOCATED.load(Ordering::Relaxed) - before);
+        min_bytes = min_bytes.min(ALLOCATED.load(Ordering::Relaxed) - before);
     }
     drop(coordinator);
-    Ok(least)
+    Ok(min_bytes)
 }
 
 #[test]
 fn the_cost_of_a_run_does_not_depend_on_other_runs() -> anyhow::Result<()> {
-    let alone = bytes_of_a_run(0, 0)?;
-    let (after_many, beside_many) = (bytes_of_a_run(100_000, 0)?, bytes_of_a_run(0, 3_000)?);
-    println!("{alone} bytes alone, {after_many} after many runs, {beside_many} beside many");
-    assert!(after_many.max(beside_many) < alone * 3 / 2);
+    let baseline = allocated_per_run(0, 0)?;
+    let (after_many, with_many) = (allocated_per_run(100_000, 0)?, allocated_per_run(0, 3_000)?);
+    println!("{baseline} bytes alone, {after_many} after many runs, {with_many} beside many");
+    assert!(after_many.max(with_many) < baseline * 3 / 2);
     Ok(())
 }

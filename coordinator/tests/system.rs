@@ -15,7 +15,7 @@ use std::io::{BufRead, BufReader};
 
 use tempfile::TempDir;
 
-use self::strace::{Call, Disk, calls, traced};
+use self::strace::{DiskModel, Syscall, parse_trace, traced};
 use self::writer::writer;
 
 /// Enough for two snapshots, each followed by a truncation of the log.
@@ -32,19 +32,19 @@ fn a_snapshot_is_durable_before_its_rename_and_before_log_truncation() {
     assert_eq!(lines.filter(|line| line.contains("durable ")).take(ENTRIES).count(), ENTRIES);
     child.wait().unwrap();
     let snapshots = temp.path().join("snapshots").display().to_string();
-    let (mut disk, mut named) = (Disk::default(), 0);
-    for call in calls(&std::fs::read_to_string(&file).unwrap()) {
+    let (mut disk, mut renames) = (DiskModel::default(), 0);
+    for call in parse_trace(&std::fs::read_to_string(&file).unwrap()) {
         match &call {
-            Call::Rename { from, to } if to.ends_with(".snapshot") => {
-                assert!(disk.has_data(from), "a snapshot gets its name");
-                named += 1;
+            Syscall::Rename { from, to } if to.ends_with(".snapshot") => {
+                assert!(disk.is_data_synced(from), "renamed before it was synced");
+                renames += 1;
             }
-            Call::Write { path } if path.ends_with("/log.redb") => {
-                assert_eq!(disk.unsynced(&snapshots), [""; 0], "the log goes on");
+            Syscall::Write { path } if path.ends_with("/log.redb") => {
+                assert_eq!(disk.unsynced(&snapshots), [""; 0], "the log was written first");
             }
             _ => {}
         }
-        disk.happens(&call);
+        disk.apply(&call);
     }
-    assert!(named >= 2, "only {named} snapshots");
+    assert!(renames >= 2, "only {renames} snapshots");
 }

@@ -33,7 +33,7 @@ fn add(all: Squares<Vec<u64>>) -> Result<Total, Failure> {
 
 fn main() -> Result<ExitCode, Failure> {
     let functions = Functions::default().add("square", square).add("add", add);
-    if let Some(code) = functions.answer() {
+    if let Some(code) = functions.dispatch() {
         return Ok(code);
     }
     let each = Steps::default().add("square", functions.step("square")?.with("retry", 2));

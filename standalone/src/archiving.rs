@@ -4,40 +4,39 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dagmar_api::Completion;
-use dagmar_api::RunLog;
+use dagmar_api::{CompletedRun, RunLog};
 use dagmar_common::error::Error;
 use dagmar_common::record::RunSummary;
-use dagmar_runs::archive::{self, Archive, Extras};
+use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 use dagmar_runs::index;
 use dagmar_submission::git::CodeLookup;
 
-use crate::code_identities;
-use crate::live::{self, Live, Standing};
-use crate::{Project, logs, run_sinks, sources};
+use crate::live::{self, LiveRun, RunPresence};
+use crate::{Project, code_identities, logs, run_sinks, sources};
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
 pub fn archive(
     project: &Project,
-    live: &Live,
+    live: &LiveRun,
     mut run_log: RunLog,
-    looking: CodeLookup,
+    code_lookup: CodeLookup,
     lost_output: Option<String>,
-) -> Result<Completion, Error> {
-    let code = looking.finish();
+) -> Result<CompletedRun, Error> {
+    let code = code_lookup.finish();
     code_identities::append(live.dir(), &code)?;
     let lost = Arc::new(AtomicU64::new(0));
-    run_log.entries = logs::located(run_log.entries, live.logs(), lost.clone());
+    run_log.entries = logs::with_locations(run_log.entries, live.logs(), lost.clone());
     let context = run_log.record.context.clone();
     let pipeline = context.pipeline().to_owned();
     let (history, segments) = (project.history(), live.logs());
     let code = code_identities::read(live.dir())?;
     let graph = run_log.decode_graph()?;
-    let sources = Some(sources::end([live.project(), live.dir()], &graph, &run_log.record)?);
-    let extras = Extras { pipeline: &pipeline, code, logs: Some(&segments), sources };
+    let sources =
+        Some(sources::collect_at_end([live.project(), live.dir()], &graph, &run_log.record)?);
+    let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments), sources };
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "its archive is durable");
-    let copied = run_sinks::deliver(project, live.run());
+    let delivered = run_sinks::deliver(project, live.run());
     let summary = RunSummary::of(&manifest.record, &pipeline);
     index::append(&history, &summary)?;
     let is_written = |name: &String| fs::metadata(segments.join(name)).is_ok_and(|it| it.len() > 0);
@@ -45,18 +44,18 @@ pub fn archive(
     let lost_output = lost_output.or_else(|| match lost.load(Ordering::Relaxed) {
         0 => None,
         1 => Some("one attempt's output never reached the disk before its run stopped".to_owned()),
-        many => {
-            Some(format!("{many} attempts' output never reached the disk before their run stopped"))
-        }
+        count => Some(format!(
+            "{count} attempts' output never reached the disk before their run stopped"
+        )),
     });
     let warnings = [
-        copied
+        delivered
             .err()
             .map(|error| format!("the run has ended, but its copies are incomplete: {error}")),
-        lost_output.map(|why| format!("some output of its steps is lost: {why}")),
+        lost_output.map(|reason| format!("some output of its steps is lost: {reason}")),
     ];
     let ran_in_place = context.code_snapshot.is_none();
-    Ok(Completion {
+    Ok(CompletedRun {
         summary,
         has_output,
         ran_in_place,
@@ -67,10 +66,10 @@ pub fn archive(
 /// Finishes the cleanup for crashed owners, which may have died between archiving and removal, or
 /// before their run started.
 pub fn clean_up(project: &Project) -> Result<(), Error> {
-    live::tidy(project)?;
+    live::remove_stale(project)?;
     let history = project.history();
-    for (run, standing) in live::list(project)? {
-        if standing != Ok(Standing::Interrupted) {
+    for (run, presence) in live::list(project)? {
+        if presence != Ok(RunPresence::Interrupted) {
             continue;
         }
         // A damaged archive is reported when that run is resumed; it must not block other runs.
@@ -80,11 +79,11 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
         if generation < live::generation(project, &run) {
             continue;
         }
-        let Some(live) = Live::adopt(project, &run)? else { continue };
+        let Some(live) = LiveRun::adopt(project, &run)? else { continue };
         let is_listed = index::read(&history)?
             .runs
             .iter()
-            .any(|known| known.run_id == run && known.generation == generation);
+            .any(|indexed| indexed.run_id == run && indexed.generation == generation);
         if !is_listed {
             // A sink may be unreachable, which must not block other runs.
             _ = run_sinks::deliver(project, &run);

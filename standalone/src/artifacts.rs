@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_api::RunLog;
-use dagmar_common::data::{DataFile, is_object};
-use dagmar_common::error::{Code, Error, shell_quote, shown};
+use dagmar_common::artifact::{ArtifactFile, is_object};
+use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{NodeStatus, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_coordinator_core::retry::Plan;
+use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::changes::running_at;
-use dagmar_runs::steps::each_step;
+use dagmar_runs::steps::for_each_step;
 use dagmar_storage::hash;
-use dagmar_worker::stages::{choose, directory_of};
+use dagmar_worker::stages::{select_artifacts, task_directory};
 
 use crate::Project;
 
@@ -31,22 +31,23 @@ pub(crate) fn to_restore<'p>(
     project: &Project,
     archive: &Archive,
     submission: &Submission,
-    plan: &'p Plan,
-) -> Result<Vec<(&'p DataFile, PathBuf)>, Error> {
-    let (kept, mut files) = (plan.files(), Vec::new());
-    if kept.is_empty() || submission.context.code_snapshot.is_some() {
+    plan: &'p RetryPlan,
+) -> Result<Vec<(&'p ArtifactFile, PathBuf)>, Error> {
+    let (reused, mut files) = (plan.files(), Vec::new());
+    if reused.is_empty() || submission.context.code_snapshot.is_some() {
         return Ok(files);
     }
     let graph = submission.decode_graph()?;
-    for (step, file) in kept {
-        let directory = task_at(&graph, step).map(|task| directory_of(task, project.root()));
+    for (step, file) in reused {
+        let directory = task_at(&graph, step).map(|task| task_directory(task, project.root()));
         let directory = directory.unwrap_or_else(|| project.root().to_owned());
         // A later step may have changed the file without storing it. If that step is reused, its
         // change is preserved.
-        let writers = match unsaved(project, file, &directory).and_then(|path| modified(&path)) {
-            Some(time) => running_at(archive, time)?,
-            None => Vec::new(),
-        };
+        let writers =
+            match unsaved_path(project, file, &directory).and_then(|path| modified_at(&path)) {
+                Some(time) => running_at(archive, time)?,
+                None => Vec::new(),
+            };
         if writers.is_empty() || writers.iter().any(|writer| plan.reruns().contains(writer)) {
             files.push((file, directory));
         }
@@ -57,13 +58,13 @@ pub(crate) fn to_restore<'p>(
 pub(crate) fn check_restore(
     project: &Project,
     archive: &Archive,
-    files: &[(&DataFile, PathBuf)],
+    files: &[(&ArtifactFile, PathBuf)],
 ) -> Result<(), Error> {
     for (file, directory) in files {
-        if let Some(path) = unsaved(project, file, directory)
+        if let Some(path) = unsaved_path(project, file, directory)
             && !is_written_by_step(project, archive, &path)?
         {
-            return Err(edited(&file.path, &archive.manifest.record.run_id));
+            return Err(edited_error(&file.path, &archive.manifest.record.run_id));
         }
     }
     Ok(())
@@ -79,15 +80,15 @@ pub(crate) fn check_live_retry(
         return Ok(());
     }
     let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
-    each_step(run_log.entries, |step| {
+    for_each_step(run_log.entries, |step| {
         if step.status == NodeStatus::Failed
-            && selection.names(&step.path)
+            && selection.covers(&step.path)
             && let (Some(last), Some(task)) = (step.attempts.last(), task_at(&graph, &step.path))
         {
-            let ended = Some(WallTime(last.began.0 + last.took.0 as i64));
+            let ended = Some(WallTime(last.started_at.0 + last.duration.0 as i64));
             let mut files = overwritten_by(project, task, &last.parameters).into_iter();
-            if let Some((name, _)) = files.find(|(_, path)| modified(path) > ended) {
-                return Err(edited(&name, run));
+            if let Some((name, _)) = files.find(|(_, path)| modified_at(path) > ended) {
+                return Err(edited_error(&name, run));
             }
         }
         Ok(())
@@ -105,7 +106,7 @@ pub fn check_single_step(
     let Some(((first, _), others)) = files.split_first() else { return Ok(()) };
     let more =
         if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    let message = format!("{}{more} would be replaced by the file of {from}", shown(first));
+    let message = format!("{}{more} would be replaced by the file of {from}", sanitize(first));
     Err(Error::new(Code::Usage, message)
         .with_detail("no run has stored the current content")
         .with_help("the same with --isolated    runs the step in a copy of the project")
@@ -119,19 +120,21 @@ fn overwritten_by(
     task: &Task,
     parameters: &[(Arc<str>, Value)],
 ) -> Vec<(Arc<str>, PathBuf)> {
-    let available = parameters.iter().filter_map(|(name, value)| DataFile::read(name, value));
+    let available =
+        parameters.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
     let available: BTreeMap<_, _> = available.map(|file| (file.path.clone(), file)).collect();
-    let directory = directory_of(task, project.root());
+    let directory = task_directory(task, project.root());
     // An artifact that no step has stored is reported by the step itself.
-    let files = choose(&task.catalog, &available, &|_| true).unwrap_or_default().into_iter();
+    let files =
+        select_artifacts(&task.catalog, &available, &|_| true).unwrap_or_default().into_iter();
     let files = files.filter(|file| !is_object(&file.path));
     files
-        .filter_map(|file| Some((file.path.clone(), unsaved(project, &file, &directory)?)))
+        .filter_map(|file| Some((file.path.clone(), unsaved_path(project, &file, &directory)?)))
         .collect()
 }
 
 /// The path of an artifact in `directory`, if a file is there whose content the catalog lacks.
-fn unsaved(project: &Project, file: &DataFile, directory: &Path) -> Option<PathBuf> {
+fn unsaved_path(project: &Project, file: &ArtifactFile, directory: &Path) -> Option<PathBuf> {
     let path = directory.join(&*file.path);
     let content = File::open(&path).and_then(hash).ok()?;
     (content != file.blob && !project.catalog().join(content.to_string()).exists()).then_some(path)
@@ -139,9 +142,9 @@ fn unsaved(project: &Project, file: &DataFile, directory: &Path) -> Option<PathB
 
 /// Whether a file was last modified while a step of `archive` or of another ended run was running.
 fn is_written_by_step(project: &Project, archive: &Archive, path: &Path) -> Result<bool, Error> {
-    let (history, time) = (project.history(), modified(path).unwrap_or_default());
+    let (history, time) = (project.history(), modified_at(path).unwrap_or_default());
     let runs = history.list(|name| Some(RunId::new(name)))?.runs;
-    for run in runs.iter().filter(|run| run.ended >= Some(time)) {
+    for run in runs.iter().filter(|run| run.ended_at >= Some(time)) {
         if let Some(other) = Archive::newest(&history, &run.run_id)?
             && !running_at(&other, time)?.is_empty()
         {
@@ -151,15 +154,16 @@ fn is_written_by_step(project: &Project, archive: &Archive, path: &Path) -> Resu
     Ok(!running_at(archive, time)?.is_empty())
 }
 
-fn edited(name: &str, run: &RunId) -> Error {
-    let message = format!("{} was edited, and the artifact of {run} would replace it", shown(name));
-    let word = shell_quote(name);
+fn edited_error(name: &str, run: &RunId) -> Error {
+    let message =
+        format!("{} was edited, and the artifact of {run} would replace it", sanitize(name));
+    let quoted = shell_quote(name);
     Error::new(Code::Usage, message)
-        .with_help(format!("mv {word} {word}.mine    keeps your version; then try again"))
+        .with_help(format!("mv {quoted} {quoted}.mine    keeps your version; then try again"))
         .with_help("dagmar run FILE --step NAME    runs a step with the current files")
 }
 
-fn modified(path: &Path) -> Option<WallTime> {
+fn modified_at(path: &Path) -> Option<WallTime> {
     let time: jiff::Timestamp = fs::metadata(path).ok()?.modified().ok()?.try_into().ok()?;
     Some(WallTime(time.as_microsecond()))
 }

@@ -10,11 +10,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Component, Path};
 use std::sync::Arc;
 
-use dagmar_api::{Notices, RunService, interrupted};
+use dagmar_api::{Notices, RunService, interrupted_error};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
-use dagmar_common::record::words;
+use dagmar_common::record::display;
+use dagmar_common::record::segment::{ArchiveManifest, open_manifest, seal_manifest};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::inputs::InputFiles;
 use dagmar_runs::retry::plan::lost_results;
@@ -26,8 +26,8 @@ use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
 use crate::directory::not_found;
-use crate::live::{self, Standing};
-use crate::{Directory, Project, archiving, download};
+use crate::live::{self, RunPresence};
+use crate::{Project, StandaloneBackend, archiving, download};
 
 const RUNS: &str = "runs";
 const BLOBS: &str = "blobs";
@@ -49,43 +49,43 @@ pub fn is_bundle(path: &Path) -> bool {
 /// Writes an ended run of `source` to a file. `local` is the caller's own directory.
 pub fn export(
     source: &dyn RunService,
-    local: &Directory,
+    local: &StandaloneBackend,
     run: &RunId,
     target: &Path,
     with_files: bool,
 ) -> Result<(), Error> {
     if !source.shares_working_tree() {
         let temp = files::private_temp_dir()?;
-        let copy = Directory::new(Project::at(temp.path()), local.notices.clone());
-        download::run(source, &copy, run)?;
-        return write(&copy, &ended(&copy, run)?, target, with_files);
+        let copy = StandaloneBackend::new(Project::at(temp.path()), local.notices.clone());
+        download::ended_run(source, &copy, run)?;
+        return write(&copy, &ended_archive(&copy, run)?, target, with_files);
     }
     archiving::clean_up(&local.project)?;
-    let mut archive = ended(local, run)?;
+    let mut archive = ended_archive(local, run)?;
     if with_files {
         attach_working_tree(local, &mut archive)?;
     }
     write(local, &archive, target, with_files)
 }
 
-fn ended(directory: &Directory, run: &RunId) -> Result<Archive, Error> {
-    match directory.settled(run)? {
-        Some(Standing::Owned(_)) => {
+fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, Error> {
+    match directory.settled_presence(run)? {
+        Some(RunPresence::Owned(_)) => {
             Err(Error::new(Code::StillRunning, format!("{run} is still running"))
                 .with_help(format!("dagmar wait {run}")))
         }
-        Some(Standing::Interrupted) => {
-            Err(interrupted(run).with_help(format!("dagmar cancel {run}    ends it there")))
+        Some(RunPresence::Interrupted) => {
+            Err(interrupted_error(run).with_help(format!("dagmar cancel {run}    ends it there")))
         }
-        Some(Standing::Ended) | None => {
+        Some(RunPresence::Ended) | None => {
             Archive::newest(&directory.project.history(), run)?.ok_or_else(|| not_found(run))
         }
     }
 }
 
 /// Gives a run whose steps ran in place a snapshot of the working tree as it is now.
-fn attach_working_tree(directory: &Directory, archive: &mut Archive) -> Result<(), Error> {
-    let Directory { project, notices, .. } = directory;
+fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> Result<(), Error> {
+    let StandaloneBackend { project, notices, .. } = directory;
     let context = &archive.manifest.record.context;
     let is_imported = context.exported_snapshot.is_some()
         && !pipeline_files::is_project_of(project.root(), context);
@@ -93,40 +93,44 @@ fn attach_working_tree(directory: &Directory, archive: &mut Archive) -> Result<(
         return Ok(());
     }
     let graph = archive.graph()?;
-    let snapshot =
-        match snapshot::upload(&*directory.service(), project.dir(), &graph, &notices.warnings()) {
-            Ok((snapshot, _)) => snapshot,
-            Err(error) => {
-                notices.warn(format!("the bundle lacks the files of the project: {error}"));
-                return Ok(());
-            }
-        };
+    let snapshot = match snapshot::upload(
+        &*directory.service(),
+        project.dir(),
+        &graph,
+        &notices.warnings_only(),
+    ) {
+        Ok((snapshot, _)) => snapshot,
+        Err(error) => {
+            notices.warn(format!("the bundle lacks the files of the project: {error}"));
+            return Ok(());
+        }
+    };
     archive.manifest.record.context.exported_snapshot = Some(snapshot);
     let changes =
         InputFiles::of_backend(directory)?.changed_since(archive.run_log()?, Some(snapshot))?;
     for change in changes.iter().take(LISTED_MAX) {
-        notices.info(format!("  changed since: {}", change.what));
+        notices.info(format!("  changed since: {}", change.name));
     }
     if let more @ 1.. = changes.len().saturating_sub(LISTED_MAX) {
-        notices.info(format!("  and {}", words::format_count(more as u64, "more file")));
+        notices.info(format!("  and {}", display::format_count(more as u64, "more file")));
     }
     Ok(())
 }
 
 fn write(
-    directory: &Directory,
+    directory: &StandaloneBackend,
     newest: &Archive,
     target: &Path,
     with_files: bool,
 ) -> Result<(), Error> {
-    let failed = |error| Error::storage("write", target, &error);
-    let file = AtomicFile::create(target).map_err(failed)?;
+    let to_error = |error| Error::storage("write", target, &error);
+    let file = AtomicFile::create(target).map_err(to_error)?;
     let mut tar = Builder::new(BufWriter::new(file.as_file()));
     let run = &newest.manifest.record.run_id;
-    let run_directory = directory.project.history().runs().join(run.as_str());
+    let run_directory = directory.project.history().runs_dir().join(run.as_str());
     let store = with_files.then(|| directory.catalog()).transpose()?;
     let mut referenced = BTreeSet::new();
-    for archive in newest.earlier()?.iter().chain([newest]) {
+    for archive in newest.earlier_generations()?.iter().chain([newest]) {
         let generation = archive.manifest.record.generation.to_string();
         let from = run_directory.join(&generation);
         let to = Path::new(RUNS).join(run.as_str()).join(&generation);
@@ -140,34 +144,34 @@ fn write(
             } else {
                 tar.append_path_with_name(from, to)
             };
-            appended.map_err(failed)?;
+            appended.map_err(to_error)?;
         }
         if let Some(store) = store {
             let read = |blob| store.content(blob);
-            blobs::each(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
+            blobs::visit_run(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
         }
     }
     if let Some(store) = store {
         let (present, missing): (Vec<_>, Vec<_>) =
-            referenced.into_iter().partition(|blob| store.has(*blob));
+            referenced.into_iter().partition(|blob| store.contains(*blob));
         for blob in present {
             let name = Path::new(BLOBS).join(blob.to_string());
-            tar.append_file(name, &mut store.read(blob)?).map_err(failed)?;
+            tar.append_file(name, &mut store.read(blob)?).map_err(to_error)?;
         }
         if !missing.is_empty() {
-            let count = words::format_count(missing.len() as u64, "file");
+            let count = display::format_count(missing.len() as u64, "file");
             let mut lines = vec![format!("the export lacks {count} of {run}")];
-            lines.extend(lost_results(newest, &|blob| !store.has(blob)));
+            lines.extend(lost_results(newest, &|blob| !store.contains(blob)));
             directory.notices.warn(lines.join("\n  "));
         }
     }
-    tar.into_inner().map_err(failed)?.flush().map_err(failed)?;
-    file.commit(Durability::Content).map(drop).map_err(failed)
+    tar.into_inner().map_err(to_error)?.flush().map_err(to_error)?;
+    file.commit(Durability::Content).map(drop).map_err(to_error)
 }
 
 fn append_manifest(
     tar: &mut Builder<impl Write>,
-    manifest: &Manifest,
+    manifest: &ArchiveManifest,
     to: &Path,
 ) -> io::Result<()> {
     let bytes = seal_manifest(manifest);
@@ -178,7 +182,7 @@ fn append_manifest(
 }
 
 /// Adds the runs in a bundle to a directory. Importing a run again changes nothing.
-pub fn import(directory: &Directory, file: &Path) -> Result<Vec<RunId>, Error> {
+pub fn import(directory: &StandaloneBackend, file: &Path) -> Result<Vec<RunId>, Error> {
     let catalog = directory.catalog()?;
     archiving::clean_up(&directory.project)?;
     install(&directory.project, file, Some(catalog))
@@ -198,7 +202,7 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
     let project = Project::at(temp.path());
     project.prepare()?;
     install(&project, Path::new(file), None)?;
-    let mut directory = Directory::new(project, notices);
+    let mut directory = StandaloneBackend::new(project, notices);
     directory.bundle = Some(file.into());
     Ok(OpenBundle { service: directory.service(), file: file.to_owned(), _temp: temp })
 }
@@ -231,14 +235,14 @@ fn install(
 
 /// Unpacks the archives into `staging`, and the blobs into the catalog.
 fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<(), Error> {
-    let failed = |error| Error::storage("read", file, &error);
-    let mut tar = tar::Archive::new(BufReader::new(File::open(file).map_err(failed)?));
+    let to_error = |error| Error::storage("read", file, &error);
+    let mut tar = tar::Archive::new(BufReader::new(File::open(file).map_err(to_error)?));
     let mut writer = catalog.map(BlobStore::writer).transpose()?;
     // An import skips nothing, so it needs no seeks and can read from a pipe.
     let entries = if catalog.is_some() { tar.entries() } else { tar.entries_with_seek() };
     for entry in entries.map_err(|error| not_a_bundle(file, &error))? {
         let mut entry = entry.map_err(|error| not_a_bundle(file, &error))?;
-        let path = entry.path().map_err(failed)?.into_owned();
+        let path = entry.path().map_err(to_error)?.into_owned();
         let is_safe = path.components().all(|part| matches!(part, Component::Normal(_)))
             && matches!(entry.header().entry_type(), EntryType::Regular | EntryType::Directory);
         if !is_safe {
@@ -286,7 +290,7 @@ fn not_a_bundle(file: &Path, reason: &impl std::fmt::Display) -> Error {
 fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Error> {
     let history = project.history();
     let run_directory = history.run_directory(run)?;
-    if project.live().join(run.as_str()).is_dir() && live::look(project, run)?.is_some() {
+    if project.live().join(run.as_str()).is_dir() && live::presence_of(project, run)?.is_some() {
         return Err(Error::new(Code::RunIdTaken, format!("a run {run} is live in this directory"))
             .with_help(format!("dagmar wait {run}    and then import it")));
     }
@@ -297,21 +301,21 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
         if record.run_id != *run {
             return Err(not_a_bundle(&from, &format!("it is the record of {}", record.run_id)));
         }
-        let failed = |error| Error::storage("write", &to, &error);
+        let to_error = |error| Error::storage("write", &to, &error);
         if !to.exists() {
-            fs::create_dir_all(&run_directory).map_err(failed)?;
-            fs::rename(&from, &to).map_err(failed)?;
+            fs::create_dir_all(&run_directory).map_err(to_error)?;
+            fs::rename(&from, &to).map_err(to_error)?;
             has_new = true;
             continue;
         }
         check_same_run(run, &from, &to)?;
         // The first bundle may have been exported without a code snapshot.
         if record.context.exported_snapshot.is_some() {
-            fs::rename(from.join(MANIFEST), to.join(MANIFEST)).map_err(failed)?;
+            fs::rename(from.join(MANIFEST), to.join(MANIFEST)).map_err(to_error)?;
         }
     }
     if let Some(archive) = Archive::newest(&history, run)?.filter(|_| has_new) {
-        files::sync_all(&[run_directory, history.runs()])?;
+        files::sync_all(&[run_directory, history.runs_dir()])?;
         index::append(&history, &archive.summary())?;
     }
     Ok(())
@@ -319,7 +323,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
 
 /// Refuses a different run with the same id.
 fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), Error> {
-    let manifest = |archive: &Path| -> Result<Option<Manifest>, Error> {
+    let manifest = |archive: &Path| -> Result<Option<ArchiveManifest>, Error> {
         let bytes = files::read_if_exists(&archive.join(MANIFEST))?.unwrap_or_default();
         let Ok(mut manifest) = open_manifest(&bytes) else { return Ok(None) };
         manifest.record.context.exported_snapshot = None;
@@ -334,10 +338,10 @@ fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), E
 
 /// The sorted names in a directory.
 fn file_names(directory: &Path) -> Result<Vec<String>, Error> {
-    let failed = |error| Error::storage("read", directory, &error);
+    let to_error = |error| Error::storage("read", directory, &error);
     let mut names = Vec::new();
-    for entry in fs::read_dir(directory).map_err(failed)? {
-        names.push(entry.map_err(failed)?.file_name().to_string_lossy().into_owned());
+    for entry in fs::read_dir(directory).map_err(to_error)? {
+        names.push(entry.map_err(to_error)?.file_name().to_string_lossy().into_owned());
     }
     names.sort();
     Ok(names)

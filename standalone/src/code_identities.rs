@@ -3,13 +3,12 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
-
 use dagmar_common::error::Error;
 use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
 use dagmar_storage::files;
 use dagmar_submission::git::CodeLookup;
+use serde_json::{Value, json};
 
 /// Starts to look up the identity of the code in `root`. The result is written to the `live`
 /// directory immediately, for `show` and in case the process is killed.
@@ -78,8 +77,9 @@ mod tests {
     fn identities_persist_across_restarts() {
         let scratch = TempDir::new().unwrap();
         assert_eq!(read(scratch.path()), Ok(Vec::new()));
-        let first = dagmar_fixtures::code();
-        let second = CodeIdentity { since: WallTime(NOON.0 + 1), ..dagmar_fixtures::code() };
+        let first = dagmar_fixtures::code_identity();
+        let second =
+            CodeIdentity { since: WallTime(NOON.0 + 1), ..dagmar_fixtures::code_identity() };
         append(scratch.path(), &first).unwrap();
         append(scratch.path(), &second).unwrap();
         let path = file_in(scratch.path());

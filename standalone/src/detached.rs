@@ -6,17 +6,16 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::process::{Command, Stdio};
 
-use prost::Message;
-
-use dagmar_api::{StartMode, Started};
+use dagmar_api::{StartMode, StartedRun};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_common::record::follow::Detail;
+use dagmar_common::record::watch::WatchDetail;
 use dagmar_proto::convert::{submission, submit_request};
 use dagmar_proto::v1;
-use dagmar_runs::{Backend as _, ImportedSteps, Launch, Recovery};
+use dagmar_runs::{ImportedSteps, RecoveryAction, RunBackend as _, RunLaunch};
+use prost::Message;
 
-use crate::directory::{Directory, taken_over};
+use crate::directory::{StandaloneBackend, taken_over_error};
 use crate::{Project, nested};
 
 /// The hidden subcommand that calls [`accept`].
@@ -51,8 +50,8 @@ impl Request {
     }
 }
 
-impl From<Launch> for Request {
-    fn from(Launch { submission, import }: Launch) -> Self {
+impl From<RunLaunch> for Request {
+    fn from(RunLaunch { submission, import }: RunLaunch) -> Self {
         Request {
             submission: Some(submit_request(submission)),
             generation: import.as_ref().map_or(0, |import| import.generation),
@@ -64,7 +63,7 @@ impl From<Launch> for Request {
 }
 
 /// Starts the child, and returns when the run is durable.
-pub(crate) fn spawn(project: &Project, request: Request) -> Result<Started, Error> {
+pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, Error> {
     nested::check_detachable()?;
     let exchange = || -> io::Result<Response> {
         let mut child = Command::new(std::env::current_exe()?)
@@ -83,21 +82,21 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<Started, Erro
         let _ = dagmar_daemon::spawn_thread("reaper", move || drop(child.wait()));
         Ok(Response::decode(&*response)?)
     };
-    let failed = |cause: &dyn std::fmt::Display| {
+    let to_error = |cause: &dyn std::fmt::Display| {
         Error::new(Code::Internal, format!("the background process failed: {cause}"))
             .with_help("dagmar run, without --detach, shows why")
     };
-    match exchange().map_err(|error| failed(&error))? {
+    match exchange().map_err(|error| to_error(&error))? {
         Response { error: Some(error), .. } => Err(error.into()),
         Response { run_id, .. } if run_id.is_empty() => {
-            Err(failed(&"it exited without a response"))
+            Err(to_error(&"it exited without a response"))
         }
-        Response { run_id, .. } => Ok(Started::detached(RunId::new(&run_id))),
+        Response { run_id, .. } => Ok(StartedRun::detached(RunId::new(&run_id))),
     }
 }
 
 /// The child's side: starts the requested run, responds, and leaves the parent's terminal.
-pub fn accept(directory: &Directory) -> Result<Started, Error> {
+pub fn accept(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
     // This fails only for the leader of a process group, which a new child is not.
     let _ = rustix::process::setsid();
     let started = start(directory);
@@ -111,20 +110,22 @@ pub fn accept(directory: &Directory) -> Result<Started, Error> {
     started
 }
 
-fn start(directory: &Directory) -> Result<Started, Error> {
+fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
     let invalid = |cause: &dyn std::fmt::Display| {
         Error::new(Code::Internal, format!("cannot read the request of the parent: {cause}"))
     };
     let mut bytes = Vec::new();
     io::stdin().read_to_end(&mut bytes).map_err(|error| invalid(&error))?;
     let request = Request::decode(&*bytes).map_err(|error| invalid(&error))?;
-    let mode = StartMode::Attached { detail: Detail::Steps, terminal: None };
+    let mode = StartMode::Attached { detail: WatchDetail::Steps, terminal: None };
     let Some(submit) = request.submission else {
         let run = check_run_id(&request.resumed_run)?;
-        return directory.recover(&run, Recovery::Resume(mode))?.ok_or_else(|| taken_over(&run));
+        return directory
+            .recover(&run, RecoveryAction::Resume(mode))?
+            .ok_or_else(|| taken_over_error(&run));
     };
     let Request { generation, inputs_verified, .. } = request;
-    let launch = Launch {
+    let launch = RunLaunch {
         submission: submission(submit).map_err(|error| invalid(&error))?,
         import: request.imported_steps.map(|steps| ImportedSteps {
             generation,

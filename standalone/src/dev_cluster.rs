@@ -12,21 +12,21 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_api::{RunAccess as _, RunService as _, new_request_id};
 use dagmar_client::Client;
-use dagmar_client::connection::{Credentials, Places, Token};
+use dagmar_client::connection::{AddressList, Credentials, LocalToken};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Function, Graph, NodeKind, SectionBuilder, Task};
 use dagmar_common::ids::{RunId, TaskNo};
-use dagmar_common::record::follow::{Change, Detail};
+use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::record::{RunStatus, Submission};
-use dagmar_coordinator::auth::authority::{self, Authority};
+use dagmar_coordinator::auth::authority::{self, CertificateAuthority};
 use dagmar_coordinator::auth::local_token;
 use dagmar_storage::{files, ignore_if_empty};
-use dagmar_worker::daemon::end_tasks;
+use dagmar_submission::names;
+use dagmar_worker::daemon::stop_tasks;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::signals;
-use dagmar_submission::names;
 
 const MANIFEST: &str = "cluster.json";
 /// The files to which a coordinator writes its address and its token.
@@ -195,7 +195,7 @@ impl DevCluster {
         let Some((first, others)) = coordinators.split_first() else { return Ok(()) };
         let first = self.0.join(first);
         create(&first)?;
-        Authority::open(&first)?;
+        CertificateAuthority::open(&first)?;
         local_token::token(&first)?;
         for other in others {
             let other = self.0.join(other);
@@ -314,7 +314,7 @@ impl DevCluster {
             }
         }
         let data = manifest.workers.iter().map(|worker| self.0.join(&worker.name));
-        data.filter(|data| data.exists()).try_for_each(|data| end_tasks(&data))
+        data.filter(|data| data.exists()).try_for_each(|data| stop_tasks(&data))
     }
 
     /// Records the leader in `cluster.json`, waiting for an election if there is none.
@@ -405,8 +405,8 @@ impl DevManifest {
     }
 
     fn connect(&self) -> Result<Client, Error> {
-        let token = Credentials::Token(Token::read(&self.token_file)?);
-        Client::join(&Places::parse(&self.addresses())?, &token)
+        let token = Credentials::Token(LocalToken::read(&self.token_file)?);
+        Client::connect(&AddressList::parse(&self.addresses())?, &token)
     }
 }
 
@@ -432,12 +432,12 @@ fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>
 fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
     let client = manifest.connect()?;
     let run = client.submit(probe_submission()?.into())?.run;
-    let changes = client.watch(&run, Detail::Steps)?;
+    let changes = client.watch(&run, WatchDetail::Steps)?;
     let start = Instant::now();
     while let Some(left) = READY_TIMEOUT.checked_sub(start.elapsed()) {
         match changes.recv_timeout(left) {
-            Ok(Change::Ended { status: RunStatus::Succeeded, .. }) => return Ok(()),
-            Ok(Change::Ended { .. }) | Err(_) => break,
+            Ok(RunChange::Ended { status: RunStatus::Succeeded, .. }) => return Ok(()),
+            Ok(RunChange::Ended { .. }) | Err(_) => break,
             Ok(_) => {}
         }
     }
@@ -458,7 +458,7 @@ fn probe_submission() -> Result<Submission, Error> {
     Ok(Submission {
         request: new_request_id()?,
         run: RunId::new(&format!("ready-{}", names::generate())),
-        generated: false,
+        is_id_generated: false,
         tag: String::new(),
         graph: graph::encode(&graph.finish()).into(),
         parameters: Vec::new(),

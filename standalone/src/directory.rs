@@ -1,4 +1,4 @@
-//! The [`Backend`] for the runs of a directory.
+//! The [`RunBackend`] for the runs of a directory.
 //!
 //! Each live run has a directory of its own under `.dagmar/live`, locked by the process that
 //! executes it: its owner. Other processes reach the owner over a Unix socket. If the lock is free,
@@ -11,33 +11,35 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, Started, WorkerRegistry};
+use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::record::list::{ListRunsQuery, Page};
-use dagmar_common::record::{Counts, RunHold, RunStatus, RunSummary};
+use dagmar_common::record::list::{ListRunsQuery, RunPage};
+use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::paging::page_of;
-use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs, WorkingTree};
+use dagmar_runs::paging::page_in_memory;
+use dagmar_runs::{
+    ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, Runs, WorkingTree,
+};
 use dagmar_storage::{BlobStore, CodeManifest};
 use dagmar_submission::snapshot;
 use dagmar_worker::virtual_environment;
 
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
-use crate::live::{self, Live, Owner, Standing};
+use crate::live::{self, LiveRun, Owner, RunPresence};
 use crate::{Project, archiving, code_identities, detached, logs, nested, sent};
 
 /// Maximum retries of a call whose run has moved, for example from its owner to its archive.
 const MOVES_MAX: u32 = 3;
-/// How long [`Directory::settled`] waits for an owner to archive its run.
+/// How long [`StandaloneBackend::settled_presence`] waits for an owner to archive its run.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone)]
-pub struct Directory {
+pub struct StandaloneBackend {
     pub(crate) project: Project,
     pub(crate) notices: Notices,
     /// The runs that this process owns.
@@ -55,9 +57,15 @@ enum Location {
     Interrupted,
 }
 
-impl Directory {
+impl StandaloneBackend {
     pub fn new(project: Project, notices: Notices) -> Self {
-        Directory { project, notices, owned: Arc::default(), catalog: Arc::default(), bundle: None }
+        StandaloneBackend {
+            project,
+            notices,
+            owned: Arc::default(),
+            catalog: Arc::default(),
+            bundle: None,
+        }
     }
 
     pub fn service(&self) -> Arc<dyn RunService> {
@@ -69,29 +77,29 @@ impl Directory {
     }
 
     /// Returns the state of a run. If the run has just ended, waits until it is archived.
-    pub fn settled(&self, run: &RunId) -> Result<Option<Standing>, Error> {
+    pub fn settled_presence(&self, run: &RunId) -> Result<Option<RunPresence>, Error> {
         let deadline = Instant::now() + ARCHIVE_TIMEOUT;
         loop {
-            let standing = live::look(&self.project, run)?;
-            let Some(Standing::Owned(owner)) = &standing else { return Ok(standing) };
+            let presence = live::presence_of(&self.project, run)?;
+            let Some(RunPresence::Owned(owner)) = &presence else { return Ok(presence) };
             let summary = owner.connect(run).and_then(|owner| owner.summary(run));
             if summary.is_ok_and(|summary| summary.status == RunStatus::Running) {
-                return Ok(standing);
+                return Ok(presence);
             }
             if Instant::now() >= deadline {
-                return live::look(&self.project, run);
+                return live::presence_of(&self.project, run);
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     fn locate(&self, run: &RunId) -> Result<Location, Error> {
-        Ok(match live::look(&self.project, run)? {
+        Ok(match live::presence_of(&self.project, run)? {
             None => return Err(not_found(run)),
-            Some(Standing::Ended) => Location::Archive,
+            Some(RunPresence::Ended) => Location::Archive,
             Some(_) if self.is_archived(run) => Location::Archive,
-            Some(Standing::Owned(owner)) => Location::Owner(owner),
-            Some(Standing::Interrupted) => Location::Interrupted,
+            Some(RunPresence::Owned(owner)) => Location::Owner(owner),
+            Some(RunPresence::Interrupted) => Location::Interrupted,
         })
     }
 
@@ -113,12 +121,13 @@ impl Directory {
             }
             Location::Owner(owner) => Ok(Arc::new(owner.connect(run)?)),
             Location::Interrupted => {
-                let replayed = live::with_interrupted_run(&self.project, run, interrupted::look)?;
-                let replayed = replayed.ok_or_else(|| taken_over(run))?;
+                let replayed = live::with_interrupted_run(&self.project, run, interrupted::open)?;
+                let replayed = replayed.ok_or_else(|| taken_over_error(run))?;
                 if replayed.contains(run) {
                     return Ok(Arc::new(replayed));
                 }
-                let live = Live::adopt(&self.project, run)?.ok_or_else(|| taken_over(run))?;
+                let live =
+                    LiveRun::adopt(&self.project, run)?.ok_or_else(|| taken_over_error(run))?;
                 Err(foreground::discard_unaccepted(live))
             }
         }
@@ -130,7 +139,7 @@ impl Directory {
         &self,
         limit: Option<usize>,
         on_damage: impl Fn(&str),
-    ) -> Result<Vec<(RunSummary, Standing)>, Error> {
+    ) -> Result<Vec<(RunSummary, RunPresence)>, Error> {
         // Live runs first, so that a run that ends in between is found twice instead of missed.
         let live = live::list(&self.project)?;
         let (history, name) = (self.project.history(), |name: &str| check_run_id(name).ok());
@@ -139,18 +148,21 @@ impl Directory {
             None => history.list(name)?,
         };
         index.damage.iter().for_each(|damage| on_damage(damage));
-        let mut runs: Vec<_> = index.runs.into_iter().map(|run| (run, Standing::Ended)).collect();
-        for (run, standing) in live {
-            match standing {
+        let mut runs: Vec<_> =
+            index.runs.into_iter().map(|run| (run, RunPresence::Ended)).collect();
+        for (run, presence) in live {
+            match presence {
                 _ if self.is_archived(&run) => {}
-                Ok(standing) => {
+                Ok(presence) => {
                     runs.retain(|(earlier, _)| earlier.run_id != run);
-                    runs.push((self.summary_from_files(&run), standing));
+                    runs.push((self.summary_from_files(&run), presence));
                 }
                 Err(error) => on_damage(&error.message),
             }
         }
-        runs.sort_by(|(a, _), (b, _)| (a.submitted, &a.run_id).cmp(&(b.submitted, &b.run_id)));
+        runs.sort_by(|(a, _), (b, _)| {
+            (a.submitted_at, &a.run_id).cmp(&(b.submitted_at, &b.run_id))
+        });
         Ok(runs)
     }
 
@@ -172,21 +184,21 @@ impl Directory {
             status: RunStatus::Running,
             hold: None,
             reason: String::new(),
-            submitted: WallTime(started.map_or(0, |at| at.as_microsecond())),
-            ended: None,
-            first: None,
-            counts: Counts::default(),
+            submitted_at: WallTime(started.map_or(0, |at| at.as_microsecond())),
+            ended_at: None,
+            first_submitted_at: None,
+            counts: NodeCounts::default(),
         }
     }
 
     /// Adds to a summary what only the owner or the files beside the archive know.
-    fn complete(&self, mut summary: RunSummary, standing: &Standing) -> RunSummary {
+    fn enrich(&self, mut summary: RunSummary, presence: &RunPresence) -> RunSummary {
         let run = summary.run_id.clone();
-        match standing {
-            Standing::Ended => {}
-            Standing::Interrupted => summary.hold = Some(RunHold::Interrupted),
-            Standing::Owned(owner) if owner.is_starting() => {}
-            Standing::Owned(_) => match self.with_run(&run, |access| access.summary(&run)) {
+        match presence {
+            RunPresence::Ended => {}
+            RunPresence::Interrupted => summary.hold = Some(RunHold::Interrupted),
+            RunPresence::Owned(owner) if owner.is_starting() => {}
+            RunPresence::Owned(_) => match self.with_run(&run, |access| access.summary(&run)) {
                 Ok(current) => summary = current,
                 Err(error) if error.code == Code::NotFound => {}
                 Err(error) => self.notices.warn(error),
@@ -201,8 +213,8 @@ impl Directory {
     }
 }
 
-impl Backend for Directory {
-    fn history(&self) -> Result<History, Error> {
+impl RunBackend for StandaloneBackend {
+    fn history(&self) -> Result<RunHistory, Error> {
         Ok(self.project.history())
     }
 
@@ -218,7 +230,7 @@ impl Backend for Directory {
         let mut location = self.locate(run)?;
         for _ in 0..MOVES_MAX {
             let error = match self.open(run, &location).and_then(|access| call(&*access)) {
-                Ok(answer) => return Ok(answer),
+                Ok(result) => return Ok(result),
                 Err(error) => error,
             };
             match self.locate(run) {
@@ -229,18 +241,18 @@ impl Backend for Directory {
         call(&*self.open(run, &location)?)
     }
 
-    fn ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
+    fn archive_if_ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
         if self.owned().contains_key(run) {
             return Ok(None);
         }
         archiving::clean_up(&self.project)?;
-        if self.settled(run)? == Some(Standing::Interrupted) {
+        if self.settled_presence(run)? == Some(RunPresence::Interrupted) {
             // Opening the run discards a retry that was never accepted.
             self.with_run(run, |_| Ok(()))?;
         }
         match self.locate(run)? {
             Location::Owner(_) => Ok(None),
-            Location::Interrupted => Err(dagmar_api::interrupted(run)),
+            Location::Interrupted => Err(dagmar_api::interrupted_error(run)),
             Location::Archive => Archive::newest(&self.project.history(), run)?
                 .ok_or_else(|| not_found(run))
                 .map(Some),
@@ -248,27 +260,28 @@ impl Backend for Directory {
     }
 
     fn contains(&self, run: &RunId) -> Result<bool, Error> {
-        Ok(live::look(&self.project, run)?.is_some())
+        Ok(live::presence_of(&self.project, run)?.is_some())
     }
 
     fn summaries(&self) -> Result<Vec<RunSummary>, Error> {
         Ok(self.scan(None, |_| {})?.into_iter().map(|(summary, _)| summary).collect())
     }
 
-    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error> {
+    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
         // The index of a directory with very many runs is read only as far as needed.
         let limit = if query.statuses == [RunStatus::Running] {
             Some(1)
         } else {
-            let is_unfiltered = *query == ListRunsQuery { most: query.most, ..Default::default() };
-            query.most.checked_add(1).filter(|_| is_unfiltered)
+            let is_unfiltered =
+                *query == ListRunsQuery { limit: query.limit, ..Default::default() };
+            query.limit.checked_add(1).filter(|_| is_unfiltered)
         };
         let runs = self.scan(limit, |damage| self.notices.warn(damage))?;
-        let runs = runs.into_iter().map(|(summary, standing)| self.complete(summary, &standing));
-        page_of(runs.collect(), query)
+        let runs = runs.into_iter().map(|(summary, presence)| self.enrich(summary, &presence));
+        page_in_memory(runs.collect(), query)
     }
 
-    fn start(&self, launch: Launch, mode: StartMode) -> Result<Started, Error> {
+    fn start(&self, launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error> {
         if let Some(bundle) = &self.bundle {
             return Err(crate::bundle::read_only(bundle));
         }
@@ -282,22 +295,26 @@ impl Backend for Directory {
         }
     }
 
-    fn recover(&self, run: &RunId, recovery: Recovery) -> Result<Option<Started>, Error> {
+    fn recover(&self, run: &RunId, recovery: RecoveryAction) -> Result<Option<StartedRun>, Error> {
         if self.owned().contains_key(run) {
             return Ok(None);
         }
         archiving::clean_up(&self.project)?;
-        if live::look(&self.project, run)? != Some(Standing::Interrupted) {
+        if live::presence_of(&self.project, run)? != Some(RunPresence::Interrupted) {
             return Ok(None);
         }
         let (command, detail) = match recovery {
-            Recovery::Resume(StartMode::Detached) => {
+            RecoveryAction::Resume(StartMode::Detached) => {
                 return detached::spawn(&self.project, detached::Request::resume(run)).map(Some);
             }
-            Recovery::Resume(StartMode::Attached { detail, .. }) => (FirstCommand::Resume, detail),
-            Recovery::Cancel { reason } => (FirstCommand::Cancel { reason }, Default::default()),
+            RecoveryAction::Resume(StartMode::Attached { detail, .. }) => {
+                (FirstCommand::Resume, detail)
+            }
+            RecoveryAction::Cancel { reason } => {
+                (FirstCommand::Cancel { reason }, Default::default())
+            }
         };
-        let live = Live::adopt(&self.project, run)?.ok_or_else(|| taken_over(run))?;
+        let live = LiveRun::adopt(&self.project, run)?.ok_or_else(|| taken_over_error(run))?;
         foreground::start(self, live, command, detail).map(Some)
     }
 
@@ -313,7 +330,7 @@ impl Backend for Directory {
         }
         if self.locate(run) == Ok(Location::Interrupted) {
             let segments = directory.join(live::LOGS);
-            run_log.entries = logs::located(run_log.entries, segments, Arc::default());
+            run_log.entries = logs::with_locations(run_log.entries, segments, Arc::default());
         }
         let commits = code_identities::read(&directory)?;
         if !commits.is_empty() {
@@ -323,7 +340,7 @@ impl Backend for Directory {
     }
 
     fn python_packages(&self, identity: &str) -> Option<String> {
-        virtual_environment::packages(identity)
+        virtual_environment::installed_packages(identity)
     }
 
     fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
@@ -332,7 +349,7 @@ impl Backend for Directory {
 }
 
 /// Each run has its own embedded worker, so no workers join and no queue is shared.
-impl WorkerRegistry for Directory {
+impl WorkerRegistry for StandaloneBackend {
     fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
         Ok(Vec::new())
     }
@@ -346,7 +363,7 @@ pub fn not_found(run: &RunId) -> Error {
     Error::new(Code::NotFound, format!("no run {run} here")).with_help("dagmar ls --all")
 }
 
-pub fn taken_over(run: &RunId) -> Error {
+pub fn taken_over_error(run: &RunId) -> Error {
     Error::new(Code::StillRunning, format!("another process has just taken over {run}"))
         .with_help(format!("dagmar show {run}"))
 }

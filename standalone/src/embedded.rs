@@ -6,31 +6,31 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::SecretSource;
-use dagmar_common::graph::{ANY, GPUS, LocalCapacity};
+use dagmar_common::graph::{GPUS, LocalCapacity, PLACEMENT_WILDCARD, SecretSource};
 use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{HeldFence, LogPlace, PROTOCOL, Sequenced, Start, ToWorker, TrialName};
-use dagmar_common::record::follow::LogText;
+use dagmar_common::lease::{
+    HeldFence, LogRange, PROTOCOL_VERSION, Sequenced, StartTrial, ToWorker, TrialName,
+};
+use dagmar_common::record::watch::LogText;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator::background::run_sinks::RunSinks;
 use dagmar_coordinator::live_runs::LiveRuns;
-use dagmar_coordinator::raft::handle::Handle;
-use dagmar_coordinator::raft::opening::OpenLog;
-use dagmar_coordinator::raft::worker_links::Links;
-use dagmar_coordinator::{Begin, Coordinator, CoordinatorConfig};
+use dagmar_coordinator::raft::handle::DriverHandle;
+use dagmar_coordinator::raft::open::OpenLog;
+use dagmar_coordinator::raft::worker_transport::WorkerTransport;
+use dagmar_coordinator::{Coordinator, CoordinatorConfig, InitialLog};
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_daemon::clock;
 use dagmar_integrations::destinations::Destinations;
-use dagmar_member::{FIRST_REMOTE_STREAM, FromStream};
-use dagmar_runs::logs::{LiveOutput, Logs};
+use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
+use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_worker::driver::{DriverOutput, WorkerDriver};
-use dagmar_worker::executor::process::Config;
-use dagmar_worker::logs::segments::Segments;
-use dagmar_worker::mutexes;
+use dagmar_worker::executor::process::ExecutorConfig;
+use dagmar_worker::logs::segments::LogStore;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
-use dagmar_worker::resources;
 use dagmar_worker::stages::Stages;
-use dagmar_worker_core::Identity;
+use dagmar_worker::{mutexes, resources};
+use dagmar_worker_core::WorkerIdentity;
 
 use super::damage;
 use super::live::{self, LOG};
@@ -39,7 +39,7 @@ use crate::interrupted;
 use crate::project::{CATALOG, MUTEXES, lock_directories};
 
 /// Interval at which output of running tasks is flushed to disk.
-const CHECKPOINT_EVERY: Span = Span::from_secs(1);
+const FLUSH_INTERVAL: Span = Span::from_secs(1);
 
 /// The subdirectory of a live directory for steps that run in a copy of the project.
 const WORKSPACES: &str = "workspaces";
@@ -49,7 +49,7 @@ const SUPERVISOR_LOST: &str =
 
 /// Directories of a local run.
 #[derive(Clone)]
-pub struct Place {
+pub struct EmbeddedConfig {
     /// The run's live directory.
     pub directory: PathBuf,
     pub project: PathBuf,
@@ -60,10 +60,10 @@ pub struct Place {
 #[derive(Clone)]
 pub struct ProcessShare {
     /// The store that all of these processes use.
-    pub depot: ExportStore,
-    pub has: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
+    pub store: ExportStore,
+    pub owns: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
     /// Receives the paths of ready steps that belong to other processes.
-    pub others: Sender<Arc<str>>,
+    pub foreign_steps: Sender<Arc<str>>,
     pub secrets: SecretVariables,
 }
 
@@ -78,20 +78,20 @@ pub struct SecretVariables {
 
 impl ProcessShare {
     /// Drops the trials of other processes. Their leases stay open until the cluster shuts down.
-    fn choose(&self, starts: &mut Vec<Start>) {
+    fn retain_own(&self, starts: &mut Vec<StartTrial>) {
         starts.retain(|start| {
-            let is_own = (self.has)(&start.name);
+            let is_own = (self.owns)(&start.name);
             if !is_own {
                 // Sending fails only if the receiver has stopped waiting.
-                let _ = self.others.send(start.name.path.clone());
+                let _ = self.foreign_steps.send(start.name.path.clone());
             }
             is_own
         });
         for start in starts {
             let task = Arc::make_mut(&mut start.task);
-            task.secrets.others.push((SecretSource::default(), self.secrets.masked.clone()));
+            task.secrets.other_sources.push((SecretSource::default(), self.secrets.masked.clone()));
             // This process already runs in the container.
-            task.surroundings.container = None;
+            task.environment.container = None;
         }
     }
 }
@@ -99,7 +99,7 @@ impl ProcessShare {
 /// A running cluster. Dropping it stops all threads; acknowledged data stays on disk.
 pub struct EmbeddedCluster {
     coordinator: Coordinator,
-    segments: Arc<Segments>,
+    segments: Arc<LogStore>,
     /// The directory of the mutexes that this run shares with others.
     mutexes: PathBuf,
     blockers: Blockers,
@@ -109,7 +109,7 @@ pub struct EmbeddedCluster {
 
 /// Why an engine is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opening {
+pub enum OpenMode {
     /// For a new run in an empty directory.
     New,
     /// To continue an interrupted run.
@@ -120,87 +120,88 @@ pub enum Opening {
 
 impl EmbeddedCluster {
     /// Opens the engine of a live run, or of the part of it that belongs to this process.
-    pub fn of(
-        live: &live::Live,
-        opening: Opening,
+    pub fn for_live_run(
+        live: &live::LiveRun,
+        mode: OpenMode,
         share: Option<ProcessShare>,
     ) -> Result<EmbeddedCluster, Error> {
         let (directory, project) = (live.dir().to_owned(), live.project().to_owned());
-        EmbeddedCluster::open(&Place { directory, project, share }, opening)
+        EmbeddedCluster::open(&EmbeddedConfig { directory, project, share }, mode)
     }
 
-    pub fn open(place: &Place, opening: Opening) -> Result<EmbeddedCluster, Error> {
-        let (handle, inputs) = Handle::new();
-        let directory = place.directory.join(LOG);
-        let log = match opening {
-            Opening::New => OpenLog::begin(&directory),
-            Opening::Resume | Opening::Cancel => {
-                interrupted::check_records(&place.directory)?;
+    pub fn open(settings: &EmbeddedConfig, mode: OpenMode) -> Result<EmbeddedCluster, Error> {
+        let (handle, inputs) = DriverHandle::new();
+        let directory = settings.directory.join(LOG);
+        let log = match mode {
+            OpenMode::New => OpenLog::create(&directory),
+            OpenMode::Resume | OpenMode::Cancel => {
+                interrupted::check_records(&settings.directory)?;
                 OpenLog::open(&directory)
             }
         };
-        let mut log = log.map_err(|error| damage::open_log_error(&place.directory, &error))?;
-        log.begins_with_command |= opening == Opening::Cancel;
-        let identity = identity(&log, live::jobs(&place.directory));
+        let mut log = log.map_err(|error| damage::open_log_error(&settings.directory, &error))?;
+        log.starts_with_command |= mode == OpenMode::Cancel;
+        let identity = identity(&log, live::jobs(&settings.directory));
         let (cpus, incarnation) = (identity.cpu_millis / 1_000, identity.incarnation.number);
-        tracing::debug!(?opening, cpus, incarnation, "its cluster opens");
+        tracing::debug!(?mode, cpus, incarnation, "its cluster opens");
         // The supervisor re-executes this binary, so it does not inherit this process's memory.
-        let mut config = Config::in_place(place.directory.clone(), place.project.clone());
+        let mut config =
+            ExecutorConfig::in_place(settings.directory.clone(), settings.project.clone());
         // Shared by all runs: this run's directory is `.dagmar/live/RUN`.
-        let state = place.directory.ancestors().nth(2).unwrap_or(&place.directory);
+        let state = settings.directory.ancestors().nth(2).unwrap_or(&settings.directory);
         let mutexes = state.join(MUTEXES);
         config.mutexes = Some(mutexes.clone());
-        config.terminal = live::terminal(&place.directory);
+        config.terminal = live::terminal(&settings.directory);
         let waker = handle.clone();
         let wake = move || {
             // Waking fails only if the driver has stopped.
             let _ = waker.wake();
         };
         let blockers = Blockers::default();
-        let (stages, texts) = match &place.share {
+        let (stages, read_large_value) = match &settings.share {
             None => {
-                let stages = stages_in_place(place, state, blockers.clone(), wake.clone());
-                let texts = stages.texts();
-                (stages, texts)
+                let stages = stages_in_place(settings, state, blockers.clone(), wake.clone());
+                let read_large_value = stages.large_value_reader();
+                (stages, read_large_value)
             }
-            Some(ProcessShare { depot, secrets, .. }) => {
+            Some(ProcessShare { store: export_store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
-                let remote = Box::new(depot.clone());
-                let stages = Stages::isolated(&place.directory, remote, None, wake.clone())?;
-                (stages, depot.texts())
+                let remote = Box::new(export_store.clone());
+                let stages = Stages::isolated(&settings.directory, remote, None, wake.clone())?;
+                (stages, export_store.large_value_reader())
             }
         };
         let driver = WorkerDriver::start_with(identity.clone(), config, Some(stages), wake);
         let driver = driver.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => damage::of_records(&place.directory, &error),
+            io::ErrorKind::InvalidData => damage::records_error(&settings.directory, &error),
             _ => cannot_start("start its supervisor process", &error),
         })?;
         let segments = driver.processes().logs().clone();
-        let held = driver.held();
+        let held = driver.held_fences();
         let (sender, notices) = unbounded();
         let fault = HostFault::default();
         let mut links = InProcessWorker::new(driver, sender, fault.clone());
-        links.share = place.share.clone();
-        let worker = introduction(identity, held);
+        links.share = settings.share.clone();
+        let worker = worker_hello(identity, held);
         // The owner archives the run, with the output of its steps.
         let config = CoordinatorConfig {
-            begin: Begin::Log(Box::new(log)),
+            initial_log: InitialLog::Open(Box::new(log)),
             peers: None,
             local_worker: Some(worker),
-            elect_after: None,
+            election_timeout: None,
             lost_after: None,
             history: None,
             mirror: None,
             // Only for approvals: the owner process sends the notifications for the end of the run.
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default()),
-            texts,
+            read_large: read_large_value,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), links);
         let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;
         Ok(EmbeddedCluster { coordinator, segments, mutexes, blockers, fault, notices })
     }
 
-    pub fn handle(&self) -> &Handle {
+    pub fn handle(&self) -> &DriverHandle {
         self.coordinator.handle()
     }
 
@@ -220,7 +221,7 @@ impl EmbeddedCluster {
 
     /// The reason if any step output was lost.
     pub fn lost_output(&self) -> Option<String> {
-        self.segments.lost()
+        self.segments.flush_and_check()
     }
 
     pub fn runs(&self) -> LiveRuns {
@@ -232,49 +233,49 @@ impl EmbeddedCluster {
 
 /// The stages of a run that shares its project and its `state` directory with other runs.
 fn stages_in_place(
-    place: &Place,
+    settings: &EmbeddedConfig,
     state: &Path,
     blockers: Blockers,
     wake: impl Fn() + Send + Sync + 'static,
 ) -> Stages {
-    let (workspaces, blobs) = (place.directory.join(WORKSPACES), state.join(CATALOG));
-    let mut stages = Stages::in_place(&place.project, &workspaces, &blobs, wake);
-    let directories = lock_directories(&place.project, state);
-    stages.locks = Some(PathLocks::new(directories, place.directory.clone(), blockers));
+    let (workspaces, blobs) = (settings.directory.join(WORKSPACES), state.join(CATALOG));
+    let mut stages = Stages::in_place(&settings.project, &workspaces, &blobs, wake);
+    let directories = lock_directories(&settings.project, state);
+    stages.locks = Some(PathLocks::new(directories, settings.directory.clone(), blockers));
     stages
 }
 
 /// The worker's id is created with the log. Each start is a new incarnation, whose number becomes
 /// durable with the worker's hello.
-fn identity(log: &OpenLog, jobs: Option<u32>) -> Identity {
-    let room = room(jobs);
-    Identity {
+fn identity(log: &OpenLog, jobs: Option<u32>) -> WorkerIdentity {
+    let capacity = local_capacity(jobs);
+    WorkerIdentity {
         worker: WorkerId(log.owner.storage.0),
         incarnation: Incarnation {
             number: log.recovered.hard_state.term.0 + 1,
             nonce: u64::from(std::process::id()),
         },
         name: "local".to_owned(),
-        cpu_millis: room.cpu_millis,
+        cpu_millis: capacity.cpu_millis,
         // Match every label, since there is no other machine that a step could run on.
-        labels: vec![(ANY.to_owned(), ANY.to_owned())],
-        program: env!("CARGO_PKG_VERSION").to_owned(),
-        protocol: PROTOCOL,
-        resources: room.amounts,
+        labels: vec![(PLACEMENT_WILDCARD.to_owned(), PLACEMENT_WILDCARD.to_owned())],
+        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+        protocol_version: PROTOCOL_VERSION,
+        resources: capacity.amounts,
         lost_after: None,
     }
 }
 
 /// Capacity of the local worker: that of this host, unless the user overrides it.
-pub fn room(jobs: Option<u32>) -> LocalCapacity {
-    let here = || std::thread::available_parallelism().map_or(1, usize::from) as u32;
-    let cpu_millis = jobs.unwrap_or_else(here).saturating_mul(1_000);
-    let mut amounts = resources::amounts(&resources::gpus());
+pub fn local_capacity(jobs: Option<u32>) -> LocalCapacity {
+    let host_cpus = || std::thread::available_parallelism().map_or(1, usize::from) as u32;
+    let cpu_millis = jobs.unwrap_or_else(host_cpus).saturating_mul(1_000);
+    let mut amounts = resources::detect_amounts(&resources::detect_gpus());
     if !amounts.iter().any(|(name, _)| name == GPUS) {
         // Otherwise the wildcard for custom resources would also satisfy requests for GPUs.
         amounts.insert(0, (GPUS.to_owned(), 0));
     }
-    amounts.insert(0, (ANY.to_owned(), u64::MAX));
+    amounts.insert(0, (PLACEMENT_WILDCARD.to_owned(), u64::MAX));
     LocalCapacity { cpu_millis, amounts }
 }
 
@@ -287,13 +288,13 @@ struct InProcessWorker {
     share: Option<ProcessShare>,
     notices: Sender<String>,
     fault: HostFault,
-    said: Vec<DriverOutput>,
+    outputs: Vec<DriverOutput>,
     opened: Vec<StreamNo>,
     closed: Vec<StreamNo>,
     /// The current stream.
     stream: StreamNo,
     next_stream: u64,
-    checkpoint: BootTime,
+    next_flush: BootTime,
 }
 
 impl InProcessWorker {
@@ -303,19 +304,19 @@ impl InProcessWorker {
             share: None,
             notices,
             fault,
-            said: Vec::new(),
+            outputs: Vec::new(),
             opened: Vec::new(),
             closed: Vec::new(),
             stream: StreamNo(FIRST_REMOTE_STREAM),
             next_stream: FIRST_REMOTE_STREAM,
-            checkpoint: clock::boot() + CHECKPOINT_EVERY,
+            next_flush: clock::boot() + FLUSH_INTERVAL,
         }
     }
 
     /// Opens a new stream after the agent or the leader closed the current one. If both closed it,
     /// the second call is ignored; otherwise each new stream would replace the previous one
     /// forever.
-    fn ended(&mut self, stream: StreamNo) {
+    fn reopen(&mut self, stream: StreamNo) {
         if stream != self.stream {
             return;
         }
@@ -328,56 +329,56 @@ impl InProcessWorker {
 
 /// The worker's hello for the first entry of each leadership. `held` lists the leases of an earlier
 /// process.
-fn introduction(identity: Identity, held: Vec<HeldFence>) -> WorkerHello {
+fn worker_hello(identity: WorkerIdentity, held: Vec<HeldFence>) -> WorkerHello {
     WorkerHello {
         worker: identity.worker,
         incarnation: identity.incarnation,
         name: identity.name,
         cpu_millis: identity.cpu_millis,
         labels: identity.labels,
-        program: identity.program,
-        protocol: identity.protocol,
+        binary_version: identity.binary_version,
+        protocol_version: identity.protocol_version,
         resources: identity.resources,
         held,
-        born_ready: None,
+        local_session: None,
         lost_after: None,
-        unhealthy: None,
+        unhealthy_reason: None,
     }
 }
 
-impl Links for InProcessWorker {
-    fn born_ready(&mut self, stream: StreamNo, session: Session) {
+impl WorkerTransport for InProcessWorker {
+    fn on_local_worker_ready(&mut self, stream: StreamNo, session: Session) {
         self.stream = stream;
         self.driver.connected(stream, Some(session));
     }
 
     fn send(&mut self, stream: StreamNo, mut message: Sequenced<ToWorker>) {
         if let (Some(share), ToWorker::Start(starts)) = (&self.share, &mut message.message) {
-            share.choose(starts);
+            share.retain_own(starts);
         }
         self.driver.received(stream, message);
     }
 
     fn close(&mut self, stream: StreamNo) {
         self.driver.disconnected(stream);
-        self.ended(stream);
+        self.reopen(stream);
     }
 
-    fn exchange(&mut self, arrived: &mut Vec<(StreamNo, FromStream)>) -> io::Result<()> {
+    fn exchange(&mut self, arrived: &mut Vec<(StreamNo, StreamEvent)>) -> io::Result<()> {
         let now = clock::now();
-        self.driver.turn(now, &mut self.said)?;
-        arrived.extend(self.opened.drain(..).map(|stream| (stream, FromStream::Opened)));
-        for said in std::mem::take(&mut self.said) {
-            match said {
+        self.driver.tick(now, &mut self.outputs)?;
+        arrived.extend(self.opened.drain(..).map(|stream| (stream, StreamEvent::Opened)));
+        for outputs in std::mem::take(&mut self.outputs) {
+            match outputs {
                 DriverOutput::Message { stream, message } => {
-                    arrived.push((stream, FromStream::Message(message)));
+                    arrived.push((stream, StreamEvent::Message(message)));
                 }
                 DriverOutput::Closed { stream } => self.closed.push(stream),
-                // This worker lives and dies with its only coordinator.
+                // This worker has the same lifetime as its only coordinator.
                 DriverOutput::Rejected => {}
                 DriverOutput::HostFault(fault) => {
                     let notice = match &fault {
-                        Some(why) => format!("no step can start now: {why}; trying again"),
+                        Some(reason) => format!("no step can start now: {reason}; trying again"),
                         None => "steps can start again".to_owned(),
                     };
                     let _ = self.notices.send(notice);
@@ -390,69 +391,69 @@ impl Links for InProcessWorker {
             }
         }
         for stream in std::mem::take(&mut self.closed) {
-            arrived.push((stream, FromStream::Closed));
-            self.ended(stream);
+            arrived.push((stream, StreamEvent::Closed));
+            self.reopen(stream);
         }
-        if now.boot >= self.checkpoint {
-            self.checkpoint = now.boot + CHECKPOINT_EVERY;
-            self.driver.checkpoint();
+        if now.boot >= self.next_flush {
+            self.next_flush = now.boot + FLUSH_INTERVAL;
+            self.driver.flush_logs();
         }
         Ok(())
     }
 
-    fn wakes_at(&self) -> Option<BootTime> {
-        Some(self.driver.wakes_at().map_or(self.checkpoint, |at| at.min(self.checkpoint)))
+    fn next_wakeup(&self) -> Option<BootTime> {
+        Some(self.driver.wakes_at().map_or(self.next_flush, |at| at.min(self.next_flush)))
     }
 }
 
 /// The output of attempts, from the segments of the worker in this process.
 struct WorkerLogs {
-    segments: Arc<Segments>,
+    segments: Arc<LogStore>,
     mutexes: PathBuf,
     blockers: Blockers,
     fault: HostFault,
 }
 
-impl Logs for WorkerLogs {
+impl LogReader for WorkerLogs {
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
         let fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
-        fault.iter().map(|why| (None, why.clone())).collect()
+        fault.iter().map(|reason| (None, reason.clone())).collect()
     }
 
     fn read(
         &self,
-        place: &LogPlace,
-        take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
+        location: &LogRange,
+        visit: &mut dyn FnMut(LogText<&[u8]>) -> bool,
     ) -> Result<(), Error> {
-        crate::logs::read(&self.segments.directory(), place, take)
+        crate::logs::read(&self.segments.directory(), location, visit)
     }
 
     fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
-        let live = self.segments.read_live(fence, from, crate::logs::PIECE_BYTES);
+        let live = self.segments.read_live(fence, from, crate::logs::READ_CHUNK_BYTES);
         let live =
-            live.map_err(|error| crate::logs::unreadable(&self.segments.directory(), &error))?;
-        Ok(live.map(|live| LiveOutput { pieces: live.pieces, next: live.next }))
+            live.map_err(|error| crate::logs::read_error(&self.segments.directory(), &error))?;
+        Ok(live.map(|live| LiveOutput { records: live.texts, next: live.next }))
     }
 
-    fn holder(&self, mutex: &str) -> Option<String> {
+    fn mutex_holder(&self, mutex: &str) -> Option<String> {
         mutexes::holder(&self.mutexes, mutex)
     }
 
     fn path_holder(&self, step: &str) -> Option<(String, String)> {
-        self.blockers.of(step).map(|blocker| (blocker.step, blocker.pattern))
+        self.blockers.get(step).map(|blocker| (blocker.step, blocker.pattern))
     }
 }
 
-const FEWER_PROCESSES: &str = "fewer processes of this user, or a higher `ulimit -u`";
+const PROCESS_LIMIT_HINT: &str = "fewer processes of this user, or a higher `ulimit -u`";
 
-fn cannot_start(what: &str, cause: &io::Error) -> Error {
-    let error = Error::new(Code::Storage, format!("this process cannot {what}"))
+fn cannot_start(action: &str, cause: &io::Error) -> Error {
+    let error = Error::new(Code::Storage, format!("this process cannot {action}"))
         .with_detail(cause.to_string());
     match cause.kind() {
-        io::ErrorKind::WouldBlock => error.with_help(FEWER_PROCESSES),
+        io::ErrorKind::WouldBlock => error.with_help(PROCESS_LIMIT_HINT),
         // The process exited before its first message.
         io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
-            error.with_detail("it ended at once").with_help(FEWER_PROCESSES)
+            error.with_detail("it ended at once").with_help(PROCESS_LIMIT_HINT)
         }
         _ => error,
     }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
-use dagmar_common::lease::{Start, TrialName};
+use dagmar_common::lease::{StartTrial, TrialName};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::Submission;
-use dagmar_common::view::{Scope, View};
+use dagmar_common::scope::{Scope, ValueView};
 use dagmar_runs::dry_run::{CacheForecast, initial_scope};
 use dagmar_worker::stages::{CachePrediction, predict_cache};
 
@@ -23,11 +23,11 @@ pub(crate) fn cache_hits(
     let (root, mut forecast) = (graph.root(), CacheForecast::new());
     let base = Some(Arc::new(initial_scope(submission)));
     // For each step: the number of incoming edges taken, and the values that they carried.
-    let mut arrived = vec![(0, View::default()); root.len() as usize];
+    let mut incoming = vec![(0, ValueView::default()); root.len() as usize];
     let is_first = |node: &NodeNo| root.is_head(*node) && root.incoming(*node) == 0;
     let mut ready: Vec<NodeNo> = root.nodes().filter(is_first).collect();
     while let Some(node) = ready.pop() {
-        let mut view = std::mem::take(&mut arrived[node.0 as usize].1);
+        let mut view = std::mem::take(&mut incoming[node.0 as usize].1);
         let outputs = match root.kind(node) {
             NodeKind::Stub => Vec::new(),
             NodeKind::Task(task) if graph.task(task).cache => {
@@ -59,8 +59,8 @@ pub(crate) fn cache_hits(
             view = view.with(&output.name, root.rank(node), output.value);
         }
         for (_, target) in root.edges(node).iter().filter(|edge| edge.0 != EdgeKind::OnFailure) {
-            let (edges, seen) = &mut arrived[target.0 as usize];
-            (*edges, *seen) = (*edges + 1, seen.join(&view));
+            let (edges, joined) = &mut incoming[target.0 as usize];
+            (*edges, *joined) = (*edges + 1, joined.join(&view));
             ready.extend((*edges == root.incoming(target)).then_some(target));
         }
     }
@@ -72,7 +72,7 @@ fn trial(
     (path, node): (&str, NodeNo),
     task: &Task,
     scope: Scope,
-) -> Start {
+) -> StartTrial {
     let name = TrialName {
         run: RunNo::default(),
         run_id: submission.run.clone(),
@@ -86,5 +86,13 @@ fn trial(
         granted: LogIndex(0),
     };
     let task = Arc::new(task.clone());
-    Start { fence: Fence(0), name, task, scope, kinds: Arc::default(), code: None, before: None }
+    StartTrial {
+        fence: Fence(0),
+        name,
+        task,
+        scope,
+        kinds: Arc::default(),
+        code_snapshot: None,
+        preceding_steps: None,
+    }
 }

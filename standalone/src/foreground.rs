@@ -4,23 +4,21 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use dagmar_common::record::Submission;
-
-use dagmar_api::{Completion, Foreground, RunAccess, Started, new_request_id};
+use dagmar_api::{CompletedRun, ForegroundRun, RunAccess, StartedRun, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::RunState;
-use dagmar_common::record::follow::{Change, Detail};
+use dagmar_common::record::watch::{RunChange, WatchDetail};
+use dagmar_common::record::{RunState, Submission};
 use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_daemon::clock;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::{ImportedSteps, Launch};
+use dagmar_runs::{ImportedSteps, RunLaunch};
 use dagmar_submission::git::CodeLookup;
 use dagmar_submission::{names, pipeline_files};
 
-use crate::directory::{Directory, not_found, taken_over};
-use crate::embedded::{EmbeddedCluster, Opening};
-use crate::live::Live;
+use crate::directory::{StandaloneBackend, not_found, taken_over_error};
+use crate::embedded::{EmbeddedCluster, OpenMode};
+use crate::live::LiveRun;
 use crate::owner::OwnerSocket;
 use crate::{Project, archiving, code_identities, signals, sources};
 
@@ -29,35 +27,35 @@ const SUFFIXES_MAX: u32 = 1_000;
 
 /// The first command that the engine of a run gets.
 pub enum FirstCommand {
-    Launch(Box<Launch>),
+    Launch(Box<RunLaunch>),
     Resume,
     Cancel { reason: String },
 }
 
 /// Claims a live directory for a new run or generation, and starts it.
 pub(crate) fn launch(
-    directory: &Directory,
-    mut launch: Launch,
-    detail: Detail,
+    directory: &StandaloneBackend,
+    mut launch: RunLaunch,
+    detail: WatchDetail,
     terminal: Option<&Path>,
-) -> Result<Started, Error> {
+) -> Result<StartedRun, Error> {
     let (project, submission) = (&directory.project, &mut launch.submission);
     let live = match launch.import {
         Some(ImportedSteps { generation: generation @ 1.., inputs_verified, .. }) => {
             claim_generation(project, &submission.run, generation, inputs_verified)?
         }
-        _ => claim(project, &submission.run, submission.generated)?,
+        _ => claim(project, &submission.run, submission.is_id_generated)?,
     };
-    (submission.run, submission.generated) = (live.run().clone(), false);
+    (submission.run, submission.is_id_generated) = (live.run().clone(), false);
     live.record_jobs(submission.context.jobs)?;
     live.record_terminal(terminal)?;
     start(directory, live, FirstCommand::Launch(Box::new(launch)), detail)
 }
 
 /// Claims the name of a new run. A generated name that is taken gets a suffix.
-pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<Live, Error> {
-    for taken in 0..if is_generated { SUFFIXES_MAX } else { 1 } {
-        if let Some(live) = Live::claim(project, &names::with_suffix(run, taken))? {
+pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<LiveRun, Error> {
+    for collisions in 0..if is_generated { SUFFIXES_MAX } else { 1 } {
+        if let Some(live) = LiveRun::claim(project, &names::with_suffix(run, collisions))? {
             return Ok(live);
         }
     }
@@ -72,9 +70,10 @@ fn claim_generation(
     run: &RunId,
     generation: u32,
     inputs_verified: bool,
-) -> Result<Live, Error> {
+) -> Result<LiveRun, Error> {
     let archive = Archive::newest(&project.history(), run)?.ok_or_else(|| not_found(run))?;
-    let live = Live::claim_next(project, run, generation)?.ok_or_else(|| taken_over(run))?;
+    let live =
+        LiveRun::claim_next(project, run, generation)?.ok_or_else(|| taken_over_error(run))?;
     archive.link_logs_into(&live.logs())?;
     for code in &archive.manifest.code {
         code_identities::append(live.dir(), code)?;
@@ -87,15 +86,15 @@ fn claim_generation(
 
 /// Opens the engine on a live directory, and gives it its first command.
 pub fn start(
-    directory: &Directory,
-    live: Live,
+    directory: &StandaloneBackend,
+    live: LiveRun,
     command: FirstCommand,
-    detail: Detail,
-) -> Result<Started, Error> {
+    detail: WatchDetail,
+) -> Result<StartedRun, Error> {
     let interrupts = signals::listen();
     let code = code_identities::start_lookup(directory.project.root(), live.dir(), clock::wall());
-    let (run, opening) = (live.run().clone(), command.opening());
-    let opened = EmbeddedCluster::of(&live, opening, None).and_then(|engine| {
+    let (run, mode) = (live.run().clone(), command.open_mode());
+    let opened = EmbeddedCluster::for_live_run(&live, mode, None).and_then(|engine| {
         // Subscribe first, so that no change is missed.
         let changes = engine.runs().follow(detail)?;
         if let FirstCommand::Launch(launch) = &command
@@ -109,7 +108,7 @@ pub fn start(
     let (engine, changes) = match opened {
         Ok(Some(opened)) => opened,
         Ok(None) => return Err(discard_unaccepted(live)),
-        Err(error) if opening == Opening::New => {
+        Err(error) if mode == OpenMode::New => {
             // If this fails, the next run in this directory removes it.
             let _ = live.remove();
             return Err(error.with_detail("nothing was submitted"));
@@ -117,20 +116,20 @@ pub fn start(
         Err(error) => return Err(error),
     };
     let runs = engine.runs();
-    if let Err(error) = record_start(directory, &live, &runs, opening) {
+    if let Err(error) = record_start(directory, &live, &runs, mode) {
         tracing::warn!(%error, "cannot record the pipeline and the inputs of the run");
     }
-    let service = Service::open(directory, &live, runs);
+    let service = Registration::open(directory, &live, runs);
     let foreground = LocalRun { service, engine, live, code, changes, interrupts };
-    Ok(Started { foreground: Some(Box::new(foreground)), ..Started::detached(run) })
+    Ok(StartedRun { foreground: Some(Box::new(foreground)), ..StartedRun::detached(run) })
 }
 
 impl FirstCommand {
-    fn opening(&self) -> Opening {
+    fn open_mode(&self) -> OpenMode {
         match self {
-            FirstCommand::Launch(_) => Opening::New,
-            FirstCommand::Resume => Opening::Resume,
-            FirstCommand::Cancel { .. } => Opening::Cancel,
+            FirstCommand::Launch(_) => OpenMode::New,
+            FirstCommand::Resume => OpenMode::Resume,
+            FirstCommand::Cancel { .. } => OpenMode::Cancel,
         }
     }
 
@@ -157,45 +156,45 @@ impl FirstCommand {
 
 /// Records the pipeline's name for `ls`, and the files that steps read for later reuse.
 fn record_start(
-    directory: &Directory,
-    live: &Live,
+    directory: &StandaloneBackend,
+    live: &LiveRun,
     runs: &LiveRuns,
-    opening: Opening,
+    mode: OpenMode,
 ) -> Result<(), Error> {
     let run = live.run();
     live.record_pipeline(&runs.summary(run)?.pipeline)?;
-    if opening == Opening::New {
+    if mode == OpenMode::New {
         return Ok(());
     }
     let run_log = runs.run_log(run)?;
     let (record, context) = (&run_log.record, &run_log.record.context);
-    if opening == Opening::Resume
-        && let Some(changed) = pipeline_files::changed(directory.project.root(), context)
+    if mode == OpenMode::Resume
+        && let Some(changed) = pipeline_files::changed_file(directory.project.root(), context)
     {
         directory.notices.info(format!("{changed}; {run} continues with the submitted version"));
     }
     if context.code_snapshot.is_some() {
         return Ok(());
     }
-    let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
-    sources::begin(live, &run_log.decode_graph()?, context, values)
+    let values = record.initial_parameters.iter().chain(&record.final_parameters);
+    sources::record_at_start(live, &run_log.decode_graph()?, context, values)
 }
 
 /// Fingerprints the files that steps read. This must happen before any step starts, or a file that
 /// a step is just writing would look like an input that changed during the run.
-fn record_inputs(live: &Live, submission: &Submission) -> Result<(), Error> {
+fn record_inputs(live: &LiveRun, submission: &Submission) -> Result<(), Error> {
     if submission.context.code_snapshot.is_some() {
         return Ok(());
     }
     let graph = submission.decode_graph()?;
-    sources::begin(live, &graph, &submission.context, submission.parameters.iter())
+    sources::record_at_start(live, &graph, &submission.context, submission.parameters.iter())
 }
 
 /// Removes a live directory whose process died before the submission was acknowledged, and returns
 /// the error that says so.
-pub(crate) fn discard_unaccepted(live: Live) -> Error {
+pub(crate) fn discard_unaccepted(live: LiveRun) -> Error {
     let run = live.run().clone();
-    let (what, help) = if live.is_retry() {
+    let (subject, help) = if live.is_retry() {
         (format!("the retry of {run}"), format!("dagmar retry {run}"))
     } else {
         (run.to_string(), format!("dagmar run FILE --run-id {run}"))
@@ -203,29 +202,29 @@ pub(crate) fn discard_unaccepted(live: Live) -> Error {
     if let Err(error) = live.remove() {
         return error;
     }
-    Error::new(Code::NotFound, format!("{what} was never accepted, and none of its steps ran"))
+    Error::new(Code::NotFound, format!("{subject} was never accepted, and none of its steps ran"))
         .with_detail("its process ended before the graph was on disk; its files are removed now")
         .with_help(help)
 }
 
 /// Makes a run reachable, in this process and for others, until it is dropped.
-struct Service {
-    directory: Directory,
+struct Registration {
+    directory: StandaloneBackend,
     run: RunId,
     socket: Option<OwnerSocket>,
 }
 
-impl Service {
-    fn open(directory: &Directory, live: &Live, runs: LiveRuns) -> Self {
+impl Registration {
+    fn open(directory: &StandaloneBackend, live: &LiveRun, runs: LiveRuns) -> Self {
         directory.owned().insert(live.run().clone(), Arc::new(runs));
         // The run itself does not need the socket.
         let socket = OwnerSocket::open(live, directory.service());
         let socket = socket.inspect_err(|error| directory.notices.warn(error)).ok();
-        Service { directory: directory.clone(), run: live.run().clone(), socket }
+        Registration { directory: directory.clone(), run: live.run().clone(), socket }
     }
 }
 
-impl Drop for Service {
+impl Drop for Registration {
     fn drop(&mut self) {
         // Close the socket first, or a late request would be forwarded to the socket itself.
         self.socket = None;
@@ -235,16 +234,16 @@ impl Drop for Service {
 
 /// Fields are dropped in this order: the lock on the live directory is released last.
 struct LocalRun {
-    service: Service,
+    service: Registration,
     engine: EmbeddedCluster,
-    live: Live,
+    live: LiveRun,
     code: CodeLookup,
-    changes: Receiver<Change>,
+    changes: Receiver<RunChange>,
     interrupts: Receiver<()>,
 }
 
-impl Foreground for LocalRun {
-    fn changes(&self) -> Receiver<Change> {
+impl ForegroundRun for LocalRun {
+    fn changes(&self) -> Receiver<RunChange> {
         self.changes.clone()
     }
 
@@ -261,7 +260,7 @@ impl Foreground for LocalRun {
         self.engine.handle().stop();
     }
 
-    fn finish(self: Box<Self>) -> Result<Completion, Error> {
+    fn finish(self: Box<Self>) -> Result<CompletedRun, Error> {
         let LocalRun { service, engine, live, code, .. } = *self;
         let archived = engine.runs().run_log(live.run()).and_then(|run_log| {
             let project = &service.directory.project;
@@ -275,7 +274,7 @@ impl Foreground for LocalRun {
     }
 }
 
-fn not_archived(live: &Live, error: Error) -> Error {
+fn not_archived(live: &LiveRun, error: Error) -> Error {
     let run = live.run();
     if !live.dir().exists() {
         return error

@@ -6,16 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RunId};
-use dagmar_coordinator::raft::store::LocalStore;
+use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_storage::files;
 
 use super::{Project, private, sent};
-use dagmar_common::ids::check_run_id;
 
 /// A live run that this process owns. Dropping it, or the end of the process, frees the lock.
 #[derive(Debug)]
-pub struct Live {
+pub struct LiveRun {
     run: RunId,
     /// Directory in which its steps run.
     project: PathBuf,
@@ -36,18 +35,18 @@ pub struct Owner {
 
 impl Owner {
     pub fn connect(&self, run: &RunId) -> Result<dagmar_client::Client, Error> {
-        dagmar_client::Client::connect(run, self.pid, &self.socket)
+        dagmar_client::Client::connect_to_owner(run, self.pid, &self.socket)
     }
 
     /// Whether the owner has no socket, because it is starting or its run has just ended.
     pub fn is_starting(&self) -> bool {
-        !self.socket.exists() && !dagmar_client::is_stopped(self.pid)
+        !self.socket.exists() && !dagmar_client::is_process_stopped(self.pid)
     }
 }
 
 /// State of a run in this directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum RunPresence {
     /// The run has a live owner process; reach it over its socket.
     Owned(Owner),
     /// The owner process is gone; `resume` continues the run.
@@ -56,21 +55,21 @@ pub enum Standing {
     Ended,
 }
 
-impl Live {
+impl LiveRun {
     /// Claims a name; None if a live run or an archive has it.
-    pub fn claim(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
+    pub fn claim(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         project.prepare()?;
-        let _claims = claims(project, LockMode::Exclusive)?;
+        let _claims = lock_claims(project, LockMode::Exclusive)?;
         let dir = project.live().join(run.as_str());
         if project.history().contains(run)? {
             return Ok(None);
         }
-        if !make(&dir)? {
+        if !create_live_dir(&dir)? {
             return Ok(None);
         }
         // The claim must survive a power loss as soon as a submission is acknowledged.
         files::sync(&project.live())?;
-        take(project, run)
+        lock_run(project, run)
     }
 
     /// Claims the next generation of an archived run; None if another process was faster.
@@ -78,39 +77,39 @@ impl Live {
         project: &Project,
         run: &RunId,
         generation: u32,
-    ) -> Result<Option<Live>, Error> {
-        let _claims = claims(project, LockMode::Exclusive)?;
+    ) -> Result<Option<LiveRun>, Error> {
+        let _claims = lock_claims(project, LockMode::Exclusive)?;
         let dir = project.live().join(run.as_str());
-        sent::check_is_here(project, run)?;
-        let archive = project.history().runs().join(run.as_str()).join(generation.to_string());
+        sent::check_not_sent(project, run)?;
+        let archive = project.history().runs_dir().join(run.as_str()).join(generation.to_string());
         let is_archived = archive.try_exists();
         let is_archived = is_archived.map_err(|it| Error::storage("look for", &archive, &it))?;
-        if is_archived || !make(&dir)? {
+        if is_archived || !create_live_dir(&dir)? {
             return Ok(None);
         }
         files::replace(&dir.join(GENERATION), generation.to_string().as_bytes())?;
-        if let Some(aside) = kept(&dir, run) {
-            move_folder(&aside, &dir.join(KEPT));
+        if let Some(target) = checkpoint_dir(&dir, run) {
+            move_dir(&target, &dir.join(CHECKPOINTS));
         }
         files::sync(&project.live())?;
-        take(project, run)
+        lock_run(project, run)
     }
 
     /// Takes over an interrupted run, waiting for readers; None if the run has an owner.
-    pub fn adopt(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
-        let started = Instant::now();
+    pub fn adopt(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
+        let started_at = Instant::now();
         loop {
-            let claims = claims(project, LockMode::Exclusive)?;
-            if let Some(live) = take(project, run)? {
+            let claims = lock_claims(project, LockMode::Exclusive)?;
+            if let Some(live) = lock_run(project, run)? {
                 return Ok(Some(live));
             }
             let is_owned =
                 matches!(lock_to_read(&project.live().join(run.as_str()))?, ReadLock::Denied);
-            if is_owned || started.elapsed() >= READERS_TIMEOUT {
+            if is_owned || started_at.elapsed() >= READERS_TIMEOUT {
                 return Ok(None);
             }
             drop(claims);
-            std::thread::sleep(BETWEEN_TRIES);
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 
@@ -165,41 +164,41 @@ impl Live {
     /// Removes the live directory, once the archive is durable.
     pub fn remove(self) -> Result<(), Error> {
         // Preserve checkpoints for the next generation.
-        if let Some(aside) = kept(&self.dir, &self.run) {
-            move_folder(&self.dir.join(KEPT), &aside);
+        if let Some(target) = checkpoint_dir(&self.dir, &self.run) {
+            move_dir(&self.dir.join(CHECKPOINTS), &target);
         }
         // Rename first, so that no other process finds a half-removed run. The process id avoids a
         // collision with leftovers of an earlier removal.
-        let aside = format!("{ENDED}{}.{}", self.run, std::process::id());
-        let aside = self.dir.with_file_name(aside);
-        let renamed = fs::rename(&self.dir, &aside);
+        let target = format!("{ENDED_PREFIX}{}.{}", self.run, std::process::id());
+        let target = self.dir.with_file_name(target);
+        let renamed = fs::rename(&self.dir, &target);
         renamed.map_err(|error| Error::storage("remove", &self.dir, &error))?;
-        clear_if_possible(&aside);
+        try_remove_dir(&target);
         Ok(())
     }
 }
 
 /// The checkpoint directory of an ended run.
-fn kept(live: &Path, run: &RunId) -> Option<PathBuf> {
-    Some(live.ancestors().nth(2)?.join(KEPT).join(run.as_str()))
+fn checkpoint_dir(live: &Path, run: &RunId) -> Option<PathBuf> {
+    Some(live.ancestors().nth(2)?.join(CHECKPOINTS).join(run.as_str()))
 }
 
 /// Deletes the checkpoints of a removed run.
-pub fn forget_kept(project: &Project, run: &RunId) {
-    let _ = fs::remove_dir_all(project.dagmar().join(KEPT).join(run.as_str()));
+pub fn remove_checkpoints(project: &Project, run: &RunId) {
+    let _ = fs::remove_dir_all(project.state_dir().join(CHECKPOINTS).join(run.as_str()));
 }
 
 /// The runs that may have checkpoints: the live ones, and ended ones that have left some.
-pub fn with_checkpoints(project: &Project) -> Vec<RunId> {
-    let directories = [project.live(), project.dagmar().join(KEPT)];
+pub fn runs_with_checkpoints(project: &Project) -> Vec<RunId> {
+    let directories = [project.live(), project.state_dir().join(CHECKPOINTS)];
     let entries = directories.into_iter().filter_map(|it| fs::read_dir(it).ok()).flatten();
     entries.flatten().filter_map(|it| check_run_id(it.file_name().to_str()?).ok()).collect()
 }
 
 /// The checkpoints of a run, as pairs of key and file listing.
 pub fn checkpoint_listings(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
-    let ended = project.dagmar().join(KEPT).join(run.as_str());
-    let live = project.live().join(run.as_str()).join(KEPT);
+    let ended = project.state_dir().join(CHECKPOINTS).join(run.as_str());
+    let live = project.live().join(run.as_str()).join(CHECKPOINTS);
     let files = [ended, live].into_iter().filter_map(|it| fs::read_dir(it).ok());
     let read = |file: fs::DirEntry| {
         let list = Digest::from_hex(&fs::read_to_string(file.path()).ok()?);
@@ -209,35 +208,35 @@ pub fn checkpoint_listings(project: &Project, run: &RunId) -> Vec<(Digest, Diges
 }
 
 /// Moves a directory unless it is empty. If that fails, steps start from scratch.
-fn move_folder(from: &Path, to: &Path) {
+fn move_dir(from: &Path, to: &Path) {
     if !fs::read_dir(from).is_ok_and(|mut entries| entries.next().is_some()) {
         return;
     }
     let _ = fs::remove_dir_all(to);
-    let made = to.parent().map_or(Ok(()), fs::create_dir_all);
-    if let Err(error) = made.and_then(|()| fs::rename(from, to)) {
+    let created = to.parent().map_or(Ok(()), fs::create_dir_all);
+    if let Err(error) = created.and_then(|()| fs::rename(from, to)) {
         tracing::warn!("{} is not kept: {error}", from.display());
     }
 }
 
 /// Creates a live directory; false if it already belongs to a run.
-fn make(dir: &Path) -> Result<bool, Error> {
+fn create_live_dir(dir: &Path) -> Result<bool, Error> {
     match fs::create_dir(dir) {
         Ok(()) => return Ok(true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(Error::storage("make", dir, &error)),
     }
-    if look_at(dir)?.is_some() {
+    if presence_in(dir)?.is_some() {
         return Ok(false);
     }
-    clear(dir)?;
+    remove_dir(dir)?;
     fs::create_dir(dir).map_err(|error| Error::storage("make", dir, &error))?;
     Ok(true)
 }
 
 /// Timeout for readers, which hold the lock only briefly.
 const READERS_TIMEOUT: Duration = Duration::from_secs(10);
-const BETWEEN_TRIES: Duration = Duration::from_millis(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The coordinator's log in a live directory.
 pub const LOG: &str = "log";
@@ -252,35 +251,35 @@ const TERMINAL: &str = "terminal";
 /// File with the generation of a retried run in a live directory.
 const GENERATION: &str = "generation";
 /// The checkpoint directory: in a live directory, and in the state directory for ended runs.
-const KEPT: &str = "kept";
+const CHECKPOINTS: &str = "kept";
 /// Prefix of a live directory that is being removed.
-const ENDED: &str = ".ended-";
+const ENDED_PREFIX: &str = ".ended-";
 /// The log segments in a live directory and in an archive.
 pub const LOGS: &str = "logs";
 
 /// Returns the state of one run; None if there is no such run here.
-pub fn look(project: &Project, run: &RunId) -> Result<Option<Standing>, Error> {
+pub fn presence_of(project: &Project, run: &RunId) -> Result<Option<RunPresence>, Error> {
     let dir = project.live().join(run.as_str());
     if dir.is_dir() {
-        let _claims = claims(project, LockMode::Shared)?;
-        if let Some(standing) = look_at(&dir)? {
-            return Ok(Some(standing));
+        let _claims = lock_claims(project, LockMode::Shared)?;
+        if let Some(presence) = presence_in(&dir)? {
+            return Ok(Some(presence));
         }
     }
-    Ok(project.history().contains(run)?.then_some(Standing::Ended))
+    Ok(project.history().contains(run)?.then_some(RunPresence::Ended))
 }
 
-/// Calls `look` on an interrupted run under a shared lock, which delays a new owner until it
+/// Calls `read` on an interrupted run under a shared lock, which delays a new owner until it
 /// returns. None if the run has an owner.
 pub fn with_interrupted_run<T>(
     project: &Project,
     run: &RunId,
-    look: impl FnOnce(&Path) -> Result<T, Error>,
+    read: impl FnOnce(&Path) -> Result<T, Error>,
 ) -> Result<Option<T>, Error> {
     let dir = project.live().join(run.as_str());
     match lock_to_read(&dir)? {
         ReadLock::Denied => Ok(None),
-        _shared => look(&dir).map(Some),
+        _shared => read(&dir).map(Some),
     }
 }
 
@@ -318,28 +317,28 @@ pub fn generation(project: &Project, run: &RunId) -> u32 {
 }
 
 /// A listed run with its state, or the error from reading that run.
-pub type Listed = (RunId, Result<Standing, Error>);
+pub type ListedRun = (RunId, Result<RunPresence, Error>);
 
 /// Lists all live and interrupted runs, by name.
-pub fn list(project: &Project) -> Result<Vec<Listed>, Error> {
+pub fn list(project: &Project) -> Result<Vec<ListedRun>, Error> {
     let live = project.live();
     let entries = match fs::read_dir(&live) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(Error::storage("read", &live, &error)),
     };
-    let _claims = claims(project, LockMode::Shared)?;
-    let mut found = Vec::new();
+    let _claims = lock_claims(project, LockMode::Shared)?;
+    let mut runs = Vec::new();
     for entry in entries.flatten() {
         let Some(run) = entry.file_name().to_str().and_then(|name| check_run_id(name).ok()) else {
             continue;
         };
-        if let Some(standing) = look_at(&entry.path()).transpose() {
-            found.push((run, standing));
+        if let Some(presence) = presence_in(&entry.path()).transpose() {
+            runs.push((run, presence));
         }
     }
-    found.sort_by(|(a, _), (b, _)| a.cmp(b));
-    Ok(found)
+    runs.sort_by(|(a, _), (b, _)| a.cmp(b));
+    Ok(runs)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -350,7 +349,7 @@ enum LockMode {
 
 /// Takes the directory-wide claim lock, so that no reader sees a run between `mkdir` and the
 /// owner's lock.
-fn claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
+fn lock_claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
     let path = project.live().join(".claims");
     let opened = match mode {
         LockMode::Exclusive => private::open(&path),
@@ -371,7 +370,7 @@ fn claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
 }
 
 /// Locks a live directory and writes `owner.json`; None if another process holds the lock.
-fn take(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
+fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
     let dir = project.live().join(run.as_str());
     let path = dir.join("lock");
     let lock = private::open(&path).map_err(|error| Error::storage("open", &path, &error))?;
@@ -381,7 +380,7 @@ fn take(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
         Err(TryLockError::Error(error)) => return Err(Error::storage("lock", &path, &error)),
     }
     let (run, project) = (run.clone(), project.root().to_owned());
-    let live = Live { run, project, dir, _lock: lock };
+    let live = LiveRun { run, project, dir, _lock: lock };
     tracing::debug!(run = %live.run, "this process owns it");
     let owner = serde_json::json!({
         "run": live.run.as_str(),
@@ -420,31 +419,31 @@ fn lock_to_read(dir: &Path) -> Result<ReadLock, Error> {
 
 /// Removes claims whose processes died before the submission was acknowledged, and directories
 /// whose removal was interrupted.
-pub fn tidy(project: &Project) -> Result<(), Error> {
+pub fn remove_stale(project: &Project) -> Result<(), Error> {
     let Ok(entries) = fs::read_dir(project.live()) else { return Ok(()) };
-    let _claims = claims(project, LockMode::Exclusive)?;
+    let _claims = lock_claims(project, LockMode::Exclusive)?;
     for entry in entries.flatten() {
         let name = entry.file_name();
         let is_run = name.to_str().is_some_and(|name| check_run_id(name).is_ok());
-        let has_ended = name.to_str().is_some_and(|name| name.starts_with(ENDED));
+        let has_ended = name.to_str().is_some_and(|name| name.starts_with(ENDED_PREFIX));
         if has_ended && !matches!(lock_to_read(&entry.path()), Ok(ReadLock::Denied)) {
-            clear_if_possible(&entry.path());
+            try_remove_dir(&entry.path());
         }
-        if is_run && entry.path().is_dir() && look_at(&entry.path()) == Ok(None) {
-            clear_if_possible(&entry.path());
+        if is_run && entry.path().is_dir() && presence_in(&entry.path()) == Ok(None) {
+            try_remove_dir(&entry.path());
         }
     }
     Ok(())
 }
 
 /// Leftovers that cannot be removed, perhaps another user's, must not block other runs.
-fn clear_if_possible(dir: &Path) {
-    if let Err(error) = clear(dir) {
+fn try_remove_dir(dir: &Path) {
+    if let Err(error) = remove_dir(dir) {
         tracing::warn!(%error, "a leftover stays");
     }
 }
 
-fn clear(dir: &Path) -> Result<(), Error> {
+fn remove_dir(dir: &Path) -> Result<(), Error> {
     match fs::remove_dir_all(dir) {
         // Another process may have removed it first.
         Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -455,13 +454,15 @@ fn clear(dir: &Path) -> Result<(), Error> {
 }
 
 /// Reads the state of a directory; None if its process died before the submission was acknowledged.
-fn look_at(dir: &Path) -> Result<Option<Standing>, Error> {
+fn presence_in(dir: &Path) -> Result<Option<RunPresence>, Error> {
     let is_held = matches!(lock_to_read(dir)?, ReadLock::Denied);
     let owner = files::read_if_exists(&dir.join("owner.json"))?;
     Ok(match (owner, is_held) {
-        (Some(owner), true) => Some(Standing::Owned(parse_owner(dir, &owner)?)),
+        (Some(owner), true) => Some(RunPresence::Owned(parse_owner(dir, &owner)?)),
         // Only the log shows whether a submission was acknowledged; the owner file can be missing.
-        (_, false) if !LocalStore::never_began(&dir.join(LOG)) => Some(Standing::Interrupted),
+        (_, false) if !LocalLogStore::is_uninitialized(&dir.join(LOG)) => {
+            Some(RunPresence::Interrupted)
+        }
         _ => None,
     })
 }

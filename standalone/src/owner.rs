@@ -8,22 +8,21 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use dagmar_api::RunService;
+use dagmar_client::socket::SocketPath;
+use dagmar_common::error::Error;
+use dagmar_coordinator::grpc::runs::RunGrpc;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use dagmar_api::RunService;
-use dagmar_common::error::Error;
-use dagmar_coordinator::grpc::runs::RunGrpc;
-
-use super::live::Live;
-use dagmar_client::socket::Address;
+use super::live::LiveRun;
 
 /// Time for followers to read the last messages after the run has ended.
-const FAREWELL: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval for checking that the socket file still exists.
-const LOOKS_EVERY: Duration = Duration::from_secs(1);
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A socket that is served until this value is dropped.
 pub struct OwnerSocket {
@@ -34,16 +33,16 @@ pub struct OwnerSocket {
 
 impl OwnerSocket {
     /// Binds the socket and serves it on a dedicated thread.
-    pub fn open(live: &Live, runs: Arc<dyn RunService>) -> Result<Self, Error> {
+    pub fn open(live: &LiveRun, runs: Arc<dyn RunService>) -> Result<Self, Error> {
         let path = live.socket();
-        let fault = |error| Error::storage("listen on", &path, &error);
-        let listener = bind(&path).map_err(fault)?;
+        let to_error = |error| Error::storage("listen on", &path, &error);
+        let listener = bind(&path).map_err(to_error)?;
         tracing::debug!(path = %path.display(), "other terminals can ask");
         let (stop, stopped) = oneshot::channel();
-        let place = path.clone();
-        let serve = move || serve(listener, place, runs, stopped);
+        let socket_path = path.clone();
+        let serve = move || serve(listener, socket_path, runs, stopped);
         let builder = std::thread::Builder::new().name("owner-socket".to_owned());
-        let thread = builder.spawn(serve).map_err(fault)?;
+        let thread = builder.spawn(serve).map_err(to_error)?;
         Ok(OwnerSocket { path, stop: Some(stop), thread: Some(thread) })
     }
 }
@@ -64,15 +63,15 @@ impl Drop for OwnerSocket {
 ///
 /// We hold the run's lock, so existing sockets were left by a dead owner, and are replaced.
 fn bind(path: &Path) -> std::io::Result<UnixListener> {
-    let unnamed = path.with_extension("new");
-    match std::fs::remove_file(&unnamed) {
+    let temp_path = path.with_extension("new");
+    match std::fs::remove_file(&temp_path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = UnixListener::bind(Address::of(&unnamed)?.path())?;
-    std::fs::set_permissions(&unnamed, Permissions::from_mode(0o600))?;
+    let listener = UnixListener::bind(SocketPath::new(&temp_path)?.path())?;
+    std::fs::set_permissions(&temp_path, Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;
-    std::fs::rename(&unnamed, path)?;
+    std::fs::rename(&temp_path, path)?;
     Ok(listener)
 }
 
@@ -82,7 +81,7 @@ async fn accept(
     path: PathBuf,
     accepted: mpsc::Sender<std::io::Result<UnixStream>>,
 ) {
-    let mut look = tokio::time::interval(LOOKS_EVERY);
+    let mut check = tokio::time::interval(SOCKET_CHECK_INTERVAL);
     loop {
         tokio::select! {
             stream = listener.accept() => {
@@ -90,7 +89,7 @@ async fn accept(
                     return;
                 }
             }
-            _ = look.tick() => {
+            _ = check.tick() => {
                 if path.exists() {
                     continue;
                 }
@@ -127,27 +126,27 @@ fn serve(
         };
         let (accepted, connections) = mpsc::channel(1);
         tokio::spawn(accept(listener, path, accepted));
-        let (farewell, said) = oneshot::channel::<()>();
+        let (draining, drain_started) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
             .add_service(RunGrpc::server(runs.clone()))
-            .add_service(RunGrpc::pictures(runs))
+            .add_service(RunGrpc::diagram_server(runs))
             .serve_with_incoming_shutdown(
                 ReceiverStream::new(connections).filter_map(accept_own_user),
                 async move {
                     // Both a message and a dropped sender mean that the run is over.
                     let _ = stopped.await;
-                    drop(farewell);
+                    drop(draining);
                 },
             );
-        let patience = async move {
-            let _ = said.await;
-            tokio::time::sleep(FAREWELL).await;
+        let drain_deadline = async move {
+            let _ = drain_started.await;
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
         tokio::select! {
-            ended = server => if let Err(error) = ended {
+            result = server => if let Err(error) = result {
                 tracing::warn!(%error, "the owner's socket ended");
             },
-            () = patience => {}
+            () = drain_deadline => {}
         }
     });
     runtime.shutdown_background();
@@ -156,9 +155,9 @@ fn serve(
 /// Accepts this user and root only, even if the directory was opened to others.
 fn accept_own_user(stream: std::io::Result<UnixStream>) -> Option<std::io::Result<UnixStream>> {
     let Ok(stream) = stream else { return Some(stream) };
-    let us = rustix::process::geteuid().as_raw();
+    let own_uid = rustix::process::geteuid().as_raw();
     match stream.peer_cred() {
-        Ok(peer) if peer.uid() == us || peer.uid() == 0 => Some(Ok(stream)),
+        Ok(peer) if peer.uid() == own_uid || peer.uid() == 0 => Some(Ok(stream)),
         _ => None,
     }
 }

@@ -9,11 +9,11 @@ use dagmar_common::error::{Code, Error};
 
 /// Creates a directory with mode 0700; an existing one is left as it is.
 pub fn make_directory(path: &Path) -> Result<(), Error> {
-    let made = match DirBuilder::new().mode(0o700).create(path) {
+    let created = match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
-        made => made,
+        created => created,
     };
-    made.map_err(|error| Error::storage("make", path, &error))
+    created.map_err(|error| Error::storage("make", path, &error))
 }
 
 /// Opens a file to append to it, and creates it with mode 0600 if necessary.
@@ -26,17 +26,17 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// owner could run commands as this user. Other users' access to a directory of ours is removed.
 pub fn check_owner(directory: &Path) -> Result<(), Error> {
     // Check the owners of both a symlink and its target.
-    for found in [fs::symlink_metadata(directory), fs::metadata(directory)] {
-        let found = match found {
-            Ok(found) => found,
+    for metadata in [fs::symlink_metadata(directory), fs::metadata(directory)] {
+        let metadata = match metadata {
+            Ok(metadata) => metadata,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(Error::storage("look at", directory, &error)),
         };
-        let us = rustix::process::geteuid().as_raw();
-        if found.uid() != us && sudo_caller() != Some(found.uid()) {
-            return Err(foreign_directory(directory, found.uid(), us));
+        let own_uid = rustix::process::geteuid().as_raw();
+        if metadata.uid() != own_uid && sudo_caller() != Some(metadata.uid()) {
+            return Err(foreign_directory(directory, metadata.uid(), own_uid));
         }
-        if found.is_dir() && found.mode() & 0o077 != 0 {
+        if metadata.is_dir() && metadata.mode() & 0o077 != 0 {
             // Some file systems have no modes, and some are read-only.
             let _ = fs::set_permissions(directory, Permissions::from_mode(0o700));
         }
@@ -44,14 +44,15 @@ pub fn check_owner(directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn foreign_directory(directory: &Path, owner: u32, us: u32) -> Error {
-    let message = format!("{} belongs to user {owner}, and you are user {us}", directory.display());
+fn foreign_directory(directory: &Path, owner: u32, own_uid: u32) -> Error {
+    let message =
+        format!("{} belongs to user {owner}, and you are user {own_uid}", directory.display());
     Error::new(Code::Forbidden, message)
         .with_detail("runs of another user are not read, and never continued")
         .with_help(format!("sudo -u '#{owner}' dagmar …    to use that user's runs"))
         .with_help(format!("docker run --user {owner} …    the same in a container"))
         .with_help(format!(
-            "export DAGMAR_DIR=.dagmar-{us}    for runs of your own in a shared directory"
+            "export DAGMAR_DIR=.dagmar-{own_uid}    for runs of your own in a shared directory"
         ))
 }
 
@@ -64,15 +65,15 @@ fn sudo_caller() -> Option<u32> {
 /// Makes the `sudo` caller the owner of the files that this process creates, if that user owns
 /// `directory`: otherwise one `sudo dagmar run` would lock the user out. Call it before any thread
 /// exists. Tasks run as root, and this process can read what root can read.
-pub fn make_files_for_caller(directory: &Path) {
-    let (Some(caller), Ok(found)) = (sudo_caller(), fs::metadata(directory)) else { return };
-    if found.uid() != caller {
+pub fn act_as_sudo_caller(directory: &Path) {
+    let (Some(caller), Ok(metadata)) = (sudo_caller(), fs::metadata(directory)) else { return };
+    if metadata.uid() != caller {
         return;
     }
     // SAFETY: the calls take only integers, and change only the filesystem identity of this thread
     // and its future children.
     unsafe {
-        libc::setfsgid(found.gid());
+        libc::setfsgid(metadata.gid());
         libc::setfsuid(caller);
     }
     // Restore the file capabilities that `setfsuid` has dropped.
@@ -90,8 +91,8 @@ mod tests {
 
     #[test]
     fn only_the_owner_has_access() {
-        let scratch = TempDir::new().unwrap();
-        let (dir, file) = (scratch.path().join("d"), scratch.path().join("d/f"));
+        let temp = TempDir::new().unwrap();
+        let (dir, file) = (temp.path().join("d"), temp.path().join("d/f"));
         assert_eq!(check_owner(&dir), Ok(()));
         make_directory(&dir).unwrap();
         drop(open(&file).unwrap());

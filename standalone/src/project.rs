@@ -1,12 +1,12 @@
-//! A project directory and its state directory, `.dagmar`.
+//! A project directory and its state directory, `.state_dir`.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use dagmar_common::error::Error;
-use dagmar_coordinator::raft::store::LocalStore;
-use dagmar_runs::History;
-use dagmar_runs::archive::MANIFEST;
+use dagmar_coordinator::raft::store::LocalLogStore;
+use dagmar_runs::RunHistory;
+use dagmar_runs::archive::MANIFEST_FILE;
 use dagmar_storage::{files, prerelease};
 use dagmar_submission::ProjectDir;
 use dagmar_worker::path_locks::LockDirectories;
@@ -22,7 +22,7 @@ pub(crate) const MUTEXES: &str = "mutexes";
 /// Name of the directory of path locks in the state directory.
 const PATH_LOCKS: &str = "path-locks";
 
-/// A directory with pipelines and its `.dagmar`.
+/// A directory with pipelines and its `.state_dir`.
 #[derive(Clone, Debug)]
 pub struct Project {
     dir: ProjectDir,
@@ -36,7 +36,7 @@ impl Project {
     }
 
     /// Opens the working directory.
-    pub fn here() -> Result<Self, Error> {
+    pub fn current() -> Result<Self, Error> {
         Ok(Project { dir: ProjectDir::current()?, checked: Arc::default() })
     }
 
@@ -53,31 +53,31 @@ impl Project {
         self.dir.root()
     }
 
-    pub fn dagmar(&self) -> &Path {
+    pub fn state_dir(&self) -> &Path {
         self.dir.state()
     }
 
     pub fn live(&self) -> PathBuf {
-        self.dagmar().join("live")
+        self.state_dir().join("live")
     }
 
     /// The artifact catalog, shared by all runs of this directory.
     pub fn catalog(&self) -> PathBuf {
-        self.dagmar().join(CATALOG)
+        self.state_dir().join(CATALOG)
     }
 
     /// The locks of the mutexes that all runs of this directory share.
     pub fn mutexes(&self) -> PathBuf {
-        self.dagmar().join(MUTEXES)
+        self.state_dir().join(MUTEXES)
     }
 
     pub fn lock_directories(&self) -> LockDirectories {
-        lock_directories(self.root(), self.dagmar())
+        lock_directories(self.root(), self.state_dir())
     }
 
     /// Archives and index of ended runs.
-    pub fn history(&self) -> History {
-        History::at(self.dagmar())
+    pub fn history(&self) -> RunHistory {
+        RunHistory::at(self.state_dir())
     }
 
     /// Refuses a state directory that is unsafe to use, and removes other users' access to our own.
@@ -85,8 +85,8 @@ impl Project {
         if self.checked.get().is_none() {
             // The ownership check changes permissions, so it comes last.
             state_directory::check(self)?;
-            prerelease::check_directory(self.dagmar(), self.sample_files())?;
-            private::check_owner(self.dagmar())?;
+            prerelease::check_directory(self.state_dir(), self.sample_files())?;
+            private::check_owner(self.state_dir())?;
             let _ = self.checked.set(());
         }
         Ok(())
@@ -98,39 +98,39 @@ impl Project {
         let entries = |directory: PathBuf| {
             std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
         };
-        let logs = entries(self.live()).map(|run| LocalStore::watermark(&run.join(live::LOG)));
-        let generations = entries(self.history().runs()).flat_map(entries);
-        let manifest = generations.map(|it| it.join(MANIFEST)).find(|file| file.is_file());
+        let logs = entries(self.live()).map(|run| LocalLogStore::watermark(&run.join(live::LOG)));
+        let generations = entries(self.history().runs_dir()).flat_map(entries);
+        let manifest = generations.map(|it| it.join(MANIFEST_FILE)).find(|file| file.is_file());
         logs.chain(manifest)
     }
 
     /// Under `sudo`, makes the caller the owner of new files, if the caller owns the directory.
-    pub fn make_files_for_caller(&self) {
-        let directory = if self.dagmar().exists() { self.dagmar() } else { self.root() };
-        private::make_files_for_caller(directory);
+    pub fn act_as_sudo_caller(&self) {
+        let directory = if self.state_dir().exists() { self.state_dir() } else { self.root() };
+        private::act_as_sudo_caller(directory);
     }
 
     /// Creates the directories and excludes them from git.
     pub fn prepare(&self) -> Result<(), Error> {
-        let is_new = !self.dagmar().exists();
+        let is_new = !self.state_dir().exists();
         self.check_state()?;
-        private::make_directory(self.dagmar())?;
+        private::make_directory(self.state_dir())?;
         // Another user may have created it since the check.
-        private::check_owner(self.dagmar())?;
+        private::check_owner(self.state_dir())?;
         // The index comes first: it marks the directory as Dagmar's.
-        let index = self.history().index();
+        let index = self.history().index_path();
         private::open(&index).map_err(|error| Error::storage("open", &index, &error))?;
         private::make_directory(&self.live())?;
-        private::make_directory(&self.history().runs())?;
-        let ignore = self.dagmar().join(".gitignore");
+        private::make_directory(&self.history().runs_dir())?;
+        let ignore = self.state_dir().join(".gitignore");
         if !ignore.exists() {
             std::fs::write(&ignore, "*\n").map_err(|e| Error::storage("write", &ignore, &e))?;
             // Sync once, so that a power failure cannot lose the directory of the first run.
-            files::sync_all(&[self.root().to_owned(), self.dagmar().to_owned()])?;
+            files::sync_all(&[self.root().to_owned(), self.state_dir().to_owned()])?;
         }
         if is_new {
             // Otherwise a power failure could lose the first acknowledged run.
-            files::sync_all(&[self.dagmar().to_owned(), self.root().to_owned()])?;
+            files::sync_all(&[self.state_dir().to_owned(), self.root().to_owned()])?;
         }
         Ok(())
     }

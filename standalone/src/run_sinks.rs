@@ -9,7 +9,7 @@ use dagmar_integrations::sinks::{BlobLocator, EndedRun, notifier};
 use dagmar_runs::archive::Archive;
 use dagmar_storage::BlobStore;
 
-use crate::{Project, copies};
+use crate::{Project, legacy_copies};
 
 /// The subdirectory of the state directory that lists runs not yet delivered to their run log
 /// store.
@@ -19,13 +19,15 @@ const UNDELIVERED: &str = "undelivered";
 pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
     with_run(project, run, |archive, run| {
         let sinks = SinkKind::ALL.map(|kind| match kind {
-            SinkKind::Notifier if !notifier::is_wanted(run.record.status, &run.record.context) => {
+            SinkKind::Notifier
+                if !notifier::should_notify(run.record.status, &run.record.context) =>
+            {
                 Ok(())
             }
             SinkKind::RunLogStore => store_run_logs(project, run),
             _ => send(kind, run),
         });
-        let results = sinks.into_iter().chain([copies::write(project, archive, run)]);
+        let results = sinks.into_iter().chain([legacy_copies::write(project, archive, run)]);
         let errors: Vec<Error> = results.filter_map(Result::err).collect();
         for error in &errors {
             tracing::warn!(run = %run.record.run_id, %error, "not delivered");
@@ -55,7 +57,7 @@ fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
     if run.record.context.run_log_store_address().is_none() {
         return Ok(());
     }
-    let undelivered = project.dagmar().join(UNDELIVERED);
+    let undelivered = project.state_dir().join(UNDELIVERED);
     if let Err(error) = send(SinkKind::RunLogStore, run) {
         fs::create_dir_all(&undelivered)
             .and_then(|()| fs::write(undelivered.join(run.record.run_id.as_str()), ""))

@@ -2,42 +2,42 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_api::{Reuse, RunAccess, RunService, Started, SubmitRequest, new_request_id};
+use dagmar_api::{ResultReuse, RunAccess, RunService, StartedRun, SubmitRequest, new_request_id};
 use dagmar_client::Client;
+use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::context::{Checkpoint, RunTransfer};
-use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::large;
+use dagmar_common::large_value;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, Submission};
-use dagmar_coordinator_core::retry::{Plan, Planner};
+use dagmar_coordinator_core::retry::{RetryPlan, RetryPlanner};
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
-use dagmar_runs::Backend as _;
+use dagmar_runs::RunBackend as _;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::{end_paused, plan};
 use dagmar_runs::snapshots::SourceHistory;
-use dagmar_runs::steps::each_step;
+use dagmar_runs::steps::for_each_step;
 use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_submission::{git, pipeline_files, snapshot};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
-use crate::{Directory, Project, live, sent};
+use crate::{Project, StandaloneBackend, live, sent};
 
 /// A transfer of runs from a directory to a cluster.
 pub struct Transfer<'a> {
-    pub directory: &'a Directory,
+    pub directory: &'a StandaloneBackend,
     pub cluster: &'a Client,
     /// The context or the address by which the user knows the cluster.
     pub cluster_name: &'a str,
 }
 
 impl Transfer<'_> {
-    pub fn send(&self, run: &RunId) -> Result<Started, Error> {
-        let Directory { project, notices, .. } = self.directory;
-        let archive = match self.directory.ended(run)? {
+    pub fn send(&self, run: &RunId) -> Result<StartedRun, Error> {
+        let StandaloneBackend { project, notices, .. } = self.directory;
+        let archive = match self.directory.archive_if_ended(run)? {
             Some(archive) => archive,
             // The run stays paused until the cluster has its files. No file is uploaded twice.
             None => {
@@ -46,53 +46,56 @@ impl Transfer<'_> {
             }
         };
         let (submission, plan) = self.upload(&archive)?;
-        if let Some(changed) = pipeline_files::changed(project.root(), &submission.context) {
+        if let Some(changed) = pipeline_files::changed_file(project.root(), &submission.context) {
             notices.info(format!("{changed}; {run} continues with the submitted version"));
         }
         let generation = archive.manifest.record.generation + 1;
-        let reuse = Some(Reuse::Transferred(plan::transferred(&plan, generation)?));
+        let reuse = Some(ResultReuse::Transferred(plan::transferred(&plan, generation)?));
         // Record this first, because the run may start on the cluster even if no response arrives.
-        sent::note(project, run, generation, self.cluster_name)?;
+        sent::record(project, run, generation, self.cluster_name)?;
         let started = self.cluster.submit(SubmitRequest { reuse, ..submission.into() });
         if started.is_err() && self.check_name(&archive).is_ok() {
-            sent::forget(project, run)?;
+            sent::clear(project, run)?;
         }
-        let plan = v1::RunPlan { generation, reused_count: plan.kept(), ..Default::default() };
-        Ok(Started { plan: Some(plan), ..started? })
+        let plan =
+            v1::RunPlan { generation, reused_count: plan.reused_count(), ..Default::default() };
+        Ok(StartedRun { plan: Some(plan), ..started? })
     }
 
     /// Plans the next generation, and uploads all files that it needs.
-    fn upload(&self, archive: &Archive) -> Result<(Submission, Plan), Error> {
-        let Directory { project, notices, .. } = self.directory;
+    fn upload(&self, archive: &Archive) -> Result<(Submission, RetryPlan), Error> {
+        let StandaloneBackend { project, notices, .. } = self.directory;
         let record = &archive.manifest.record;
         self.check_name(archive)?;
-        sent::check_is_here(project, &record.run_id)?;
+        sent::check_not_sent(project, &record.run_id)?;
         let graph = archive.run_log()?.decode_graph()?;
-        let plan = plan::build(archive, Planner::new(&graph, RetrySelection::Failed))?;
+        let plan = plan::build(archive, RetryPlanner::new(&graph, RetrySelection::Failed))?;
         plan::check_results_exist(self.directory, &record.run_id, &plan)?;
 
         let mut submission =
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
         let (snapshot, manifest) =
             snapshot::upload(self.cluster, project.dir(), &submission.graph, notices)?;
-        let (history, current) =
-            (SourceHistory::of(archive, self.directory)?, InputFingerprints::of(&manifest));
+        let (history, current) = (
+            SourceHistory::of(archive, self.directory)?,
+            InputFingerprints::from_manifest(&manifest),
+        );
         let edited = history.versions().iter().flat_map(|version| version.edited(&current));
         let edited: BTreeSet<String> = edited.map(str::to_owned).collect();
         let mut transfer =
             RunTransfer { edited_files: Vec::from_iter(edited), checkpoints: vec![] };
 
         let store = BlobStore::open(&project.catalog())?;
-        let parameters = record.parameters_at_start.iter();
-        let parameters = parameters.flat_map(|(name, value)| large::blobs_of(name, value));
+        let parameters = record.initial_parameters.iter();
+        let parameters = parameters.flat_map(|(name, value)| large_value::blobs_of(name, value));
         let mut blobs: Vec<Digest> =
             plan.blobs().map(|(blob, ..)| blob).chain(parameters).collect();
         for (key, listing) in checkpoints(project, &store, archive, snapshot)? {
-            let files = DataFile::listed(&store.content(listing)?)?;
+            let files = ArtifactFile::decode_list(&store.content(listing)?)?;
             blobs.extend(files.iter().map(|file| file.blob).chain([listing]));
             transfer.checkpoints.push(Checkpoint { key: Some(key), manifest: Some(listing) });
         }
-        self.cluster.send_blobs(&store, blobs.into_iter())?;
+        self.cluster.upload_blobs(&store, blobs.into_iter())?;
 
         let context = &mut submission.context;
         (context.code_snapshot, context.transfer) = (Some(snapshot), Some(transfer));
@@ -114,9 +117,9 @@ impl Transfer<'_> {
             return Err(Error::new(Code::StillRunning, message)
                 .with_help(format!("dagmar logs -f {run} --on {cluster}")));
         }
-        let identity = |it: &RunRecord| (it.generation, it.submitted, it.graph);
-        let earlier = archive.earlier()?;
-        let mut generations = earlier.iter().map(|it| &it.manifest.record).chain([record]);
+        let identity = |other: &RunRecord| (other.generation, other.submitted_at, other.graph);
+        let earlier = archive.earlier_generations()?;
+        let mut generations = earlier.iter().map(|other| &other.manifest.record).chain([record]);
         if generations.any(|local| identity(local) == identity(&remote)) {
             return Ok(());
         }
@@ -138,11 +141,11 @@ fn checkpoints(
     let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
     if run_log.record.context.code_snapshot.is_some() {
         let listings = live::checkpoint_listings(project, run).into_iter();
-        return Ok(listings.filter(|(_, listing)| store.has(*listing)).collect());
+        return Ok(listings.filter(|(_, listing)| store.contains(*listing)).collect());
     }
     // In place, all items of a map share their directories.
-    let (mut listings, mut found) = (BTreeMap::new(), Vec::new());
-    each_step(run_log.entries, |step| {
+    let (mut listings, mut checkpoints) = (BTreeMap::new(), Vec::new());
+    for_each_step(run_log.entries, |step| {
         if step.status != NodeStatus::Succeeded
             && !step.attempts.is_empty()
             && let Some(task) = task_at(&graph, &step.path).filter(|task| !task.keep.is_empty())
@@ -150,11 +153,13 @@ fn checkpoints(
             let listing = listings
                 .entry(task)
                 .or_insert_with(|| store_local_checkpoint(store, task, project.root()));
-            found.extend(
-                listing.clone()?.map(|it| (sent_checkpoint_key(run, &step.path, snapshot), it)),
+            checkpoints.extend(
+                listing
+                    .clone()?
+                    .map(|other| (sent_checkpoint_key(run, &step.path, snapshot), other)),
             );
         }
         Ok(())
     })?;
-    Ok(found)
+    Ok(checkpoints)
 }

@@ -14,36 +14,37 @@ use dagmar_storage::files;
 use super::Project;
 
 /// Refuses a run that was sent to a cluster and has not been downloaded since.
-pub fn check_is_here(project: &Project, run: &RunId) -> Result<(), Error> {
-    let Some(on) = cluster_of(project, run)? else { return Ok(()) };
-    let note = shell_quote(&path(project, run).to_string_lossy());
-    Err(Error::new(Code::RunIdTaken, format!("{run} was sent to {on}"))
+pub fn check_not_sent(project: &Project, run: &RunId) -> Result<(), Error> {
+    let Some(cluster) = cluster_of(project, run)? else { return Ok(()) };
+    let marker = shell_quote(&marker_path(project, run).to_string_lossy());
+    Err(Error::new(Code::RunIdTaken, format!("{run} was sent to {cluster}"))
         .with_detail("steps that have run there would run a second time")
-        .with_help(format!("dagmar show {run} --on {on}"))
+        .with_help(format!("dagmar show {run} --on {cluster}"))
         .with_help(format!(
-            "dagmar import {run} --on {on}    brings the run back when it has ended"
+            "dagmar import {run} --on {cluster}    brings the run back when it has ended"
         ))
-        .with_help(format!("rm {note}    if the run is lost there, and its steps may run again")))
+        .with_help(format!("rm {marker}    if the run is lost there, and its steps may run again")))
 }
 
 /// The cluster that has a later generation of a run than this directory.
 pub fn cluster_of(project: &Project, run: &RunId) -> Result<Option<String>, Error> {
-    let note = files::read_if_exists(&path(project, run))?.unwrap_or_default();
-    let note = String::from_utf8_lossy(&note);
-    let Some((sent, on)) = note.split_once(' ') else { return Ok(None) };
-    let here = Archive::newest(&project.history(), run)?.map(|it| it.manifest.record.generation);
-    Ok((here < sent.parse().ok()).then(|| on.to_owned()))
+    let marker = files::read_if_exists(&marker_path(project, run))?.unwrap_or_default();
+    let marker = String::from_utf8_lossy(&marker);
+    let Some((sent, cluster)) = marker.split_once(' ') else { return Ok(None) };
+    let local_generation =
+        Archive::newest(&project.history(), run)?.map(|it| it.manifest.record.generation);
+    Ok((local_generation < sent.parse().ok()).then(|| cluster.to_owned()))
 }
 
-pub fn note(project: &Project, run: &RunId, generation: u32, on: &str) -> Result<(), Error> {
-    files::replace(&path(project, run), format!("{generation} {on}").as_bytes())
+pub fn record(project: &Project, run: &RunId, generation: u32, cluster: &str) -> Result<(), Error> {
+    files::replace(&marker_path(project, run), format!("{generation} {cluster}").as_bytes())
 }
 
-pub fn forget(project: &Project, run: &RunId) -> Result<(), Error> {
-    let path = path(project, run);
+pub fn clear(project: &Project, run: &RunId) -> Result<(), Error> {
+    let path = marker_path(project, run);
     fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))
 }
 
-fn path(project: &Project, run: &RunId) -> PathBuf {
-    project.history().runs().join(run.as_str()).join("sent")
+fn marker_path(project: &Project, run: &RunId) -> PathBuf {
+    project.history().runs_dir().join(run.as_str()).join("sent")
 }

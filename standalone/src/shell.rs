@@ -4,34 +4,32 @@
 //! that environment on the user's terminal, and the step ends when the shell exits.
 
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+use std::{fs, io};
 
-use dagmar_api::bracketed;
-use dagmar_api::{Notices, RunAccess, RunService, Started, new_request_id};
+use dagmar_api::{Notices, RunAccess, RunService, StartedRun, format_step_path, new_request_id};
 use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
-use dagmar_common::record::follow::Detail;
-use dagmar_runs::{Launch, images, snapshots};
+use dagmar_common::record::watch::WatchDetail;
+use dagmar_runs::{RunLaunch, images, snapshots};
 use dagmar_submission::single_step::{SingleStep, StepInputs};
 use dagmar_submission::{names, snapshot};
 use dagmar_worker::container;
 
 use crate::foreground::{self, FirstCommand};
-use crate::live::Live;
-use crate::{Directory, archiving, download};
+use crate::live::LiveRun;
+use crate::{StandaloneBackend, archiving, download};
 
-/// The folder in a live directory through which the step and the shell communicate.
-const FOLDER: &str = "shell";
+/// The subdirectory of a live run through which the step and the shell communicate.
+const SHELL_DIR: &str = "shell";
 /// The program that runs the command of the step.
-const STEP: &str = "step";
+const STEP_COMMAND: &str = "step";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A run of one step that only provides its environment.
@@ -51,19 +49,19 @@ impl StepShell {
         attempt: Option<u32>,
         is_in_place: bool,
     ) -> Result<Self, Error> {
-        let whole = images::pinned_graph(runs.run_log(run)?, Some(path))?;
+        let pinned = images::pinned_graph(runs.run_log(run)?, Some(path))?;
         let run_log = runs.run_log(run)?;
         let record = run_log.record.clone();
         let mut inputs = StepInputs::recorded(run_log, path, attempt)?;
         let (values, snapshot) = (std::mem::take(&mut inputs.values), inputs.snapshot);
-        let mut step = SingleStep::extract(&whole, Some(&bracketed(path)), values, inputs)?;
+        let mut step = SingleStep::extract(&pinned, Some(&format_step_path(path)), values, inputs)?;
         step.make_interactive();
         let task = step.task();
         task.catalog.put.clear();
         task.returns.clear();
         if is_in_place {
             task.catalog.get.clear();
-            task.catalog.asked.clear();
+            task.catalog.on_demand.clear();
         }
         let graph = graph::encode(&step.graph).into();
         let recorded = Submission::from_record(record, graph, new_request_id()?);
@@ -78,8 +76,8 @@ impl StepShell {
     pub fn start(
         mut self,
         source: &dyn RunService,
-        directory: &Directory,
-    ) -> Result<Started, Error> {
+        directory: &StandaloneBackend,
+    ) -> Result<StartedRun, Error> {
         directory.project.prepare()?;
         if !source.shares_working_tree() {
             let Submission { context, parameters, .. } = &self.submission;
@@ -90,24 +88,24 @@ impl StepShell {
             self.choose_snapshot(directory)?;
         }
         let live = foreground::claim(&directory.project, &names::generate(), true)?;
-        directory
-            .notices
-            .info(format!("type `{STEP}` to run the command of the step, and `exit` to leave"));
+        directory.notices.info(format!(
+            "type `{STEP_COMMAND}` to run the command of the step, and `exit` to leave"
+        ));
         live.record_terminal(Some(&spawn_shell(&live, directory.notices.clone())?))?;
         let submission = Submission { run: live.run().clone(), ..self.submission };
-        let command = FirstCommand::Launch(Box::new(Launch { submission, import: None }));
-        foreground::start(directory, live, command, Detail::Steps)
+        let command = FirstCommand::Launch(Box::new(RunLaunch { submission, import: None }));
+        foreground::start(directory, live, command, WatchDetail::Steps)
     }
 
-    fn choose_snapshot(&mut self, directory: &Directory) -> Result<(), Error> {
-        let Directory { project, notices, .. } = directory;
+    fn choose_snapshot(&mut self, directory: &StandaloneBackend) -> Result<(), Error> {
+        let StandaloneBackend { project, notices, .. } = directory;
         let Submission { run, context, graph, .. } = &mut self.submission;
         snapshots::use_recorded(directory, run, context)?;
         if context.code_snapshot.is_some() {
             notices.info(format!("a copy of the project as {run} had it; it goes when you leave"));
             return Ok(());
         }
-        let step = shell_quote(&format!("{run}/{}", bracketed(&self.path)));
+        let step = shell_quote(&format!("{run}/{}", format_step_path(&self.path)));
         let help = format!("dagmar shell --in-place {step}    starts it in this directory");
         let uploaded = snapshot::upload(&*directory.service(), project.dir(), graph, notices);
         context.code_snapshot = Some(uploaded.map_err(|error| error.with_help(help))?.0);
@@ -118,48 +116,48 @@ impl StepShell {
     }
 }
 
-/// Creates the folder to which the step writes its environment, and starts the shell once it has.
-fn spawn_shell(live: &Live, notices: Notices) -> Result<PathBuf, Error> {
-    let folder = live.dir().join(FOLDER);
-    let failed = |error| Error::storage("make", &folder, &error);
-    fs::create_dir(&folder).map_err(failed)?;
-    let shared = folder.clone();
+/// Creates the directory to which the step writes its environment, then starts the shell.
+fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
+    let dir = live.dir().join(SHELL_DIR);
+    let to_error = |error| Error::storage("make", &dir, &error);
+    fs::create_dir(&dir).map_err(to_error)?;
+    let shared = dir.clone();
     let wait = move || {
-        // The folder is removed with the run, if that ends before the step starts.
+        // The directory is removed with the run, if that ends before the step starts.
         while shared.exists() && !shared.join("environment").exists() {
             std::thread::sleep(POLL_INTERVAL);
         }
         if let Err(error) = run_shell(&shared) {
             notices.warn(format!("no shell for this step: {error}"));
         }
-        // If the folder is gone, nobody waits for this.
+        // If the directory is gone, nobody waits for this.
         let _ = fs::write(shared.join("end"), "");
     };
-    std::thread::Builder::new().name("shell".to_owned()).spawn(wait).map_err(failed)?;
-    Ok(folder)
+    std::thread::Builder::new().name("shell".to_owned()).spawn(wait).map_err(to_error)?;
+    Ok(dir)
 }
 
-fn run_shell(folder: &Path) -> io::Result<()> {
-    let read = |name: &str| fs::read(folder.join(name));
-    let (words, environment) = (read("words")?, read("environment")?);
-    let words = words.split(|byte| *byte == 0).filter(|word| !word.is_empty());
-    let words: Vec<_> = words.map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+fn run_shell(dir: &Path) -> io::Result<()> {
+    let read = |name: &str| fs::read(dir.join(name));
+    let (argv, environment) = (read("words")?, read("environment")?);
+    let argv = argv.split(|byte| *byte == 0).filter(|word| !word.is_empty());
+    let argv: Vec<_> = argv.map(|word| String::from_utf8_lossy(word).into_owned()).collect();
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
     // For a step in a container, the shell runs in the container too.
-    let (shell, words) = container::shell(&words, folder).unwrap_or((vec![shell], words));
-    let words: Vec<_> = words.iter().map(|word| shell_quote(word)).collect();
-    let step = folder.join(STEP);
-    fs::write(&step, format!("#!/bin/sh\nexec {}\n", words.join(" ")))?;
+    let (shell, argv) = container::shell_command(&argv, dir).unwrap_or((vec![shell], argv));
+    let argv: Vec<_> = argv.iter().map(|word| shell_quote(word)).collect();
+    let step = dir.join(STEP_COMMAND);
+    fs::write(&step, format!("#!/bin/sh\nexec {}\n", argv.join(" ")))?;
     fs::set_permissions(&step, fs::Permissions::from_mode(0o755))?;
 
     let entries = environment.split(|byte| *byte == 0).filter_map(|entry| {
         let equals = entry.iter().position(|byte| *byte == b'=')?;
         Some((OsStr::from_bytes(&entry[..equals]), OsStr::from_bytes(&entry[equals + 1..])))
     });
-    let mut path = folder.as_os_str().to_owned();
-    let known = entries.clone().find(|(name, _)| *name == "PATH").map(|(_, value)| value);
+    let mut path = dir.as_os_str().to_owned();
+    let inherited = entries.clone().find(|(name, _)| *name == "PATH").map(|(_, value)| value);
     path.push(":");
-    path.push(known.unwrap_or(OsStr::new("/usr/local/bin:/usr/bin:/bin")));
+    path.push(inherited.unwrap_or(OsStr::new("/usr/local/bin:/usr/bin:/bin")));
     let directory = read("directory")?;
     let directory = OsStr::from_bytes(directory.strip_suffix(b"\n").unwrap_or(&directory));
     let mut command = Command::new(&shell[0]);

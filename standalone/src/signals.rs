@@ -8,7 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// SIGTERMs within this interval count as one, because `timeout` signals both the process and its
 /// group. Every Ctrl-C counts.
-const TOGETHER: Duration = Duration::from_millis(500);
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends one message for each SIGINT or SIGTERM. If no thread can be started, the default action
 /// stays: the process ends and the run is interrupted.
@@ -20,20 +20,21 @@ pub fn listen() -> Receiver<()> {
             return;
         };
         runtime.block_on(async move {
-            let both = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
-            let (Ok(mut interrupt), Ok(mut terminate)) = both else { return };
+            let handlers = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+            let (Ok(mut interrupt), Ok(mut terminate)) = handlers else { return };
             // With a handler, a write beyond `ulimit -f` is an error and does not end the process.
             let _too_large = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()));
             drop(ready);
             let mut last_term: Option<Instant> = None;
             loop {
-                let heard = tokio::select! {
-                    heard = interrupt.recv() => heard.map(|()| false),
-                    heard = terminate.recv() => heard.map(|()| true),
+                let received = tokio::select! {
+                    received = interrupt.recv() => received.map(|()| false),
+                    received = terminate.recv() => received.map(|()| true),
                 };
-                let Some(is_term) = heard else { return };
-                let is_echo = is_term && last_term.is_some_and(|last| last.elapsed() < TOGETHER);
-                if is_echo {
+                let Some(is_term) = received else { return };
+                let is_duplicate =
+                    is_term && last_term.is_some_and(|last| last.elapsed() < DEBOUNCE_INTERVAL);
+                if is_duplicate {
                     continue;
                 }
                 if sender.send(()).is_err() {

@@ -11,7 +11,7 @@ use crate::project::CATALOG;
 
 /// Refuses a state directory that git tracks, or that contains symbolic links.
 pub fn check(project: &Project) -> Result<(), Error> {
-    let state = project.dagmar();
+    let state = project.state_dir();
     let name = shell_quote(&state.file_name().unwrap_or_default().to_string_lossy());
     if git::tracks(project.root(), state) {
         return Err(Error::new(Code::Forbidden, format!("git tracks {name}"))
@@ -24,7 +24,7 @@ pub fn check(project: &Project) -> Result<(), Error> {
     }
     // Users may keep the whole directory on another disk.
     let is_empty = fs::read_dir(state).is_ok_and(|mut entries| entries.next().is_none());
-    if !is_empty && !project.history().index().is_file() {
+    if !is_empty && !project.history().index_path().is_file() {
         let message = format!("{name} is a symbolic link, and its target is no state directory");
         return Err(Error::new(Code::Forbidden, message)
             .with_detail("Dagmar deletes files in its state directory")

@@ -11,9 +11,9 @@ use axum::response::{IntoResponse, Response};
 use axum::serve::ListenerExt as _;
 use dagmar_api::{RunService, new_request_id};
 use dagmar_client::Client;
-use dagmar_client::connection::Token;
-use dagmar_common::error::{Code, Error, describe_io_error, shown};
-use dagmar_coordinator::grpc::blobs::Blobs;
+use dagmar_client::connection::LocalToken;
+use dagmar_common::error::{Code, Error, describe_io_error, sanitize};
+use dagmar_coordinator::grpc::blobs::ClusterBlobs;
 use dagmar_coordinator::grpc::runs::RunGrpc;
 use dagmar_coordinator::web;
 use dagmar_proto::convert::to_status;
@@ -24,7 +24,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service as _;
 
-use crate::Directory;
+use crate::StandaloneBackend;
 use crate::bundle::OpenBundle;
 
 /// What answers the API calls of the web UI.
@@ -44,8 +44,8 @@ impl UiServer {
     pub fn start(backend: &dyn UiBackend, port: u16) -> Result<Self, Error> {
         let runtime = dagmar_client::runtime()?;
         let token = format!("{:032x}", new_request_id()?.0);
-        let authorization = from_fn_with_state(Arc::new(Token::new(&token)), authorize);
-        let routes = web::serve(backend.routes(runtime.handle())?).layer(authorization);
+        let authorization = from_fn_with_state(Arc::new(LocalToken::new(&token)), authorize);
+        let routes = web::add_routes(backend.routes(runtime.handle())?).layer(authorization);
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let listen_error = |error: std::io::Error| {
             Error::new(Code::Unreachable, format!("cannot listen on {address}"))
@@ -66,13 +66,13 @@ impl UiServer {
     }
 }
 
-impl UiBackend for Directory {
+impl UiBackend for StandaloneBackend {
     fn routes(&self, runtime: &Handle) -> Result<Router, Error> {
         let mut routes = run_routes(self.service());
         // The texts of large values.
         let catalog = self.project.catalog();
         if catalog.is_dir() {
-            routes = routes.add_service(Blobs::open(&catalog, None, runtime)?.server());
+            routes = routes.add_service(ClusterBlobs::open(&catalog, None, runtime)?.server());
         }
         Ok(routes.into_axum_router())
     }
@@ -111,30 +111,30 @@ impl UiBackend for Client {
 }
 
 fn run_routes(runs: Arc<dyn RunService>) -> Routes {
-    Routes::new(RunGrpc::server(runs.clone())).add_service(RunGrpc::pictures(runs))
+    Routes::new(RunGrpc::server(runs.clone())).add_service(RunGrpc::diagram_server(runs))
 }
 
 /// Accepts only requests with this server's token, which other users of the machine do not have.
 /// The token authorizes only the methods of the web UI, not everything that its user may do.
 async fn authorize(
-    State(token): State<Arc<Option<Token>>>,
+    State(token): State<Arc<Option<LocalToken>>>,
     request: Request,
     next: Next,
 ) -> Response {
     let header = request.headers().get(AUTHORIZATION).map(|header| header.as_bytes());
     let is_authenticated =
-        token.as_ref().as_ref().is_some_and(|it| header.is_some_and(|h| it.is(h)));
+        token.as_ref().as_ref().is_some_and(|it| header.is_some_and(|h| it.matches(h)));
     let path = request.uri().path();
-    if web::is_page(path) || (is_authenticated && web::is_ui_method(path)) {
+    if web::is_static_asset(path) || (is_authenticated && web::is_ui_method(path)) {
         return next.run(request).await;
     }
     let error = if is_authenticated {
-        Error::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", shown(path)))
+        Error::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", sanitize(path)))
             .with_detail("it serves only the methods that the web UI calls")
             .with_help("the same call at a coordinator")
     } else {
         Error::new(Code::Forbidden, "the call carries no valid token")
             .with_help("the whole address that `dagmar ui` has printed")
     };
-    json::refusal(&error).map(axum::body::Body::new)
+    json::error_response(&error).map(axum::body::Body::new)
 }

@@ -11,7 +11,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::value::Value;
-use dagmar_coordinator_core::retry::Plan;
+use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_runs::WorkingTree;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
@@ -21,11 +21,11 @@ use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::copy_into;
 
-use crate::{Directory, artifacts, embedded, forecast, sent, sources};
+use crate::{StandaloneBackend, artifacts, embedded, forecast, sent, sources};
 
-impl LocalWorker for Directory {
+impl LocalWorker for StandaloneBackend {
     fn capacity(&self, jobs: Option<u32>) -> LocalCapacity {
-        embedded::room(jobs)
+        embedded::local_capacity(jobs)
     }
 
     fn check_step_inputs(
@@ -38,13 +38,13 @@ impl LocalWorker for Directory {
     }
 }
 
-impl WorkingTree for Directory {
+impl WorkingTree for StandaloneBackend {
     fn root(&self) -> &Path {
         self.project.root()
     }
 
     fn environment(&self, graph: &Graph) -> Result<BTreeMap<String, Option<Digest>>, Error> {
-        sources::environment([self.project.root(), self.project.dagmar()], graph)
+        sources::environment_hashes([self.project.root(), self.project.state_dir()], graph)
     }
 
     fn images(&self, graph: &Graph) -> ImagesByName {
@@ -53,17 +53,21 @@ impl WorkingTree for Directory {
 
     fn sources_of_live_run(&self, run_log: &RunLog) -> Result<InputFingerprints, Error> {
         let live = self.project.live().join(run_log.record.run_id.as_str());
-        sources::end([self.project.root(), &live], &run_log.decode_graph()?, &run_log.record)
+        sources::collect_at_end(
+            [self.project.root(), &live],
+            &run_log.decode_graph()?,
+            &run_log.record,
+        )
     }
 
     fn check_restore(
         &self,
         archive: &Archive,
         submission: &Submission,
-        plan: &Plan,
+        plan: &RetryPlan,
     ) -> Result<(), Error> {
         if submission.run == archive.manifest.record.run_id {
-            sent::check_is_here(&self.project, &submission.run)?;
+            sent::check_not_sent(&self.project, &submission.run)?;
         }
         let files = artifacts::to_restore(&self.project, archive, submission, plan)?;
         artifacts::check_restore(&self.project, archive, &files)
@@ -73,7 +77,7 @@ impl WorkingTree for Directory {
         &self,
         archive: &Archive,
         submission: &Submission,
-        plan: &Plan,
+        plan: &RetryPlan,
     ) -> Result<(), Error> {
         let files = artifacts::to_restore(&self.project, archive, submission, plan)?;
         if files.is_empty() {

@@ -15,24 +15,25 @@ const ROUNDS: u64 = 3_000;
 /// No input of this size justifies a larger allocation.
 const ALLOCATION_MAX: usize = 32 << 20;
 
-fn walk(target: &Target) {
-    let asked = std::env::var("DAGMAR_FUZZ_ROUNDS").ok();
-    let rounds = asked.map_or(ROUNDS, |rounds| rounds.parse().expect("a number"));
+fn fuzz(target: &Target) {
+    let configured = std::env::var("DAGMAR_FUZZ_ROUNDS").ok();
+    let rounds = configured.map_or(ROUNDS, |rounds| rounds.parse().expect("a number"));
     let seeds = (target.seeds)();
     let mut mutations = Mutations::new(seeds.clone());
     let seeds = seeds.into_iter().map(|seed| ("a seed".to_owned(), seed));
     let mutated = (0..rounds).map(|round| (format!("round {round}"), mutations.next()));
     for (name, input) in seeds.chain(mutated) {
-        memory::forget();
-        let checked = catch_unwind(AssertUnwindSafe(|| (target.check)(&input)));
+        memory::reset();
+        let result = catch_unwind(AssertUnwindSafe(|| (target.check)(&input)));
         let largest = memory::largest();
-        let shown = input.escape_ascii();
-        if let Err(panic) = checked {
-            eprintln!("{}, {name}: b\"{shown}\"", target.name);
+        let escaped = input.escape_ascii();
+        if let Err(panic) = result {
+            eprintln!("{}, {name}: b\"{escaped}\"", target.name);
             resume_unwind(panic);
         }
-        let what = format!("{}, {name}: {largest} bytes at once for b\"{shown}\"", target.name);
-        assert!(largest <= ALLOCATION_MAX, "{what}");
+        let message =
+            format!("{}, {name}: {largest} bytes at once for b\"{escaped}\"", target.name);
+        assert!(largest <= ALLOCATION_MAX, "{message}");
     }
 }
 
@@ -42,11 +43,11 @@ macro_rules! targets {
         $(#[test]
         fn $name() {
             let name = stringify!($name).trim_start_matches("any_");
-            walk(ALL.iter().find(|target| target.name == name).expect("a target"));
+            fuzz(ALL.iter().find(|target| target.name == name).expect("a target"));
         })+
 
         #[test]
-        fn every_target_is_walked() {
+        fn every_target_has_a_test() {
             assert_eq!([$(stringify!($name)),+].len(), ALL.len());
         }
     };

@@ -1,4 +1,4 @@
-//! The test programs of the copy, built once for all mutants.
+//! The test binaries of the instrumented copy, built once for all mutants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -8,38 +8,38 @@ use serde_json::Value as Json;
 
 use super::table::Mutant;
 
-/// A test program: the folder of its package, and its name (`None` for the tests within `src`).
+/// A test binary: the directory of its package, and its name (`None` for the tests within `src`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Program {
+pub struct TestBinary {
     pub package: String,
     target: Option<String>,
 }
 
-impl Program {
-    /// The program with the test `file.rs::name`.
-    pub fn of(tree: &Path, test: &str) -> Result<Program, String> {
+impl TestBinary {
+    /// The binary with the test `file.rs::name`.
+    pub fn for_test(tree: &Path, test: &str) -> Result<TestBinary, String> {
         let file = Path::new(test.split("::").next().unwrap_or_default());
-        let mut folders = file.ancestors().skip(1).filter(|folder| !folder.as_os_str().is_empty());
-        let package = folders.find(|folder| tree.join(folder).join("Cargo.toml").exists());
+        let mut dirs = file.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
+        let package = dirs.find(|dir| tree.join(dir).join("Cargo.toml").exists());
         let package = package.ok_or_else(|| format!("no package has the test {test}"))?;
-        let inside = file.strip_prefix(package).unwrap_or(file);
-        let inside = inside.strip_prefix("tests").unwrap_or(inside);
-        let first = match tree.join(package).join("main.rs").exists() {
-            // The whole package is one test program.
-            true => package.file_name(),
-            false => Path::new(inside.iter().next().unwrap_or_default()).file_stem(),
+        let relative = file.strip_prefix(package).unwrap_or(file);
+        let relative = relative.strip_prefix("tests").unwrap_or(relative);
+        let first = if tree.join(package).join("main.rs").exists() {
+            package.file_name()
+        } else {
+            Path::new(relative.iter().next().unwrap_or_default()).file_stem()
         };
         let name = first.unwrap_or_default().to_string_lossy().into_owned();
         let target = Some(name).filter(|name| name != "src");
-        Ok(Program { package: package.to_string_lossy().into_owned(), target })
+        Ok(TestBinary { package: package.to_string_lossy().into_owned(), target })
     }
 
     fn manifest(&self, tree: &Path) -> PathBuf {
         tree.join(&self.package).join("Cargo.toml")
     }
 
-    /// True for the message of cargo that names the executable of this program.
-    fn is_in(&self, message: &Json, tree: &Path) -> bool {
+    /// True for the message of cargo that names the executable of this test binary.
+    fn is_built_by(&self, message: &Json, tree: &Path) -> bool {
         let kind = if self.target.is_some() { "test" } else { "lib" };
         let name = &message["target"]["name"];
         message["manifest_path"].as_str().map(Path::new) == Some(&self.manifest(tree))
@@ -48,37 +48,38 @@ impl Program {
     }
 }
 
-/// Builds the programs that the tests of these mutants need, in one go: cargo would build shared
+/// Builds the binaries that the tests of these mutants need, in one go: cargo would build shared
 /// libraries again for each package by itself.
 pub fn build(
     tree: &Path,
     (target, shared): (&Path, &Path),
     mutants: &[Mutant],
-) -> Result<BTreeMap<Program, PathBuf>, String> {
-    let programs = mutants.iter().map(|mutant| Program::of(tree, &mutant.test));
-    let programs: BTreeSet<Program> = programs.collect::<Result<_, _>>()?;
+) -> Result<BTreeMap<TestBinary, PathBuf>, String> {
+    let binaries = mutants.iter().map(|mutant| TestBinary::for_test(tree, &mutant.test));
+    let binaries: BTreeSet<TestBinary> = binaries.collect::<Result<_, _>>()?;
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-    // As JSON, since woven code has needless brackets that nobody wants to be warned of.
+    // As JSON, which hides warnings about the redundant parentheses of instrumented code.
     cargo.args(["test", "--locked", "--no-run", "--message-format=json"]);
     cargo.args(["--config", concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/optimized.toml")]);
-    // Libraries of others are built already; newer versions of cargo take them from there.
+    // Dependencies are built already; newer versions of cargo reuse them.
     cargo.env("CARGO_TARGET_DIR", target).env("CARGO_BUILD_BUILD_DIR", shared).current_dir(tree);
-    for program in &programs {
-        cargo.arg("--package").arg(name_of(&program.manifest(tree))?);
-        if let Some(name) = &program.target {
+    for binary in &binaries {
+        cargo.arg("--package").arg(package_name(&binary.manifest(tree))?);
+        if let Some(name) = &binary.target {
             cargo.args(["--test", name]);
         }
     }
-    if programs.iter().any(|program| program.target.is_none()) {
+    if binaries.iter().any(|binary| binary.target.is_none()) {
         cargo.arg("--lib");
     }
-    let forget = || {
-        forget_members(shared).map_err(|why| format!("an earlier build cannot be forgotten: {why}"))
+    let invalidate = || {
+        invalidate_members(shared)
+            .map_err(|error| format!("cannot invalidate an earlier build: {error}"))
     };
-    forget()?;
+    invalidate()?;
     let output = cargo.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-    forget()?;
-    let output = output.map_err(|why| format!("cargo does not start: {why}"))?;
+    invalidate()?;
+    let output = output.map_err(|error| format!("cannot start cargo: {error}"))?;
     let messages = String::from_utf8_lossy(&output.stdout).into_owned();
     let messages = messages.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
     let messages: Vec<Json> = messages.collect();
@@ -88,20 +89,20 @@ pub fn build(
             errors.filter_map(|message| message["message"]["rendered"].as_str()).collect();
         return Err(format!("{errors}the copy in {} does not compile", tree.display()));
     }
-    let made = messages.iter().filter(|message| message["executable"].is_string());
-    let made: Vec<&Json> = made.collect();
-    let path_of = |program: Program| {
-        let message = made.iter().find(|message| program.is_in(message, tree));
+    let artifacts = messages.iter().filter(|message| message["executable"].is_string());
+    let artifacts: Vec<&Json> = artifacts.collect();
+    let path_of = |binary: TestBinary| {
+        let message = artifacts.iter().find(|message| binary.is_built_by(message, tree));
         let path = message.and_then(|message| message["executable"].as_str()).map(PathBuf::from);
-        let path = path.ok_or_else(|| format!("cargo built no tests for {program:?}"))?;
-        Ok((program, path))
+        let path = path.ok_or_else(|| format!("cargo built no tests for {binary:?}"))?;
+        Ok((binary, path))
     };
-    programs.into_iter().map(path_of).collect()
+    binaries.into_iter().map(path_of).collect()
 }
 
-/// Makes cargo build the members of the workspace again. It takes those of the copy for those of
-/// the repository, and the other way round, since both lie at the same place in their workspace.
-fn forget_members(shared: &Path) -> std::io::Result<()> {
+/// Makes cargo build the members of the workspace again. It confuses those of the copy with
+/// those of the repository, since both have the same paths within their workspace.
+fn invalidate_members(shared: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(shared.join("debug/.fingerprint"))? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with("dagmar") {
@@ -111,10 +112,10 @@ fn forget_members(shared: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-fn name_of(manifest: &Path) -> Result<String, String> {
-    let text = std::fs::read_to_string(manifest).map_err(|why| why.to_string())?;
+fn package_name(manifest: &Path) -> Result<String, String> {
+    let text = std::fs::read_to_string(manifest).map_err(|error| error.to_string())?;
     let table: toml::Table =
-        text.parse().map_err(|why| format!("{}: {why}", manifest.display()))?;
+        text.parse().map_err(|error| format!("{}: {error}", manifest.display()))?;
     let name = table["package"]["name"].as_str().unwrap_or_default();
     Ok(name.to_owned())
 }

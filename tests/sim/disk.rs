@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use dagmar_common::ids::LogIndex;
 use dagmar_common::time::{BootTime, Span};
-use dagmar_replica::{HardState, LogEntry, Persist, Recovered, SnapshotMeta, Token};
+use dagmar_replica::{HardState, LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
 
 use crate::random::Random;
 
 /// The last snapshot, and the one before for readers that still use it.
-const SNAPSHOTS_KEPT: usize = 2;
+const SNAPSHOTS_RETAINED: usize = 2;
 
 /// A stage of a write or a snapshot at which its process may crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,7 @@ pub enum DiskCrashPoint {
     /// The write is not yet durable.
     Unsynced,
     /// The write is durable, and the replica does not know.
-    Unanswered,
+    Unacknowledged,
     /// Some chunks of a snapshot are on the disk, others are not.
     HalfSaved,
     /// The same for a snapshot from another replica.
@@ -28,9 +28,9 @@ pub enum DiskCrashPoint {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
-    Passed(DiskCrashPoint),
-    Persisted(Token),
+pub enum DiskEvent {
+    Reached(DiskCrashPoint),
+    Persisted(WriteToken),
     /// A snapshot of this replica is durable, with this number of bytes.
     Saved(SnapshotMeta, u64),
     /// A snapshot from another replica is durable.
@@ -48,15 +48,15 @@ pub enum Crash {
 }
 
 #[derive(Clone, Debug)]
-enum Order {
-    Persist(Persist),
+enum Operation {
+    Persist(PersistRequest),
     TruncateBefore(LogIndex),
 }
 
 /// The progress of the first write in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Begun,
+enum WriteStage {
+    Started,
     Written,
     Synced,
 }
@@ -65,21 +65,21 @@ enum Stage {
 #[derive(Clone, Debug)]
 struct Log {
     hard_state: HardState,
-    foundation: SnapshotMeta,
+    base: SnapshotMeta,
     entries: VecDeque<LogEntry>,
 }
 
 #[derive(Clone, Debug)]
-struct File {
+struct SnapshotFile {
     meta: SnapshotMeta,
     chunks: Chunks,
 }
 
 #[derive(Debug)]
-struct Saving {
-    file: File,
+struct SnapshotWrite {
+    file: SnapshotFile,
     written: usize,
-    is_named: bool,
+    is_renamed: bool,
     due: BootTime,
 }
 
@@ -89,63 +89,67 @@ pub struct Disk {
     /// None before the first write creates the log.
     log: Option<Log>,
     /// The state that an empty directory recovers to.
-    first: Recovered,
-    orders: VecDeque<Order>,
-    stage: Stage,
+    initial: RecoveredLog,
+    queue: VecDeque<Operation>,
+    stage: WriteStage,
     due: BootTime,
     /// The duration of the current sync.
-    pub sync_takes: Span,
-    snapshots: Vec<File>,
-    saving: Option<Saving>,
-    receiving: Option<Saving>,
+    pub sync_time: Span,
+    snapshots: Vec<SnapshotFile>,
+    saving: Option<SnapshotWrite>,
+    receiving: Option<SnapshotWrite>,
     /// The minimum duration of a sync.
-    pub slow: Span,
+    pub extra_latency: Span,
     /// True for a deliberately broken disk: a crash may lose the last durable entry.
-    pub forgets: bool,
+    pub loses_entries: bool,
     /// True for a deliberately broken disk: it always claims to have work due immediately.
-    pub dawdles: bool,
+    pub spins: bool,
     pub writes: u64,
     pub saves: u64,
 }
 
 impl Disk {
-    pub fn new(first: Recovered) -> Self {
+    pub fn new(initial: RecoveredLog) -> Self {
         Disk {
             log: None,
-            first,
-            orders: VecDeque::new(),
-            stage: Stage::Begun,
+            initial,
+            queue: VecDeque::new(),
+            stage: WriteStage::Started,
             due: BootTime(0),
-            sync_takes: Span(0),
+            sync_time: Span(0),
             snapshots: Vec::new(),
             saving: None,
             receiving: None,
-            slow: Span(0),
-            forgets: false,
-            dawdles: false,
+            extra_latency: Span(0),
+            loses_entries: false,
+            spins: false,
             writes: 0,
             saves: 0,
         }
     }
 
-    pub fn persist(&mut self, persist: Persist, now: BootTime, random: &mut Random) {
-        let is_out = self.orders.iter().any(|order| matches!(order, Order::Persist(_)));
-        assert!(!is_out, "a second write is handed out before the first is answered");
-        self.order(Order::Persist(persist), now, random);
+    pub fn persist(&mut self, persist: PersistRequest, now: BootTime, random: &mut Random) {
+        let is_write_pending =
+            self.queue.iter().any(|operation| matches!(operation, Operation::Persist(_)));
+        assert!(!is_write_pending, "a second write is issued before the first is acknowledged");
+        self.enqueue(Operation::Persist(persist), now, random);
     }
 
     /// Forgets the entries before `index`. A durable snapshot must hold them.
     pub fn truncate_before(&mut self, index: LogIndex, now: BootTime, random: &mut Random) {
-        let held = self.snapshots.last().map_or(0, |file| file.meta.index.0);
-        assert!(index.0 <= held + 1, "entries up to {index} go, the snapshot ends at {held}");
-        self.order(Order::TruncateBefore(index), now, random);
+        let snapshot_index = self.snapshots.last().map_or(0, |file| file.meta.index.0);
+        assert!(
+            index.0 <= snapshot_index + 1,
+            "truncating before {index}, but the snapshot ends at {snapshot_index}"
+        );
+        self.enqueue(Operation::TruncateBefore(index), now, random);
     }
 
-    fn order(&mut self, order: Order, now: BootTime, random: &mut Random) {
-        if self.orders.is_empty() {
-            (self.stage, self.due) = (Stage::Begun, now + brief(random));
+    fn enqueue(&mut self, operation: Operation, now: BootTime, random: &mut Random) {
+        if self.queue.is_empty() {
+            (self.stage, self.due) = (WriteStage::Started, now + draw_latency(random));
         }
-        self.orders.push_back(order);
+        self.queue.push_back(operation);
     }
 
     pub fn save(
@@ -156,7 +160,7 @@ impl Disk {
         random: &mut Random,
     ) {
         assert!(self.saving.is_none(), "one snapshot at a time");
-        self.saving = Some(Saving::new(meta, Arc::new(chunks), now + brief(random)));
+        self.saving = Some(SnapshotWrite::new(meta, Arc::new(chunks), now + draw_latency(random)));
     }
 
     /// Receives a snapshot from another replica; false while another one is being received.
@@ -169,7 +173,7 @@ impl Disk {
     ) -> bool {
         let is_free = self.receiving.is_none();
         if is_free {
-            self.receiving = Some(Saving::new(meta, chunks, now + brief(random)));
+            self.receiving = Some(SnapshotWrite::new(meta, chunks, now + draw_latency(random)));
         }
         is_free
     }
@@ -180,18 +184,18 @@ impl Disk {
     }
 
     pub fn wakes_at(&self) -> Option<BootTime> {
-        let order = (!self.orders.is_empty()).then_some(self.due);
+        let operation = (!self.queue.is_empty()).then_some(self.due);
         let files = self.saving.iter().chain(&self.receiving).map(|saving| saving.due);
-        order.into_iter().chain(files).min()
+        operation.into_iter().chain(files).min()
     }
 
     /// The next event that is due at `now`.
-    pub fn step(&mut self, now: BootTime, random: &mut Random) -> Option<Progress> {
-        if self.dawdles {
+    pub fn step(&mut self, now: BootTime, random: &mut Random) -> Option<DiskEvent> {
+        if self.spins {
             return None;
         }
-        if !self.orders.is_empty() && self.due <= now {
-            return self.step_order(now, random);
+        if !self.queue.is_empty() && self.due <= now {
+            return self.step_operation(now, random);
         }
         if self.saving.as_ref().is_some_and(|saving| saving.due <= now) {
             return self.step_saving(now, random);
@@ -202,72 +206,73 @@ impl Disk {
         None
     }
 
-    fn step_order(&mut self, now: BootTime, random: &mut Random) -> Option<Progress> {
+    fn step_operation(&mut self, now: BootTime, random: &mut Random) -> Option<DiskEvent> {
         match self.stage {
-            Stage::Begun => {
-                self.sync_takes = Span(sync(random).0 + self.slow.0);
-                (self.stage, self.due) = (Stage::Written, now + self.sync_takes);
-                Some(Progress::Passed(DiskCrashPoint::Unsynced))
+            WriteStage::Started => {
+                self.sync_time = Span(draw_sync_time(random).0 + self.extra_latency.0);
+                (self.stage, self.due) = (WriteStage::Written, now + self.sync_time);
+                Some(DiskEvent::Reached(DiskCrashPoint::Unsynced))
             }
-            Stage::Written => {
-                let order = self.orders.front()?.clone();
-                self.take(&order);
-                (self.stage, self.due) = (Stage::Synced, now + brief(random));
-                Some(Progress::Passed(DiskCrashPoint::Unanswered))
+            WriteStage::Written => {
+                let operation = self.queue.front()?.clone();
+                self.apply(&operation);
+                (self.stage, self.due) = (WriteStage::Synced, now + draw_latency(random));
+                Some(DiskEvent::Reached(DiskCrashPoint::Unacknowledged))
             }
-            Stage::Synced => {
-                let order = self.orders.pop_front()?;
-                (self.stage, self.due) = (Stage::Begun, now + brief(random));
-                match order {
-                    Order::Persist(persist) => Some(Progress::Persisted(persist.token)),
-                    Order::TruncateBefore(_) => self.step(now, random),
+            WriteStage::Synced => {
+                let operation = self.queue.pop_front()?;
+                (self.stage, self.due) = (WriteStage::Started, now + draw_latency(random));
+                match operation {
+                    Operation::Persist(persist) => Some(DiskEvent::Persisted(persist.token)),
+                    Operation::TruncateBefore(_) => self.step(now, random),
                 }
             }
         }
     }
 
-    fn step_saving(&mut self, now: BootTime, random: &mut Random) -> Option<Progress> {
+    fn step_saving(&mut self, now: BootTime, random: &mut Random) -> Option<DiskEvent> {
         let saving = self.saving.as_mut()?;
-        if saving.writes(now, self.slow, random) {
-            return Some(Progress::Passed(DiskCrashPoint::HalfSaved));
+        if saving.write_chunk(now, self.extra_latency, random) {
+            return Some(DiskEvent::Reached(DiskCrashPoint::HalfSaved));
         }
-        if !saving.is_named {
-            saving.is_named = true;
-            saving.due = now + brief(random);
+        if !saving.is_renamed {
+            saving.is_renamed = true;
+            saving.due = now + draw_latency(random);
             let file = saving.file.clone();
-            self.name(file);
-            return Some(Progress::Passed(DiskCrashPoint::Untruncated));
+            self.commit_snapshot(file);
+            return Some(DiskEvent::Reached(DiskCrashPoint::Untruncated));
         }
-        let File { meta, chunks } = self.saving.take()?.file;
+        let SnapshotFile { meta, chunks } = self.saving.take()?.file;
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-        Some(Progress::Saved(meta, bytes))
+        Some(DiskEvent::Saved(meta, bytes))
     }
 
-    fn step_receiving(&mut self, now: BootTime, random: &mut Random) -> Option<Progress> {
-        if self.receiving.as_mut()?.writes(now, self.slow, random) {
-            return Some(Progress::Passed(DiskCrashPoint::HalfReceived));
+    fn step_receiving(&mut self, now: BootTime, random: &mut Random) -> Option<DiskEvent> {
+        if self.receiving.as_mut()?.write_chunk(now, self.extra_latency, random) {
+            return Some(DiskEvent::Reached(DiskCrashPoint::HalfReceived));
         }
         let file = self.receiving.take()?.file;
-        self.name(file.clone());
-        Some(Progress::Received(file.meta, file.chunks))
+        self.commit_snapshot(file.clone());
+        Some(DiskEvent::Received(file.meta, file.chunks))
     }
 
     /// Gives a complete snapshot its final name, and drops old ones.
-    fn name(&mut self, file: File) {
-        let place = self.snapshots.partition_point(|one| one.meta.index <= file.meta.index);
-        self.snapshots.insert(place, file);
-        let surplus = self.snapshots.len().saturating_sub(SNAPSHOTS_KEPT);
+    fn commit_snapshot(&mut self, file: SnapshotFile) {
+        let index =
+            self.snapshots.partition_point(|existing| existing.meta.index <= file.meta.index);
+        self.snapshots.insert(index, file);
+        let surplus = self.snapshots.len().saturating_sub(SNAPSHOTS_RETAINED);
         self.snapshots.drain(..surplus);
         self.saves += 1;
     }
 
     /// Applies one transaction atomically.
-    fn take(&mut self, order: &Order) {
+    fn apply(&mut self, operation: &Operation) {
         self.writes += 1;
-        let log = self.log.get_or_insert_with(|| Log::new(&self.first));
-        match order {
-            Order::Persist(persist) => log.persist(persist),
-            Order::TruncateBefore(index) => {
+        let log = self.log.get_or_insert_with(|| Log::new(&self.initial));
+        match operation {
+            Operation::Persist(persist) => log.persist(persist),
+            Operation::TruncateBefore(index) => {
                 while log.entries.front().is_some_and(|entry| entry.index < *index) {
                     log.entries.pop_front();
                 }
@@ -279,35 +284,35 @@ impl Disk {
     /// machine still has them. After a power failure either all or none of them are found.
     pub fn crash(&mut self, crash: Crash, random: &mut Random) {
         let odds = if crash == Crash::Process { 2 } else { 1 };
-        if self.stage == Stage::Written
+        if self.stage == WriteStage::Written
             && random.chance(odds, 4)
-            && let Some(order) = self.orders.front().cloned()
+            && let Some(operation) = self.queue.front().cloned()
         {
-            self.take(&order);
+            self.apply(&operation);
         }
-        self.orders.clear();
-        self.stage = Stage::Begun;
+        self.queue.clear();
+        self.stage = WriteStage::Started;
         (self.saving, self.receiving) = (None, None);
-        if let Some(log) = self.log.as_mut().filter(|_| self.forgets) {
+        if let Some(log) = self.log.as_mut().filter(|_| self.loses_entries) {
             log.entries.pop_back();
-            let last = log.entries.back().map_or(log.foundation.index, |last| last.index);
+            let last = log.entries.back().map_or(log.base.index, |last| last.index);
             log.hard_state.commit = log.hard_state.commit.min(last);
         }
     }
 
     /// Returns what a new process finds, and the chunks of its snapshot. If an install was
     /// interrupted, the log is reset to the snapshot, as the real store does it.
-    pub fn recover(&mut self) -> (Recovered, Option<Chunks>) {
-        let log = self.log.clone().unwrap_or_else(|| Log::new(&self.first));
-        let newest = self.snapshots.last().filter(|file| file.meta.index >= log.foundation.index);
-        let is_first = log.foundation == self.first.base;
-        assert!(newest.is_some() || is_first, "the snapshot that the log stands on is gone");
-        let base = newest.map_or(&log.foundation, |file| &file.meta).clone();
+    pub fn recover(&mut self) -> (RecoveredLog, Option<Chunks>) {
+        let log = self.log.clone().unwrap_or_else(|| Log::new(&self.initial));
+        let newest = self.snapshots.last().filter(|file| file.meta.index >= log.base.index);
+        let is_initial = log.base == self.initial.base;
+        assert!(newest.is_some() || is_initial, "the base snapshot of the log is missing");
+        let base = newest.map_or(&log.base, |file| &file.meta).clone();
         let found = log.entries.len();
-        let last = log.entries.back().map_or(log.foundation.index, |last| last.index);
+        let last = log.entries.back().map_or(log.base.index, |last| last.index);
         let entries = log.entries.into_iter().collect();
-        let recovered = Recovered { hard_state: log.hard_state, base, entries };
-        let recovered = recovered.reconciled().expect("a durable log holds together");
+        let recovered = RecoveredLog { hard_state: log.hard_state, base, entries };
+        let recovered = recovered.reconciled().expect("a durable log is consistent");
         if recovered.entries.len() < found || last < recovered.base.index {
             self.log = Some(Log::new(&recovered));
         }
@@ -315,10 +320,10 @@ impl Disk {
     }
 
     /// The first entry that a new process would apply.
-    pub fn begins_at(&self) -> LogIndex {
-        let foundation = self.log.as_ref().map_or(&self.first.base, |log| &log.foundation);
+    pub fn first_unapplied(&self) -> LogIndex {
+        let base = self.log.as_ref().map_or(&self.initial.base, |log| &log.base);
         let newest = self.snapshots.last().map_or(LogIndex(0), |file| file.meta.index);
-        LogIndex(newest.max(foundation.index).0 + 1)
+        LogIndex(newest.max(base.index).0 + 1)
     }
 
     /// The last entry that survives any crash.
@@ -329,50 +334,51 @@ impl Disk {
     }
 }
 
-impl Saving {
+impl SnapshotWrite {
     fn new(meta: SnapshotMeta, chunks: Chunks, due: BootTime) -> Self {
-        Saving { file: File { meta, chunks }, written: 0, is_named: false, due }
+        SnapshotWrite { file: SnapshotFile { meta, chunks }, written: 0, is_renamed: false, due }
     }
 
     /// Writes the next chunk, unless all are written.
-    fn writes(&mut self, now: BootTime, slow: Span, random: &mut Random) -> bool {
-        let any = self.written < self.file.chunks.len();
-        if any {
+    fn write_chunk(&mut self, now: BootTime, extra_latency: Span, random: &mut Random) -> bool {
+        let has_more = self.written < self.file.chunks.len();
+        if has_more {
             self.written += 1;
-            self.due = now + sync(random) + slow;
+            self.due = now + draw_sync_time(random) + extra_latency;
         }
-        any
+        has_more
     }
 }
 
 impl Log {
-    fn new(first: &Recovered) -> Self {
-        let (hard_state, foundation) = (first.hard_state, first.base.clone());
-        Log { hard_state, foundation, entries: VecDeque::new() }
+    fn new(initial: &RecoveredLog) -> Self {
+        let (hard_state, base) = (initial.hard_state, initial.base.clone());
+        Log { hard_state, base, entries: VecDeque::new() }
     }
 
-    fn persist(&mut self, persist: &Persist) {
+    fn persist(&mut self, persist: &PersistRequest) {
         if let Some(base) = &persist.snapshot {
-            self.foundation = base.clone();
+            self.base = base.clone();
             self.entries.clear();
         }
         if let Some(first) = persist.entries.first() {
             while self.entries.back().is_some_and(|last| last.index >= first.index) {
                 self.entries.pop_back();
             }
-            let fits = self.entries.back().is_none_or(|last| last.index.0 + 1 == first.index.0);
-            assert!(fits, "entry {} leaves a gap in the log", first.index);
+            let is_contiguous =
+                self.entries.back().is_none_or(|last| last.index.0 + 1 == first.index.0);
+            assert!(is_contiguous, "entry {} leaves a gap in the log", first.index);
             self.entries.extend(persist.entries.iter().cloned());
         }
         self.hard_state = persist.hard_state;
     }
 }
 
-fn brief(random: &mut Random) -> Span {
+fn draw_latency(random: &mut Random) -> Span {
     Span(10 + random.below(90) as u64)
 }
 
-fn sync(random: &mut Random) -> Span {
+fn draw_sync_time(random: &mut Random) -> Span {
     Span(random.pick(&[150, 300, 300, 600, 2_000, 20_000]) + random.below(100) as u64)
 }
 
@@ -387,45 +393,45 @@ mod tests {
 
     fn replica(disk: &mut Disk) -> Replica {
         let config = ReplicaConfig { id: ID, seed: 1, boot_nonce: 1 };
-        let mut replica = Replica::new(config, disk.recover().0).expect("it holds together");
+        let mut replica = Replica::new(config, disk.recover().0).expect("the log is consistent");
         replica.campaign();
         replica
     }
 
     /// Hands the next write of a replica to the disk.
     fn write(replica: &mut Replica, disk: &mut Disk, random: &mut Random) {
-        let work = replica.ready().expect("something is to be written");
+        let work = replica.ready().expect("the replica has work");
         disk.persist(work.persist.expect("a write"), BootTime(0), random);
     }
 
-    fn until(disk: &mut Disk, random: &mut Random, what: &Progress) {
-        while disk.step(BootTime(u64::MAX), random).expect("it comes to that") != *what {}
+    fn step_until(disk: &mut Disk, random: &mut Random, event: &DiskEvent) {
+        while disk.step(BootTime(u64::MAX), random).expect("the event occurs") != *event {}
     }
 
     #[test]
-    fn an_unsynced_write_survives_whole_or_not_at_all() {
+    fn an_unsynced_write_is_atomic() {
         let mut found = [0, 0];
         for seed in 0..100 {
             let (mut disk, mut random) =
-                (Disk::new(Recovered::bootstrap(&[ID])), Random::new(seed));
+                (Disk::new(RecoveredLog::bootstrap(&[ID])), Random::new(seed));
             let mut replica = replica(&mut disk);
-            replica.propose(b"one".to_vec()).expect("it leads");
+            replica.propose(b"one".to_vec()).expect("the replica is the leader");
             write(&mut replica, &mut disk, &mut random);
-            until(&mut disk, &mut random, &Progress::Passed(DiskCrashPoint::Unsynced));
+            step_until(&mut disk, &mut random, &DiskEvent::Reached(DiskCrashPoint::Unsynced));
             disk.crash(Crash::Process, &mut random);
             let entries = disk.recover().0.entries.len();
-            assert!(entries == 0 || entries == 2, "{entries} of its two entries are there");
+            assert!(entries == 0 || entries == 2, "{entries} of two entries survived");
             found[usize::from(entries == 2)] += 1;
         }
-        assert!(found.iter().all(|times| *times > 20), "{found:?}");
+        assert!(found.iter().all(|count| *count > 20), "{found:?}");
     }
 
     #[test]
     fn synced_writes_survive_and_an_unfinished_snapshot_does_not() {
-        let (mut disk, mut random) = (Disk::new(Recovered::bootstrap(&[ID])), Random::new(1));
+        let (mut disk, mut random) = (Disk::new(RecoveredLog::bootstrap(&[ID])), Random::new(1));
         let mut replica = replica(&mut disk);
         write(&mut replica, &mut disk, &mut random);
-        until(&mut disk, &mut random, &Progress::Passed(DiskCrashPoint::Unanswered));
+        step_until(&mut disk, &mut random, &DiskEvent::Reached(DiskCrashPoint::Unacknowledged));
         let meta = SnapshotMeta { index: LogIndex(2), ..disk.recover().0.base };
         disk.save(meta, vec![vec![1], vec![2]], BootTime(0), &mut random);
         disk.crash(Crash::Power, &mut random);
@@ -437,7 +443,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "the snapshot ends at 0")]
     fn entries_without_a_snapshot_cannot_be_truncated() {
-        let (mut disk, mut random) = (Disk::new(Recovered::bootstrap(&[ID])), Random::new(1));
+        let (mut disk, mut random) = (Disk::new(RecoveredLog::bootstrap(&[ID])), Random::new(1));
         disk.truncate_before(LogIndex(3), BootTime(0), &mut random);
     }
 }

@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, RunNo};
-use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, OutputWay, Start};
+use dagmar_common::lease::{
+    ExitReason, Outcome, OutputSource, OutputValue, StartTrial, TrialStatus,
+};
 use dagmar_common::time::{BootTime, Span, WallTime};
 use dagmar_common::value::Value;
-use dagmar_worker_core::{AgentInput, RecoveredLease, RecoveredState, Stop};
+use dagmar_worker_core::{AgentInput, RecoveredLease, RecoveredState, StopCause};
 
 use crate::random::Random;
 
@@ -18,12 +20,12 @@ struct Process {
     run: RunNo,
     path: Arc<str>,
     attempt: u32,
-    care: ExecutionGuarantees,
-    began: Option<BootTime>,
-    ends: BootTime,
-    stopped: Option<Stop>,
+    guarantees: ExecutionGuarantees,
+    started_at: Option<BootTime>,
+    ends_at: BootTime,
+    stopped: Option<StopCause>,
     /// True if it was stopped at its deadline, without a request of the daemon.
-    overdue: bool,
+    is_overdue: bool,
 }
 
 /// The record of one fence on the host's disk.
@@ -48,19 +50,19 @@ pub struct Executor {
     /// new daemon.
     unpublished: BTreeMap<Fence, Outcome>,
     /// True while no daemon is running.
-    is_alone: bool,
+    is_daemon_down: bool,
     /// Every fence that ever got a process on this host.
     spawned: BTreeSet<Fence>,
     /// Events not yet delivered to the daemon.
     pub events: Vec<AgentInput>,
     /// How long processes take, and which outputs they may write.
-    pub habits: ProcessProfile,
+    pub profile: ProcessProfile,
     /// The time at which the supervisor stops exclusive processes.
     deadline: Option<BootTime>,
     /// True in the process of the only coordinator, where no deadline applies.
-    pub is_endless: bool,
+    pub is_local: bool,
     /// Processes of at-most-once trials since the last check.
-    pub ran_once: Vec<(Attempt, Fence)>,
+    pub at_most_once_starts: Vec<(Attempt, Fence)>,
 }
 
 /// Run, path and attempt; each has one outcome.
@@ -68,34 +70,46 @@ pub type Attempt = (RunNo, Arc<str>, u32);
 
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessProfile {
-    pub millis: &'static [u64],
-    pub writes: &'static [&'static str],
+    pub durations_millis: &'static [u64],
+    pub output_names: &'static [&'static str],
 }
 
 impl Default for ProcessProfile {
     fn default() -> Self {
-        ProcessProfile { millis: &[1, 20, 400, 3_000, 20_000], writes: &[] }
+        ProcessProfile { durations_millis: &[1, 20, 400, 3_000, 20_000], output_names: &[] }
     }
 }
 
 impl Executor {
-    pub fn run(&mut self, start: Start, now: BootTime, random: &mut Random) {
+    pub fn run(&mut self, start: StartTrial, now: BootTime, random: &mut Random) {
         let (run, path) = (start.name.run, start.name.path.clone());
         let cpu_millis = start.task.resources.cpu_millis;
-        let is_synced = start.task.care != ExecutionGuarantees::default();
+        let is_synced = start.task.guarantees != ExecutionGuarantees::default();
         let record = Record { run, path: path.clone(), cpu_millis, is_synced, exit: None };
         self.records.insert(start.fence, record);
-        let lasts = random.pick(self.habits.millis) + random.below(50) as u64;
-        let ends = now + Span::from_millis(lasts);
-        let (attempt, care) = (start.name.attempt, start.task.care);
-        let process =
-            Process { run, path, attempt, care, began: None, ends, stopped: None, overdue: false };
-        let twin =
+        let duration = random.pick(self.profile.durations_millis) + random.below(50) as u64;
+        let ends_at = now + Span::from_millis(duration);
+        let (attempt, guarantees) = (start.name.attempt, start.task.guarantees);
+        let process = Process {
+            run,
+            path,
+            attempt,
+            guarantees,
+            started_at: None,
+            ends_at,
+            stopped: None,
+            is_overdue: false,
+        };
+        let duplicate =
             self.processes.values().find(|other| (other.run, &other.path) == (run, &process.path));
-        assert!(twin.is_none(), "{} of {run} begins beside an older process of it", process.path);
+        assert!(
+            duplicate.is_none(),
+            "{} of {run} starts while its older process runs",
+            process.path
+        );
         assert!(self.spawned.insert(start.fence), "fence {} is started twice", start.fence);
         let has_time = self.deadline.is_some_and(|at| now + Span::from_secs(1) <= at);
-        let is_late = care.exclusive && !self.is_endless && !has_time;
+        let is_late = guarantees.exclusive && !self.is_local && !has_time;
         if is_late || random.chance(1, 40) {
             self.events.push(AgentInput::ProcessNotStarted { fence: start.fence });
             return;
@@ -103,43 +117,44 @@ impl Executor {
         self.processes.insert(start.fence, process);
     }
 
-    pub fn stop(&mut self, fence: Fence, why: Stop, now: BootTime, random: &mut Random) {
+    pub fn stop(&mut self, fence: Fence, reason: StopCause, now: BootTime, random: &mut Random) {
         let Some(process) = self.processes.get_mut(&fence) else { return };
-        process.stopped = Some(why);
-        let ends = now + Span::from_millis(random.pick(&[1, 100, 2_500]));
-        process.ends = process.ends.min(ends);
+        process.stopped = Some(reason);
+        let ends_at = now + Span::from_millis(random.pick(&[1, 100, 2_500]));
+        process.ends_at = process.ends_at.min(ends_at);
     }
 
     /// Lets exclusive processes take longer, so that they reach their deadline.
-    pub fn linger(&mut self, span: Span) {
-        self.lengthen(span, |process| process.care.exclusive);
+    pub fn extend_exclusive(&mut self, span: Span) {
+        self.extend(span, |process| process.guarantees.exclusive);
     }
 
     /// Lets all processes take longer.
-    pub fn all_linger(&mut self, span: Span) {
-        self.lengthen(span, |_| true);
+    pub fn extend_all(&mut self, span: Span) {
+        self.extend(span, |_| true);
     }
 
-    fn lengthen(&mut self, span: Span, which: fn(&Process) -> bool) {
+    fn extend(&mut self, span: Span, filter: fn(&Process) -> bool) {
         let all = self.processes.values_mut().chain(&mut self.orphans);
-        let runs = |process: &&mut Process| which(process) && process.stopped.is_none();
-        all.filter(runs).for_each(|process| process.ends = process.ends + span);
+        let is_running = |process: &&mut Process| filter(process) && process.stopped.is_none();
+        all.filter(is_running).for_each(|process| process.ends_at = process.ends_at + span);
     }
 
-    pub fn holds(&mut self, deadline: BootTime) {
+    pub fn extend_deadline(&mut self, deadline: BootTime) {
         self.deadline = self.deadline.max(Some(deadline));
     }
 
     /// Run and path of each exclusive trial with a process on this host, for the checker.
-    pub fn exclusive(&self) -> impl Iterator<Item = (RunNo, &Arc<str>)> {
+    pub fn exclusive_trials(&self) -> impl Iterator<Item = (RunNo, &Arc<str>)> {
         let all = self.processes.values().chain(&self.orphans);
-        let exclusive = all.filter(|process| process.care.exclusive);
+        let exclusive = all.filter(|process| process.guarantees.exclusive);
         exclusive.map(|process| (process.run, &process.path))
     }
 
-    pub fn runs_exclusive(&self) -> bool {
-        let runs = |process: &Process| process.care.exclusive && process.began.is_some();
-        self.processes.values().any(runs)
+    pub fn has_running_exclusive(&self) -> bool {
+        let is_running =
+            |process: &Process| process.guarantees.exclusive && process.started_at.is_some();
+        self.processes.values().any(is_running)
     }
 
     /// Whether files of this trial may have to be stored: it ended by itself.
@@ -152,14 +167,14 @@ impl Executor {
     }
 
     /// Withdraws the record of an outcome until the trial's files are stored.
-    pub fn ends_unpublished(&mut self, outcome: &Outcome) {
+    pub fn mark_unpublished(&mut self, outcome: &Outcome) {
         if let Some(record) = self.records.get_mut(&outcome.fence) {
             record.exit = None;
         }
         self.unpublished.insert(outcome.fence, outcome.clone());
     }
 
-    pub fn published(&mut self, outcome: &Outcome) {
+    pub fn mark_published(&mut self, outcome: &Outcome) {
         self.unpublished.remove(&outcome.fence);
         if let Some(record) = self.records.get_mut(&outcome.fence) {
             record.exit = Some(outcome.clone());
@@ -176,64 +191,64 @@ impl Executor {
     /// Advances to `now`.
     pub fn advance(&mut self, now: BootTime, random: &mut Random) {
         if self.deadline.is_some_and(|at| at <= now) {
-            let late = self.processes.values_mut().filter(|process| process.care.exclusive);
-            for process in late.filter(|process| process.stopped != Some(Stop::NotLeased)) {
+            let late = self.processes.values_mut().filter(|process| process.guarantees.exclusive);
+            for process in late.filter(|process| process.stopped != Some(StopCause::NotLeased)) {
                 // The supervisor reports a process that it killed itself, so there is no outcome.
-                process.stopped = Some(Stop::NotLeased);
-                process.overdue = true;
-                let ends = now + Span::from_millis(random.pick(&[1, 100, 2_500]));
-                process.ends = process.ends.min(ends);
+                process.stopped = Some(StopCause::NotLeased);
+                process.is_overdue = true;
+                let ends_at = now + Span::from_millis(random.pick(&[1, 100, 2_500]));
+                process.ends_at = process.ends_at.min(ends_at);
             }
         }
-        self.orphans.retain(|process| process.ends > now);
-        let due = |process: &Process| process.ends <= now;
+        self.orphans.retain(|process| process.ends_at > now);
+        let is_due = |process: &Process| process.ends_at <= now;
         let ended: Vec<Fence> = self
             .processes
             .iter()
-            .filter(|(_, process)| due(process))
+            .filter(|(_, process)| is_due(process))
             .map(|(fence, _)| *fence)
             .collect();
         for (fence, process) in &mut self.processes {
-            let is_unread = process.began.is_none() && process.stopped.is_none();
-            if is_unread && !self.is_alone && random.chance(2, 3) {
-                process.began = Some(now);
-                if process.care.once {
+            let is_unread = process.started_at.is_none() && process.stopped.is_none();
+            if is_unread && !self.is_daemon_down && random.chance(2, 3) {
+                process.started_at = Some(now);
+                if process.guarantees.at_most_once {
                     let attempt = (process.run, process.path.clone(), process.attempt);
-                    self.ran_once.push((attempt, *fence));
+                    self.at_most_once_starts.push((attempt, *fence));
                 }
-                self.events.push(AgentInput::ProcessStarted { fence: *fence, at: wall(now) });
+                self.events.push(AgentInput::ProcessStarted { fence: *fence, at: wall_time(now) });
             }
         }
         for fence in ended {
             let Some(process) = self.processes.remove(&fence) else { continue };
-            self.ends(fence, process, now, random);
+            self.on_exit(fence, process, now, random);
         }
     }
 
-    fn ends(&mut self, fence: Fence, process: Process, now: BootTime, random: &mut Random) {
-        if process.stopped.is_some() && process.began.is_none() && random.chance(1, 2) {
+    fn on_exit(&mut self, fence: Fence, process: Process, now: BootTime, random: &mut Random) {
+        if process.stopped.is_some() && process.started_at.is_none() && random.chance(1, 2) {
             self.events.push(AgentInput::ProcessNotStarted { fence });
             return;
         }
-        if process.care.once && process.began.is_none() {
-            self.ran_once.push(((process.run, process.path, process.attempt), fence));
+        if process.guarantees.at_most_once && process.started_at.is_none() {
+            self.at_most_once_starts.push(((process.run, process.path, process.attempt), fence));
         }
-        let is_ours = process.stopped == Some(Stop::NotLeased);
-        if process.overdue || is_ours && random.chance(1, 2) {
+        let is_own_kill = process.stopped == Some(StopCause::NotLeased);
+        if process.is_overdue || is_own_kill && random.chance(1, 2) {
             self.events.push(AgentInput::ProcessStopped { fence });
             return;
         }
         let ending = match process.stopped {
-            None if random.chance(1, 8) => Ending::Failed(ExitReason::Code(1)),
-            None => Ending::Succeeded,
+            None if random.chance(1, 8) => TrialStatus::Failed(ExitReason::Code(1)),
+            None => TrialStatus::Succeeded,
             Some(_) => random.pick(&[
-                Ending::Failed(ExitReason::Signal(15)),
-                Ending::Failed(ExitReason::Signal(9)),
-                Ending::Succeeded,
+                TrialStatus::Failed(ExitReason::Signal(15)),
+                TrialStatus::Failed(ExitReason::Signal(9)),
+                TrialStatus::Succeeded,
             ]),
         };
-        let mut outcome = outcome(fence, ending, process.began.unwrap_or(now));
-        outcome.outputs = self.outputs(random);
+        let mut outcome = outcome(fence, ending, process.started_at.unwrap_or(now));
+        outcome.outputs = self.draw_outputs(random);
         if process.stopped.is_none()
             && let Some(record) = self.records.get_mut(&fence)
         {
@@ -242,13 +257,13 @@ impl Executor {
         self.events.push(AgentInput::ProcessEnded(outcome));
     }
 
-    fn outputs(&self, random: &mut Random) -> Vec<OutputValue> {
-        let written = self.habits.writes.iter().filter(|_| random.chance(1, 3));
+    fn draw_outputs(&self, random: &mut Random) -> Vec<OutputValue> {
+        let written = self.profile.output_names.iter().filter(|_| random.chance(1, 3));
         let written: Vec<&str> = written.copied().collect();
         let output = |name: &str| {
             let value = random.pick(&["[1, 2]", "[]", "\"a value of some length\"", "7"]);
-            let way = random.pick(&[OutputWay::File, OutputWay::Variable]);
-            OutputValue { name: name.into(), value: Value::infer(value), way }
+            let way = random.pick(&[OutputSource::File, OutputSource::Variable]);
+            OutputValue { name: name.into(), value: Value::infer(value), source: way }
         };
         written.into_iter().map(output).collect()
     }
@@ -256,78 +271,79 @@ impl Executor {
     /// The next time at which a process changes.
     pub fn wakes_at(&self) -> Option<BootTime> {
         let all = self.processes.values().chain(&self.orphans);
-        let ends = all.map(|process| process.ends).min();
-        let mut exclusive = self.processes.values().filter(|process| process.care.exclusive);
-        let is_held = exclusive.any(|process| !process.overdue);
-        let deadline = is_held.then_some(self.deadline);
-        ends.into_iter().chain(deadline.flatten()).min()
+        let next_exit = all.map(|process| process.ends_at).min();
+        let mut exclusive = self.processes.values().filter(|process| process.guarantees.exclusive);
+        let has_deadline = exclusive.any(|process| !process.is_overdue);
+        let deadline = has_deadline.then_some(self.deadline);
+        next_exit.into_iter().chain(deadline.flatten()).min()
     }
 
     /// Kills the daemon. Undelivered events and processes that have not started are lost.
-    pub fn daemon_dies(&mut self) {
+    pub fn crash_daemon(&mut self) {
         self.events.clear();
-        self.is_alone = true;
-        self.processes.retain(|_, process| process.began.is_some());
+        self.is_daemon_down = true;
+        self.processes.retain(|_, process| process.started_at.is_some());
     }
 
     /// Ends the supervisor. Guards kill exclusive processes, and the others live on. The host's
     /// records stay.
-    pub fn supervisor_dies(&mut self) {
+    pub fn crash_supervisor(&mut self) {
         self.events.clear();
-        let is_guarded = |process: &Process| process.care.exclusive;
+        let is_guarded = |process: &Process| process.guarantees.exclusive;
         let processes = std::mem::take(&mut self.processes).into_values();
-        let live_on = processes.filter(|process| process.began.is_some() && !is_guarded(process));
-        self.orphans.extend(live_on);
+        let survivors =
+            processes.filter(|process| process.started_at.is_some() && !is_guarded(process));
+        self.orphans.extend(survivors);
         self.deadline = None;
         self.unpublished.clear();
     }
 
     /// Starts a daemon, which kills the processes of an older supervisor.
-    pub fn daemon_starts(&mut self) {
+    pub fn start_daemon(&mut self) {
         self.orphans.clear();
         self.events.extend(self.unpublished.values().cloned().map(AgentInput::ProcessEnded));
-        self.is_alone = false;
+        self.is_daemon_down = false;
     }
 
     /// True if the supervisor has not read all requests yet.
-    pub fn has_unread(&self) -> bool {
-        self.processes.values().any(|process| process.began.is_none())
+    pub fn has_unread_requests(&self) -> bool {
+        self.processes.values().any(|process| process.started_at.is_none())
     }
 
     /// Ends everything on the host. The last records may be lost.
-    pub fn loses_power(&mut self, random: &mut Random) {
-        self.supervisor_dies();
+    pub fn lose_power(&mut self, random: &mut Random) {
+        self.crash_supervisor();
         self.orphans.clear();
         for record in self.records.values_mut().filter(|_| random.chance(1, 2)) {
             record.exit = None;
         }
-        let stays = |record: &Record, random: &mut Random| {
+        let survives = |record: &Record, random: &mut Random| {
             record.is_synced || record.exit.is_some() || random.chance(1, 2)
         };
-        self.records.retain(|_, record| stays(record, random));
+        self.records.retain(|_, record| survives(record, random));
     }
 
     /// Ends a worker inside its coordinator's process. Only its records are left.
-    pub fn ends_with_all(&mut self, power: bool, random: &mut Random) {
-        if power {
-            self.loses_power(random);
+    pub fn crash_with_coordinator(&mut self, is_power_loss: bool, random: &mut Random) {
+        if is_power_loss {
+            self.lose_power(random);
         }
-        self.supervisor_dies();
+        self.crash_supervisor();
         self.orphans.clear();
     }
 
     /// Copies the records of another host.
-    pub fn copies(&mut self, other: &Executor) {
+    pub fn copy_records_from(&mut self, other: &Executor) {
         self.records = other.records.clone();
     }
 
     /// Returns what a new daemon finds.
-    pub fn found(&self) -> Vec<RecoveredLease> {
+    pub fn recover(&self) -> Vec<RecoveredLease> {
         let records = self.records.iter().map(|(fence, record)| {
             let state = match (&record.exit, self.processes.get(fence)) {
                 (Some(outcome), _) => RecoveredState::Finished(outcome.clone()),
                 // An unread request is listed as gone.
-                (None, Some(process)) if process.began.is_none() => {
+                (None, Some(process)) if process.started_at.is_none() => {
                     RecoveredState::Gone { started: false }
                 }
                 (None, Some(process)) => RecoveredState::Running { stopping: process.stopped },
@@ -346,21 +362,21 @@ impl Executor {
         self.processes.is_empty() && self.events.is_empty()
     }
 
-    pub fn remembers_nothing(&self) -> bool {
+    pub fn has_no_records(&self) -> bool {
         self.records.is_empty()
     }
 }
 
-pub fn wall(boot: BootTime) -> WallTime {
+pub fn wall_time(boot: BootTime) -> WallTime {
     WallTime(1_700_000_000_000_000 + boot.0 as i64)
 }
 
-pub fn outcome(fence: Fence, ending: Ending, began: BootTime) -> Outcome {
+pub fn outcome(fence: Fence, ending: TrialStatus, started_at: BootTime) -> Outcome {
     Outcome {
         fence,
-        ending,
-        began: wall(began),
-        took: Span::from_millis(1),
+        status: ending,
+        started_at: wall_time(started_at),
+        duration: Span::from_millis(1),
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),

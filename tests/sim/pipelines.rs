@@ -7,14 +7,14 @@ use dagmar_common::time::Span;
 use crate::random::Random;
 
 /// The parameters of every run: lists for maps, one of them empty, and a condition.
-pub const GIVEN: [(&str, &str); 4] =
+pub const PARAMETERS: [(&str, &str); 4] =
     [("xs", "[1, \"two\", {\"k\": 3}]"), ("ys", "[[1, 2], []]"), ("none", "[]"), ("flag", "true")];
 
 /// Names of outputs that tasks write, for later tasks and maps.
-pub const WRITTEN: [&str; 3] = ["out0", "out1", "out2"];
+pub const OUTPUT_NAMES: [&str; 3] = ["out0", "out1", "out2"];
 
 /// Distinct graphs per simulation. Compiling them takes most of the time.
-const GALLERY_MAX: usize = 8;
+const POOL_SIZE: usize = 8;
 
 /// Encoded graphs, most of which are submitted many times.
 #[derive(Debug, Default)]
@@ -24,18 +24,18 @@ pub struct GraphPool {
 
 impl GraphPool {
     pub fn pick(&mut self, random: &mut Random) -> Vec<u8> {
-        let place = random.below(GALLERY_MAX);
-        if place >= self.graphs.len() {
-            self.graphs.push(graph::encode(&pipeline(random)));
+        let index = random.below(POOL_SIZE);
+        if index >= self.graphs.len() {
+            self.graphs.push(graph::encode(&draw_graph(random)));
         }
-        self.graphs[place.min(self.graphs.len() - 1)].clone()
+        self.graphs[index.min(self.graphs.len() - 1)].clone()
     }
 }
 
 /// Compiles a random graph; about a third of its tasks are no-ops.
-fn pipeline(random: &mut Random) -> Graph {
+fn draw_graph(random: &mut Random) -> Graph {
     let mut text = String::new();
-    section(&mut text, 0, 0, random);
+    write_section(&mut text, 0, 0, random);
     let compiled = dagmar_compiler::compile("random.yaml", &text);
     let Some(mut graph) = compiled.graph else {
         panic!("{}\n{text}", compiled.diagnostics.render(false));
@@ -59,111 +59,111 @@ fn pipeline(random: &mut Random) -> Graph {
 }
 
 /// Writes chains, whose first steps may need earlier steps.
-fn section(text: &mut String, indent: usize, depth: usize, random: &mut Random) {
-    line(text, indent, "steps:");
+fn write_section(text: &mut String, indent: usize, depth: usize, random: &mut Random) {
+    write_line(text, indent, "steps:");
     let mut earlier: Vec<String> = Vec::new();
     for chain in 0..1 + random.below(4) {
         let length = 1 + random.below(3);
-        let names: Vec<String> = (0..length).map(|place| format!("c{chain}s{place}")).collect();
-        for (place, name) in names.iter().enumerate() {
-            line(text, indent + 2, &format!("{name}:"));
-            let ahead = &names[place + 1..];
-            if place == 0 {
+        let names: Vec<String> = (0..length).map(|index| format!("c{chain}s{index}")).collect();
+        for (index, name) in names.iter().enumerate() {
+            write_line(text, indent + 2, &format!("{name}:"));
+            let following = &names[index + 1..];
+            if index == 0 {
                 let mut needs = earlier.clone();
                 needs.retain(|_| random.chance(1, 3));
-                line(text, indent + 4, &format!("needs: [{}]", needs.join(", ")));
+                write_line(text, indent + 4, &format!("needs: [{}]", needs.join(", ")));
             }
             let end = random.pick(&["success", "success", "fail"]);
-            let next = ahead.first().map_or(end, String::as_str);
-            if !ahead.is_empty() || random.chance(1, 3) {
-                line(text, indent + 4, &format!("next: {next}"));
+            let next = following.first().map_or(end, String::as_str);
+            if !following.is_empty() || random.chance(1, 3) {
+                write_line(text, indent + 4, &format!("next: {next}"));
             }
-            let handler = ahead.get(1).map_or("success", String::as_str);
+            let handler = following.get(1).map_or("success", String::as_str);
             if handler != next && random.chance(1, 3) {
-                line(text, indent + 4, &format!("on_failure: {handler}"));
+                write_line(text, indent + 4, &format!("on_failure: {handler}"));
             }
-            step(text, indent + 4, depth, random);
+            write_step(text, indent + 4, depth, random);
         }
         earlier.extend(names);
     }
     for condition in ["always()", "failure()"] {
         if random.chance(1, 12) {
-            line(text, indent + 2, &format!("at {condition}:"));
-            line(text, indent + 4, &format!("when: {condition}"));
-            task(text, indent + 4, random);
+            write_line(text, indent + 2, &format!("at {condition}:"));
+            write_line(text, indent + 4, &format!("when: {condition}"));
+            write_task(text, indent + 4, random);
         }
     }
 }
 
-fn step(text: &mut String, indent: usize, depth: usize, random: &mut Random) {
+fn write_step(text: &mut String, indent: usize, depth: usize, random: &mut Random) {
     if random.chance(1, 6) {
-        line(text, indent, "type: stub");
+        write_line(text, indent, "type: stub");
     } else if depth < 2 && random.chance(1, 5) {
-        line(text, indent, "type: map");
+        write_line(text, indent, "type: map");
         let list = random.pick(&["xs", "ys", "none", "absent", "out1"]);
-        line(text, indent, &format!("iterate_on: {list}"));
-        line(text, indent, &format!("iterate_as: x{depth}"));
+        write_line(text, indent, &format!("iterate_on: {list}"));
+        write_line(text, indent, &format!("iterate_as: x{depth}"));
         if random.chance(1, 3) {
-            line(text, indent, &format!("max_parallel: {}", 1 + random.below(2)));
+            write_line(text, indent, &format!("max_parallel: {}", 1 + random.below(2)));
         }
-        line(text, indent, "branch:");
-        section(text, indent + 2, depth + 1, random);
+        write_line(text, indent, "branch:");
+        write_section(text, indent + 2, depth + 1, random);
     } else if depth < 2 && random.chance(1, 6) {
-        composite(text, indent, depth, random);
+        write_composite(text, indent, depth, random);
     } else {
-        task(text, indent, random);
+        write_task(text, indent, random);
     }
     if random.chance(1, 10) {
         let condition =
             random.pick(&["enabled: false", "when: params.flag", "when: '!params.flag'"]);
-        line(text, indent, condition);
+        write_line(text, indent, condition);
     }
 }
 
 /// A composite step other than a map.
-fn composite(text: &mut String, indent: usize, depth: usize, random: &mut Random) {
+fn write_composite(text: &mut String, indent: usize, depth: usize, random: &mut Random) {
     let kind = random.pick(&["parallel", "conditional", "loop"]);
-    line(text, indent, &format!("type: {kind}"));
+    write_line(text, indent, &format!("type: {kind}"));
     if random.chance(1, 3) {
-        line(text, indent, "fail_fast: true");
+        write_line(text, indent, "fail_fast: true");
     }
     if kind == "loop" {
-        line(text, indent, "max_iterations: 3");
-        line(text, indent, "break_on: out0");
-        line(text, indent, "branch:");
-        return section(text, indent + 2, depth + 1, random);
+        write_line(text, indent, "max_iterations: 3");
+        write_line(text, indent, "break_on: out0");
+        write_line(text, indent, "branch:");
+        return write_section(text, indent + 2, depth + 1, random);
     }
     if kind == "conditional" {
-        line(text, indent, &format!("parameter: {}", random.pick(&["flag", "absent"])));
+        write_line(text, indent, &format!("parameter: {}", random.pick(&["flag", "absent"])));
     }
-    line(text, indent, "branches:");
+    write_line(text, indent, "branches:");
     for name in ["true", "other"] {
-        line(text, indent + 2, &format!("{name}:"));
-        section(text, indent + 4, depth + 1, random);
+        write_line(text, indent + 2, &format!("{name}:"));
+        write_section(text, indent + 4, depth + 1, random);
     }
 }
 
-fn task(text: &mut String, indent: usize, random: &mut Random) {
-    line(text, indent, "command: [work]");
+fn write_task(text: &mut String, indent: usize, random: &mut Random) {
+    write_line(text, indent, "command: [work]");
     if random.chance(1, 3) {
         let backoff = random.pick(&["", ", backoff: 100ms", ", backoff: 3s"]);
         let attempts = 1 + random.below(4);
-        line(text, indent, &format!("retry: {{max_attempts: {attempts}{backoff}}}"));
+        write_line(text, indent, &format!("retry: {{max_attempts: {attempts}{backoff}}}"));
     }
     if random.chance(1, 6) {
-        line(text, indent, &format!("timeout: {}s", 1 + random.below(4)));
+        write_line(text, indent, &format!("timeout: {}s", 1 + random.below(4)));
     }
     if random.chance(1, 8) {
-        line(text, indent, "exclusive: true");
+        write_line(text, indent, "exclusive: true");
     }
     if random.chance(1, 8) {
-        line(text, indent, "idempotent: false");
+        write_line(text, indent, "idempotent: false");
     }
     let cpus = random.pick(&["0.25", "1", "1", "2"]);
-    line(text, indent, &format!("resources: {{cpus: {cpus}}}"));
+    write_line(text, indent, &format!("resources: {{cpus: {cpus}}}"));
 }
 
-fn line(text: &mut String, indent: usize, line: &str) {
+fn write_line(text: &mut String, indent: usize, line: &str) {
     text.extend(std::iter::repeat_n(' ', indent));
     text.push_str(line);
     text.push('\n');

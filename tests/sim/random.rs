@@ -1,4 +1,4 @@
-//! The only source of randomness: the same seed gives the same history.
+//! The only source of randomness: the same seed gives the same trace.
 
 #[derive(Clone, Debug)]
 pub struct Random(u64);
@@ -29,18 +29,18 @@ impl Random {
     }
 
     /// True with probability `times / of`.
-    pub fn chance(&mut self, times: usize, of: usize) -> bool {
-        self.below(of) < times
+    pub fn chance(&mut self, numerator: usize, denominator: usize) -> bool {
+        self.below(denominator) < numerator
     }
 
     /// An index by weight, or None if all weights are 0.
     pub fn weighted(&mut self, weights: &[u32]) -> Option<usize> {
         let sum: u32 = weights.iter().sum();
-        let mut place = self.below(sum as usize) as u32;
+        let mut remaining = self.below(sum as usize) as u32;
         weights.iter().position(|weight| {
-            let here = place < *weight;
-            place = place.saturating_sub(*weight);
-            here
+            let is_selected = remaining < *weight;
+            remaining = remaining.saturating_sub(*weight);
+            is_selected
         })
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{Outcome, Start};
+use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::AgentInput;
 
@@ -12,19 +12,19 @@ use crate::random::Random;
 /// The trials of one daemon that are in a stage. All of them are lost if the daemon dies.
 #[derive(Debug, Default)]
 pub struct Stages {
-    /// None in worlds whose steps have no files.
+    /// None in simulations whose steps have no files.
     random: Option<Random>,
-    under_way: BTreeMap<Fence, (BootTime, Stage)>,
+    in_progress: BTreeMap<Fence, (BootTime, Stage)>,
     /// Trials that were stopped in a stage since the last check.
-    pub given_up: u64,
+    pub aborted: u64,
 }
 
 #[derive(Debug)]
 pub enum Stage {
-    Preparing(Start),
+    Preparing(StartTrial),
     Publishing(Outcome),
     /// The agent's next message about a trial that was stopped in a stage.
-    GivenUp(AgentInput),
+    Aborted(AgentInput),
 }
 
 impl Stages {
@@ -38,43 +38,44 @@ impl Stages {
     }
 
     /// Starts a stage, which takes some time.
-    pub fn begin(&mut self, fence: Fence, stage: Stage, now: BootTime) {
-        let takes = self.random.as_mut().map_or(0, |random| random.pick(&[1, 30, 2_000, 30_000]));
-        let before = self.under_way.insert(fence, (now + Span::from_millis(takes), stage));
-        assert!(before.is_none(), "{fence} is in two stages: {before:?}");
+    pub fn start(&mut self, fence: Fence, stage: Stage, now: BootTime) {
+        let duration =
+            self.random.as_mut().map_or(0, |random| random.pick(&[1, 30, 2_000, 30_000]));
+        let previous = self.in_progress.insert(fence, (now + Span::from_millis(duration), stage));
+        assert!(previous.is_none(), "{fence} is in two stages: {previous:?}");
     }
 
     /// Stops a trial that is in a stage; false if it is in none.
-    pub fn give_up(&mut self, fence: Fence, now: BootTime) -> bool {
-        let Some((until, stage)) = self.under_way.get_mut(&fence) else { return false };
+    pub fn abort(&mut self, fence: Fence, now: BootTime) -> bool {
+        let Some((until, stage)) = self.in_progress.get_mut(&fence) else { return false };
         let input = match stage {
             Stage::Preparing(_) => AgentInput::ProcessNotStarted { fence },
             Stage::Publishing(outcome) => AgentInput::ProcessEnded(outcome.clone()),
-            Stage::GivenUp(_) => return true,
+            Stage::Aborted(_) => return true,
         };
-        self.given_up += 1;
-        (*until, *stage) = (now, Stage::GivenUp(input));
+        self.aborted += 1;
+        (*until, *stage) = (now, Stage::Aborted(input));
         true
     }
 
     /// The trials whose stage is over.
-    pub fn pass(&mut self, now: BootTime) -> Vec<Stage> {
+    pub fn take_finished(&mut self, now: BootTime) -> Vec<Stage> {
         let is_over =
             |(fence, (until, _)): (&Fence, &(BootTime, Stage))| (*until <= now).then_some(*fence);
-        let over: Vec<Fence> = self.under_way.iter().filter_map(is_over).collect();
-        let stages = over.iter().filter_map(|fence| self.under_way.remove(fence));
+        let finished: Vec<Fence> = self.in_progress.iter().filter_map(is_over).collect();
+        let stages = finished.iter().filter_map(|fence| self.in_progress.remove(fence));
         stages.map(|(_, stage)| stage).collect()
     }
 
     pub fn wakes_at(&self) -> Option<BootTime> {
-        self.under_way.values().map(|(until, _)| *until).min()
+        self.in_progress.values().map(|(until, _)| *until).min()
     }
 
     pub fn is_idle(&self) -> bool {
-        self.under_way.is_empty()
+        self.in_progress.is_empty()
     }
 
-    pub fn daemon_dies(&mut self) {
-        self.under_way.clear();
+    pub fn clear(&mut self) {
+        self.in_progress.clear();
     }
 }

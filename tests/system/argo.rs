@@ -1,23 +1,25 @@
 //! Argo workflows: the tutorial, with a fake controller and a real S3 server, and Argo's own
 //! validation.
 
-use crate::support::argo_controller::{Controller, Phase, Values};
-use crate::support::docs::{block, blocks, compare, read, shell, talk, with_program};
-use crate::support::export::{COMPOSITES, export, project};
+use crate::support::argo_controller::{FakeArgoController, Phase, Values};
+use crate::support::docs::{
+    assert_output_matches, block, blocks, project_with_binary, read, run_transcript, shell,
+};
+use crate::support::export::{COMPOSITES, argo_project, export};
 use crate::tools::bucket::Bucket;
 use crate::tools::require_variable;
 
 const PAGE: &str = "docs/argo-tutorial.md";
 
 #[test]
-fn the_tutorial_leads_to_a_run_on_argo() {
-    let bucket = Bucket::open();
-    let project = with_program();
+fn the_tutorial_runs_on_argo() {
+    let bucket = Bucket::start();
+    let project = project_with_binary();
     let variables = bucket.variables();
     let export: String =
         variables.iter().map(|(name, value)| format!("export {name}='{value}'\n")).collect();
     let secret = |key: &str, variable: &str| {
-        let found = variables.iter().find(|(name, _)| name == variable).expect("it is there");
+        let found = variables.iter().find(|(name, _)| name == variable).expect("it exists");
         (format!("bucket/{key}"), found.1.clone())
     };
     let secrets = Values::from([
@@ -27,7 +29,7 @@ fn the_tutorial_leads_to_a_run_on_argo() {
     ]);
     let text = read(PAGE).replace("bucket: my-bucket", "bucket: files");
     let mut files = ["weather.py", "weather.yaml", "argo.yaml"].iter();
-    let mut ends = Vec::new();
+    let mut phases = Vec::new();
     for block in blocks(&text) {
         if ["python", "yaml"].contains(&&*block.language) {
             project.write(files.next().expect("the page names it"), &block.text);
@@ -36,44 +38,46 @@ fn the_tutorial_leads_to_a_run_on_argo() {
         if block.language == "sh" {
             continue;
         }
-        for turn in block.text.trim_start_matches("$ ").split("\n$ ") {
-            let (command, expected) = turn.split_once('\n').unwrap_or((turn, ""));
+        for exchange in block.text.trim_start_matches("$ ").split("\n$ ") {
+            let (command, expected) = exchange.split_once('\n').unwrap_or((exchange, ""));
             if let Some(options) = command.strip_prefix("argo submit -n argo --watch workflow.yaml")
             {
-                let given = options.split_once('=').map(|(_, value)| value.trim_matches('\''));
-                let given: Vec<_> = given.map(|cities| ("cities", cities)).into_iter().collect();
+                let parameters = options.split_once('=').map(|(_, value)| value.trim_matches('\''));
+                let parameters: Vec<_> =
+                    parameters.map(|cities| ("cities", cities)).into_iter().collect();
                 // The names that the page shows.
-                let run = ["weather-x7k2p", "weather-b9w4d"][ends.len()];
-                let mut controller = Controller::submit(&project, "workflow.yaml", run, &given);
+                let run = ["weather-x7k2p", "weather-b9w4d"][phases.len()];
+                let mut controller =
+                    FakeArgoController::submit(&project, "workflow.yaml", run, &parameters);
                 controller.secrets = secrets.clone();
-                ends.push(controller.run());
+                phases.push(controller.run());
                 // The next workflow has pods of the same names.
                 for pod in 0..controller.pods.len() {
                     let pod = project.path(&format!("pod-{pod}"));
-                    std::fs::remove_dir_all(pod).expect("the room can be written");
+                    std::fs::remove_dir_all(pod).expect("the directory is writable");
                 }
                 continue;
             }
-            let said = shell(&project, &format!("exec 2>&1\n{export}{command}"));
-            compare(command, &said.out, expected);
+            let output = shell(&project, &format!("exec 2>&1\n{export}{command}"));
+            assert_output_matches(command, &output.out, expected);
         }
     }
-    assert_eq!(ends, [Phase::Succeeded, Phase::Failed]);
+    assert_eq!(phases, [Phase::Succeeded, Phase::Failed]);
 
-    let elsewhere = with_program();
-    elsewhere.write("argo.yaml", &project.read("argo.yaml"));
-    elsewhere.write("variables", &export);
-    let past = block("docs/argo.md", "Runs of the past", 1).replace("report-", "weather-");
-    talk(&elsewhere, &format!("$ eval . ./variables\n{past}"));
+    let other = project_with_binary();
+    other.write("argo.yaml", &project.read("argo.yaml"));
+    other.write("variables", &export);
+    let transcript = block("docs/argo.md", "Runs of the past", 1).replace("report-", "weather-");
+    run_transcript(&other, &format!("$ eval . ./variables\n{transcript}"));
 }
 
 #[test]
-fn argo_itself_accepts_the_workflows() {
+fn exported_workflows_pass_argo_validation() {
     let program = require_variable(
         "DAGMAR_ARGO_VALIDATE",
         "the program built from tests/system/argo/validate",
     );
-    let night = "
+    let nightly = "
 schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}
 time_limit: 2h
 parameters: {prompt: 'Hello {{name}}, {{=2+2}}'}
@@ -84,8 +88,8 @@ steps:
   b: {command: x, needs: [a], resources: {cpus: 2, memory: 1G, gpus: 1}}
   clean: {command: x, when: always()}
 ";
-    for pipeline in [COMPOSITES, night] {
-        let project = project(pipeline);
+    for pipeline in [COMPOSITES, nightly] {
+        let project = argo_project(pipeline);
         let options = "
   namespace: team
   parallelism: 5

@@ -2,14 +2,14 @@
 
 use crate::support::project::{RunningCommand, TestProject};
 use crate::support::python::python;
-use crate::support::secrets::{check_given, wants};
+use crate::support::secrets::{assert_secret_is_passed, pipeline_with_secret};
 use crate::tools::require_python;
 use crate::tools::servers::Server;
 
 #[test]
-fn aws_secrets_manager_has_secrets() {
+fn secrets_are_read_from_aws_secrets_manager() {
     let source = "{type: aws-secrets-manager, prefix: app/, region: eu-west-1}";
-    let project = TestProject::with(&wants(source, "KEY"));
+    let project = TestProject::with(&pipeline_with_secret(source, "KEY"));
     require_python("moto, boto3, flask", "moto[server]");
     let server = Server::start(|port| python(&project, &["-m", "moto.server", "-p", port]));
     let url = format!("http://{}", server.address);
@@ -25,16 +25,19 @@ fn aws_secrets_manager_has_secrets() {
                   client.create_secret(Name='all', SecretString=all)\n";
     let created = python(&project, &["-c", create]).envs(variables).output().expect("Python runs");
     assert!(created.status.success(), "{created:?}");
-    check_given(&project, &variables);
-    let one = "{type: aws-secrets-manager, location: all, region: eu-west-1}";
-    check_given(&TestProject::with(&wants(one, "KEY")), &variables);
-    let project = TestProject::with(&wants(source, "GONE"));
+    assert_secret_is_passed(&project, &variables);
+    let single_secret = "{type: aws-secrets-manager, location: all, region: eu-west-1}";
+    assert_secret_is_passed(
+        &TestProject::with(&pipeline_with_secret(single_secret, "KEY")),
+        &variables,
+    );
+    let project = TestProject::with(&pipeline_with_secret(source, "GONE"));
     let mut run = project.command(&["run"]);
     let run = RunningCommand::start({
         run.envs(variables);
         run
     });
-    let run = run.end();
+    let run = run.wait();
     assert_eq!(run.code, Some(1));
     assert!(run.err.contains("its secret `GONE` is missing: "), "{}", run.err);
 }

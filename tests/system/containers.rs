@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::support::project::{RunningCommand, TestProject, signal, typed, until};
+use crate::support::project::{RunningCommand, TestProject, run_with_input, signal, wait_until};
 use crate::tools::{require_program, require_root};
 
 /// A shell and a few programs of this machine with their libraries, as an image.
@@ -54,18 +54,20 @@ impl Engine {
         require_root();
         require_program("dockerd", "docker.io");
         let project = TestProject::new();
-        let log = File::create(project.path("log")).expect("the room can be written");
+        let log = File::create(project.path("log")).expect("the directory is writable");
         let mut command = Command::new("dockerd");
-        for (option, place) in [("--data-root", "data"), ("--exec-root", "run"), ("-p", "pid")] {
-            command.arg(option).arg(project.path(place));
+        for (option, name) in [("--data-root", "data"), ("--exec-root", "run"), ("-p", "pid")] {
+            command.arg(option).arg(project.path(name));
         }
         command.args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--host"]);
         command.arg(format!("unix://{}", project.path("socket").display()));
         let daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         let engine = Engine { project, daemon: daemon.expect("dockerd starts") };
-        until("the engine answers", || engine.docker(&["version"]).status.success().then_some(()));
-        let made = engine.command("sh").args(["-c", IMAGE]).output().expect("sh starts");
-        assert!(made.status.success(), "{made:?}");
+        wait_until("the engine answers", || {
+            engine.docker(&["version"]).status.success().then_some(())
+        });
+        let output = engine.command("sh").args(["-c", IMAGE]).output().expect("sh starts");
+        assert!(output.status.success(), "{output:?}");
         engine
     }
 
@@ -82,8 +84,8 @@ impl Engine {
 
     /// The names of all containers.
     fn containers(&self) -> String {
-        let said = self.docker(&["ps", "--all", "--format", "{{.Names}}"]);
-        String::from_utf8_lossy(&said.stdout).into_owned()
+        let output = self.docker(&["ps", "--all", "--format", "{{.Names}}"]);
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Starts the program with this engine.
@@ -106,12 +108,12 @@ impl Drop for Engine {
 fn a_step_runs_in_the_container_that_it_names() {
     let engine = Engine::start();
     let project = TestProject::with(STEPS);
-    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).end();
+    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).wait();
     assert_eq!(run.code, Some(1), "{}", run.err);
     let output = |step: &str| project.dagmar(&["logs", &format!("r/{step}")]).out;
     assert_eq!(output("inside"), format!("Oslo 3 yes none\n{}\n", 64_000_000 / 4096 * 4096));
     assert_eq!(output("outside"), "text\ntwo 4 here\n");
-    let record = project.record("r").expect("the run has a log");
+    let record = project.run_log("r").expect("the run has a log");
     let image = engine.docker(&["image", "inspect", "tools:1", "--format", "{{.Id}}"]);
     let image = String::from_utf8_lossy(&image.stdout);
     for step in ["inside", "fails"] {
@@ -128,26 +130,26 @@ fn a_step_runs_in_the_container_that_it_names() {
     let executor = "executor: {type: local-container, config: {docker_image: 'tools:1', \
                     environment: {GREETING: hello}}}\n";
     other.write("config.yaml", executor);
-    let run = engine.dagmar(&other, &["run", "--run-id", "o", "-c", "config.yaml"]).end();
+    let run = engine.dagmar(&other, &["run", "--run-id", "o", "-c", "config.yaml"]).wait();
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(other.dagmar(&["logs", "o/a"]).out, "hello\nmade of tools\n");
 
-    check_a_name_that_moves(&engine);
+    check_retagged_image(&engine);
 
     let missing = TestProject::with("steps: {a: {container: 'localhost:1/none', command: x}}\n");
-    let run = engine.dagmar(&missing, &["run"]).end();
+    let run = engine.dagmar(&missing, &["run"]).wait();
     assert!(run.err.contains("the image `localhost:1/none` cannot be pulled"), "{}", run.err);
 }
 
-fn check_a_name_that_moves(engine: &Engine) {
+fn check_retagged_image(engine: &Engine) {
     let project = TestProject::with(
         "steps: {a: {container: app, cache: true, command: 'echo v=${V:-1} > $DAGMAR_OUTPUT'}}",
     );
     let sh = |text: &str| {
-        let done = engine.command("sh").args(["-c", text]).output().expect("sh starts");
-        assert!(done.status.success(), "{done:?}");
+        let output = engine.command("sh").args(["-c", text]).output().expect("sh starts");
+        assert!(output.status.success(), "{output:?}");
     };
-    let dagmar = |line: &str| engine.dagmar(&project, &line.split(' ').collect::<Vec<_>>()).end();
+    let dagmar = |line: &str| engine.dagmar(&project, &line.split(' ').collect::<Vec<_>>()).wait();
     sh("docker tag tools:1 app");
     dagmar("run --run-id old");
     dagmar("run --run-id same");
@@ -156,12 +158,12 @@ fn check_a_name_that_moves(engine: &Engine) {
     sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
     assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  runs: image app\n");
     dagmar("run --run-id new");
-    assert_eq!(project.record("new").expect("the run has a log")["parameters"]["v"], 2);
-    let again = dagmar("reproduce old");
-    assert_eq!(again.code, Some(0), "{again:?}");
+    assert_eq!(project.run_log("new").expect("the run has a log")["parameters"]["v"], 2);
+    let rerun = dagmar("reproduce old");
+    assert_eq!(rerun.code, Some(0), "{rerun:?}");
     sh("docker rmi tools:1");
-    let again = dagmar("reproduce old");
-    assert!(again.code == Some(1) && again.err.contains("image of a"), "{again:?}");
+    let rerun = dagmar("reproduce old");
+    assert!(rerun.code == Some(1) && rerun.err.contains("image of a"), "{rerun:?}");
 }
 
 #[test]
@@ -170,35 +172,35 @@ fn a_container_ends_with_its_step() {
     let project = TestProject::with(
         "steps: {a: {container: 'tools:1', command: 'echo $$ > began; sleep 1000 & wait'}}\n",
     );
-    let ends: [(&str, &dyn Fn(RunningCommand)); 3] = [
+    let terminations: [(&str, &dyn Fn(RunningCommand)); 3] = [
         ("cancelled", &|run| {
             assert_eq!(project.dagmar(&["cancel", "@latest"]).code, Some(0));
-            run.end();
+            run.wait();
         }),
         ("its run is killed", &|run| {
             run.signal(Signal::KILL);
-            run.end();
+            run.wait();
         }),
         ("its run and its supervisor are killed", &|run| {
             let supervisors = project.processes_of("__supervisor");
             run.signal(Signal::KILL);
             supervisors.into_iter().for_each(|pid| signal(pid, Signal::KILL));
-            run.end();
+            run.wait();
         }),
     ];
-    for (how, end) in ends {
+    for (description, end) in terminations {
         let run = engine.dagmar(&project, &["run"]);
-        until("the step runs", || project.path("began").exists().then_some(()));
+        wait_until("the step runs", || project.path("began").exists().then_some(()));
         assert_eq!(engine.containers().lines().count(), 1);
         end(run);
-        until(how, || engine.containers().is_empty().then_some(()));
-        project.until_nothing_runs();
+        wait_until(description, || engine.containers().is_empty().then_some(()));
+        project.wait_until_idle();
         project.remove("began");
     }
 }
 
 #[test]
-fn a_container_that_is_too_small_runs_again_with_more_memory() {
+fn an_oom_killed_container_is_retried_with_more_memory() {
     let engine = Engine::start();
     let project = TestProject::with(
         r#"
@@ -212,7 +214,7 @@ steps:
       echo ${#x}
 "#,
     );
-    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).end();
+    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).wait();
     assert_eq!(run.code, Some(0), "{run:?}");
     let shown = project.dagmar(&["show", "r/eat"]).out;
     assert!(shown.contains("killed: out of memory"), "{shown}");
@@ -238,16 +240,16 @@ steps:
     );
     project.write(".env", "KEY=hidden-from-all\n");
     project.write("f", "a file\n");
-    assert_eq!(engine.dagmar(&project, &["run", "--run-id", "r"]).end().code, Some(1));
+    assert_eq!(engine.dagmar(&project, &["run", "--run-id", "r"]).wait().code, Some(1));
     assert_eq!(project.dagmar(&["logs", "r/look"]).out, "a file\n");
     assert_eq!(project.read(".env"), "KEY=hidden-from-all\n");
 
-    for place in [&[][..], &["--in-place"]] {
-        let mut command = project.command(&[&["shell", "r/look"], place].concat());
+    for flags in [&[][..], &["--in-place"]] {
+        let mut command = project.command(&[&["shell", "r/look"], flags].concat());
         command.env("DOCKER_HOST", format!("unix://{}", engine.project.path("socket").display()));
-        let said = typed(command, "echo $city $LEVEL; cat /image; step; echo code $?\n");
-        assert_eq!(said.code, Some(0), "{said:?}");
-        assert!(said.out.starts_with("Oslo 3\nmade of tools\na file\ncode 7\n"), "{said:?}");
+        let output = run_with_input(command, "echo $city $LEVEL; cat /image; step; echo code $?\n");
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!(output.out.starts_with("Oslo 3\nmade of tools\na file\ncode 7\n"), "{output:?}");
     }
     assert_eq!(engine.containers(), "");
 }

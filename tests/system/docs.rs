@@ -2,31 +2,31 @@
 
 use std::process::Command;
 
-use crate::support::docs::{compare, files, run_all_scenes};
+use crate::support::docs::{assert_output_matches, files, run_in_parallel};
 use crate::support::project::TestProject;
 use crate::support::repository;
 use crate::tools::require;
 
 /// The scripts' exit code if this machine lacks a prerequisite.
-const CANNOT: i32 = 77;
+const EXIT_SKIPPED: i32 = 77;
 
 #[test]
 fn documented_multi_machine_transcripts_match_the_output() {
-    run_all_scenes(&files("tests/docs/scenarios"), |file| play(file));
+    run_in_parallel(&files("tests/docs/scenarios"), |file| run_script(file));
 }
 
-fn play(file: &str) {
+fn run_script(file: &str) {
     let project = TestProject::new();
-    let mut stage = Command::new(repository::path("tests/docs/run-scenario"));
-    stage.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(project.path(""));
-    let ended = stage.output().expect("the stage starts");
-    let log = String::from_utf8_lossy(&ended.stdout);
-    require(ended.status.code() != Some(CANNOT), &format!("root and tools: {}", log.trim()));
-    assert!(ended.status.success(), "{file}:\n{log}");
-    let turns = project.names("");
-    assert!(!turns.is_empty(), "{file} compares nothing");
-    for turn in turns {
-        let part = |name: &str| project.read(&format!("{turn}/{name}"));
-        compare(part("command").trim(), &part("output"), &part("expected"));
+    let mut runner = Command::new(repository::path("tests/docs/run-scenario"));
+    runner.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(project.path(""));
+    let output = runner.output().expect("the runner starts");
+    let log = String::from_utf8_lossy(&output.stdout);
+    require(output.status.code() != Some(EXIT_SKIPPED), &format!("root and tools: {}", log.trim()));
+    assert!(output.status.success(), "{file}:\n{log}");
+    let exchanges = project.list("");
+    assert!(!exchanges.is_empty(), "{file} compares nothing");
+    for exchange in exchanges {
+        let read = |name: &str| project.read(&format!("{exchange}/{name}"));
+        assert_output_matches(read("command").trim(), &read("output"), &read("expected"));
     }
 }

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::support::project::{TWO_STEPS, TestProject, until};
-use crate::tools::strace::{Call, Disk, calls, traced};
+use crate::support::project::{TWO_STEPS, TestProject, wait_until};
+use crate::tools::strace::{DiskModel, Syscall, parse_trace, traced};
 
 /// Writes to the log more often than the watermark has to be synced.
 const EVERY_QUARTER_SECOND: &str = "
@@ -20,20 +20,20 @@ steps:
 ";
 
 /// Runs a command under `strace`, and passes each system call to `check` with the prior disk state.
-fn watch(project: &TestProject, arguments: &[&str], mut check: impl FnMut(&Call, &Disk)) {
+fn trace(project: &TestProject, arguments: &[&str], mut check: impl FnMut(&Syscall, &DiskModel)) {
     let file = project.path("calls");
     let mut command = traced(&project.command(arguments), &file);
     let output = command.output().expect("strace starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let mut disk = Disk::default();
-    for call in calls(&fs::read_to_string(&file).expect("strace wrote its file")) {
+    let mut disk = DiskModel::default();
+    for call in parse_trace(&fs::read_to_string(&file).expect("strace wrote its file")) {
         check(&call, &disk);
-        disk.happens(&call);
+        disk.apply(&call);
     }
 }
 
 #[test]
-fn a_start_is_recorded_before_the_supervisor_hears_of_it() {
+fn a_start_is_recorded_before_it_is_sent_to_the_supervisor() {
     let project = TestProject::with(
         "steps:\n  one: {command: ': first'}\n  two: {command: ': second', needs: [one], \
          idempotent: false}\n",
@@ -41,58 +41,58 @@ fn a_start_is_recorded_before_the_supervisor_hears_of_it() {
     let dagmar = project.path(".dagmar").display().to_string();
     let records = format!("{dagmar}/live/r/records");
     let log = ["", "/live", "/live/r", "/live/r/log", "/live/r/log/log.redb"];
-    let (mut recorded, mut asked) = (0, Vec::new());
-    watch(&project, &["run", "--run-id", "r"], |call, disk| match call {
-        Call::Write { path } if *path == records => recorded += 1,
-        Call::Send { text } if text.contains(": first") => {
-            asked.push(("first", recorded));
+    let (mut recorded, mut requests) = (0, Vec::new());
+    trace(&project, &["run", "--run-id", "r"], |call, disk| match call {
+        Syscall::Write { path } if *path == records => recorded += 1,
+        Syscall::Send { text } if text.contains(": first") => {
+            requests.push(("first", recorded));
             let lost = disk.unsynced(&dagmar);
             let is_lost = |path: &&str| lost.contains(&format!("{dagmar}{path}").as_str());
             assert!(!log.iter().any(is_lost), "{lost:?}");
         }
-        Call::Send { text } if text.contains(": second") => {
-            asked.push(("second", recorded));
+        Syscall::Send { text } if text.contains(": second") => {
+            requests.push(("second", recorded));
             assert_eq!(disk.unsynced(&records), [""; 0], "a step that must not run twice");
         }
         _ => {}
     });
-    if let [(_, first), (_, second), ..] = asked[..] {
-        assert!(first > 0 && second > first, "started before it was recorded: {asked:?}");
+    if let [(_, first), (_, second), ..] = requests[..] {
+        assert!(first > 0 && second > first, "started before it was recorded: {requests:?}");
     }
 }
 
 #[test]
-fn a_run_leaves_its_live_directory_when_its_archive_is_durable() {
+fn the_live_directory_is_removed_only_after_the_archive_is_durable() {
     let project = TestProject::with("steps:\n  one: {command: echo said}\n");
     let (live, archive) = (project.path(".dagmar/live/r"), project.path(".dagmar/runs"));
     let (live, archive) = (live.display().to_string(), archive.display().to_string());
-    let mut log_is_named = false;
-    watch(&project, &["run", "--run-id", "r"], |call, disk| {
-        let Call::Rename { from, to } = call else { return };
+    let mut is_log_renamed = false;
+    trace(&project, &["run", "--run-id", "r"], |call, disk| {
+        let Syscall::Rename { from, to } = call else { return };
         if to.ends_with("/log.redb") {
-            log_is_named = true;
-            assert!(disk.has_data(from), "a log gets its name");
+            is_log_renamed = true;
+            assert!(disk.is_data_synced(from), "a log gets its name");
         }
         if *from == live {
-            assert!(log_is_named, "{to}");
+            assert!(is_log_renamed, "{to}");
             assert_eq!(disk.unsynced(&archive), [""; 0], "the live directory goes away");
         }
     });
 }
 
 #[test]
-fn a_resumed_run_keeps_the_records_of_the_one_before() {
+fn a_resumed_run_replaces_its_records_durably() {
     let project = TestProject::interrupted(&TWO_STEPS.replace("echo two", ": second; echo two"));
     let live = project.path(".dagmar/live/r").display().to_string();
     let records = format!("{live}/records");
-    let mut names = 0;
-    watch(&project, &["resume", "r"], |call, disk| match call {
-        Call::Rename { from, to } if *to == records => {
-            names += 1;
-            assert!(disk.has_data(from), "records are replaced");
+    let mut renames = 0;
+    trace(&project, &["resume", "r"], |call, disk| match call {
+        Syscall::Rename { from, to } if *to == records => {
+            renames += 1;
+            assert!(disk.is_data_synced(from), "records are replaced");
         }
-        Call::Send { text } if text.contains(": second") => {
-            assert_eq!(names, 1);
+        Syscall::Send { text } if text.contains(": second") => {
+            assert_eq!(renames, 1);
             assert!(!disk.unsynced(&live).contains(&&*live), "the new records have their name");
         }
         _ => {}
@@ -100,11 +100,11 @@ fn a_resumed_run_keeps_the_records_of_the_one_before() {
 }
 
 #[test]
-fn the_watermark_is_synced_while_writes_go_on() {
+fn the_watermark_is_synced_during_continuous_writes() {
     let project = TestProject::with(EVERY_QUARTER_SECOND);
     let mut synced = 0;
-    watch(&project, &["run", "--run-id", "r"], |call, _| {
-        if let Call::Sync { path } = call {
+    trace(&project, &["run", "--run-id", "r"], |call, _| {
+        if let Syscall::Sync { path } = call {
             synced += u32::from(path.ends_with("/highest_durable"));
         }
     });
@@ -126,40 +126,43 @@ fn daemon_files_are_synced_before_they_are_renamed() {
     };
     let listen = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0"];
     let _coordinator = start(&listen, "coordinator.calls");
-    let address = until("the coordinator listens", || {
+    let address = wait_until("the coordinator listens", || {
         let address = fs::read_to_string(project.path("c/address"));
         address.ok().filter(|text| text.ends_with('\n'))
     });
     let address = address.trim();
     let _worker = start(&["worker", "--data", "w", "--join", address], "worker.calls");
-    let ran = project.dagmar(&["run", "--run-id", "r", "--on", address]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the run is archived", || project.path("c/runs/r/0").exists().then_some(()));
-    let mut named = Vec::new();
-    for calls_of in ["coordinator.calls", "worker.calls"] {
-        let mut disk = Disk::default();
-        for call in calls(&project.read(calls_of)) {
-            if let Call::Rename { from, to } = &call {
+    let output = project.dagmar(&["run", "--run-id", "r", "--on", address]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    wait_until("the run is archived", || project.path("c/runs/r/0").exists().then_some(()));
+    let mut renamed = Vec::new();
+    for trace_file in ["coordinator.calls", "worker.calls"] {
+        let mut disk = DiskModel::default();
+        for call in parse_trace(&project.read(trace_file)) {
+            if let Syscall::Rename { from, to } = &call {
                 let name = to.strip_prefix(&project.path("").display().to_string()).unwrap_or(to);
-                let is_kept = !REPLACEABLE.iter().any(|one| name.starts_with(one));
-                assert!(!is_kept || disk.unsynced(from).iter().all(|path| path == from), "{name}");
-                named.push(name.to_owned());
+                let is_durable = !REPLACEABLE.iter().any(|entry| name.starts_with(entry));
+                assert!(
+                    !is_durable || disk.unsynced(from).iter().all(|path| path == from),
+                    "{name}"
+                );
+                renamed.push(name.to_owned());
             }
-            disk.happens(&call);
+            disk.apply(&call);
         }
         let (token, worker) = (project.path("c/token"), project.path("w/worker"));
-        for kept in [token, worker, project.path("c/blobs")] {
-            assert_eq!(disk.unsynced(&kept.display().to_string()), [""; 0]);
+        for durable in [token, worker, project.path("c/blobs")] {
+            assert_eq!(disk.unsynced(&durable.display().to_string()), [""; 0]);
         }
     }
     for name in ["c/token", "c/runs/r/0", "w/worker"] {
-        assert!(named.iter().any(|one| one == name), "{name} is not among {named:?}");
+        assert!(renamed.iter().any(|entry| entry == name), "{name} is not among {renamed:?}");
     }
 }
 
 /// After a crash the outputs of a step have to be read again, unless its end is recorded.
 #[test]
-fn outputs_stay_while_their_record_cannot_be_written() {
+fn outputs_are_retained_while_their_record_cannot_be_written() {
     let project =
         TestProject::with("steps:\n  one: {command: 'sleep 0.3; echo v=1 >> $DAGMAR_OUTPUT'}\n");
     let live = project.path(".dagmar/live/r");
@@ -173,8 +176,8 @@ fn outputs_stay_while_their_record_cannot_be_written() {
     command.arg(run.get_program()).args(run.get_args());
     command.current_dir(project.path(""));
     command.envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let ran = command.output().expect("strace starts");
-    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    let result = command.output().expect("strace starts");
+    assert!(result.status.success(), "{}", String::from_utf8_lossy(&result.stderr));
     let calls = project.read("calls");
     assert!(calls.contains("ENOSPC"), "{calls}");
     let removed = calls.lines().find(|line| line.contains("unlink(") && line.ends_with("= 0"));

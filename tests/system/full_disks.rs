@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
-use crate::support::cluster::{Cluster, WAITS};
-use crate::support::project::{TestProject, until};
-use crate::support::workers::{listed, ready_worker, without_workers, workers_of};
+use crate::support::cluster::{Cluster, WAITING_PIPELINE};
+use crate::support::project::{TestProject, wait_until};
+use crate::support::workers::{ready_worker, without_workers, worker_entry, workers_of};
 use crate::tools::small_disk::SmallDisk;
 
 /// The supervisor has seen more output than the disk holds.
@@ -19,7 +19,7 @@ steps:
   after: {needs: [loud], command: 'echo after'}
 ",
     );
-    let disk = SmallDisk::on(project.path(".dagmar"), 3);
+    let disk = SmallDisk::mount(project.path(".dagmar"), 3);
     project.write(".dagmar/filler", &"x".repeat(1 << 20));
     let full = project.dagmar(&["run", "--run-id", "r"]);
     assert!(full.err.contains("No space left"), "{full:?}");
@@ -29,7 +29,7 @@ steps:
     assert!(resumed.err.contains("some output of its steps is lost"), "{resumed:?}");
     let logs = project.dagmar(&["logs", "r"]);
     assert_eq!((logs.code, logs.err.as_str()), (Some(0), ""));
-    assert!(logs.out.contains("of output dropped\n"), "it is told");
+    assert!(logs.out.contains("of output dropped\n"), "the loss is reported");
     assert!(logs.out.ends_with("after | after\n"));
     drop(disk);
 }
@@ -44,7 +44,7 @@ parameters:
     21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40,
     41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60]
 steps:
-  one: {command: 'touch $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
+  one: {command: 'touch $dir/ran; until [ -e $dir/go ]; do sleep 0.01; done'}
   each:
     needs: [one]
     type: map
@@ -61,26 +61,26 @@ steps:
 
 /// Fills a disk to the last byte.
 fn fill(directory: &Path) {
-    let mut filler = File::create(directory.join("filler")).expect("the disk takes a name");
-    for piece in [1 << 20, 1 << 12, 1] {
-        while filler.write_all(&vec![1; piece]).is_ok() {}
+    let mut filler = File::create(directory.join("filler")).expect("the file is created");
+    for chunk_size in [1 << 20, 1 << 12, 1] {
+        while filler.write_all(&vec![1; chunk_size]).is_ok() {}
     }
 }
 
 #[test]
 fn a_coordinator_reports_a_full_disk_and_continues_later() {
     let project = TestProject::with(LONG_OUTPUTS);
-    let disk = SmallDisk::on(project.path("c"), 64);
-    let mut cluster = Cluster::within(project);
-    let place = format!("room={}", cluster.project.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &place]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
+    let disk = SmallDisk::mount(project.path("c"), 64);
+    let mut cluster = Cluster::in_project(project);
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let result = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
+    assert_eq!(result.code, Some(0), "{result:?}");
+    wait_until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
     fill(&cluster.project.path("c"));
     cluster.project.write("go", "");
-    let said = cluster.coordinator.take().expect("it runs").end();
+    let output = cluster.coordinator.take().expect("it runs").wait();
     for part in ["No space left on device", "make room"] {
-        assert!(said.err.contains(part), "no {part:?} in {said:?}");
+        assert!(output.err.contains(part), "no {part:?} in {output:?}");
     }
     cluster.project.remove("c/filler");
     cluster.start_coordinator();
@@ -92,12 +92,12 @@ fn a_coordinator_reports_a_full_disk_and_continues_later() {
 #[test]
 fn a_worker_reports_a_full_disk_and_continues_later() {
     let project = TestProject::with(ECHO);
-    let disk = SmallDisk::on(project.path("w"), 64);
-    let cluster = Cluster::within(project);
+    let disk = SmallDisk::mount(project.path("w"), 64);
+    let cluster = Cluster::in_project(project);
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
     fill(&cluster.project.path("w"));
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
-    until("`why` names the full disk", || {
+    wait_until("`why` names the full disk", || {
         let why = cluster.dagmar(&["why", "r"]);
         why.out.contains("No space left").then_some(())
     });
@@ -107,16 +107,16 @@ fn a_worker_reports_a_full_disk_and_continues_later() {
 }
 
 #[test]
-fn a_coordinator_with_a_full_disk_refuses_new_runs_and_takes_results() {
-    let project = TestProject::with(WAITS);
-    let disk = SmallDisk::on(project.path("c"), 64);
-    let cluster = Cluster::within(project);
+fn a_coordinator_with_a_full_disk_rejects_new_runs_but_accepts_results() {
+    let project = TestProject::with(WAITING_PIPELINE);
+    let disk = SmallDisk::mount(project.path("c"), 64);
+    let cluster = Cluster::in_project(project);
     let project = &cluster.project;
-    let place = format!("room={}", project.path("").display());
-    let submit = |run| cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &place]);
+    let dir_param = format!("dir={}", project.path("").display());
+    let submit = |run| cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &dir_param]);
     assert_eq!(submit("r").code, Some(0));
-    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
-    std::fs::write(project.path("c/filler"), vec![1; 58 << 20]).expect("there is room");
+    wait_until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    std::fs::write(project.path("c/filler"), vec![1; 58 << 20]).expect("the directory is writable");
     let refused = submit("s");
     assert!(refused.code != Some(0) && refused.err.contains("disk is nearly full"), "{refused:?}");
     project.write("go", "");
@@ -133,17 +133,17 @@ fn a_worker_with_a_full_disk_evicts_its_cache_and_recovers() {
         "steps: {a: {command: head -c 3000000 /dev/zero > big, catalog: {put: [big]}}}",
     );
     let project = &cluster.project;
-    let _disk = SmallDisk::on(project.path("w"), 32);
+    let _disk = SmallDisk::mount(project.path("w"), 32);
     let _worker = ready_worker(&cluster, "w");
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
-    assert!(!project.names("w/blobs").is_empty());
+    assert!(!project.list("w/blobs").is_empty());
     let fill = |name| fs::write(project.path(name), vec![1; 32 << 20]).expect_err("it is too much");
     fill("w/filler");
-    until("the cache is evicted", || project.names("w/blobs").is_empty().then_some(()));
-    until("the worker is unhealthy", || {
+    wait_until("the cache is evicted", || project.list("w/blobs").is_empty().then_some(()));
+    wait_until("the worker is unhealthy", || {
         // A workspace or the cache may have been removed since.
         fill("w/more");
-        (listed(&cluster, "w")["status"] == "unhealthy").then_some(())
+        (worker_entry(&cluster, "w")["status"] == "unhealthy").then_some(())
     });
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
     project.remove("w/filler");

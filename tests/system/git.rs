@@ -34,7 +34,7 @@ fn a_state_directory_that_git_tracks_is_refused() {
     let dagmar = |command: &str| {
         let mut command = project.command(&[command]);
         command.current_dir(project.path("sub"));
-        RunningCommand::start(command).end()
+        RunningCommand::start(command).wait()
     };
     assert_refused(&dagmar("run"));
     assert_refused(&dagmar("ls"));

@@ -2,7 +2,7 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::support::cluster::configured;
+use crate::support::cluster::cluster_with_config;
 use crate::support::project::TestProject;
 use crate::support::python::{interpreter, python};
 use crate::tools::require_python;
@@ -33,7 +33,7 @@ def train():
 ";
 
 /// Prints the runs of an experiment: name, status, parameters, and metrics with their steps.
-const LOOK: &str = "
+const QUERY_SCRIPT: &str = "
 import sys, json
 from mlflow import MlflowClient
 client = MlflowClient(sys.argv[1])
@@ -47,7 +47,7 @@ print(json.dumps([told(run) for run in client.search_runs([found.experiment_id])
 ";
 
 #[test]
-fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
+fn mlflow_gets_the_metrics_of_local_and_cluster_runs() {
     let project = TestProject::with(&format!("python: '{}'\n{STEPS}", interpreter()));
     require_python("mlflow", "mlflow");
     project.write("steps.py", FUNCTIONS);
@@ -63,11 +63,11 @@ fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
         "tracked.yaml",
         &format!("experiment_tracker: {{type: mlflow, server_url: '{url}'}}"),
     );
-    let look = |project: &TestProject, experiment: &str| -> Json {
-        let mut looks = python(project, &["-c", LOOK, &url, experiment]);
-        let looked = looks.env("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1").output();
-        let looked = looked.expect("Python runs");
-        serde_json::from_slice(&looked.stdout).unwrap_or_else(|_| panic!("{looked:?}"))
+    let query = |project: &TestProject, experiment: &str| -> Json {
+        let mut command = python(project, &["-c", QUERY_SCRIPT, &url, experiment]);
+        let output = command.env("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1").output();
+        let output = output.expect("Python runs");
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     };
     let metrics = json!({
         "own": [[0, 7.0]], "loss": [[1, 3.5], [2, 1.5]], "score": [[0, 0.5], [1, 0.25]],
@@ -75,13 +75,13 @@ fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
     });
     let expected = json!([["r", "FINISHED", {"model_0": "small"}, metrics]]);
     let run = ["run", "--run-id", "r", "-c", "tracked.yaml", "--tag"];
-    let ran = project.dagmar(&[&run[..], &["here"]].concat());
-    assert_eq!(ran.code, Some(0), "{}", ran.err);
-    assert_eq!(look(&project, "here"), expected);
-    let cluster = configured(project, &format!("allow-url = ['{url}']"), &[]);
-    let ran = cluster.dagmar(&[&run[..], &["there"]].concat());
-    assert_eq!(ran.code, Some(0), "{}", ran.err);
-    crate::support::project::until("the coordinator has told MLflow", || {
-        (look(&cluster.project, "there") == expected).then_some(())
+    let output = project.dagmar(&[&run[..], &["here"]].concat());
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    assert_eq!(query(&project, "here"), expected);
+    let cluster = cluster_with_config(project, &format!("allow-url = ['{url}']"), &[]);
+    let output = cluster.dagmar(&[&run[..], &["there"]].concat());
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    crate::support::project::wait_until("MLflow has the run", || {
+        (query(&cluster.project, "there") == expected).then_some(())
     });
 }

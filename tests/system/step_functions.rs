@@ -5,8 +5,8 @@ use std::path::Path;
 use serde_json::Value as Json;
 
 use crate::support::export::{
-    COMPOSITES, HANDLED_FAILURE, UNHANDLED_FAILURE, UNUSUAL_NAMES, VALUES_AND_FILES, check_logs,
-    log_of_pod, run_here,
+    COMPOSITES, HANDLED_FAILURE, UNHANDLED_FAILURE, UNUSUAL_NAMES, VALUES_AND_FILES,
+    compare_run_logs, run_locally, run_log_of_pod,
 };
 use crate::support::project::TestProject;
 use crate::support::python::python;
@@ -14,25 +14,25 @@ use crate::tools::require_python;
 
 /// Runs a pipeline locally and as a state machine. Returns the project, the number of the last
 /// container, and the output of all containers.
-fn run_on_aws(pipeline: &str, given: &[(&str, &str)]) -> (TestProject, usize, String) {
+fn run_on_aws(pipeline: &str, parameters: &[(&str, &str)]) -> (TestProject, usize, String) {
     let project = TestProject::with(pipeline);
     require_python("moto.stepfunctions.parser.api", "moto[server]");
     let executor = "executor: {type: step-functions, cluster: c, task_definition: t}";
     let store = "run_log_store: {type: s3, bucket: runs, prefix: team}";
     project.write("aws.yaml", &format!("{executor}\n{store}\n"));
-    let local = run_here(&project, given);
+    let local = run_locally(&project, parameters);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("system/step_functions/aws.py");
     let program = project.command(&[]).get_program().to_string_lossy().into_owned();
-    let given: Json = given.iter().map(|(name, value)| (*name, *value)).collect();
+    let parameters: Json = parameters.iter().map(|(name, value)| (*name, *value)).collect();
     let script = script.display().to_string();
-    let ran = python(&project, &[&script, &program, "there", &given.to_string()]).output();
-    let ran = ran.expect("python runs");
-    let said = String::from_utf8_lossy(&ran.stdout).into_owned();
-    let ended: Json = serde_json::from_str(&said)
-        .unwrap_or_else(|_| panic!("{said}\n{}", String::from_utf8_lossy(&ran.stderr)));
-    let pods = format!("{ended:#}");
-    assert_eq!(ended["status"] == "SUCCEEDED", local.code == Some(0), "{pods}");
-    (project, ended["pods"].as_array().map_or(0, Vec::len) - 1, pods)
+    let output = python(&project, &[&script, &program, "there", &parameters.to_string()]).output();
+    let output = output.expect("python runs");
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let execution: Json = serde_json::from_str(&stdout)
+        .unwrap_or_else(|_| panic!("{stdout}\n{}", String::from_utf8_lossy(&output.stderr)));
+    let pods = format!("{execution:#}");
+    assert_eq!(execution["status"] == "SUCCEEDED", local.code == Some(0), "{pods}");
+    (project, execution["pods"].as_array().map_or(0, Vec::len) - 1, pods)
 }
 
 #[test]
@@ -45,19 +45,19 @@ steps:
   tell: {command: 'true', when: failure()}
 ";
     let (project, last, pods) = run_on_aws(pipeline, &[]);
-    let (there, here) =
-        (log_of_pod(&project, last, &pods), project.record("here").expect("it ran"));
+    let (remote, local) =
+        (run_log_of_pod(&project, last, &pods), project.run_log("here").expect("it ran"));
     // On a busy machine, the time is over before the first attempt.
     for field in ["/status", "/reason", "/dag_hash", "/steps/b/status", "/steps/tell/status"] {
-        let expected = here.pointer(field).expect("run logs have the field");
-        assert_eq!(there.pointer(field), Some(expected), "{field}: {pods}");
+        let expected = local.pointer(field).expect("run logs have the field");
+        assert_eq!(remote.pointer(field), Some(expected), "{field}: {pods}");
     }
 }
 
 #[track_caller]
 fn assert_same_run_log(pipeline: &str, parameters: &[(&str, &str)]) {
     let (project, last, pods) = run_on_aws(pipeline, parameters);
-    check_logs(&project, last, &pods);
+    compare_run_logs(&project, last, &pods);
 }
 
 #[test]

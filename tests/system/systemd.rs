@@ -8,7 +8,7 @@ use crate::support::schedules::{NIGHTLY, dagmar, project};
 use crate::tools::require_program;
 
 /// The path of the binary in the unit files.
-const PROGRAM: &str = "/usr/bin/dagmar";
+const BINARY: &str = "/usr/bin/dagmar";
 
 /// `systemd-analyze` exits with 0 on unknown keys, so any line that it prints is an error.
 #[test]
@@ -18,24 +18,24 @@ fn unit_files_are_valid() {
     let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd");
     for name in ["dagmar-coordinator.service", "dagmar-worker.service"] {
         let text = std::fs::read_to_string(units.join(name)).expect("the unit is there");
-        let start = format!("ExecStart={PROGRAM} ");
-        assert!(text.contains(&start), "{name} starts {PROGRAM}");
-        let here = format!("ExecStart={} ", env!("CARGO_BIN_EXE_test-dagmar"));
-        project.write(name, &text.replace(&start, &here));
+        let start = format!("ExecStart={BINARY} ");
+        assert!(text.contains(&start), "{name} starts {BINARY}");
+        let test_start = format!("ExecStart={} ", env!("CARGO_BIN_EXE_test-dagmar"));
+        project.write(name, &text.replace(&start, &test_start));
         let mut check = Command::new("systemd-analyze");
-        let said = check.arg("verify").arg(project.path(name)).output().expect("it is installed");
-        let said = [said.stdout, said.stderr].concat();
-        assert_eq!(String::from_utf8_lossy(&said), "", "{name}");
+        let output = check.arg("verify").arg(project.path(name)).output().expect("it is installed");
+        let output = [output.stdout, output.stderr].concat();
+        assert_eq!(String::from_utf8_lossy(&output), "", "{name}");
     }
 }
 
 #[test]
-fn systemd_gets_a_timer_that_it_understands() {
+fn a_schedule_installs_a_valid_systemd_timer() {
     let systemctl = ("systemctl", "#!/bin/sh\necho \"$*\" >> \"$HOME/asked\"\n");
     let project = project(NIGHTLY, &[systemctl]);
-    let said = dagmar(&project, &["schedule", "install", "-p", "city=Oslo"]);
-    assert_eq!(said.code, Some(0), "{}", said.err);
-    let units = project.names(".config/systemd/user");
+    let output = dagmar(&project, &["schedule", "install", "-p", "city=Oslo"]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    let units = project.list(".config/systemd/user");
     let [service, timer] = &units[..] else { panic!("{units:?}") };
     let text = project.read(&format!(".config/systemd/user/{timer}"));
     assert!(text.contains("\nOnCalendar=Mon..Fri *-*-* 06:00:00 Europe/Oslo\n"), "{text}");
@@ -46,14 +46,14 @@ fn systemd_gets_a_timer_that_it_understands() {
         let mut command = Command::new("systemd-analyze");
         command.args(arguments).current_dir(project.path(".config/systemd/user"));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let said = RunningCommand::start(command).end();
-        assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.err);
-        assert!(!said.err.contains(timer) && !said.err.contains(service), "{}", said.err);
+        let output = RunningCommand::start(command).wait();
+        assert_eq!(output.code, Some(0), "{arguments:?}: {}", output.err);
+        assert!(!output.err.contains(timer) && !output.err.contains(service), "{}", output.err);
     };
     let calendars = text.lines().filter_map(|line| line.strip_prefix("OnCalendar="));
     calendars.for_each(|calendar| analyze(&["calendar", calendar]));
     analyze(&["verify", &format!("./{timer}"), &format!("./{service}")]);
     assert_eq!(dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code, Some(0));
-    assert_eq!(project.names(".config/systemd/user"), [""; 0]);
+    assert_eq!(project.list(".config/systemd/user"), [""; 0]);
     assert!(project.read("asked").contains(&format!("--user disable --now {timer}\n")));
 }

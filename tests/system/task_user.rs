@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
-use crate::support::isolation::{cluster, install, run, set_mode, start_worker, succeeds};
+use crate::support::isolation::{assert_succeeds, cluster, install, run, set_mode, start_worker};
 use crate::tools::require_root;
 
 const NOBODY: u32 = 65_534;
@@ -21,26 +21,26 @@ fn cluster_with_task_user(flags: &[&str], variables: &[(&str, &str)]) -> Cluster
 const IDENTITY: &str = "echo $(id -ru) $(id -u) $(id -rg) $(id -G) ${PRIVATE-none} ${SHARED-none}";
 
 #[test]
-fn python_is_asked_for_its_packages_as_the_task_user() {
+fn python_packages_are_listed_as_the_task_user() {
     let variables = [("PRIVATE", "private"), ("SHARED", "shared")];
     let cluster = cluster_with_task_user(&["--secret", "SHARED"], &variables);
     install(&cluster, "python3", &format!("[ $1 != -c ] || {IDENTITY} >>HOST/ran"));
-    succeeds(&cluster, "steps: {a: {cache: true, command: 'python3 x.py'}}");
-    let ran = cluster.project.read("host/ran");
+    assert_succeeds(&cluster, "steps: {a: {cache: true, command: 'python3 x.py'}}");
+    let identities = cluster.project.read("host/ran");
     let is_nobody = |line: &str| line == "65534 65534 65534 65534 none none";
-    assert!(!ran.is_empty() && ran.lines().all(is_nobody), "{ran}");
+    assert!(!identities.is_empty() && identities.lines().all(is_nobody), "{identities}");
 }
 
 #[test]
 fn a_secret_program_runs_as_the_task_user() {
     let variables = [("PRIVATE", "private"), ("SHARED", "shared")];
     let cluster = cluster_with_task_user(&["--secret", "SHARED"], &variables);
-    let answer = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
+    let response = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
     let leads_session = "[ $(cut -d ' ' -f 6 /proc/$$/stat) = $$ ] || exit";
-    let script = format!("{IDENTITY} >HOST/ran; {leads_session}; {answer}");
+    let script = format!("{IDENTITY} >HOST/ran; {leads_session}; {response}");
     install(&cluster, "dagmar-test", &script);
     let pipeline = "secrets: {type: 'exec:test'}\nsteps: {a: {secrets: [KEY], command: 'true'}}";
-    succeeds(&cluster, pipeline);
+    assert_succeeds(&cluster, pipeline);
     assert_eq!(cluster.project.read("host/ran"), "65534 65534 65534 65534 none shared\n");
 }
 
@@ -57,12 +57,12 @@ fn a_secret_cannot_be_read_from_the_process_of_the_worker() {
 fn the_cache_lists_no_packages_that_the_task_user_cannot_read() {
     let cluster = cluster_with_task_user(&[], &[]);
     let packages = "host/closed/lib/python3/site-packages";
-    fs::create_dir_all(cluster.project.path(packages)).expect("the directory is ours");
+    fs::create_dir_all(cluster.project.path(packages)).expect("the directory is writable");
     set_mode(&cluster.project.path("host/closed"), 0o700);
     cluster.project.write(&format!("{packages}/confidential.py"), "");
     install(&cluster, "python3", "echo 3.12; echo HOST/closed/lib/python3/site-packages");
     for command in ["python3 x.py", "HOST/closed/bin/python x.py || true"] {
-        succeeds(&cluster, &format!("steps: {{a: {{cache: true, command: '{command}'}}}}"));
+        assert_succeeds(&cluster, &format!("steps: {{a: {{cache: true, command: '{command}'}}}}"));
     }
     // Cache keys are stored as JSON on the coordinator, and run logs name their changed parts.
     let mut grep = Command::new("grep");
@@ -71,10 +71,10 @@ fn the_cache_lists_no_packages_that_the_task_user_cannot_read() {
 }
 
 #[test]
-fn a_restarted_worker_gives_away_no_file_that_is_linked_into_the_home_of_steps() {
+fn a_restarted_worker_does_not_chown_files_linked_into_the_task_home() {
     let mut cluster = cluster_with_task_user(&[], &[]);
     let pipeline = "steps: {a: {command: 'touch ~/file; ! ls ~/.. && ! cat ~/../worker'}}";
-    succeeds(&cluster, pipeline);
+    assert_succeeds(&cluster, pipeline);
     Cluster::kill(&mut cluster.worker);
     let path = |name: &str| cluster.project.path(name);
     cluster.project.write("host/key", "");
@@ -85,22 +85,22 @@ fn a_restarted_worker_gives_away_no_file_that_is_linked_into_the_home_of_steps()
         chown(path(name), Some(NOBODY), None).expect("root can");
     }
     start_worker(&mut cluster, &AS_NOBODY);
-    succeeds(&cluster, pipeline);
-    assert_eq!(fs::metadata(cluster.project.path("host/key")).expect("it is there").uid(), 0);
+    assert_succeeds(&cluster, pipeline);
+    assert_eq!(fs::metadata(cluster.project.path("host/key")).expect("it exists").uid(), 0);
 }
 
 #[test]
 fn a_root_worker_writes_no_files_into_the_store_directory_of_another_user() {
     let mut cluster = cluster_with_task_user(&[], &[]);
     let store = cluster.project.path("host/store");
-    fs::create_dir(&store).expect("the directory is ours");
+    fs::create_dir(&store).expect("the directory is writable");
     chown(&store, Some(61_235), None).expect("root can");
     Cluster::kill(&mut cluster.coordinator);
     cluster.settings.store = Some(format!("file://{}", store.display()));
     cluster.start_coordinator();
-    succeeds(&cluster, "steps: {a: {command: 'echo text >out', catalog: {put: [out]}}}");
+    assert_succeeds(&cluster, "steps: {a: {command: 'echo text >out', catalog: {put: [out]}}}");
     let worker = cluster.worker.take().expect("it runs");
     worker.signal(rustix::process::Signal::INT);
-    let log = worker.end().err;
+    let log = worker.wait().err;
     assert!(log.contains("files go through the coordinator instead"), "{log}");
 }

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::{Certificate, now};
+use dagmar_client::connection::{MemberCertificate, now};
 use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::auth::authority::{Authority, Grant};
+use dagmar_coordinator::auth::authority::{CertificateAuthority, JoinGrant};
 
-use crate::support::assertions::told;
-use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
+use crate::support::assertions::assert_fails_with;
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, wait_until};
 use crate::tools::hosts::{FIRST, Hosts};
 
 const PIPELINE: &str = "steps:\n  greet: {command: 'echo hello from afar'}\n";
@@ -32,34 +32,35 @@ impl Cluster {
     fn start_coordinator(&self) -> RunningCommand {
         let line = "dagmar coordinator --data c --listen 0.0.0.0:7420";
         let coordinator = self.hosts.start(&self.project, 0, line);
-        until("the coordinator answers", || {
-            let said = self.here("dagmar ls --on 127.0.0.1 --token-file c/token");
-            (said.code == Some(0)).then_some(())
+        wait_until("the coordinator answers", || {
+            let output = self.on_coordinator_host("dagmar ls --on 127.0.0.1 --token-file c/token");
+            (output.code == Some(0)).then_some(())
         });
         coordinator
     }
 
     /// Runs a line on the coordinator's machine.
-    fn here(&self, line: &str) -> CommandOutput {
+    fn on_coordinator_host(&self, line: &str) -> CommandOutput {
         self.hosts.run(&self.project, 0, line)
     }
 
     /// Runs a line on the other machine.
-    fn there(&self, line: &str) -> CommandOutput {
+    fn on_other_host(&self, line: &str) -> CommandOutput {
         self.hosts.run(&self.project, 1, line)
     }
 
     /// The command line that joins the cluster with this role.
-    fn invitation(&self, role: &str) -> String {
-        let made = self.here(&format!("dagmar token create {role} --token-file c/token"));
-        assert_eq!(made.code, Some(0), "{made:?}");
-        assert!(made.err.contains("within the next hour; it works once"), "{made:?}");
-        made.out.trim().to_owned()
+    fn join_command(&self, role: &str) -> String {
+        let output =
+            self.on_coordinator_host(&format!("dagmar token create {role} --token-file c/token"));
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!(output.err.contains("within the next hour; it works once"), "{output:?}");
+        output.out.trim().to_owned()
     }
 
     /// Starts a worker on the other machine, with the directory `w`.
     fn start_worker(&self) -> RunningCommand {
-        let line = self.invitation("worker");
+        let line = self.join_command("worker");
         self.hosts.start(&self.project, 1, &format!("{line} --data w"))
     }
 }
@@ -68,49 +69,58 @@ impl Cluster {
 fn a_remote_worker_and_user_join_with_one_command_each() {
     let cluster = Cluster::start();
     let _worker = cluster.start_worker();
-    let line = cluster.invitation("submitter");
+    let line = cluster.join_command("submitter");
     assert!(line.contains(&format!("dagmar context add cluster {FIRST}:7420")), "{line}");
-    let joined = cluster.there(&line);
+    let joined = cluster.on_other_host(&line);
     assert_eq!(joined.code, Some(0), "{joined:?}");
     assert!(joined.out.contains("submitter"), "{joined:?}");
-    let ran = cluster.there("dagmar run --on cluster --run-id r --logs");
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    assert!(ran.out.contains("hello from afar"), "{ran:?}");
+    let result = cluster.on_other_host("dagmar run --on cluster --run-id r --logs");
+    assert_eq!(result.code, Some(0), "{result:?}");
+    assert!(result.out.contains("hello from afar"), "{result:?}");
     // The address is enough, too, and the certificate is found by it.
-    assert!(cluster.there(&format!("dagmar ls --on {FIRST}")).out.contains("✓ done"));
-    assert!(cluster.there("dagmar context ls").out.contains("cluster"));
-    told(|| cluster.there(&line), "the token was used before", "dagmar token create");
+    assert!(cluster.on_other_host(&format!("dagmar ls --on {FIRST}")).out.contains("✓ done"));
+    assert!(cluster.on_other_host("dagmar context ls").out.contains("cluster"));
+    assert_fails_with(
+        || cluster.on_other_host(&line),
+        "the token was used before",
+        "dagmar token create",
+    );
 }
 
 #[test]
-fn nobody_gets_in_without_a_certificate() {
+fn clients_without_a_certificate_are_rejected() {
     let cluster = Cluster::start();
     let ls = format!("dagmar ls --on {FIRST}");
-    told(
-        || cluster.there(&ls),
+    assert_fails_with(
+        || cluster.on_other_host(&ls),
         "there is no certificate for 10.77.0.1:7420",
         "dagmar token create",
     );
     // The token of the coordinator's machine is of no use elsewhere.
     let stolen = format!("{ls} --token-file c/token");
-    told(|| cluster.there(&stolen), "there is no certificate", "dagmar token create");
+    assert_fails_with(
+        || cluster.on_other_host(&stolen),
+        "there is no certificate",
+        "dagmar token create",
+    );
     // A plaintext request gets only an error message.
     let plain = "exec 3<>/dev/tcp/10.77.0.1/7420; echo GET / >&3; cat <&3";
-    let plain = cluster.there(&format!("bash -c '{plain}'"));
+    let plain = cluster.on_other_host(&format!("bash -c '{plain}'"));
     assert!(plain.out.contains("This port speaks TLS"), "{plain:?}");
 }
 
-/// Gives the user on the other machine a certificate as if it had been signed at `then`.
-fn redate(cluster: &Cluster, then: impl Fn(WallTime) -> WallTime) -> PathBuf {
+/// Gives the user on the other machine a certificate as if it had been signed at `signed_at`.
+fn reissue_certificate(cluster: &Cluster, signed_at: impl Fn(WallTime) -> WallTime) -> PathBuf {
     let path = cluster.project.path("home-1/dagmar/contexts/cluster.pem");
-    let authority = Authority::open(&cluster.project.path("c")).expect("the cluster has one");
-    let current = Certificate::read(&path).expect("the person has joined");
-    let member = current.facts.member.clone().expect("a member");
+    let authority =
+        CertificateAuthority::open(&cluster.project.path("c")).expect("the cluster has one");
+    let current = MemberCertificate::read(&path).expect("the person has joined");
+    let member = current.claims.member.clone().expect("a member");
     let request = current.signing_request().expect("the key is there");
-    let signed = authority.sign(&request, (member.role, &member.name), None, then(now()));
+    let signed = authority.sign(&request, (member.role, &member.name), None, signed_at(now()));
     let signed = signed.expect("the authority signs");
-    let places = current.places.clone().expect("the file has it");
-    current.replace(&path, &places, [&signed, authority.text()]).expect("the file is ours");
+    let addresses = current.addresses.clone().expect("the file has it");
+    current.replace(&path, &addresses, [&signed, authority.pem()]).expect("the file is writable");
     path
 }
 
@@ -118,82 +128,106 @@ fn redate(cluster: &Cluster, then: impl Fn(WallTime) -> WallTime) -> PathBuf {
 fn a_certificate_is_renewed_in_time_or_refused_with_a_message() {
     const DAY: i64 = 24 * 3_600 * 1_000_000;
     let cluster = Cluster::start();
-    assert_eq!(cluster.there(&cluster.invitation("viewer")).code, Some(0));
-    let ls = || cluster.there("dagmar ls --on cluster");
-    let path = redate(&cluster, |now| WallTime(now.0 - 40 * DAY));
-    let begins = || Certificate::read(&path).expect("the file is whole").facts.from;
-    let before = begins();
+    assert_eq!(cluster.on_other_host(&cluster.join_command("viewer")).code, Some(0));
+    let ls = || cluster.on_other_host("dagmar ls --on cluster");
+    let path = reissue_certificate(&cluster, |now| WallTime(now.0 - 40 * DAY));
+    let valid_from =
+        || MemberCertificate::read(&path).expect("the file is whole").claims.not_before;
+    let before = valid_from();
     assert_eq!(ls().code, Some(0));
-    assert!(begins().0 > before.0 + 39 * DAY, "renewed after a month");
-    redate(&cluster, |now| WallTime(now.0 - 400 * DAY));
-    told(ls, "the certificate ended at", "dagmar token create");
-    redate(&cluster, |now| WallTime(now.0 + DAY));
+    assert!(valid_from().0 > before.0 + 39 * DAY, "renewed after a month");
+    reissue_certificate(&cluster, |now| WallTime(now.0 - 400 * DAY));
+    assert_fails_with(ls, "the certificate ended at", "dagmar token create");
+    reissue_certificate(&cluster, |now| WallTime(now.0 + DAY));
     // The clock of the coordinator was ahead when it signed, or has gone back since.
     assert_eq!(ls().code, Some(0));
 }
 
 #[test]
-fn a_removed_member_is_cut_off_and_can_come_back() {
+fn a_revoked_member_is_disconnected_and_can_rejoin() {
     let cluster = Cluster::start();
-    let join = || cluster.there(&format!("{} --as anna", cluster.invitation("submitter")));
+    let join =
+        || cluster.on_other_host(&format!("{} --as anna", cluster.join_command("submitter")));
     assert_eq!(join().code, Some(0));
     // Without a worker the run waits for ever.
-    let ran = cluster.there("dagmar run --on cluster --run-id r --detach");
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let result = cluster.on_other_host("dagmar run --on cluster --run-id r --detach");
+    assert_eq!(result.code, Some(0), "{result:?}");
     let mut follower = cluster.hosts.start(&cluster.project, 1, "dagmar logs -f r --on cluster");
     std::thread::sleep(Duration::from_millis(500));
-    assert!(!follower.has_ended(), "{:?}", follower.end());
-    let removed = cluster.here("dagmar token revoke anna --token-file c/token");
+    assert!(!follower.has_exited(), "{:?}", follower.wait());
+    let removed = cluster.on_coordinator_host("dagmar token revoke anna --token-file c/token");
     assert_eq!(removed.code, Some(0), "{removed:?}");
-    let asked = Instant::now();
-    follower.end();
-    assert!(asked.elapsed() < Duration::from_secs(6), "{:?}", asked.elapsed());
-    let ls = || cluster.there("dagmar ls --on cluster");
-    told(ls, "you were removed from this cluster", "dagmar token create");
+    let revoked_at = Instant::now();
+    follower.wait();
+    assert!(revoked_at.elapsed() < Duration::from_secs(6), "{:?}", revoked_at.elapsed());
+    let ls = || cluster.on_other_host("dagmar ls --on cluster");
+    assert_fails_with(ls, "you were removed from this cluster", "dagmar token create");
     assert_eq!(join().code, Some(0));
     assert_eq!(ls().code, Some(0), "{:?}", ls());
 }
 
 #[test]
-fn a_removed_worker_comes_back_with_a_new_token() {
+fn a_removed_worker_rejoins_with_a_new_token() {
     let cluster = Cluster::start();
-    let viewers = cluster.invitation("viewer");
-    let token = viewers.split_whitespace().find(|word| word.starts_with("dagmar1."));
+    let viewer_command = cluster.join_command("viewer");
+    let token = viewer_command.split_whitespace().find(|word| word.starts_with("dagmar1."));
     let token = token.expect("the line has a token").trim_matches('\'');
     let line = format!("echo {token} | dagmar worker --join {FIRST}:7420 --data w --token-file -");
-    told(|| cluster.there(&line), "the token lets in no worker", "dagmar token create worker");
+    assert_fails_with(
+        || cluster.on_other_host(&line),
+        "the token lets in no worker",
+        "dagmar token create worker",
+    );
     let worker = cluster.start_worker();
-    let ran = |run: &str| {
+    let assert_runs = |run: &str| {
         let line = format!("dagmar run --on 127.0.0.1 --token-file c/token --run-id {run}");
-        assert_eq!(cluster.here(&line).code, Some(0));
+        assert_eq!(cluster.on_coordinator_host(&line).code, Some(0));
     };
-    ran("before");
+    assert_runs("before");
     let workers = "dagmar worker ls -o json --on 127.0.0.1 --token-file c/token";
     let workers: serde_json::Value =
-        serde_json::from_str(&cluster.here(workers).out).expect("it is JSON");
+        serde_json::from_str(&cluster.on_coordinator_host(workers).out).expect("it is JSON");
     let id = workers[0]["id"].as_str().expect("there is one");
     let remove = format!("dagmar worker remove {id} --on 127.0.0.1 --token-file c/token");
-    assert_eq!(cluster.here(&remove).code, Some(0));
+    assert_eq!(cluster.on_coordinator_host(&remove).code, Some(0));
     worker.signal(rustix::process::Signal::INT);
-    worker.end();
+    worker.wait();
     let _worker = cluster.start_worker();
-    ran("after");
+    assert_runs("after");
 }
 
 #[test]
 fn a_wrong_address_and_a_foreign_token_get_clear_errors() {
     let cluster = Cluster::start();
-    let line = cluster.invitation("viewer");
-    let nobody = line.replace(FIRST, "10.77.0.99");
-    told(|| cluster.there(&nobody), "no coordinator answers at 10.77.0.99:7420", "serves");
+    let line = cluster.join_command("viewer");
+    let unreachable = line.replace(FIRST, "10.77.0.99");
+    assert_fails_with(
+        || cluster.on_other_host(&unreachable),
+        "no coordinator answers at 10.77.0.99:7420",
+        "serves",
+    );
     let wrong = line.replace(":7420", ":7421");
-    told(|| cluster.there(&wrong), "no coordinator answers at 10.77.0.1:7421", "serves");
-    let other = Authority::open(&cluster.project.path("")).expect("another cluster");
+    assert_fails_with(
+        || cluster.on_other_host(&wrong),
+        "no coordinator answers at 10.77.0.1:7421",
+        "serves",
+    );
+    let other = CertificateAuthority::open(&cluster.project.path("")).expect("another cluster");
     let until = WallTime(now().0 + 60_000_000);
-    let token = other.token(Grant { role: Role::Viewer, until, uses: 1 }).expect("a token");
+    let token = other
+        .issue_join_token(JoinGrant { role: Role::Viewer, expires_at: until, uses: 1 })
+        .expect("a token");
     let foreign = format!("echo {token} | dagmar context add other {FIRST} --token-file -");
-    told(|| cluster.there(&foreign), "belongs to another cluster", "dagmar token create");
-    assert_eq!(cluster.there(&line).code, Some(0), "the secret of the first token went nowhere");
+    assert_fails_with(
+        || cluster.on_other_host(&foreign),
+        "belongs to another cluster",
+        "dagmar token create",
+    );
+    assert_eq!(
+        cluster.on_other_host(&line).code,
+        Some(0),
+        "the secret of the first token went nowhere"
+    );
 }
 
 #[test]
@@ -209,7 +243,7 @@ print('there', flush=True)
 time.sleep(60)\"";
     let _flood = cluster.hosts.start(&cluster.project, 1, flood);
     for _ in 0..20 {
-        let said = cluster.here("dagmar ls --on 127.0.0.1 --token-file c/token");
-        assert_eq!(said.code, Some(0), "{said:?}");
+        let output = cluster.on_coordinator_host("dagmar ls --on 127.0.0.1 --token-file c/token");
+        assert_eq!(output.code, Some(0), "{output:?}");
     }
 }

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::support::assertions::succeeds;
-use crate::support::cluster::{Cluster, WAITS};
+use crate::support::assertions::assert_success;
+use crate::support::cluster::{Cluster, WAITING_PIPELINE};
 use crate::support::dev_cluster::DevCluster;
-use crate::support::project::{RunningCommand, TestProject, signal, until};
-use crate::support::ui::page;
+use crate::support::project::{RunningCommand, TestProject, signal, wait_until};
+use crate::support::ui::start_ui;
 use crate::tools::browser::Browser;
 
-const TALKER: &str = "
+const PIPELINE: &str = "
 parameters: {colour: green, numbers: [3, 5]}
 steps:
   talk:
@@ -32,85 +32,85 @@ steps:
 #[test]
 fn a_local_run_is_followed_in_the_web_ui() {
     let browser = Browser::open();
-    let project = TestProject::with(TALKER);
-    let run = project.begin("one");
-    let (page, address) = page(&project, &[]);
-    browser.go(&address);
-    browser.until_text("running");
+    let project = TestProject::with(PIPELINE);
+    let run = project.start_run("one");
+    let (ui, address) = start_ui(&project, &[]);
+    browser.navigate(&address);
+    browser.wait_for_text("running");
     browser.click("one");
-    browser.until_text("first line");
+    browser.wait_for_text("first line");
     browser.click("after");
-    browser.until_text("it waits for talk");
+    browser.wait_for_text("it waits for talk");
     project.write("go", "");
-    assert_eq!(run.end().code, Some(1));
+    assert_eq!(run.wait().code, Some(1));
     // The web UI updates on its own when the run ends.
-    browser.until_text("after\n✓ done");
-    browser.until_text("each\n✗ failed");
-    browser.check_access();
+    browser.wait_for_text("after\n✓ done");
+    browser.wait_for_text("each\n✗ failed");
+    browser.check_accessibility();
     browser.click("each");
-    browser.until_text("each.1.work: failed: exit 1");
+    browser.wait_for_text("each.1.work: failed: exit 1");
     browser.click("one");
-    browser.until_text("last line");
-    browser.until_text("green");
-    browser.go(&format!("{}/run/one/each.1.work", address));
-    browser.until_text("failed: exit 1");
+    browser.wait_for_text("last line");
+    browser.wait_for_text("green");
+    browser.navigate(&format!("{}/run/one/each.1.work", address));
+    browser.wait_for_text("failed: exit 1");
     browser.click("Graph");
     browser.click("✗ each");
-    browser.until_text("1 of 2 items failed");
+    browser.wait_for_text("1 of 2 items failed");
     browser.click("pipeline.yaml");
-    browser.until_text("1 run, the newest on the right");
-    browser.check_access();
+    browser.wait_for_text("1 run, the newest on the right");
+    browser.check_accessibility();
     assert_eq!(browser.errors(), [""; 0]);
     // The step reads a value that no retry changes, so it fails again.
-    browser.go(&format!("{address}/run/one"));
+    browser.navigate(&format!("{address}/run/one"));
     browser.click("Retry");
-    browser.until_text("attempt 2 on local: failed");
-    page.signal(Signal::INT);
-    assert_eq!(page.end().code, Some(0));
-    project.until_nothing_runs();
+    browser.wait_for_text("attempt 2 on local: failed");
+    ui.signal(Signal::INT);
+    assert_eq!(ui.wait().code, Some(0));
+    project.wait_until_idle();
 }
 
 #[test]
 fn a_coordinator_serves_the_web_ui_and_asks_for_a_token() {
     let browser = Browser::open();
-    let mut cluster = Cluster::with(WAITS);
+    let mut cluster = Cluster::with(WAITING_PIPELINE);
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
-    browser.go(&format!("http://{}/", cluster.address));
-    browser.until_text("the call carries no valid token");
+    browser.navigate(&format!("http://{}/", cluster.address));
+    browser.wait_for_text("the call carries no valid token");
     let token = cluster.project.read("c/token");
-    browser.go(&format!("http://{}/#token={}/run/r", cluster.address, token.trim()));
-    browser.until_text("said by one");
+    browser.navigate(&format!("http://{}/#token={}/run/r", cluster.address, token.trim()));
+    browser.wait_for_text("said by one");
     // The web UI also survives a restart of the coordinator that serves it.
     Cluster::kill(&mut cluster.coordinator);
-    browser.until_text("E0501");
+    browser.wait_for_text("E0501");
     cluster.start_coordinator();
-    until("no fault is left", || (!browser.text().contains("E0501")).then_some(()));
-    browser.until_text("said by one");
+    wait_until("no fault is left", || (!browser.text().contains("E0501")).then_some(()));
+    browser.wait_for_text("said by one");
     browser.click("Cancel");
     browser.click("Cancel the run");
-    browser.until_text("cancelled on the page");
+    browser.wait_for_text("cancelled on the page");
 }
 
 #[test]
 fn the_web_ui_of_a_cluster_needs_no_token_with_dagmar_ui() {
     let browser = Browser::open();
-    let mut cluster = Cluster::with(WAITS);
-    let project = format!("room={}", cluster.project.path("").display());
-    let run = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &project]);
+    let mut cluster = Cluster::with(WAITING_PIPELINE);
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let run = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
     assert_eq!(run.code, Some(0), "{run:?}");
     let on = ["r", "--on", &cluster.address, "--token-file", "c/token"];
-    let (_page, address) = page(&cluster.project, &on);
-    browser.go(&address);
-    browser.until_text("said by one");
+    let (_ui, address) = start_ui(&cluster.project, &on);
+    browser.navigate(&address);
+    browser.wait_for_text("said by one");
     // The web UI survives the death of a coordinator, and misses no update.
     Cluster::kill(&mut cluster.coordinator);
-    browser.until_text("E0501");
+    browser.wait_for_text("E0501");
     cluster.project.write("go", "");
     cluster.start_coordinator();
-    browser.until_text("two\n✓ done");
-    until("no fault is left", || (!browser.text().contains("E0501")).then_some(()));
-    browser.until_text("one said by one");
+    browser.wait_for_text("two\n✓ done");
+    wait_until("no fault is left", || (!browser.text().contains("E0501")).then_some(()));
+    browser.wait_for_text("one said by one");
 }
 
 #[test]
@@ -123,24 +123,25 @@ fn the_web_ui_shows_the_queue_and_the_schedules() {
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
     let address = format!("http://{}/", cluster.address);
-    browser.go(&format!("{address}#token={}/workers", cluster.project.read("c/token").trim()));
-    browser.until_text("1\t999 cpus\t1 too small\tno worker can run them");
-    browser.check_access();
+    browser
+        .navigate(&format!("{address}#token={}/workers", cluster.project.read("c/token").trim()));
+    browser.wait_for_text("1\t999 cpus\t1 too small\tno worker can run them");
+    browser.check_accessibility();
     browser.click("Schedules");
-    browser.until_text("nightly\t");
-    browser.check_access();
+    browser.wait_for_text("nightly\t");
+    browser.check_accessibility();
     browser.click("Remove");
     browser.click("Remove nightly");
-    browser.until_text("Nothing begins by itself yet");
-    browser.go(&format!("{address}#/?since=2020-01-01&until=2020-01-02"));
-    browser.until_text("No run is like that.");
+    browser.wait_for_text("Nothing begins by itself yet");
+    browser.navigate(&format!("{address}#/?since=2020-01-01&until=2020-01-02"));
+    browser.wait_for_text("No run is like that.");
     browser.click("all runs");
     browser.click("r");
     browser.click("Pause");
-    browser.until_text("paused");
-    browser.check_access();
+    browser.wait_for_text("paused");
+    browser.check_accessibility();
     browser.click("Continue");
-    browser.until_text("Pause");
+    browser.wait_for_text("Pause");
     assert_eq!(browser.errors(), [""; 0]);
 }
 
@@ -148,61 +149,62 @@ fn the_web_ui_shows_the_queue_and_the_schedules() {
 #[test]
 fn hidden_pages_hold_no_connection() {
     let browser = Browser::open();
-    let project = TestProject::with(TALKER);
-    let run = project.begin("one");
-    let (page, address) = page(&project, &[]);
-    let begun = Instant::now();
+    let project = TestProject::with(PIPELINE);
+    let run = project.start_run("one");
+    let (ui, address) = start_ui(&project, &[]);
+    let started_at = Instant::now();
     for _ in 0..8 {
-        browser.go(&format!("{address}/run/one"));
-        browser.until_text("first line");
-        browser.go("about:blank");
+        browser.navigate(&format!("{address}/run/one"));
+        browser.wait_for_text("first line");
+        browser.navigate("about:blank");
     }
-    assert!(begun.elapsed() < Duration::from_secs(40), "{:?}", begun.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(40), "{:?}", started_at.elapsed());
     project.write("go", "");
-    assert_eq!(run.end().code, Some(1));
-    page.signal(Signal::INT);
-    assert_eq!(page.end().code, Some(0));
-    project.until_nothing_runs();
+    assert_eq!(run.wait().code, Some(1));
+    ui.signal(Signal::INT);
+    assert_eq!(ui.wait().code, Some(0));
+    project.wait_until_idle();
 }
 
 #[test]
 fn a_step_is_approved_in_the_web_ui() {
     let browser = Browser::open();
-    let sure = "sure: {type: approval, needs: [first], message: 'Ship it?'}";
-    let sure = format!("first: {{type: approval}}\n  {sure}");
-    let project =
-        TestProject::with(&format!("steps:\n  {sure}\n  ship: {{needs: [sure], command: echo}}\n"));
-    let run = project.begin("one");
-    let (page, address) = page(&project, &[]);
-    browser.go(&format!("{address}/run/one"));
+    let approvals = "sure: {type: approval, needs: [first], message: 'Ship it?'}";
+    let approvals = format!("first: {{type: approval}}\n  {approvals}");
+    let project = TestProject::with(&format!(
+        "steps:\n  {approvals}\n  ship: {{needs: [sure], command: echo}}\n"
+    ));
+    let run = project.start_run("one");
+    let (ui, address) = start_ui(&project, &[]);
+    browser.navigate(&format!("{address}/run/one"));
     browser.click("Approve");
-    browser.until_text("Ship it?");
+    browser.wait_for_text("Ship it?");
     browser.click("Approve");
-    browser.until_text("ship\n✓ done");
+    browser.wait_for_text("ship\n✓ done");
     assert_eq!(browser.errors(), [""; 0]);
-    assert_eq!(run.end().code, Some(0));
-    page.signal(Signal::INT);
-    assert_eq!(page.end().code, Some(0));
-    project.until_nothing_runs();
+    assert_eq!(run.wait().code, Some(0));
+    ui.signal(Signal::INT);
+    assert_eq!(ui.wait().code, Some(0));
+    project.wait_until_idle();
 }
 
 #[test]
 fn a_step_is_shown_as_running_as_soon_as_it_runs() {
     let browser = Browser::open();
-    let until_there = |file| format!("command: 'until [ -e {file} ]; do sleep 0.01; done'");
-    let (a, b) = (until_there("go-a"), until_there("go-b"));
+    let wait_for_file = |file| format!("command: 'until [ -e {file} ]; do sleep 0.01; done'");
+    let (a, b) = (wait_for_file("go-a"), wait_for_file("go-b"));
     let project = TestProject::with(&format!("steps: {{a: {{{a}}}, b: {{needs: [a], {b}}}}}"));
-    let run = project.begin("one");
-    let (page, address) = page(&project, &[]);
-    browser.go(&format!("{address}/run/one"));
-    browser.until_text("a\n● running");
+    let run = project.start_run("one");
+    let (ui, address) = start_ui(&project, &[]);
+    browser.navigate(&format!("{address}/run/one"));
+    browser.wait_for_text("a\n● running");
     project.write("go-a", "");
-    browser.until_text("b\n● running");
+    browser.wait_for_text("b\n● running");
     project.write("go-b", "");
-    assert_eq!(run.end().code, Some(0));
-    page.signal(Signal::INT);
-    assert_eq!(page.end().code, Some(0));
-    project.until_nothing_runs();
+    assert_eq!(run.wait().code, Some(0));
+    ui.signal(Signal::INT);
+    assert_eq!(ui.wait().code, Some(0));
+    project.wait_until_idle();
 }
 
 #[test]
@@ -221,40 +223,40 @@ steps:
   b: {needs: [a], command: test -e fixed}
 ",
     );
-    let run = project.begin("one");
-    let (_page, address) = page(&project, &[]);
-    browser.go(&format!("{address}/run/one"));
-    browser.until_text("a bar 2");
+    let run = project.start_run("one");
+    let (_ui, address) = start_ui(&project, &[]);
+    browser.navigate(&format!("{address}/run/one"));
+    browser.wait_for_text("a bar 2");
     run.signal(Signal::KILL);
-    run.end();
-    browser.until_text("a\n⏸ interrupted");
+    run.wait();
+    browser.wait_for_text("a\n⏸ interrupted");
     let resumed = project.start(&["resume", "one"]);
-    browser.until_text("a\n● running");
+    browser.wait_for_text("a\n● running");
     project.write("go", "10");
-    assert_eq!(resumed.end().code, Some(1));
-    browser.until_text("a the end");
-    browser.until_text("b\n✗ failed");
+    assert_eq!(resumed.wait().code, Some(1));
+    browser.wait_for_text("a the end");
+    browser.wait_for_text("b\n✗ failed");
     project.write("fixed", "");
     assert_eq!(project.dagmar(&["retry", "one"]).code, Some(0));
-    browser.until_text("b\n✓ done");
-    browser.until_text("raw.csv of a\n8 bytes");
+    browser.wait_for_text("b\n✓ done");
+    browser.wait_for_text("raw.csv of a\n8 bytes");
     browser.click("pipeline.yaml");
-    browser.until_text("1 run,");
+    browser.wait_for_text("1 run,");
     project.write("go", "100");
     project.remove("fixed");
     assert_eq!(project.dagmar(&["run", "--run-id", "two"]).code, Some(1));
-    browser.until_text("2 runs,");
+    browser.wait_for_text("2 runs,");
     // A new tab needs no token.
     browser.open_tab();
     let (server, _) = address.split_once('#').expect("the address has a token");
-    browser.go(&format!("{server}#/compare/two"));
-    browser.until_text("rows = 100");
+    browser.navigate(&format!("{server}#/compare/two"));
+    browser.wait_for_text("rows = 100");
     project.write("pipeline.yaml", "steps: {c: {command: echo}}");
     browser.click("two");
     browser.click("Retry");
     // The web UI retries with the recorded pipeline.
-    until("the retry has ended", || project.path(".dagmar/runs/two/1").exists().then_some(()));
-    assert!(project.record("two").expect("a run log")["steps"]["c"].is_null());
+    wait_until("the retry has ended", || project.path(".dagmar/runs/two/1").exists().then_some(()));
+    assert!(project.run_log("two").expect("a run log")["steps"]["c"].is_null());
 }
 
 /// Far more lines of output and map items than the web UI renders at once.
@@ -277,81 +279,81 @@ steps:
         items.join(", ")
     ));
     assert_eq!(project.dagmar(&["run", "--run-id", "one"]).code, Some(1));
-    let (page, address) = page(&project, &[]);
-    browser.go(&format!("{address}/run/one"));
+    let (ui, address) = start_ui(&project, &[]);
+    browser.navigate(&format!("{address}/run/one"));
     browser.click("each.250.s");
-    browser.until_text("250: 250\n✗ failed");
-    browser.until_text("s\n✗ failed");
-    browser.go(&format!("{address}/run/one/talk"));
-    browser.until_text("18001 earlier lines");
+    browser.wait_for_text("250: 250\n✗ failed");
+    browser.wait_for_text("s\n✗ failed");
+    browser.navigate(&format!("{address}/run/one/talk"));
+    browser.wait_for_text("18001 earlier lines");
     browser.fill("search in the output", "needle");
-    browser.until_text("1 of 20001 lines");
-    browser.until_text("needle");
+    browser.wait_for_text("1 of 20001 lines");
+    browser.wait_for_text("needle");
     // Large values are stored in the catalog.
-    browser.go(&format!("{address}/run/one/long"));
-    browser.until_text("all 20002 characters");
+    browser.navigate(&format!("{address}/run/one/long"));
+    browser.wait_for_text("all 20002 characters");
     assert_eq!(browser.errors(), [""; 0]);
-    page.signal(Signal::INT);
-    assert_eq!(page.end().code, Some(0));
-    project.until_nothing_runs();
+    ui.signal(Signal::INT);
+    assert_eq!(ui.wait().code, Some(0));
+    project.wait_until_idle();
 }
 
 #[test]
 fn the_web_ui_links_to_other_coordinators_when_its_own_has_died() {
     let browser = Browser::open();
-    let three = DevCluster::with("steps: {one: {command: 'echo said by one'}}");
-    let (address, process) = three.coordinator("coordinator-1");
-    three.until_all_voters(&address);
-    assert_eq!(three.dagmar(&["run", "--run-id", "r"], &address).code, Some(0));
+    let cluster = DevCluster::with("steps: {one: {command: 'echo said by one'}}");
+    let (address, process) = cluster.coordinator("coordinator-1");
+    cluster.wait_for_voters(&address);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"], &address).code, Some(0));
     let create = ["token", "create", "viewer", "--for", "anna", "--quiet"];
-    let token = three.dagmar(&create, &address).out;
-    browser.go(&format!("http://{address}/#token={}/run/r", token.trim()));
-    browser.until_text("said by one");
-    let (other, _) = three.coordinator("coordinator-2");
+    let token = cluster.dagmar(&create, &address).out;
+    browser.navigate(&format!("http://{address}/#token={}/run/r", token.trim()));
+    browser.wait_for_text("said by one");
+    let (other, _) = cluster.coordinator("coordinator-2");
     let leader_last = format!("{other},{address}");
-    let (_page, link) = page(&three.project, &DevCluster::arguments(&["r"], &leader_last));
+    let (_ui, link) = start_ui(&cluster.project, &DevCluster::arguments(&["r"], &leader_last));
     signal(process, Signal::KILL);
     browser.click("Schedules");
-    browser.until_text("Other coordinators have the same page");
+    browser.wait_for_text("Other coordinators have the same page");
     browser.click(&other);
-    browser.until_text("Nothing begins");
+    browser.wait_for_text("Nothing begins");
     browser.click("Runs");
     browser.click("r");
-    browser.until_text("said by one");
+    browser.wait_for_text("said by one");
     // `dagmar ui` finds another coordinator by itself.
-    browser.go(&link);
-    browser.until_text("said by one");
+    browser.navigate(&link);
+    browser.wait_for_text("said by one");
 }
 
 #[test]
 fn viewers_have_no_buttons_that_would_be_refused() {
     let browser = Browser::open();
-    let cluster = Cluster::with(WAITS);
+    let cluster = Cluster::with(WAITING_PIPELINE);
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
     let create = ["token", "create", "viewer", "--for", "anna", "--quiet"];
     let viewer = cluster.dagmar(&create);
     assert_eq!(viewer.code, Some(0), "{viewer:?}");
-    let look = |token: &str| {
-        browser.go("about:blank");
-        browser.go(&format!("http://{}/#token={}/run/r", cluster.address, token.trim()));
-        browser.until_text("said by one");
+    let open_run = |token: &str| {
+        browser.navigate("about:blank");
+        browser.navigate(&format!("http://{}/#token={}/run/r", cluster.address, token.trim()));
+        browser.wait_for_text("said by one");
     };
-    look(&viewer.out);
+    open_run(&viewer.out);
     browser.click("Workers");
-    browser.until_text("1 run under way");
+    browser.wait_for_text("1 run under way");
     browser.click("Runs");
     browser.click("r");
-    browser.until_text("said by one");
+    browser.wait_for_text("said by one");
     assert!(!browser.text().contains("Cancel"), "{}", browser.text());
-    look(&cluster.project.read("c/token"));
-    browser.until_text("Cancel");
+    open_run(&cluster.project.read("c/token"));
+    browser.wait_for_text("Cancel");
 }
 
 #[test]
 fn the_browser_gets_the_token_through_a_private_file() {
     let project = TestProject::with("steps: {a: {command: echo said by a}}");
-    succeeds(project.dagmar(&["run", "--run-id", "r"]));
+    assert_success(project.dagmar(&["run", "--run-id", "r"]));
     project.write("xdg-open", "#!/bin/sh\necho \"$@\" > arguments\n");
     fs::set_permissions(project.path("xdg-open"), Permissions::from_mode(0o755))
         .expect("it is ours");
@@ -359,18 +361,18 @@ fn the_browser_gets_the_token_through_a_private_file() {
     command.env("DISPLAY", ":0").env("PATH", project.path(""));
     command.stdout(File::create(project.path("address")).expect("the directory can be written"));
     let ui = RunningCommand::start(command);
-    let arguments = until("a browser starts", || {
+    let arguments = wait_until("a browser starts", || {
         Some(project.read("arguments")).filter(|it| it.ends_with('\n'))
     });
     let (link, file) = (project.read("address"), arguments.trim());
     let (_, token) = link.split_once("#token=").expect("the link has a token");
     assert!(!arguments.contains(&token[..32]), "{arguments}");
     assert!(fs::read_to_string(file).expect("it is a file").contains(link.trim()));
-    assert_eq!(fs::metadata(file).expect("it is there").permissions().mode() & 0o077, 0);
+    assert_eq!(fs::metadata(file).expect("it exists").permissions().mode() & 0o077, 0);
     let browser = Browser::open();
-    browser.go(&format!("file://{file}"));
-    browser.until_text("said by a");
+    browser.navigate(&format!("file://{file}"));
+    browser.wait_for_text("said by a");
     ui.signal(Signal::INT);
-    succeeds(ui.end());
+    assert_success(ui.wait());
     assert!(fs::metadata(file).is_err(), "the file is removed");
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use crate::support::project::{CommandOutput, RunningCommand, TestProject, typed};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, run_with_input};
 use crate::tools::require_python;
 
 /// Writes a package with one module, so that no package index is needed.
@@ -30,7 +30,7 @@ steps:
 fn run(project: &TestProject, name: &str) -> CommandOutput {
     let mut command = project.command(&["run", "--run-id", name]);
     command.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
-    RunningCommand::start(command).end()
+    RunningCommand::start(command).wait()
 }
 
 #[test]
@@ -41,8 +41,8 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     project.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.0\n");
     let python = |text: &str| {
         let mut command = std::process::Command::new("python3");
-        let done = command.args(["-c", text]).current_dir(project.path("")).status();
-        done.expect("there is a Python").success()
+        let result = command.args(["-c", text]).current_dir(project.path("")).status();
+        result.expect("there is a Python").success()
     };
     assert!(python(PACKAGE));
 
@@ -50,7 +50,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     assert_eq!(first.code, Some(0), "{}", first.err);
     let log = |run: &str| project.dagmar(&["logs", run]).out;
     assert_eq!(log("first").matches("building the Python environment").count(), 1);
-    let record = project.record("first").expect("the run has a log");
+    let record = project.run_log("first").expect("the run has a log");
     assert_eq!(record["parameters"]["name"], "tiny");
     let packages = |step: &str| -> Json { record["steps"][step]["code_identities"][1].clone() };
     assert_eq!(packages("one")["code_identifier_type"], "python-packages");
@@ -58,22 +58,22 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     assert_eq!(packages("make"), Json::Null, "the step does without the environment");
     let mut shell = project.command(&["shell", "--in-place", "first/one"]);
     shell.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
-    let said = typed(shell, "python -c 'import tiny; print(tiny.name)'\n");
-    assert!(said.out.starts_with("tiny\n"), "{said:?}");
+    let output = run_with_input(shell, "python -c 'import tiny; print(tiny.name)'\n");
+    assert!(output.out.starts_with("tiny\n"), "{output:?}");
 
-    let again = run(&project, "again");
-    assert_eq!(again.code, Some(0), "{}", again.err);
+    let rerun = run(&project, "again");
+    assert_eq!(rerun.code, Some(0), "{}", rerun.err);
     assert!(!log("again").contains("building the Python environment"));
 
     // A package that is gone from the cache is noticed.
-    for environment in project.names("home/.cache/dagmar/python") {
+    for environment in project.list("home/.cache/dagmar/python") {
         let library = format!("home/.cache/dagmar/python/{environment}/lib");
-        for python in project.names(&library) {
+        for python in project.list(&library) {
             project.remove(&format!("{library}/{python}/site-packages/tiny.py"));
         }
     }
-    let mended = run(&project, "mended");
-    assert_eq!(mended.code, Some(0), "{}", mended.err);
+    let rebuilt = run(&project, "mended");
+    assert_eq!(rebuilt.code, Some(0), "{}", rebuilt.err);
     assert_eq!(log("mended").matches("building the Python environment").count(), 1);
 
     assert!(python(&PACKAGE.replace("1.0", "1.1")));
@@ -83,8 +83,8 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     assert_eq!(newer.code, Some(0), "{}", newer.err);
     let mut diff = project.command(&["diff", "again", "newer"]);
     diff.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
-    let told = RunningCommand::start(diff).end().out;
-    assert!(told.contains("\n  package tiny  1.0 → 1.1\n"), "{told}");
+    let stdout = RunningCommand::start(diff).wait().out;
+    assert!(stdout.contains("\n  package tiny  1.0 → 1.1\n"), "{stdout}");
 
     project.write("requirements.txt", "--no-index\n--find-links .\ntiny==2.0\n");
     let other = run(&project, "other");
@@ -122,7 +122,7 @@ steps:
   uses: {needs: [builds], command: 'python -c \"import own\"'}
 ",
     );
-    std::fs::create_dir(project.path("lib")).expect("the room can be written");
+    std::fs::create_dir(project.path("lib")).expect("the directory is writable");
     project.write("requirements.txt", "--no-index\n-e ./lib\n");
     project.write("lib/backend.py", BACKEND);
     let system = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']";
@@ -132,7 +132,7 @@ steps:
         project.write("lib/own.py", &format!("print('{name}')"));
         let mut command = project.command(&["run", "--isolated", "--run-id", name]);
         command.env("XDG_CACHE_HOME", cache.path(""));
-        let run = RunningCommand::start(command).end();
+        let run = RunningCommand::start(command).wait();
         assert_eq!(run.code, Some(0), "{}", run.err);
         assert_eq!(project.dagmar(&["logs", &format!("{name}/uses")]).out, format!("{name}\n"));
     }

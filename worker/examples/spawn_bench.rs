@@ -1,6 +1,6 @@
-//! The price of a process: through supervisor and client, against bare loops, in turn.
+//! The cost of starting a process through the supervisor, compared with bare spawn loops.
 //!
-//! `spawn_bench [TASKS] [ROUNDS] [WINDOW]`; WINDOW is how many trials are under way at once. With
+//! `spawn_bench [TASKS] [ROUNDS] [WINDOW]`; WINDOW is how many trials are in flight at once. With
 //! no rounds it runs ours once and measures nothing, for a profiler.
 
 // The bare loops start processes themselves.
@@ -16,10 +16,10 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use dagmar_common::graph::{self, Function, Resources, Shell, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
-use dagmar_common::lease::{Ending, Start, TrialName};
-use dagmar_common::view::Scope;
-use dagmar_worker::executor::Report;
-use dagmar_worker::executor::process::{Config, Processes};
+use dagmar_common::lease::{StartTrial, TrialName, TrialStatus};
+use dagmar_common::scope::Scope;
+use dagmar_worker::executor::TrialReport;
+use dagmar_worker::executor::process::{ExecutorConfig, TrialRunner};
 
 fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some(dagmar_supervisor::ARGUMENT) {
@@ -42,7 +42,7 @@ struct Sizes {
 
 /// The time of one round, for each task.
 #[derive(Clone, Copy)]
-struct Taken {
+struct Timing {
     wall_us: f64,
     cpu_us: f64,
 }
@@ -54,32 +54,32 @@ fn measure() -> Result<()> {
     let (tasks, rounds) = (number(10_000)?, number(3)?);
     let profiled = rounds == 0;
     let sizes = Sizes { tasks, threads, window: number(threads)? };
-    let truth: &[&str] = &["/bin/true"];
+    let true_argv: &[&str] = &["/bin/true"];
     let shell: &[&str] = &["/bin/sh", "-e", "-c", "/bin/true", "sh"];
-    type Turn<'a> = (&'a str, Box<dyn Fn() -> Result<()> + 'a>);
+    type Contender<'a> = (&'a str, Box<dyn Fn() -> Result<()> + 'a>);
     if profiled {
         // Ours alone, for a profiler.
-        return supervised(&sizes, &words(truth));
+        return supervised(&sizes, &exec(true_argv));
     }
-    let turns: Vec<Turn<'_>> = vec![
-        ("bare [/bin/true]", Box::new(|| bare(&sizes, truth))),
+    let contenders: Vec<Contender<'_>> = vec![
+        ("bare [/bin/true]", Box::new(|| bare(&sizes, true_argv))),
         ("xargs [/bin/true]", Box::new(|| xargs(&sizes))),
-        ("dagmar [/bin/true]", Box::new(|| supervised(&sizes, &words(truth)))),
+        ("dagmar [/bin/true]", Box::new(|| supervised(&sizes, &exec(true_argv)))),
         ("bare sh -e", Box::new(|| bare(&sizes, shell))),
         ("dagmar \"/bin/true\"", Box::new(|| supervised(&sizes, &script("/bin/true")))),
     ];
-    let mut taken: BTreeMap<usize, Vec<Taken>> = BTreeMap::new();
+    let mut timings: BTreeMap<usize, Vec<Timing>> = BTreeMap::new();
     for _ in 0..rounds {
-        for (place, (_, turn)) in turns.iter().enumerate() {
-            taken.entry(place).or_default().push(time(tasks, turn)?);
+        for (index, (_, run)) in contenders.iter().enumerate() {
+            timings.entry(index).or_default().push(time(tasks, run)?);
         }
     }
     println!("{tasks} tasks, {rounds} rounds, {threads} threads, {} under way", sizes.window);
     println!("{:20} {:>10} {:>12} {:>12}", "medians", "tasks/s", "wall us", "cpu us");
-    let medians: Vec<Taken> = taken.values().map(|turns| median(turns)).collect();
-    for ((name, _), taken) in turns.iter().zip(&medians) {
-        let rate = 1e6 / taken.wall_us;
-        println!("{name:20} {rate:10.0} {:12.1} {:12.1}", taken.wall_us, taken.cpu_us);
+    let medians: Vec<Timing> = timings.values().map(|contenders| median(contenders)).collect();
+    for ((name, _), timings) in contenders.iter().zip(&medians) {
+        let rate = 1e6 / timings.wall_us;
+        println!("{name:20} {rate:10.0} {:12.1} {:12.1}", timings.wall_us, timings.cpu_us);
     }
     for (name, ours, other) in [("xargs", 2, 1), ("bare", 2, 0), ("bare, both with sh", 4, 3)] {
         let (ours, other) = (medians[ours], medians[other]);
@@ -89,23 +89,26 @@ fn measure() -> Result<()> {
     Ok(())
 }
 
-fn time(tasks: usize, turn: &dyn Fn() -> Result<()>) -> Result<Taken> {
-    let (began, cpu) = (Instant::now(), cpu_us()?);
-    turn()?;
-    let each = |us: f64| us / tasks as f64;
-    Ok(Taken { wall_us: each(began.elapsed().as_secs_f64() * 1e6), cpu_us: each(cpu_us()? - cpu) })
+fn time(tasks: usize, run: &dyn Fn() -> Result<()>) -> Result<Timing> {
+    let (started_at, cpu) = (Instant::now(), cpu_us()?);
+    run()?;
+    let per_task = |us: f64| us / tasks as f64;
+    Ok(Timing {
+        wall_us: per_task(started_at.elapsed().as_secs_f64() * 1e6),
+        cpu_us: per_task(cpu_us()? - cpu),
+    })
 }
 
-fn median(turns: &[Taken]) -> Taken {
-    let middle = |of: fn(&Taken) -> f64| {
-        let mut all: Vec<f64> = turns.iter().map(of).collect();
-        all.sort_by(f64::total_cmp);
-        all[all.len() / 2]
+fn median(timings: &[Timing]) -> Timing {
+    let middle = |field: fn(&Timing) -> f64| {
+        let mut values: Vec<f64> = timings.iter().map(field).collect();
+        values.sort_by(f64::total_cmp);
+        values[values.len() / 2]
     };
-    Taken { wall_us: middle(|taken| taken.wall_us), cpu_us: middle(|taken| taken.cpu_us) }
+    Timing { wall_us: middle(|timing| timing.wall_us), cpu_us: middle(|timing| timing.cpu_us) }
 }
 
-/// Processor time of this process and of all descendants that have been waited for.
+/// CPU time of this process and of all descendants that have been waited for.
 fn cpu_us() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/self/stat")?;
     let fields = text.rsplit(')').next().context("a name in brackets")?;
@@ -114,17 +117,19 @@ fn cpu_us() -> Result<f64> {
     Ok(times?.iter().sum::<f64>() * 10_000.0)
 }
 
-fn bare(sizes: &Sizes, words: &[&str]) -> Result<()> {
-    let left = AtomicUsize::new(sizes.tasks);
-    let one_less = |left: usize| left.checked_sub(1);
+fn bare(sizes: &Sizes, argv: &[&str]) -> Result<()> {
+    let remaining = AtomicUsize::new(sizes.tasks);
+    let decrement = |remaining: usize| remaining.checked_sub(1);
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..sizes.threads)
             .map(|_| {
                 scope.spawn(|| -> Result<()> {
-                    while left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
+                    while remaining
+                        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
+                        .is_ok()
                     {
-                        let status = Command::new(words[0]).args(&words[1..]).status()?;
-                        ensure!(status.success(), "{words:?} failed");
+                        let status = Command::new(argv[0]).args(&argv[1..]).status()?;
+                        ensure!(status.success(), "{argv:?} failed");
                     }
                     Ok(())
                 })
@@ -152,12 +157,12 @@ fn xargs(sizes: &Sizes) -> Result<()> {
 
 fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
     let root = tempfile::tempdir()?;
-    let config = Config::in_place(root.path().to_owned(), std::env::current_dir()?);
-    let (tell, reports) = channel();
+    let config = ExecutorConfig::in_place(root.path().to_owned(), std::env::current_dir()?);
+    let (sender, reports) = channel();
     let cpu_millis = 1_000 * sizes.threads as u32;
-    let processes = Processes::start(&config, cpu_millis, move |reports| {
-        // The end of the channel is the end of this turn.
-        let _ = tell.send(reports);
+    let processes = TrialRunner::start(&config, cpu_millis, move |reports| {
+        // The end of the channel is the end of this round.
+        let _ = sender.send(reports);
     })?;
     let task = Arc::new(Task {
         function: function.clone(),
@@ -165,16 +170,16 @@ fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
         backoff: None,
         time_limit: None,
         resources: Resources::default(),
-        care: Default::default(),
+        guarantees: Default::default(),
         mutex: None,
         ..Task::default()
     });
-    let (mut begun, mut ended) = (0, 0);
+    let (mut started, mut ended) = (0, 0);
     let mut start = |count: usize| -> Result<()> {
-        let last = sizes.tasks.min(begun + count);
-        let starts: Vec<Start> = (begun..last).map(|number| trial(number, &task)).collect();
-        begun = last;
-        ensure!(processes.run(&starts).is_empty(), "a trial did not begin");
+        let last = sizes.tasks.min(started + count);
+        let starts: Vec<StartTrial> = (started..last).map(|number| trial(number, &task)).collect();
+        started = last;
+        ensure!(processes.run(&starts).is_empty(), "a trial did not start");
         Ok(())
     };
     start(sizes.window)?;
@@ -182,9 +187,9 @@ fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
         let mut finished = 0;
         for report in reports.recv()? {
             match report {
-                Report::Begun(_) => {}
-                Report::Finished(outcome) => {
-                    ensure!(outcome.ending == Ending::Succeeded, "{outcome:?}");
+                TrialReport::Started(_) => {}
+                TrialReport::Finished(outcome) => {
+                    ensure!(outcome.status == TrialStatus::Succeeded, "{outcome:?}");
                     finished += 1;
                 }
                 other => anyhow::bail!("{other:?}"),
@@ -199,8 +204,8 @@ fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
     Ok(())
 }
 
-fn trial(number: usize, task: &Arc<Task>) -> Start {
-    Start {
+fn trial(number: usize, task: &Arc<Task>) -> StartTrial {
+    StartTrial {
         fence: Fence(number as u64 + 1),
         name: TrialName {
             run: RunNo(1),
@@ -217,15 +222,13 @@ fn trial(number: usize, task: &Arc<Task>) -> Start {
         task: task.clone(),
         scope: Scope::default(),
         kinds: Arc::default(),
-        code: None,
-        before: None,
+        code_snapshot: None,
+        preceding_steps: None,
     }
 }
 
-fn words(words: &[&str]) -> Function {
-    Function::Process(graph::TaskCommand::Words(
-        words.iter().map(|word| word.to_string()).collect(),
-    ))
+fn exec(argv: &[&str]) -> Function {
+    Function::Process(graph::TaskCommand::Argv(argv.iter().map(|word| word.to_string()).collect()))
 }
 
 fn script(text: &str) -> Function {

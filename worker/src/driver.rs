@@ -8,19 +8,21 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, Session, StreamNo};
-use dagmar_common::lease::{FromWorker, HeldAs, HeldFence, Outcome, Sequenced, Start, ToWorker};
+use dagmar_common::lease::{
+    FromWorker, HeldFence, LeaseState, Outcome, Sequenced, StartTrial, ToWorker,
+};
 use dagmar_common::time::{BootTime, Now};
-use dagmar_supervisor::protocol::Cause;
+use dagmar_supervisor::protocol::ExitCause;
 use dagmar_worker_core::{
-    Agent, AgentInput, AgentOutput, Identity, RecoveredLease, RecoveredState, Stop,
+    Agent, AgentInput, AgentOutput, RecoveredLease, RecoveredState, StopCause, WorkerIdentity,
 };
 use rustix::io::Errno;
 
 use crate::eviction::Eviction;
-use crate::executor::process::{Config, Processes};
-use crate::executor::{Report, not_started};
+use crate::executor::process::{ExecutorConfig, TrialRunner};
+use crate::executor::{TrialReport, spawn_failure_outcome};
 use crate::records::{OpenTrial, RecordedTrial};
-use crate::stages::{Staged, Stages, error_text, is_staging_failure};
+use crate::stages::{StagedTrial, Stages, error_text, is_staging_failure};
 
 /// The delay before restarting a supervisor that exited during startup.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
@@ -51,17 +53,17 @@ pub enum DriverOutput {
 pub struct WorkerDriver {
     agent: Agent,
     cpu_millis: u32,
-    config: Config,
-    processes: Processes,
+    config: ExecutorConfig,
+    processes: TrialRunner,
     /// Reports from the supervisor's listener; `wake` announces each.
-    reports: Receiver<Vec<Report>>,
+    reports: Receiver<Vec<TrialReport>>,
     report_sender: ReportSender,
     inputs: Vec<AgentInput>,
     outputs: Vec<AgentOutput>,
     requests: ExecutorRequests,
     host_fault: Option<String>,
     /// Trials of an earlier process that crashed.
-    crashed: BTreeMap<Fence, HeldAs>,
+    crashed: BTreeMap<Fence, LeaseState>,
     stages: Option<Stages>,
     eviction: Option<Arc<Eviction>>,
 }
@@ -69,23 +71,23 @@ pub struct WorkerDriver {
 /// The channel from the listener thread to the driver.
 #[derive(Clone)]
 struct ReportSender {
-    reports: Sender<Vec<Report>>,
+    reports: Sender<Vec<TrialReport>>,
     wake: std::sync::Arc<dyn Fn() + Send + Sync>,
 }
 
-/// The requests of one turn to the executor, in batches.
+/// The requests of one tick to the executor, in batches.
 #[derive(Default)]
 struct ExecutorRequests {
-    starts: Vec<Start>,
+    starts: Vec<StartTrial>,
     cancels: Vec<Fence>,
     kills: Vec<Fence>,
 }
 
 impl WorkerDriver {
-    /// Starts a worker. `wake` is called from any thread when a turn is due.
+    /// Starts a worker. `wake` is called from any thread when a tick is due.
     pub fn start(
-        identity: Identity,
-        config: Config,
+        identity: WorkerIdentity,
+        config: ExecutorConfig,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<WorkerDriver> {
         WorkerDriver::start_with(identity, config, None, wake)
@@ -94,33 +96,33 @@ impl WorkerDriver {
     /// Like [`start`](Self::start), with stages. Adopts what an earlier daemon left running.
     /// Without `stages`, all trials run in place and publish no files.
     pub fn start_with(
-        identity: Identity,
-        mut config: Config,
+        identity: WorkerIdentity,
+        mut config: ExecutorConfig,
         stages: Option<Stages>,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<WorkerDriver> {
         if let Some(stages) = &stages {
             config.secret_caches = stages.secret_caches();
-            config.texts = stages.texts();
+            config.read_large_value = stages.large_value_reader();
             config.workspaces = stages.workspaces().to_owned();
-            stages.inherit(config.for_secrets());
+            stages.set_environment(config.secret_variables());
         }
         let (sender, reports) = unbounded();
         let report_sender = ReportSender { reports: sender, wake: std::sync::Arc::new(wake) };
         let cpu_millis = identity.cpu_millis;
         let listener = report_sender.clone().listener();
         let mut processes =
-            Processes::adopt_or_start(&config, cpu_millis, stages.as_ref(), listener)?;
+            TrialRunner::adopt_or_start(&config, cpu_millis, stages.as_ref(), listener)?;
         let mut agent = Agent::new(identity);
-        let (left, adopted) = (processes.take_leftovers(), processes.take_adopted());
+        let (leftovers, adopted) = (processes.take_leftovers(), processes.take_adopted());
         let crashed = if processes.follows_crash() {
-            left.iter().filter_map(crashed).collect()
+            leftovers.iter().filter_map(state_at_crash).collect()
         } else {
             BTreeMap::new()
         };
-        agent.remember(left.into_iter().map(|(fence, open)| {
+        agent.restore(leftovers.into_iter().map(|(fence, trial)| {
             let adopted = adopted.get(&fence).copied();
-            remembered(fence, open, adopted)
+            recovered_lease(fence, trial, adopted)
         }));
         Ok(WorkerDriver {
             cpu_millis,
@@ -145,18 +147,18 @@ impl WorkerDriver {
     }
 
     /// Returns all trials that have not started. Running trials continue.
-    pub fn give_back(&mut self) {
-        self.inputs.push(AgentInput::Leaving);
+    pub fn return_unstarted(&mut self) {
+        self.inputs.push(AgentInput::ShutDown);
     }
 
     /// Takes no more trials. Those that wait or run here are not affected.
     pub fn retire(&mut self) {
-        self.inputs.push(AgentInput::Retiring);
+        self.inputs.push(AgentInput::Drain);
     }
 
     /// Reports the result of a health check: why this host cannot run trials, or None.
-    pub fn health_checked(&mut self, fault: Option<String>) {
-        self.inputs.push(AgentInput::HealthChecked { fault });
+    pub fn report_health(&mut self, fault: Option<String>) {
+        self.inputs.push(AgentInput::HealthChecked { unhealthy_reason: fault });
     }
 
     /// Frees up to `bytes` of caches.
@@ -172,34 +174,34 @@ impl WorkerDriver {
 
     /// Purges the local data of removed runs, except their log output. Returns false if some of it
     /// cannot be removed yet.
-    pub fn forget(&self, blobs: &[Digest]) -> Result<bool, Error> {
+    pub fn purge(&self, blobs: &[Digest]) -> Result<bool, Error> {
         let is_idle = self.is_idle();
-        let cleaned = self.processes.clean(is_idle);
-        cleaned.map_err(|error| Error::storage("clean up", &self.config.root, &error))?;
-        let gone = self.stages.as_ref().map(|stages| stages.forget(blobs, is_idle));
-        gone.unwrap_or(Ok(true))
+        let compacted = self.processes.compact(is_idle);
+        compacted.map_err(|error| Error::storage("clean up", &self.config.root, &error))?;
+        let purged = self.stages.as_ref().map(|stages| stages.purge(blobs, is_idle));
+        purged.unwrap_or(Ok(true))
     }
 
     /// Leaves everything that runs to the next daemon.
-    pub fn leave(self) {
-        self.stages.iter().for_each(Stages::leave);
-        self.processes.leave();
+    pub fn detach(self) {
+        self.stages.iter().for_each(Stages::detach);
+        self.processes.detach();
     }
 
     /// Every unacknowledged fence, for the hello of an embedded worker. Lease rule L14: trials that
     /// ran, or may have run, when an earlier process crashed are listed as running or queued.
-    pub fn held(&self) -> Vec<HeldFence> {
-        let mut held = self.agent.held();
-        for one in &mut held {
-            one.state = self.crashed.get(&one.fence).copied().unwrap_or(one.state);
+    pub fn held_fences(&self) -> Vec<HeldFence> {
+        let mut held = self.agent.fences();
+        for lease in &mut held {
+            lease.state = self.crashed.get(&lease.fence).copied().unwrap_or(lease.state);
         }
         held
     }
 
-    /// Reports an open stream to a leader. `born_ready` is the session if the log already holds
+    /// Reports an open stream to a leader. `established_session` is set if the log already holds
     /// the worker's hello.
-    pub fn connected(&mut self, stream: StreamNo, born_ready: Option<Session>) {
-        self.inputs.push(AgentInput::Connected { stream, born_ready });
+    pub fn connected(&mut self, stream: StreamNo, established_session: Option<Session>) {
+        self.inputs.push(AgentInput::Connected { stream, local_session: established_session });
     }
 
     pub fn disconnected(&mut self, stream: StreamNo) {
@@ -211,23 +213,23 @@ impl WorkerDriver {
     }
 
     /// Why files of ended trials are not stored yet, if this takes long.
-    pub fn stuck(&self) -> Option<String> {
-        self.stages.as_ref()?.stuck()
+    pub fn publish_stall_reason(&self) -> Option<String> {
+        self.stages.as_ref()?.publish_stall_reason()
     }
 
-    /// Processes all events since the last turn. An error means that this host cannot start
+    /// Processes all events since the last tick. An error means that this host cannot start
     /// processes any more.
-    pub fn turn(&mut self, now: Now, out: &mut Vec<DriverOutput>) -> io::Result<()> {
-        self.take_reports(out)?;
-        self.take_staged(out);
-        let due = self.agent.wakes_at().is_some_and(|at| now.boot >= at);
+    pub fn tick(&mut self, now: Now, out: &mut Vec<DriverOutput>) -> io::Result<()> {
+        self.drain_reports(out)?;
+        self.drain_staged(out);
+        let due = self.agent.next_wakeup().is_some_and(|at| now.boot >= at);
         if self.inputs.is_empty() && self.requests.starts.is_empty() && !due {
             return Ok(());
         }
         if let Some(eviction) = &self.eviction {
             for input in &mut self.inputs {
-                if let AgentInput::ProcessEnded(Outcome { fence, ending, .. }) = input
-                    && eviction.explains(ending)
+                if let AgentInput::ProcessEnded(Outcome { fence, status: ending, .. }) = input
+                    && eviction.caused(ending)
                 {
                     *input = AgentInput::ProcessStopped { fence: *fence };
                 }
@@ -247,56 +249,57 @@ impl WorkerDriver {
                     Some(stages) if stages.needs_preparation(&start) => stages.prepare(start)?,
                     _ => self.requests.starts.push(start),
                 },
-                AgentOutput::Stop { fence, why } => {
-                    let given_up = self.stages.as_mut().and_then(|stages| stages.give_up(fence));
-                    match (given_up, why) {
+                AgentOutput::Stop { fence, reason } => {
+                    let abandoned = self.stages.as_mut().and_then(|stages| stages.abandon(fence));
+                    match (abandoned, reason) {
                         (Some(input), _) => self.inputs.push(input),
-                        (None, Stop::Cancelled) => self.requests.cancels.push(fence),
-                        (None, Stop::NotLeased) => self.requests.kills.push(fence),
+                        (None, StopCause::Cancelled) => self.requests.cancels.push(fence),
+                        (None, StopCause::NotLeased) => self.requests.kills.push(fence),
                     }
                 }
-                AgentOutput::TakeBack(fences) => {
+                AgentOutput::Recall(fences) => {
                     if let Some(stages) = &mut self.stages {
-                        self.inputs.extend(fences.iter().filter_map(|it| stages.take_back(*it)));
+                        self.inputs
+                            .extend(fences.iter().filter_map(|it| stages.cancel_preparation(*it)));
                     }
                     self.processes.recall(&fences);
                 }
-                AgentOutput::Deadline(at) => self.processes.set_deadline(at),
-                AgentOutput::Forget(fences) => self.processes.forget(&fences),
+                AgentOutput::ExclusiveDeadline(at) => self.processes.set_deadline(at),
+                AgentOutput::Forget(fences) => self.processes.acknowledge(&fences),
                 AgentOutput::Rejoin => out.push(DriverOutput::Rejected),
             }
         }
-        self.perform(out);
+        self.dispatch_requests(out);
         Ok(())
     }
 
     pub fn wakes_at(&self) -> Option<BootTime> {
-        self.agent.wakes_at()
+        self.agent.next_wakeup()
     }
 
     /// The executor, which also serves the output of running tasks.
-    pub fn processes(&self) -> &Processes {
+    pub fn processes(&self) -> &TrialRunner {
         &self.processes
     }
 
     /// Writes the tasks' output so far to disk.
-    pub fn checkpoint(&self) {
-        self.processes.checkpoint();
+    pub fn flush_logs(&self) {
+        self.processes.flush_logs();
     }
 
     /// Takes the listener's reports. If the supervisor died, a new one is started.
-    fn take_reports(&mut self, out: &mut Vec<DriverOutput>) -> io::Result<()> {
+    fn drain_reports(&mut self, out: &mut Vec<DriverOutput>) -> io::Result<()> {
         while let Ok(mut reports) = self.reports.try_recv() {
             if let Some(eviction) = &self.eviction {
                 eviction.invalidate_successes(&mut reports, &self.processes.supervisor);
             }
             for report in reports {
-                if let Report::Ended(outcome) = report {
+                if let TrialReport::NeedsPublishing(outcome) = report {
                     self.publish(outcome)?;
                     continue;
                 }
-                if let Report::SupervisorLost { has_served } = report {
-                    if has_served {
+                if let TrialReport::SupervisorLost { was_ready } = report {
+                    if was_ready {
                         tracing::error!(
                             "the supervisor died; its trials are returned and run again"
                         );
@@ -308,14 +311,14 @@ impl WorkerDriver {
                     let (logs, report_sender) =
                         (self.processes.logs().clone(), self.report_sender.clone());
                     let cpu_millis = self.cpu_millis;
-                    self.processes = Processes::with_logs(
+                    self.processes = TrialRunner::with_logs(
                         logs,
                         &self.config,
                         cpu_millis,
                         report_sender.listener(),
                     )?;
                 }
-                self.inputs.extend(input_of(report));
+                self.inputs.extend(to_agent_input(report));
             }
         }
         Ok(())
@@ -327,7 +330,7 @@ impl WorkerDriver {
         match (&mut self.stages, ended) {
             (Some(stages), Some(mut ended)) => {
                 if let Some(workspace) = &mut ended.workspace {
-                    workspace.is_free = !self.processes.supervisor.may_have_orphans();
+                    workspace.is_reusable = !self.processes.supervisor.may_have_orphans();
                 }
                 stages.publish(outcome, ended)
             }
@@ -340,21 +343,23 @@ impl WorkerDriver {
 
     /// Starts the trials that are prepared, and returns those that this host cannot prepare at
     /// the moment.
-    fn take_staged(&mut self, out: &mut Vec<DriverOutput>) {
-        while let Some(staged) = self.stages.as_mut().and_then(Stages::take) {
+    fn drain_staged(&mut self, out: &mut Vec<DriverOutput>) {
+        while let Some(staged) = self.stages.as_mut().and_then(Stages::poll) {
             match staged {
-                Staged::Published(outcome, ended) => {
-                    self.processes.record(&outcome, ended);
+                StagedTrial::Published(outcome, ended) => {
+                    self.processes.record_outcome(&outcome, ended);
                     self.inputs.push(AgentInput::ProcessEnded(outcome));
                 }
-                Staged::CacheHit(outcome) => self.inputs.push(AgentInput::ProcessEnded(outcome)),
-                Staged::Prepared(start, Ok(workspace)) => {
+                StagedTrial::CacheHit(outcome) => {
+                    self.inputs.push(AgentInput::ProcessEnded(outcome))
+                }
+                StagedTrial::Prepared(start, Ok(workspace)) => {
                     if let Some(workspace) = workspace {
                         self.processes.assign_workspace(start.fence, workspace);
                     }
                     self.requests.starts.push(start);
                 }
-                Staged::Prepared(Start { fence, .. }, Err(error)) => {
+                StagedTrial::Prepared(StartTrial { fence, .. }, Err(error)) => {
                     if is_staging_failure(&error) {
                         let reason = error_text("cannot bring the files of steps", &error);
                         let reason = reason.replace('\n', "; ");
@@ -363,7 +368,7 @@ impl WorkerDriver {
                         continue;
                     }
                     let text = error_text("cannot bring the files of this step", &error);
-                    let outcome = not_started(fence, &text, Errno::NOENT.raw_os_error());
+                    let outcome = spawn_failure_outcome(fence, &text, Errno::NOENT.raw_os_error());
                     self.inputs.push(AgentInput::ProcessEnded(outcome));
                 }
             }
@@ -377,16 +382,16 @@ impl WorkerDriver {
         }
     }
 
-    fn perform(&mut self, out: &mut Vec<DriverOutput>) {
+    fn dispatch_requests(&mut self, out: &mut Vec<DriverOutput>) {
         let ExecutorRequests { starts, cancels, kills } = &mut self.requests;
         let has_starts = !starts.is_empty();
         let mut fault = None;
         if has_starts {
             for report in self.processes.run(starts) {
-                if let Report::StagingFailed { reason, .. } = &report {
+                if let TrialReport::StagingFailed { reason, .. } = &report {
                     fault = Some(reason.clone());
                 }
-                self.inputs.extend(input_of(report));
+                self.inputs.extend(to_agent_input(report));
             }
             starts.clear();
         }
@@ -408,7 +413,7 @@ impl WorkerDriver {
 }
 
 impl ReportSender {
-    fn listener(self) -> impl FnMut(Vec<Report>) + Send + 'static {
+    fn listener(self) -> impl FnMut(Vec<TrialReport>) + Send + 'static {
         move |reports| {
             // Sending fails only after the driver was dropped; the reports are then of no use.
             if self.reports.send(reports).is_ok() {
@@ -419,22 +424,25 @@ impl ReportSender {
 }
 
 /// How far a trial without an outcome had come when its worker crashed.
-fn crashed((fence, open): (&Fence, &OpenTrial)) -> Option<(Fence, HeldAs)> {
-    let how_far = if open.process.is_some() { HeldAs::Running } else { HeldAs::Queued };
-    open.outcome.is_none().then_some((*fence, how_far))
+fn state_at_crash((fence, open): (&Fence, &OpenTrial)) -> Option<(Fence, LeaseState)> {
+    let state = if open.process.is_some() { LeaseState::Running } else { LeaseState::Queued };
+    open.outcome.is_none().then_some((*fence, state))
 }
 
 /// The state of a trial that an earlier daemon left. Its processes were swept unless it was
 /// adopted.
-fn remembered(fence: Fence, open: OpenTrial, adopted: Option<Cause>) -> RecoveredLease {
+fn recovered_lease(fence: Fence, open: OpenTrial, adopted: Option<ExitCause>) -> RecoveredLease {
     let RecordedTrial { run, path, cpu_millis } = open.trial;
     let state = match (open.outcome, adopted) {
         (Some(outcome), _) => RecoveredState::Finished(outcome),
         (None, Some(cause)) => RecoveredState::Running {
             stopping: match cause {
-                Cause::Stopped => Some(Stop::Cancelled),
-                Cause::Killed => Some(Stop::NotLeased),
-                Cause::Itself | Cause::TimeLimit | Cause::Shutdown | Cause::Deadline => None,
+                ExitCause::Stopped => Some(StopCause::Cancelled),
+                ExitCause::Killed => Some(StopCause::NotLeased),
+                ExitCause::Natural
+                | ExitCause::TimeLimit
+                | ExitCause::Shutdown
+                | ExitCause::Deadline => None,
             },
         },
         (None, None) => RecoveredState::Gone { started: true },
@@ -442,18 +450,22 @@ fn remembered(fence: Fence, open: OpenTrial, adopted: Option<Cause>) -> Recovere
     RecoveredLease { fence, run, path, cpu_millis, state }
 }
 
-fn input_of(report: Report) -> Option<AgentInput> {
+fn to_agent_input(report: TrialReport) -> Option<AgentInput> {
     match report {
-        Report::Begun(begun) => {
-            Some(AgentInput::ProcessStarted { fence: begun.fence, at: begun.at })
+        TrialReport::Started(started) => {
+            Some(AgentInput::ProcessStarted { fence: started.fence, at: started.started_at })
         }
-        Report::Finished(outcome) => Some(AgentInput::ProcessEnded(outcome)),
-        Report::Returned { fence, started: true } => Some(AgentInput::ProcessStopped { fence }),
-        Report::Returned { fence, started: false } => Some(AgentInput::ProcessNotStarted { fence }),
-        Report::StagingFailed { fence, reason } => {
+        TrialReport::Finished(outcome) => Some(AgentInput::ProcessEnded(outcome)),
+        TrialReport::Returned { fence, started: true } => {
+            Some(AgentInput::ProcessStopped { fence })
+        }
+        TrialReport::Returned { fence, started: false } => {
+            Some(AgentInput::ProcessNotStarted { fence })
+        }
+        TrialReport::StagingFailed { fence, reason } => {
             Some(AgentInput::StagingFailed { fence, reason })
         }
         // The driver handles these itself.
-        Report::Ended(_) | Report::SupervisorLost { .. } => None,
+        TrialReport::NeedsPublishing(_) | TrialReport::SupervisorLost { .. } => None,
     }
 }

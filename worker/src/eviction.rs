@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use dagmar_common::lease::{Ending, ExitReason, Outcome};
+use dagmar_common::lease::{ExitReason, Outcome, TrialStatus};
 use rustix::process::Signal;
 
-use crate::executor::Report;
-use crate::supervisor::Supervisor;
+use crate::executor::TrialReport;
+use crate::supervisor::SupervisorClient;
 
 /// The time in which a signal reaches all processes of a job.
 const SIGNAL_WINDOW: Duration = Duration::from_millis(200);
@@ -25,22 +25,27 @@ pub struct Eviction {
 }
 
 impl Eviction {
-    pub fn begin(&self) {
+    pub fn start(&self) {
         *self.has_started.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.changed.notify_all();
     }
 
     /// Turns successes into deaths by SIGTERM if the whole job received that signal: a step may
     /// have saved its state and exited with 0 long before its work was done.
-    pub fn invalidate_successes(&self, reports: &mut [Report], supervisor: &Supervisor) {
-        let mut has_reached_all = None;
+    pub fn invalidate_successes(&self, reports: &mut [TrialReport], supervisor: &SupervisorClient) {
+        let mut job_was_signalled = None;
         for report in reports {
-            let (Report::Finished(outcome) | Report::Ended(outcome)) = report else { continue };
+            let (TrialReport::Finished(outcome) | TrialReport::NeedsPublishing(outcome)) = report
+            else {
+                continue;
+            };
             // A signal for the worker alone lets its steps finish, and misses the supervisor.
-            let look = || supervisor.has_pending_sigterm() && self.starts_with_supervisor();
-            if outcome.ending == Ending::Succeeded && *has_reached_all.get_or_insert_with(look) {
-                let ending = Ending::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
-                *outcome = Outcome { ending, outputs: Vec::new(), ..outcome.clone() };
+            let check = || supervisor.has_pending_sigterm() && self.starts_with_supervisor();
+            if outcome.status == TrialStatus::Succeeded
+                && *job_was_signalled.get_or_insert_with(check)
+            {
+                let ending = TrialStatus::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
+                *outcome = Outcome { status: ending, outputs: Vec::new(), ..outcome.clone() };
             }
         }
     }
@@ -54,8 +59,8 @@ impl Eviction {
 
     /// Whether the eviction caused this ending. A step's death by SIGTERM may be reported before
     /// the worker receives its own signal.
-    pub fn explains(&self, ending: &Ending) -> bool {
-        let Ending::Failed(reason) = ending else { return false };
+    pub fn caused(&self, ending: &TrialStatus) -> bool {
+        let TrialStatus::Failed(reason) = ending else { return false };
         let term = Signal::TERM.as_raw() as u8;
         let is_term = match reason {
             ExitReason::Signal(signal) => *signal == term,
@@ -79,15 +84,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_that_dies_with_its_worker_has_not_failed() {
+    fn a_step_killed_with_its_worker_is_attributed_to_the_eviction() {
         let eviction = Arc::new(Eviction::default());
-        let failed = |reason| eviction.explains(&Ending::Failed(reason));
+        let failed = |reason| eviction.caused(&TrialStatus::Failed(reason));
         assert!(!failed(ExitReason::Code(1)) && !failed(ExitReason::Signal(15)));
         let signal = eviction.clone();
-        let late = std::thread::spawn(move || signal.begin());
+        let late = std::thread::spawn(move || signal.start());
         assert!(failed(ExitReason::Code(143)), "the worker gets the signal after its step");
-        late.join().expect("it ends");
+        late.join().expect("the thread does not panic");
         assert!(failed(ExitReason::Code(1)), "a step can catch the signal");
-        assert!(!failed(ExitReason::TimeLimit) && !eviction.explains(&Ending::Succeeded));
+        assert!(!failed(ExitReason::TimeLimit) && !eviction.caused(&TrialStatus::Succeeded));
     }
 }

@@ -24,8 +24,8 @@ pub fn file(directory: &Path, name: &str) -> io::Result<PathBuf> {
 pub fn holder(directory: &Path, name: &str) -> Option<String> {
     let file = File::open(directory.join(name)).ok()?;
     // A shared lock is refused while anybody has the exclusive one.
-    let taken = rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared);
-    if taken != Err(Errno::WOULDBLOCK) {
+    let result = rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared);
+    if result != Err(Errno::WOULDBLOCK) {
         return None;
     }
     let mut holder = String::new();

@@ -14,21 +14,21 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use dagmar_common::data::is_object;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Fence, RunId};
-use dagmar_common::lease::Start;
-use dagmar_worker_core::AgentInput;
-
-use crate::mutexes;
-use crate::stages::directory_of;
 pub use claim::Blocker;
 use claim::{Claim, ClaimTable, Decision};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use dagmar_common::artifact::is_object;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Fence, RunId};
+use dagmar_common::lease::StartTrial;
+use dagmar_worker_core::AgentInput;
 use lineage::Lineage;
 use path_set::PathSet;
 pub use registry::PathLock;
 use registry::Registry;
+
+use crate::mutexes;
+use crate::stages::task_directory;
 
 /// Waiting steps poll, because overlapping patterns have no single lock to block on.
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
@@ -45,7 +45,7 @@ pub struct LockDirectories {
 pub struct PathLocks {
     directories: LockDirectories,
     /// The directory of this run's worker.
-    worker: PathBuf,
+    worker_dir: PathBuf,
     /// None until a step needs the thread.
     commands: Option<Sender<LockCommand>>,
     held: HashMap<Fence, PathLock>,
@@ -56,10 +56,10 @@ pub struct PathLocks {
 #[derive(Clone, Default)]
 pub struct Blockers(Arc<Mutex<HashMap<Arc<str>, Blocker>>>);
 
-type Callback = Box<dyn FnOnce(Start, Result<PathLock, Error>) + Send>;
+type GrantCallback = Box<dyn FnOnce(StartTrial, Result<PathLock, Error>) + Send>;
 
 enum LockCommand {
-    Acquire(Box<Start>, Callback),
+    Acquire(Box<StartTrial>, GrantCallback),
     Withdraw(Fence),
 }
 
@@ -70,28 +70,28 @@ struct Request {
     published: Option<PathLock>,
 }
 
-enum Attempt {
+enum AcquireResult {
     Granted(PathLock),
     Waiting(Option<Blocker>),
 }
 
 impl PathLocks {
-    pub fn new(directories: LockDirectories, worker: PathBuf, blockers: Blockers) -> PathLocks {
-        PathLocks { directories, worker, commands: None, held: HashMap::new(), blockers }
+    pub fn new(directories: LockDirectories, worker_dir: PathBuf, blockers: Blockers) -> PathLocks {
+        PathLocks { directories, worker_dir, commands: None, held: HashMap::new(), blockers }
     }
 
     /// Whether a trial runs in place and declares paths.
-    pub fn is_needed(start: &Start) -> bool {
-        start.code.is_none() && declared(start).next().is_some()
+    pub fn is_needed(start: &StartTrial) -> bool {
+        start.code_snapshot.is_none() && declared_patterns(start).next().is_some()
     }
 
     /// Calls `callback` on another thread when the trial has all of its paths.
-    pub fn acquire(&mut self, start: Start, callback: Callback) -> io::Result<()> {
+    pub fn acquire(&mut self, start: StartTrial, callback: GrantCallback) -> io::Result<()> {
         if self.commands.is_none() {
             let (sender, commands) = unbounded();
-            let (directories, worker) = (self.directories.clone(), self.worker.clone());
+            let (directories, worker_dir) = (self.directories.clone(), self.worker_dir.clone());
             let blockers = self.blockers.clone();
-            let work = move || serve(&directories, &worker, &commands, &blockers);
+            let work = move || serve(&directories, &worker_dir, &commands, &blockers);
             std::thread::Builder::new().name("path-locks".to_owned()).spawn(work)?;
             self.commands = Some(sender);
         }
@@ -138,11 +138,11 @@ impl PathLocks {
 }
 
 impl Blockers {
-    pub fn of(&self, step: &str) -> Option<Blocker> {
-        self.all().get(step).cloned()
+    pub fn get(&self, step: &str) -> Option<Blocker> {
+        self.lock().get(step).cloned()
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<Arc<str>, Blocker>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, Blocker>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -155,14 +155,16 @@ pub fn lock_files<'a>(
     files: impl Iterator<Item = (&'a Path, &'a str)>,
     report: impl Fn(&Blocker),
 ) -> Result<PathLock, Error> {
-    let areas = files.flat_map(|(directory, name)| PathSet::of(directory, name)).collect();
-    let (run, lineage) = (run.to_string(), Lineage::of_this_process());
-    let claim = Claim { step: run.clone(), run, lineage, areas, mutex: None, is_granted: false };
+    let path_sets =
+        files.flat_map(|(directory, name)| PathSet::from_pattern(directory, name)).collect();
+    let (run, lineage) = (run.to_string(), Lineage::current());
+    let claim =
+        Claim { step: run.clone(), run, lineage, path_sets, mutex: None, is_granted: false };
     let (mut request, mut reported) = (Request { claim, published: None }, None);
     loop {
-        match request.attempt(directories, None)? {
-            Attempt::Granted(lock) => return Ok(lock),
-            Attempt::Waiting(blocker) => {
+        match request.try_acquire(directories, None)? {
+            AcquireResult::Granted(lock) => return Ok(lock),
+            AcquireResult::Waiting(blocker) => {
                 blocker.iter().filter(|_| blocker != reported).for_each(&report);
                 reported = blocker;
             }
@@ -174,12 +176,12 @@ pub fn lock_files<'a>(
 /// The loop of the lock thread.
 fn serve(
     directories: &LockDirectories,
-    worker: &Path,
+    worker_dir: &Path,
     commands: &Receiver<LockCommand>,
-    why: &Blockers,
+    shared_blockers: &Blockers,
 ) {
-    let lineage = Lineage::of_this_process();
-    let mut waiting: BTreeMap<Fence, (Request, Box<Start>, Callback)> = BTreeMap::new();
+    let lineage = Lineage::current();
+    let mut waiting: BTreeMap<Fence, (Request, Box<StartTrial>, GrantCallback)> = BTreeMap::new();
     loop {
         let timeout = if waiting.is_empty() { Duration::MAX } else { RETRY_INTERVAL };
         let first = match commands.recv_timeout(timeout) {
@@ -189,7 +191,7 @@ fn serve(
         for command in first.into_iter().chain(commands.try_iter()) {
             match command {
                 LockCommand::Acquire(start, callback) => {
-                    let request = Request::of(&start, &directories.project, lineage.clone());
+                    let request = Request::new(&start, &directories.project, lineage.clone());
                     waiting.insert(start.fence, (request, start, callback))
                 }
                 LockCommand::Withdraw(fence) => waiting.remove(&fence),
@@ -197,38 +199,40 @@ fn serve(
         }
         let mut blockers = HashMap::new();
         for (fence, (mut request, start, callback)) in std::mem::take(&mut waiting) {
-            match request.attempt(directories, Some(worker)) {
-                Ok(Attempt::Waiting(blocker)) => {
+            match request.try_acquire(directories, Some(worker_dir)) {
+                Ok(AcquireResult::Waiting(blocker)) => {
                     blockers.extend(blocker.map(|blocker| (start.name.path.clone(), blocker)));
                     waiting.insert(fence, (request, start, callback));
                 }
-                Ok(Attempt::Granted(lock)) => callback(*start, Ok(lock)),
+                Ok(AcquireResult::Granted(lock)) => callback(*start, Ok(lock)),
                 Err(error) => callback(*start, Err(error)),
             }
         }
-        *why.all() = blockers;
+        *shared_blockers.lock() = blockers;
     }
 }
 
 impl Request {
-    fn of(start: &Start, project: &Path, lineage: Lineage) -> Request {
-        let directory = directory_of(&start.task, project);
+    fn new(start: &StartTrial, project: &Path, lineage: Lineage) -> Request {
+        let directory = task_directory(&start.task, project);
         let claim = Claim {
             run: start.name.run_id.to_string(),
             step: format!("{}/{}", start.name.run_id, start.name.path),
             lineage,
-            areas: declared(start).flat_map(|pattern| PathSet::of(&directory, pattern)).collect(),
+            path_sets: declared_patterns(start)
+                .flat_map(|pattern| PathSet::from_pattern(&directory, pattern))
+                .collect(),
             mutex: start.task.mutex.clone(),
             is_granted: false,
         };
         Request { claim, published: None }
     }
 
-    fn attempt(
+    fn try_acquire(
         &mut self,
         directories: &LockDirectories,
-        worker: Option<&Path>,
-    ) -> Result<Attempt, Error> {
+        worker_dir: Option<&Path>,
+    ) -> Result<AcquireResult, Error> {
         let to_error = |error| Error::storage("lock paths in", &directories.claims, &error);
         let registry = Registry::lock(&directories.claims).map_err(to_error)?;
         let claims = registry.claims().map_err(to_error)?;
@@ -239,28 +243,31 @@ impl Request {
             Decision::Grant => {
                 self.published = None;
                 let granted = Claim { is_granted: true, ..self.claim.clone() };
-                return registry.add(&granted, worker).map(Attempt::Granted).map_err(to_error);
+                return registry
+                    .add(&granted, worker_dir)
+                    .map(AcquireResult::Granted)
+                    .map_err(to_error);
             }
             Decision::Deadlock(holder) => {
                 // Under the guard, so that no other step of the cycle fails, too.
                 self.published = None;
-                return Err(deadlock(&self.claim.step, &holder));
+                return Err(deadlock_error(&self.claim.step, &holder));
             }
         };
         if self.published.is_none() {
             self.published = Some(registry.add(&self.claim, None).map_err(to_error)?);
         }
-        Ok(Attempt::Waiting(blocker))
+        Ok(AcquireResult::Waiting(blocker))
     }
 }
 
 /// The patterns of files in the directory of a trial. Objects are in a directory of their own.
-fn declared(start: &Start) -> impl Iterator<Item = &String> {
+fn declared_patterns(start: &StartTrial) -> impl Iterator<Item = &String> {
     let catalog = &start.task.catalog;
     catalog.get.iter().chain(&catalog.put).filter(|pattern| !is_object(pattern))
 }
 
-fn deadlock(step: &str, holder: &str) -> Error {
+fn deadlock_error(step: &str, holder: &str) -> Error {
     Error::new(Code::Usage, format!("deadlock: {step} waits for {holder}"))
         .with_detail(format!("{holder} cannot end before the step that started this run does"))
         .with_help("the paths of the nested run in the `catalog` of the step that starts it")

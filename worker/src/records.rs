@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
 use dagmar_storage::files::{self, AtomicFile, Durability};
-
 use format::Record;
 pub use format::RecordedTrial;
 pub use leftovers::Leftovers;
@@ -26,7 +25,7 @@ use leftovers::kill_groups;
 use watermark::Watermark;
 pub use watermark::{DamagedWatermark, watermark_path};
 
-use crate::supervisor::Mark;
+use crate::supervisor::SupervisorMark;
 
 /// A longer file is compacted to the records of open trials.
 const FILE_BYTES_MAX: u64 = 8 << 20;
@@ -52,98 +51,102 @@ pub struct OpenTrial {
 }
 
 /// The writer of records.
-pub struct Records {
+pub struct TrialRecords {
     path: PathBuf,
     file: File,
     length: u64,
     /// The directory was fsynced since the file was created.
     is_directory_synced: bool,
-    waiting: Vec<u8>,
+    buffer: Vec<u8>,
     /// Records that a later daemon needs are waiting.
     is_urgent: bool,
     /// The file has records of trials that the leader has acknowledged.
-    has_ended: bool,
-    head: Vec<u8>,
+    has_acknowledged: bool,
+    header: Vec<u8>,
     watermark: Watermark,
     open: BTreeMap<Fence, OpenTrial>,
 }
 
-/// Replaces damaged records of an earlier daemon. The fences in `left` count as started.
-pub fn recreate(path: &Path, left: &[Fence]) -> io::Result<()> {
-    let left = left.iter().map(|fence| (*fence, OpenTrial::default())).collect();
-    Records::create(path, &Mark::random()?, left).map(|_| ())
+/// Replaces damaged records of an earlier daemon. The fences in `leftovers` count as started.
+pub fn recreate(path: &Path, leftovers: &[Fence]) -> io::Result<()> {
+    let leftovers = leftovers.iter().map(|fence| (*fence, OpenTrial::default())).collect();
+    TrialRecords::create(path, &SupervisorMark::random()?, leftovers).map(|_| ())
 }
 
-impl Records {
+impl TrialRecords {
     /// Creates a new file that starts with the open trials of an earlier daemon. Its processes must
     /// have been swept.
     pub fn create(
         path: &Path,
-        mark: &Mark,
-        mut left: BTreeMap<Fence, OpenTrial>,
+        mark: &SupervisorMark,
+        mut leftovers: BTreeMap<Fence, OpenTrial>,
     ) -> io::Result<Self> {
-        left.values_mut().for_each(|trial| trial.process = None);
-        Records::resume(path, mark, left)
+        leftovers.values_mut().for_each(|trial| trial.process = None);
+        TrialRecords::resume(path, mark, leftovers)
     }
 
     /// Creates a new file that starts with the open trials of an earlier daemon, whose supervisor
     /// still runs them.
-    pub fn resume(path: &Path, mark: &Mark, left: BTreeMap<Fence, OpenTrial>) -> io::Result<Self> {
-        let mut head = Vec::new();
-        Record::Opened { boot: boot_id()?, mark: mark.0.clone() }.seal_into(&mut head);
-        let mut bytes = head.clone();
-        seal_all(&left, &mut bytes);
-        let is_directory_synced = !left.is_empty();
+    pub fn resume(
+        path: &Path,
+        mark: &SupervisorMark,
+        leftovers: BTreeMap<Fence, OpenTrial>,
+    ) -> io::Result<Self> {
+        let mut header = Vec::new();
+        Record::Opened { boot: boot_id()?, mark: mark.0.clone() }.seal_into(&mut header);
+        let mut bytes = header.clone();
+        seal_all(&leftovers, &mut bytes);
+        let is_directory_synced = !leftovers.is_empty();
         let mut watermark = Watermark::new(path, mark.clone());
-        watermark.withdraw()?;
+        watermark.reset()?;
         // Open trials of an earlier daemon must survive a power failure.
         let durability = if is_directory_synced { Durability::Full } else { Durability::None };
         let file = AtomicFile::write(path, &bytes, durability)?;
-        Ok(Records {
+        Ok(TrialRecords {
             path: path.to_owned(),
             file,
             length: bytes.len() as u64,
             is_directory_synced,
-            waiting: Vec::new(),
+            buffer: Vec::new(),
             is_urgent: false,
-            has_ended: false,
-            head,
+            has_acknowledged: false,
+            header,
             watermark,
-            open: left,
+            open: leftovers,
         })
     }
 
-    pub fn asked(&mut self, fence: Fence, trial: RecordedTrial) {
-        let record = Record::Asked { fence, trial: trial.clone() };
-        record.seal_into(&mut self.waiting);
+    pub fn requested(&mut self, fence: Fence, trial: RecordedTrial) {
+        let record = Record::Requested { fence, trial: trial.clone() };
+        record.seal_into(&mut self.buffer);
         self.is_urgent = true;
         self.open.insert(fence, OpenTrial { trial, ..OpenTrial::default() });
     }
 
-    pub fn began(&mut self, process: RecordedProcess) {
-        Record::Began(process).seal_into(&mut self.waiting);
+    pub fn started(&mut self, process: RecordedProcess) {
+        Record::Started(process).seal_into(&mut self.buffer);
         self.is_urgent = true;
         self.open.entry(process.fence).or_default().process = Some(process);
     }
 
-    /// Records that no process of the trial is left, while the leader's answer is still missing.
-    pub fn over(&mut self, fence: Fence) {
+    /// Records that no process of the trial is left, while the leader has not acknowledged it.
+    pub fn process_gone(&mut self, fence: Fence) {
         if let Some(trial) = self.open.get_mut(&fence) {
             trial.process = None;
         }
     }
 
     pub fn finished(&mut self, outcome: &Outcome) {
-        Record::Finished(outcome.clone()).seal_into(&mut self.waiting);
+        Record::Finished(outcome.clone()).seal_into(&mut self.buffer);
         self.is_urgent = true;
         self.open.entry(outcome.fence).or_default().outcome = Some(outcome.clone());
     }
 
     /// Records the leader's acknowledgement, after which the trial's records can be dropped. This
     /// write is not urgent: if it is lost, a later daemon just reports the trial again.
-    pub fn ended(&mut self, fence: Fence) {
-        Record::Ended { fence }.seal_into(&mut self.waiting);
-        self.has_ended = true;
+    pub fn acknowledged(&mut self, fence: Fence) {
+        Record::Acknowledged { fence }.seal_into(&mut self.buffer);
+        self.has_acknowledged = true;
         self.open.remove(&fence);
     }
 
@@ -153,7 +156,7 @@ impl Records {
         kill_groups(self.open.values().filter_map(|trial| trial.process.as_ref()));
     }
 
-    /// Writes the waiting records if a later daemon needs one of them, without an fsync.
+    /// Writes the buffered records if a later daemon needs one of them, without an fsync.
     pub fn write(&mut self) -> io::Result<()> {
         if !self.is_urgent {
             return Ok(());
@@ -162,10 +165,10 @@ impl Records {
             self.compact()?;
         } else {
             // Write at an explicit offset, so that a retry overwrites a partial write.
-            self.file.write_all_at(&self.waiting, self.length)?;
-            self.length += self.waiting.len() as u64;
+            self.file.write_all_at(&self.buffer, self.length)?;
+            self.length += self.buffer.len() as u64;
         }
-        self.waiting.clear();
+        self.buffer.clear();
         self.is_urgent = false;
         Ok(())
     }
@@ -180,23 +183,23 @@ impl Records {
         if !std::mem::replace(&mut self.is_directory_synced, true) {
             files::sync_parent(&self.path).inspect_err(|_| self.is_directory_synced = false)?;
         }
-        self.watermark.note(self.length)
+        self.watermark.record(self.length)
     }
 
     /// Compacts the file, dropping acknowledged trials.
-    pub fn clean(&mut self) -> io::Result<()> {
-        if std::mem::take(&mut self.has_ended) {
-            self.compact().inspect_err(|_| self.has_ended = true)?;
-            self.waiting.clear();
+    pub fn compact_if_needed(&mut self) -> io::Result<()> {
+        if std::mem::take(&mut self.has_acknowledged) {
+            self.compact().inspect_err(|_| self.has_acknowledged = true)?;
+            self.buffer.clear();
             self.is_urgent = false;
         }
         Ok(())
     }
 
     fn compact(&mut self) -> io::Result<()> {
-        let mut bytes = self.head.clone();
+        let mut bytes = self.header.clone();
         seal_all(&self.open, &mut bytes);
-        self.watermark.withdraw()?;
+        self.watermark.reset()?;
         self.file = AtomicFile::write(&self.path, &bytes, Durability::Full)?;
         self.is_directory_synced = true;
         self.length = bytes.len() as u64;
@@ -206,14 +209,14 @@ impl Records {
 
 fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
     for (fence, OpenTrial { trial, process, outcome }) in open {
-        Record::Asked { fence: *fence, trial: trial.clone() }.seal_into(out);
-        process.iter().for_each(|process| Record::Began(*process).seal_into(out));
+        Record::Requested { fence: *fence, trial: trial.clone() }.seal_into(out);
+        process.iter().for_each(|process| Record::Started(*process).seal_into(out));
         outcome.iter().for_each(|outcome| Record::Finished(outcome.clone()).seal_into(out));
     }
 }
 
 /// Adds a path to the message of an I/O error.
-pub fn naming(path: &Path) -> impl Fn(io::Error) -> io::Error {
+pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 

@@ -4,10 +4,9 @@
 //! abort the worker with a stack overflow, again after each restart.
 
 use std::ffi::CStr;
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
+use std::{fs, io};
 
 use rustix::fs::{AtFlags, CWD, Dir, renameat, unlinkat};
 use rustix::io::Errno;
@@ -15,27 +14,27 @@ use rustix::io::Errno;
 use crate::run_as::open_directory;
 
 /// Deeper directories are moved to the top, and removed from there.
-const DEPTH_MAX: usize = 64;
+const RECURSION_DEPTH_MAX: usize = 64;
 
 /// Removes a file, or a directory with its content. Links are not followed.
 pub fn remove_all(path: &Path) -> io::Result<()> {
-    let top = match open_directory(CWD, path) {
+    let root = match open_directory(CWD, path) {
         Err(Errno::NOTDIR | Errno::LOOP) => return fs::remove_file(path),
         opened => opened?,
     };
-    while empty(top.as_fd(), top.as_fd(), 0)? {}
+    while empty_dir(root.as_fd(), root.as_fd(), 0)? {}
     fs::remove_dir(path)
 }
 
-/// Empties a directory, and returns whether anything was moved to `top` for that.
-fn empty(top: BorrowedFd<'_>, directory: BorrowedFd<'_>, depth: usize) -> io::Result<bool> {
+/// Empties a directory, and returns whether anything was moved to `root` for that.
+fn empty_dir(root: BorrowedFd<'_>, directory: BorrowedFd<'_>, depth: usize) -> io::Result<bool> {
     let mut has_moved = false;
     for entry in Dir::read_from(directory)? {
         let entry = entry?;
         if [c".", c".."].contains(&entry.file_name()) {
             continue;
         }
-        match remove_entry(top, directory, entry.file_name(), depth) {
+        match remove_entry(root, directory, entry.file_name(), depth) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             moved => has_moved |= moved?,
         }
@@ -44,7 +43,7 @@ fn empty(top: BorrowedFd<'_>, directory: BorrowedFd<'_>, depth: usize) -> io::Re
 }
 
 fn remove_entry(
-    top: BorrowedFd<'_>,
+    root: BorrowedFd<'_>,
     directory: BorrowedFd<'_>,
     name: &CStr,
     depth: usize,
@@ -53,12 +52,12 @@ fn remove_entry(
         Err(Errno::ISDIR) => {}
         removed => return Ok(removed.map(|()| false)?),
     }
-    if depth == DEPTH_MAX {
+    if depth == RECURSION_DEPTH_MAX {
         let unique = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
-        renameat(directory, name, top, format!("{unique:x}"))?;
+        renameat(directory, name, root, format!("{unique:x}"))?;
         return Ok(true);
     }
-    let has_moved = empty(top, open_directory(directory, name)?.as_fd(), depth + 1)?;
+    let has_moved = empty_dir(root, open_directory(directory, name)?.as_fd(), depth + 1)?;
     unlinkat(directory, name, AtFlags::REMOVEDIR)?;
     Ok(has_moved)
 }

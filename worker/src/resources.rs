@@ -5,52 +5,52 @@ use std::fs;
 use std::path::Path;
 
 use dagmar_common::graph::{
-    GPUS, MEMORY, RESOURCE_NAME_RULE, is_resource_name, is_value, parse_bytes,
+    GPUS, MEMORY, RESOURCE_NAME_RULE, is_label_value, is_resource_name, parse_bytes,
 };
 use dagmar_common::time::Span;
 
 /// The prefix of NVIDIA's device files, as in `/dev/nvidia0`.
-const DEVICE: &str = "nvidia";
+const GPU_DEVICE_PREFIX: &str = "nvidia";
 /// Restricts a program to some GPUs. The worker obeys its own value and sets that of tasks.
 pub const VISIBLE_GPUS: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The GPUs that tasks here may use, by the names that [`VISIBLE_GPUS`] takes.
-pub fn gpus() -> Vec<String> {
+pub fn detect_gpus() -> Vec<String> {
     let visible = std::env::var(VISIBLE_GPUS).ok();
-    chosen(visible.as_deref(), numbered(Path::new("/dev")))
+    visible_gpus(visible.as_deref(), device_numbers(Path::new("/dev")))
 }
 
 /// Memory in bytes and the number of these GPUs, sorted by name; without those that are 0.
-pub fn amounts(gpus: &[String]) -> Vec<(String, u64)> {
-    let all = [(GPUS, gpus.len() as u64), (MEMORY, memory())];
-    let some = all.into_iter().filter(|(_, amount)| *amount > 0);
-    some.map(|(name, amount)| (name.to_owned(), amount)).collect()
+pub fn detect_amounts(gpus: &[String]) -> Vec<(String, u64)> {
+    let amounts = [(GPUS, gpus.len() as u64), (MEMORY, detect_memory())];
+    let nonzero = amounts.into_iter().filter(|(_, amount)| *amount > 0);
+    nonzero.map(|(name, amount)| (name.to_owned(), amount)).collect()
 }
 
-/// The GPUs and resources of a worker. The `given` amounts override detected ones; GPUs beyond the
+/// The GPUs and resources of a worker. The `overrides` replace detected amounts; GPUs beyond the
 /// detected ones are named by number.
-pub fn with_overrides(given: Vec<(String, u64)>) -> (Vec<String>, Vec<(String, u64)>) {
-    let mut gpus = gpus();
-    if let Some((_, count)) = given.iter().rev().find(|(name, _)| name == GPUS) {
+pub fn with_overrides(overrides: Vec<(String, u64)>) -> (Vec<String>, Vec<(String, u64)>) {
+    let mut gpus = detect_gpus();
+    if let Some((_, count)) = overrides.iter().rev().find(|(name, _)| name == GPUS) {
         let numbers = (0..*count).map(|number| number.to_string());
         let missing = numbers.filter(|name| !gpus.contains(name)).collect::<Vec<_>>();
         gpus.extend(missing);
         gpus.truncate(usize::try_from(*count).unwrap_or(usize::MAX));
     }
-    let mut all: BTreeMap<String, u64> = amounts(&gpus).into_iter().collect();
-    all.extend(given);
-    (gpus, all.into_iter().filter(|(_, amount)| *amount > 0).collect())
+    let mut totals: BTreeMap<String, u64> = detect_amounts(&gpus).into_iter().collect();
+    totals.extend(overrides);
+    (gpus, totals.into_iter().filter(|(_, amount)| *amount > 0).collect())
 }
 
 /// Parses a duration such as `5m`.
-pub fn duration(text: &str) -> Result<Span, String> {
+pub fn parse_duration(text: &str) -> Result<Span, String> {
     Span::parse(text).ok_or_else(|| "a length of time is written 5m, 4h or 90s".to_owned())
 }
 
 /// Reads `KEY=VALUE`.
-pub fn label(text: &str) -> Result<(String, String), String> {
+pub fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
-        Some((key, value)) if is_resource_name(key) && is_value(value) => {
+        Some((key, value)) if is_resource_name(key) && is_label_value(value) => {
             Ok((key.to_owned(), value.to_owned()))
         }
         Some(_) => Err(RESOURCE_NAME_RULE.to_owned()),
@@ -59,7 +59,7 @@ pub fn label(text: &str) -> Result<(String, String), String> {
 }
 
 /// Reads `NAME=AMOUNT`.
-pub fn resource(text: &str) -> Result<(String, u64), String> {
+pub fn parse_resource(text: &str) -> Result<(String, u64), String> {
     let (name, amount) = text.split_once('=').ok_or("a resource is NAME=AMOUNT")?;
     if !is_resource_name(name) || name == "cpus" {
         return Err(match name {
@@ -76,23 +76,24 @@ pub fn resource(text: &str) -> Result<(String, u64), String> {
 }
 
 /// The first -1 ends the list, as it does for CUDA.
-fn chosen(visible: Option<&str>, all: Vec<String>) -> Vec<String> {
-    let Some(visible) = visible else { return all };
+fn visible_gpus(visible: Option<&str>, detected: Vec<String>) -> Vec<String> {
+    let Some(visible) = visible else { return detected };
     let names = visible.split(',').map(str::trim);
     names.take_while(|name| !name.is_empty() && *name != "-1").map(str::to_owned).collect()
 }
 
-fn numbered(devices: &Path) -> Vec<String> {
+fn device_numbers(devices: &Path) -> Vec<String> {
     let entries = fs::read_dir(devices).into_iter().flatten().flatten();
-    let numbers = entries
-        .filter_map(|entry| entry.file_name().to_str()?.strip_prefix(DEVICE)?.parse::<u32>().ok());
+    let numbers = entries.filter_map(|entry| {
+        entry.file_name().to_str()?.strip_prefix(GPU_DEVICE_PREFIX)?.parse::<u32>().ok()
+    });
     let mut numbers: Vec<u32> = numbers.collect();
     numbers.sort_unstable();
     numbers.iter().map(u32::to_string).collect()
 }
 
 /// The memory of the host, or the container's limit if that is lower; 0 if unknown.
-fn memory() -> u64 {
+fn detect_memory() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
@@ -114,14 +115,14 @@ mod tests {
         for name in ["nvidia10", "nvidia0", "nvidiactl", "nvidia-uvm", "null", "nvidia2"] {
             fs::write(directory.path().join(name), "").unwrap();
         }
-        assert_eq!(numbered(directory.path()), ["0", "2", "10"]);
-        assert!(numbered(&directory.path().join("none")).is_empty());
+        assert_eq!(device_numbers(directory.path()), ["0", "2", "10"]);
+        assert!(device_numbers(&directory.path().join("none")).is_empty());
     }
 
     #[test]
-    fn a_worker_that_sees_some_gpus_offers_these() {
+    fn only_visible_gpus_are_offered() {
         let check = |visible, expected: &[&str]| {
-            assert_eq!(chosen(visible, vec!["0".to_owned()]), expected, "{visible:?}");
+            assert_eq!(visible_gpus(visible, vec!["0".to_owned()]), expected, "{visible:?}");
         };
         check(None, &["0"]);
         check(Some(""), &[]);
@@ -130,9 +131,9 @@ mod tests {
     }
 
     #[test]
-    fn given_amounts_override_detected_ones() {
+    fn configured_amounts_override_detected_ones() {
         let check = |text: &str, expected: Result<u64, &str>| {
-            let read = resource(text).map(|(_, amount)| amount);
+            let read = parse_resource(text).map(|(_, amount)| amount);
             assert_eq!(read, expected.map_err(str::to_owned), "{text}");
         };
         check("memory=1GB", Ok(1_000_000_000));
@@ -140,13 +141,14 @@ mod tests {
         check("memory=1", Err("memory has a unit: memory=8GB"));
         check("licences=many", Err("an amount is a whole number"));
         check("cpus=3", Err("write --cpus N"));
-        let given = ["gpus=2", "licences=3", "memory=1GB"].map(|text| resource(text).unwrap());
-        let (gpus, all) = with_overrides(given.to_vec());
-        assert_eq!((gpus.len(), all), (2, given.to_vec()));
+        let overrides =
+            ["gpus=2", "licences=3", "memory=1GB"].map(|text| parse_resource(text).unwrap());
+        let (gpus, all) = with_overrides(overrides.to_vec());
+        assert_eq!((gpus.len(), all), (2, overrides.to_vec()));
     }
 
     #[test]
     fn this_machine_has_memory() {
-        assert!(amounts(&[]).iter().any(|(name, bytes)| name == MEMORY && *bytes > 1 << 20));
+        assert!(detect_amounts(&[]).iter().any(|(name, bytes)| name == MEMORY && *bytes > 1 << 20));
     }
 }

@@ -6,8 +6,6 @@
 //! its privileges. Without a task user, all of them use the privileges of this process.
 
 use std::ffi::{OsStr, OsString};
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
@@ -15,6 +13,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
+use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, chownat, openat};
@@ -42,7 +41,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 }
 
 /// A [`command`] in a process group of its own, which `program::run` kills at its time limit.
-pub fn helper(program: impl AsRef<OsStr>) -> Command {
+pub fn helper_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = command(program);
     // The task user starts a session, which a process that leads a group cannot do.
     if current().is_none() {
@@ -98,25 +97,33 @@ impl RunAs {
         RunAs { uid, gid, groups, name: name.to_owned(), environment: Vec::new() }
     }
 
-    /// Finds the user of steps for a worker that runs as `own`, with its files in `data`. None
-    /// means the user of the worker, which is the default for every worker but that of root.
-    pub fn choose(requested: Option<&str>, own: Uid, data: &Path) -> Result<Option<RunAs>, Error> {
+    /// Finds the user of steps for a worker that runs as `worker_uid`. None means the user of the
+    /// worker, which is the default unless that is root.
+    pub fn choose(
+        requested: Option<&str>,
+        worker_uid: Uid,
+        data_dir: &Path,
+    ) -> Result<Option<RunAs>, Error> {
         let run_as = match requested {
             Some(requested) => RunAs::find(requested),
-            None if own.is_root() => RunAs::find(NOBODY).or_else(|_| RunAs::find(NOBODY_UID)),
+            None if worker_uid.is_root() => {
+                RunAs::find(NOBODY).or_else(|_| RunAs::find(NOBODY_UID))
+            }
             None => return Ok(None),
         };
-        let run_as = run_as.map_err(|why| Error::new(Code::Usage, why))?;
-        if run_as.uid == own.as_raw() {
+        let run_as = run_as.map_err(|reason| Error::new(Code::Usage, reason))?;
+        if run_as.uid == worker_uid.as_raw() {
             return Ok(None);
         }
-        if !own.is_root() {
+        if !worker_uid.is_root() {
             let message = "only root can start steps as another user";
             return Err(Error::new(Code::Usage, message).with_help("no --task-user, or sudo"));
         }
-        let Some(closed) = run_as.inaccessible_ancestor(data) else { return Ok(Some(run_as)) };
-        let (name, closed) = (&run_as.name, closed.display());
-        let message = format!("the user `{name}` of steps cannot enter {closed}");
+        let Some(inaccessible) = run_as.inaccessible_ancestor(data_dir) else {
+            return Ok(Some(run_as));
+        };
+        let (name, inaccessible) = (&run_as.name, inaccessible.display());
+        let message = format!("the user `{name}` of steps cannot enter {inaccessible}");
         let error = Error::new(Code::Usage, message);
         Err(error
             .with_detail("a worker that runs as root starts steps as a user without rights")
@@ -127,13 +134,13 @@ impl RunAs {
     /// The first directory above `path` that the user cannot enter.
     fn inaccessible_ancestor<'a>(&self, path: &'a Path) -> Option<&'a Path> {
         let may_enter = |directory: &&Path| {
-            let Ok(found) = fs::metadata(directory) else { return false };
-            let bit = match (found.uid() == self.uid, found.gid() == self.gid) {
+            let Ok(metadata) = fs::metadata(directory) else { return false };
+            let bit = match (metadata.uid() == self.uid, metadata.gid() == self.gid) {
                 (true, _) => 0o100,
                 (false, true) => 0o010,
                 (false, false) => 0o001,
             };
-            found.mode() & bit != 0
+            metadata.mode() & bit != 0
         };
         path.ancestors().skip(1).filter(|directory| !may_enter(directory)).last()
     }
@@ -155,9 +162,9 @@ impl RunAs {
             Ok(directory) => {
                 for entry in Dir::read_from(&directory)? {
                     let entry = entry?;
-                    let inner = OsStr::from_bytes(entry.file_name().to_bytes());
-                    if inner != "." && inner != ".." {
-                        self.chown_entry(directory.as_fd(), inner)?;
+                    let child = OsStr::from_bytes(entry.file_name().to_bytes());
+                    if child != "." && child != ".." {
+                        self.chown_entry(directory.as_fd(), child)?;
                     }
                 }
             }
@@ -168,22 +175,22 @@ impl RunAs {
         Ok(chownat(parent_dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// Lets the user traverse the worker's data directory to reach `home` and the readable
-    /// directories in `open`. Everything else there is inaccessible, including files created later.
-    pub fn grant_access(&self, data: &Path, home: &Path, open: &[&str]) -> io::Result<()> {
+    /// Lets the user traverse the worker's data directory to reach `home` and the
+    /// `readable` directories. Everything else there is inaccessible, including later files.
+    pub fn grant_access(&self, data_dir: &Path, home: &Path, readable: &[&str]) -> io::Result<()> {
         rustix::process::umask(Mode::from_bits_retain(0o027));
         // The directory may have belonged to this user, who could then open it again.
-        lchown(data, Some(0), Some(self.gid))?;
-        set_mode(data, 0o710)?;
-        for entry in fs::read_dir(data)? {
+        lchown(data_dir, Some(0), Some(self.gid))?;
+        set_mode(data_dir, 0o710)?;
+        for entry in fs::read_dir(data_dir)? {
             let entry = entry?;
-            let is_open = open.iter().any(|name| entry.file_name() == *name);
-            if !is_open && entry.path() != home {
+            let is_readable = readable.iter().any(|name| entry.file_name() == *name);
+            if !is_readable && entry.path() != home {
                 lchown(entry.path(), Some(0), None)?;
                 set_mode(&entry.path(), 0o700)?;
             }
         }
-        for directory in open.iter().map(|name| data.join(name)) {
+        for directory in readable.iter().map(|name| data_dir.join(name)) {
             fs::create_dir_all(&directory)?;
             lchown(&directory, Some(0), Some(self.gid))?;
             // Files made inside get the group of this directory.
@@ -192,7 +199,7 @@ impl RunAs {
         self.chown_tree(home)
     }
 
-    /// Makes this the task user for the rest of the life of the process.
+    /// Makes this the task user for the lifetime of the process.
     pub fn install(self) -> io::Result<()> {
         drop(self.assume()?);
         CURRENT.set(self).map_err(|_| io::ErrorKind::AlreadyExists.into())
@@ -200,9 +207,9 @@ impl RunAs {
 
     /// Gives this thread the privileges of the user, until the result is dropped.
     fn assume(&self) -> io::Result<RestoreRoot> {
-        let own = (rustix::process::getegid(), rustix::process::getgroups()?);
+        let original = (rustix::process::getegid(), rustix::process::getgroups()?);
         set_thread_groups(&self.groups)?;
-        let restore = RestoreRoot(own);
+        let restore = RestoreRoot(original);
         set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
         set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
         Ok(restore)
@@ -221,9 +228,9 @@ impl RunAs {
 
     /// Sets the environment of the user's processes, overriding `HOME` and `USER`.
     pub fn set_environment(&mut self, mut environment: Vec<(OsString, OsString)>, home: &Path) {
-        let own = [("HOME".into(), home.into()), ("USER".into(), self.name.clone().into())];
-        environment.retain(|(name, _)| own.iter().all(|(known, _)| known != name));
-        environment.extend(own);
+        let overrides = [("HOME".into(), home.into()), ("USER".into(), self.name.clone().into())];
+        environment.retain(|(name, _)| overrides.iter().all(|(other, _)| other != name));
+        environment.extend(overrides);
         self.environment = environment;
     }
 }

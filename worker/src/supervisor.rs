@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use dagmar_supervisor::procfs;
-use dagmar_supervisor::protocol::{Event, Frames, ListedTask, OnClose, Request, RequestBatch};
+use dagmar_supervisor::protocol::{Event, FrameReader, ListedTask, OnClose, Request, RequestBatch};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::process::{Signal, WaitOptions};
 use tracing::{debug, warn};
@@ -25,7 +25,7 @@ use crate::run_as;
 /// The time limit for finding and killing the processes of a supervisor that died.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for the first answer of an adopted supervisor; after it, it counts as hung.
+/// The time limit for the first response of an adopted supervisor; after it, it counts as hung.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest time between a dying process closing its files and its end.
@@ -33,40 +33,40 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A call to the listener.
 #[derive(Debug)]
-pub enum Notice<'a> {
+pub enum SupervisorMessage<'a> {
     Event(Event<'a>),
     /// No more events have arrived; the listener can pass on what it gathered.
-    Pause,
+    EndOfBatch,
     /// The last call. No process of this supervisor runs any more.
     Closed {
-        asked: bool,
+        expected: bool,
         /// False if it ended before it could start anything.
-        has_served: bool,
+        was_ready: bool,
     },
     /// The last call. The supervisor and its processes keep running without this daemon.
     Detached,
 }
 
 /// A running supervisor. When it is dropped, [`OnDisconnect`] decides about its processes.
-pub struct Supervisor {
+pub struct SupervisorClient {
     socket: UnixStream,
     /// Requests are written whole, one batch after another.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
     child: Mutex<Option<Child>>,
     pid: u32,
     reader: Mutex<Option<JoinHandle<()>>>,
     closing: Arc<AtomicBool>,
     detaching: Arc<AtomicBool>,
-    mark: Mark,
-    outlives: bool,
+    mark: SupervisorMark,
+    outlives_daemon: bool,
 }
 
 /// A supervisor left by an earlier daemon, connected but not yet adopted.
 pub struct AdoptableSupervisor {
     socket: UnixStream,
-    frames: Frames,
+    frames: FrameReader,
     pid: u32,
-    mark: Mark,
+    mark: SupervisorMark,
     /// The trials that run or wait there. Ends that happened meanwhile follow as events, and are
     /// repeated to later daemons until [`Request::Acknowledge`].
     pub tasks: Vec<ListedTask>,
@@ -76,7 +76,7 @@ pub struct AdoptableSupervisor {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OnDisconnect {
     /// Kill all processes and exit. Events that the daemon did not read go into this file.
-    Exit { unread: PathBuf },
+    Exit { unread_file: PathBuf },
     /// Keep the processes running, and wait this long for a new daemon at this socket.
     Keep { socket: PathBuf, wait: Duration },
 }
@@ -84,61 +84,61 @@ pub enum OnDisconnect {
 /// A random UUID in the environment of every process of one supervisor, by which a sweep finds
 /// them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mark(pub String);
+pub struct SupervisorMark(pub String);
 
-impl Mark {
+impl SupervisorMark {
     pub fn random() -> io::Result<Self> {
         let text = std::fs::read_to_string("/proc/sys/kernel/random/uuid")?;
-        Ok(Mark(text.trim().to_owned()))
+        Ok(SupervisorMark(text.trim().to_owned()))
     }
 }
 
 /// The running program, even if its file was replaced meanwhile.
-pub fn this_program() -> PathBuf {
+pub fn current_exe() -> PathBuf {
     PathBuf::from("/proc/self/exe")
 }
 
-impl Supervisor {
-    /// Starts `program` as supervisor with `cpu_millis` for all of its tasks. Returns at once;
+impl SupervisorClient {
+    /// Starts `binary` as supervisor with `cpu_millis` for all of its tasks. Returns at once;
     /// requests can be sent before the supervisor is up.
     pub fn start(
-        program: &Path,
-        mark: Mark,
+        binary: &Path,
+        mark: SupervisorMark,
         cpu_millis: u32,
         on_disconnect: &OnDisconnect,
-        listen: impl FnMut(Notice<'_>) + Send + 'static,
+        listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<Self> {
         // If the supervisor dies, its processes become ours, and can be found and ended.
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-        let (ours, theirs) = UnixStream::pair()?;
-        let mut command = run_as::command(program);
+        let (socket_end, child_end) = UnixStream::pair()?;
+        let mut command = run_as::command(binary);
         command
             .arg0("dagmar-supervisor")
             .arg(dagmar_supervisor::ARGUMENT)
             // Steps can read the environment of the process that started them.
             .env_clear()
-            .stdin(Stdio::from(OwnedFd::from(theirs)))
+            .stdin(Stdio::from(OwnedFd::from(child_end)))
             // A reader of our own output, such as a pipe, must not have to wait for the
             // supervisor's end.
             .stdout(on_disconnect.listener()?)
-            .stderr(on_disconnect.unread()?);
+            .stderr(on_disconnect.unread_file()?);
         let child = command.spawn()?;
         debug!(pid = child.id(), "a supervisor is started");
         let hello = on_disconnect.hello(&mark, cpu_millis);
-        let supervisor = Supervisor::over(
-            ours,
-            (Frames::default(), child.id()),
+        let supervisor = SupervisorClient::from_socket(
+            socket_end,
+            (FrameReader::default(), child.id()),
             (mark, matches!(on_disconnect, OnDisconnect::Keep { .. })),
             Some(child),
             listen,
         )?;
-        supervisor.greet(&hello)?;
+        supervisor.send_initial(&hello)?;
         Ok(supervisor)
     }
 
     /// Sends the first requests. A supervisor that is already gone is not an error: the listener
-    /// hears of its end.
-    pub fn greet(&self, batch: &RequestBatch) -> io::Result<()> {
+    /// is notified of its exit.
+    pub fn send_initial(&self, batch: &RequestBatch) -> io::Result<()> {
         match self.send(batch) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             sent => sent,
@@ -146,8 +146,8 @@ impl Supervisor {
     }
 
     /// Connects to the supervisor that an earlier daemon left at its socket.
-    pub fn find(
-        mark: Mark,
+    pub fn connect(
+        mark: SupervisorMark,
         cpu_millis: u32,
         on_disconnect: &OnDisconnect,
     ) -> io::Result<AdoptableSupervisor> {
@@ -159,34 +159,34 @@ impl Supervisor {
         };
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let (_directory, socket) = short_socket_path(socket)?;
-        let ours = UnixStream::connect(socket)?;
+        let socket_end = UnixStream::connect(socket)?;
         let mut hello = on_disconnect.hello(&mark, cpu_millis);
         hello.push(&Request::List);
-        (&ours).write_all(hello.bytes())?;
-        ours.set_read_timeout(Some(ADOPTION_TIMEOUT))?;
-        let mut frames = Frames::default();
-        let (pid, tasks) = await_list(&ours, &mut frames)?;
-        ours.set_read_timeout(None)?;
+        (&socket_end).write_all(hello.bytes())?;
+        socket_end.set_read_timeout(Some(ADOPTION_TIMEOUT))?;
+        let mut frames = FrameReader::default();
+        let (pid, tasks) = await_list(&socket_end, &mut frames)?;
+        socket_end.set_read_timeout(None)?;
         debug!(pid, tasks = tasks.len(), "found the supervisor of an earlier daemon");
-        Ok(AdoptableSupervisor { socket: ours, frames, pid, mark, tasks })
+        Ok(AdoptableSupervisor { socket: socket_end, frames, pid, mark, tasks })
     }
 
-    fn over(
-        ours: UnixStream,
-        heard: (Frames, u32),
-        (mark, outlives): (Mark, bool),
+    fn from_socket(
+        socket_end: UnixStream,
+        received: (FrameReader, u32),
+        (mark, outlives_daemon): (SupervisorMark, bool),
         child: Option<Child>,
-        listen: impl FnMut(Notice<'_>) + Send + 'static,
+        listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<Self> {
         let (closing, detaching) = (Arc::new(AtomicBool::new(false)), Arc::default());
-        let (socket, (frames, pid)) = (ours.try_clone()?, heard);
+        let (socket, (frames, pid)) = (socket_end.try_clone()?, received);
         let reader = Reader {
             socket,
             frames,
-            has_served: child.is_none(),
+            was_ready: child.is_none(),
             pid,
-            started: procfs::stat(pid).map(|info| info.start_ticks),
-            outlives,
+            start_ticks: procfs::stat(pid).map(|stat| stat.start_ticks),
+            outlives_daemon,
             mark: mark.clone(),
             closing: closing.clone(),
             detaching: Arc::clone(&detaching),
@@ -194,16 +194,16 @@ impl Supervisor {
         let reader = std::thread::Builder::new()
             .name("supervisor".to_owned())
             .spawn(move || reader.read(listen))?;
-        Ok(Supervisor {
-            socket: ours,
-            writing: Mutex::default(),
+        Ok(SupervisorClient {
+            socket: socket_end,
+            write_lock: Mutex::default(),
             child: Mutex::new(child),
             pid,
             reader: Mutex::new(Some(reader)),
             closing,
             detaching,
             mark,
-            outlives,
+            outlives_daemon,
         })
     }
 
@@ -212,7 +212,7 @@ impl Supervisor {
         if batch.is_empty() {
             return Ok(());
         }
-        let _whole = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         (&self.socket).write_all(batch.bytes())
     }
 
@@ -236,7 +236,7 @@ impl Supervisor {
     /// Whether processes may run that trials have left. The supervisor ends one that has cleared
     /// its environment only when no trial runs.
     pub fn may_have_orphans(&self) -> bool {
-        !procfs::Orphans::of(self.pid).are_none()
+        !procfs::Orphans::new(self.pid).is_empty()
     }
 
     /// Continues a supervisor that was stopped (SIGSTOP), so that it can end its tasks.
@@ -265,9 +265,9 @@ impl Supervisor {
     }
 }
 
-impl Drop for Supervisor {
+impl Drop for SupervisorClient {
     fn drop(&mut self) {
-        if self.outlives {
+        if self.outlives_daemon {
             // The supervisor keeps running for the next daemon, so its end is not awaited.
             self.detaching.store(true, Ordering::Relaxed);
             let _ = self.socket.shutdown(Shutdown::Both);
@@ -284,14 +284,17 @@ impl Drop for Supervisor {
 }
 
 impl AdoptableSupervisor {
-    pub fn mark(&self) -> &Mark {
+    pub fn mark(&self) -> &SupervisorMark {
         &self.mark
     }
 
     /// Takes the supervisor over. The events that it kept come first.
-    pub fn listen(self, listen: impl FnMut(Notice<'_>) + Send + 'static) -> io::Result<Supervisor> {
+    pub fn adopt(
+        self,
+        listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
+    ) -> io::Result<SupervisorClient> {
         let AdoptableSupervisor { socket, frames, pid, mark, .. } = self;
-        Supervisor::over(socket, (frames, pid), (mark, true), None, listen)
+        SupervisorClient::from_socket(socket, (frames, pid), (mark, true), None, listen)
     }
 }
 
@@ -308,9 +311,9 @@ fn short_socket_path(socket: &Path) -> io::Result<(OwnedFd, PathBuf)> {
 }
 
 impl OnDisconnect {
-    fn unread(&self) -> io::Result<Stdio> {
+    fn unread_file(&self) -> io::Result<Stdio> {
         match self {
-            OnDisconnect::Exit { unread } => {
+            OnDisconnect::Exit { unread_file: unread } => {
                 let file = File::create(unread)?;
                 // The supervisor keeps this lock until it has written the file.
                 let _ = flock(&file, FlockOperation::NonBlockingLockExclusive);
@@ -331,7 +334,7 @@ impl OnDisconnect {
         Ok(Stdio::from(OwnedFd::from(UnixListener::bind(socket)?)))
     }
 
-    fn hello(&self, mark: &Mark, cpu_millis: u32) -> RequestBatch {
+    fn hello(&self, mark: &SupervisorMark, cpu_millis: u32) -> RequestBatch {
         let on_close = match self {
             OnDisconnect::Exit { .. } => OnClose::Kill,
             OnDisconnect::Keep { wait, .. } => {
@@ -344,13 +347,13 @@ impl OnDisconnect {
     }
 }
 
-/// Reads the first answers of an adopted supervisor: its pid and its trials.
-fn await_list(socket: &UnixStream, frames: &mut Frames) -> io::Result<(u32, Vec<ListedTask>)> {
+/// Reads the first responses of an adopted supervisor: its pid and its trials.
+fn await_list(socket: &UnixStream, frames: &mut FrameReader) -> io::Result<(u32, Vec<ListedTask>)> {
     let mut supervisor_pid = 0;
-    let no_supervisor = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
+    let no_supervisor = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
     loop {
-        match frames.next_body().map(|body| body.map(Event::read)) {
-            Ok(Some(Ok(Event::Listed(held)))) => return Ok((supervisor_pid, held)),
+        match frames.next_body().map(|body| body.map(Event::decode)) {
+            Ok(Some(Ok(Event::TaskList(tasks)))) => return Ok((supervisor_pid, tasks)),
             Ok(Some(Ok(Event::Welcome { pid }))) => {
                 supervisor_pid = pid;
                 continue;
@@ -371,25 +374,25 @@ fn await_list(socket: &UnixStream, frames: &mut Frames) -> io::Result<(u32, Vec<
 
 struct Reader {
     socket: UnixStream,
-    frames: Frames,
+    frames: FrameReader,
     /// The supervisor's pid; 0 until it is known.
     pid: u32,
     /// Whether it has sent its pid.
-    has_served: bool,
+    was_ready: bool,
     /// Start time of the supervisor, in ticks since boot.
-    started: Option<u64>,
-    outlives: bool,
-    mark: Mark,
+    start_ticks: Option<u64>,
+    outlives_daemon: bool,
+    mark: SupervisorMark,
     closing: Arc<AtomicBool>,
     detaching: Arc<AtomicBool>,
 }
 
 impl Reader {
-    fn read(mut self, mut listen: impl FnMut(Notice<'_>)) {
+    fn read(mut self, mut listen: impl FnMut(SupervisorMessage<'_>)) {
         let mut frames = std::mem::take(&mut self.frames);
         // Events may have arrived together with the list of trials.
-        let mut is_readable = self.take(&mut frames, &mut listen);
-        listen(Notice::Pause);
+        let mut is_readable = self.dispatch(&mut frames, &mut listen);
+        listen(SupervisorMessage::EndOfBatch);
         while is_readable {
             match frames.read_from(&self.socket) {
                 Ok(0) => break,
@@ -400,41 +403,41 @@ impl Reader {
                     break;
                 }
             }
-            is_readable = self.take(&mut frames, &mut listen);
-            listen(Notice::Pause);
+            is_readable = self.dispatch(&mut frames, &mut listen);
+            listen(SupervisorMessage::EndOfBatch);
         }
         if self.detaching.load(Ordering::Relaxed) {
-            listen(Notice::Detached);
+            listen(SupervisorMessage::Detached);
             return;
         }
-        let asked = self.closing.load(Ordering::Relaxed);
+        let expected = self.closing.load(Ordering::Relaxed);
         // Once the supervisor is gone, its orphans are children of this process.
-        let lives = !asked && self.is_alive();
-        if lives && self.outlives {
+        let is_running = !expected && self.is_alive();
+        if is_running && self.outlives_daemon {
             warn!("another daemon took over the supervisor");
-            listen(Notice::Detached);
+            listen(SupervisorMessage::Detached);
             return;
         }
-        if !asked {
+        if !expected {
             warn!("the supervisor ended; killing what it ran");
-            // A supervisor that sends nonsense may still live; closing the stream ends it.
+            // A supervisor that sends nonsense may still be running; closing the stream ends it.
             let _ = self.socket.shutdown(Shutdown::Both);
         }
         while matches!(self.socket.read(&mut [0; 4096]), Ok(1..)) {}
-        if !asked {
+        if !expected {
             kill_all(SWEEP_TIMEOUT, |pid| {
                 is_marked(pid, &self.mark) || self.is_unmarked_orphan(pid)
             });
         }
-        listen(Notice::Closed { asked, has_served: self.has_served });
+        listen(SupervisorMessage::Closed { expected, was_ready: self.was_ready });
     }
 
     /// Whether the supervisor is still running. A dying process closes its files just before it
     /// exits, so this takes up to [`EXIT_TIMEOUT`].
     fn is_alive(&self) -> bool {
-        let give_up_at = Instant::now() + EXIT_TIMEOUT;
-        while Instant::now() < give_up_at {
-            if procfs::stat(self.pid).is_none_or(|info| info.zombie) {
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        while Instant::now() < deadline {
+            if procfs::stat(self.pid).is_none_or(|stat| stat.zombie) {
                 return false;
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -445,23 +448,29 @@ impl Reader {
     /// Whether this supervisor left a process without marks. Such a process has become a child of
     /// ours, is younger than the supervisor and not in our session; we start nothing else that is.
     fn is_unmarked_orphan(&self, pid: u32) -> bool {
-        let us = std::process::id();
-        let (Some(info), Some(own)) = (procfs::stat(pid), procfs::stat(us)) else { return false };
-        info.parent == us
-            && !info.zombie
-            && info.session != own.session
-            && self.started.is_some_and(|started| started <= info.start_ticks)
+        let own_pid = std::process::id();
+        let (Some(stat), Some(own_stat)) = (procfs::stat(pid), procfs::stat(own_pid)) else {
+            return false;
+        };
+        stat.parent == own_pid
+            && !stat.zombie
+            && stat.session != own_stat.session
+            && self.start_ticks.is_some_and(|started| started <= stat.start_ticks)
             && procfs::marks_of(pid).supervisor.is_none()
             && !is_helper(pid)
     }
 
     /// Forwards all complete events. Returns false if the stream cannot be understood.
-    fn take(&mut self, frames: &mut Frames, listen: &mut impl FnMut(Notice<'_>)) -> bool {
+    fn dispatch(
+        &mut self,
+        frames: &mut FrameReader,
+        listen: &mut impl FnMut(SupervisorMessage<'_>),
+    ) -> bool {
         loop {
-            match frames.next_body().map(|body| body.map(Event::read)) {
+            match frames.next_body().map(|body| body.map(Event::decode)) {
                 Ok(None) => return true,
-                Ok(Some(Ok(Event::Welcome { pid }))) => (self.pid, self.has_served) = (pid, true),
-                Ok(Some(Ok(event))) => listen(Notice::Event(event)),
+                Ok(Some(Ok(Event::Welcome { pid }))) => (self.pid, self.was_ready) = (pid, true),
+                Ok(Some(Ok(event))) => listen(SupervisorMessage::Event(event)),
                 Ok(Some(Err(malformed))) | Err(malformed) => {
                     warn!("the supervisor sent {malformed}");
                     return false;
@@ -473,11 +482,11 @@ impl Reader {
 
 /// Kills every process that carries `mark`, and repeats that until none is left. Returns their
 /// number.
-pub fn kill_marked(mark: &Mark, within: Duration) -> usize {
-    kill_all(within, |pid| is_marked(pid, mark))
+pub fn kill_marked(mark: &SupervisorMark, timeout: Duration) -> usize {
+    kill_all(timeout, |pid| is_marked(pid, mark))
 }
 
-fn is_marked(pid: u32, mark: &Mark) -> bool {
+fn is_marked(pid: u32, mark: &SupervisorMark) -> bool {
     procfs::marks_of(pid).supervisor.as_deref() == Some(mark.0.as_bytes())
 }
 
@@ -489,14 +498,14 @@ fn is_helper(pid: u32) -> bool {
 
 /// Kills the processes that `is_target` selects, with their descendants, until none is left.
 /// Returns their number.
-fn kill_all(within: Duration, is_target: impl Fn(u32) -> bool) -> usize {
-    let give_up_at = Instant::now() + within;
+fn kill_all(timeout: Duration, is_target: impl Fn(u32) -> bool) -> usize {
+    let deadline = Instant::now() + timeout;
     let mut killed = std::collections::BTreeSet::new();
     loop {
-        let mut left = false;
+        let mut found_any = false;
         for root in procfs::all_pids().filter(|pid| is_target(*pid)) {
             for pid in procfs::tree(root) {
-                left = true;
+                found_any = true;
                 killed.insert(pid);
                 procfs::kill(pid);
             }
@@ -505,7 +514,7 @@ fn kill_all(within: Duration, is_target: impl Fn(u32) -> bool) -> usize {
         for pid in killed.iter().copied().filter_map(procfs::to_pid) {
             let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
         }
-        if !left || Instant::now() >= give_up_at {
+        if !found_any || Instant::now() >= deadline {
             return killed.len();
         }
         std::thread::sleep(Duration::from_millis(2));

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{Function, Resources, Shell, Task, TaskCommand};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
-use dagmar_common::lease::{Start, TrialName};
-use dagmar_common::view::Scope;
+use dagmar_common::lease::{StartTrial, TrialName};
+use dagmar_common::scope::Scope;
 
 /// A trial of a shell script.
-pub fn start(fence: u64, script: &str) -> Start {
+pub fn start(fence: u64, script: &str) -> StartTrial {
     let text = script.to_owned();
     let function = Function::Process(TaskCommand::Script { text, shell: Shell::Sh });
-    Start {
+    StartTrial {
         fence: Fence(fence),
         name: TrialName {
             run: RunNo(7),
@@ -31,13 +31,13 @@ pub fn start(fence: u64, script: &str) -> Start {
             backoff: None,
             time_limit: None,
             resources: Resources::default(),
-            care: Default::default(),
+            guarantees: Default::default(),
             mutex: None,
             ..Task::default()
         }),
         scope: Scope::default(),
         kinds: Arc::default(),
-        code: None,
-        before: None,
+        code_snapshot: None,
+        preceding_steps: None,
     }
 }

@@ -12,8 +12,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -27,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use self::local::LocalPackage;
 use crate::removal::remove_all;
-use crate::task::packages::{by_content, folders_of};
+use crate::task::packages::{fingerprint_by_content, site_packages_dirs};
 use crate::{regular, run_as};
 
 /// The first argument that makes a program the builder of an environment.
@@ -37,7 +36,7 @@ pub const ARGUMENT: &str = "__virtual-environment";
 pub const VIRTUAL_ENV: &str = "VIRTUAL_ENV";
 
 /// The exit code of a step whose environment could not be built.
-const NOT_BUILT: u8 = 125;
+const BUILD_FAILED_EXIT_CODE: u8 = 125;
 
 /// Larger than a lockfile with the hashes of a thousand packages.
 const LIST_BYTES_MAX: u64 = 16 << 20;
@@ -45,11 +44,11 @@ const LIST_BYTES_MAX: u64 = 16 << 20;
 /// The number of files that a list of requirements may include, directly or not.
 const INCLUDES_MAX: usize = 1_000;
 
-/// The file that lists the installed packages. Only a whole environment has it.
-const PACKAGES: &str = "dagmar-packages.txt";
+/// The file that lists the installed packages. Only a complete environment has it.
+const PACKAGES_FILE: &str = "dagmar-packages.txt";
 
 /// The file with the hash of each package, as it was installed.
-const HASHES: &str = "dagmar-hashes.json";
+const HASHES_FILE: &str = "dagmar-hashes.json";
 
 /// Environments that this process has verified.
 static VERIFIED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -60,7 +59,7 @@ pub type ResolvedEnvironment = Result<Option<VirtualEnvironment>, String>;
 /// The environment of a task, as its executor describes it to the builder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct VirtualEnvironment {
-    place: PathBuf,
+    dir: PathBuf,
     version: String,
     packages: Vec<String>,
     /// The file of the requirements or the lockfile.
@@ -70,26 +69,26 @@ pub struct VirtualEnvironment {
     project: PathBuf,
     /// The directories of packages of which the environment gets copies.
     copied: Vec<PathBuf>,
-    /// Whether the environment was whole when it was inspected.
+    /// Whether the environment was complete when it was inspected.
     #[serde(skip)]
     pub is_built: bool,
 }
 
 impl VirtualEnvironment {
-    /// The environment of a task of the project in `directory`, under the cache directory `all`.
+    /// The environment of a task of the project in `directory`, under `cache_dir`.
     /// None if the task declares none. `is_copy` means that the directory is removed with the
     /// trial.
-    pub fn of(task: &Task, project: (&Path, bool), all: &Path) -> ResolvedEnvironment {
-        let requested = task.surroundings.python.as_ref();
+    pub fn for_task(task: &Task, project: (&Path, bool), cache_dir: &Path) -> ResolvedEnvironment {
+        let requested = task.environment.python.as_ref();
         requested
-            .map(|requested| run_as::impersonate(|| Self::inspect(requested, project, all)))
+            .map(|requested| run_as::impersonate(|| Self::inspect(requested, project, cache_dir)))
             .transpose()
     }
 
     fn inspect(
         requested: &PythonEnvironment,
         (directory, is_copy): (&Path, bool),
-        all: &Path,
+        cache_dir: &Path,
     ) -> Result<Self, String> {
         let PythonEnvironment { version, packages, requirements, lockfile } = requested;
         let is_locked = !lockfile.is_empty();
@@ -100,11 +99,12 @@ impl VirtualEnvironment {
             add_text(file, &mut text, 0, &mut 0)
                 .map_err(|error| format!("its packages cannot be read from {name}: {error}"))?;
         }
-        let local =
-            text.lines().filter_map(|line| LocalPackage::named_by(line, directory, is_copy));
+        let local = text
+            .lines()
+            .filter_map(|line| LocalPackage::from_requirement(line, directory, is_copy));
         let local: Vec<LocalPackage> = local.collect();
         for package in &local {
-            text += &package.state().map_err(|error| {
+            text += &package.fingerprint().map_err(|error| {
                 format!("its package {} cannot be read: {error}", package.path.display())
             })?;
         }
@@ -112,10 +112,11 @@ impl VirtualEnvironment {
         let copied = copied.map(|package| package.path).collect();
         let hash = Digest::of(text.as_bytes()).to_string();
         let (version, packages) = (version.clone(), packages.clone());
-        let (place, project) = (all.join(&hash[..32]), directory.to_owned());
+        let (dir, project) = (cache_dir.join(&hash[..32]), directory.to_owned());
         let is_built = false;
-        let found = Self { place, version, packages, file, is_locked, project, copied, is_built };
-        Ok(Self { is_built: found.is_complete(), ..found })
+        let environment =
+            Self { dir, version, packages, file, is_locked, project, copied, is_built };
+        Ok(Self { is_built: environment.is_complete(), ..environment })
     }
 
     /// The variables that make this the active environment of a task.
@@ -124,76 +125,76 @@ impl VirtualEnvironment {
         task: &Task,
         inherited: &[(OsString, OsString)],
     ) -> [(String, Vec<u8>); 2] {
-        let own = task.surroundings.env.iter().find(|(name, _)| name == "PATH");
+        let declared = task.environment.env.iter().find(|(name, _)| name == "PATH");
         let inherited = inherited.iter().find(|(name, _)| name == "PATH");
-        let rest = own.map(|(_, path)| path.as_bytes());
+        let rest = declared.map(|(_, path)| path.as_bytes());
         let rest = rest.or(inherited.map(|(_, path)| path.as_bytes()));
-        let place = self.place.as_os_str().as_bytes();
-        let path = [place, b"/bin:", rest.unwrap_or(b"/usr/local/bin:/usr/bin:/bin")].concat();
-        [(VIRTUAL_ENV.to_owned(), place.to_vec()), ("PATH".to_owned(), path)]
+        let dir = self.dir.as_os_str().as_bytes();
+        let path = [dir, b"/bin:", rest.unwrap_or(b"/usr/local/bin:/usr/bin:/bin")].concat();
+        [(VIRTUAL_ENV.to_owned(), dir.to_vec()), ("PATH".to_owned(), path)]
     }
 
     pub fn interpreter(&self) -> PathBuf {
-        self.place.join("bin/python")
+        self.dir.join("bin/python")
     }
 
-    /// Whether the environment is whole, and neither its interpreter nor a package has been
+    /// Whether the environment is complete, and neither its interpreter nor a package has been
     /// removed or changed since.
     fn is_complete(&self) -> bool {
-        self.place.join(PACKAGES).is_file() && self.interpreter().exists() && self.has_packages()
+        self.dir.join(PACKAGES_FILE).is_file() && self.interpreter().exists() && self.has_packages()
     }
 
     /// Verifies that the installed packages are unchanged; a step may have added others. A
-    /// successful check is cached for the life of the process.
+    /// successful check is cached for the lifetime of the process.
     fn has_packages(&self) -> bool {
         let verified = || VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
-        if verified().contains(&self.place) {
+        if verified().contains(&self.dir) {
             return true;
         }
-        let Ok(recorded) = regular::read(&self.place.join(HASHES), LIST_BYTES_MAX) else {
+        let Ok(recorded) = regular::read(&self.dir.join(HASHES_FILE), LIST_BYTES_MAX) else {
             return false;
         };
         let recorded: Packages = serde_json::from_slice(&recorded).unwrap_or_default();
-        let found = hashes(&self.place);
-        let has_all = recorded.iter().all(|(name, hash)| found.get(name) == Some(hash));
+        let actual = hashes(&self.dir);
+        let has_all = recorded.iter().all(|(name, hash)| actual.get(name) == Some(hash));
         if has_all {
-            verified().insert(self.place.clone());
+            verified().insert(self.dir.clone());
         }
         has_all
     }
 
     /// The hash of all installed packages; None before the environment is built.
     pub fn identity(&self) -> Option<String> {
-        let packages = regular::read(&self.place.join(PACKAGES), LIST_BYTES_MAX).ok()?;
+        let packages = regular::read(&self.dir.join(PACKAGES_FILE), LIST_BYTES_MAX).ok()?;
         Some(format!("sha256:{}", Digest::of(&packages)))
     }
 
     /// The first words of the builder's command line; those of the task follow.
-    pub fn words(&self) -> [String; 3] {
+    pub fn argv_prefix(&self) -> [String; 3] {
         let program = "/proc/self/exe".to_owned();
         [program, ARGUMENT.to_owned(), serde_json::to_string(self).unwrap_or_default()]
     }
 
     /// Builds the environment, unless another step did so meanwhile.
     fn build(&self) -> Result<(), String> {
-        let cannot = |error: io::Error| format!("{}: {error}", self.place.display());
+        let to_message = |error: io::Error| format!("{}: {error}", self.dir.display());
         // Another user who could open the lock could hold it.
-        let around = self.place.parent().unwrap_or(&self.place);
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(around).map_err(cannot)?;
-        let lock = self.place.with_extension("lock");
+        let parent = self.dir.parent().unwrap_or(&self.dir);
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(parent).map_err(to_message)?;
+        let lock = self.dir.with_extension("lock");
         // Opening a named pipe would block every step that needs this environment.
-        if fs::metadata(&lock).is_ok_and(|found| !found.is_file()) {
-            fs::remove_file(&lock).map_err(cannot)?;
+        if fs::metadata(&lock).is_ok_and(|metadata| !metadata.is_file()) {
+            fs::remove_file(&lock).map_err(to_message)?;
         }
         let lock = File::options().create(true).append(true).mode(0o600).open(lock);
-        let lock = lock.map_err(cannot)?;
-        flock(&lock, FlockOperation::LockExclusive).map_err(|error| cannot(error.into()))?;
+        let lock = lock.map_err(to_message)?;
+        flock(&lock, FlockOperation::LockExclusive).map_err(|error| to_message(error.into()))?;
         if self.is_complete() {
             return Ok(());
         }
-        eprintln!("building the Python environment {}", self.place.display());
-        if self.place.exists() {
-            remove_all(&self.place).map_err(cannot)?;
+        eprintln!("building the Python environment {}", self.dir.display());
+        if self.dir.exists() {
+            remove_all(&self.dir).map_err(to_message)?;
         }
         let has_uv = run_as::command("uv").arg("--version").output().is_ok();
         let python = self.interpreter();
@@ -203,7 +204,7 @@ impl VirtualEnvironment {
             (false, "") => command("python3", &["-m", "venv"]),
             (false, version) => command(&format!("python{version}"), &["-m", "venv"]),
         };
-        run("the environment", make.arg(&self.place).env_remove(VIRTUAL_ENV))?;
+        run("the environment", make.arg(&self.dir).env_remove(VIRTUAL_ENV))?;
         if self.file.is_some() || !self.packages.is_empty() {
             let mut pip = self.installer(has_uv);
             pip.args(self.is_locked.then_some("--no-deps")).args(&self.packages);
@@ -213,21 +214,21 @@ impl VirtualEnvironment {
         // Replaces the links of `-e`, and what was built from older sources: uv has a cache, and
         // setuptools trusts the directory `build` of a package unless it is given another one.
         for (number, package) in self.copied.iter().enumerate() {
-            let settings = self.place.join("setuptools.cfg");
-            let text = format!("[build]\nbuild_base = {}/build/{number}\n", self.place.display());
-            fs::write(&settings, text).map_err(cannot)?;
+            let settings = self.dir.join("setuptools.cfg");
+            let text = format!("[build]\nbuild_base = {}/build/{number}\n", self.dir.display());
+            fs::write(&settings, text).map_err(to_message)?;
             let mut pip = self.installer(has_uv);
             pip.args(["--no-deps", "--force-reinstall"]).env("DIST_EXTRA_CONFIG", settings);
             run("its packages", pip.arg(package))?;
         }
         // uv installs no pip, and steps would find the one of another Python.
-        for pip in ["bin/pip", "bin/pip3"].map(|name| self.place.join(name)) {
+        for pip in ["bin/pip", "bin/pip3"].map(|name| self.dir.join(name)) {
             if has_uv && !pip.exists() {
-                fs::write(&pip, "#!/bin/sh\nexec uv pip \"$@\"\n").map_err(cannot)?;
-                fs::set_permissions(&pip, fs::Permissions::from_mode(0o755)).map_err(cannot)?;
+                fs::write(&pip, "#!/bin/sh\nexec uv pip \"$@\"\n").map_err(to_message)?;
+                fs::set_permissions(&pip, fs::Permissions::from_mode(0o755)).map_err(to_message)?;
             }
         }
-        self.record_packages(&python).map_err(cannot)
+        self.record_packages(&python).map_err(to_message)
     }
 
     fn installer(&self, has_uv: bool) -> Command {
@@ -251,8 +252,8 @@ impl VirtualEnvironment {
         if !listed.status.success() {
             return Err(io::Error::other(String::from_utf8_lossy(&listed.stderr).into_owned()));
         }
-        fs::write(self.place.join(HASHES), serde_json::to_vec(&hashes(&self.place))?)?;
-        AtomicFile::write(&self.place.join(PACKAGES), &listed.stdout, Durability::None).map(drop)
+        fs::write(self.dir.join(HASHES_FILE), serde_json::to_vec(&hashes(&self.dir))?)?;
+        AtomicFile::write(&self.dir.join(PACKAGES_FILE), &listed.stdout, Durability::None).map(drop)
     }
 }
 
@@ -260,26 +261,26 @@ impl VirtualEnvironment {
 type Packages = BTreeMap<String, String>;
 
 fn hashes(environment: &Path) -> Packages {
-    let packages = by_content(&folders_of(environment)).into_iter();
+    let packages = fingerprint_by_content(&site_packages_dirs(environment)).into_iter();
     packages.map(|(name, hash)| (name, hash.to_string())).collect()
 }
 
 /// The directory of all environments, which the workers of a user share.
-pub fn cache_dir(inherited: &[(OsString, OsString)], otherwise: &Path) -> PathBuf {
+pub fn cache_dir(inherited: &[(OsString, OsString)], fallback: &Path) -> PathBuf {
     let variable = |requested: &str| {
         let (_, path) =
             inherited.iter().find(|(name, path)| name == requested && !path.is_empty())?;
         Some(PathBuf::from(path))
     };
     let cache = variable("XDG_CACHE_HOME").or(variable("HOME").map(|home| home.join(".cache")));
-    cache.unwrap_or_else(|| otherwise.to_owned()).join("dagmar").join("python")
+    cache.unwrap_or_else(|| fallback.to_owned()).join("dagmar").join("python")
 }
 
 /// The list of packages with this identity, if such an environment is still on this machine.
-pub fn packages(identity: &str) -> Option<String> {
+pub fn installed_packages(identity: &str) -> Option<String> {
     let inherited: Vec<_> = std::env::vars_os().collect();
-    let all = fs::read_dir(cache_dir(&inherited, Path::new(""))).ok()?;
-    let lists = all.flatten().map(|entry| entry.path().join(PACKAGES));
+    let entries = fs::read_dir(cache_dir(&inherited, Path::new(""))).ok()?;
+    let lists = entries.flatten().map(|entry| entry.path().join(PACKAGES_FILE));
     let lists = lists.filter_map(|list| regular::read(&list, LIST_BYTES_MAX).ok());
     let mut lists = lists.filter(|list| format!("sha256:{}", Digest::of(list)) == identity);
     String::from_utf8(lists.next()?).ok()
@@ -291,10 +292,10 @@ fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> 
     if *files > INCLUDES_MAX || text.len() as u64 > LIST_BYTES_MAX {
         return Err(io::Error::other("it includes too many other files; does it include itself?"));
     }
-    let own = regular::read(file, LIST_BYTES_MAX)
+    let content = regular::read(file, LIST_BYTES_MAX)
         .and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other))
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", file.display())))?;
-    for line in own.lines() {
+    for line in content.lines() {
         let mut words = line.split([' ', '=']).filter(|word| !word.is_empty());
         let includes = ["-r", "-c", "--requirement", "--constraint"];
         if words.next().is_some_and(|word| includes.contains(&word))
@@ -304,7 +305,7 @@ fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> 
             add_text(&file.with_file_name(other), text, depth + 1, files)?;
         }
     }
-    text.extend(own.lines().flat_map(|line| [line, "\n"]));
+    text.extend(content.lines().flat_map(|line| [line, "\n"]));
     Ok(())
 }
 
@@ -315,28 +316,28 @@ fn command(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
-fn run(what: &str, command: &mut Command) -> Result<(), String> {
+fn run(subject: &str, command: &mut Command) -> Result<(), String> {
     let program = command.get_program().to_string_lossy().into_owned();
     // The build logs to stderr, so that stdout holds only the step's own output.
-    let ended = command.stdin(Stdio::null()).stdout(io::stderr()).status();
-    match ended {
+    let result = command.stdin(Stdio::null()).stdout(io::stderr()).status();
+    match result {
         Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(format!("{what} could not be installed; the lines above say why")),
+        Ok(_) => Err(format!("{subject} could not be installed; the lines above say why")),
         Err(error) => Err(format!("{program} cannot start: {error}; is it installed?")),
     }
 }
 
 /// Builds the environment that the first argument describes, and becomes the step.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let order = arguments.next().unwrap_or_default();
-    let built = serde_json::from_str::<VirtualEnvironment>(&order.to_string_lossy())
+    let description = arguments.next().unwrap_or_default();
+    let built = serde_json::from_str::<VirtualEnvironment>(&description.to_string_lossy())
         .map_err(|error| format!("its description cannot be read: {error}"))
         .and_then(|environment| environment.build());
-    let why = match (built, arguments.next()) {
-        (Err(why), _) => why,
+    let reason = match (built, arguments.next()) {
+        (Err(reason), _) => reason,
         (Ok(()), None) => "there is no step".to_owned(),
         (Ok(()), Some(program)) => run_as::command(program).args(arguments).exec().to_string(),
     };
-    eprintln!("dagmar: no Python environment for this step: {why}");
-    ExitCode::from(NOT_BUILT)
+    eprintln!("dagmar: no Python environment for this step: {reason}");
+    ExitCode::from(BUILD_FAILED_EXIT_CODE)
 }

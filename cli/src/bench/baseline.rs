@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 
-use super::cpu::Cpu;
+use super::cpu::CpuTime;
 use super::report::Timed;
 
 /// Maximum processes that a bare loop starts per measurement; more do not change the rate.
@@ -20,15 +20,15 @@ const APPENDS: usize = 200;
 pub const APPEND_BYTES: usize = 512;
 
 /// Times a bare loop of posix_spawn and wait, with one thread for each cpu.
-pub fn spawn_loop(words: &[&str], tasks: u32, threads: usize) -> anyhow::Result<Timed> {
+pub fn spawn_loop(argv: &[&str], tasks: u32, threads: usize) -> anyhow::Result<Timed> {
     let tasks = tasks.min(SPAWNS_MAX);
-    let (left, failed) = (AtomicU32::new(tasks), AtomicU32::new(0));
-    let (cpu, begun) = (Cpu::now(), Instant::now());
+    let (remaining, failed) = (AtomicU32::new(tasks), AtomicU32::new(0));
+    let (cpu, started_at) = (CpuTime::now(), Instant::now());
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                while take_one(&left) {
-                    let status = Command::new(words[0]).args(&words[1..]).status();
+                while take_one(&remaining) {
+                    let status = Command::new(argv[0]).args(&argv[1..]).status();
                     if !status.is_ok_and(|status| status.success()) {
                         failed.fetch_add(1, Ordering::Relaxed);
                     }
@@ -37,19 +37,21 @@ pub fn spawn_loop(words: &[&str], tasks: u32, threads: usize) -> anyhow::Result<
         }
     });
     match failed.into_inner() {
-        0 => Ok(Timed { count: tasks, wall: begun.elapsed(), cpu: cpu.until_now() }),
-        failed => bail!("{failed} of {tasks} bare runs of {} failed", words[0]),
+        0 => Ok(Timed { count: tasks, wall: started_at.elapsed(), cpu: cpu.elapsed() }),
+        failed => bail!("{failed} of {tasks} bare runs of {} failed", argv[0]),
     }
 }
 
-fn take_one(left: &AtomicU32) -> bool {
-    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+fn take_one(remaining: &AtomicU32) -> bool {
+    remaining
+        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
+        .is_ok()
 }
 
 /// Times `seq TASKS | xargs -P THREADS -n1 /bin/true`; None without xargs.
 pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
     let tasks = tasks.min(SPAWNS_MAX);
-    let (cpu, begun) = (Cpu::now(), Instant::now());
+    let (cpu, started_at) = (CpuTime::now(), Instant::now());
     let child = Command::new("xargs")
         .args(["-P", &threads.to_string(), "-n1", "/bin/true"])
         .stdin(Stdio::piped())
@@ -63,7 +65,7 @@ pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
     if !status.success() {
         bail!("xargs ended with {status}");
     }
-    Ok(Some(Timed { count: tasks, wall: begun.elapsed(), cpu: cpu.until_now() }))
+    Ok(Some(Timed { count: tasks, wall: started_at.elapsed(), cpu: cpu.elapsed() }))
 }
 
 /// Times durable appends to a plain file in `directory`, the fastest possible log.
@@ -71,13 +73,13 @@ pub fn appends(directory: &Path) -> anyhow::Result<Vec<Duration>> {
     let path = directory.join("bare-log");
     let mut file = File::create(&path).with_context(|| format!("{}", path.display()))?;
     let bytes = [7_u8; APPEND_BYTES];
-    let mut took = Vec::with_capacity(APPENDS);
+    let mut durations = Vec::with_capacity(APPENDS);
     for _ in 0..APPENDS {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         file.write_all(&bytes)?;
         file.sync_data()?;
-        took.push(begun.elapsed());
+        durations.push(started_at.elapsed());
     }
     std::fs::remove_file(&path)?;
-    Ok(took)
+    Ok(durations)
 }

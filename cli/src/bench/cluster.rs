@@ -3,22 +3,22 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-
-use dagmar_api::RunService;
+use dagmar_api::{RunService, new_request_id as request};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::follow::{Change, Detail};
+use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_proto::v1::WorkerStatus;
-
-use super::report::{Cluster, Report, quantile_ms};
-use super::{BenchArguments, BenchFunction, Shape};
-use super::{beside_it, hops_of, shapes, submission, submission_of_stubs};
-use crate::session::Session;
-use dagmar_api::new_request_id as request;
 use dagmar_submission::names;
 
-pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<Report> {
+use super::report::{BenchReport, ClusterReport, quantile_ms};
+use super::{
+    BenchArguments, BenchFunction, Shape, concurrent_hops, hops_of, shapes, submission,
+    submission_of_stubs,
+};
+use crate::session::Session;
+
+pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<BenchReport> {
     let cluster = &*session.service;
     let mut workers = session.workers.workers()?;
     workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.draining);
@@ -26,20 +26,21 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         let error = Error::new(Code::Usage, "the cluster has no worker to run the benchmark");
         return Err(error.with_help("dagmar worker ls").into());
     }
-    let work = shapes::work(arguments.shape, arguments.function, arguments.tasks);
+    let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let nodes = work.nodes;
-    let measured = unique(submission(0, "bench", work))?;
-    let large = arguments.beside.map(|stubs| unique(submission_of_stubs(stubs))).transpose()?;
+    let measured = with_unique_name(submission(0, "bench", work))?;
+    let large =
+        arguments.beside.map(|stubs| with_unique_name(submission_of_stubs(stubs))).transpose()?;
 
-    let start = Instant::now();
+    let started_at = Instant::now();
     let run = cluster.submit(measured.into())?.run;
-    let submitted = start.elapsed();
-    let other = session.service.clone();
+    let submitted = started_at.elapsed();
+    let background = session.service.clone();
     let large = large.map(|large| {
-        std::thread::spawn(move || other.submit(large.into()).map(|started| started.run))
+        std::thread::spawn(move || background.submit(large.into()).map(|started| started.run))
     });
     wait(cluster, &run)?;
-    let wall = start.elapsed();
+    let wall = started_at.elapsed();
 
     let succeeded = cluster.summary(&run)?.counts.succeeded;
     if succeeded < nodes {
@@ -47,14 +48,14 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
     }
     let is_chain = arguments.shape == Shape::Chain;
     let hops = if is_chain { hops_of(cluster.run_log(&run)?)? } else { Vec::new() };
-    let beside = large.map(|large| {
-        let other = large.join().map_err(|_| anyhow!("the second submission failed"))??;
-        let other = cluster.run_log(&other)?.record;
-        beside_it(&hops, other.submitted, &other)
+    let contention = large.map(|large| {
+        let background = large.join().map_err(|_| anyhow!("the second submission failed"))??;
+        let background = cluster.run_log(&background)?.record;
+        concurrent_hops(&hops, background.submitted_at, &background)
     });
-    let beside = beside.transpose()?;
-    let mut hops: Vec<Duration> = hops.iter().map(|(_, took)| *took).collect();
-    Ok(Report {
+    let contention = contention.transpose()?;
+    let mut hops: Vec<Duration> = hops.iter().map(|(_, duration)| *duration).collect();
+    Ok(BenchReport {
         shape: arguments.shape.name(),
         function: arguments.function.name(),
         tasks: arguments.tasks,
@@ -64,23 +65,29 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
         submitted_s: submitted.as_secs_f64(),
         hop_p50_ms: quantile_ms(&mut hops, 0.5),
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
-        beside,
-        cluster: Some(Cluster { workers: workers.len(), run_id: run.to_string() }),
+        beside: contention,
+        cluster: Some(ClusterReport { workers: workers.len(), run_id: run.to_string() }),
         local: None,
     })
 }
 
 /// Gives a submission a name and a request id that no earlier benchmark has used.
-fn unique(submission: Submission) -> Result<Submission, Error> {
+fn with_unique_name(submission: Submission) -> Result<Submission, Error> {
     let run = RunId::new(&format!("{}-{}", submission.run, names::generate()));
-    Ok(Submission { request: request()?, run, generated: true, tag: "bench".into(), ..submission })
+    Ok(Submission {
+        request: request()?,
+        run,
+        is_id_generated: true,
+        tag: "bench".into(),
+        ..submission
+    })
 }
 
 fn wait(cluster: &dyn RunService, run: &RunId) -> anyhow::Result<()> {
-    for change in cluster.watch(run, Detail::Steps)? {
+    for change in cluster.watch(run, WatchDetail::Steps)? {
         match change {
-            Change::Ended { status: RunStatus::Succeeded, .. } => return Ok(()),
-            Change::Ended { .. } => {
+            RunChange::Ended { status: RunStatus::Succeeded, .. } => return Ok(()),
+            RunChange::Ended { .. } => {
                 let error = Error::new(Code::Usage, format!("{run} did not succeed"));
                 return Err(error.with_help(format!("dagmar show {run}")).into());
             }

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 /// User and system time at one moment.
 #[derive(Clone, Copy, Debug)]
-pub struct Cpu(Duration);
+pub struct CpuTime(Duration);
 
-impl Cpu {
+impl CpuTime {
     /// Reads the time used so far. Children count only after they were waited for.
-    pub fn now() -> Cpu {
-        Cpu(used(libc::RUSAGE_SELF) + used(libc::RUSAGE_CHILDREN))
+    pub fn now() -> CpuTime {
+        CpuTime(used(libc::RUSAGE_SELF) + used(libc::RUSAGE_CHILDREN))
     }
 
-    pub fn until_now(self) -> Duration {
-        Cpu::now().0.saturating_sub(self.0)
+    pub fn elapsed(self) -> Duration {
+        CpuTime::now().0.saturating_sub(self.0)
     }
 }
 
@@ -25,10 +25,10 @@ fn used(who: libc::c_int) -> Duration {
         libc::getrusage(who, usage.as_mut_ptr());
         usage.assume_init()
     };
-    span(usage.ru_utime) + span(usage.ru_stime)
+    to_duration(usage.ru_utime) + to_duration(usage.ru_stime)
 }
 
-fn span(time: libc::timeval) -> Duration {
+fn to_duration(time: libc::timeval) -> Duration {
     Duration::from_secs(time.tv_sec.unsigned_abs())
         + Duration::from_micros(time.tv_usec.unsigned_abs())
 }

@@ -12,27 +12,26 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use dagmar_api::RunAccess;
-use dagmar_api::RunLog;
+use clap::{Args, ValueEnum};
+use dagmar_api::{RunAccess, RunLog};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, Submission};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::raft::handle::{Handle, Interest, Watched};
+use dagmar_coordinator::raft::handle::{DriverHandle, WatchFilter, WatchItem};
 use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_daemon::clock;
+use dagmar_standalone::Project;
+use dagmar_standalone::embedded::{EmbeddedCluster, EmbeddedConfig, OpenMode};
 
-use self::cpu::{Cpu, resident};
-use self::report::{BaselineReport, ConcurrentHops, Local, Rate, Report, Timed, quantile_ms};
-use self::shapes::Work;
+use self::cpu::{CpuTime, resident};
+use self::report::{
+    BaselineReport, BenchReport, ConcurrentHops, LocalReport, Rate, Timed, quantile_ms,
+};
+use self::shapes::Workload;
 use crate::options::OutputFormat;
 use crate::session::Session;
-use clap::Args;
-use clap::ValueEnum;
-use dagmar_standalone::Project;
-use dagmar_standalone::embedded::Opening;
-use dagmar_standalone::embedded::{EmbeddedCluster, Place};
 
 /// Bare durable commits to the log store, the baseline of hops.
 const COMMITS: usize = 100;
@@ -114,7 +113,7 @@ pub fn cluster(session: &Session, arguments: &BenchArguments) -> Result<(), Erro
 
 fn print_report(
     arguments: &BenchArguments,
-    measure: impl FnOnce() -> anyhow::Result<Report>,
+    measure: impl FnOnce() -> anyhow::Result<BenchReport>,
 ) -> Result<(), Error> {
     if arguments.beside.is_some() && arguments.shape != Shape::Chain {
         let error = Error::new(Code::Usage, "a run beside it is timed by the hops of a chain");
@@ -123,7 +122,7 @@ fn print_report(
     let printed = measure().and_then(|report| {
         let text = match arguments.output {
             OutputFormat::Json => format!("{}\n", serde_json::to_string_pretty(&report)?),
-            OutputFormat::Table => report.for_people(),
+            OutputFormat::Table => report.to_text(),
         };
         std::io::stdout().write_all(text.as_bytes()).context("writing the figures")
     });
@@ -135,10 +134,10 @@ fn print_report(
     })
 }
 
-fn run(arguments: &BenchArguments) -> anyhow::Result<Report> {
-    let project = Project::here()?;
+fn run(arguments: &BenchArguments) -> anyhow::Result<BenchReport> {
+    let project = Project::current()?;
     project.prepare()?;
-    let directory = project.dagmar().join("bench").join(std::process::id().to_string());
+    let directory = project.state_dir().join("bench").join(std::process::id().to_string());
     std::fs::create_dir_all(&directory).with_context(|| format!("{}", directory.display()))?;
     let report = measure(arguments, &directory);
     // A leftover directory only costs disk space.
@@ -146,8 +145,8 @@ fn run(arguments: &BenchArguments) -> anyhow::Result<Report> {
     report
 }
 
-fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Report> {
-    let work = shapes::work(arguments.shape, arguments.function, arguments.tasks);
+fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<BenchReport> {
+    let work = shapes::workload(arguments.shape, arguments.function, arguments.tasks);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut appends = baseline::appends(directory)?;
     let mut commits = dagmar_coordinator::raft::store::time_commits(
@@ -157,12 +156,13 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
     )?;
     let (nodes, is_chain) = (work.nodes, arguments.shape == Shape::Chain);
     // Half of each baseline runs before the benchmark and half after it, to cancel out drift.
-    let before = BaselineTimings::time(arguments, threads)?;
-    let measured = through_the_stack(directory, work, is_chain, arguments.beside)?;
-    let others = before.and(BaselineTimings::time(arguments, threads)?);
+    let before = BaselineTimings::measure(arguments, threads)?;
+    let measured = measure_embedded(directory, work, is_chain, arguments.beside)?;
+    let baselines = before.add(BaselineTimings::measure(arguments, threads)?);
     let mut hops = measured.hops;
     let rate = nodes as f64 / measured.wall.as_secs_f64();
-    let (spawn_loop, xargs) = (others.spawn_loop.map(Rate::of), others.xargs.map(Rate::of));
+    let (spawn_loop, xargs) =
+        (baselines.spawn_loop.map(Rate::from_timed), baselines.xargs.map(Rate::from_timed));
     let compared = BaselineReport {
         append_p50_ms: quantile_ms(&mut appends, 0.5).context("no append was timed")?,
         spawn_loop,
@@ -170,7 +170,7 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
         to_spawn_loop: spawn_loop.map(|bare| rate / bare.per_s),
         to_xargs: xargs.map(|xargs| rate / xargs.per_s),
     };
-    Ok(Report {
+    Ok(BenchReport {
         shape: arguments.shape.name(),
         function: arguments.function.name(),
         tasks: arguments.tasks,
@@ -178,11 +178,11 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
         wall_s: measured.wall.as_secs_f64(),
         trials_per_s: rate,
         submitted_s: measured.submitted.as_secs_f64(),
-        beside: measured.beside,
+        beside: measured.concurrent_hops,
         hop_p50_ms: quantile_ms(&mut hops, 0.5),
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
         cluster: None,
-        local: Some(Local {
+        local: Some(LocalReport {
             cpu_us_per_trial: measured.cpu.as_secs_f64() * 1e6 / nodes as f64,
             bytes_per_node: measured.memory_ready as f64 / nodes as f64,
             commit_p50_ms: quantile_ms(&mut commits, 0.5).context("no commit was timed")?,
@@ -200,8 +200,8 @@ struct BaselineTimings {
 }
 
 impl BaselineTimings {
-    fn time(arguments: &BenchArguments, threads: usize) -> anyhow::Result<BaselineTimings> {
-        let words: &[&str] = match arguments.function {
+    fn measure(arguments: &BenchArguments, threads: usize) -> anyhow::Result<BaselineTimings> {
+        let argv: &[&str] = match arguments.function {
             BenchFunction::True => &["/bin/true"],
             BenchFunction::ShTrue => &["/bin/sh", "-e", "-c", "/bin/true"],
             BenchFunction::Noop | BenchFunction::Stub => {
@@ -209,7 +209,7 @@ impl BaselineTimings {
             }
         };
         let half = arguments.tasks.div_ceil(2);
-        let spawn_loop = Some(baseline::spawn_loop(words, half, threads)?);
+        let spawn_loop = Some(baseline::spawn_loop(argv, half, threads)?);
         let xargs = match arguments.function {
             BenchFunction::True => baseline::xargs(half, threads)?,
             _ => None,
@@ -217,8 +217,8 @@ impl BaselineTimings {
         Ok(BaselineTimings { spawn_loop, xargs })
     }
 
-    fn and(self, other: BaselineTimings) -> BaselineTimings {
-        let both = |one: Option<Timed>, other: Option<Timed>| Some(one? + other?);
+    fn add(self, other: BaselineTimings) -> BaselineTimings {
+        let both = |first: Option<Timed>, other: Option<Timed>| Some(first? + other?);
         BaselineTimings {
             spawn_loop: both(self.spawn_loop, other.spawn_loop),
             xargs: both(self.xargs, other.xargs),
@@ -232,77 +232,75 @@ struct Measured {
     submitted: Duration,
     memory_ready: u64,
     memory_growth: u64,
-    beside: Option<ConcurrentHops>,
+    concurrent_hops: Option<ConcurrentHops>,
     /// Time between consecutive steps, if the shape is a chain.
     hops: Vec<Duration>,
 }
 
-fn through_the_stack(
+fn measure_embedded(
     directory: &Path,
-    work: Work,
+    work: Workload,
     is_chain: bool,
-    beside: Option<u32>,
+    background_stubs: Option<u32>,
 ) -> anyhow::Result<Measured> {
     let nodes = work.nodes;
     let live = directory.join("live");
     std::fs::create_dir_all(&live).with_context(|| format!("{}", live.display()))?;
-    let place = Place { directory: live, project: directory.to_owned(), share: None };
-    let mut embedded = EmbeddedCluster::open(&place, Opening::New)?;
+    let config = EmbeddedConfig { directory: live, project: directory.to_owned(), share: None };
+    let mut embedded = EmbeddedCluster::open(&config, OpenMode::New)?;
     let handle = embedded.handle().clone();
-    let watched = handle.watch(Interest::Ends)?;
+    let watched = handle.watch(WatchFilter::Lifecycle)?;
     let submission = submission(1, "bench", work);
-    let large = beside.map(submission_of_stubs);
+    let background = background_stubs.map(submission_of_stubs);
     let memory_before = cpu::resident_trimmed().saturating_sub(submission.graph.len() as u64);
-    let (cpu, begun) = (Cpu::now(), Instant::now());
+    let (cpu, started_at) = (CpuTime::now(), Instant::now());
     let run = embedded.runs().submit(submission)?;
     let id = run.clone();
     let number = handle.read(move |state| state.find_run(&id).map(|view| view.number()))?;
     let number = number.context("the bench's run is not there")?;
-    until_ready(&handle, number)?;
-    let (submitted, (memory_ready, _)) = (begun.elapsed(), resident());
+    wait_until_ready(&handle, number)?;
+    let (submitted, (memory_ready, _)) = (started_at.elapsed(), resident());
     let runs = embedded.runs();
-    let large = large.map(|large| std::thread::spawn(move || (clock::wall(), runs.submit(large))));
-    let status = until_end(&handle, &watched, number)?;
-    let wall = begun.elapsed();
+    let background = background
+        .map(|background| std::thread::spawn(move || (clock::wall(), runs.submit(background))));
+    let status = wait_for_end(&handle, &watched, number)?;
+    let wall = started_at.elapsed();
     if status != RunStatus::Succeeded {
         bail!("the bench's run ended {status:?}");
     }
-    count_is(&handle, number, nodes)?;
-    let (_, memory_most) = resident();
+    check_succeeded(&handle, number, nodes)?;
+    let (_, memory_peak) = resident();
     let runs = embedded.runs();
-    let hops = match is_chain {
-        true => hops_of(runs.run_log(&run)?)?,
-        false => Vec::new(),
-    };
-    let beside = match large.map(JoinHandle::join) {
+    let hops = if is_chain { hops_of(runs.run_log(&run)?)? } else { Vec::new() };
+    let background_stubs = match background.map(JoinHandle::join) {
         None => None,
         Some(Err(_)) => bail!("the submission beside the chain broke"),
-        Some(Ok((begun, run))) => {
+        Some(Ok((started_at, run))) => {
             let other = runs.run_log(&run?)?.record;
-            Some(beside_it(&hops, begun, &other)?)
+            Some(concurrent_hops(&hops, started_at, &other)?)
         }
     };
     embedded.stop();
-    if let Some(why) = embedded.failure() {
-        bail!("the engine broke: {why}");
+    if let Some(reason) = embedded.failure() {
+        bail!("the engine broke: {reason}");
     }
     drop(embedded);
     Ok(Measured {
         wall,
-        cpu: cpu.until_now(),
+        cpu: cpu.elapsed(),
         submitted,
         memory_ready: memory_ready.saturating_sub(memory_before),
-        memory_growth: memory_most.saturating_sub(memory_before),
-        beside,
-        hops: hops.iter().map(|(_, took)| *took).collect(),
+        memory_growth: memory_peak.saturating_sub(memory_before),
+        concurrent_hops: background_stubs,
+        hops: hops.iter().map(|(_, duration)| *duration).collect(),
     })
 }
 
-fn submission(request: u128, run: &str, work: Work) -> Submission {
+fn submission(request: u128, run: &str, work: Workload) -> Submission {
     Submission {
         request: RequestId(request),
         run: RunId::new(run),
-        generated: false,
+        is_id_generated: false,
         tag: String::new(),
         graph: encode(&work.graph).into(),
         parameters: work.parameters,
@@ -311,11 +309,11 @@ fn submission(request: u128, run: &str, work: Work) -> Submission {
 }
 
 fn submission_of_stubs(stubs: u32) -> Submission {
-    submission(2, "beside", shapes::work(Shape::Layers, BenchFunction::Stub, stubs))
+    submission(2, "beside", shapes::workload(Shape::Layers, BenchFunction::Stub, stubs))
 }
 
 /// Waits until any node of the run is ready or has ended.
-fn until_ready(handle: &Handle, number: RunNo) -> anyhow::Result<()> {
+fn wait_until_ready(handle: &DriverHandle, number: RunNo) -> anyhow::Result<()> {
     loop {
         let counts = handle.read(move |state| state.run(number).map(|run| run.counts()))?;
         let counts = counts.context("the bench's run has left the state")?;
@@ -326,7 +324,7 @@ fn until_ready(handle: &Handle, number: RunNo) -> anyhow::Result<()> {
 }
 
 /// Fails unless at least `nodes` nodes succeeded.
-fn count_is(handle: &Handle, number: RunNo, nodes: u64) -> anyhow::Result<()> {
+fn check_succeeded(handle: &DriverHandle, number: RunNo, nodes: u64) -> anyhow::Result<()> {
     let counts = handle.read(move |state| state.run(number).map(|run| run.counts()))?;
     let counts = counts.context("the bench's run has left the state")?;
     if counts.succeeded < nodes {
@@ -335,18 +333,18 @@ fn count_is(handle: &Handle, number: RunNo, nodes: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn until_end(
-    handle: &Handle,
-    watched: &crossbeam_channel::Receiver<Watched>,
+fn wait_for_end(
+    handle: &DriverHandle,
+    watched: &crossbeam_channel::Receiver<WatchItem>,
     number: RunNo,
 ) -> anyhow::Result<RunStatus> {
     loop {
         match watched.recv().context("the engine stopped during the bench")? {
-            Watched::Event(RunEvent::RunEnded { run, status, .. }) if run == number => {
+            WatchItem::Event(RunEvent::RunEnded { run, status, .. }) if run == number => {
                 return Ok(status);
             }
-            Watched::Event(_) => {}
-            Watched::Reset { .. } => {
+            WatchItem::Event(_) => {}
+            WatchItem::Reset { .. } => {
                 // Events were dropped, perhaps the end of the run among them.
                 let status = handle.read(move |state| state.run(number).map(|run| run.status()));
                 match status?.context("the bench's run has left the state")? {
@@ -360,43 +358,43 @@ fn until_end(
 
 /// Returns the start time of each trial in a chain, and the time since the previous one.
 fn hops_of(run_log: RunLog) -> anyhow::Result<Vec<(WallTime, Duration)>> {
-    let mut begun = Vec::new();
+    let mut started_at = Vec::new();
     for entry in run_log.entries {
         if let RunLogEntry::Node(node) = entry? {
-            begun.extend(node.attempts.first().map(|attempt| attempt.began));
+            started_at.extend(node.attempts.first().map(|attempt| attempt.started_at));
         }
     }
-    let pairs = begun.windows(2);
+    let pairs = started_at.windows(2);
     let hop = |pair: &[WallTime]| Duration::from_micros(pair[1].0.abs_diff(pair[0].0));
     Ok(pairs.map(|pair| (pair[1], hop(pair))).collect())
 }
 
 /// Summarises the hops between the submission of another run and its end.
-fn beside_it(
+fn concurrent_hops(
     hops: &[(WallTime, Duration)],
-    begun: WallTime,
+    started_at: WallTime,
     other: &RunRecord,
 ) -> anyhow::Result<ConcurrentHops> {
-    let no_measure = |why, then| Error::new(Code::Usage, why).with_help(then);
-    let ended = other.ended.ok_or_else(|| {
-        no_measure("the chain ended before the run beside it", "the same with more --tasks")
+    let unmeasurable = |reason, help| Error::new(Code::Usage, reason).with_help(help);
+    let ended = other.ended_at.ok_or_else(|| {
+        unmeasurable("the chain ended before the run beside it", "the same with more --tasks")
     })?;
-    let during = hops.iter().filter(|(at, _)| (begun..=ended).contains(at));
-    let mut times: Vec<Duration> = during.map(|(_, took)| *took).collect();
-    let mut hop = |share| {
-        quantile_ms(&mut times, share).ok_or_else(|| {
-            no_measure(
+    let during = hops.iter().filter(|(at, _)| (started_at..=ended).contains(at));
+    let mut times: Vec<Duration> = during.map(|(_, duration)| *duration).collect();
+    let mut hop = |quantile| {
+        quantile_ms(&mut times, quantile).ok_or_else(|| {
+            unmeasurable(
                 "the run beside the chain ended before one hop did",
                 "the same with a larger --beside",
             )
         })
     };
-    let (p50, p99, most) = (hop(0.5)?, hop(0.99)?, hop(1.0)?);
+    let (p50, p99, max) = (hop(0.5)?, hop(0.99)?, hop(1.0)?);
     Ok(ConcurrentHops {
-        took_s: ended.0.abs_diff(begun.0) as f64 / 1e6,
+        took_s: ended.0.abs_diff(started_at.0) as f64 / 1e6,
         hops: times.len(),
         hop_p50_ms: p50,
         hop_p99_ms: p99,
-        hop_most_ms: most,
+        hop_most_ms: max,
     })
 }

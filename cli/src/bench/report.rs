@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use dagmar_common::record::display::format_count;
 use serde::Serialize;
-
-use dagmar_common::record::words::format_count;
 
 /// Throughput and CPU time of repeated work.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -15,7 +14,7 @@ pub struct Rate {
 }
 
 impl Rate {
-    pub fn of(timed: Timed) -> Rate {
+    pub fn from_timed(timed: Timed) -> Rate {
         let count = f64::from(timed.count);
         Rate {
             per_s: count / timed.wall.as_secs_f64().max(1e-9),
@@ -46,7 +45,7 @@ impl std::ops::Add for Timed {
 
 /// The result of one benchmark. The keys are public: new ones may be added, none renamed.
 #[derive(Clone, Debug, Serialize)]
-pub struct Report {
+pub struct BenchReport {
     pub shape: &'static str,
     pub function: &'static str,
     pub tasks: u32,
@@ -61,13 +60,13 @@ pub struct Report {
     /// Hops while a second run was submitted and executed.
     pub beside: Option<ConcurrentHops>,
     /// The cluster that was measured; None for the embedded engine.
-    pub cluster: Option<Cluster>,
+    pub cluster: Option<ClusterReport>,
     #[serde(flatten)]
-    pub local: Option<Local>,
+    pub local: Option<LocalReport>,
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub struct Cluster {
+pub struct ClusterReport {
     pub workers: usize,
     /// The measured run, which stays in the cluster's history.
     pub run_id: String,
@@ -75,7 +74,7 @@ pub struct Cluster {
 
 /// Measurements that only the process of an embedded engine can take.
 #[derive(Clone, Debug, Serialize)]
-pub struct Local {
+pub struct LocalReport {
     pub cpu_us_per_trial: f64,
     /// Growth of resident memory until the first trial is ready, divided by the nodes of the graph.
     pub bytes_per_node: f64,
@@ -109,23 +108,23 @@ pub struct BaselineReport {
     pub to_xargs: Option<f64>,
 }
 
-/// Returns the quantile `share` of `times` in milliseconds; None if there are none.
-pub fn quantile_ms(times: &mut [Duration], share: f64) -> Option<f64> {
+/// Returns a `quantile` of `times` in milliseconds; None if there are none.
+pub fn quantile_ms(times: &mut [Duration], quantile: f64) -> Option<f64> {
     times.sort_unstable();
-    let place = (times.len().checked_sub(1)? as f64 * share).round() as usize;
-    Some(times[place].as_secs_f64() * 1e3)
+    let index = (times.len().checked_sub(1)? as f64 * quantile).round() as usize;
+    Some(times[index].as_secs_f64() * 1e3)
 }
 
-impl Report {
+impl BenchReport {
     /// Renders at most 80 columns.
-    pub fn for_people(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut text = format!(
             "{} of {} × {}, durable, on {} cpus\n",
             self.shape, self.tasks, self.function, self.cpus
         );
         let mut line = |name: &str, value: String| text.push_str(&format!("  {name:<18}{value}\n"));
         line("trials", format!("{:.0}/s in {:.3} s", self.trials_per_s, self.wall_s));
-        if let Some(Cluster { workers, run_id }) = &self.cluster {
+        if let Some(ClusterReport { workers, run_id }) = &self.cluster {
             line("cluster", format!("{}, run {run_id}", format_count(*workers as u64, "worker")));
         }
         let mut ready = format!("after {:.3} s", self.submitted_s);
@@ -154,11 +153,11 @@ impl Report {
         );
         line("bare append", format!("{:.2} ms p50", local.compared.append_p50_ms));
         line("memory grew by", format!("{:.1} MiB", local.memory_growth_mib));
-        let others = [
+        let baselines = [
             ("bare spawn loop", local.compared.spawn_loop, local.compared.to_spawn_loop),
             ("xargs", local.compared.xargs, local.compared.to_xargs),
         ];
-        for (name, rate, ratio) in others {
+        for (name, rate, ratio) in baselines {
             if let (Some(rate), Some(ratio)) = (rate, ratio) {
                 line(
                     name,

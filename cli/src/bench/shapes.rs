@@ -19,20 +19,20 @@ const LAYER_WIDTH: u32 = 1_000;
 const LAYER_PARENTS: u32 = 3;
 
 /// A graph and the values it starts from.
-pub struct Work {
+pub struct Workload {
     pub graph: Graph,
     pub parameters: Vec<(Arc<str>, Value)>,
     /// Nodes that count: all but composites and terminals.
     pub nodes: u64,
 }
 
-pub fn work(shape: Shape, function: BenchFunction, tasks: u32) -> Work {
+pub fn workload(shape: Shape, function: BenchFunction, tasks: u32) -> Workload {
     let (kind, task) = match function {
         BenchFunction::Stub => (NodeKind::Stub, None),
         BenchFunction::Noop => (NodeKind::Task(TaskNo(0)), Some(Function::Noop)),
         BenchFunction::True => {
-            let words = vec!["/bin/true".to_owned()];
-            (NodeKind::Task(TaskNo(0)), Some(Function::Process(TaskCommand::Words(words))))
+            let argv = vec!["/bin/true".to_owned()];
+            (NodeKind::Task(TaskNo(0)), Some(Function::Process(TaskCommand::Argv(argv))))
         }
         BenchFunction::ShTrue => {
             let text = "/bin/true".to_owned();
@@ -54,7 +54,7 @@ pub fn work(shape: Shape, function: BenchFunction, tasks: u32) -> Work {
         ..Graph::default()
     }
     .finish();
-    Work { graph, parameters, nodes: u64::from(tasks) }
+    Workload { graph, parameters, nodes: u64::from(tasks) }
 }
 
 fn one_cpu(function: Function) -> Task {
@@ -64,7 +64,7 @@ fn one_cpu(function: Function) -> Task {
         backoff: None,
         time_limit: None,
         resources: Resources::default(),
-        care: Default::default(),
+        guarantees: Default::default(),
         mutex: None,
         ..Task::default()
     }
@@ -93,20 +93,20 @@ fn layers(kind: NodeKind, tasks: u32) -> Section {
     let mut section = SectionBuilder::default();
     for number in 0..tasks {
         let node = section.node(&format!("t{number}"), kind, true);
-        let (layer, place) = (number / LAYER_WIDTH, number % LAYER_WIDTH);
+        let (layer, column) = (number / LAYER_WIDTH, number % LAYER_WIDTH);
         let parents = if layer == 0 { 0 } else { LAYER_PARENTS };
         for parent in 0..parents {
             // Parents at growing distances connect the whole layer instead of 1,000 chains.
-            let below = (place + parent * 7) % LAYER_WIDTH;
+            let below = (column + parent * 7) % LAYER_WIDTH;
             section.edge(NodeNo((layer - 1) * LAYER_WIDTH + below), EdgeKind::Needs, node);
         }
     }
     section.finish()
 }
 
-type Parts = (Vec<Section>, Vec<Composite>, Vec<(Arc<str>, Value)>);
+type GraphParts = (Vec<Section>, Vec<Composite>, Vec<(Arc<str>, Value)>);
 
-fn map(kind: NodeKind, tasks: u32) -> Parts {
+fn map(kind: NodeKind, tasks: u32) -> GraphParts {
     let mut root = SectionBuilder::default();
     root.node("m", NodeKind::Composite(CompositeNo(0)), true);
     let mut body = SectionBuilder::default();
@@ -122,10 +122,10 @@ fn map(kind: NodeKind, tasks: u32) -> Parts {
     // Build a single string: freed memory would hide the growth that is measured later.
     let mut items = "[".to_owned();
     for number in 0..tasks {
-        let between = if number == 0 { "" } else { ", " };
-        items.extend([between, &number.to_string()]);
+        let separator = if number == 0 { "" } else { ", " };
+        items.extend([separator, &number.to_string()]);
     }
     items.push(']');
-    let items = Value::from_spelled(items);
+    let items = Value::from_raw_json(items);
     (vec![root.finish(), body.finish()], vec![Composite::new(mode)], vec![(ITEMS.into(), items)])
 }

@@ -3,25 +3,22 @@
 use std::io::Write;
 use std::path::Path;
 
+use clap::{Args, Subcommand};
 use dagmar_api::WorkerRegistry as _;
-use dagmar_client::connection::{self, Certificate, Credentials, JoinToken, NewKey, Places};
-use dagmar_common::error::{Code, Error, shell_quote, shown};
+use dagmar_client::connection::{
+    self, AddressList, Credentials, JoinToken, MemberCertificate, MemberKey,
+};
+use dagmar_client::{contexts, runtime};
+use dagmar_common::error::{Code, Error, sanitize, shell_quote};
 use dagmar_common::member::Role;
 use dagmar_common::time::Span;
 use dagmar_proto::v1;
 
-use crate::exit::Exit;
-use crate::failure::Done;
-use crate::render::workers::id_text;
-use dagmar_client::contexts;
-use dagmar_client::runtime;
-
 use super::worker as workers;
-use crate::session::Session;
-use crate::session::nearest;
-use crate::session::stdout;
-use clap::Args;
-use clap::Subcommand;
+use crate::exit::Exit;
+use crate::failure::CommandResult;
+use crate::render::workers::id_text;
+use crate::session::{Session, connect_or_local, stdout};
 
 /// In seconds.
 const HOUR: u64 = 3_600;
@@ -38,7 +35,7 @@ pub enum TokenAction {
     /// Print the line with which one worker or one person joins the cluster, or a program's token
     Create {
         /// worker, viewer, submitter, operator or admin
-        #[arg(value_parser = role)]
+        #[arg(value_parser = parse_role)]
         role: Role,
         /// Make a token for this program, which shows it with each call as `authorization: Bearer`
         #[arg(long = "for", value_name = "PROGRAM")]
@@ -97,8 +94,8 @@ pub enum ContextAction {
     Rm { name: String },
 }
 
-fn role(text: &str) -> Result<Role, String> {
-    let role = Role::from_word(text).filter(|role| *role != Role::Peer);
+fn parse_role(text: &str) -> Result<Role, String> {
+    let role = Role::parse(text).filter(|role| *role != Role::Peer);
     role.ok_or_else(|| "one of worker, viewer, submitter, operator, admin".to_owned())
 }
 
@@ -108,15 +105,15 @@ pub fn token(
     on: Option<&str>,
     token_file: Option<&Path>,
     action: &TokenAction,
-) -> Done {
-    let (places, client) = nearest(on, token_file)?;
-    let address = places.first();
+) -> CommandResult {
+    let (endpoints, client) = connect_or_local(on, token_file)?;
+    let address = endpoints.first();
     let (role, hours, uses, quiet) = match action {
         TokenAction::Create { role, program: Some(program), days, quiet, .. } => {
-            let made =
+            let created =
                 client.create_token(*role, Span::from_secs(days * DAY), (1, Some(program)))?;
             let mut out = stdout();
-            writeln!(out, "{}", made.token)?;
+            writeln!(out, "{}", created.token)?;
             out.flush()?;
             if !quiet {
                 session.hint(&format!(
@@ -141,15 +138,15 @@ pub fn token(
             return Ok(Exit::Success);
         }
     };
-    let made = client.create_token(*role, Span::from_secs(hours * HOUR), (*uses, None))?;
+    let created = client.create_token(*role, Span::from_secs(hours * HOUR), (*uses, None))?;
     let mut out = stdout();
     if *quiet {
-        writeln!(out, "{}", made.token)?;
+        writeln!(out, "{}", created.token)?;
         out.flush()?;
         return Ok(Exit::Success);
     }
     // Unless it is loopback, an address that works from here also works from other hosts.
-    let address = if address.is_loopback() { made.address } else { address.to_string() };
+    let address = if address.is_loopback() { created.address } else { address.to_string() };
     if address.is_empty() {
         return Err(Error::new(Code::Forbidden, "the coordinator serves its own machine only")
             .with_detail("a token is for another machine; here, none is needed")
@@ -160,7 +157,7 @@ pub fn token(
         Role::Worker => format!("dagmar worker --join {address}"),
         _ => format!("dagmar context add cluster {address}"),
     };
-    writeln!(out, "echo {} | {join} --token-file -", made.token)?;
+    writeln!(out, "echo {} | {join} --token-file -", created.token)?;
     out.flush()?;
     let within = if *hours == 1 { "hour".to_owned() } else { format!("{hours} hours") };
     let times = if *uses == 1 { "once".to_owned() } else { format!("{uses} times") };
@@ -180,8 +177,8 @@ fn worker_to_revoke(
     if let Some(id) = workers.iter().map(id_text).find(|id| id == name) {
         return Ok(Some(id));
     }
-    match workers::choose(workers, name) {
-        chosen if is_worker => chosen.map(|worker| Some(id_text(worker))),
+    match workers::find_worker(workers, name) {
+        found if is_worker => found.map(|worker| Some(id_text(worker))),
         Err(error) if error.code == Code::NotFound => Ok(None),
         _ => {
             let name = shell_quote(name);
@@ -193,14 +190,18 @@ fn worker_to_revoke(
     }
 }
 
-pub fn context(session: &Session, token_file: Option<&Path>, action: &ContextAction) -> Done {
+pub fn context(
+    session: &Session,
+    token_file: Option<&Path>,
+    action: &ContextAction,
+) -> CommandResult {
     match action {
         ContextAction::Add { name, address, member } => {
             add(session, name, (address, member.as_deref()), token_file)
         }
         ContextAction::Ls => list(),
         ContextAction::Rm { name } => {
-            let path = contexts::place(name)?;
+            let path = contexts::path_for(name)?;
             let removed = std::fs::remove_file(&path);
             removed.map_err(|error| match error.kind() {
                 std::io::ErrorKind::NotFound => no_context(name),
@@ -216,63 +217,63 @@ fn add(
     name: &str,
     (address, member): (&str, Option<&str>),
     token_file: Option<&Path>,
-) -> Done {
-    let places = Places::parse(address)?;
-    let path = contexts::place(name)?;
+) -> CommandResult {
+    let endpoints = AddressList::parse(address)?;
+    let path = contexts::path_for(name)?;
     let no_token = || {
         Error::new(Code::Forbidden, "a cluster is joined with a token")
             .with_help("dagmar token create submitter    on the coordinator's machine")
     };
-    let file = connection::named_file(token_file).ok_or_else(no_token)?;
-    let token = JoinToken::parse(&connection::read_text(&file)?).ok_or_else(no_token)??;
+    let file = connection::explicit_token_file(token_file).ok_or_else(no_token)?;
+    let token = JoinToken::parse(&connection::read_token_text(&file)?).ok_or_else(no_token)??;
     if token.role() == Some(Role::Worker) {
         return Err(Error::new(Code::Forbidden, "this token is for a worker, not for a person")
-            .with_help(format!("dagmar worker --join {places} --token-file FILE"))
+            .with_help(format!("dagmar worker --join {endpoints} --token-file FILE"))
             .with_help("dagmar token create submitter    on the coordinator's machine")
             .into());
     }
-    let member = member.map_or_else(name_here, str::to_owned);
-    let key = NewKey::generate()?;
-    runtime()?.block_on(connection::join(&places, &token, (&key, &member), &path))?;
-    discover_coordinators(&places, &path);
-    let role = Certificate::read(&path)?.facts.member.map(|member| member.role);
-    let role = role.map_or("member", Role::word);
+    let member = member.map_or_else(default_member_name, str::to_owned);
+    let key = MemberKey::generate()?;
+    runtime()?.block_on(connection::join(&endpoints, &token, (&key, &member), &path))?;
+    discover_coordinators(&endpoints, &path);
+    let role = MemberCertificate::read(&path)?.claims.member.map(|member| member.role);
+    let role = role.map_or("member", Role::as_str);
     let mut out = stdout();
-    writeln!(out, "joined {places} as {member}, {role}")?;
+    writeln!(out, "joined {endpoints} as {member}, {role}")?;
     out.flush()?;
     session.hint(&format!("try: dagmar ls --on {}", shell_quote(name)));
     Ok(Exit::Success)
 }
 
 /// Saves the addresses of all coordinators, so that the context can reach any of them.
-fn discover_coordinators(places: &Places, path: &Path) {
-    let with = Credentials::Certificate(path.to_owned());
-    let learnt = runtime().and_then(|runtime| {
-        let connection = runtime.block_on(connection::connect(places, &with))?;
-        runtime.block_on(connection::learn(places, &with, connection));
-        Certificate::remember(path, places)
+fn discover_coordinators(endpoints: &AddressList, path: &Path) {
+    let credentials = Credentials::Certificate(path.to_owned());
+    let result = runtime().and_then(|runtime| {
+        let connection = runtime.block_on(connection::connect(endpoints, &credentials))?;
+        runtime.block_on(connection::discover_members(endpoints, &credentials, connection));
+        MemberCertificate::save_addresses(path, endpoints)
     });
-    if let Err(error) = learnt {
+    if let Err(error) = result {
         tracing::warn!("the other coordinators are not known: {error}");
     }
 }
 
 /// The user and host name, as shown in the cluster's listings.
-fn name_here() -> String {
+fn default_member_name() -> String {
     let user = std::env::var("USER").unwrap_or_else(|_| "user".to_owned());
     let name = rustix::system::uname();
-    let whole = format!("{user}@{}", name.nodename().to_string_lossy());
+    let member_name = format!("{user}@{}", name.nodename().to_string_lossy());
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
-    whole.chars().map(|c| if is_plain(c) { c } else { '-' }).take(64).collect()
+    member_name.chars().map(|c| if is_plain(c) { c } else { '-' }).take(64).collect()
 }
 
-fn list() -> Done {
+fn list() -> CommandResult {
     let mut out = stdout();
     for (name, path) in contexts::list()? {
-        let certificate = Certificate::read(&path)?;
-        let address = certificate.places.map_or_else(String::new, |it| it.list());
-        let role = certificate.facts.member.map_or("member", |member| member.role.word());
-        let until = certificate.facts.until.rfc3339();
+        let certificate = MemberCertificate::read(&path)?;
+        let address = certificate.addresses.map_or_else(String::new, |it| it.to_comma_separated());
+        let role = certificate.claims.member.map_or("member", |member| member.role.as_str());
+        let until = certificate.claims.not_after.rfc3339();
         writeln!(out, "{name:<16} {address:<24} {role:<10} until {}", &until[..10])?;
     }
     out.flush()?;
@@ -280,6 +281,6 @@ fn list() -> Done {
 }
 
 fn no_context(name: &str) -> Error {
-    Error::new(Code::NotFound, format!("you have joined no cluster \"{}\"", shown(name)))
+    Error::new(Code::NotFound, format!("you have joined no cluster \"{}\"", sanitize(name)))
         .with_help("dagmar context ls")
 }

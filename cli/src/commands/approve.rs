@@ -1,12 +1,12 @@
 //! `dagmar approve`: answers a step that waits for an approval.
 
-use dagmar_api::Approval;
+use clap::Args;
+use dagmar_api::ApprovalRequest;
 
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::reference::{Reference, bracketed};
+use crate::failure::CommandResult;
+use crate::reference::{Reference, format_step_path};
 use crate::session::{Session, print_line, user_name};
-use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub struct ApproveArguments {
@@ -21,17 +21,17 @@ pub struct ApproveArguments {
     pub message: String,
 }
 
-pub fn perform(session: &Session, arguments: &ApproveArguments) -> Done {
+pub fn execute(session: &Session, arguments: &ApproveArguments) -> CommandResult {
     let Reference { run, path, .. } = Reference::parse(&arguments.step)?;
     let run = session.service.resolve(&run)?;
-    let answer = Approval {
+    let approval = ApprovalRequest {
         path,
         is_approved: !arguments.refuse,
-        by: user_name().unwrap_or_else(|| format!("user {}", rustix::process::getuid().as_raw())),
+        user: user_name().unwrap_or_else(|| format!("user {}", rustix::process::getuid().as_raw())),
         comment: arguments.message.clone(),
     };
-    let path = session.service.approve(&run, &answer)?;
+    let path = session.service.approve(&run, &approval)?;
     let verdict = if arguments.refuse { "refused" } else { "approved" };
-    print_line(format!("{run}/{} is {verdict}", bracketed(&path)))?;
+    print_line(format!("{run}/{} is {verdict}", format_step_path(&path)))?;
     Ok(Exit::Success)
 }

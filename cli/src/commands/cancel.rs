@@ -1,13 +1,13 @@
 //! `dagmar cancel`: cancels a run.
 
+use clap::Args;
 use dagmar_api::new_request_id;
 use dagmar_common::record::{RunState, RunStatus};
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::render::progress::end_line;
 use crate::session::{Session, default_cancel_reason, print_line};
-use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub struct CancelArguments {
@@ -19,12 +19,12 @@ pub struct CancelArguments {
     pub reason: Option<String>,
 }
 
-pub fn perform(session: &Session, arguments: &CancelArguments) -> Done {
+pub fn execute(session: &Session, arguments: &CancelArguments) -> CommandResult {
     let run = session.resolve_run("cancel", &arguments.run)?;
     let reason = arguments.reason.clone().unwrap_or_else(default_cancel_reason);
-    let before = session.service.summary(&run)?;
+    let initial = session.service.summary(&run)?;
     session.service.cancel(&run, new_request_id()?, &reason)?;
-    if before.state() != RunState::Interrupted {
+    if initial.state() != RunState::Interrupted {
         print_line(format!("{run} is being cancelled"))?;
         return Ok(Exit::Success);
     }

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 
+use clap::{Args, Subcommand};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::record::words::{format_bytes, format_count};
+use dagmar_common::record::display::{format_bytes, format_count};
 use dagmar_common::time::Span;
 use dagmar_proto::convert::{duration, span};
 use dagmar_proto::v1;
@@ -14,12 +15,10 @@ use dagmar_storage::hash;
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
 use crate::render::text::{escaped, step_name};
 use crate::session::{Session, print_json, print_line, stdout};
-use clap::Args;
-use clap::Subcommand;
 
 const DAY: Span = Span(24 * 3_600 * 1_000_000);
 
@@ -47,7 +46,7 @@ pub enum CatalogAction {
     /// Delete files that no run references
     Gc {
         /// The grace period: newer files are kept
-        #[arg(long, value_name = "TIME", value_parser = grace, default_value = "8d")]
+        #[arg(long, value_name = "TIME", value_parser = parse_grace_period, default_value = "8d")]
         older_than: Span,
         /// Count the files without deleting them
         #[arg(long)]
@@ -55,11 +54,11 @@ pub enum CatalogAction {
     },
 }
 
-fn grace(text: &str) -> Result<Span, &'static str> {
+fn parse_grace_period(text: &str) -> Result<Span, &'static str> {
     Span::parse_with_unit(text).ok_or("a length of time is written 90s, 10m, 2h or 8d")
 }
 
-pub fn perform(session: &Session, arguments: &CatalogArguments) -> Done {
+pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult {
     match &arguments.action {
         CatalogAction::Lineage { file } => lineage(session, file, arguments.output),
         CatalogAction::Path { files } => paths(session, files, arguments.output),

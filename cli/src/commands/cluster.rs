@@ -3,30 +3,25 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use dagmar_common::error::{Code, Error, shown};
-use dagmar_common::record::words::format_count;
+use clap::{Args, Subcommand};
+use dagmar_client::Client;
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::Coordinator;
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::coordinators::{self, id_text, role};
-use dagmar_client::Client;
-
-use crate::session::Session;
-use crate::session::nearest;
-use crate::session::stdout;
-use clap::Args;
-use clap::Subcommand;
-use std::path::PathBuf;
+use crate::session::{Session, connect_or_local, stdout};
 
 /// How long a command waits for a new coordinator to become a voter.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(60);
-const BETWEEN_LOOKS: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, Args)]
 pub struct ClusterArguments {
@@ -76,46 +71,46 @@ pub enum ClusterAction {
 }
 
 /// Uses the coordinator at `on`, or by default the one on this machine.
-pub fn perform(
+pub fn execute(
     session: &Session,
     on: Option<&str>,
     token_file: Option<&Path>,
     action: &ClusterAction,
-) -> Done {
-    let (_, client) = nearest(on, token_file)?;
-    let known = client.members()?;
+) -> CommandResult {
+    let (_, client) = connect_or_local(on, token_file)?;
+    let members = client.members()?;
     let mut out = stdout();
     match action {
-        ClusterAction::Status => status(&client, &known, &mut out)?,
+        ClusterAction::Status => status(&client, &members, &mut out)?,
         ClusterAction::Members { output: OutputFormat::Json } => {
-            let all: Vec<Json> = known.iter().map(as_json).collect();
+            let all: Vec<Json> = members.iter().map(to_json).collect();
             serde_json::to_writer_pretty(&mut out, &all).map_err(std::io::Error::from)?;
             writeln!(out)?;
         }
-        ClusterAction::Members { output: OutputFormat::Table } if known.is_empty() => {
+        ClusterAction::Members { output: OutputFormat::Table } if members.is_empty() => {
             session.hint("this coordinator is alone: dagmar help coordinator, --members");
         }
         ClusterAction::Members { output: OutputFormat::Table } => {
-            for line in coordinators::table(&known, &session.out) {
+            for line in coordinators::table(&members, &session.out) {
                 writeln!(out, "{line}")?;
             }
         }
         ClusterAction::Transfer { to } => {
-            let member = choose(&known, to)?;
-            client.transfer(member.replica_id)?;
+            let member = find_member(&members, to)?;
+            client.transfer_leadership(member.replica_id)?;
             writeln!(out, "{} leads now", member.address)?;
         }
         ClusterAction::Add { new } => {
-            let new = newcomer(&known, known.iter().collect(), new)?;
+            let new = find_new_member(&members, members.iter().collect(), new)?;
             let new = wait_until_voter(&client, new)?
-                .ok_or_else(|| no_vote_yet(format!("{} has joined", new.address)))?;
-            writeln!(out, "{} is one of {} coordinators", new.address, known.len())?;
+                .ok_or_else(|| not_a_voter_error(format!("{} has joined", new.address)))?;
+            writeln!(out, "{} is one of {} coordinators", new.address, members.len())?;
         }
         ClusterAction::Remove { member: named } => {
-            let member = choose(&known, named)?;
+            let member = find_member(&members, named)?;
             let may_lead = |it: &&Coordinator| it.is_voter && it.is_reachable && !it.is_leader;
-            if let Some(next) = known.iter().find(may_lead).filter(|_| member.is_leader) {
-                client.transfer(next.replica_id)?;
+            if let Some(next) = members.iter().find(may_lead).filter(|_| member.is_leader) {
+                client.transfer_leadership(next.replica_id)?;
             }
             client.remove_coordinator(member.replica_id)?;
             // A coordinator that never answered has no address.
@@ -123,17 +118,17 @@ pub fn perform(
             writeln!(out, "{name} is removed")?;
         }
         ClusterAction::Replace { old, by } => {
-            writeln!(out, "{}", replace(&client, &known, old, by.as_deref())?)?;
+            writeln!(out, "{}", replace(&client, &members, old, by.as_deref())?)?;
         }
         ClusterAction::Backup { file } => {
-            let written = |error| Error::storage("write", file, &error);
+            let write_error = |error| Error::storage("write", file, &error);
             // The parameters of runs may be secret.
             let options = OpenOptions::new().write(true).create_new(true).mode(0o600).clone();
-            let mut new = options.open(file).map_err(written)?;
+            let mut new = options.open(file).map_err(write_error)?;
             // A failed backup must not leave a file that blocks the next one.
             let backup = client.backup(&mut |data| new.write_all(data));
             backup.inspect_err(|_| _ = std::fs::remove_file(file))?;
-            new.sync_all().map_err(written)?;
+            new.sync_all().map_err(write_error)?;
             writeln!(out, "all live runs are in {}", file.display())?;
         }
     }
@@ -144,52 +139,59 @@ pub fn perform(
 /// Removes the old coordinator, and reports the members once the new one is a voter.
 fn replace(
     client: &Client,
-    known: &[Coordinator],
+    members: &[Coordinator],
     old: &str,
     by: Option<&str>,
 ) -> Result<String, Error> {
-    let old = choose(known, old)?;
+    let old = find_member(members, old)?;
     if old.is_reachable {
         return Err(Error::new(Code::Busy, format!("{} still runs", old.address))
             .with_help("stop it, then the same again"));
     }
-    let left: Vec<_> = known.iter().filter(|member| member.replica_id != old.replica_id).collect();
-    let named = by.map(|by| newcomer(known, left.clone(), by)).transpose()?;
+    let remaining: Vec<_> =
+        members.iter().filter(|member| member.replica_id != old.replica_id).collect();
+    let named = by.map(|by| find_new_member(members, remaining.clone(), by)).transpose()?;
     client.remove_coordinator(old.replica_id)?;
     let removed = format!("{} is removed", old.address);
-    let learner = left.iter().copied().find(|it| !it.is_voter && it.is_reachable);
+    let learner = remaining.iter().copied().find(|it| !it.is_voter && it.is_reachable);
     if let Some(new) = named.or(learner) {
-        let new = wait_until_voter(client, new)?.ok_or_else(|| no_vote_yet(removed))?;
+        let new = wait_until_voter(client, new)?.ok_or_else(|| not_a_voter_error(removed))?;
         return Ok(format!("{} has replaced {}", new.address, old.address));
     }
-    let all: Vec<&str> = left.iter().map(|member| &*member.address).collect();
-    let said = format!("{removed}; the coordinators are {}", all.join(", "));
+    let all: Vec<&str> = remaining.iter().map(|member| &*member.address).collect();
+    let message = format!("{removed}; the coordinators are {}", all.join(", "));
     // With an odd number of members, the new one became a voter before this command.
-    Ok(match left.iter().find(|it| it.is_reachable).filter(|_| left.len().is_multiple_of(2)) {
-        Some(Coordinator { peer_address, .. }) => format!(
-            "{said}\ncopy the authority to the new host, and start there: coordinator join \
+    Ok(
+        match remaining
+            .iter()
+            .find(|it| it.is_reachable)
+            .filter(|_| remaining.len().is_multiple_of(2))
+        {
+            Some(Coordinator { peer_address, .. }) => format!(
+                "{message}\ncopy the authority to the new host, and start there: coordinator join \
              {peer_address} --data DIR --listen ADDRESS --store URL"
-        ),
-        None => said,
-    })
+            ),
+            None => message,
+        },
+    )
 }
 
-/// The new coordinator if it has joined the members in `left`, otherwise how to start it.
-fn newcomer<'a>(
-    known: &'a [Coordinator],
-    left: Vec<&Coordinator>,
+/// The new coordinator if it has joined the `remaining` members, otherwise how to start it.
+fn find_new_member<'a>(
+    members: &'a [Coordinator],
+    remaining: Vec<&Coordinator>,
     new: &str,
 ) -> Result<&'a Coordinator, Error> {
-    choose(known, new).map_err(|error| {
+    find_member(members, new).map_err(|error| {
         if error.code != Code::NotFound {
             return error;
         }
-        if known.is_empty() {
+        if members.is_empty() {
             return Error::new(Code::Usage, "this coordinator is alone")
                 .with_detail("it needs --members and --store for others beside it")
                 .with_help("dagmar help cluster.md    says how one becomes three");
         }
-        let members = left.iter().map(|member| &*member.peer_address).chain([new]);
+        let members = remaining.iter().map(|member| &*member.peer_address).chain([new]);
         let members = members.collect::<Vec<_>>().join(",");
         Error::new(Code::NotFound, format!("{new} has not joined yet")).with_help(format!(
             "coordinator --members {members} …    on {new}, with an empty --data but for the \
@@ -202,39 +204,42 @@ fn newcomer<'a>(
 fn wait_until_voter(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>, Error> {
     let is_new = |member: &Coordinator| member.replica_id == new.replica_id;
     let has_vote = |it: &Coordinator| is_new(it) && it.is_voter && it.is_reachable;
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let voter = client.members()?.into_iter().find(has_vote);
-        if voter.is_some() || began.elapsed() > VOTER_TIMEOUT {
+        if voter.is_some() || started_at.elapsed() > VOTER_TIMEOUT {
             return Ok(voter);
         }
-        std::thread::sleep(BETWEEN_LOOKS);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn no_vote_yet(done: String) -> Error {
-    Error::new(Code::Busy, format!("{done}, and the new coordinator has no vote yet"))
+fn not_a_voter_error(progress: String) -> Error {
+    Error::new(Code::Busy, format!("{progress}, and the new coordinator has no vote yet"))
         .with_detail("it gets one by itself when it has caught up")
         .with_help("dagmar cluster members")
 }
 
-fn status(client: &Client, known: &[Coordinator], out: &mut impl Write) -> Result<(), Error> {
+fn status(client: &Client, members: &[Coordinator], out: &mut impl Write) -> Result<(), Error> {
     let status = client.status()?;
-    let leader = known.iter().find(|member| member.is_leader);
-    let reached = known.iter().filter(|member| member.is_reachable).count();
+    let leader = members.iter().find(|member| member.is_leader);
+    let reachable = members.iter().filter(|member| member.is_reachable).count();
     let mut lines = vec![format!("cluster {} with dagmar {}", status.cluster_id, status.version)];
     if let Some(leader) = leader {
         lines.push(format!(
-            "{} leads; {reached} of {} coordinators run",
+            "{} leads; {reachable} of {} coordinators run",
             leader.address,
-            known.len()
+            members.len()
         ));
     }
-    let away = match status.disconnected_worker_count {
+    let disconnected = match status.disconnected_worker_count {
         0 => String::new(),
-        away => format!(", and {away} away"),
+        disconnected => format!(", and {disconnected} away"),
     };
-    lines.push(format!("{} ready{away}", format_count(status.ready_worker_count.into(), "worker")));
+    lines.push(format!(
+        "{} ready{disconnected}",
+        format_count(status.ready_worker_count.into(), "worker")
+    ));
     let (runs, steps) = (status.live_run_count, status.lease_count);
     lines.push(format!(
         "{} live, {} with workers",
@@ -246,29 +251,31 @@ fn status(client: &Client, known: &[Coordinator], out: &mut impl Write) -> Resul
 }
 
 /// Finds a coordinator by its address or an id prefix.
-fn choose<'a>(known: &'a [Coordinator], wanted: &str) -> Result<&'a Coordinator, Error> {
-    let is_it = |member: &&Coordinator| {
+fn find_member<'a>(members: &'a [Coordinator], query: &str) -> Result<&'a Coordinator, Error> {
+    let is_match = |member: &&Coordinator| {
         let host = member.address.rsplit_once(':').map(|(host, _)| host);
-        member.address == wanted || member.peer_address == wanted || host == Some(wanted)
+        member.address == query || member.peer_address == query || host == Some(query)
     };
-    let mut found: Vec<_> = known.iter().filter(is_it).collect();
-    if found.is_empty() && wanted.len() >= 4 {
-        found = known.iter().filter(|member| id_text(member).starts_with(wanted)).collect();
+    let mut found: Vec<_> = members.iter().filter(is_match).collect();
+    if found.is_empty() && query.len() >= 4 {
+        found = members.iter().filter(|member| id_text(member).starts_with(query)).collect();
     }
     match found.as_slice() {
-        [one] => Ok(one),
-        [] => Err(Error::new(Code::NotFound, format!("there is no coordinator {}", shown(wanted)))
-            .with_help("dagmar cluster members")),
+        [member] => Ok(member),
+        [] => {
+            Err(Error::new(Code::NotFound, format!("there is no coordinator {}", sanitize(query)))
+                .with_help("dagmar cluster members"))
+        }
         several => {
             let ids = several.iter().map(|member| id_text(member)[..8].to_owned());
-            let message = format!("{} coordinators are at {}", several.len(), shown(wanted));
+            let message = format!("{} coordinators are at {}", several.len(), sanitize(query));
             Err(Error::new(Code::Ambiguous, message)
                 .with_detail(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
         }
     }
 }
 
-fn as_json(member: &Coordinator) -> Json {
+fn to_json(member: &Coordinator) -> Json {
     json!({
         "address": member.address,
         "peer_address": member.peer_address,
@@ -290,8 +297,8 @@ mod tests {
             replica_id: id << 48,
             ..Coordinator::default()
         };
-        let known = [member("c1:7420", 1), member("c2:7420", 2), member("c2:7420", 3)];
-        let found = |wanted| choose(&known, wanted).map(|member| member.replica_id >> 48);
+        let members = [member("c1:7420", 1), member("c2:7420", 2), member("c2:7420", 3)];
+        let found = |query| find_member(&members, query).map(|member| member.replica_id >> 48);
         assert_eq!((found("c1"), found("c1:7420"), found("0003")), (Ok(1), Ok(1), Ok(3)));
         assert_eq!(found("c4").map_err(|error| error.code), Err(Code::NotFound));
         let several = found("c2").expect_err("there are two").report();

@@ -1,33 +1,28 @@
 //! `dagmar compile`: writes a validated graph to a file, to run later or elsewhere.
 
 use std::io::Write;
+use std::path::PathBuf;
 
+use clap::{Args, ValueEnum};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::record::words;
+use dagmar_common::record::display;
 use dagmar_compiler::{PipelineSource, graph_file};
 use dagmar_storage::files;
 
 use crate::exit::Exit;
-use crate::failure::{Done, Failure};
-use crate::options::OutputFormat;
-use crate::options::ParameterArguments;
+use crate::failure::{CommandResult, Failure};
+use crate::options::{OutputFormat, ParameterArguments};
 use crate::render::text::escaped;
-
-use crate::export_pipeline;
-use crate::session::Session;
-use crate::session::stdout;
-use crate::source;
-use clap::Args;
-use clap::ValueEnum;
-use std::path::PathBuf;
+use crate::session::{Session, stdout};
+use crate::{export_pipeline, source};
 
 #[derive(Clone, Debug, Args)]
 pub struct CompileArguments {
     /// The pipeline, or `-` for one on stdin; without it pipeline.yaml or pipeline.yml
     pub file: Option<PathBuf>,
     /// The form of the file
-    #[arg(long, value_name = "FORM", value_enum, default_value_t = Target::Graph)]
-    pub to: Target,
+    #[arg(long, value_name = "FORM", value_enum, default_value_t = CompileTarget::Graph)]
+    pub to: CompileTarget,
     /// The file to write; for workflows, the configuration can name it
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
@@ -41,7 +36,7 @@ pub struct CompileArguments {
 
 /// The form in which a pipeline is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Target {
+pub enum CompileTarget {
     /// The checked graph, which `dagmar run` runs
     Graph,
     /// A workflow for Argo, with the image and the store that a configuration names
@@ -50,34 +45,34 @@ pub enum Target {
     StepFunctions,
 }
 
-pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
+pub fn execute(session: &Session, arguments: &CompileArguments) -> CommandResult {
     if arguments.schema {
         crate::session::print_json(&dagmar_compiler::schema())?;
         return Ok(Exit::Success);
     }
     let parameters =
         ParameterArguments { config: arguments.config.clone(), ..ParameterArguments::default() };
-    let source = source::of(session, "compile", arguments.file.as_deref(), &parameters)?;
+    let source = source::collect(session, "compile", arguments.file.as_deref(), &parameters)?;
     // Parameter values are supplied when the graph is run.
     let source = PipelineSource { is_for_later: true, ..source };
     let compiled = source.compile().map_err(Failure::Rejected)?;
     session.print_warnings(&compiled.warnings);
     let output = match (arguments.to, &arguments.output) {
-        (Target::Argo | Target::StepFunctions, output) => {
-            let is_argo = arguments.to == Target::Argo;
-            let wanted = if is_argo { "Argo" } else { "Step Functions" };
+        (CompileTarget::Argo | CompileTarget::StepFunctions, output) => {
+            let is_argo = arguments.to == CompileTarget::Argo;
+            let engine = if is_argo { "Argo" } else { "Step Functions" };
             let output = output.as_deref();
-            let answer = OutputFormat::Table;
+            let format = OutputFormat::Table;
             return export_pipeline::export(
                 session,
                 (&source, &compiled),
-                Some(wanted),
+                Some(engine),
                 output,
-                answer,
+                format,
             );
         }
-        (Target::Graph, Some(output)) => output,
-        (Target::Graph, None) => {
+        (CompileTarget::Graph, Some(output)) => output,
+        (CompileTarget::Graph, None) => {
             return Err(Error::new(Code::Usage, "`--to graph` needs a file to write")
                 .with_help("dagmar compile FILE --output report.graph")
                 .into());
@@ -85,7 +80,7 @@ pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
     };
     files::replace(&session.project.root().join(output), &graph_file::seal(&compiled.graph))?;
     let mut out = stdout();
-    let steps = words::format_count(compiled.step_count as u64, "step");
+    let steps = display::format_count(compiled.step_count as u64, "step");
     writeln!(out, "{}: {steps}", escaped(&output.display().to_string()))?;
     out.flush()?;
     Ok(Exit::Success)

@@ -1,23 +1,19 @@
 //! `dagmar completion` and `dagmar man`: shell completion and manual pages.
 
 use std::io::Write;
+use std::path::PathBuf;
 
-use clap::CommandFactory;
+use clap::{Args, CommandFactory, ValueEnum};
 use clap_complete::env::{CompleteEnv, Shells};
-
 use dagmar_common::error::{Code, Error};
 
 use crate::commands::Arguments;
 use crate::exit::Exit;
-use crate::failure::Done;
-
+use crate::failure::CommandResult;
 use crate::session::{Session, stdout};
-use clap::Args;
-use clap::ValueEnum;
-use std::path::PathBuf;
 
 /// Makes the program complete a command line instead of running it. Shells set it to their name.
-const VARIABLE: &str = "DAGMAR_COMPLETE";
+const COMPLETE_VARIABLE: &str = "DAGMAR_COMPLETE";
 const NAME: &str = "dagmar";
 #[derive(Clone, Debug, Args)]
 pub struct CompletionArguments {
@@ -50,33 +46,33 @@ pub struct ManArguments {
 
 /// If a shell is asking for completions, prints them and exits.
 pub fn complete_if_requested() {
-    let completer = CompleteEnv::with_factory(Arguments::command).var(VARIABLE);
-    let answered =
+    let completer = CompleteEnv::with_factory(Arguments::command).var(COMPLETE_VARIABLE);
+    let completed =
         completer.try_complete(crate::completion::words(), std::env::current_dir().ok().as_deref());
-    if answered.unwrap_or_else(|error| error.exit()) {
+    if completed.unwrap_or_else(|error| error.exit()) {
         std::process::exit(0);
     }
 }
 
 /// Prints the script that registers the completer with a shell.
-pub fn perform(arguments: &CompletionArguments) -> Done {
+pub fn execute(arguments: &CompletionArguments) -> CommandResult {
     let shells = Shells::builtins();
     let name = arguments.shell.name();
     let shell = shells.completer(name).ok_or_else(|| {
         Error::new(Code::Internal, format!("this program knows nothing about {name}"))
     })?;
     let mut out = stdout();
-    shell.write_registration(VARIABLE, NAME, NAME, NAME, &mut out)?;
+    shell.write_registration(COMPLETE_VARIABLE, NAME, NAME, NAME, &mut out)?;
     out.flush()?;
     Ok(Exit::Success)
 }
 
 /// Writes the manual pages of all commands into a directory.
-pub fn man(session: &Session, arguments: &ManArguments) -> Done {
+pub fn man(session: &Session, arguments: &ManArguments) -> CommandResult {
     let directory = session.project.root().join(&arguments.directory);
-    let fault = |error| Error::storage("write into", &directory, &error);
-    std::fs::create_dir_all(&directory).map_err(fault)?;
-    clap_mangen::generate_to(Arguments::command(), &directory).map_err(fault)?;
+    let to_error = |error| Error::storage("write into", &directory, &error);
+    std::fs::create_dir_all(&directory).map_err(to_error)?;
+    clap_mangen::generate_to(Arguments::command(), &directory).map_err(to_error)?;
     session
         .hint(&format!("man -M looks in DIR/man1; one page: man {}/dagmar.1", directory.display()));
     Ok(Exit::Success)

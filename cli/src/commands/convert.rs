@@ -4,16 +4,14 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use clap::Args;
 use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_compiler::{Conversion, Note, convert};
+use dagmar_compiler::{Conversion, ConversionNote, convert};
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::render::text::escaped;
-
-use crate::session::Session;
-use crate::session::stdout;
-use clap::Args;
+use crate::session::{Session, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct ConvertArguments {
@@ -26,34 +24,34 @@ pub struct ConvertArguments {
 }
 
 /// Reports the conversion of each file, and writes the result if an output directory is given.
-pub fn perform(session: &Session, arguments: &ConvertArguments) -> Done {
+pub fn execute(session: &Session, arguments: &ConvertArguments) -> CommandResult {
     let texts = arguments.files.iter().map(|file| {
         std::fs::read_to_string(file).map_err(|error| match error.kind() {
-            std::io::ErrorKind::IsADirectory => is_folder(file),
+            std::io::ErrorKind::IsADirectory => directory_error(file),
             _ => Error::storage("read", file, &error),
         })
     });
     let texts = texts.collect::<Result<Vec<_>, _>>()?;
-    let places = arguments.output.as_deref().map(|folder| places(folder, &arguments.files));
-    let places = places.transpose()?;
+    let targets = arguments.output.as_deref().map(|dir| targets(dir, &arguments.files));
+    let targets = targets.transpose()?;
     let mut out = stdout();
     let mut exit = Exit::Success;
     for (number, (file, text)) in arguments.files.iter().zip(&texts).enumerate() {
         let conversion = convert(file, text);
         writeln!(out, "{}", escaped(&file.display().to_string()))?;
-        let Conversion { translated, left, .. } = &conversion;
+        let Conversion { translated, unresolved: left, .. } = &conversion;
         let notes =
             translated.iter().map(|note| ('+', note)).chain(left.iter().map(|it| ('!', it)));
         for (mark, note) in notes {
-            writeln!(out, "  {mark} {}", line(note))?;
+            writeln!(out, "  {mark} {}", format_note(note))?;
         }
         if translated.is_empty() && left.is_empty() {
             writeln!(out, "  nothing to change")?;
         }
         if conversion.is_unreadable {
             exit = Exit::Usage;
-        } else if let Some(places) = &places {
-            write(&places[number], &conversion.text)?;
+        } else if let Some(targets) = &targets {
+            write(&targets[number], &conversion.text)?;
         }
     }
     out.flush()?;
@@ -63,53 +61,55 @@ pub fn perform(session: &Session, arguments: &ConvertArguments) -> Done {
     Ok(exit)
 }
 
-/// The output paths in `folder`, which mirror the input paths below their common ancestor. Fails
+/// The output paths in `dir`, which mirror the input paths below their common ancestor. Fails
 /// before anything is written if one of them exists.
-fn places(folder: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
-    let whole = files.iter().map(|file| {
+fn targets(dir: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
+    let absolute = files.iter().map(|file| {
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = std::fs::canonicalize(parent.unwrap_or(Path::new(".")));
         let parent = parent.map_err(|error| Error::storage("read", file, &error))?;
         Ok(parent.join(file.file_name().unwrap_or_default()))
     });
-    let whole = whole.collect::<Result<Vec<_>, Error>>()?;
-    let mut shared = whole.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"));
-    while !whole.iter().all(|file| file.starts_with(shared)) {
-        shared = shared.parent().unwrap_or(Path::new("/"));
+    let absolute = absolute.collect::<Result<Vec<_>, Error>>()?;
+    let mut common_ancestor =
+        absolute.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"));
+    while !absolute.iter().all(|file| file.starts_with(common_ancestor)) {
+        common_ancestor = common_ancestor.parent().unwrap_or(Path::new("/"));
     }
-    let places = whole.iter().map(|file| folder.join(file.strip_prefix(shared).unwrap_or(file)));
-    let places: Vec<_> = places.collect();
-    match places.iter().find(|place| place.exists()) {
-        Some(place) => Err(is_taken(place)),
-        None => Ok(places),
+    let targets =
+        absolute.iter().map(|file| dir.join(file.strip_prefix(common_ancestor).unwrap_or(file)));
+    let targets: Vec<_> = targets.collect();
+    match targets.iter().find(|target| target.exists()) {
+        Some(target) => Err(exists_error(target)),
+        None => Ok(targets),
     }
 }
 
-fn is_folder(path: &Path) -> Error {
-    let folder = shell_quote(&path.to_string_lossy());
-    Error::new(Code::Usage, format!("{folder} is a folder, and `convert` takes files"))
-        .with_help(format!("dagmar convert $(find {folder} -name '*.py' -o -name '*.y*ml')"))
+fn directory_error(path: &Path) -> Error {
+    let dir = shell_quote(&path.to_string_lossy());
+    Error::new(Code::Usage, format!("{dir} is a folder, and `convert` takes files"))
+        .with_help(format!("dagmar convert $(find {dir} -name '*.py' -o -name '*.y*ml')"))
 }
 
-fn is_taken(place: &Path) -> Error {
-    Error::new(Code::Storage, format!("{} is there already", place.display()))
+fn exists_error(target: &Path) -> Error {
+    Error::new(Code::Storage, format!("{} is there already", target.display()))
         .with_help("-o with a new directory")
 }
 
 /// Writes a new file; never overwrites.
 fn write(path: &Path, text: &str) -> Result<(), Error> {
-    let folder = path.parent().unwrap_or(path);
-    std::fs::create_dir_all(folder).map_err(|error| Error::storage("make", folder, &error))?;
+    let dir = path.parent().unwrap_or(path);
+    std::fs::create_dir_all(dir).map_err(|error| Error::storage("make", dir, &error))?;
     let new = OpenOptions::new().write(true).create_new(true).open(path);
     let written = new.and_then(|mut new| new.write_all(text.as_bytes()));
     written.map_err(|error| match error.kind() {
-        std::io::ErrorKind::AlreadyExists => is_taken(path),
+        std::io::ErrorKind::AlreadyExists => exists_error(path),
         _ => Error::storage("write", path, &error),
     })
 }
 
 /// `line 3, 8: the text`
-fn line(note: &Note) -> String {
+fn format_note(note: &ConversionNote) -> String {
     let lines: Vec<_> = note.lines.iter().map(usize::to_string).collect();
     match lines.as_slice() {
         [] => note.text.clone(),

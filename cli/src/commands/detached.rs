@@ -2,10 +2,14 @@
 
 use dagmar_standalone::detached;
 
-use crate::failure::Done;
-use crate::follow::{self, Verbosity, View};
+use crate::failure::CommandResult;
+use crate::follow::{self, FollowOptions, Verbosity};
 use crate::session::Session;
 
-pub fn perform(session: &Session) -> Done {
-    follow::to_end(session, detached::accept(&session.directory)?, View::of(Verbosity::Quiet))
+pub fn execute(session: &Session) -> CommandResult {
+    follow::to_end(
+        session,
+        detached::accept(&session.directory)?,
+        FollowOptions::new(Verbosity::Quiet),
+    )
 }

@@ -5,12 +5,12 @@ use std::time::Instant;
 
 use clap::{Args, Subcommand};
 use dagmar_common::error::shell_quote;
-use dagmar_common::record::words::format_count;
+use dagmar_common::record::display::format_count;
 use dagmar_standalone::dev_cluster::DevCluster;
 use rustix::process::Signal;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Args)]
@@ -49,11 +49,12 @@ pub enum DevAction {
     Env,
 }
 
-pub fn perform(session: &Session, arguments: &DevArguments) -> Done {
+pub fn execute(session: &Session, arguments: &DevArguments) -> CommandResult {
     if arguments.data.is_none() && arguments.action.is_none() {
         session.project.prepare()?;
     }
-    let directory = arguments.data.clone().unwrap_or_else(|| session.project.dagmar().join("dev"));
+    let directory =
+        arguments.data.clone().unwrap_or_else(|| session.project.state_dir().join("dev"));
     let cluster = DevCluster::open(&directory)?;
     let Some(action) = &arguments.action else { return start(session, &cluster, arguments) };
     print_line(match action {
@@ -78,7 +79,7 @@ pub fn perform(session: &Session, arguments: &DevArguments) -> Done {
 }
 
 /// Starts all processes, and runs until Ctrl-C unless detached.
-fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> Done {
+fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> CommandResult {
     let start = Instant::now();
     let started = cluster.start(arguments.nodes as usize, arguments.workers as usize)?;
     let coordinators = format_count(started.manifest.coordinators.len() as u64, "coordinator");

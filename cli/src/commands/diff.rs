@@ -2,16 +2,16 @@
 
 use std::io::{self, Write};
 
+use clap::Args;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::diff::line;
 use crate::render::text::step_name;
 use crate::session::{Session, print_json, stdout};
-use clap::Args;
 
 /// Steps that are printed as text; the others are counted.
 const STEPS_MAX: u32 = 20;
@@ -29,7 +29,7 @@ pub struct DiffArguments {
 }
 
 /// Exits with 0 if the results of all steps are equal and with 1 otherwise, like diff(1).
-pub fn perform(session: &Session, arguments: &DiffArguments) -> Done {
+pub fn execute(session: &Session, arguments: &DiffArguments) -> CommandResult {
     let left = session.resolve_run("diff", &arguments.one)?;
     let right = session.resolve_run("diff", &arguments.other)?;
     let diff = session.service.diff(v1::DiffRunsRequest {
@@ -69,8 +69,8 @@ fn write_text(out: &mut impl Write, runs: &str, diff: &v1::DiffRunsResponse) -> 
 
 fn to_json(diff: &v1::DiffRunsResponse) -> Json {
     let list = |differences: &[v1::Difference]| -> Json {
-        let one = |it: &v1::Difference| json!({ "subject": it.subject, "left": it.left, "right": it.right });
-        differences.iter().map(one).collect()
+        let entry = |it: &v1::Difference| json!({ "subject": it.subject, "left": it.left, "right": it.right });
+        differences.iter().map(entry).collect()
     };
     let steps = diff.steps.iter();
     let steps = steps.map(|it| json!({ "path": it.path, "differences": list(&it.differences) }));

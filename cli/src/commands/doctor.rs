@@ -3,22 +3,21 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use dagmar_common::error::{Code, Error};
-use dagmar_common::record::RunState;
-use dagmar_common::record::words::{format_bytes, format_count};
-use dagmar_proto::v1;
-
-use crate::exit::Exit;
-use crate::failure::Done;
-use crate::render::error;
+use clap::Args;
 use dagmar_api::list_runs;
 use dagmar_client::Client;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::record::RunState;
+use dagmar_common::record::display::{format_bytes, format_count};
+use dagmar_proto::v1;
 use dagmar_runs::Retention as _;
 use serde_json::json;
 
+use crate::exit::Exit;
+use crate::failure::CommandResult;
 use crate::options::OutputFormat;
+use crate::render::error;
 use crate::session::{Session, print_json, stdout};
-use clap::Args;
 
 /// With less free space, a run may well be interrupted.
 const FREE_BYTES_MIN: u64 = 1 << 30;
@@ -34,7 +33,7 @@ pub struct DoctorArguments {
 }
 
 /// Also checks a cluster if the command line or the environment names one.
-pub fn perform(session: &Session, cluster: Option<&Client>, output: OutputFormat) -> Done {
+pub fn execute(session: &Session, cluster: Option<&Client>, output: OutputFormat) -> CommandResult {
     let mut checks = vec![
         ("program", Ok(format!("dagmar {}", env!("CARGO_PKG_VERSION")))),
         ("directory", directory(session)),
@@ -57,9 +56,9 @@ pub fn perform(session: &Session, cluster: Option<&Client>, output: OutputFormat
     for (name, check) in checks {
         match check {
             Ok(result) => writeln!(out, "✓ {name:<12} {result}")?,
-            Err(found) => {
-                writeln!(out, "✗ {name:<12} {found}")?;
-                for line in error::lines(&found, &session.out).iter().skip(1) {
+            Err(problem) => {
+                writeln!(out, "✗ {name:<12} {problem}")?;
+                for line in error::lines(&problem, &session.out).iter().skip(1) {
                     writeln!(out, "  {:<12} {}", "", line.trim_start())?;
                 }
             }
@@ -128,10 +127,10 @@ fn python() -> Check {
 
 fn cluster_status(cluster: &Client) -> Check {
     let status = cluster.status()?;
-    let ours = env!("CARGO_PKG_VERSION");
-    if status.version != ours {
+    let own_version = env!("CARGO_PKG_VERSION");
+    if status.version != own_version {
         let message =
-            format!("the coordinator has version {}, this program {ours}", status.version);
+            format!("the coordinator has version {}, this program {own_version}", status.version);
         return Err(Error::new(Code::Newer, message).with_help("update the older one"));
     }
     let v1::GetStatusResponse {

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 
 use clap::Args;
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::follow::{LogFragment, Stream};
-use dagmar_common::record::{NodeRecord, NodeStatus, words};
+use dagmar_common::record::watch::{LogFragment, LogStream};
+use dagmar_common::record::{NodeRecord, NodeStatus, display};
 use dagmar_common::time::WallTime;
 use dagmar_compiler::PipelineSource;
-use dagmar_standalone::exported::{ExportStore, ExportedRun, Invocation, Plan};
+use dagmar_standalone::exported::{ExportPlan, ExportStore, ExportedRun, Invocation};
 use dagmar_submission::source;
 
 use crate::exit::Exit;
-use crate::failure::{Done, Failure};
-use crate::follow::{self, Verbosity, View};
+use crate::failure::{CommandResult, Failure};
+use crate::follow::{self, FollowOptions, Verbosity};
 use crate::render::progress;
 use crate::session::Session;
 
@@ -52,8 +52,8 @@ pub struct ExecuteStepArguments {
     pub plan: String,
 }
 
-pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
-    let step = arguments.step.as_deref().map(dagmar_export::unescaped_path);
+pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandResult {
+    let step = arguments.step.as_deref().map(dagmar_export::unescape_path);
     let run = open(session, arguments, step.as_deref())?;
     let Some(path) = &step else {
         let completion = run.finalize()?;
@@ -61,7 +61,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
             arguments,
             &progress::end_line(&completion.summary, &session.err),
         );
-        return follow::report(session, completion, View::of(Verbosity::Normal));
+        return follow::report(session, completion, FollowOptions::new(Verbosity::Normal));
     };
     if let Some(file) = &arguments.frames {
         run.write_frames(path, file)?;
@@ -88,7 +88,7 @@ fn open(
 ) -> Result<ExportedRun, Failure> {
     session.project.prepare()?;
     let store = ExportStore::open(&arguments.store, &session.project.catalog())?;
-    let plan = Plan::fetch(&store, &arguments.plan)?;
+    let plan = ExportPlan::fetch(&store, &arguments.plan)?;
     let source = PipelineSource {
         file: plan.download_graph(&store)?,
         environment: source::environment(),
@@ -120,7 +120,7 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
         _ => ("failed", Exit::Failed),
     };
     let last = node.attempts.last().filter(|_| exit != Exit::Success);
-    let exit_reason = last.and_then(|last| last.reason).map(words::exit_reason);
+    let exit_reason = last.and_then(|last| last.reason).map(display::exit_reason);
     let reason = match (reason.is_empty(), exit_reason) {
         (false, _) => format!(": {reason}"),
         (true, Some(reason)) => format!(": {reason}"),
@@ -147,7 +147,7 @@ fn write_termination_message(arguments: &ExecuteStepArguments, line: &str) {
 fn print_output(fragment: &LogFragment) {
     // Ignore a closed stream: nobody is reading it.
     let _ = match fragment.stream {
-        Stream::Stdout => std::io::stdout().write_all(&fragment.bytes),
-        Stream::Stderr => std::io::stderr().write_all(&fragment.bytes),
+        LogStream::Stdout => std::io::stdout().write_all(&fragment.bytes),
+        LogStream::Stderr => std::io::stderr().write_all(&fragment.bytes),
     };
 }

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use clap::Args;
 use dagmar_standalone::bundle;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::session::{Session, print_line};
-use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub struct ExportArguments {
@@ -22,7 +22,7 @@ pub struct ExportArguments {
     pub no_files: bool,
 }
 
-pub fn perform(session: &Session, arguments: &ExportArguments) -> Done {
+pub fn execute(session: &Session, arguments: &ExportArguments) -> CommandResult {
     let run = session.resolve_run("export", &arguments.run)?;
     let target = arguments.output.clone().unwrap_or_else(|| PathBuf::from(format!("{run}.tar")));
     bundle::export(&*session.service, &session.directory, &run, &target, !arguments.no_files)?;

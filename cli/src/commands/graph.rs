@@ -3,30 +3,28 @@
 use std::io::{IsTerminal as _, Write};
 use std::path::Path;
 
-use dagmar_api::{Entries, RunService, no_such_step};
+use clap::{Args, ValueEnum};
+use dagmar_api::{RunLogEntries, RunService, no_such_step};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, decode, encode};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::follow::LogQuery;
-use dagmar_common::record::timeline::{Row, TimelineQuery};
+use dagmar_common::record::timeline::{TimelineQuery, TimelineRow};
+use dagmar_common::record::watch::LogQuery;
 use dagmar_common::record::{NodeStatus, RunSummary};
 use dagmar_diagram::{StepStates, SvgLinks, dot, draw, json, mermaid, timeline_svg};
 
 use crate::exit::Exit;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
+use crate::options::ParameterArguments;
 use crate::render::output::{OutputPrinter, OutputStyle};
 use crate::render::report::{self, HtmlText};
 use crate::render::tail::Tail;
-
-use crate::options::ParameterArguments;
-use crate::session::{Session, Target, stdout};
+use crate::session::{RunTarget, Session, stdout};
 use crate::source;
-use clap::Args;
-use clap::ValueEnum;
 
 const ROWS_MAX: usize = 2_000;
 /// Limits on the composites that a timeline expands, each of which costs a pass over the run log.
-const PARTS_MAX: u64 = 100;
+const EXPANSIONS_MAX: u64 = 100;
 const STEPS_READ_MAX: u64 = 500_000;
 /// A composite with more rows shows only the failed ones.
 const INNER_ROWS_MAX: usize = 50;
@@ -62,7 +60,7 @@ pub enum GraphFormat {
     Proto,
 }
 
-pub fn perform(session: &Session, arguments: &GraphArguments) -> Done {
+pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     let (file, mut out) = (Path::new(&arguments.target), stdout());
     let default = if arguments.timeline { GraphFormat::Svg } else { GraphFormat::Mermaid };
     let format = arguments.output.unwrap_or(default);
@@ -70,14 +68,14 @@ pub fn perform(session: &Session, arguments: &GraphArguments) -> Done {
         return Err(Error::new(Code::Usage, "a timeline is drawn as svg or html").into());
     }
     if !arguments.timeline && session.project.root().join(file).is_file() {
-        let mut source = source::of(session, "graph", Some(file), &arguments.parameters)?;
+        let mut source = source::collect(session, "graph", Some(file), &arguments.parameters)?;
         source.is_for_later = true;
         let compiled = source.compile().map_err(Failure::Rejected)?;
         let damaged = |error| Error::new(Code::Internal, format!("the graph is damaged: {error}"));
         let graph = decode(&compiled.graph).map_err(damaged)?;
         write(&mut out, &graph, Box::new(std::iter::empty()), format, &arguments.target)?;
     } else {
-        let (service, Target { run, path, .. }) =
+        let (service, RunTarget { run, path, .. }) =
             (&*session.service, session.resolve(&arguments.target)?);
         if format == GraphFormat::Html {
             write_report(service, &run, &mut out)?;
@@ -96,7 +94,7 @@ pub fn perform(session: &Session, arguments: &GraphArguments) -> Done {
 fn write(
     out: &mut impl Write,
     graph: &Graph,
-    entries: Entries,
+    entries: RunLogEntries,
     format: GraphFormat,
     title: &str,
 ) -> Result<(), Failure> {
@@ -104,7 +102,7 @@ fn write(
         GraphFormat::Svg => out.write_all(draw(graph, entries, SvgLinks::None)?.as_bytes())?,
         GraphFormat::Html => {
             report::begin(out, title)?;
-            report::picture(out, "Steps", &draw(graph, entries, SvgLinks::None)?)?;
+            report::diagram(out, "Steps", &draw(graph, entries, SvgLinks::None)?)?;
             report::end(out)?;
         }
         GraphFormat::Mermaid => {
@@ -128,21 +126,27 @@ fn write(
 
 fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Result<String, Error> {
     let run = &summary.run_id;
-    let query = TimelineQuery { path: path.to_owned(), most: ROWS_MAX, ..<_>::default() };
+    let query = TimelineQuery { path: path.to_owned(), limit: ROWS_MAX, ..<_>::default() };
     let mut rows = service.timeline(run, &query)?.rows;
     if rows.is_empty() && !path.is_empty() {
         return Err(no_such_step(run, path));
     }
     let (mut start, mut end) =
-        (summary.submitted, summary.ended.unwrap_or_else(dagmar_daemon::clock::wall));
+        (summary.submitted_at, summary.ended_at.unwrap_or_else(dagmar_daemon::clock::wall));
     if !path.is_empty() {
         // A part of a long run fills the whole diagram.
-        start = rows.iter().filter_map(|row| row.ready.or(row.began)).min().unwrap_or(start);
+        start =
+            rows.iter().filter_map(|row| row.ready_at.or(row.started_at)).min().unwrap_or(start);
         if rows.iter().all(|row| row.status.has_ended()) {
-            end = rows.iter().filter_map(|row| row.ended).max().unwrap_or(end);
+            end = rows.iter().filter_map(|row| row.ended_at).max().unwrap_or(end);
         }
     }
-    expand(service, run, &mut rows, PARTS_MAX.min(STEPS_READ_MAX / summary.counts.all().max(1)))?;
+    expand(
+        service,
+        run,
+        &mut rows,
+        EXPANSIONS_MAX.min(STEPS_READ_MAX / summary.counts.total().max(1)),
+    )?;
     Ok(timeline_svg(&rows, start, end))
 }
 
@@ -150,19 +154,21 @@ fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Resul
 fn expand(
     service: &dyn RunService,
     run: &RunId,
-    rows: &mut Vec<Row>,
+    rows: &mut Vec<TimelineRow>,
     limit: u64,
 ) -> Result<(), Error> {
     let mut expanded = Vec::new();
     for _ in 0..limit {
-        let is_collapsed = |row: &Row| row.counts.all() > 0 && !expanded.contains(&row.path);
-        let order = |row: &Row| (row.status != NodeStatus::Failed, row.path.matches('.').count());
+        let is_collapsed =
+            |row: &TimelineRow| row.counts.total() > 0 && !expanded.contains(&row.path);
+        let order =
+            |row: &TimelineRow| (row.status != NodeStatus::Failed, row.path.matches('.').count());
         let collapsed = rows.iter().enumerate().filter(|(_, row)| is_collapsed(row));
         let next = collapsed.min_by_key(|(_, row)| order(row));
         let Some((index, row)) = next.filter(|_| rows.len() < ROWS_MAX) else { break };
         expanded.push(row.path.clone());
         let path = row.path.to_string();
-        let mut query = TimelineQuery { path, most: INNER_ROWS_MAX, ..<_>::default() };
+        let mut query = TimelineQuery { path, limit: INNER_ROWS_MAX, ..<_>::default() };
         let mut inner = service.timeline(run, &query)?;
         if inner.total > inner.rows.len() as u64 {
             query.statuses = vec![NodeStatus::Failed];
@@ -184,12 +190,12 @@ fn write_report(
     let run_log = service.run_log(run)?;
     let graph = run_log.decode_graph()?;
     report::begin(out, run.as_str())?;
-    report::facts(out, &summary, &run_log.record)?;
-    report::reasons(out, &service.why(run, None)?)?;
-    report::picture(out, "Timeline", &timeline(service, &summary, "")?)?;
+    report::summary(out, &summary, &run_log.record)?;
+    report::reasons(out, &service.explain(run, None)?)?;
+    report::diagram(out, "Timeline", &timeline(service, &summary, "")?)?;
     // A graph that is too large to draw is omitted.
     if let Ok(graph) = draw(&graph, run_log.entries, SvgLinks::None) {
-        report::picture(out, "Steps", &graph)?;
+        report::diagram(out, "Steps", &graph)?;
     }
     write_output(service, run, out)?;
     report::end(out)?;
@@ -210,7 +216,7 @@ fn write_output(
     for chunk in service.logs(run, LogQuery::default())? {
         let mut chunk = chunk?;
         chunk.bytes = report::without_colors(&chunk.bytes);
-        for chunk in tail.take(chunk) {
+        for chunk in tail.push(chunk) {
             remaining = remaining.saturating_sub(chunk.bytes.len());
             printer.print(&chunk, &mut |_| {})?;
         }
@@ -218,7 +224,7 @@ fn write_output(
             break;
         }
     }
-    for chunk in tail.end() {
+    for chunk in tail.finish() {
         printer.print(&chunk, &mut |_| {})?;
     }
     printer.finish()?;

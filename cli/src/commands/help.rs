@@ -4,18 +4,14 @@ mod guides;
 
 use std::io::Write;
 
-use super::Command;
-use crate::session::Session;
-use clap::CommandFactory;
-use clap::{Args, Subcommand as _};
-
+use clap::{Args, CommandFactory, Subcommand as _};
 use dagmar_common::error::Error;
 
+use super::Command;
 use crate::commands::Arguments;
 use crate::exit::{self, Exit};
-use crate::failure::Done;
-
-use crate::session::stdout;
+use crate::failure::CommandResult;
+use crate::session::{Session, stdout};
 
 /// The commands of `dagmar --help`, in groups.
 const GROUPS: &[(&str, &[&str])] = &[
@@ -49,33 +45,33 @@ pub fn template() -> String {
     template + "\nOptions:\n{options}\n\nStart with `dagmar init`. Guides: `dagmar help guides`.\n"
 }
 
-pub fn perform(session: &Session, arguments: &HelpArguments) -> Done {
+pub fn execute(session: &Session, arguments: &HelpArguments) -> CommandResult {
     let text = match arguments.topic.as_deref() {
         None => Arguments::command().render_long_help().to_string(),
-        Some("exit-codes") => exit::TEXT.to_owned(),
+        Some("exit-codes") => exit::EXIT_CODES_HELP.to_owned(),
         Some("guides") => {
             session.hint("dagmar help NAME    shows one of these");
             guides::index(&guides::load()?)
         }
-        Some(topic) => about(topic)?,
+        Some(topic) => topic_help(topic)?,
     };
     guides::show(&text)?;
     Ok(Exit::Success)
 }
 
 /// Help for everything with this name, or else the guide sections that mention it.
-fn about(topic: &str) -> Result<String, Error> {
+fn topic_help(topic: &str) -> Result<String, Error> {
     let guides = guides::load()?;
     let mut dagmar = Arguments::command();
     dagmar.build();
     let command = dagmar.find_subcommand_mut(topic).map(|it| it.render_long_help().to_string());
     let mut parts: Vec<String> = command.into_iter().collect();
     for row in dagmar_compiler::explain(topic) {
-        let cells = row.cells.iter().filter_map(|(head, text)| match *head {
+        let cells = row.cells.iter().filter_map(|(heading, text)| match *heading {
             // The machine-readable name of an error code.
             "reason" => None,
             "meaning" => Some(format!("  {text}\n")),
-            head => Some(format!("  {head}: {text}\n")),
+            heading => Some(format!("  {heading}: {text}\n")),
         });
         parts.push(format!("{topic} ({})\n{}", row.heading, cells.collect::<String>()));
     }
@@ -88,7 +84,7 @@ fn about(topic: &str) -> Result<String, Error> {
 }
 
 /// Prints the output of `dagmar` without arguments.
-pub fn first_steps() -> Done {
+pub fn print_intro() -> CommandResult {
     let version = env!("CARGO_PKG_VERSION");
     let mut out = stdout();
     writeln!(out, "dagmar {version}: runs pipelines, and records exactly what it ran")?;
@@ -99,7 +95,7 @@ pub fn first_steps() -> Done {
     Ok(Exit::Success)
 }
 
-pub fn version() -> Done {
+pub fn version() -> CommandResult {
     let mut out = stdout();
     writeln!(out, "dagmar {}", env!("CARGO_PKG_VERSION"))?;
     out.flush()?;

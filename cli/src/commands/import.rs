@@ -1,17 +1,16 @@
 //! `dagmar import`: copies ended runs into this directory from a bundle, a store or a cluster.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_standalone::{bundle, download};
 use dagmar_submission::source;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::session::{Session, print_line};
-use clap::Args;
-use std::path::PathBuf;
 
 #[derive(Clone, Debug, Args)]
 pub struct ImportArguments {
@@ -25,14 +24,20 @@ pub struct ImportArguments {
 }
 
 /// `cluster` is the address that `--on` or the environment gives.
-pub fn perform(session: &Session, arguments: &ImportArguments, cluster: Option<&str>) -> Done {
+pub fn execute(
+    session: &Session,
+    arguments: &ImportArguments,
+    cluster: Option<&str>,
+) -> CommandResult {
     let runs = match (arguments.source.as_deref(), cluster) {
-        (None, _) => download::store(&configured_store(session, arguments)?, &session.directory)?,
-        (Some(url), _) if is_url(url) => download::store(url, &session.directory)?,
+        (None, _) => {
+            download::from_store(&configured_store(session, arguments)?, &session.directory)?
+        }
+        (Some(url), _) if is_url(url) => download::from_store(url, &session.directory)?,
         (Some(file), None) => import_file(session, file)?,
         (Some(run), Some(_)) if names_run(arguments) => {
             let run = session.resolve_run("import", run)?;
-            download::run(&*session.service, &session.directory, &run)?;
+            download::ended_run(&*session.service, &session.directory, &run)?;
             vec![run]
         }
         (Some(_), Some(address)) => {

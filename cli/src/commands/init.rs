@@ -2,19 +2,17 @@
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
+use std::path::PathBuf;
 
+use clap::Args;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_storage::files;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
+use crate::session::{Session, stdout};
 
-use crate::session::Session;
-use crate::session::stdout;
-use clap::Args;
-use std::path::PathBuf;
-
-/// The example pipeline. Its first comment is replaced by [`HEAD`].
+/// The example pipeline. Its first comment is replaced when it is written.
 const EXAMPLE: &str = include_str!("../../../examples/hello.yaml");
 
 /// The schema file. It is in the state directory, so it does not need to be committed.
@@ -27,7 +25,7 @@ pub struct InitArguments {
     pub file: PathBuf,
 }
 
-pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
+pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     let path = session.project.root().join(&arguments.file);
     let file = shell_quote(&arguments.file.display().to_string());
     let command = if file == "pipeline.yaml" {
@@ -45,18 +43,18 @@ pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
         _ => Error::storage("write", &path, &error),
     })?;
     session.project.prepare()?;
-    let schema = session.project.dagmar().join(SCHEMA);
-    files::replace(&schema, text_of_schema().as_bytes())?;
+    let schema = session.project.state_dir().join(SCHEMA);
+    files::replace(&schema, schema_text().as_bytes())?;
     // Editors resolve the schema path relative to the file.
-    let is_beside = path.parent() == Some(session.project.root());
+    let is_in_root = path.parent() == Some(session.project.root());
     let relative = schema.strip_prefix(session.project.root()).unwrap_or(&schema);
-    let place = if is_beside { relative } else { &schema };
+    let schema_path = if is_in_root { relative } else { &schema };
     let (_, example) = EXAMPLE.split_once("\n\n").unwrap_or_default();
     let text = format!(
         "# yaml-language-server: $schema={}\n#\n\
          #   {command}\n\
          #   {command} -p greeting=Moin -p 'people=[\"Alan\", \"Barbara\"]'\n\n{example}",
-        place.display(),
+        schema_path.display(),
     );
     let written = new.write_all(text.as_bytes());
     written.map_err(|error| Error::storage("write", &path, &error))?;
@@ -67,6 +65,6 @@ pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
     Ok(Exit::Success)
 }
 
-fn text_of_schema() -> String {
+fn schema_text() -> String {
     format!("{:#}\n", dagmar_compiler::schema())
 }

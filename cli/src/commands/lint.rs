@@ -1,22 +1,19 @@
 //! `dagmar lint`: checks a pipeline and reports everything found, without running it.
 
 use std::io::Write;
+use std::path::PathBuf;
 
+use clap::Args;
 use dagmar_common::error::Code;
-use dagmar_common::record::words;
+use dagmar_common::record::display;
 
 use crate::exit::Exit;
-use crate::failure::{Done, Failure};
-use crate::options::OutputFormat;
+use crate::failure::{CommandResult, Failure};
+use crate::options::{OutputFormat, ParameterArguments};
 use crate::render::error::json_of_diagnostics;
 use crate::render::text::escaped;
-
-use crate::options::ParameterArguments;
-use crate::session::Session;
-use crate::session::stdout;
+use crate::session::{Session, stdout};
 use crate::source;
-use clap::Args;
-use std::path::PathBuf;
 
 #[derive(Clone, Debug, Args)]
 pub struct LintArguments {
@@ -28,9 +25,9 @@ pub struct LintArguments {
     pub output: OutputFormat,
 }
 
-pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
+pub fn execute(session: &Session, arguments: &LintArguments) -> CommandResult {
     let config = arguments.parameters.config.as_deref();
-    let source = source::of(session, "lint", arguments.file.as_deref(), &arguments.parameters);
+    let source = source::collect(session, "lint", arguments.file.as_deref(), &arguments.parameters);
     if let Some(config) = config.filter(|_| arguments.output == OutputFormat::Table) {
         print_services(session, config)?;
         // Without a pipeline, only the configuration is checked.
@@ -53,17 +50,17 @@ pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
     let mut out = stdout();
     match (arguments.output, steps) {
         (OutputFormat::Json, _) => {
-            let answer = serde_json::json!({
+            let json = serde_json::json!({
                 "file": file,
                 "is_sound": steps.is_some(),
                 "steps": steps,
                 "findings": json_of_diagnostics(&diagnostics),
             });
-            writeln!(out, "{answer:#}")?;
+            writeln!(out, "{json:#}")?;
         }
         (OutputFormat::Table, steps) => {
             out.write_all(diagnostics.render(session.out.has_color).as_bytes())?;
-            let steps = words::format_count(steps.unwrap_or(0) as u64, "step");
+            let steps = display::format_count(steps.unwrap_or(0) as u64, "step");
             writeln!(out, "{}: {steps}, no errors", escaped(&file))?;
         }
     }

@@ -2,18 +2,16 @@
 
 use std::io::IsTerminal;
 
+use clap::Args;
 use crossbeam_channel::select;
-
 use dagmar_common::error::Error;
-use dagmar_common::record::follow::LogQuery;
+use dagmar_common::record::watch::LogQuery;
 use dagmar_standalone::signals;
 
 use crate::exit::Exit;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::render::output::{OutputPrinter, OutputStyle};
-
-use crate::session::{Session, Target, stdout};
-use clap::Args;
+use crate::session::{RunTarget, Session, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct LogsArguments {
@@ -28,14 +26,14 @@ pub struct LogsArguments {
     pub timestamps: bool,
 }
 
-pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
+pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
     let target = session.resolve(&arguments.run)?;
     let query = LogQuery {
         path: target.path.as_deref().map(Into::into),
         attempt: target.attempt,
         follow: arguments.follow,
-        ends_with_step: true,
-        from: 0,
+        stop_at_step_end: true,
+        offset: 0,
     };
     // Check the name first: a typo would otherwise show only when the run ends.
     if arguments.follow
@@ -48,8 +46,8 @@ pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
     let chunks = session.service.logs(&target.run, query)?;
     let mut has_output = false;
     let style = OutputStyle {
-        asked: target.path.clone(),
-        has_times: arguments.timestamps,
+        selected: target.path.clone(),
+        has_timestamps: arguments.timestamps,
         is_terminal: std::io::stdout().is_terminal(),
     };
     let mut printer = OutputPrinter::new(stdout(), style);
@@ -84,7 +82,7 @@ pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
 }
 
 /// Fails if the run has no such step or attempt.
-fn check_exists(session: &Session, target: &Target) -> Result<(), Error> {
+fn check_exists(session: &Session, target: &RunTarget) -> Result<(), Error> {
     let mut filter = target.filter();
     for entry in session.service.run_log(&target.run)?.entries {
         filter.apply(entry?, &mut |_| Ok::<(), Error>(()))?;

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use clap::Args;
 use dagmar_api::list_runs;
 use dagmar_common::error::Error;
 use dagmar_common::record::json::{JsonWriter, write_summary};
@@ -10,12 +11,10 @@ use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_daemon::clock;
 
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::options::OutputFormat;
-use crate::options::RunFilter;
+use crate::failure::CommandResult;
+use crate::options::{OutputFormat, RunFilter};
 use crate::render;
 use crate::session::{Session, stdout};
-use clap::Args;
 
 /// How many runs are listed without `--all`. Live runs are always listed, and count first.
 const DEFAULT_LIMIT: usize = 20;
@@ -34,7 +33,7 @@ pub struct LsArguments {
     pub filter: RunFilter,
 }
 
-pub fn perform(session: &Session, arguments: &LsArguments) -> Done {
+pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
     let (runs, has_more) = select(session, arguments)?;
     let mut out = stdout();
     match arguments.output {
@@ -77,9 +76,9 @@ fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>
         runs.retain(|run| live.iter().all(|live| live.run_id != run.run_id));
         runs.truncate(limit.saturating_sub(live.len()));
         runs.extend(live);
-        runs.sort_by(|a, b| (b.submitted, &b.run_id).cmp(&(a.submitted, &a.run_id)));
+        runs.sort_by(|a, b| (b.submitted_at, &b.run_id).cmp(&(a.submitted_at, &a.run_id)));
     }
-    runs.retain(|run| arguments.filter.wants(run));
+    runs.retain(|run| arguments.filter.matches(run));
     Ok((runs, has_more))
 }
 

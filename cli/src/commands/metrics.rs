@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
+use clap::{Args, ValueEnum};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::value::Value;
@@ -10,14 +11,11 @@ use dagmar_diagram::{MetricPanel, metrics_svg};
 use serde_json::{Value as Json, json};
 
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::render::text::{cut, escaped, padded, width};
-
+use crate::failure::CommandResult;
 use crate::options::RunFilter;
-use crate::reference::bracketed;
+use crate::reference::format_step_path;
+use crate::render::text::{escaped, padded, truncate, width};
 use crate::session::{Session, stdout};
-use clap::Args;
-use clap::ValueEnum;
 
 /// Maximum number of runs to compare, unless more are named explicitly.
 const RUNS_MAX: usize = 20;
@@ -53,10 +51,10 @@ struct RunMetrics {
     metrics: BTreeMap<(String, String), Series>,
 }
 
-pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
+pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult {
     let runs = select(session, arguments)?.into_iter();
-    let all = runs.map(|run| load(session, run)).collect::<Result<Vec<_>, _>>()?;
-    if all.iter().all(|one| one.metrics.is_empty()) {
+    let runs = runs.map(|run| load(session, run)).collect::<Result<Vec<_>, _>>()?;
+    if runs.iter().all(|metrics_of_run| metrics_of_run.metrics.is_empty()) {
         return Err(Error::new(Code::NotFound, "these runs have no metrics")
             .with_help("export DAGMAR_TRACK_loss=0.25    in the command of a step")
             .with_help("dagmar help python")
@@ -65,12 +63,12 @@ pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
     let mut out = stdout();
     match arguments.output {
         MetricsFormat::Table => {
-            for line in table(&all) {
+            for line in table(&runs) {
                 writeln!(out, "{}", line.trim_end())?;
             }
         }
-        MetricsFormat::Json => writeln!(out, "{:#}", Json::from_iter(all.iter().map(to_json)))?,
-        MetricsFormat::Svg => out.write_all(metrics_svg(&panels(&all)).as_bytes())?,
+        MetricsFormat::Json => writeln!(out, "{:#}", Json::from_iter(runs.iter().map(to_json)))?,
+        MetricsFormat::Svg => out.write_all(metrics_svg(&panels(&runs)).as_bytes())?,
     }
     out.flush()?;
     Ok(Exit::Success)
@@ -83,7 +81,7 @@ fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunId>,
     }
     let filter = &arguments.filter;
     let (runs, _) = dagmar_api::list_runs(&*session.service, filter.query(), RUNS_MAX)?;
-    Ok(runs.into_iter().rev().filter(|run| filter.wants(run)).map(|run| run.run_id).collect())
+    Ok(runs.into_iter().rev().filter(|run| filter.matches(run)).map(|run| run.run_id).collect())
 }
 
 fn load(session: &Session, run: RunId) -> Result<RunMetrics, Error> {
@@ -101,37 +99,42 @@ fn load(session: &Session, run: RunId) -> Result<RunMetrics, Error> {
 
 /// The metrics of all runs with their titles. A title includes the step if several steps report
 /// that metric.
-fn titles(all: &[RunMetrics]) -> Vec<(&(String, String), String)> {
-    let keys: BTreeSet<_> = all.iter().flat_map(|one| one.metrics.keys()).collect();
+fn titles(runs: &[RunMetrics]) -> Vec<(&(String, String), String)> {
+    let keys: BTreeSet<_> =
+        runs.iter().flat_map(|metrics_of_run| metrics_of_run.metrics.keys()).collect();
     let is_unique = |name: &String| keys.iter().filter(|(_, other)| other == name).count() == 1;
     let title = |(step, name): &(String, String)| {
-        let step = bracketed(step).replace(".*", "[*]");
+        let step = format_step_path(step).replace(".*", "[*]");
         if is_unique(name) { name.clone() } else { format!("{step}.{name}") }
     };
     keys.iter().map(|key| (*key, title(key))).collect()
 }
 
 /// A row for each run: the parameters that differ, and all metrics.
-fn table(all: &[RunMetrics]) -> Vec<String> {
-    let names: BTreeSet<&String> = all.iter().flat_map(|one| one.parameters.keys()).collect();
+fn table(runs: &[RunMetrics]) -> Vec<String> {
+    let names: BTreeSet<&String> =
+        runs.iter().flat_map(|metrics_of_run| metrics_of_run.parameters.keys()).collect();
     let differs = |name: &&String| {
-        all.iter().any(|one| one.parameters.get(*name) != all[0].parameters.get(*name))
+        runs.iter().any(|metrics_of_run| {
+            metrics_of_run.parameters.get(*name) != runs[0].parameters.get(*name)
+        })
     };
     let differing: Vec<&String> = names.into_iter().filter(differs).collect();
-    let titles = titles(all);
-    let cell = |text: &str| cut(&escaped(text), VALUE_WIDTH_MAX);
+    let titles = titles(runs);
+    let cell = |text: &str| truncate(&escaped(text), VALUE_WIDTH_MAX);
     let header = ["RUN".to_owned()].into_iter().chain(differing.iter().map(|name| cell(name)));
     let mut rows =
         vec![header.chain(titles.iter().map(|(_, title)| cell(title))).collect::<Vec<_>>()];
-    for one in all {
-        let given = differing.iter().map(|name| one.parameters.get(*name));
-        let given = given.map(|value| value.map_or_else(String::new, |value| cell(&value.bare())));
+    for metrics_of_run in runs {
+        let values = differing.iter().map(|name| metrics_of_run.parameters.get(*name));
+        let values =
+            values.map(|value| value.map_or_else(String::new, |value| cell(&value.unquoted())));
         let metrics = titles.iter().map(|(key, _)| {
-            let Some(series) = one.metrics.get(*key) else { return String::new() };
+            let Some(series) = metrics_of_run.metrics.get(*key) else { return String::new() };
             let last = series.last().map(|(_, value)| cell(&to_text(value))).unwrap_or_default();
             if series.len() > 1 { format!("{last} (of {})", series.len()) } else { last }
         });
-        rows.push([one.run.clone()].into_iter().chain(given).chain(metrics).collect());
+        rows.push([metrics_of_run.run.clone()].into_iter().chain(values).chain(metrics).collect());
     }
     let widths: Vec<usize> = (0..rows[0].len())
         .map(|column| rows.iter().map(|row| width(&row[column])).max().unwrap_or(0))
@@ -147,14 +150,15 @@ fn to_text(value: &Json) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn to_json(one: &RunMetrics) -> Json {
-    let parameters = one.parameters.iter().map(|(name, value)| (name.clone(), value.to_json()));
-    let metrics = one.metrics.iter().map(|((step, name), series)| {
+fn to_json(metrics_of_run: &RunMetrics) -> Json {
+    let parameters =
+        metrics_of_run.parameters.iter().map(|(name, value)| (name.clone(), value.to_json()));
+    let metrics = metrics_of_run.metrics.iter().map(|((step, name), series)| {
         let series: Vec<_> = series.iter().map(|(at, value)| json!([at, value])).collect();
         json!({ "step": step, "name": name, "series": series })
     });
     json!({
-        "run_id": one.run,
+        "run_id": metrics_of_run.run,
         "parameters": parameters.collect::<serde_json::Map<_, _>>(),
         "metrics": metrics.collect::<Vec<_>>(),
     })
@@ -162,17 +166,18 @@ fn to_json(one: &RunMetrics) -> Json {
 
 /// A panel for each metric with numbers: a curve for each run, or one over all runs if each has a
 /// single value.
-fn panels(all: &[RunMetrics]) -> Vec<MetricPanel> {
+fn panels(runs: &[RunMetrics]) -> Vec<MetricPanel> {
     let numbers = |series: &Series| -> Vec<(f64, f64)> {
         series.iter().filter_map(|(at, value)| Some((*at as f64, value.as_f64()?))).collect()
     };
     let panel = |(key, title): (&(String, String), String)| {
-        let curves = all.iter().filter_map(|one| {
-            let points = one.metrics.get(key).map(numbers).filter(|points| !points.is_empty())?;
-            Some((one.run.clone(), points))
+        let curves = runs.iter().filter_map(|metrics_of_run| {
+            let points =
+                metrics_of_run.metrics.get(key).map(numbers).filter(|points| !points.is_empty())?;
+            Some((metrics_of_run.run.clone(), points))
         });
         let curves: Vec<_> = curves.collect();
         (!curves.is_empty()).then_some(MetricPanel { title, curves })
     };
-    titles(all).into_iter().filter_map(panel).collect()
+    titles(runs).into_iter().filter_map(panel).collect()
 }

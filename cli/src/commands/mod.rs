@@ -43,18 +43,16 @@ mod worker;
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, Subcommand};
-
+pub use completion::complete_if_requested;
 use dagmar_common::error::{Code, Error};
 use dagmar_coordinator::daemon::CoordinatorArguments;
 use dagmar_standalone::bundle::is_bundle;
 
 use crate::bench::{self, BenchArguments};
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::options::{ColorChoice, OutputFormat};
-use crate::session::{Session, nearest};
-
-pub use completion::complete_if_requested;
+use crate::session::{Session, connect_or_local};
 
 /// Dagmar runs pipelines on a laptop or a cluster, and records exactly what it ran
 #[derive(Clone, Debug, Parser)]
@@ -186,7 +184,7 @@ pub enum Command {
 }
 
 /// Which runs a command operates on.
-enum Scope {
+enum CommandScope {
     None,
     /// The directory's runs, regardless of `--on`.
     Directory,
@@ -196,97 +194,97 @@ enum Scope {
     Cluster,
 }
 
-pub fn perform(session: &Session, mut arguments: Arguments) -> Done {
+pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
     if arguments.local && arguments.on.is_some() {
         let error = Error::new(Code::Usage, "--local and --on contradict each other");
         return Err(error.with_help("the same with only one of them").into());
     }
     let address = address(&arguments);
     let (on, token_file) = (address.as_deref(), arguments.token_file.as_deref());
-    let Some(command) = &mut arguments.command else { return help::first_steps() };
+    let Some(command) = &mut arguments.command else { return help::print_intro() };
     let session = &match (take_bundle(command), command.scope()) {
         (Some(file), _) => session.on_bundle(&file)?,
-        (None, Scope::Directory) => session.select(None, token_file)?,
-        (None, Scope::Either) => session.select(on, token_file)?,
-        (None, Scope::Cluster) if on.is_some() => session.select(on, token_file)?,
-        (None, Scope::None | Scope::Cluster) => session.clone(),
+        (None, CommandScope::Directory) => session.select(None, token_file)?,
+        (None, CommandScope::Either) => session.select(on, token_file)?,
+        (None, CommandScope::Cluster) if on.is_some() => session.select(on, token_file)?,
+        (None, CommandScope::None | CommandScope::Cluster) => session.clone(),
     };
     match &*command {
-        Command::Init(arguments) => init::perform(session, arguments),
-        Command::Lint(arguments) => lint::perform(session, arguments),
-        Command::Graph(arguments) => graph::perform(session, arguments),
-        Command::Compile(arguments) => compile::perform(session, arguments),
-        Command::Convert(arguments) => convert::perform(session, arguments),
-        Command::Wait(arguments) => wait::perform(session, arguments),
-        Command::Cancel(arguments) => cancel::perform(session, arguments),
-        Command::Pause(arguments) => pause::perform(session, arguments),
-        Command::Resume(arguments) => resume::perform(session, arguments),
-        Command::Retry(arguments) => retry::perform(session, arguments),
-        Command::Approve(arguments) => approve::perform(session, arguments),
-        Command::Ls(arguments) => ls::perform(session, arguments),
-        Command::Show(arguments) => show::perform(session, arguments),
-        Command::Logs(arguments) => logs::perform(session, arguments),
-        Command::Why(arguments) => why::perform(session, arguments),
-        Command::Diff(arguments) => diff::perform(session, arguments),
-        Command::Metrics(arguments) => metrics::perform(session, arguments),
-        Command::Top(arguments) => top::perform(session, arguments),
-        Command::Ui(arguments) => ui::perform(session, arguments),
-        Command::Catalog(arguments) => catalog::perform(session, arguments),
-        Command::Reproduce(arguments) => reproduce::perform(session, arguments),
-        Command::Shell(arguments) => shell::perform(session, arguments),
-        Command::Export(arguments) => export::perform(session, arguments),
-        Command::Send(arguments) => send::perform(session, arguments, token_file),
-        Command::Rm(arguments) => rm::perform(session, arguments),
-        Command::Dev(arguments) => dev::perform(session, arguments),
-        Command::ExecuteStep(arguments) => execute_step::perform(session, arguments),
-        Command::Run(run) => run::perform(session, run, arguments.local || on.is_some()),
-        Command::Import(arguments) => import::perform(session, arguments, on),
-        Command::Schedule(arguments) => schedule::perform(session, &arguments.action),
-        Command::Coordinator(arguments) => done(dagmar_coordinator::daemon::run(arguments)),
+        Command::Init(arguments) => init::execute(session, arguments),
+        Command::Lint(arguments) => lint::execute(session, arguments),
+        Command::Graph(arguments) => graph::execute(session, arguments),
+        Command::Compile(arguments) => compile::execute(session, arguments),
+        Command::Convert(arguments) => convert::execute(session, arguments),
+        Command::Wait(arguments) => wait::execute(session, arguments),
+        Command::Cancel(arguments) => cancel::execute(session, arguments),
+        Command::Pause(arguments) => pause::execute(session, arguments),
+        Command::Resume(arguments) => resume::execute(session, arguments),
+        Command::Retry(arguments) => retry::execute(session, arguments),
+        Command::Approve(arguments) => approve::execute(session, arguments),
+        Command::Ls(arguments) => ls::execute(session, arguments),
+        Command::Show(arguments) => show::execute(session, arguments),
+        Command::Logs(arguments) => logs::execute(session, arguments),
+        Command::Why(arguments) => why::execute(session, arguments),
+        Command::Diff(arguments) => diff::execute(session, arguments),
+        Command::Metrics(arguments) => metrics::execute(session, arguments),
+        Command::Top(arguments) => top::execute(session, arguments),
+        Command::Ui(arguments) => ui::execute(session, arguments),
+        Command::Catalog(arguments) => catalog::execute(session, arguments),
+        Command::Reproduce(arguments) => reproduce::execute(session, arguments),
+        Command::Shell(arguments) => shell::execute(session, arguments),
+        Command::Export(arguments) => export::execute(session, arguments),
+        Command::Send(arguments) => send::execute(session, arguments, token_file),
+        Command::Rm(arguments) => rm::execute(session, arguments),
+        Command::Dev(arguments) => dev::execute(session, arguments),
+        Command::ExecuteStep(arguments) => execute_step::execute(session, arguments),
+        Command::Run(run) => run::execute(session, run, arguments.local || on.is_some()),
+        Command::Import(arguments) => import::execute(session, arguments, on),
+        Command::Schedule(arguments) => schedule::execute(session, &arguments.action),
+        Command::Coordinator(arguments) => success(dagmar_coordinator::daemon::run(arguments)),
         Command::Worker(arguments) => match &arguments.action {
-            Some(action) => worker::perform(session, on, token_file, action),
-            None => done(dagmar_worker::daemon::run(arguments.daemon.clone())),
+            Some(action) => worker::execute(session, on, token_file, action),
+            None => success(dagmar_worker::daemon::run(arguments.daemon.clone())),
         },
-        Command::Cluster(arguments) => cluster::perform(session, on, token_file, &arguments.action),
+        Command::Cluster(arguments) => cluster::execute(session, on, token_file, &arguments.action),
         Command::Token(arguments) => access::token(session, on, token_file, &arguments.action),
         Command::Context(arguments) => access::context(session, token_file, &arguments.action),
-        Command::Help(arguments) => help::perform(session, arguments),
+        Command::Help(arguments) => help::execute(session, arguments),
         Command::Doctor(arguments) => {
-            let cluster = on.map(|on| nearest(Some(on), token_file)).transpose()?;
-            doctor::perform(session, cluster.as_ref().map(|(_, client)| client), arguments.output)
+            let cluster = on.map(|on| connect_or_local(Some(on), token_file)).transpose()?;
+            doctor::execute(session, cluster.as_ref().map(|(_, client)| client), arguments.output)
         }
-        Command::Completion(arguments) => completion::perform(arguments),
+        Command::Completion(arguments) => completion::execute(arguments),
         Command::Version => help::version(),
         Command::Man(arguments) => completion::man(session, arguments),
-        Command::Bench(arguments) if on.is_some() => done(bench::cluster(session, arguments)),
-        Command::Bench(arguments) => done(bench::embedded(arguments)),
-        Command::Detached => detached::perform(session),
+        Command::Bench(arguments) if on.is_some() => success(bench::cluster(session, arguments)),
+        Command::Bench(arguments) => success(bench::embedded(arguments)),
+        Command::Detached => detached::execute(session),
         Command::Supervisor => Ok(Exit::Usage),
     }
 }
 
-fn done(result: Result<(), Error>) -> Done {
+fn success(result: Result<(), Error>) -> CommandResult {
     Ok(result.map(|()| Exit::Success)?)
 }
 
 impl Command {
-    fn scope(&self) -> Scope {
+    fn scope(&self) -> CommandScope {
         use Command::*;
         match self {
             Graph(graph) if !graph.timeline && Path::new(&graph.target).is_file() => {
-                Scope::Directory
+                CommandScope::Directory
             }
-            Import(import) if !import::names_run(import) => Scope::Directory,
+            Import(import) if !import::names_run(import) => CommandScope::Directory,
             Run(_) | Wait(_) | Cancel(_) | Pause(_) | Resume(_) | Retry(_) | Approve(_) | Ls(_)
             | Show(_) | Logs(_) | Why(_) | Diff(_) | Metrics(_) | Top(_) | Ui(_) | Graph(_)
             | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Rm(_) | Bench(_) => {
-                Scope::Either
+                CommandScope::Either
             }
-            Init(_) | Dev(_) | ExecuteStep(_) | Detached => Scope::Directory,
-            Schedule(_) => Scope::Cluster,
+            Init(_) | Dev(_) | ExecuteStep(_) | Detached => CommandScope::Directory,
+            Schedule(_) => CommandScope::Cluster,
             Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
             | Token(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version | Man(_)
-            | Supervisor | Send(_) => Scope::None,
+            | Supervisor | Send(_) => CommandScope::None,
         }
     }
 
@@ -356,7 +354,7 @@ mod tests {
         Arguments::try_parse_from(std::iter::once("dagmar").chain(line.split_whitespace()))
     }
 
-    fn refusal(line: &str) -> String {
+    fn parse_error(line: &str) -> String {
         parse(line).map(|_| ()).unwrap_err().to_string()
     }
 
@@ -380,11 +378,11 @@ mod tests {
 
     #[test]
     fn typos_get_a_suggestion() {
-        assert!(refusal("run a.yaml --detsch").contains("--detach"));
-        assert!(refusal("shwo r").contains("show"));
-        assert!(refusal("ls -o yaml").contains("json"));
-        assert!(refusal("bench --shape wdie").contains("wide"));
-        assert!(refusal("bench --tasks 0").contains("1..=4000000"));
+        assert!(parse_error("run a.yaml --detsch").contains("--detach"));
+        assert!(parse_error("shwo r").contains("show"));
+        assert!(parse_error("ls -o yaml").contains("json"));
+        assert!(parse_error("bench --shape wdie").contains("wide"));
+        assert!(parse_error("bench --tasks 0").contains("1..=4000000"));
         for line in ["run --det", "frobnicate", "show"] {
             assert_eq!(parse(line).unwrap_err().exit_code(), 2, "{line}");
         }

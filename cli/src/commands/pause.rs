@@ -1,11 +1,11 @@
 //! `dagmar pause`: stops new steps of a run from starting.
 
+use clap::Args;
 use dagmar_api::new_request_id;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::session::{Session, print_line, user_name};
-use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub struct PauseArguments {
@@ -14,7 +14,7 @@ pub struct PauseArguments {
     pub run: String,
 }
 
-pub fn perform(session: &Session, arguments: &PauseArguments) -> Done {
+pub fn execute(session: &Session, arguments: &PauseArguments) -> CommandResult {
     let run = session.resolve_run("pause", &arguments.run)?;
     session.service.pause(&run, new_request_id()?, Some(&user_name().unwrap_or_default()))?;
     print_line(format!("{run} is paused; running steps finish. To continue: dagmar resume {run}"))?;

@@ -7,47 +7,54 @@ use clap::{Arg, Command, CommandFactory, Id};
 
 use super::Arguments;
 
-const HEAD: &str = "\
+const HEADER: &str = "\
 # All commands and flags
 
 This page is written from the source of the program, and `dagmar COMMAND --help` says the same.
 [The command line](cli.md) explains how the commands work together.
 ";
 /// Makes the tests of generated pages rewrite those pages.
-const WRITE: &str = "DAGMAR_WRITE_PAGES";
+const WRITE_VARIABLE: &str = "DAGMAR_WRITE_PAGES";
 
 fn page() -> String {
     let mut command = Arguments::command().disable_help_flag(true).disable_version_flag(true);
     command.build();
-    let mut page = HEAD.to_owned();
-    let of_all = command.get_arguments().filter(|it| it.is_global_set());
+    let mut page = HEADER.to_owned();
+    let global_flags = command.get_arguments().filter(|it| it.is_global_set());
     page += "\n## Flags of every command\n";
-    page += &table(of_all);
-    let told = globals(&command);
+    page += &table(global_flags);
+    let documented = globals(&command);
     for command in command.get_subcommands_mut() {
-        section(&mut page, command, ("dagmar", &told), "##");
+        section(&mut page, command, ("dagmar", &documented), "##");
     }
     page
 }
 
 /// Writes the section of a command, followed by those of its subcommands. Inherited flags are
 /// documented once.
-fn section(page: &mut String, command: &mut Command, (above, told): (&str, &[Id]), mark: &str) {
+fn section(
+    page: &mut String,
+    command: &mut Command,
+    (parent, documented): (&str, &[Id]),
+    heading: &str,
+) {
     if command.is_hide_set() {
         return;
     }
-    let name = format!("{above} {}", command.get_name());
+    let name = format!("{parent} {}", command.get_name());
     let about = command.get_long_about().or(command.get_about());
     let about = about.map(ToString::to_string).unwrap_or_default();
     let usage = command.render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ").lines().map(str::trim).collect::<Vec<_>>();
-    let _ = write!(page, "\n{mark} {name}\n\n{about}.\n\n```\n{}\n```\n", usage.join("\n"));
+    let _ = write!(page, "\n{heading} {name}\n\n{about}.\n\n```\n{}\n```\n", usage.join("\n"));
     *page += &table(
-        command.get_arguments().filter(|it| !it.is_global_set() || !told.contains(it.get_id())),
+        command
+            .get_arguments()
+            .filter(|it| !it.is_global_set() || !documented.contains(it.get_id())),
     );
-    let told = globals(command);
+    let documented = globals(command);
     for inner in command.get_subcommands_mut() {
-        section(page, inner, (&name, &told), "###");
+        section(page, inner, (&name, &documented), "###");
     }
 }
 
@@ -63,9 +70,9 @@ fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
 
 fn row(argument: &Arg) -> String {
     let names = argument.get_value_names().unwrap_or_default();
-    let takes = argument.get_action().takes_values();
+    let takes_value = argument.get_action().takes_values();
     let value = names.iter().map(|name| format!(" {name}")).collect::<String>();
-    let value = if takes { value } else { String::new() };
+    let value = if takes_value { value } else { String::new() };
     let name = match (argument.get_short(), argument.get_long()) {
         (Some(short), Some(long)) => format!("`-{short}`, `--{long}{value}`"),
         (Some(short), None) => format!("`-{short}{value}`"),
@@ -74,25 +81,25 @@ fn row(argument: &Arg) -> String {
     };
     let help = argument.get_long_help().or(argument.get_help()).map(ToString::to_string);
     let choices = argument.get_possible_values();
-    let choices = choices.iter().filter(|it| takes && !it.is_hide_set());
+    let choices = choices.iter().filter(|it| takes_value && !it.is_hide_set());
     let choices: Vec<String> = choices.map(|it| format!("`{}`", it.get_name())).collect();
     let choices = (!choices.is_empty()).then(|| format!("One of {}", choices.join(", ")));
     let default: Vec<_> =
         argument.get_default_values().iter().map(|it| it.to_string_lossy()).collect();
-    let is_told = takes && !argument.is_hide_default_value_set() && !default.is_empty();
-    let default = is_told.then(|| format!("`{}` by default", default.join(" ")));
+    let shows_default = takes_value && !argument.is_hide_default_value_set() && !default.is_empty();
+    let default = shows_default.then(|| format!("`{}` by default", default.join(" ")));
     let help: Vec<String> = help.into_iter().chain(choices).chain(default).collect();
     let help = help.join(". ");
     format!("| {name} | {} |\n", help.replace('\n', " ").replace('|', "\\|"))
 }
 
 #[test]
-fn the_page_of_all_commands_is_that_of_the_grammar() {
+fn the_command_reference_is_up_to_date() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/commands.md");
     let page = page();
-    if std::env::var_os(WRITE).is_some() {
+    if std::env::var_os(WRITE_VARIABLE).is_some() {
         std::fs::write(&file, &page).expect("the repository can be written");
     }
-    let there = std::fs::read_to_string(&file).unwrap_or_default();
-    assert!(there == page, "docs/commands.md is old; run this test with {WRITE}=1");
+    let current = std::fs::read_to_string(&file).unwrap_or_default();
+    assert!(current == page, "docs/commands.md is old; run this test with {WRITE_VARIABLE}=1");
 }

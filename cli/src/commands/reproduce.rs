@@ -3,21 +3,21 @@
 use std::io::Write;
 use std::sync::Arc;
 
+use clap::Args;
 use dagmar_api::{ReproduceRequest, new_request_id};
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::compare::{self, ComparedRun, Output, outputs};
-use dagmar_common::record::words;
+use dagmar_common::record::compare::{self, ComparedRun, OutputComparison, compare_outputs};
+use dagmar_common::record::display;
 use dagmar_runs::diff;
 use dagmar_submission::names;
 
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::follow::{self, Verbosity, View};
+use crate::failure::CommandResult;
+use crate::follow::{self, FollowOptions, Verbosity};
 use crate::render::diff::{line, values};
 use crate::render::plan::task_path;
 use crate::render::text::escaped;
 use crate::session::{Session, stdout};
-use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub struct ReproduceArguments {
@@ -33,50 +33,50 @@ pub struct ReproduceArguments {
 }
 
 /// Exits with 0 if all results are the same, and with 1 otherwise.
-pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
+pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResult {
     let original = session.resolve_run("reproduce", &arguments.run)?;
     let request = ReproduceRequest {
         request: new_request_id()?,
         original: original.clone(),
         run: arguments.run_id.as_deref().map_or_else(|| Ok(names::generate()), check_run_id)?,
-        generated: arguments.run_id.is_none(),
+        is_id_generated: arguments.run_id.is_none(),
         submitter: None,
     };
-    let view = View::of(Verbosity::Normal);
-    let started = session.service.reproduce(request, view.attached())?;
+    let view = FollowOptions::new(Verbosity::Normal);
+    let started = session.service.reproduce(request, view.start_mode())?;
     let run = started.run.clone();
     session.hint(&format!("{run}  reproduces {original}"));
     follow::report_start(session, &started);
     follow::to_end(session, started, view)?;
 
-    let side = |run| diff::side(session.service.run_log(run)?);
+    let side = |run| diff::load_side(session.service.run_log(run)?);
     let sides = [side(&original)?, side(&run)?];
-    if outputs(&sides[0], &sides[1]).iter().all(|(_, with_state)| with_state.len() == 1) {
+    if compare_outputs(&sides[0], &sides[1]).iter().all(|(_, with_state)| with_state.len() == 1) {
         session.hint("only states are compared: no step has an output or an artifact");
     }
-    for difference in compare::compare(&sides[0], &sides[1]).around {
-        if difference.what.starts_with(compare::IMAGE_OF) {
-            session.hint(&format!("not as it was:{}", line(&diff::message(difference))));
+    for difference in compare::compare(&sides[0], &sides[1]).environment {
+        if difference.name.starts_with(compare::IMAGE_PREFIX) {
+            session.hint(&format!("not as it was:{}", line(&diff::to_message(difference))));
         }
     }
     print_comparison(&sides, arguments.verbose)
 }
 
-fn print_comparison([one, other]: &[ComparedRun; 2], is_verbose: bool) -> Done {
+fn print_comparison([original, other]: &[ComparedRun; 2], is_verbose: bool) -> CommandResult {
     let (mut first, mut same, mut varying): (Option<Arc<str>>, u64, u64) = (None, 0, 0);
     let mut out = stdout();
-    for (path, outputs) in outputs(one, other) {
+    for (path, outputs) in compare_outputs(original, other) {
         for (name, output) in outputs {
             let verdict = match output {
-                Output::Same => {
+                OutputComparison::Same => {
                     same += 1;
                     is_verbose.then(|| "identical".to_owned())
                 }
-                Output::Varies => {
+                OutputComparison::Varies => {
                     varying += 1;
                     is_verbose.then(|| "not compared: it varies".to_owned())
                 }
-                Output::Different(texts) => {
+                OutputComparison::Different(texts) => {
                     first.get_or_insert_with(|| path.clone());
                     Some(format!("different: {}", values(texts.each_ref())))
                 }
@@ -86,15 +86,15 @@ fn print_comparison([one, other]: &[ComparedRun; 2], is_verbose: bool) -> Done {
             }
         }
     }
-    let names = format!("{} and {}", one.record.run_id, other.record.run_id);
+    let names = format!("{} and {}", original.record.run_id, other.record.run_id);
     let varying = match varying {
         0 => String::new(),
-        many => format!("; {} not compared", words::format_count(many, "output")),
+        count => format!("; {} not compared", display::format_count(count, "output")),
     };
     match &first {
         None => writeln!(out, "{names} have the same results{varying}")?,
         Some(path) => {
-            let same = words::format_count(same, "output");
+            let same = display::format_count(same, "output");
             writeln!(
                 out,
                 "{names} first differ in {}; {same} identical{varying}",

@@ -1,13 +1,13 @@
 //! `dagmar resume`: continues a paused or an interrupted run.
 
+use clap::Args;
 use dagmar_api::new_request_id;
 
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::follow::{self, Verbosity, View};
-use crate::options::AmountArguments;
+use crate::failure::CommandResult;
+use crate::follow::{self, FollowOptions, Verbosity};
+use crate::options::VerbosityArguments;
 use crate::session::{Session, print_line};
-use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub struct ResumeArguments {
@@ -15,14 +15,14 @@ pub struct ResumeArguments {
     #[arg(add = crate::completion::runs())]
     pub run: String,
     #[command(flatten)]
-    pub amount: AmountArguments,
+    pub amount: VerbosityArguments,
 }
 
-pub fn perform(session: &Session, arguments: &ResumeArguments) -> Done {
+pub fn execute(session: &Session, arguments: &ResumeArguments) -> CommandResult {
     session.set_quiet(arguments.amount.quiet);
     let run = session.resolve_run("resume", &arguments.run)?;
-    let view = View::of(Verbosity::of(arguments.amount));
-    let started = session.service.resume(&run, new_request_id()?, view.attached())?;
+    let view = FollowOptions::new(Verbosity::from_flags(arguments.amount));
+    let started = session.service.resume(&run, new_request_id()?, view.start_mode())?;
     if started.foreground.is_some() {
         return follow::to_end(session, started, view);
     }

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
-
-use dagmar_api::{RunLog, bracketed, dotted};
+use dagmar_api::{RunLog, format_step_path, parse_step_path};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, SectionNo};
@@ -15,11 +14,9 @@ use dagmar_submission::RetryOptions;
 
 use crate::completion::runs;
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::follow::{self, Verbosity, View};
-use crate::options::AmountArguments;
-use crate::options::OutputFormat;
-use crate::options::ParameterArguments;
+use crate::failure::CommandResult;
+use crate::follow::{self, FollowOptions, Verbosity};
+use crate::options::{OutputFormat, ParameterArguments, VerbosityArguments};
 use crate::session::{Session, print_line};
 use crate::{render, source};
 
@@ -56,10 +53,10 @@ pub struct RetryArguments {
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
     #[command(flatten)]
-    pub amount: AmountArguments,
+    pub amount: VerbosityArguments,
 }
 
-pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
+pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
     session.set_quiet(arguments.amount.quiet);
     let run = session.resolve_run("retry", &arguments.run)?;
     let run_log = session.service.run_log(&run)?;
@@ -81,24 +78,27 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
         return follow::report_plan(&session.service.plan_retry(request)?, arguments.output);
     }
 
-    let view = View { answer: arguments.output, ..View::of(Verbosity::of(arguments.amount)) };
-    let started = session.service.retry(request, view.attached())?;
+    let view = FollowOptions {
+        format: arguments.output,
+        ..FollowOptions::new(Verbosity::from_flags(arguments.amount))
+    };
+    let started = session.service.retry(request, view.start_mode())?;
     let Some(plan) = &started.plan else { return report_live_retry(&record, &options.selection) };
-    let kept = render::plan::kept_steps(plan.reused_count);
-    session.notices().info(format!("{run}  retry {}: {kept}", plan.generation));
+    let reused = render::plan::reused_steps(plan.reused_count);
+    session.notices().info(format!("{run}  retry {}: {reused}", plan.generation));
     follow::report_start(session, &started);
     follow::to_end(session, started, view)
 }
 
 /// Steps that run again within a live run are not waited for.
-fn report_live_retry(record: &RunRecord, selection: &RetrySelection) -> Done {
+fn report_live_retry(record: &RunRecord, selection: &RetrySelection) -> CommandResult {
     let run = &record.run_id;
     let files =
         record.context.code_snapshot.map(|_| format!(" with the files that {run} began with"));
     for step in selection.named().into_iter().flatten() {
         print_line(format!(
             "{run}/{} runs again{}",
-            bracketed(step),
+            format_step_path(step),
             files.as_deref().unwrap_or("")
         ))?;
     }
@@ -110,7 +110,7 @@ fn selection(
     run: &RunId,
     graph: &Graph,
 ) -> Result<RetrySelection, Error> {
-    let path = |step: &String| dotted(step).unwrap_or_else(|| step.clone());
+    let path = |step: &String| parse_step_path(step).unwrap_or_else(|| step.clone());
     let mut steps: BTreeSet<String> = arguments.step.iter().map(path).collect();
     if !arguments.item.is_empty() {
         let map = match (steps.pop_first(), steps.is_empty()) {
@@ -137,7 +137,7 @@ fn only_map(graph: &Graph) -> Result<String, Error> {
         [] => Err(Error::new(Code::Usage, "the pipeline has no map, so it has no items")
             .with_help("--step NAME instead of --item")),
         _ => {
-            let names: Vec<String> = maps.iter().map(|map| bracketed(map)).collect();
+            let names: Vec<String> = maps.iter().map(|map| format_step_path(map)).collect();
             Err(Error::new(Code::Usage, format!("several maps have items: {}", names.join(", ")))
                 .with_help("--step MAP --item N"))
         }
@@ -145,17 +145,17 @@ fn only_map(graph: &Graph) -> Result<String, Error> {
 }
 
 /// Collects the dot paths of maps that occur once per run: those not nested in a map or a loop.
-fn find_maps(graph: &Graph, section: SectionNo, around: &str, maps: &mut Vec<String>) {
+fn find_maps(graph: &Graph, section: SectionNo, prefix: &str, maps: &mut Vec<String>) {
     let steps = graph.section(section);
     for node in steps.nodes() {
         let NodeKind::Composite(composite) = steps.kind(node) else { continue };
         let (composite, path) =
-            (graph.composite(composite), format!("{around}{}", steps.name(node)));
+            (graph.composite(composite), format!("{prefix}{}", steps.name(node)));
         if composite.is_map() {
             maps.push(path);
         } else if !composite.is_loop() {
             for (frame, body) in (0..).zip(composite.sections()) {
-                let key = composite.key(frame, body);
+                let key = composite.frame_key(frame, body);
                 find_maps(graph, body, &format!("{path}.{key}."), maps);
             }
         }

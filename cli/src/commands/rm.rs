@@ -1,17 +1,16 @@
 //! `dagmar rm`: deletes ended runs, with their output and the files that no other run references.
 
-use dagmar_common::record::words::format_count;
+use clap::Args;
+use dagmar_common::record::display::format_count;
+use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{run_status, timestamp};
 use dagmar_proto::v1;
 use serde_json::json;
 
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::options::OutputFormat;
-use crate::options::RunFilter;
+use crate::failure::CommandResult;
+use crate::options::{OutputFormat, RunFilter};
 use crate::session::{Session, print_json, print_line};
-use clap::Args;
-use dagmar_common::time::WallTime;
 
 #[derive(Clone, Debug, Args)]
 pub struct RemoveArguments {
@@ -20,13 +19,13 @@ pub struct RemoveArguments {
     #[arg(conflicts_with_all = ["tag", "since"])]
     pub runs: Vec<String>,
     /// Runs that ended before this time (30d), or before a day (2026-12-24)
-    #[arg(long, value_name = "TIME", value_parser = crate::options::since)]
+    #[arg(long, value_name = "TIME", value_parser = crate::options::parse_since)]
     pub before: Option<WallTime>,
     /// Keep the newest of the runs that fit all other conditions
     #[arg(long, value_name = "N")]
     pub keep: Option<u64>,
     /// Keep the newest of these runs that fit in SIZE (20GB) with their files
-    #[arg(long, value_name = "SIZE", value_parser = crate::options::size)]
+    #[arg(long, value_name = "SIZE", value_parser = crate::options::parse_size)]
     pub keep_size: Option<u64>,
     #[command(flatten)]
     pub filter: RunFilter,
@@ -40,7 +39,7 @@ pub struct RemoveArguments {
     pub quiet: bool,
 }
 
-pub fn perform(session: &Session, arguments: &RemoveArguments) -> Done {
+pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult {
     let run_ids = arguments.runs.iter().map(|run| Ok(session.resolve_run("rm", run)?.to_string()));
     let removed = session.service.remove(v1::RemoveRunsRequest {
         run_ids: run_ids.collect::<Result<_, dagmar_common::error::Error>>()?,
@@ -48,9 +47,9 @@ pub fn perform(session: &Session, arguments: &RemoveArguments) -> Done {
         dry_run: arguments.dry_run,
     })?;
     removed.warnings.iter().for_each(|warning| session.notices().warn(warning));
-    if let spared @ 1.. = removed.retained_blob_count {
+    if let retained @ 1.. = removed.retained_blob_count {
         let (files, verb) =
-            (format_count(spared, "file"), if spared == 1 { "stays" } else { "stay" });
+            (format_count(retained, "file"), if retained == 1 { "stays" } else { "stay" });
         session.hint(&format!(
             "{files} {verb} for now, since a live run may need the same content; when no run is \
              live, `dagmar catalog gc --older-than 0s` deletes such files"

@@ -3,21 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-
-use dagmar_api::{Reuse, StartMode, SubmitRequest};
+use dagmar_api::{ResultReuse, StartMode, SubmitRequest};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RunId, check_run_id};
-use dagmar_common::record::{Submission, words};
+use dagmar_common::record::{Submission, display};
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
 use dagmar_standalone::nested;
 use dagmar_submission::RunOptions;
 use dagmar_submission::source::{PipelineFile, inherit_parameters, pipeline_of_run};
 
 use crate::export_pipeline::export;
-use crate::failure::{Done, Failure};
-use crate::follow::{self, Verbosity, View};
-use crate::options::{AmountArguments, OutputFormat, ParameterArguments};
+use crate::failure::{CommandResult, Failure};
+use crate::follow::{self, FollowOptions, Verbosity};
+use crate::options::{OutputFormat, ParameterArguments, VerbosityArguments};
 use crate::reference::Reference;
 use crate::render::text::escaped;
 use crate::session::Session;
@@ -81,11 +80,11 @@ pub struct RunArguments {
     #[arg(long, conflicts_with_all = ["detach", "quiet"])]
     pub logs: bool,
     #[command(flatten)]
-    pub amount: AmountArguments,
+    pub amount: VerbosityArguments,
 }
 
 /// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.
-pub fn perform(session: &Session, arguments: &RunArguments, has_target: bool) -> Done {
+pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) -> CommandResult {
     session.set_quiet(arguments.amount.quiet);
     let (step, debug) = (arguments.step.as_deref(), arguments.debug);
     let builder = session.submission_builder().with_options(RunOptions {
@@ -133,17 +132,17 @@ pub fn perform(session: &Session, arguments: &RunArguments, has_target: bool) ->
     let description = describe(&pipeline);
     let submission = builder.build(pipeline)?;
 
-    let verbosity = Verbosity::of(arguments.amount);
+    let verbosity = Verbosity::from_flags(arguments.amount);
     let mode = if arguments.detach {
         StartMode::Detached
     } else {
         StartMode::Attached { detail: verbosity.detail(), terminal }
     };
-    let reuse = use_cached.clone().map(Reuse::ValidResults);
+    let reuse = use_cached.clone().map(ResultReuse::ValidResults);
     let started = session.service.submit(SubmitRequest { submission, reuse, mode })?;
     if let (Some(earlier), Some(plan)) = (use_cached, &started.plan) {
-        let kept = words::format_count(plan.reused_count, "result");
-        session.notices().info(format!("{}  takes {kept} of {earlier}", started.run));
+        let reused = display::format_count(plan.reused_count, "result");
+        session.notices().info(format!("{}  takes {reused} of {earlier}", started.run));
     }
     follow::report_start(session, &started);
     if arguments.detach {
@@ -156,7 +155,11 @@ pub fn perform(session: &Session, arguments: &RunArguments, has_target: bool) ->
     // A step that is being debugged has exclusive use of the terminal.
     session.err.is_live &= !debug;
     let has_output = arguments.logs || is_single && !arguments.amount.quiet && !debug;
-    follow::to_end(&session, started, View { verbosity, has_output, answer: arguments.output })
+    follow::to_end(
+        &session,
+        started,
+        FollowOptions { verbosity, has_output, format: arguments.output },
+    )
 }
 
 fn dry_run(
@@ -164,7 +167,7 @@ fn dry_run(
     submission: Submission,
     use_cached: Option<RunId>,
     output: OutputFormat,
-) -> Done {
+) -> CommandResult {
     let plan = session.service.plan_run(submission, use_cached)?;
     if !plan.forecast_run_id.is_empty() {
         session.notices().info(format!(
@@ -208,7 +211,7 @@ fn terminal() -> Result<PathBuf, Error> {
 /// `pipeline.yaml@3f9c1e  5 steps`
 fn describe(pipeline: &CompiledPipeline) -> String {
     let file = escaped(&pipeline.context.pipeline_file);
-    let steps = words::format_count(pipeline.step_count as u64, "step");
+    let steps = display::format_count(pipeline.step_count as u64, "step");
     format!("{file}@{:.6}  {steps}", Graph::hash(&pipeline.graph))
 }
 
@@ -228,9 +231,9 @@ fn pipeline_source(session: &Session, arguments: &RunArguments) -> Result<Pipeli
         command => Some(single_command::command(command)),
     };
     let Some(InlinePipeline { name, text }) = single else {
-        return source::of(session, "run", file, &arguments.parameters);
+        return source::collect(session, "run", file, &arguments.parameters);
     };
-    Ok(source::with(session, PipelineFile::inline(name, text), &arguments.parameters))
+    Ok(source::build(session, PipelineFile::inline(name, text), &arguments.parameters))
 }
 
 /// Whether the pipeline comes from another program, over stdin.
@@ -245,7 +248,7 @@ fn from_program(
     arguments: &RunArguments,
 ) -> Result<PipelineSource, Error> {
     let file = PipelineFile::inline(name, source::read_stdin()?);
-    let mut source = source::with(session, file, &arguments.parameters);
+    let mut source = source::build(session, file, &arguments.parameters);
     if arguments.stdin_parameters {
         let text = source.text.take().unwrap_or_default();
         let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));

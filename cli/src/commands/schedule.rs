@@ -15,7 +15,7 @@ use dagmar_submission::{RunOptions, SubmissionBuilder, git, run_context};
 use jiff::Zoned;
 
 use crate::exit::Exit;
-use crate::failure::{Done, Failure};
+use crate::failure::{CommandResult, Failure};
 use crate::options::ParameterArguments;
 use crate::render::schedules as render;
 use crate::render::text::escaped;
@@ -72,7 +72,7 @@ pub enum ScheduleAction {
     },
 }
 
-pub fn perform(session: &Session, action: &ScheduleAction) -> Done {
+pub fn execute(session: &Session, action: &ScheduleAction) -> CommandResult {
     match action {
         ScheduleAction::Install { file, parameters } => {
             install(&session.local(), file.as_deref(), parameters)?
@@ -94,7 +94,7 @@ fn install(
     file: Option<&Path>,
     parameters: &ParameterArguments,
 ) -> Result<(), Failure> {
-    let mut source = source::of(session, "schedule install", file, parameters)?;
+    let mut source = source::collect(session, "schedule install", file, parameters)?;
     // This shell's variables are not available to a scheduled run.
     source.environment.clear();
     let name = schedules::name_for(session.project.root(), &source.file);
@@ -124,7 +124,7 @@ fn add(
             .into());
     }
     let file = file.map(|file| within_project(session, file));
-    let source = source::of(session, "schedule add", file.as_deref(), parameters)?;
+    let source = source::collect(session, "schedule add", file.as_deref(), parameters)?;
     let explicit_name = name.filter(|name| !name.is_empty());
     let stem = source.file.file_stem().unwrap_or_default().to_string_lossy();
     let name = explicit_name.unwrap_or(&stem);

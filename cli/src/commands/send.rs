@@ -2,15 +2,14 @@
 
 use std::path::Path;
 
+use clap::Args;
 use dagmar_standalone::send::Transfer;
 
-use crate::failure::Done;
-use crate::follow::{self, Verbosity, View};
-use crate::options::AmountArguments;
-use crate::options::OutputFormat;
-use crate::render::plan::kept_steps;
+use crate::failure::CommandResult;
+use crate::follow::{self, FollowOptions, Verbosity};
+use crate::options::{OutputFormat, VerbosityArguments};
+use crate::render::plan::reused_steps;
 use crate::session::Session;
-use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub struct SendArguments {
@@ -27,10 +26,14 @@ pub struct SendArguments {
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
     #[command(flatten)]
-    pub amount: AmountArguments,
+    pub amount: VerbosityArguments,
 }
 
-pub fn perform(local: &Session, arguments: &SendArguments, token_file: Option<&Path>) -> Done {
+pub fn execute(
+    local: &Session,
+    arguments: &SendArguments,
+    token_file: Option<&Path>,
+) -> CommandResult {
     let cluster_name = &*arguments.context;
     let cluster = local.connect(cluster_name, token_file)?;
     local.set_quiet(arguments.amount.quiet);
@@ -40,15 +43,18 @@ pub fn perform(local: &Session, arguments: &SendArguments, token_file: Option<&P
         Transfer { directory: &local.directory, cluster: &cluster, cluster_name }.send(&run)?;
     let session = &local.on_cluster(cluster);
 
-    let kept = kept_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
+    let reused = reused_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
     session.notices().info(format!(
-        "{run}  continues on {cluster_name}: {kept}\n  \
+        "{run}  continues on {cluster_name}: {reused}\n  \
          its earlier output stays in this directory: dagmar logs {run}"
     ));
     follow::report_start(session, &started);
     if arguments.detach {
         return follow::report_detached(session, &run, arguments.output);
     }
-    let view = View { answer: arguments.output, ..View::of(Verbosity::of(arguments.amount)) };
+    let view = FollowOptions {
+        format: arguments.output,
+        ..FollowOptions::new(Verbosity::from_flags(arguments.amount))
+    };
     follow::to_end(session, started, view)
 }

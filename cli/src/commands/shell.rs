@@ -1,16 +1,15 @@
 //! `dagmar shell`: a shell in a step of an earlier run.
 
 use clap::Args;
-
 use dagmar_common::error::{Code, Error};
 use dagmar_proto::v1::RemoveRunsRequest;
 use dagmar_standalone::shell::StepShell;
 
 use crate::completion::runs;
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::follow::{self, Verbosity, View};
-use crate::session::{Session, Target};
+use crate::failure::CommandResult;
+use crate::follow::{self, FollowOptions, Verbosity};
+use crate::session::{RunTarget, Session};
 
 #[derive(Clone, Debug, Args)]
 pub struct ShellArguments {
@@ -22,8 +21,8 @@ pub struct ShellArguments {
     pub in_place: bool,
 }
 
-pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
-    let Target { run, path, attempt } = session.resolve(&arguments.step)?;
+pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
+    let RunTarget { run, path, attempt } = session.resolve(&arguments.step)?;
     let Some(path) = path else {
         let error = Error::new(Code::Usage, "a shell needs a step, and this is a whole run");
         return Err(error.with_help(format!("dagmar shell {run}/STEP")).into());
@@ -35,7 +34,7 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     local.err.is_live = false;
     let started = shell.start(&*session.service, &local.directory)?;
     let run_ids = vec![started.run.to_string()];
-    let exit = follow::to_end(&local, started, View::of(Verbosity::Quiet))?;
+    let exit = follow::to_end(&local, started, FollowOptions::new(Verbosity::Quiet))?;
     // The shell's run has values and files of the earlier run, which must not outlive that run. A
     // failed one is kept, because it says why no shell started.
     if exit != Exit::Failed {

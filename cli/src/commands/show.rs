@@ -3,21 +3,21 @@
 use std::io::Write;
 use std::time::Duration;
 
+use clap::Args;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode;
-use dagmar_common::record::json::Names;
-use dagmar_common::record::{RunLogEntry, RunState, RunSummary, words};
+use dagmar_common::record::json::StepIndex;
+use dagmar_common::record::{RunLogEntry, RunState, RunSummary, display};
 use dagmar_daemon::clock;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::follow::retry_hint;
 use crate::options::OutputFormat;
 use crate::render::failure::Failures;
 use crate::render::metrics::Metrics;
-use crate::render::runs::{self, Origin, Steps};
-use crate::session::{Session, Target, stdout};
-use clap::Args;
+use crate::render::runs::{self, Origin, StepTable};
+use crate::session::{RunTarget, Session, stdout};
 
 /// The process of a local run may hold its lock for a moment after it was killed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -31,7 +31,7 @@ pub struct ShowArguments {
     pub output: OutputFormat,
 }
 
-pub fn perform(session: &Session, arguments: &ShowArguments) -> Done {
+pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {
     let target = session.resolve(&arguments.run)?;
     if arguments.output == OutputFormat::Json {
         session.print_run_log(&target)?;
@@ -51,12 +51,12 @@ pub fn perform(session: &Session, arguments: &ShowArguments) -> Done {
     Ok(Exit::Success)
 }
 
-fn tables(session: &Session, target: &Target) -> Result<Vec<String>, Error> {
+fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
     let (run, screen) = (&target.run, &session.out);
     let run_log = session.service.run_log(run)?;
     let summary = RunSummary::of(&run_log.record, run_log.record.context.pipeline());
     let state = summary.state();
-    let mut steps = Steps::of(state, target.path.is_some());
+    let mut steps = StepTable::new(state, target.path.is_some());
     let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
     let (mut filter, mut attempts) = (target.filter(), Vec::new());
     for entry in run_log.entries {
@@ -66,32 +66,32 @@ fn tables(session: &Session, target: &Target) -> Result<Vec<String>, Error> {
             {
                 attempts = runs::attempts(node, screen);
             }
-            failures.take(&entry);
-            metrics.take(&entry);
-            steps.take(&entry);
+            failures.push(&entry);
+            metrics.push(&entry);
+            steps.push(&entry);
             Ok::<(), Error>(())
         })?;
     }
     filter.check_found(run)?;
 
     let origin = Origin {
-        parameters: &run_log.record.parameters_at_start,
+        parameters: &run_log.record.initial_parameters,
         code: &run_log.record.context.code_identities,
         submitter: run_log.record.context.submitter.as_ref(),
     };
-    let mut lines = runs::head(&summary, &origin, screen);
-    if summary.ended.is_none()
+    let mut lines = runs::header(&summary, &origin, screen);
+    if summary.ended_at.is_none()
         && state != RunState::Interrupted
         && let Some(eta) = session.service.eta(run)?
     {
-        lines.push(format!("  ends        {}", words::eta(eta, clock::wall())));
+        lines.push(format!("  ends        {}", display::format_eta(eta, clock::wall())));
     }
     lines.push(String::new());
     let graph = steps.has_composites().then(|| decode(&run_log.graph).ok()).flatten();
-    lines.extend(steps.lines(graph.as_ref().map(Names::of).as_ref(), screen));
+    lines.extend(steps.lines(graph.as_ref().map(StepIndex::of).as_ref(), screen));
     lines.extend(attempts);
     lines.extend(metrics.lines());
-    let retry = retry_hint(run, summary.status, failures.unsure());
+    let retry = retry_hint(run, summary.status, failures.first_unknown_step());
     let bundle = session.bundle.as_ref().map(|bundle| bundle.file.as_str());
     lines.extend(failures.lines(bundle.unwrap_or(run.as_str()), screen));
     let next = match (bundle, retry) {

@@ -3,36 +3,33 @@
 use std::io::{IsTerminal, Read, Write, stdin};
 use std::time::{Duration, Instant};
 
-use crate::options::OutputFormat;
+use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
+use dagmar_common::error::Error;
+use dagmar_common::record::display::format_count;
+use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::{RunState, RunStatus};
+use dagmar_standalone::signals;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
 
-use dagmar_common::error::Error;
-use dagmar_common::record::list::ListRunsQuery;
-use dagmar_common::record::words::format_count;
-use dagmar_common::record::{RunState, RunStatus};
-
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
+use crate::options::OutputFormat;
 use crate::render::{self, queue, workers};
+use crate::session::{Session, stdout};
 
-use crate::session::Session;
-use crate::session::stdout;
-use clap::Args;
-use dagmar_standalone::signals;
-
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling the keyboard.
 const KEY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of ended runs shown below the live ones.
-const ENDED: usize = 5;
+const ENDED_RUNS_MAX: usize = 5;
 /// Maximum number of live runs that are fetched from a cluster.
 const LIVE_MAX: usize = 200;
 
 /// Moves to the upper left corner and clears the screen below.
-const CLEAR: &str = "\x1b[H\x1b[J";
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 #[derive(Clone, Debug, Args)]
 pub struct TopArguments {
@@ -44,14 +41,14 @@ pub struct TopArguments {
     pub output: OutputFormat,
 }
 
-pub fn perform(session: &Session, arguments: &TopArguments) -> Done {
+pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
     if arguments.output == OutputFormat::Json {
         crate::session::print_json(&json(session)?)?;
         return Ok(Exit::Success);
     }
     let interrupts = signals::listen();
     let is_live = session.out.is_live && !arguments.once;
-    let keys = if is_live { Keys::take() } else { None };
+    let keys = if is_live { Keyboard::enable() } else { None };
     loop {
         let lines = lines(session)?;
         let mut out = stdout();
@@ -59,25 +56,25 @@ pub fn perform(session: &Session, arguments: &TopArguments) -> Done {
             // The terminal may have been resized.
             let height = crate::render::Screen::stdout(session.color).height;
             let shown = lines.iter().take(height.saturating_sub(1));
-            out.write_all(CLEAR.as_bytes())?;
+            out.write_all(CLEAR_SCREEN.as_bytes())?;
             shown.into_iter().try_for_each(|line| writeln!(out, "{line}"))?;
         } else {
             lines.iter().try_for_each(|line| writeln!(out, "{line}"))?;
         }
         out.flush()?;
-        if !is_live || is_over(&interrupts, keys.as_ref()) {
+        if !is_live || wait_for_quit(&interrupts, keys.as_ref()) {
             return Ok(Exit::Success);
         }
     }
 }
 
 /// Waits until the next refresh. Returns true immediately on Ctrl-C or `q`.
-fn is_over(interrupts: &Receiver<()>, keys: Option<&Keys>) -> bool {
-    let began = Instant::now();
-    while began.elapsed() < EVERY {
+fn wait_for_quit(interrupts: &Receiver<()>, keys: Option<&Keyboard>) -> bool {
+    let started_at = Instant::now();
+    while started_at.elapsed() < REFRESH_INTERVAL {
         let is_interrupted =
             interrupts.recv_timeout(KEY_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
-        if is_interrupted || keys.is_some_and(Keys::quit_pressed) {
+        if is_interrupted || keys.is_some_and(Keyboard::quit_pressed) {
             return true;
         }
     }
@@ -85,18 +82,18 @@ fn is_over(interrupts: &Receiver<()>, keys: Option<&Keys>) -> bool {
 }
 
 /// Puts the terminal in non-canonical mode, and restores it on drop.
-struct Keys(Termios);
+struct Keyboard(Termios);
 
-impl Keys {
+impl Keyboard {
     /// Returns None if stdin is not a terminal.
-    fn take() -> Option<Keys> {
-        let before = stdin().is_terminal().then(|| tcgetattr(stdin()).ok())??;
-        let mut single = before.clone();
-        single.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
-        single.special_codes[SpecialCodeIndex::VMIN] = 0;
-        single.special_codes[SpecialCodeIndex::VTIME] = 0;
-        tcsetattr(stdin(), OptionalActions::Now, &single).ok()?;
-        Some(Keys(before))
+    fn enable() -> Option<Keyboard> {
+        let original = stdin().is_terminal().then(|| tcgetattr(stdin()).ok())??;
+        let mut unbuffered = original.clone();
+        unbuffered.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
+        unbuffered.special_codes[SpecialCodeIndex::VMIN] = 0;
+        unbuffered.special_codes[SpecialCodeIndex::VTIME] = 0;
+        tcsetattr(stdin(), OptionalActions::Now, &unbuffered).ok()?;
+        Some(Keyboard(original))
     }
 
     /// Whether `q` was pressed. Does not block.
@@ -106,7 +103,7 @@ impl Keys {
     }
 }
 
-impl Drop for Keys {
+impl Drop for Keyboard {
     fn drop(&mut self) {
         let _ = tcsetattr(stdin(), OptionalActions::Now, &self.0);
     }
@@ -116,10 +113,12 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
     let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..ListRunsQuery::default() };
     let (mut runs, _) = dagmar_api::list_runs(&*session.service, live, LIVE_MAX)?;
     let (newest, _) =
-        dagmar_api::list_runs(&*session.service, Default::default(), runs.len() + ENDED)?;
-    runs.extend(newest.into_iter().filter(|run| run.status != RunStatus::Running).take(ENDED));
+        dagmar_api::list_runs(&*session.service, Default::default(), runs.len() + ENDED_RUNS_MAX)?;
+    runs.extend(
+        newest.into_iter().filter(|run| run.status != RunStatus::Running).take(ENDED_RUNS_MAX),
+    );
     let running =
-        runs.iter().filter(|run| run.ended.is_none() && run.state() != RunState::Interrupted);
+        runs.iter().filter(|run| run.ended_at.is_none() && run.state() != RunState::Interrupted);
     let running = running.count() as u64;
     let mut lines = vec![format!("{} under way", format_count(running, "run")), String::new()];
     lines.extend(render::runs::table(&runs, dagmar_daemon::clock::wall(), &session.out));

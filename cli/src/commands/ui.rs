@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use clap::Args;
-use dagmar_client::connection::{private_file, runtime_directory};
+use dagmar_client::connection::{runtime_directory, write_private_file};
 use dagmar_common::error::Error;
 use dagmar_standalone::signals;
 use dagmar_standalone::web_ui::UiServer;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Default, Args)]
@@ -26,14 +26,15 @@ pub struct UiArguments {
     pub no_browser: bool,
 }
 
-pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
+pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {
     let target = arguments.run.as_deref().map(|run| session.resolve(run)).transpose()?;
     let view = target.map_or_else(String::new, |target| format!("/run/{}", target.run));
     let interrupts = signals::listen();
     let server = UiServer::start(&*session.ui, arguments.port)?;
     let link = format!("http://{}/#token={}{view}", server.address, server.token);
     print_line(&link)?;
-    let redirect = if arguments.no_browser { None } else { open(&link, server.address.port()) };
+    let redirect =
+        if arguments.no_browser { None } else { open_browser(&link, server.address.port()) };
     if redirect.is_none() {
         session.hint("open this address in a browser of this machine");
     }
@@ -45,10 +46,11 @@ pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
 }
 
 /// Opens a browser if a display is available.
-fn open(link: &str, port: u16) -> Option<Redirect> {
-    let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
+fn open_browser(link: &str, port: u16) -> Option<Redirect> {
+    let has_display =
+        ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
     let program =
-        if cfg!(target_os = "macos") { "open" } else { has_screen.then_some("xdg-open")? };
+        if cfg!(target_os = "macos") { "open" } else { has_display.then_some("xdg-open")? };
     let redirect = Redirect::write(link, port);
     let redirect = redirect.inspect_err(|error| tracing::warn!("{error}")).ok()?;
     let mut command = Command::new(program);
@@ -69,7 +71,7 @@ impl Redirect {
              <meta http-equiv=\"refresh\" content=\"0;url={link}\">\n\
              <a href=\"{link}\">Open Dagmar</a>"
         );
-        private_file(&path, &html)?;
+        write_private_file(&path, &html)?;
         Ok(Redirect(path))
     }
 }

@@ -2,14 +2,14 @@
 
 use std::time::Instant;
 
-use crate::exit::Exit;
-use crate::failure::Done;
-use crate::follow::{self, Verbosity, View};
-use crate::options::AmountArguments;
-use crate::options::OutputFormat;
-use crate::session::Session;
 use clap::Args;
 use dagmar_common::time::Span;
+
+use crate::exit::Exit;
+use crate::failure::CommandResult;
+use crate::follow::{self, FollowOptions, Verbosity};
+use crate::options::{OutputFormat, VerbosityArguments};
+use crate::session::Session;
 
 #[derive(Clone, Debug, Args)]
 pub struct WaitArguments {
@@ -17,7 +17,7 @@ pub struct WaitArguments {
     #[arg(required = true, add = crate::completion::runs())]
     pub runs: Vec<String>,
     /// Give up after this time, such as 90s, 10m or 2h; the runs continue
-    #[arg(long, value_name = "TIME", value_parser = crate::options::length)]
+    #[arg(long, value_name = "TIME", value_parser = crate::options::parse_duration)]
     pub timeout: Option<Span>,
     /// Print the output of steps while they run
     #[arg(long, conflicts_with = "quiet")]
@@ -27,13 +27,13 @@ pub struct WaitArguments {
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
     #[command(flatten)]
-    pub amount: AmountArguments,
+    pub amount: VerbosityArguments,
 }
 
-pub fn perform(session: &Session, arguments: &WaitArguments) -> Done {
+pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {
     let deadline = arguments.timeout.map(|timeout| Instant::now() + timeout.as_std());
-    let verbosity = Verbosity::of(arguments.amount);
-    let view = View { verbosity, has_output: arguments.logs, answer: arguments.output };
+    let verbosity = Verbosity::from_flags(arguments.amount);
+    let view = FollowOptions { verbosity, has_output: arguments.logs, format: arguments.output };
     // Resolve all names first, so that a typo is not reported only after a long wait.
     let runs = arguments.runs.iter().map(|run| session.resolve_run("wait", run));
     let runs = runs.collect::<Result<Vec<_>, _>>()?;

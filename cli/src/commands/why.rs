@@ -2,18 +2,17 @@
 
 use std::io::Write;
 
+use clap::Args;
 use dagmar_api::no_such_step;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::{RunLogEntry, RunState, spread};
+use dagmar_common::record::{RunLogEntry, RunState, unfold};
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::text::{escaped, step_name};
-
-use crate::session::{Session, Target, stdout};
-use clap::Args;
+use crate::session::{RunTarget, Session, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct WhyArguments {
@@ -27,12 +26,12 @@ pub struct WhyArguments {
     pub output: OutputFormat,
 }
 
-pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
+pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
     let target = session.resolve(&arguments.run)?;
     if arguments.cache {
-        return cache(session, &target);
+        return explain_cache(session, &target);
     }
-    let reasons = session.service.why(&target.run, target.path.as_deref())?;
+    let reasons = session.service.explain(&target.run, target.path.as_deref())?;
     if let (true, Some(path)) = (reasons.is_empty(), &target.path) {
         return Err(no_such_step(&target.run, path).into());
     }
@@ -40,22 +39,22 @@ pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
         let reasons = reasons.iter().map(|reason| {
-            let (path, sentence) = (&*reason.path, &reason.sentence);
+            let (path, sentence) = (&*reason.path, &reason.message);
             serde_json::json!({ "path": path, "sentence": sentence, "details": reason.details })
         });
-        let answer = serde_json::json!({
+        let json = serde_json::json!({
             "run_id": target.run.as_str(),
             "is_interrupted": state == RunState::Interrupted,
             "reasons": reasons.collect::<Vec<_>>(),
         });
-        writeln!(out, "{answer:#}")?;
+        writeln!(out, "{json:#}")?;
     } else {
         for reason in &reasons {
-            let what = match &*reason.path {
+            let subject = match &*reason.path {
                 "" => target.run.to_string(),
                 path => format!("{}/{}", target.run, step_name(path)),
             };
-            writeln!(out, "{what}  {}", escaped(&reason.sentence))?;
+            writeln!(out, "{subject}  {}", escaped(&reason.message))?;
             for detail in &reason.details {
                 writeln!(out, "  {}", escaped(detail))?;
             }
@@ -69,39 +68,39 @@ pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
 }
 
 /// Explains a cache hit or miss.
-fn cache(session: &Session, target: &Target) -> Done {
+fn explain_cache(session: &Session, target: &RunTarget) -> CommandResult {
     let Some(path) = &target.path else {
         let message = "--cache explains one step";
         let error = Error::new(Code::Usage, message);
         return Err(error.with_help(format!("dagmar why --cache {}/STEP", target.run)).into());
     };
-    let (mut told, mut is_there) = (None, false);
+    let (mut status, mut exists) = (None, false);
     for entry in session.service.run_log(&target.run)?.entries {
-        spread(entry?, &mut |entry| {
+        unfold(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = entry
                 && *node.path == **path
             {
-                is_there = true;
+                exists = true;
                 let mut outputs = node.outputs.into_iter();
-                told = outputs
+                status = outputs
                     .find(|(name, _)| OutputKind::CacheStatus.matches(name))
-                    .map(|(_, told)| told.to_json());
+                    .map(|(_, status)| status.to_json());
             }
             Ok::<(), Error>(())
         })?;
     }
-    if !is_there {
+    if !exists {
         return Err(no_such_step(&target.run, path).into());
     }
     let mut out = stdout();
     let step = format!("{}/{}", target.run, step_name(path));
-    let told = told.unwrap_or(serde_json::Value::Null);
-    let text = |key: &str| escaped(told[key].as_str().unwrap_or_default());
-    match (&told, told["changed"].as_array()) {
+    let status = status.unwrap_or(serde_json::Value::Null);
+    let text = |key: &str| escaped(status[key].as_str().unwrap_or_default());
+    match (&status, status["changed"].as_array()) {
         (serde_json::Value::Null, _) => {
             writeln!(out, "{step}  has no `cache: true`, or has not succeeded")?;
         }
-        _ if told["from"].is_string() => {
+        _ if status["from"].is_string() => {
             writeln!(out, "{step}  took the result of {}", text("from"))?;
         }
         (_, None) => writeln!(out, "{step}  ran: no earlier run has a result of this step")?,

@@ -5,21 +5,17 @@ mod scale;
 use std::io::Write;
 use std::path::Path;
 
+use clap::{Args, Subcommand};
 use dagmar_api::WorkerRegistry as _;
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_proto::v1;
+use dagmar_worker::daemon::WorkerArguments;
 
 use crate::exit::Exit;
-use crate::failure::Done;
+use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::workers::{self, id_text};
-
-use crate::session::Session;
-use crate::session::nearest;
-use crate::session::stdout;
-use clap::Args;
-use clap::Subcommand;
-use dagmar_worker::daemon::WorkerArguments;
+use crate::session::{Session, connect_or_local, stdout};
 
 #[derive(Clone, Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -57,42 +53,42 @@ pub enum WorkerAction {
 }
 
 /// Uses the coordinator at `on`, or by default the one on this machine.
-pub fn perform(
+pub fn execute(
     session: &Session,
     on: Option<&str>,
     token_file: Option<&Path>,
     action: &WorkerAction,
-) -> Done {
+) -> CommandResult {
     let connect = || {
-        let (_, client) = nearest(on, token_file)?;
+        let (_, client) = connect_or_local(on, token_file)?;
         client.workers().map(|workers| (client, workers))
     };
     let mut out = stdout();
     match action {
         WorkerAction::Scale(arguments) => {
-            return scale::perform(session, on, token_file, arguments);
+            return scale::execute(session, on, token_file, arguments);
         }
         WorkerAction::Ls { output } => {
-            let (_, known) = connect()?;
+            let (_, summaries) = connect()?;
             if *output == OutputFormat::Json {
-                crate::session::print_json(&known.iter().map(workers::json).collect())?;
-            } else if known.is_empty() {
+                crate::session::print_json(&summaries.iter().map(workers::json).collect())?;
+            } else if summaries.is_empty() {
                 session.hint("no worker has joined yet: dagmar worker --join ADDRESS");
             } else {
-                workers::table(&known, &session.out)
+                workers::table(&summaries, &session.out)
                     .iter()
                     .try_for_each(|line| writeln!(out, "{line}"))?;
             }
         }
         WorkerAction::Drain { worker, undo } => {
-            let (client, known) = connect()?;
-            let found = choose(&known, worker)?;
+            let (client, summaries) = connect()?;
+            let found = find_worker(&summaries, worker)?;
             client.drain_worker(&found.worker_id, *undo)?;
-            writeln!(out, "{}", drained(found, *undo))?;
+            writeln!(out, "{}", drain_message(found, *undo))?;
         }
         WorkerAction::Remove { worker } => {
-            let (client, known) = connect()?;
-            let found = choose(&known, worker)?;
+            let (client, summaries) = connect()?;
+            let found = find_worker(&summaries, worker)?;
             client.remove_worker(&found.worker_id)?;
             writeln!(out, "{} is removed; its steps run again elsewhere", found.name)?;
         }
@@ -101,7 +97,7 @@ pub fn perform(
     Ok(Exit::Success)
 }
 
-fn drained(worker: &v1::WorkerSummary, undo: bool) -> String {
+fn drain_message(worker: &v1::WorkerSummary, undo: bool) -> String {
     let name = &worker.name;
     match (undo, worker.lease_count) {
         (true, _) => format!("{name} gets steps again"),
@@ -112,22 +108,22 @@ fn drained(worker: &v1::WorkerSummary, undo: bool) -> String {
 }
 
 /// Finds a worker by its name or an id prefix.
-pub fn choose<'a>(
-    known: &'a [v1::WorkerSummary],
-    wanted: &str,
+pub fn find_worker<'a>(
+    summaries: &'a [v1::WorkerSummary],
+    query: &str,
 ) -> Result<&'a v1::WorkerSummary, Error> {
-    let by_name = known.iter().filter(|worker| worker.name == wanted);
+    let by_name = summaries.iter().filter(|worker| worker.name == query);
     let mut found: Vec<&v1::WorkerSummary> = by_name.collect();
-    if found.is_empty() && wanted.len() >= 4 {
-        found = known.iter().filter(|worker| id_text(worker).starts_with(wanted)).collect();
+    if found.is_empty() && query.len() >= 4 {
+        found = summaries.iter().filter(|worker| id_text(worker).starts_with(query)).collect();
     }
     match found.as_slice() {
-        [one] => Ok(one),
-        [] => Err(Error::new(Code::NotFound, format!("there is no worker {}", shown(wanted)))
+        [worker] => Ok(worker),
+        [] => Err(Error::new(Code::NotFound, format!("there is no worker {}", sanitize(query)))
             .with_help("dagmar worker ls")),
         several => {
             let ids = several.iter().map(|worker| id_text(worker)[..8].to_owned());
-            let message = format!("{} workers are called {}", several.len(), shown(wanted));
+            let message = format!("{} workers are called {}", several.len(), sanitize(query));
             Err(Error::new(Code::Usage, message)
                 .with_detail(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
         }
@@ -145,8 +141,8 @@ mod tests {
             worker_id: vec![id; 16],
             ..v1::WorkerSummary::default()
         };
-        let known = [worker("a", 1), worker("b", 2), worker("b", 3)];
-        let found = |wanted| choose(&known, wanted).map(|worker| worker.worker_id[0]);
+        let summaries = [worker("a", 1), worker("b", 2), worker("b", 3)];
+        let found = |query| find_worker(&summaries, query).map(|worker| worker.worker_id[0]);
         assert_eq!(found("a"), Ok(1));
         assert_eq!(found("0303"), Ok(3));
         assert_eq!(found("c").map_err(|error| error.code), Err(Code::NotFound));

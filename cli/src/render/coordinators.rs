@@ -3,7 +3,7 @@
 use dagmar_proto::v1::Coordinator;
 
 use super::Screen;
-use super::screen::{AWAY, NO_STORE, READY};
+use super::screen::{DISCONNECTED, NO_STORE, READY};
 use super::table::{Cell, Table};
 use super::text::escaped;
 
@@ -17,7 +17,7 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
         let state = if member.store_error.is_empty() { READY } else { NO_STORE };
         table.row(vec![
             Cell::plain(&escaped(address)),
-            Cell::marked(if member.is_reachable { state } else { AWAY }),
+            Cell::marked(if member.is_reachable { state } else { DISCONNECTED }),
             Cell::plain(role(member)),
             Cell::plain(&id_text(member)[..8]),
         ]);

@@ -2,7 +2,7 @@
 
 use dagmar_proto::v1::Difference;
 
-use super::text::{cut, escaped};
+use super::text::{escaped, truncate};
 
 const VALUE_WIDTH_MAX: usize = 60;
 
@@ -16,7 +16,7 @@ pub fn line(difference: &Difference) -> String {
 pub fn values(values: [&Option<String>; 2]) -> String {
     let text = |value: &Option<String>| match value {
         None => "none".to_owned(),
-        Some(value) => cut(&escaped(value.trim_end()), VALUE_WIDTH_MAX),
+        Some(value) => truncate(&escaped(value.trim_end()), VALUE_WIDTH_MAX),
     };
     values.map(text).join(" → ")
 }

@@ -10,8 +10,8 @@ use super::text::escaped;
 pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
     let head = screen.red(&format!("error[{}]", error.code));
     let mut lines = vec![format!("{head}: {}", escaped(&error.message))];
-    if !error.place.is_empty() {
-        lines.push(format!("  --> {}", escaped(&error.place)));
+    if !error.location.is_empty() {
+        lines.push(format!("  --> {}", escaped(&error.location)));
     }
     lines.extend(error.details.iter().map(|detail| format!("  {}", escaped(detail))));
     lines.extend(error.help.iter().map(|help| format!("  try: {}", escaped(help))));
@@ -19,7 +19,7 @@ pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
 }
 
 /// Renders a rejected pipeline as one error with all diagnostics.
-pub fn json_of_rejected(diagnostics: &Diagnostics) -> serde_json::Value {
+pub fn rejection_json(diagnostics: &Diagnostics) -> serde_json::Value {
     let code = Code::BadPipeline;
     serde_json::json!({
         "code": code.to_string(),
@@ -33,7 +33,7 @@ pub fn json_of_rejected(diagnostics: &Diagnostics) -> serde_json::Value {
 
 pub fn json_of_diagnostics(diagnostics: &Diagnostics) -> Vec<serde_json::Value> {
     let to_json = |diagnostic: &Diagnostic| {
-        let place = diagnostic.place.as_ref();
+        let place = diagnostic.location.as_ref();
         let place = place.map(|it| format!("{}:{}:{}", it.file, it.line, it.column));
         serde_json::json!({
             "code": diagnostic.code.to_string(),

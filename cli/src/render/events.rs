@@ -1,22 +1,22 @@
 //! Changes of a run as log lines: one line for each event, with machine-readable fields.
 
 use dagmar_common::ids::RunId;
-use dagmar_common::record::follow::{AttemptEnd, Change, StepChange};
-use dagmar_common::record::{AttemptStatus, NodeStatus, RunStatus, words};
+use dagmar_common::record::watch::{AttemptEnd, RunChange, StepChange};
+use dagmar_common::record::{AttemptStatus, NodeStatus, RunStatus, display};
 
 use super::items::item_text;
 use super::text::escaped;
-use crate::reference::bracketed;
+use crate::reference::format_step_path;
 
 /// Formats a change; None for changes that are not shown.
-pub fn line(run: &RunId, change: &Change) -> Option<String> {
+pub fn line(run: &RunId, change: &RunChange) -> Option<String> {
     Some(match change {
-        Change::Started { at } => format!("{} {run} STARTED", at.rfc3339()),
-        Change::Step(step) => step_line(run, step)?,
-        Change::Missed { count } => {
+        RunChange::Started { at } => format!("{} {run} STARTED", at.rfc3339()),
+        RunChange::Step(step) => step_line(run, step)?,
+        RunChange::Missed { count } => {
             format!("{run} MISSED {count} changes; the run log has them: dagmar show {run}")
         }
-        Change::Ended { at, status, reason } => {
+        RunChange::Ended { at, status, reason } => {
             let word = match status {
                 RunStatus::Running => "RUNNING",
                 RunStatus::Succeeded => "SUCCEEDED",
@@ -31,14 +31,14 @@ pub fn line(run: &RunId, change: &Change) -> Option<String> {
 }
 
 fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
-    let (time, path) = (step.at.rfc3339(), field(&escaped(&bracketed(&step.path))));
+    let (time, path) = (step.at.rfc3339(), field(&escaped(&format_step_path(&step.path))));
     if let Some(ended) = &step.ended {
-        let mut line = format!("{time} {run} {path}:{} {}", ended.number, attempt_word(ended));
+        let mut line = format!("{time} {run} {path}:{} {}", ended.number, attempt_label(ended));
         if let Some(reason) = ended.reason {
-            line += &format!(" {}", words::exit_field(reason));
+            line += &format!(" {}", display::exit_field(reason));
         }
-        if let Some(took) = words::format_attempt_duration(ended.status, ended.took) {
-            line += &format!(" dur={took}");
+        if let Some(duration) = display::format_attempt_duration(ended.status, ended.duration) {
+            line += &format!(" dur={duration}");
         }
         if !step.status.has_ended() {
             line += &format!(" next={}", step.attempt.max(ended.number + 1));
@@ -65,7 +65,7 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
     Some(line)
 }
 
-fn attempt_word(ended: &AttemptEnd) -> &'static str {
+fn attempt_label(ended: &AttemptEnd) -> &'static str {
     match ended.status {
         AttemptStatus::Running => "RUNNING",
         AttemptStatus::Succeeded => "SUCCEEDED",
@@ -97,12 +97,12 @@ mod tests {
     use dagmar_common::ids::LogIndex;
     use dagmar_common::lease::ExitReason;
     use dagmar_common::time::Span;
-
-    use super::*;
     use dagmar_fixtures::NOON;
 
+    use super::*;
+
     #[track_caller]
-    fn check(change: &Change, expected: &str) {
+    fn check(change: &RunChange, expected: &str) {
         let line = line(&RunId::new("hello-3"), change).unwrap_or_default();
         assert_eq!(line, expected);
     }
@@ -118,7 +118,7 @@ mod tests {
             number,
             status: AttemptStatus::Failed,
             reason: Some(ExitReason::Code(1)),
-            took: Span::from_millis(204),
+            duration: Span::from_millis(204),
             last_line: "ValueError: \"row\u{1b}[2J\" 2\n".into(),
         })
     }
@@ -126,11 +126,11 @@ mod tests {
     #[test]
     fn an_event_is_a_line() {
         let time = "2025-11-20T12:02:11.869Z hello-3";
-        check(&Change::Started { at: NOON }, &format!("{time} STARTED"));
+        check(&RunChange::Started { at: NOON }, &format!("{time} STARTED"));
         let end = step("square.2.work", NodeStatus::Failed, 1, failed(1));
         let end = StepChange { item: "b 2.csv".into(), ..end };
         check(
-            &Change::Step(end),
+            &RunChange::Step(end),
             &format!(
                 "{time} square[2].work:1 FAILED exit=1 dur=0.2s item=\"b 2.csv\" \
                  msg=\"ValueError: \\\"row\\u{{1b}}[2J\\\" 2\""
@@ -141,31 +141,35 @@ mod tests {
             ..step("total", NodeStatus::Skipped, 0, None)
         };
         check(
-            &Change::Step(skipped),
+            &RunChange::Step(skipped),
             &format!("{time} total SKIPPED msg=\"upstream failed: square\""),
         );
         let spaced = step("load data", NodeStatus::Leased, 2, None);
-        check(&Change::Step(spaced), &format!("{time} \"load data\":2 LEASED"));
+        check(&RunChange::Step(spaced), &format!("{time} \"load data\":2 LEASED"));
         let end =
-            Change::Ended { at: NOON, status: RunStatus::Failed, reason: "time limit".into() };
+            RunChange::Ended { at: NOON, status: RunStatus::Failed, reason: "time limit".into() };
         check(&end, &format!("{time} FAILED msg=\"time limit\""));
     }
 
     #[test]
     fn a_retried_attempt_names_the_next() {
-        let retried = Change::Step(step("a", NodeStatus::Ready, 2, failed(1)));
+        let retried = RunChange::Step(step("a", NodeStatus::Ready, 2, failed(1)));
         let text = line(&RunId::new("r"), &retried).unwrap();
         assert!(text.contains(" a:1 FAILED exit=1 dur=0.2s next=2 msg="), "{text}");
-        check(&Change::Step(step("a", NodeStatus::Ready, 1, None)), "");
+        check(&RunChange::Step(step("a", NodeStatus::Ready, 1, None)), "");
     }
 
     #[test]
     fn an_attempt_that_was_lost_has_no_duration() {
-        let took = Span::default();
-        let end =
-            AttemptEnd { status: AttemptStatus::Lost, reason: None, took, ..failed(3).unwrap() };
+        let duration = Span::default();
+        let end = AttemptEnd {
+            status: AttemptStatus::Lost,
+            reason: None,
+            duration,
+            ..failed(3).unwrap()
+        };
         let text =
-            line(&RunId::new("r"), &Change::Step(step("a", NodeStatus::Failed, 3, Some(end))));
+            line(&RunId::new("r"), &RunChange::Step(step("a", NodeStatus::Failed, 3, Some(end))));
         assert!(text.unwrap().contains(" a:3 LOST msg="));
     }
 }

@@ -1,12 +1,12 @@
 //! The report of a failed run in at most 15 lines: failed steps, last lines, next command.
 
 use dagmar_common::error::shell_quote;
-use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, words};
+use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
 
 use super::Screen;
 use super::items::Items;
-use super::text::{self, cut, cut_inside, escaped, wrapped};
-use crate::reference::bracketed;
+use super::text::{self, escaped, truncate, truncate_middle, wrapped};
+use crate::reference::format_step_path;
 
 /// Failed steps that are listed.
 const STEPS_MAX: usize = 5;
@@ -17,54 +17,55 @@ const STEP_LINES: usize = 10;
 /// Collects the first failed steps of a run log, and counts the rest.
 #[derive(Debug, Default)]
 pub struct Failures {
-    shown: Vec<Failure>,
+    shown: Vec<FailedStep>,
     count: u64,
-    cause_only: Option<Failure>,
+    first_composite: Option<FailedStep>,
     items: Items,
 }
 
 #[derive(Debug)]
-struct Failure {
+struct FailedStep {
     /// The step's path with the text of its item.
     name: String,
     node: NodeRecord,
 }
 
 impl Failures {
-    pub fn take(&mut self, entry: &RunLogEntry) {
-        self.items.take(entry);
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        self.items.push(entry);
         match entry {
-            RunLogEntry::Node(node) => self.take_node(node, 1, || node.clone()),
+            RunLogEntry::Node(node) => self.push_node(node, 1, || node.clone()),
             RunLogEntry::Frame(_) => {}
-            RunLogEntry::Alike(alike) => {
-                for node in &alike.nodes {
-                    let path = format!("{}.{}.{}", alike.composite, alike.first, node.path);
-                    let one = || NodeRecord { path: path.as_str().into(), ..node.clone() };
-                    self.take_node(node, alike.count.into(), one);
+            RunLogEntry::Repeated(repeated) => {
+                for node in &repeated.nodes {
+                    let path =
+                        format!("{}.{}.{}", repeated.composite, repeated.first_index, node.path);
+                    let expand = || NodeRecord { path: path.as_str().into(), ..node.clone() };
+                    self.push_node(node, repeated.count.into(), expand);
                 }
             }
         }
     }
 
-    fn take_node(&mut self, node: &NodeRecord, times: u64, one: impl Fn() -> NodeRecord) {
+    fn push_node(&mut self, node: &NodeRecord, times: u64, expand: impl Fn() -> NodeRecord) {
         if node.status != NodeStatus::Failed {
             return;
         }
         let items = &self.items;
         let failure = || {
-            let node = one();
-            Failure { name: items.name(&node.path), node }
+            let node = expand();
+            FailedStep { name: items.name(&node.path), node }
         };
         // A composite fails because of its items; it is only named if no item has failed.
-        if node.frames > 0 {
-            self.cause_only.get_or_insert_with(failure);
+        if node.frame_count > 0 {
+            self.first_composite.get_or_insert_with(failure);
             return;
         }
         self.count += times;
         if self.shown.len() < STEPS_MAX {
             self.shown.push(failure());
-        } else if let Some(place) = self.slot_for(&node.path) {
-            self.shown[place] = failure();
+        } else if let Some(index) = self.slot_for(&node.path) {
+            self.shown[index] = failure();
         }
     }
 
@@ -76,42 +77,42 @@ impl Failures {
         if shown.contains(&step) {
             return None;
         }
-        (1..shown.len()).rev().find(|place| shown[..*place].contains(&shown[*place]))
+        (1..shown.len()).rev().find(|index| shown[..*index].contains(&shown[*index]))
     }
 
     /// The first failed step, if all of them may have run and are not idempotent. Such steps are
     /// only retried when they are named.
-    pub fn unsure(&self) -> Option<String> {
-        let is_unsure = |failure: &Failure| {
+    pub fn first_unknown_step(&self) -> Option<String> {
+        let is_unknown = |failure: &FailedStep| {
             let last = failure.node.attempts.last();
             last.is_some_and(|attempt| attempt.status == AttemptStatus::Unknown)
         };
-        let first = self.shown.first().filter(|_| self.shown.iter().all(is_unsure))?;
-        Some(bracketed(&first.node.path))
+        let first = self.shown.first().filter(|_| self.shown.iter().all(is_unknown))?;
+        Some(format_step_path(&first.node.path))
     }
 
     /// Renders the report; empty if nothing failed. `run` is the reference to use in hints.
     pub fn lines(mut self, run: &str, screen: &Screen) -> Vec<String> {
         if self.shown.is_empty() {
-            self.count += u64::from(self.cause_only.is_some());
-            self.shown.extend(self.cause_only.take());
+            self.count += u64::from(self.first_composite.is_some());
+            self.shown.extend(self.first_composite.take());
         }
         let Some(first) = self.shown.first() else { return Vec::new() };
         let outputs: Vec<Vec<String>> =
             self.shown.iter().map(|one| last_lines(&one.node, screen)).collect();
         let mut lines = vec![String::new()];
         for ((failure, output), share) in self.shown.iter().zip(&outputs).zip(shares(&outputs)) {
-            lines.push(head(failure, screen.width));
+            lines.push(headline(failure, screen.width));
             let last = &output[output.len() - share..];
             lines.extend_from_slice(last);
         }
         let more = self.count.saturating_sub(self.shown.len() as u64);
         if more > 0 {
-            lines.push(format!("  and {}", words::format_count(more, "more failed step")));
+            lines.push(format!("  and {}", display::format_count(more, "more failed step")));
         }
         lines.push(String::new());
         if first.node.attempts.iter().any(|attempt| attempt.log.is_some()) {
-            let step = shell_quote(&format!("{run}/{}", bracketed(&first.node.path)));
+            let step = shell_quote(&format!("{run}/{}", format_step_path(&first.node.path)));
             lines.push(format!("  logs   dagmar logs {step}"));
         }
         lines
@@ -122,8 +123,8 @@ impl Failures {
 fn shares(outputs: &[Vec<String>]) -> Vec<usize> {
     let mut shares = vec![0; outputs.len()];
     for _ in outputs.len()..STEP_LINES {
-        let wanting = (0..outputs.len()).filter(|at| shares[*at] < outputs[*at].len());
-        let Some(next) = wanting.min_by_key(|at| shares[*at]) else { break };
+        let unsatisfied = (0..outputs.len()).filter(|at| shares[*at] < outputs[*at].len());
+        let Some(next) = unsatisfied.min_by_key(|at| shares[*at]) else { break };
         shares[next] += 1;
     }
     shares
@@ -136,32 +137,32 @@ fn step_of(path: &str) -> String {
 
 /// `square[1].work (b.csv) exit 1 attempt 2, after 0.2s on here`. A long name is truncated in the
 /// middle, so that the item and the reason stay visible.
-fn head(Failure { name, node }: &Failure, width: usize) -> String {
-    let line = |how: &str, facts: &str| {
-        let available = width.saturating_sub(text::width(how) + 5).max(NAME_WIDTH_MIN);
-        cut(&format!("  {}  {how}{facts}", cut_inside(name, available)), width)
+fn headline(FailedStep { name, node }: &FailedStep, width: usize) -> String {
+    let line = |reason_text: &str, details: &str| {
+        let available = width.saturating_sub(text::width(reason_text) + 5).max(NAME_WIDTH_MIN);
+        truncate(&format!("  {}  {reason_text}{details}", truncate_middle(name, available)), width)
     };
     let Some(last) = node.attempts.last() else {
         let reason = if node.reason.is_empty() { "failed" } else { &*node.reason };
         return line(&escaped(reason), "");
     };
-    let how = match (last.reason, &*node.reason) {
-        (Some(reason), _) => words::exit_reason(reason),
-        (None, "") => words::attempt_status(last.status).to_owned(),
+    let reason_text = match (last.reason, &*node.reason) {
+        (Some(reason), _) => display::exit_reason(reason),
+        (None, "") => display::attempt_status(last.status).to_owned(),
         (None, reason) => escaped(reason),
     };
-    let mut facts = Vec::new();
+    let mut details = Vec::new();
     if last.number > 1 {
-        facts.push(format!("attempt {}", last.number));
+        details.push(format!("attempt {}", last.number));
     }
-    let after =
-        words::format_attempt_duration(last.status, last.took).map(|took| format!("after {took}"));
+    let after = display::format_attempt_duration(last.status, last.duration)
+        .map(|duration| format!("after {duration}"));
     let worker = escaped(&last.worker);
     let on = if worker.is_empty() { None } else { Some(format!("on {worker}")) };
     let ending: Vec<String> = after.into_iter().chain(on).collect();
-    facts.push(ending.join(" "));
-    facts.retain(|fact| !fact.is_empty());
-    line(&how, &format!("  {}", facts.join(", ")))
+    details.push(ending.join(" "));
+    details.retain(|detail| !detail.is_empty());
+    line(&reason_text, &format!("  {}", details.join(", ")))
 }
 
 fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<String> {
@@ -169,7 +170,7 @@ fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     let written = last.last_lines.lines().filter(|line| !line.trim().is_empty());
     let mut lines: Vec<String> =
         written.flat_map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width)).collect();
-    let missing = words::missing_output(last);
+    let missing = display::missing_output(last);
     if !missing.is_empty() {
         lines.extend(wrapped(&missing, "  ! ", screen.width));
     }
@@ -178,15 +179,15 @@ fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::lease::{ExitReason, LogPlace};
-    use dagmar_common::record::{Alike, AttemptRecord, AttemptStatus};
+    use dagmar_common::lease::{ExitReason, LogRange};
+    use dagmar_common::record::{AttemptRecord, AttemptStatus, RepeatedFrames};
 
     use super::*;
 
     fn rendered(entries: &[RunLogEntry], screen: Screen) -> Vec<String> {
         let mut failures = Failures::default();
         for entry in entries {
-            failures.take(entry);
+            failures.push(entry);
         }
         failures.lines("hello-3", &screen)
     }
@@ -203,22 +204,22 @@ mod tests {
     #[test]
     fn a_million_failures_are_at_most_fifteen_lines() {
         let text: String = (0..40).map(|number| format!("line {number}\n")).collect();
-        let log = Some(LogPlace::default());
+        let log = Some(LogRange::default());
         let attempt = AttemptRecord {
             log,
             ..dagmar_fixtures::attempt(2, Some(ExitReason::TimeLimit), &text)
         };
         let failed = dagmar_fixtures::node("work", NodeStatus::Failed);
         let node = NodeRecord { attempts: vec![attempt], ..failed };
-        let alike = Alike {
+        let repeated = RepeatedFrames {
             composite: "m".into(),
-            first: 0,
+            first_index: 0,
             count: 1_000_000,
             labels: Vec::new(),
             status: NodeStatus::Failed,
             nodes: vec![node.clone()],
         };
-        let mut entries = vec![RunLogEntry::Alike(alike)];
+        let mut entries = vec![RunLogEntry::Repeated(repeated)];
         entries.extend((0..9).map(|_| RunLogEntry::Node(node.clone())));
         let lines = rendered(&entries, Screen { width: 40, ..Screen::plain() });
         assert_eq!(lines.len(), 14);
@@ -263,7 +264,7 @@ mod tests {
     fn a_composite_that_failed_by_itself_is_named() {
         let reason = "`items` is a number, not a list".into();
         let map =
-            NodeRecord { frames: 0, reason, ..dagmar_fixtures::node("m", NodeStatus::Failed) };
+            NodeRecord { frame_count: 0, reason, ..dagmar_fixtures::node("m", NodeStatus::Failed) };
         let lines = rendered(&[RunLogEntry::Node(map)], Screen::plain());
         assert_eq!(lines[1], "  m  `items` is a number, not a list");
         assert!(rendered(&[], Screen::plain()).is_empty());

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use dagmar_common::record::{FrameRecord, RunLogEntry};
 
-use super::text::{cut_inside, escaped};
-use crate::reference::bracketed;
+use super::text::{escaped, truncate_middle};
+use crate::reference::format_step_path;
 
 const ITEM_WIDTH_MAX: usize = 30;
 
@@ -18,7 +18,7 @@ pub struct Items {
 
 impl Items {
     /// Must be called with every entry of the run log, in order.
-    pub fn take(&mut self, entry: &RunLogEntry) {
+    pub fn push(&mut self, entry: &RunLogEntry) {
         if let RunLogEntry::Frame(FrameRecord { path, label, .. }) = entry {
             self.frames.retain(|(outer, _)| is_below(path, outer));
             self.frames.push((path.clone(), label.clone()));
@@ -27,13 +27,13 @@ impl Items {
 
     /// Formats the path of the current node.
     pub fn name(&self, path: &str) -> String {
-        let around = self.frames.iter().filter(|(frame, _)| is_below(path, frame));
-        let texts = around.filter(|(frame, label)| {
+        let enclosing = self.frames.iter().filter(|(frame, _)| is_below(path, frame));
+        let texts = enclosing.filter(|(frame, label)| {
             // A label that equals the item's index adds nothing.
             !label.is_empty() && frame.rsplit('.').next() != Some(label)
         });
         let texts: Vec<String> = texts.map(|(_, label)| item_text(label)).collect();
-        let name = escaped(&bracketed(path));
+        let name = escaped(&format_step_path(path));
         if texts.is_empty() { name } else { format!("{name} ({})", texts.join(", ")) }
     }
 }
@@ -50,7 +50,7 @@ pub struct RowLimit {
 impl RowLimit {
     /// Counts a row for the step at `path`; false if the step has reached its limit.
     pub fn admits(&mut self, path: &str) -> bool {
-        let Some(step) = in_any_item(path) else { return true };
+        let Some(step) = item_wildcard_name(path) else { return true };
         let rows = self.rows.entry(step).or_default();
         *rows += 1;
         *rows <= ROWS_PER_STEP
@@ -58,15 +58,15 @@ impl RowLimit {
 }
 
 /// `each[*].work` for `each.3.work`; None for a step outside of maps and loops.
-pub fn in_any_item(path: &str) -> Option<String> {
+pub fn item_wildcard_name(path: &str) -> Option<String> {
     let (mut name, mut is_in_item) = (String::new(), false);
-    for (place, part) in path.split('.').enumerate() {
-        if place % 2 == 1 && part.bytes().all(|byte| byte.is_ascii_digit()) {
+    for (index, part) in path.split('.').enumerate() {
+        if index % 2 == 1 && part.bytes().all(|byte| byte.is_ascii_digit()) {
             name += "[*]";
             is_in_item = true;
         } else {
-            name += if place == 0 { "" } else { "." };
-            name += &bracketed(part);
+            name += if index == 0 { "" } else { "." };
+            name += &format_step_path(part);
         }
     }
     is_in_item.then_some(name)
@@ -74,7 +74,7 @@ pub fn in_any_item(path: &str) -> Option<String> {
 
 /// The label of an item, truncated in the middle: paths differ at their ends.
 pub fn item_text(label: &str) -> String {
-    cut_inside(&escaped(label), ITEM_WIDTH_MAX)
+    truncate_middle(&escaped(label), ITEM_WIDTH_MAX)
 }
 
 fn is_below(path: &str, outer: &str) -> bool {
@@ -93,7 +93,7 @@ mod tests {
         let enter = |items: &mut Items, path: &str, label: &str| {
             let (path, label) = (path.into(), label.into());
             let status = NodeStatus::Failed;
-            items.take(&RunLogEntry::Frame(FrameRecord { path, label, status }));
+            items.push(&RunLogEntry::Frame(FrameRecord { path, label, status }));
         };
         enter(&mut items, "a.0", "south");
         enter(&mut items, "a.1", "north");

@@ -6,7 +6,7 @@ use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
 
 use super::items::{Items, RowLimit};
-use super::text::{cut, escaped, padded, width};
+use super::text::{escaped, padded, truncate, width};
 
 /// Steps that are shown; `-o json` has all.
 const STEPS_MAX: usize = 50;
@@ -16,18 +16,18 @@ const VALUE_WIDTH_MAX: usize = 30;
 #[derive(Default)]
 pub struct Metrics {
     rows: Vec<(String, String)>,
-    left_out: usize,
+    omitted: usize,
     items: Items,
     limit: RowLimit,
 }
 
 impl Metrics {
-    pub fn take(&mut self, entry: &RunLogEntry) {
-        self.items.take(entry);
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        self.items.push(entry);
         let RunLogEntry::Node(node) = entry else { return };
         let Some(text) = text_of(node) else { return };
         if self.rows.len() == STEPS_MAX || !self.limit.admits(&node.path) {
-            self.left_out += 1;
+            self.omitted += 1;
             return;
         }
         self.rows.push((self.items.name(&node.path), text));
@@ -39,7 +39,7 @@ impl Metrics {
         }
         let column = self.rows.iter().map(|(step, _)| width(step)).max().unwrap_or(0);
         let rows = self.rows.iter().map(|(step, text)| format!("{}  {text}", padded(step, column)));
-        let rest = (self.left_out > 0).then(|| format!("… and {} steps more", self.left_out));
+        let rest = (self.omitted > 0).then(|| format!("… and {} steps more", self.omitted));
         [String::new(), "METRICS".to_owned()].into_iter().chain(rows).chain(rest).collect()
     }
 }
@@ -47,21 +47,21 @@ impl Metrics {
 /// `loss=0.25 (of 10)  score=0.9`. A series shows its last value.
 fn text_of(node: &NodeRecord) -> Option<String> {
     let metrics = node.outputs.iter().filter_map(|(name, value)| {
-        let (last, steps) = last(value);
+        let (last, steps) = last_value(value);
         let series = if steps > 1 { format!(" (of {steps})") } else { String::new() };
         let name = escaped(OutputKind::Metric.name_in(name)?);
-        Some(format!("{name}={}{series}", cut(&escaped(&last), VALUE_WIDTH_MAX)))
+        Some(format!("{name}={}{series}", truncate(&escaped(&last), VALUE_WIDTH_MAX)))
     });
     let all: Vec<String> = metrics.collect();
     (!all.is_empty()).then(|| all.join("  "))
 }
 
-fn last(value: &Value) -> (String, usize) {
+fn last_value(value: &Value) -> (String, usize) {
     let points = metrics::points(value);
     let last = points.iter().max_by_key(|(at, _)| *at);
     match last {
-        Some((Some(_), last)) => (Value::from_json(last).bare(), points.len()),
-        _ => (value.bare(), 1),
+        Some((Some(_), last)) => (Value::from_json(last).unquoted(), points.len()),
+        _ => (value.unquoted(), 1),
     }
 }
 
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn a_series_shows_its_last_value() {
         let check = |json: &str, expected: (&str, usize)| {
-            let (text, steps) = last(&Value::infer(json));
+            let (text, steps) = last_value(&Value::infer(json));
             assert_eq!((text.as_str(), steps), expected, "{json}");
         };
         check(r#"{"0": 0.5, "10": 0.1, "9": 0.2}"#, ("0.1", 3));

@@ -7,7 +7,6 @@ pub mod events;
 pub mod failure;
 mod files;
 mod items;
-pub mod left;
 pub mod metrics;
 pub mod output;
 pub mod plan;
@@ -20,6 +19,7 @@ pub mod screen;
 mod table;
 pub mod tail;
 pub mod text;
+pub mod unstored;
 pub mod workers;
 
 pub use screen::Screen;

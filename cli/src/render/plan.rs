@@ -1,19 +1,18 @@
 //! Plans: which steps run, which keep their results, and why.
 
-use serde_json::{Value as Json, json};
-
-use dagmar_api::bracketed;
-use dagmar_common::record::words::format_count;
+use dagmar_api::format_step_path;
+use dagmar_common::record::display::format_count;
 use dagmar_proto::v1::{PlannedStep, RunPlan, StepAction};
+use serde_json::{Value as Json, json};
 
 use super::text::escaped;
 
 /// With more eligible workers, they are counted instead of named.
-const NAMED_WORKERS_MAX: u32 = 3;
+const LISTED_WORKERS_MAX: u32 = 3;
 
 /// The changed files, and then one line for each task: `each[*].ask  runs: command`.
 pub fn lines(plan: &RunPlan) -> Vec<String> {
-    let more = |count, what| (count > 0).then(|| format!("and {}", format_count(count, what)));
+    let more = |count, noun| (count > 0).then(|| format!("and {}", format_count(count, noun)));
     let files = plan.changed_files.iter().map(super::diff::line);
     let files = files.map(|line| format!("changed since: {}", line.trim()));
     let names: Vec<String> = plan.steps.iter().map(|step| task_path(&step.path)).collect();
@@ -49,26 +48,26 @@ pub fn json(plan: &RunPlan) -> Json {
 }
 
 /// `3 steps keep their results`
-pub fn kept_steps(count: u64) -> String {
+pub fn reused_steps(count: u64) -> String {
     let verb = if count == 1 { "keeps its result" } else { "keep their results" };
     format!("{} {verb}", format_count(count, "step"))
 }
 
 /// The path of a task in all of its frames: `each[*].ask`.
 pub fn task_path(path: &str) -> String {
-    bracketed(path).replace(".*", "[*]")
+    format_step_path(path).replace(".*", "[*]")
 }
 
 fn action(step: &PlannedStep) -> String {
     let action = match (step.action(), step.reused_count) {
         (StepAction::Skip, _) => "is skipped".to_owned(),
         (StepAction::Reuse, 0 | 1) => "keeps its result".to_owned(),
-        (StepAction::Reuse, kept) => format!("keeps its {kept} results"),
+        (StepAction::Reuse, reused) => format!("keeps its {reused} results"),
         (_, 0) => "runs".to_owned(),
-        (_, kept) => {
+        (_, reused) => {
             format!(
                 "keeps {}, runs {}",
-                format_count(kept, "result"),
+                format_count(reused, "result"),
                 format_count(step.rerun_count, "time")
             )
         }
@@ -80,7 +79,7 @@ fn workers(step: &PlannedStep, total: u32) -> String {
     match step.eligible_worker_count {
         0 => "no worker has what the step needs".to_owned(),
         all if all == total && all > 1 => format!("on any of {all} workers"),
-        few if few <= NAMED_WORKERS_MAX => format!("on {}", step.workers.join(" or ")),
+        few if few <= LISTED_WORKERS_MAX => format!("on {}", step.workers.join(" or ")),
         some => format!("on {some} of {total} workers"),
     }
 }

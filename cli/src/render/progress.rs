@@ -1,12 +1,12 @@
 //! The status display of a running run: one line for each step, and one for the rest.
 
-use dagmar_common::record::follow::{Progress, StepProgress};
-use dagmar_common::record::{NodeStatus, RunState, RunSummary, words};
+use dagmar_common::record::watch::{RunProgress, StepProgress};
+use dagmar_common::record::{NodeStatus, RunState, RunSummary, display};
 use dagmar_common::time::WallTime;
 
 use super::Screen;
-use super::screen::{Mark, mark_of_node, mark_of_run};
-use super::text::{cut, escaped, padded, width};
+use super::screen::{StatusMark, mark_of_node, mark_of_run};
+use super::text::{escaped, padded, truncate, width};
 
 /// Screen lines not used for steps: the header, a pause, the totals and the cursor's line.
 const RESERVED_LINES: usize = 5;
@@ -19,11 +19,11 @@ pub fn steps_that_fit(screen: &Screen) -> usize {
 }
 
 /// Renders the lines below the header, none wider than the screen.
-pub fn lines(progress: &Progress, now: WallTime, screen: &Screen) -> Vec<String> {
+pub fn lines(progress: &RunProgress, now: WallTime, screen: &Screen) -> Vec<String> {
     let names: Vec<String> = progress.steps.iter().map(name).collect();
     // Names take at most half of a narrow screen: the state after them matters more.
-    let most = NAMES_WIDTH_MAX.min(screen.width / 2);
-    let column = names.iter().map(|name| width(name)).max().unwrap_or(0).min(most);
+    let max_width = NAMES_WIDTH_MAX.min(screen.width / 2);
+    let column = names.iter().map(|name| width(name)).max().unwrap_or(0).min(max_width);
     let mut lines: Vec<String> = progress
         .steps
         .iter()
@@ -33,13 +33,13 @@ pub fn lines(progress: &Progress, now: WallTime, screen: &Screen) -> Vec<String>
     let now = &progress.summary;
     if now.state() == RunState::Paused {
         let line = format!("  {}: dagmar resume {}", escaped(&now.reason), now.run_id);
-        lines.push(cut(&line, screen.width));
+        lines.push(truncate(&line, screen.width));
     }
-    if progress.left_out > 0 {
+    if progress.omitted_step_count > 0 {
         let more = if progress.steps.is_empty() { "" } else { "more " };
-        let (left_out, counts) = (progress.left_out, counted(&progress.summary));
-        let steps = words::format_count(left_out, &format!("{more}step"));
-        lines.push(cut(&format!("  {steps}; of all {counts}"), screen.width));
+        let (omitted, counts) = (progress.omitted_step_count, counts_text(&progress.summary));
+        let steps = display::format_count(omitted, &format!("{more}step"));
+        lines.push(truncate(&format!("  {steps}; of all {counts}"), screen.width));
     }
     lines
 }
@@ -47,31 +47,31 @@ pub fn lines(progress: &Progress, now: WallTime, screen: &Screen) -> Vec<String>
 /// `square [3 of 4]`
 fn name(step: &StepProgress) -> String {
     let name = escaped(&step.name);
-    match step.frames {
+    match step.frame_count {
         0 => name,
-        frames => format!("{name} [{} of {frames}]", step.frames_ended),
+        frames => format!("{name} [{} of {frames}]", step.ended_frame_count),
     }
 }
 
 fn line(step: &StepProgress, name: &str, column: usize, now: WallTime, screen: &Screen) -> String {
     let mark = mark_of(step);
-    let took = step.took.or_else(|| {
+    let duration = step.duration.or_else(|| {
         let is_running = mark == mark_of_node(NodeStatus::Leased);
-        step.began.filter(|_| is_running).map(|began| now.since(began))
+        step.started_at.filter(|_| is_running).map(|began| now.since(began))
     });
-    let took = took.map(words::format_span_short).unwrap_or_default();
+    let duration = duration.map(display::format_span_short).unwrap_or_default();
     let note = note(step);
     let symbol_width = if screen.has_symbols { 1 } else { 4 };
     let head = padded("", 2);
     let available = screen.width.saturating_sub(head.len() + symbol_width + 1);
-    let mut body = padded(&cut(name, column), column);
-    if !took.is_empty() || !note.is_empty() {
-        body += &format!("  {took:>6}");
+    let mut body = padded(&truncate(name, column), column);
+    if !duration.is_empty() || !note.is_empty() {
+        body += &format!("  {duration:>6}");
     }
     if !note.is_empty() {
         body += &format!("  {note}");
     }
-    let body = cut(body.trim_end(), available);
+    let body = truncate(body.trim_end(), available);
     let symbol = screen.symbol(mark);
     // Measure without colour codes; the ASCII symbols differ in length.
     let plain = Screen { has_color: false, ..*screen }.symbol(mark);
@@ -80,8 +80,9 @@ fn line(step: &StepProgress, name: &str, column: usize, now: WallTime, screen: &
 }
 
 /// A composite counts as running as soon as any of its items has started.
-fn mark_of(step: &StepProgress) -> Mark {
-    let has_started = step.frames > 0 && step.frames_ended + u32::from(step.counts.active > 0) > 0;
+fn mark_of(step: &StepProgress) -> StatusMark {
+    let has_started =
+        step.frame_count > 0 && step.ended_frame_count + u32::from(step.counts.active > 0) > 0;
     match step.status {
         NodeStatus::Ready | NodeStatus::Waiting if has_started => mark_of_node(NodeStatus::Leased),
         status => mark_of_node(status),
@@ -106,7 +107,7 @@ fn note(step: &StepProgress) -> String {
 }
 
 /// `3 done, 1 failed, 2 running, 4 waiting`
-pub fn counted(summary: &RunSummary) -> String {
+pub fn counts_text(summary: &RunSummary) -> String {
     let active = if summary.state() == RunState::Interrupted { "interrupted" } else { "running" };
     let counts = &summary.counts;
     let parts = [
@@ -117,16 +118,16 @@ pub fn counted(summary: &RunSummary) -> String {
         (counts.active, active),
         (counts.waiting, "waiting"),
     ];
-    let some = parts.iter().filter(|(count, _)| *count > 0);
-    let some: Vec<String> = some.map(|(count, word)| format!("{count} {word}")).collect();
-    if some.is_empty() { "nothing yet".to_owned() } else { some.join(", ") }
+    let nonzero = parts.iter().filter(|(count, _)| *count > 0);
+    let nonzero: Vec<String> = nonzero.map(|(count, word)| format!("{count} {word}")).collect();
+    if nonzero.is_empty() { "nothing yet".to_owned() } else { nonzero.join(", ") }
 }
 
 /// `✓ hello-1 done in 1.0s`
 pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
     let mark = mark_of_run(summary.status);
-    let took = summary.ended.map_or_else(String::new, |ended| {
-        format!(" in {}", words::format_span_short(ended.since(summary.submitted)))
+    let duration = summary.ended_at.map_or_else(String::new, |ended| {
+        format!(" in {}", display::format_span_short(ended.since(summary.submitted_at)))
     });
     let reason = match summary.reason.as_str() {
         "" => String::new(),
@@ -134,17 +135,17 @@ pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
         reason => format!(": {}", escaped(reason)),
     };
     let (symbol, word) = (screen.symbol(mark), mark.word);
-    format!("{symbol} {} {word}{took}{reason}", summary.run_id)
+    format!("{symbol} {} {word}{duration}{reason}", summary.run_id)
 }
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::record::{Counts, RunStatus};
-
-    use super::*;
+    use dagmar_common::record::{NodeCounts, RunStatus};
     use dagmar_fixtures::{NOON, summary};
 
-    fn rendered(progress: &Progress, screen: Screen) -> String {
+    use super::*;
+
+    fn rendered(progress: &RunProgress, screen: Screen) -> String {
         let now = WallTime(NOON.0 + 1_500_000);
         lines(progress, now, &screen).join("\n")
     }
@@ -166,13 +167,13 @@ mod tests {
     fn failures_retries_and_skips_are_labelled() {
         let mut progress = dagmar_fixtures::progress();
         progress.steps[0].status = NodeStatus::Leased;
-        progress.steps[0].took = None;
+        progress.steps[0].duration = None;
         progress.steps[0].attempt = 2;
         progress.steps[1].status = NodeStatus::Failed;
-        progress.steps[1].counts = Counts { failed: 1, ..Counts::default() };
+        progress.steps[1].counts = NodeCounts { failed: 1, ..NodeCounts::default() };
         progress.steps[2].status = NodeStatus::Skipped;
         progress.steps[2].reason = "upstream failed: square\u{1b}[2J".into();
-        progress.left_out = 97;
+        progress.omitted_step_count = 97;
         assert_eq!(
             rendered(&progress, Screen::plain()),
             "  ● extract            1.5s  attempt 2\n  ✗ square [3 of 4]          1 failed\n  \
@@ -185,7 +186,7 @@ mod tests {
     fn no_line_is_wider_than_its_screen() {
         let mut progress = dagmar_fixtures::progress();
         progress.steps[0].name = "a step with a very long name that goes on and on and on".into();
-        progress.left_out = 5;
+        progress.omitted_step_count = 5;
         for columns in [20, 31, 40, 80] {
             for has_symbols in [false, true] {
                 let screen = Screen { width: columns, has_symbols, ..Screen::plain() };

@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use dagmar_common::ids::RunId;
-use dagmar_common::record::follow::Reason;
-use dagmar_common::record::words::{format_span_short, format_time, run_status_label};
+use dagmar_common::record::display::{format_span_short, format_time, run_status_label};
+use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{RunRecord, RunSummary};
 use dagmar_common::time::Span;
 use dagmar_diagram::escape_xml;
@@ -37,24 +37,24 @@ pub fn end(out: &mut impl Write) -> io::Result<()> {
 }
 
 /// Adds a diagram, which may be wider than the screen.
-pub fn picture(out: &mut impl Write, title: &str, svg: &str) -> io::Result<()> {
+pub fn diagram(out: &mut impl Write, title: &str, svg: &str) -> io::Result<()> {
     write!(out, "<h2>{title}</h2>\n<div class=\"wide\" tabindex=\"0\">{svg}</div>\n")
 }
 
 /// Adds the summary of a run and its parameters.
-pub fn facts(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io::Result<()> {
+pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io::Result<()> {
     let mut rows = vec![
         ("state".to_owned(), format!("{} {}", run_status_label(run.status), run.reason)),
         ("pipeline".to_owned(), run.pipeline.clone()),
         ("tag".to_owned(), run.tag.clone()),
-        ("started".to_owned(), format_time(run.submitted)),
+        ("started".to_owned(), format_time(run.submitted_at)),
     ];
-    if let Some(ended) = run.ended {
-        let took = Span(u64::try_from(ended.0 - run.submitted.0).unwrap_or_default());
-        rows.push(("took".to_owned(), format_span_short(took)));
+    if let Some(ended) = run.ended_at {
+        let duration = Span(u64::try_from(ended.0 - run.submitted_at.0).unwrap_or_default());
+        rows.push(("took".to_owned(), format_span_short(duration)));
     }
-    let parameters = record.parameters_at_start.iter();
-    rows.extend(parameters.map(|(name, value)| (name.to_string(), value.spelled().to_owned())));
+    let parameters = record.initial_parameters.iter();
+    rows.extend(parameters.map(|(name, value)| (name.to_string(), value.raw_json().to_owned())));
     out.write_all(b"<table>\n")?;
     for (name, value) in rows.iter().filter(|(_, value)| !value.trim().is_empty()) {
         let (name, value) = (escape_xml(name), escape_xml(value));
@@ -64,11 +64,11 @@ pub fn facts(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io::
 }
 
 /// Adds the explanation of the run's state.
-pub fn reasons(out: &mut impl Write, reasons: &[Reason]) -> io::Result<()> {
+pub fn reasons(out: &mut impl Write, reasons: &[Explanation]) -> io::Result<()> {
     out.write_all(b"<h2>Why</h2>\n<ul>\n")?;
-    for Reason { path, sentence, details, .. } in reasons {
-        let place = if path.is_empty() { String::new() } else { format!("{path}: ") };
-        let lines = std::iter::once(format!("{place}{sentence}")).chain(details.iter().cloned());
+    for Explanation { path, message: sentence, details, .. } in reasons {
+        let prefix = if path.is_empty() { String::new() } else { format!("{path}: ") };
+        let lines = std::iter::once(format!("{prefix}{sentence}")).chain(details.iter().cloned());
         let lines: Vec<String> = lines.map(|line| escape_xml(&line)).collect();
         writeln!(out, "<li>{}</li>", lines.join("<br>"))?;
     }
@@ -85,12 +85,12 @@ pub fn more_output(out: &mut impl Write, run: &RunId) -> io::Result<()> {
 pub fn without_colors(bytes: &[u8]) -> Vec<u8> {
     let (mut plain, mut rest) = (Vec::with_capacity(bytes.len()), bytes);
     while let [first, others @ ..] = rest {
-        let behind = rest.strip_prefix(b"\x1b[").and_then(|sequence| {
+        let after_sequence = rest.strip_prefix(b"\x1b[").and_then(|sequence| {
             let last = sequence.iter().position(|byte| !(b' '..=b'?').contains(byte))?;
             sequence[last].is_ascii_alphabetic().then(|| &sequence[last + 1..])
         });
-        plain.extend(behind.is_none().then_some(*first));
-        rest = behind.unwrap_or(others);
+        plain.extend(after_sequence.is_none().then_some(*first));
+        rest = after_sequence.unwrap_or(others);
     }
     plain
 }
@@ -100,7 +100,7 @@ pub struct HtmlText<W>(pub W);
 
 impl<W: Write> Write for HtmlText<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        for part in bytes.chunk_by(|one, next| !is_mark(*one) && !is_mark(*next)) {
+        for part in bytes.chunk_by(|byte, next| !needs_escape(*byte) && !needs_escape(*next)) {
             match part {
                 b"<" => self.0.write_all(b"&lt;")?,
                 b"&" => self.0.write_all(b"&amp;")?,
@@ -115,7 +115,7 @@ impl<W: Write> Write for HtmlText<W> {
     }
 }
 
-fn is_mark(byte: u8) -> bool {
+fn needs_escape(byte: u8) -> bool {
     matches!(byte, b'<' | b'&')
 }
 

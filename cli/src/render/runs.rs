@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use dagmar_common::context::Submitter;
-use dagmar_common::record::json::Names;
+use dagmar_common::record::json::StepIndex;
 use dagmar_common::record::{
     AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunState, RunStatus,
-    RunSummary, words,
+    RunSummary, display,
 };
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
 use super::Screen;
 use super::files::Files;
-use super::items::{Items, ROWS_PER_STEP, in_any_item};
-use super::screen::{INTERRUPTED, Mark, mark_of_node, mark_of_run};
+use super::items::{Items, ROWS_PER_STEP, item_wildcard_name};
+use super::screen::{INTERRUPTED, StatusMark, mark_of_node, mark_of_run};
 use super::table::{Cell, Table};
-use super::text::{cut, cut_inside, escaped, padded};
-use crate::reference::bracketed;
+use super::text::{escaped, padded, truncate, truncate_middle};
+use crate::reference::format_step_path;
 
 /// Rows of a step table; `-o json` has all steps.
 const STEPS_MAX: usize = 200;
@@ -32,7 +32,7 @@ const VALUE_WIDTH_MAX: usize = 30;
 /// Longer paths of pipelines are truncated in the middle.
 const PIPELINE_WIDTH_MAX: usize = 24;
 
-fn mark_of(run: &RunSummary) -> Mark {
+fn mark_of(run: &RunSummary) -> StatusMark {
     if run.state() == RunState::Interrupted { INTERRUPTED } else { mark_of_run(run.status) }
 }
 
@@ -42,30 +42,32 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
     let mut table = Table::new(&headers, &["TOOK", "STEPS", "AGE", "WHY", "PIPELINE"]);
     for summary in runs {
         let counts = &summary.counts;
-        let took = match (summary.ended, summary.state()) {
-            (Some(ended), _) => words::format_span_short(ended.since(summary.submitted)),
+        let duration = match (summary.ended_at, summary.state()) {
+            (Some(ended), _) => display::format_span_short(ended.since(summary.submitted_at)),
             (None, RunState::Interrupted) => "-".to_owned(),
-            (None, _) => words::format_span_short(now.since(summary.submitted)),
+            (None, _) => display::format_span_short(now.since(summary.submitted_at)),
         };
         // Counts of an interrupted run are only in its log, and a list must be quick.
-        let steps = match counts.all() {
+        let steps = match counts.total() {
             _ if summary.state() == RunState::Interrupted => "-".to_owned(),
             // The owner did not answer.
             0 => "-".to_owned(),
             all => format!("{}/{all}", counts.ended()),
         };
-        let mut why = summary.reason.clone();
-        if why.is_empty() && counts.failed > 0 && summary.status != RunStatus::Succeeded {
-            why = format!("{} failed", counts.failed);
+        let mut cause = summary.reason.clone();
+        if cause.is_empty() && counts.failed > 0 && summary.status != RunStatus::Succeeded {
+            cause = format!("{} failed", counts.failed);
         }
         table.row(vec![
-            Cell::plain(&cut(summary.run_id.as_str(), RUN_WIDTH_MAX)),
+            Cell::plain(&truncate(summary.run_id.as_str(), RUN_WIDTH_MAX)),
             Cell::marked(mark_of(summary)),
             Cell::plain(&steps),
-            Cell::plain(&age(now.since(summary.first.unwrap_or(summary.submitted)))),
-            Cell::plain(&took),
-            Cell::plain(&cut_inside(&escaped(&summary.pipeline), PIPELINE_WIDTH_MAX)),
-            Cell::plain(&escaped(&why)),
+            Cell::plain(
+                &age(now.since(summary.first_submitted_at.unwrap_or(summary.submitted_at))),
+            ),
+            Cell::plain(&duration),
+            Cell::plain(&truncate_middle(&escaped(&summary.pipeline), PIPELINE_WIDTH_MAX)),
+            Cell::plain(&escaped(&cause)),
         ]);
     }
     table.lines(screen)
@@ -73,17 +75,17 @@ pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String>
 
 /// Collects the rows of a step table up to a bound. Failed and running steps displace others, and
 /// single items of maps are displaced first; the rest is counted.
-pub struct Steps {
+pub struct StepTable {
     /// Whether a part of the run is selected. Its items may then fill the table.
-    is_part: bool,
+    is_selection: bool,
     /// The rows of each step inside of maps, by its name and state.
     groups: HashMap<(String, &'static str), Group>,
     /// Leased steps of an interrupted run are not running.
     run_state: RunState,
     /// Rows by (rank, position).
-    kept: BTreeMap<(u8, u64), StepRow>,
+    rows: BTreeMap<(u8, u64), StepRow>,
     next: u64,
-    left_out: u64,
+    omitted: u64,
     items: Items,
     files: Files,
 }
@@ -92,124 +94,128 @@ pub struct Steps {
 struct Group {
     rows: usize,
     /// The key of the row that summarizes the remaining items.
-    rest: Option<(u8, u64)>,
+    summary_key: Option<(u8, u64)>,
 }
 
 struct StepRow {
     /// The number of steps that the row represents.
-    times: u64,
+    count: u64,
     cells: Vec<Cell>,
     /// The path of a composite, and the number of its frames.
     frames: Option<(Arc<str>, u32)>,
     /// Whether the row summarizes the items that have no row of their own.
-    is_rest: bool,
+    is_summary: bool,
 }
 
-impl Steps {
-    pub fn of(run_state: RunState, is_part: bool) -> Self {
-        Steps {
-            is_part,
+impl StepTable {
+    pub fn new(run_state: RunState, is_selection: bool) -> Self {
+        StepTable {
+            is_selection,
             groups: HashMap::new(),
             run_state,
-            kept: BTreeMap::new(),
+            rows: BTreeMap::new(),
             next: 0,
-            left_out: 0,
+            omitted: 0,
             items: Items::default(),
             files: Files::default(),
         }
     }
 
-    pub fn take(&mut self, entry: &RunLogEntry) {
-        self.items.take(entry);
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        self.items.push(entry);
         match entry {
             RunLogEntry::Node(node) => {
                 let path = self.items.name(&node.path);
-                self.add(node, &path, in_any_item(&node.path), 1);
+                self.add(node, &path, item_wildcard_name(&node.path), 1);
             }
             RunLogEntry::Frame(_) => {}
-            RunLogEntry::Alike(alike) => {
-                let last = alike.first + alike.count.saturating_sub(1);
-                let composite = escaped(&bracketed(&alike.composite));
-                for node in &alike.nodes {
-                    let path =
-                        format!("{composite}[{}..{last}].{}", alike.first, escaped(&node.path));
-                    let step = in_any_item(&format!("{}.0.{}", alike.composite, node.path));
-                    self.add(node, &path, step, alike.count.into());
+            RunLogEntry::Repeated(repeated) => {
+                let last = repeated.first_index + repeated.count.saturating_sub(1);
+                let composite = escaped(&format_step_path(&repeated.composite));
+                for node in &repeated.nodes {
+                    let path = format!(
+                        "{composite}[{}..{last}].{}",
+                        repeated.first_index,
+                        escaped(&node.path)
+                    );
+                    let step =
+                        item_wildcard_name(&format!("{}.0.{}", repeated.composite, node.path));
+                    self.add(node, &path, step, repeated.count.into());
                 }
             }
         }
     }
 
     /// `step` is the node's item-independent name, if the node is inside an item.
-    fn add(&mut self, node: &NodeRecord, path: &str, step: Option<String>, times: u64) {
-        self.files.take(node, path);
+    fn add(&mut self, node: &NodeRecord, path: &str, step: Option<String>, count: u64) {
+        self.files.push(node, path);
         let mark = match node.status {
             NodeStatus::Leased if self.run_state == RunState::Interrupted => INTERRUPTED,
             status => mark_of_node(status),
         };
-        let interest = match node.status {
+        let priority = match node.status {
             NodeStatus::Failed => 0,
             NodeStatus::Leased => 1,
             NodeStatus::Cancelled => 2,
             _ => 3,
         };
-        let place = self.next;
+        let position = self.next;
         self.next += 1;
         let Some(step) = step else {
-            return self.keep((interest, place), StepRow::of(node, path, mark, times));
+            return self.insert((priority, position), StepRow::new(node, path, mark, count));
         };
         let group = self.groups.entry((step.clone(), mark.word)).or_default();
-        if group.rows < if self.is_part { STEPS_MAX } else { ROWS_PER_STEP } {
+        if group.rows < if self.is_selection { STEPS_MAX } else { ROWS_PER_STEP } {
             group.rows += 1;
-            let rank = if interest == 3 { 4 } else { interest };
-            return self.keep((rank, place), StepRow::of(node, path, mark, times));
+            let rank = if priority == 3 { 4 } else { priority };
+            return self.insert((rank, position), StepRow::new(node, path, mark, count));
         }
-        let key = *group.rest.get_or_insert((interest, place));
-        if let Some(rest) = self.kept.get_mut(&key) {
-            rest.times += times;
+        let key = *group.summary_key.get_or_insert((priority, position));
+        if let Some(rest) = self.rows.get_mut(&key) {
+            rest.count += count;
             return;
         }
         let mut cells = vec![Cell::plain(&escaped(&step)), Cell::marked(mark)];
         cells.extend(["-", "-", ""].map(Cell::plain));
-        self.keep(key, StepRow { times, cells, frames: None, is_rest: true });
+        self.insert(key, StepRow { count, cells, frames: None, is_summary: true });
     }
 
     /// Adds a row; if the table is full, the row with the highest key is only counted.
-    fn keep(&mut self, key: (u8, u64), row: StepRow) {
-        self.kept.insert(key, row);
-        if self.kept.len() > STEPS_MAX {
-            self.left_out += self.kept.pop_last().map_or(0, |(_, row)| row.times);
+    fn insert(&mut self, key: (u8, u64), row: StepRow) {
+        self.rows.insert(key, row);
+        if self.rows.len() > STEPS_MAX {
+            self.omitted += self.rows.pop_last().map_or(0, |(_, row)| row.count);
         }
     }
 
     pub fn has_composites(&self) -> bool {
-        self.kept.values().any(|row| row.frames.is_some())
+        self.rows.values().any(|row| row.frames.is_some())
     }
 
     /// Renders the table. `names` knows what the frames of composites are called.
-    pub fn lines(self, names: Option<&Names<'_>>, screen: &Screen) -> Vec<String> {
-        if self.kept.is_empty() {
+    pub fn lines(self, names: Option<&StepIndex<'_>>, screen: &Screen) -> Vec<String> {
+        if self.rows.is_empty() {
             return Vec::new();
         }
-        let in_order = self.kept.into_iter().map(|((_, place), row)| (place, row));
+        let in_order = self.rows.into_iter().map(|((_, position), row)| (position, row));
         let in_order: BTreeMap<_, _> = in_order.collect();
         let headers = ["STEP", "STATE", "ATTEMPT", "TOOK", "WHY"];
         let mut table = Table::new(&headers, &["TOOK", "ATTEMPT", "WHY"]);
-        for StepRow { mut cells, frames, times, is_rest } in in_order.into_values() {
-            if is_rest {
-                cells[0].text += &format!(" ({times} more)");
+        for StepRow { mut cells, frames, count, is_summary } in in_order.into_values() {
+            if is_summary {
+                cells[0].text += &format!(" ({count} more)");
             }
             let word = frames.and_then(|(path, count)| Some((names?.frame_noun(&path)?, count)));
             if let Some((word, count)) = word {
-                cells[0].text += &format!(" ({})", words::format_count(count.into(), word));
+                cells[0].text += &format!(" ({})", display::format_count(count.into(), word));
             }
             // Reserve half of the width for the state; `-o json` has the full name.
-            cells[0].text = cut_inside(&cells[0].text, screen.width / 2);
+            cells[0].text = truncate_middle(&cells[0].text, screen.width / 2);
             table.row(cells);
         }
         let mut lines = table.lines(screen);
-        if self.left_out > 0 {
-            lines.push(format!("and {} more; all of them: -o json", self.left_out));
+        if self.omitted > 0 {
+            lines.push(format!("and {} more; all of them: -o json", self.omitted));
         }
         lines.extend(self.files.lines(screen));
         lines
@@ -217,34 +223,36 @@ impl Steps {
 }
 
 impl StepRow {
-    fn of(node: &NodeRecord, path: &str, mark: Mark, times: u64) -> Self {
-        let last = node.deciding();
-        let why = match last.and_then(|last| last.reason) {
-            Some(reason) if node.status != NodeStatus::Succeeded => words::exit_reason(reason),
+    fn new(node: &NodeRecord, path: &str, mark: StatusMark, count: u64) -> Self {
+        let last = node.deciding_attempt();
+        let cause = match last.and_then(|last| last.reason) {
+            Some(reason) if node.status != NodeStatus::Succeeded => display::exit_reason(reason),
             _ => escaped(&node.reason),
         };
-        let lost = node.attempts.iter().filter(|one| one.status == AttemptStatus::Lost).count();
+        let lost =
+            node.attempts.iter().filter(|attempt| attempt.status == AttemptStatus::Lost).count();
         let lost = match lost {
             0 => String::new(),
             1 => "lost once".to_owned(),
-            times => format!("lost {times} times"),
+            count => format!("lost {count} times"),
         };
-        let missing = last.map(words::missing_output).unwrap_or_default();
-        let mut whys = vec![why, lost, missing];
-        whys.retain(|why| !why.is_empty());
-        let why = whys.join("; ");
+        let missing = last.map(display::missing_output).unwrap_or_default();
+        let mut causes = vec![cause, lost, missing];
+        causes.retain(|cause| !cause.is_empty());
+        let cause = causes.join("; ");
         let ended = last.filter(|last| last.status != AttemptStatus::Running);
-        let took = ended.and_then(|last| words::format_attempt_duration(last.status, last.took));
-        let took = took.unwrap_or_else(|| "-".to_owned());
+        let duration =
+            ended.and_then(|last| display::format_attempt_duration(last.status, last.duration));
+        let duration = duration.unwrap_or_else(|| "-".to_owned());
         let cells = vec![
             Cell::plain(path),
             Cell::marked(mark),
             Cell::plain(&last.map_or_else(|| "-".to_owned(), |last| last.number.to_string())),
-            Cell::plain(&took),
-            Cell::plain(&why),
+            Cell::plain(&duration),
+            Cell::plain(&cause),
         ];
-        let frames = (node.frames > 0).then(|| (node.path.clone(), node.frames));
-        StepRow { times, cells, frames, is_rest: false }
+        let frames = (node.frame_count > 0).then(|| (node.path.clone(), node.frame_count));
+        StepRow { count, cells, frames, is_summary: false }
     }
 }
 
@@ -255,13 +263,13 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     }
     let mut table = Table::new(&["ATTEMPT", "ENDED", "TOOK", "WORKER", "WHY"], &["WORKER"]);
     for attempt in &node.attempts {
-        let took = words::format_attempt_duration(attempt.status, attempt.took);
+        let duration = display::format_attempt_duration(attempt.status, attempt.duration);
         table.row(vec![
             Cell::plain(&attempt.number.to_string()),
-            Cell::plain(words::attempt_status_label(attempt.status)),
-            Cell::plain(&took.unwrap_or_else(|| "-".to_owned())),
+            Cell::plain(display::attempt_status_label(attempt.status)),
+            Cell::plain(&duration.unwrap_or_else(|| "-".to_owned())),
             Cell::plain(&escaped(&attempt.worker)),
-            Cell::plain(&words::attempt_cause(attempt)),
+            Cell::plain(&display::attempt_cause(attempt)),
         ]);
     }
     [vec![String::new()], table.lines(screen)].concat()
@@ -279,7 +287,7 @@ fn age(span: Span) -> String {
 }
 
 /// Renders the header of `show` as lines of `name  value`.
-pub fn head(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec<String> {
+pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec<String> {
     let mark = mark_of(summary);
     let mut lines = vec![format!(
         "{}  {} {}",
@@ -292,7 +300,7 @@ pub fn head(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec<S
             lines.push(format!(
                 "  {}  {}",
                 padded(name, 10),
-                cut(&value, screen.width.saturating_sub(14))
+                truncate(&value, screen.width.saturating_sub(14))
             ));
         }
     };
@@ -302,12 +310,12 @@ pub fn head(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec<S
     field("code", origin.code());
     field("tag", escaped(&summary.tag));
     field("submitter", origin.submitter.map(|it| escaped(&it.to_string())).unwrap_or_default());
-    field("began", summary.submitted.rfc3339());
-    if let Some(ended) = summary.ended {
-        let took = words::format_span_short(ended.since(summary.submitted));
-        field("ended", format!("{}  after {took}", ended.rfc3339()));
+    field("began", summary.submitted_at.rfc3339());
+    if let Some(ended) = summary.ended_at {
+        let duration = display::format_span_short(ended.since(summary.submitted_at));
+        field("ended", format!("{}  after {duration}", ended.rfc3339()));
     }
-    field("steps", super::progress::counted(summary));
+    field("steps", super::progress::counts_text(summary));
     lines
 }
 
@@ -323,10 +331,10 @@ pub struct Origin<'a> {
 impl Origin<'_> {
     /// `n=5  name=x`, as `-p` takes them.
     fn parameters(&self) -> String {
-        let one = |(name, value): &(Arc<str>, Value)| {
-            format!("{}={}", escaped(name), cut(&escaped(&value.bare()), VALUE_WIDTH_MAX))
+        let format_parameter = |(name, value): &(Arc<str>, Value)| {
+            format!("{}={}", escaped(name), truncate(&escaped(&value.unquoted()), VALUE_WIDTH_MAX))
         };
-        self.parameters.iter().map(one).collect::<Vec<_>>().join("  ")
+        self.parameters.iter().map(format_parameter).collect::<Vec<_>>().join("  ")
     }
 
     /// The commit, and whether the files differed from it.

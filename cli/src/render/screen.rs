@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::io::IsTerminal;
 
 use anstyle::{AnsiColor, Style};
-
 use dagmar_common::record::{NodeStatus, RunStatus};
 
 use crate::options::ColorChoice;
@@ -27,7 +26,7 @@ pub struct Screen {
 
 /// A state as symbol, word and colour; colour alone never carries meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct StatusMark {
     symbol: &'static str,
     plain: &'static str,
     pub word: &'static str,
@@ -99,7 +98,7 @@ impl Screen {
         }
     }
 
-    pub fn symbol(&self, mark: Mark) -> String {
+    pub fn symbol(&self, mark: StatusMark) -> String {
         let text = if self.has_symbols { mark.symbol } else { mark.plain };
         match mark.color {
             Some(color) => self.paint(Style::new().fg_color(Some(color.into())), text),
@@ -125,30 +124,30 @@ const fn mark(
     plain: &'static str,
     word: &'static str,
     color: Option<AnsiColor>,
-) -> Mark {
-    Mark { symbol, plain, word, color }
+) -> StatusMark {
+    StatusMark { symbol, plain, word, color }
 }
 
-const DONE: Mark = mark("✓", "ok", "done", Some(AnsiColor::Green));
-const FAILED: Mark = mark("✗", "FAIL", "failed", Some(AnsiColor::Red));
-const CANCELLED: Mark = mark("⊘", "canc", "cancelled", Some(AnsiColor::Yellow));
-const RUNNING: Mark = mark("●", "run", "running", Some(AnsiColor::Blue));
-const WAITING: Mark = mark("◐", "wait", "waiting", None);
-const SKIPPED: Mark = mark("–", "skip", "skipped", None);
+const DONE: StatusMark = mark("✓", "ok", "done", Some(AnsiColor::Green));
+const FAILED: StatusMark = mark("✗", "FAIL", "failed", Some(AnsiColor::Red));
+const CANCELLED: StatusMark = mark("⊘", "canc", "cancelled", Some(AnsiColor::Yellow));
+const RUNNING: StatusMark = mark("●", "run", "running", Some(AnsiColor::Blue));
+const WAITING: StatusMark = mark("◐", "wait", "waiting", None);
+const SKIPPED: StatusMark = mark("–", "skip", "skipped", None);
 /// The run's process is gone; `resume` continues it.
-pub const INTERRUPTED: Mark = mark("⏸", "intr", "interrupted", Some(AnsiColor::Yellow));
+pub const INTERRUPTED: StatusMark = mark("⏸", "intr", "interrupted", Some(AnsiColor::Yellow));
 /// A schedule was due, but no run started.
-pub const MISSED: Mark = mark("!", "MISS", "missed", Some(AnsiColor::Red));
+pub const MISSED: StatusMark = mark("!", "MISS", "missed", Some(AnsiColor::Red));
 
 /// States of workers.
-pub const READY: Mark = mark("✓", "ok", "ready", Some(AnsiColor::Green));
-pub const DRAINING: Mark = mark("◐", "drain", "draining", Some(AnsiColor::Yellow));
-pub const AWAY: Mark = mark("⏸", "away", "away", Some(AnsiColor::Yellow));
-pub const NO_STORE: Mark = mark("!", "STORE", "no store", Some(AnsiColor::Red));
-pub const UNHEALTHY: Mark = mark("!", "UNHEALTHY", "unhealthy", Some(AnsiColor::Red));
-pub const LOST: Mark = mark("✗", "LOST", "lost", Some(AnsiColor::Red));
+pub const READY: StatusMark = mark("✓", "ok", "ready", Some(AnsiColor::Green));
+pub const DRAINING: StatusMark = mark("◐", "drain", "draining", Some(AnsiColor::Yellow));
+pub const DISCONNECTED: StatusMark = mark("⏸", "away", "away", Some(AnsiColor::Yellow));
+pub const NO_STORE: StatusMark = mark("!", "STORE", "no store", Some(AnsiColor::Red));
+pub const UNHEALTHY: StatusMark = mark("!", "UNHEALTHY", "unhealthy", Some(AnsiColor::Red));
+pub const LOST: StatusMark = mark("✗", "LOST", "lost", Some(AnsiColor::Red));
 
-pub fn mark_of_run(status: RunStatus) -> Mark {
+pub fn mark_of_run(status: RunStatus) -> StatusMark {
     match status {
         RunStatus::Running => RUNNING,
         RunStatus::Succeeded => DONE,
@@ -157,7 +156,7 @@ pub fn mark_of_run(status: RunStatus) -> Mark {
     }
 }
 
-pub fn mark_of_node(status: NodeStatus) -> Mark {
+pub fn mark_of_node(status: NodeStatus) -> StatusMark {
     match status {
         NodeStatus::Waiting | NodeStatus::Ready => WAITING,
         NodeStatus::Leased => RUNNING,
@@ -175,7 +174,7 @@ mod tests {
     fn screen(is_terminal: bool, color: ColorChoice, variables: &[(&str, &str)]) -> Screen {
         let size = is_terminal.then_some((120, 40));
         Screen::detect(is_terminal, size, color, &|name| {
-            let found = variables.iter().find(|(known, _)| *known == name);
+            let found = variables.iter().find(|(key, _)| *key == name);
             found.map(|(_, value)| OsString::from(value))
         })
     }
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_width_of_one_is_survived() {
+    fn the_width_has_a_minimum() {
         let narrow = screen(true, ColorChoice::Auto, &[("COLUMNS", "1")]);
         assert_eq!((narrow.width, narrow.height), (WIDTH_MIN, 40));
     }

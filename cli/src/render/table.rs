@@ -1,12 +1,12 @@
 //! The layout of tables that fit the screen.
 
 use super::Screen;
-use super::screen::Mark;
-use super::text::{cut, width};
+use super::screen::StatusMark;
+use super::text::{truncate, width};
 
 pub struct Cell {
     pub text: String,
-    mark: Option<Mark>,
+    mark: Option<StatusMark>,
 }
 
 impl Cell {
@@ -14,7 +14,7 @@ impl Cell {
         Cell { text: text.to_owned(), mark: None }
     }
 
-    pub fn marked(mark: Mark) -> Self {
+    pub fn marked(mark: StatusMark) -> Self {
         Cell { text: mark.word.to_owned(), mark: Some(mark) }
     }
 
@@ -68,13 +68,16 @@ impl Table {
         }
         let line = |cell: &dyn Fn(usize) -> (String, usize)| {
             let mut line = String::new();
-            for (place, column) in columns.iter().enumerate() {
+            for (position, column) in columns.iter().enumerate() {
                 let (text, text_width) = cell(*column);
-                if place + 1 < columns.len() {
+                if position + 1 < columns.len() {
                     line += &text;
                     line += &" ".repeat(widths[*column].saturating_sub(text_width) + 2);
-                } else if place >= 2 {
-                    line += &cut(&text, screen.width.saturating_sub(needed(&columns[..place]) + 2));
+                } else if position >= 2 {
+                    line += &truncate(
+                        &text,
+                        screen.width.saturating_sub(needed(&columns[..position]) + 2),
+                    );
                 } else {
                     line += &text;
                 }
@@ -82,8 +85,8 @@ impl Table {
             line.trim_end().to_owned()
         };
         let mut lines = vec![line(&|column| {
-            let head = self.headers[column];
-            (head.to_owned(), width(head))
+            let header = self.headers[column];
+            (header.to_owned(), width(header))
         })];
         for row in &self.rows {
             lines.push(line(&|column| {

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use dagmar_common::record::follow::LogFragment;
+use dagmar_common::record::watch::LogFragment;
 
 /// Maximum bytes retained per attempt.
 const BYTES_MAX: usize = 64 << 10;
@@ -10,64 +10,65 @@ const BYTES_MAX: usize = 64 << 10;
 /// The last chunks of the attempt whose output is being read.
 #[derive(Default)]
 pub struct Tail {
-    pieces: VecDeque<LogFragment>,
+    chunks: VecDeque<LogFragment>,
     bytes: usize,
     omitted: u64,
 }
 
 impl Tail {
     /// Adds a chunk. If it starts another attempt, returns the tail of the previous one.
-    pub fn take(&mut self, piece: LogFragment) -> Vec<LogFragment> {
+    pub fn push(&mut self, chunk: LogFragment) -> Vec<LogFragment> {
         let is_next =
-            |last: &LogFragment| (&last.path, last.attempt) != (&piece.path, piece.attempt);
-        let ended = if self.pieces.back().is_some_and(is_next) { self.end() } else { Vec::new() };
-        self.bytes += piece.bytes.len();
-        self.pieces.push_back(piece);
-        while self.bytes > BYTES_MAX && self.pieces.len() > 1 {
-            let Some(first) = self.pieces.pop_front() else { break };
+            |last: &LogFragment| (&last.path, last.attempt) != (&chunk.path, chunk.attempt);
+        let ended =
+            if self.chunks.back().is_some_and(is_next) { self.finish() } else { Vec::new() };
+        self.bytes += chunk.bytes.len();
+        self.chunks.push_back(chunk);
+        while self.bytes > BYTES_MAX && self.chunks.len() > 1 {
+            let Some(first) = self.chunks.pop_front() else { break };
             self.bytes -= first.bytes.len();
-            self.omitted += first.omitted + first.bytes.len() as u64;
+            self.omitted += first.omitted_bytes + first.bytes.len() as u64;
         }
         ended
     }
 
     /// Returns the tail. Its first chunk has the number of omitted bytes.
-    pub fn end(&mut self) -> Vec<LogFragment> {
-        let Tail { mut pieces, omitted, .. } = std::mem::take(self);
-        if let Some(first) = pieces.front_mut() {
-            first.omitted += omitted;
+    pub fn finish(&mut self) -> Vec<LogFragment> {
+        let Tail { mut chunks, omitted, .. } = std::mem::take(self);
+        if let Some(first) = chunks.front_mut() {
+            first.omitted_bytes += omitted;
         }
-        pieces.into()
+        chunks.into()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::record::follow::Stream;
+    use dagmar_common::record::watch::LogStream;
 
     use super::*;
 
     #[test]
     fn the_end_of_each_attempt_is_kept() {
-        let piece = |path: &str, length| LogFragment {
+        let chunk = |path: &str, length| LogFragment {
             path: path.into(),
             attempt: 1,
-            stream: Stream::Stdout,
+            stream: LogStream::Stdout,
             at: None,
-            omitted: 0,
+            omitted_bytes: 0,
             bytes: vec![b'x'; length],
             end: None,
         };
         let mut tail = Tail::default();
         for length in [BYTES_MAX, 10, 20] {
-            assert_eq!(tail.take(piece("a", length)), []);
+            assert_eq!(tail.push(chunk("a", length)), []);
         }
-        let ended = tail.take(piece("b", 5));
-        let sizes = |pieces: &[LogFragment]| {
-            pieces.iter().map(|one| (one.omitted, one.bytes.len())).collect::<Vec<_>>()
+        let ended = tail.push(chunk("b", 5));
+        let sizes = |chunks: &[LogFragment]| {
+            chunks.iter().map(|chunk| (chunk.omitted_bytes, chunk.bytes.len())).collect::<Vec<_>>()
         };
         assert_eq!(sizes(&ended), [(BYTES_MAX as u64, 10), (0, 20)]);
-        assert_eq!(sizes(&tail.end()), [(0, 5)]);
-        assert_eq!(tail.end(), []);
+        assert_eq!(sizes(&tail.finish()), [(0, 5)]);
+        assert_eq!(tail.finish(), []);
     }
 }

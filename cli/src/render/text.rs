@@ -5,10 +5,10 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 /// Escapes control characters, so that output of steps cannot move the cursor.
 pub fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    for symbol in text.chars() {
-        match symbol {
+    for character in text.chars() {
+        match character {
             '\t' => out.push_str("    "),
-            _ => escape(symbol, &mut out),
+            _ => escape(character, &mut out),
         }
     }
     out
@@ -16,15 +16,15 @@ pub fn escaped(text: &str) -> String {
 
 /// A dot path as users write it, escaped.
 pub fn step_name(path: &str) -> String {
-    escaped(&dagmar_api::bracketed(path))
+    escaped(&dagmar_api::format_step_path(path))
 }
 
-fn escape(symbol: char, out: &mut String) {
-    match symbol {
+fn escape(character: char, out: &mut String) {
+    match character {
         // Bidirectional overrides reorder the text around them.
-        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => out.extend(symbol.escape_unicode()),
-        _ if symbol.is_control() => out.extend(symbol.escape_default()),
-        _ => out.push(symbol),
+        '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => out.extend(character.escape_unicode()),
+        _ if character.is_control() => out.extend(character.escape_default()),
+        _ => out.push(character),
     }
 }
 
@@ -33,12 +33,12 @@ fn escape(symbol: char, out: &mut String) {
 pub fn escaped_for_terminal(bytes: &[u8]) -> (String, Vec<u8>) {
     let (mut out, mut rest) = (String::with_capacity(bytes.len()), Vec::new());
     for chunk in bytes.utf8_chunks() {
-        let mut symbols = chunk.valid().chars().peekable();
-        while let Some(symbol) = symbols.next() {
-            match symbol {
-                '\n' | '\t' => out.push(symbol),
-                '\r' if symbols.peek() == Some(&'\n') => {}
-                _ => escape(symbol, &mut out),
+        let mut characters = chunk.valid().chars().peekable();
+        while let Some(character) = characters.next() {
+            match character {
+                '\n' | '\t' => out.push(character),
+                '\r' if characters.peek() == Some(&'\n') => {}
+                _ => escape(character, &mut out),
             }
         }
         match std::str::from_utf8(chunk.invalid()) {
@@ -55,18 +55,18 @@ pub fn width(text: &str) -> usize {
 }
 
 /// Truncates text to at most `max` columns.
-pub fn cut(text: &str, max: usize) -> String {
+pub fn truncate(text: &str, max: usize) -> String {
     if width(text) <= max {
         return text.to_owned();
     }
     let mut out = String::new();
     let mut used = 1;
-    for symbol in text.chars() {
-        used += symbol.width().unwrap_or(0);
+    for character in text.chars() {
+        used += character.width().unwrap_or(0);
         if used > max {
             break;
         }
-        out.push(symbol);
+        out.push(character);
     }
     out.push('…');
     out
@@ -79,8 +79,8 @@ pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
     let available = max.saturating_sub(width(prefix));
     while lines.len() < 2 && width(rest) > available {
         let mut used = 0;
-        let fits = rest.char_indices().find(|(_, symbol)| {
-            used += symbol.width().unwrap_or(0);
+        let fits = rest.char_indices().find(|(_, character)| {
+            used += character.width().unwrap_or(0);
             used > available
         });
         let fits = fits.map_or(rest.len(), |(at, _)| at);
@@ -90,20 +90,20 @@ pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
         lines.push(format!("{prefix}{}", &rest[..at]));
         rest = rest[at..].trim_start();
     }
-    lines.push(cut(&format!("{prefix}{rest}"), max));
+    lines.push(truncate(&format!("{prefix}{rest}"), max));
     lines
 }
 
 /// Truncates text in the middle to at most `max` columns: both ends of a path matter.
-pub fn cut_inside(text: &str, max: usize) -> String {
+pub fn truncate_middle(text: &str, max: usize) -> String {
     if width(text) <= max {
         return text.to_owned();
     }
-    let front = cut(text, max.div_ceil(2));
-    let mut left = max.saturating_sub(width(&front));
-    let fits = |symbol: &char| {
-        let rest = left.checked_sub(symbol.width().unwrap_or(0));
-        left = rest.unwrap_or(0);
+    let front = truncate(text, max.div_ceil(2));
+    let mut remaining = max.saturating_sub(width(&front));
+    let fits = |character: &char| {
+        let rest = remaining.checked_sub(character.width().unwrap_or(0));
+        remaining = rest.unwrap_or(0);
         rest.is_some()
     };
     let back: Vec<char> = text.chars().rev().take_while(fits).collect();
@@ -129,16 +129,16 @@ mod tests {
     }
 
     #[test]
-    fn cuts_count_columns() {
-        assert_eq!(cut("hello", 5), "hello");
-        assert_eq!(cut("hello", 4), "hel…");
-        assert_eq!(cut("日本語", 4), "日…");
+    fn truncation_counts_columns() {
+        assert_eq!(truncate("hello", 5), "hello");
+        assert_eq!(truncate("hello", 4), "hel…");
+        assert_eq!(truncate("日本語", 4), "日…");
         assert_eq!(padded("日", 4), "日  ");
         assert_eq!(wrapped("  one two three", "| ", 11), ["|   one two", "| three"]);
         assert_eq!(wrapped("123456789", "", 3), ["123", "456", "789"]);
         assert_eq!(wrapped("1234 56 78 9", "", 3), ["123", "4", "56…"]);
-        assert_eq!(cut_inside("hello", 5), "hello");
-        assert_eq!(cut_inside("one.two.three", 8), "one…hree");
-        assert_eq!(cut_inside("日本語日本語", 7), "日…本語");
+        assert_eq!(truncate_middle("hello", 5), "hello");
+        assert_eq!(truncate_middle("one.two.three", 8), "one…hree");
+        assert_eq!(truncate_middle("日本語日本語", 7), "日…本語");
     }
 }

@@ -3,31 +3,33 @@
 use std::fmt::Write as _;
 
 use dagmar_common::graph::SecretLocation;
-use dagmar_common::record::words::format_bytes;
+use dagmar_common::record::display::format_bytes;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
 use super::Screen;
-use super::screen::{AWAY, DRAINING, LOST, Mark, READY, UNHEALTHY};
+use super::screen::{DISCONNECTED, DRAINING, LOST, READY, StatusMark, UNHEALTHY};
 use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
-    let heads = ["WORKER", "STATE", "STEPS", "CPUS", "RESOURCES", "ID", "LABELS"];
-    let mut table = Table::new(&heads, &["ID", "LABELS"]);
+    let headers = ["WORKER", "STATE", "STEPS", "CPUS", "RESOURCES", "ID", "LABELS"];
+    let mut table = Table::new(&headers, &["ID", "LABELS"]);
     for worker in workers {
         let cpus = |millis: u64| format!("{}", millis as f64 / 1_000.0);
-        let (used, all) = (cpus(worker.cpu_millis_used), cpus(worker.cpu_millis.into()));
+        let (used, total) = (cpus(worker.cpu_millis_used), cpus(worker.cpu_millis.into()));
         // Secrets are advertised as labels, too. Labels from the operator come first.
-        let (secrets, own): (Vec<_>, Vec<_>) =
-            worker.labels.iter().partition(|label| SecretLocation::of_label(&label.key).is_some());
+        let (secrets, plain): (Vec<_>, Vec<_>) = worker
+            .labels
+            .iter()
+            .partition(|label| SecretLocation::from_label(&label.key).is_some());
         let labels =
-            own.into_iter().chain(secrets).map(|label| format!("{}={}", label.key, label.value));
+            plain.into_iter().chain(secrets).map(|label| format!("{}={}", label.key, label.value));
         table.row(vec![
             Cell::plain(&escaped(&worker.name)),
             Cell::marked(mark_of(worker)),
             Cell::plain(&worker.lease_count.to_string()),
-            Cell::plain(&format!("{used}/{all}")),
+            Cell::plain(&format!("{used}/{total}")),
             Cell::plain(&escaped(&resources(worker))),
             Cell::plain(&id_text(worker)[..8]),
             Cell::plain(&escaped(&labels.collect::<Vec<_>>().join(" "))),
@@ -46,18 +48,23 @@ fn resources(worker: &v1::WorkerSummary) -> String {
         "memory" => format_bytes(amount),
         _ => amount.to_string(),
     };
-    let one = |all: &v1::ResourceAmount| {
-        let mut used = worker.resources_used.iter().filter(|used| used.name == all.name);
+    let format_resource = |total: &v1::ResourceAmount| {
+        let mut used = worker.resources_used.iter().filter(|used| used.name == total.name);
         let used = used.next().map_or(0, |used| used.amount);
-        format!("{} {}/{}", all.name, amount(&all.name, used), amount(&all.name, all.amount))
+        format!(
+            "{} {}/{}",
+            total.name,
+            amount(&total.name, used),
+            amount(&total.name, total.amount)
+        )
     };
-    worker.resources.iter().map(one).collect::<Vec<_>>().join("  ")
+    worker.resources.iter().map(format_resource).collect::<Vec<_>>().join("  ")
 }
 
-fn mark_of(worker: &v1::WorkerSummary) -> Mark {
+fn mark_of(worker: &v1::WorkerSummary) -> StatusMark {
     match worker.status() {
         v1::WorkerStatus::Lost => LOST,
-        v1::WorkerStatus::Disconnected => AWAY,
+        v1::WorkerStatus::Disconnected => DISCONNECTED,
         v1::WorkerStatus::Unhealthy => UNHEALTHY,
         _ if worker.draining => DRAINING,
         _ => READY,
@@ -84,10 +91,13 @@ pub fn id_text(worker: &v1::WorkerSummary) -> String {
 
 pub fn json(worker: &v1::WorkerSummary) -> Json {
     let amounts = |all: &[v1::ResourceAmount]| -> Json {
-        all.iter().map(|one| (one.name.clone(), Json::from(one.amount))).collect()
+        all.iter().map(|entry| (entry.name.clone(), Json::from(entry.amount))).collect()
     };
-    let labels: Json =
-        worker.labels.iter().map(|one| (one.key.clone(), Json::from(one.value.clone()))).collect();
+    let labels: Json = worker
+        .labels
+        .iter()
+        .map(|entry| (entry.key.clone(), Json::from(entry.value.clone())))
+        .collect();
     json!({
         "name": worker.name,
         "id": id_text(worker),

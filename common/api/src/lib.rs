@@ -17,27 +17,27 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
 use dagmar_common::record::eta::Eta;
-use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
-use dagmar_common::record::list::{ListRunsQuery, Page};
+use dagmar_common::record::list::{ListRunsQuery, RunPage};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::timeline::{Timeline, TimelineQuery, timeline};
+use dagmar_common::record::watch::{
+    Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
+};
 use dagmar_common::record::{RunState, RunStatus, RunSummary, Submission};
 use dagmar_proto::v1;
 use dagmar_storage::{BlobStore, CodeManifest};
-
 pub use local_worker::LocalWorker;
 pub use notices::{NoticeLevel, Notices};
 pub use retry::{ReproduceRequest, RetryRequest, RetrySource};
-pub use run_log::{Entries, JsonChunks, RunLog};
+pub use run_log::{JsonChunks, RunLog, RunLogEntries};
 pub use schedules::ScheduleService;
-pub use start::{Completion, Foreground, Reuse, StartMode, Started, SubmitRequest};
+pub use start::{CompletedRun, ForegroundRun, ResultReuse, StartMode, StartedRun, SubmitRequest};
 pub use step_filter::{StepFilter, no_such_attempt, no_such_step};
-pub use step_path::{bracketed, dotted, is_inside};
+pub use step_path::{format_step_path, is_inside, parse_step_path};
 pub use workers::WorkerRegistry;
 
 /// Every operation on the runs of a directory or a cluster.
@@ -46,17 +46,18 @@ pub use workers::WorkerRegistry;
 /// [`RequestId`].
 pub trait RunService: RunAccess {
     /// Starts a run.
-    fn submit(&self, request: SubmitRequest) -> Result<Started, Error>;
+    fn submit(&self, request: SubmitRequest) -> Result<StartedRun, Error>;
 
     /// Continues a paused run where it is, or an interrupted one in this process.
-    fn resume(&self, run: &RunId, request: RequestId, mode: StartMode) -> Result<Started, Error>;
+    fn resume(&self, run: &RunId, request: RequestId, mode: StartMode)
+    -> Result<StartedRun, Error>;
 
     /// Starts the next generation of an ended or paused run. In a live run, named steps run again
     /// at once, and the response has no plan.
-    fn retry(&self, request: RetryRequest, mode: StartMode) -> Result<Started, Error>;
+    fn retry(&self, request: RetryRequest, mode: StartMode) -> Result<StartedRun, Error>;
 
     /// Starts a new run with the recorded pipeline, code and images of an ended one.
-    fn reproduce(&self, request: ReproduceRequest, mode: StartMode) -> Result<Started, Error>;
+    fn reproduce(&self, request: ReproduceRequest, mode: StartMode) -> Result<StartedRun, Error>;
 
     /// Returns which steps [`Self::submit`] would run, with the valid results of `use_cached`.
     fn plan_run(
@@ -75,7 +76,7 @@ pub trait RunService: RunAccess {
     fn resolve(&self, reference: &str) -> Result<RunId, Error>;
 
     /// Returns one page of runs, newest first.
-    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error>;
+    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error>;
 
     /// Estimates the end of a live run from earlier runs of its pipeline.
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error>;
@@ -124,7 +125,7 @@ pub trait RunAccess: Send + Sync + 'static {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error>;
 
     /// Summarizes a run, with at most `max_steps` of its top-level steps.
-    fn progress(&self, run: &RunId, max_steps: usize) -> Result<Progress, Error>;
+    fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error>;
 
     fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
         Ok(self.progress(run, 0)?.summary)
@@ -137,18 +138,18 @@ pub trait RunAccess: Send + Sync + 'static {
     }
 
     /// Explains the state of a step, or without a path, of the run.
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error>;
+    fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error>;
 
-    /// Streams changes from now on. The last is [`Change::Ended`], also if the run has ended.
-    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error>;
+    /// Streams changes from now on. The last is [`RunChange::Ended`], also if the run has ended.
+    fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error>;
 
     /// Like `watch`, but first replays the changes after a log index, for a client that reconnects.
     fn watch_after(
         &self,
         run: &RunId,
-        detail: Detail,
+        detail: WatchDetail,
         _after: LogIndex,
-    ) -> Result<Receiver<Change>, Error> {
+    ) -> Result<Receiver<RunChange>, Error> {
         self.watch(run, detail)
     }
 
@@ -165,19 +166,24 @@ pub trait RunAccess: Send + Sync + 'static {
         None
     }
 
-    /// Cancels a run. Its cleanup steps still run.
+    /// Cancels a run. Its finalizers still run.
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error>;
 
-    /// Cancels a run without its cleanup steps, which are left to its next generation.
-    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
+    /// Cancels a run without its finalizers, which are left to its next generation.
+    fn cancel_without_finalizers(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        reason: &str,
+    ) -> Result<(), Error> {
         self.cancel(run, request, reason)
     }
 
-    /// Stops new steps from starting, in the name of a user. Without a user, ends the pause.
-    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error>;
+    /// Stops new steps from starting, on behalf of a user. Without a user, ends the pause.
+    fn pause(&self, run: &RunId, request: RequestId, user: Option<&str>) -> Result<(), Error>;
 
-    /// Answers a step that waits for an approval, and returns its path.
-    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error>;
+    /// Approves or rejects a waiting step, and returns its path.
+    fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error>;
 
     /// Runs failed steps of a live run again, while its other steps continue.
     fn retry_steps(
@@ -188,14 +194,14 @@ pub trait RunAccess: Send + Sync + 'static {
     ) -> Result<(), Error>;
 }
 
-/// The answer to a step that waits for an approval.
+/// A user's decision on a step that waits for approval.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Approval {
+pub struct ApprovalRequest {
     /// The dot path of the step, or None for the only one that waits.
     pub path: Option<String>,
     pub is_approved: bool,
     /// The user's name. A coordinator replaces it with the name in the caller's certificate.
-    pub by: String,
+    pub user: String,
     pub comment: String,
 }
 
@@ -209,14 +215,14 @@ pub fn list_runs(
     let mut runs: Vec<RunSummary> = Vec::new();
     let mut seen = std::collections::HashSet::new();
     loop {
-        query.most = limit - runs.len();
+        query.limit = limit - runs.len();
         let page = service.list(&query)?;
         // A run that ends meanwhile can be on two pages.
         runs.extend(page.runs.into_iter().filter(|run| seen.insert(run.run_id.clone())));
-        query.after = page.next;
-        if query.after.is_empty() || runs.len() >= limit {
-            runs.sort_by(|a, b| (b.submitted, &b.run_id).cmp(&(a.submitted, &a.run_id)));
-            return Ok((runs, !query.after.is_empty()));
+        query.page_token = page.next_page_token;
+        if query.page_token.is_empty() || runs.len() >= limit {
+            runs.sort_by(|a, b| (b.submitted_at, &b.run_id).cmp(&(a.submitted_at, &a.run_id)));
+            return Ok((runs, !query.page_token.is_empty()));
         }
     }
 }
@@ -227,7 +233,7 @@ pub fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Erro
         .with_help(format!("dagmar show {run}"));
     match service.summary(run) {
         Ok(summary) if summary.status != RunStatus::Running => Ok(()),
-        Ok(summary) if summary.state() == RunState::Interrupted => Err(interrupted(run)),
+        Ok(summary) if summary.state() == RunState::Interrupted => Err(interrupted_error(run)),
         Ok(_) => Err(lost),
         Err(cause) => Err(lost.with_detail(cause.message)),
     }
@@ -242,7 +248,7 @@ pub fn new_request_id() -> Result<RequestId, Error> {
 }
 
 /// The error for a request that needs a process that executes the run.
-pub fn interrupted(run: &RunId) -> Error {
+pub fn interrupted_error(run: &RunId) -> Error {
     Error::new(Code::Interrupted, format!("{run} was interrupted and has not ended yet"))
         .with_help(format!("dagmar resume {run}    continues it where it stopped"))
 }

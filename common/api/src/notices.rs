@@ -10,23 +10,23 @@ pub enum NoticeLevel {
     Warning,
 }
 
-type Receiver = dyn Fn(NoticeLevel, &str) + Send + Sync;
+type Handler = dyn Fn(NoticeLevel, &str) + Send + Sync;
 
 /// Where a service sends its notices. Libraries never print; by default notices are dropped.
 #[derive(Clone, Default)]
-pub struct Notices(Option<Arc<Receiver>>);
+pub struct Notices(Option<Arc<Handler>>);
 
 impl Notices {
-    pub fn new(receiver: impl Fn(NoticeLevel, &str) + Send + Sync + 'static) -> Self {
-        Notices(Some(Arc::new(receiver)))
+    pub fn new(handler: impl Fn(NoticeLevel, &str) + Send + Sync + 'static) -> Self {
+        Notices(Some(Arc::new(handler)))
     }
 
     /// The same receiver, for warnings only.
-    pub fn warnings(&self) -> Notices {
-        let all = self.clone();
+    pub fn warnings_only(&self) -> Notices {
+        let inner = self.clone();
         Notices::new(move |level, message| {
             if level == NoticeLevel::Warning {
-                all.warn(message);
+                inner.warn(message);
             }
         })
     }
@@ -40,8 +40,8 @@ impl Notices {
     }
 
     fn send(&self, level: NoticeLevel, message: &dyn Display) {
-        if let Some(receiver) = &self.0 {
-            receiver(level, &message.to_string());
+        if let Some(handler) = &self.0 {
+            handler(level, &message.to_string());
         }
     }
 }

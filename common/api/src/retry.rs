@@ -25,7 +25,7 @@ pub enum RetrySource {
     Current(Box<Submission>),
     /// The recorded ones. A run without a code snapshot uses the files that are there.
     Recorded,
-    /// The recorded ones. A run without a code snapshot is refused if its files have changed.
+    /// The recorded ones. A run without a code snapshot is rejected if its files have changed.
     Original,
 }
 
@@ -45,7 +45,7 @@ pub struct ReproduceRequest {
     /// The id of the new run.
     pub run: RunId,
     /// Whether `run` gets a suffix if it is taken.
-    pub generated: bool,
+    pub is_id_generated: bool,
     /// The caller that a server has authenticated; None for this process.
     pub submitter: Option<Submitter>,
 }

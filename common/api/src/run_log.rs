@@ -1,7 +1,6 @@
 //! The record of a run, with its entries streamed.
 
 use bytes::Bytes;
-
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::record::{RunLogEntry, RunRecord};
@@ -10,10 +9,10 @@ pub struct RunLog {
     pub record: RunRecord,
     /// The canonical encoding of the graph.
     pub graph: Bytes,
-    pub entries: Entries,
+    pub entries: RunLogEntries,
 }
 
-pub type Entries = Box<dyn Iterator<Item = Result<RunLogEntry, Error>> + Send>;
+pub type RunLogEntries = Box<dyn Iterator<Item = Result<RunLogEntry, Error>> + Send>;
 
 impl RunLog {
     pub fn decode_graph(&self) -> Result<Graph, Error> {
@@ -24,5 +23,5 @@ impl RunLog {
     }
 }
 
-/// Consecutive pieces of one JSON document.
+/// Consecutive chunks of one JSON document.
 pub type JsonChunks = Box<dyn Iterator<Item = Result<String, Error>> + Send>;

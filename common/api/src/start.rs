@@ -3,17 +3,16 @@
 use std::path::PathBuf;
 
 use crossbeam_channel::Receiver;
-
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::retry::TransferredSteps;
+use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
 
 pub struct SubmitRequest {
     pub submission: Submission,
-    pub reuse: Option<Reuse>,
+    pub reuse: Option<ResultReuse>,
     pub mode: StartMode,
 }
 
@@ -24,7 +23,7 @@ impl From<Submission> for SubmitRequest {
 }
 
 /// Results that a run starts with.
-pub enum Reuse {
+pub enum ResultReuse {
     /// Those of an earlier run that are still valid.
     ValidResults(RunId),
     /// Those that the run got in a directory.
@@ -34,10 +33,10 @@ pub enum Reuse {
 /// Which process executes the run of a directory. Runs on a cluster are always detached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartMode {
-    /// The caller's process, through [`Started::foreground`].
+    /// The caller's process, through [`StartedRun::foreground`].
     Attached {
         /// Which changes the caller receives.
-        detail: Detail,
+        detail: WatchDetail,
         /// A terminal that steps use instead of having their output captured.
         terminal: Option<PathBuf>,
     },
@@ -46,28 +45,28 @@ pub enum StartMode {
 }
 
 /// A run that has been started durably.
-pub struct Started {
+pub struct StartedRun {
     pub run: RunId,
     /// Present if it takes over results from an earlier run or generation.
     pub plan: Option<v1::RunPlan>,
     /// Lines for the user, such as about steps that no worker can run at the moment.
     pub warnings: Vec<String>,
     /// Present if the run executes in this process.
-    pub foreground: Option<Box<dyn Foreground>>,
+    pub foreground: Option<Box<dyn ForegroundRun>>,
 }
 
-impl Started {
+impl StartedRun {
     /// A run that executes in another process.
     pub fn detached(run: RunId) -> Self {
-        Started { run, plan: None, warnings: Vec::new(), foreground: None }
+        StartedRun { run, plan: None, warnings: Vec::new(), foreground: None }
     }
 }
 
-/// A run that executes in this process. Dropping it before [`Foreground::finish`] kills its steps,
+/// A run that executes in this process. Dropping it before [`ForegroundRun::finish`] kills its steps,
 /// and leaves it interrupted.
-pub trait Foreground: Send {
+pub trait ForegroundRun: Send {
     /// Every change since the run started or resumed. Disconnects early if the engine stops.
-    fn changes(&self) -> Receiver<Change>;
+    fn changes(&self) -> Receiver<RunChange>;
 
     /// One message for each SIGINT or SIGTERM. They are caught from before the first step starts.
     fn interrupts(&self) -> Receiver<()>;
@@ -78,12 +77,12 @@ pub trait Foreground: Send {
     /// Kills all running steps, and stops the engine.
     fn kill(&self);
 
-    /// Archives the run after [`Change::Ended`].
-    fn finish(self: Box<Self>) -> Result<Completion, Error>;
+    /// Archives the run after [`RunChange::Ended`].
+    fn finish(self: Box<Self>) -> Result<CompletedRun, Error>;
 }
 
 /// A run that has ended and is archived.
-pub struct Completion {
+pub struct CompletedRun {
     pub summary: RunSummary,
     /// Whether any step wrote to stdout or stderr.
     pub has_output: bool,

@@ -1,10 +1,10 @@
 //! Selection of one step, or one attempt, from a run log.
 
-use dagmar_common::error::{Code, Error, shell_quote, visible};
+use dagmar_common::error::{Code, Error, escape_invisible, shell_quote};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::{RunLogEntry, spread};
+use dagmar_common::record::{RunLogEntry, unfold};
 
-use crate::{bracketed, is_inside};
+use crate::{format_step_path, is_inside};
 
 /// Keeps the entries at or below a dot path, and those that lead to it.
 #[derive(Debug)]
@@ -21,14 +21,14 @@ impl StepFilter {
         StepFilter { path, attempt, found_step: false, found_attempt: false }
     }
 
-    /// Passes the selected parts of the next entry to `keep`.
+    /// Passes the selected parts of the next entry to `emit`.
     pub fn apply<E>(
         &mut self,
         entry: RunLogEntry,
-        keep: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
+        emit: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
     ) -> Result<(), E> {
-        let Some(selected) = self.path.as_deref() else { return keep(entry) };
-        spread(entry, &mut |mut entry| {
+        let Some(selected) = self.path.as_deref() else { return emit(entry) };
+        unfold(entry, &mut |mut entry| {
             let path = match &mut entry {
                 RunLogEntry::Node(node) => {
                     if let Some(number) = self.attempt.filter(|_| *node.path == *selected) {
@@ -38,11 +38,11 @@ impl StepFilter {
                     node.path.clone()
                 }
                 RunLogEntry::Frame(frame) => frame.path.clone(),
-                RunLogEntry::Alike(_) => return Ok(()),
+                RunLogEntry::Repeated(_) => return Ok(()),
             };
             self.found_step |= *path == *selected;
             if is_inside(&path, selected) || is_inside(selected, &path) {
-                keep(entry)?;
+                emit(entry)?;
             }
             Ok(())
         })
@@ -61,12 +61,15 @@ impl StepFilter {
 }
 
 pub fn no_such_step(run: &RunId, path: &str) -> Error {
-    Error::new(Code::NotFound, format!("{run} has no step {}", visible(&bracketed(path))))
-        .with_help(format!("dagmar show {run}"))
+    Error::new(
+        Code::NotFound,
+        format!("{run} has no step {}", escape_invisible(&format_step_path(path))),
+    )
+    .with_help(format!("dagmar show {run}"))
 }
 
 pub fn no_such_attempt(run: &RunId, path: &str, number: u32) -> Error {
-    let step = format!("{run}/{}", bracketed(path));
+    let step = format!("{run}/{}", format_step_path(path));
     Error::new(Code::NotFound, format!("{step} has no attempt {number}"))
         .with_help(format!("dagmar show {}", shell_quote(&step)))
 }

@@ -5,7 +5,7 @@ const ESCAPES: [(&str, &str); 3] = [(":", "%3A"), ("[", "%5B"), ("]", "%5D")];
 
 /// Converts `square[3].work` to `square.3.work`, and `a%3Ab` to `a:b`; None if an index is not
 /// a number.
-pub fn dotted(path: &str) -> Option<String> {
+pub fn parse_step_path(path: &str) -> Option<String> {
     let mut out = String::with_capacity(path.len());
     let mut rest = path;
     while let Some((before, after)) = rest.split_once('[') {
@@ -22,16 +22,17 @@ pub fn dotted(path: &str) -> Option<String> {
         rest = rest_of_path;
     }
     out += rest;
-    let read = |out: String, (symbol, escape): &(&str, &str)| {
+    let unescape = |out: String, (symbol, escape): &(&str, &str)| {
         out.replace(escape, symbol).replace(&escape.to_lowercase(), symbol)
     };
-    Some(ESCAPES.iter().fold(out, read))
+    Some(ESCAPES.iter().fold(out, unescape))
 }
 
 /// Formats a dot path as a reference: `square.3.work` as `square[3].work`.
-pub fn bracketed(path: &str) -> String {
-    let write = |path: String, (symbol, escape): &(&str, &str)| path.replace(symbol, escape);
-    let path = ESCAPES.iter().fold(path.to_owned(), write);
+pub fn format_step_path(path: &str) -> String {
+    let escape_symbol =
+        |path: String, (symbol, escape): &(&str, &str)| path.replace(symbol, escape);
+    let path = ESCAPES.iter().fold(path.to_owned(), escape_symbol);
     let mut out = String::with_capacity(path.len());
     for (index, part) in path.split('.').enumerate() {
         match index {

@@ -1,11 +1,11 @@
 //! The client of a coordinator, or of the socket of the process that owns a local run.
 
 mod access;
+mod blobs;
 mod cluster;
 mod follow;
 mod run_log;
 mod schedules;
-mod send;
 mod workers;
 
 use std::path::{Path, PathBuf};
@@ -13,49 +13,49 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
+use dagmar_api::{
+    ApprovalRequest, JsonChunks, LocalWorker, Notices, ReproduceRequest, ResultReuse, RetryRequest,
+    RetrySource, RunAccess, RunLog, RunService, StartMode, StartedRun, SubmitRequest,
+};
+use dagmar_common::context::Submitter;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::record::eta::Eta;
+use dagmar_common::record::list::{ListRunsQuery, RunPage};
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::timeline::{Timeline, TimelineQuery};
+use dagmar_common::record::watch::{
+    Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
+};
+use dagmar_common::record::{RunSummary, Submission, display};
+use dagmar_proto::convert::{
+    MalformedMessage, from_status, is_transport_error, list_request, request_id_bytes,
+    submit_request,
+};
+use dagmar_proto::v1;
+use dagmar_proto::v1::run_service_client::RunServiceClient;
+use dagmar_storage::CodeManifest;
+use follow::{ChangeStream, OutputStream};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::connection::{self, Certificate, Connection, Credentials, Places};
-use dagmar_api::{
-    Approval, JsonChunks, LocalWorker, Notices, ReproduceRequest, RetryRequest, RetrySource, Reuse,
-    RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
-};
-use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::Digest;
-use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::record::Submission;
-use dagmar_common::record::eta::Eta;
-use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
-use dagmar_common::record::list::{ListRunsQuery, Page};
-use dagmar_common::record::retry::RetrySelection;
-use dagmar_common::record::timeline::{Timeline, TimelineQuery};
-use dagmar_common::record::{RunSummary, words};
-use dagmar_proto::convert::{
-    Malformed, from_status, id_bytes, is_broken, list_request, submit_request,
-};
-use dagmar_proto::v1;
-use dagmar_proto::v1::run_service_client::RunServiceClient;
-use dagmar_storage::CodeManifest;
-
-use super::socket::Address;
-use follow::{Changes, Output};
+use super::socket::SocketPath;
+use crate::connection::{self, AddressList, Connection, Credentials, MemberCertificate};
 
 /// The largest accepted response.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Messages buffered for a slow reader of a stream.
-const WAITING_MAX: usize = 1_024;
+const STREAM_BUFFER_MAX: usize = 1_024;
 /// Longest wait for an owner that has claimed its run but does not listen yet.
-const PATIENCE: Duration = Duration::from_secs(2);
-const BETWEEN_TRIES: Duration = Duration::from_millis(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Time limit of a query. Owners answer from memory, so one that takes longer is hung.
-const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+/// Time limit of a query. Owners respond from memory, so one that takes longer is hung.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit of a submission: a graph of a million steps takes a while to verify.
-const SUBMITTED_WITHIN: Duration = Duration::from_secs(300);
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Time limit of a query that reads whole run logs.
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(300);
@@ -63,7 +63,7 @@ const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(300);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How many times a request is retried while the coordinator is unreachable: about five seconds.
-const REPEATS: usize = 6;
+const RETRIES_MAX: usize = 6;
 
 /// A connection to the owner of a live run, or to a coordinator.
 #[derive(Clone)]
@@ -71,43 +71,45 @@ pub struct Client {
     runtime: Arc<Runtime>,
     /// Replaced if its coordinator is cut off from the others.
     connection: Arc<Mutex<Connection>>,
-    asked: Request,
+    target: CallTarget,
     notices: Notices,
 }
 
 /// The server and time limit of requests, for error messages.
 #[derive(Clone)]
-struct Request {
+struct CallTarget {
     server: Server,
-    within: Duration,
+    timeout: Duration,
 }
 
 #[derive(Clone)]
 enum Server {
     Owner { run: RunId, pid: u32 },
-    Coordinator(Places, Credentials),
+    Coordinator(AddressList, Credentials),
 }
 
 impl Client {
     /// Connects to a coordinator.
-    pub fn join(places: &Places, credentials: &Credentials) -> Result<Self, Error> {
+    pub fn connect(addresses: &AddressList, credentials: &Credentials) -> Result<Self, Error> {
         let runtime = runtime()?;
-        let connection = runtime.block_on(open(places, credentials))?;
+        let connection = runtime.block_on(open(addresses, credentials))?;
         if let Credentials::Certificate(path) = credentials {
-            let renewed = connection::renew_if_due(places, path, connection.clone());
+            let renewed = connection::renew_if_due(addresses, path, connection.clone());
             let renewed = runtime.block_on(renewed);
-            if let Err(error) = renewed.and_then(|()| Certificate::remember(path, places)) {
+            if let Err(error) =
+                renewed.and_then(|()| MemberCertificate::save_addresses(path, addresses))
+            {
                 tracing::warn!("the file of the certificate cannot be kept up to date: {error}");
             }
         }
-        let server = Server::Coordinator(places.clone(), credentials.clone());
-        Ok(Client::over(runtime, connection, server))
+        let server = Server::Coordinator(addresses.clone(), credentials.clone());
+        Ok(Client::new(runtime, connection, server))
     }
 
-    fn over(runtime: Runtime, connection: Connection, server: Server) -> Self {
+    fn new(runtime: Runtime, connection: Connection, server: Server) -> Self {
         let connection = Arc::new(Mutex::new(connection));
-        let asked = Request { server, within: ANSWER_WITHIN };
-        Client { runtime: Arc::new(runtime), connection, asked, notices: Notices::default() }
+        let target = CallTarget { server, timeout: QUERY_TIMEOUT };
+        Client { runtime: Arc::new(runtime), connection, target, notices: Notices::default() }
     }
 
     /// The connection for calls that this client has no method for.
@@ -117,50 +119,46 @@ impl Client {
 
     /// Reconnects this client and its clones to the leader. On failure, keeps the old connection.
     fn reconnect_to_leader(&self) {
-        let Server::Coordinator(places, credentials) = &self.asked.server else { return };
-        if let Ok(connection) = self.runtime.block_on(open(places, credentials)) {
+        let Server::Coordinator(addresses, credentials) = &self.target.server else { return };
+        if let Ok(connection) = self.runtime.block_on(open(addresses, credentials)) {
             *self.connection.lock().unwrap_or_else(PoisonError::into_inner) = connection;
         }
     }
 
     /// Reports when the connection is lost and when it is back.
-    pub fn notifying(self, notices: Notices) -> Self {
+    pub fn with_notices(self, notices: Notices) -> Self {
         Client { notices, ..self }
     }
 
     /// Connects to the process that executes a local run.
-    pub fn connect(run: &RunId, pid: u32, socket: &Path) -> Result<Self, Error> {
-        if is_stopped(pid) {
+    pub fn connect_to_owner(run: &RunId, pid: u32, socket: &Path) -> Result<Self, Error> {
+        if is_process_stopped(pid) {
             let message = format!("process {pid} works on {run}, and is stopped (Ctrl-Z)");
             return Err(Error::new(Code::Unreachable, message)
                 .with_help(format!("fg in its terminal, or kill -CONT {pid}")));
         }
         let runtime = runtime()?;
         tracing::debug!(%run, pid, "its owner is asked");
-        let start = Instant::now();
+        let started_at = Instant::now();
         loop {
-            match runtime.block_on(connect(socket.to_owned())) {
+            match runtime.block_on(connect_socket(socket.to_owned())) {
                 Ok(channel) => {
                     let server = Server::Owner { run: run.clone(), pid };
-                    return Ok(Client::over(
-                        runtime,
-                        connection::authorized(channel, None),
-                        server,
-                    ));
+                    return Ok(Client::new(runtime, connection::authorized(channel, None), server));
                 }
-                Err(error) if start.elapsed() > PATIENCE => {
-                    return Err(no_connection(run, pid, socket, &error));
+                Err(error) if started_at.elapsed() > CONNECT_TIMEOUT => {
+                    return Err(connect_error(run, pid, socket, &error));
                 }
-                Err(_) => std::thread::sleep(BETWEEN_TRIES),
+                Err(_) => std::thread::sleep(CONNECT_RETRY_INTERVAL),
             }
         }
     }
 
-    fn ask<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
+    fn call<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
         &self,
-        question: impl FnOnce(RunServiceClient<Connection>) -> A,
+        send: impl FnOnce(RunServiceClient<Connection>) -> A,
     ) -> Result<M, Error> {
-        self.ask_within(self.asked.within, question)
+        self.call_with_timeout(self.target.timeout, send)
     }
 
     /// Makes a slow read-only call, and repeats it while the coordinator is unreachable.
@@ -169,8 +167,8 @@ impl Client {
         request: R,
         call: impl AsyncFn(RunServiceClient<Connection>, R) -> Result<tonic::Response<M>, tonic::Status>,
     ) -> Result<M, Error> {
-        self.call_with_retries(REPEATS, || {
-            self.ask_within(ANALYSIS_TIMEOUT, |rpc| call(rpc, request.clone()))
+        self.call_with_retries(RETRIES_MAX, || {
+            self.call_with_timeout(ANALYSIS_TIMEOUT, |rpc| call(rpc, request.clone()))
         })
     }
 
@@ -179,47 +177,47 @@ impl Client {
         &self,
         mut stream: tonic::Streaming<M>,
     ) -> impl Iterator<Item = Result<M, Error>> + use<M> {
-        let (runtime, asked) = (self.runtime.clone(), self.asked.clone());
+        let (runtime, target) = (self.runtime.clone(), self.target.clone());
         std::iter::from_fn(move || {
-            let next = async { tokio::time::timeout(asked.within, stream.message()).await };
+            let next = async { tokio::time::timeout(target.timeout, stream.message()).await };
             match runtime.block_on(next) {
-                Ok(message) => message.map_err(|status| asked.told(&status)).transpose(),
-                Err(_) => Some(Err(asked.no_answer(asked.within))),
+                Ok(message) => message.map_err(|status| target.to_error(&status)).transpose(),
+                Err(_) => Some(Err(target.timeout_error(target.timeout))),
             }
         })
     }
 
-    fn ask_within<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
+    fn call_with_timeout<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
         &self,
-        most: Duration,
-        question: impl FnOnce(RunServiceClient<Connection>) -> A,
+        timeout: Duration,
+        send: impl FnOnce(RunServiceClient<Connection>) -> A,
     ) -> Result<M, Error> {
         let service = RunServiceClient::new(self.connection())
-            .max_decoding_message_size(ANSWER_BYTES_MAX)
-            .max_encoding_message_size(ANSWER_BYTES_MAX * 2);
-        let question = question(service);
-        let answer = self.runtime.block_on(async { tokio::time::timeout(most, question).await });
-        let answer = answer.map_err(|_| self.asked.no_answer(most))?;
-        answer.map(tonic::Response::into_inner).map_err(|status| self.asked.told(&status))
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
+            .max_encoding_message_size(RESPONSE_BYTES_MAX * 2);
+        let send = send(service);
+        let response = self.runtime.block_on(async { tokio::time::timeout(timeout, send).await });
+        let response = response.map_err(|_| self.target.timeout_error(timeout))?;
+        response.map(tonic::Response::into_inner).map_err(|status| self.target.to_error(&status))
     }
 }
 
-async fn open(places: &Places, credentials: &Credentials) -> Result<Connection, Error> {
-    match places.all().len() {
-        1 => connection::connect(places, credentials).await,
+async fn open(addresses: &AddressList, credentials: &Credentials) -> Result<Connection, Error> {
+    match addresses.all().len() {
+        1 => connection::connect(addresses, credentials).await,
         // One of several coordinators may be cut off from the others.
-        _ => connection::connect_to_leader(places, credentials).await,
+        _ => connection::connect_to_leader(addresses, credentials).await,
     }
 }
 
-impl Request {
+impl CallTarget {
     /// Converts a status; a broken connection means that the server has gone.
-    fn told(&self, status: &tonic::Status) -> Error {
+    fn to_error(&self, status: &tonic::Status) -> Error {
         let error = from_status(status);
         // A coordinator's disk may have failed while the others continue.
         let has_stopped =
             matches!(self.server, Server::Coordinator(..)) && error.code == Code::Interrupted;
-        if !is_broken(status) && !has_stopped {
+        if !is_transport_error(status) && !has_stopped {
             return error;
         }
         match &self.server {
@@ -235,8 +233,8 @@ impl Request {
         }
     }
 
-    fn no_answer(&self, within: Duration) -> Error {
-        let seconds = words::format_count(within.as_secs(), "second");
+    fn timeout_error(&self, timeout: Duration) -> Error {
+        let seconds = display::format_count(timeout.as_secs(), "second");
         let (run, pid) = match &self.server {
             Server::Owner { run, pid } => (run, pid),
             Server::Coordinator(address, _) => {
@@ -264,15 +262,15 @@ pub fn runtime() -> Result<Runtime, Error> {
         .map_err(|error| Error::new(Code::Internal, format!("no thread to connect from: {error}")))
 }
 
-/// Whether the process is stopped (Ctrl-Z): its socket accepts requests but never answers. Without
-/// `/proc` the answer is no.
-pub fn is_stopped(pid: u32) -> bool {
+/// Whether the process is stopped (Ctrl-Z): its socket accepts requests but never responds. False
+/// without `/proc`.
+pub fn is_process_stopped(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
     matches!(state, Some('T' | 't'))
 }
 
-fn no_connection(run: &RunId, pid: u32, socket: &Path, error: &str) -> Error {
+fn connect_error(run: &RunId, pid: u32, socket: &Path, error: &str) -> Error {
     if !socket.exists() {
         let message = format!("process {pid} is starting {run} and does not answer yet");
         return Error::new(Code::Unreachable, message).with_help("try again in a moment");
@@ -282,11 +280,11 @@ fn no_connection(run: &RunId, pid: u32, socket: &Path, error: &str) -> Error {
         .with_help(format!("kill {pid} if it hangs; then dagmar resume {run}"))
 }
 
-async fn connect(socket: PathBuf) -> Result<Channel, String> {
+async fn connect_socket(socket: PathBuf) -> Result<Channel, String> {
     let connector = tower::service_fn(move |_| {
         let socket = socket.clone();
         async move {
-            let address = Address::of(&socket)?;
+            let address = SocketPath::new(&socket)?;
             UnixStream::connect(address.path()).await.map(TokioIo::new)
         }
     });
@@ -299,23 +297,23 @@ async fn connect(socket: PathBuf) -> Result<Channel, String> {
 }
 
 impl Client {
-    fn end(
+    fn send_cancel(
         &self,
         run: &RunId,
         request: RequestId,
         reason: &str,
-        goes_on: bool,
+        skip_finalizers: bool,
     ) -> Result<(), Error> {
         let request = v1::CancelRunRequest {
-            request_id: id_bytes(request),
+            request_id: request_id_bytes(request),
             run_id: run.as_str().to_owned(),
             reason: reason.to_owned(),
-            skip_finalizers: goes_on,
+            skip_finalizers,
         };
         // Safe to retry: the coordinator recognizes the request id.
-        let cancelled = self.call_with_retries(REPEATS, || {
+        let cancelled = self.call_with_retries(RETRIES_MAX, || {
             let request = request.clone();
-            self.ask(|mut service| async move { service.cancel_run(request).await })
+            self.call(|mut service| async move { service.cancel_run(request).await })
         });
         cancelled.map(|_| ())
     }
@@ -329,7 +327,7 @@ impl Client {
     ) -> Result<v1::RetryRunResponse, Error> {
         let RetryRequest { request, run, selection, source, keep_successful, .. } = request;
         let request = v1::RetryRunRequest {
-            request_id: id_bytes(request),
+            request_id: request_id_bytes(request),
             run_id: run.to_string(),
             steps: selection.named().into_iter().flatten().cloned().collect(),
             all_failed: selection == RetrySelection::AllFailed,
@@ -342,61 +340,65 @@ impl Client {
             dry_run,
         };
         // Planning reads the whole run log.
-        self.ask_within(
-            SUBMITTED_WITHIN,
-            |mut service| async move { service.retry_run(request).await },
-        )
+        self.call_with_timeout(SUBMIT_TIMEOUT, |mut service| async move {
+            service.retry_run(request).await
+        })
     }
 }
 
 impl RunService for Client {
-    fn submit(&self, request: SubmitRequest) -> Result<Started, Error> {
+    fn submit(&self, request: SubmitRequest) -> Result<StartedRun, Error> {
         let mut message = submit_request(request.submission);
         match &request.reuse {
-            Some(Reuse::ValidResults(run)) => message.use_cached_run_id = run.to_string(),
-            Some(Reuse::Transferred(steps)) => message.transferred = Some(steps.into()),
+            Some(ResultReuse::ValidResults(run)) => message.use_cached_run_id = run.to_string(),
+            Some(ResultReuse::Transferred(steps)) => message.transferred = Some(steps.into()),
             None => {}
         }
         // The coordinator recognizes the request id, so a retry creates no second run.
         let v1::SubmitRunResponse { run_id, warnings, plan } =
-            self.call_with_retries(REPEATS, || {
+            self.call_with_retries(RETRIES_MAX, || {
                 let message = message.clone();
                 let submit = |mut service: RunServiceClient<_>| async move {
                     service.submit_run(message).await
                 };
-                self.ask_within(SUBMITTED_WITHIN, submit)
+                self.call_with_timeout(SUBMIT_TIMEOUT, submit)
             })?;
-        Ok(Started { run: RunId::new(&run_id), plan, warnings, foreground: None })
+        Ok(StartedRun { run: RunId::new(&run_id), plan, warnings, foreground: None })
     }
 
-    fn resume(&self, run: &RunId, request: RequestId, _mode: StartMode) -> Result<Started, Error> {
+    fn resume(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        _mode: StartMode,
+    ) -> Result<StartedRun, Error> {
         let request =
-            v1::ResumeRunRequest { request_id: id_bytes(request), run_id: run.to_string() };
-        self.ask(|mut service| async move { service.resume_run(request).await })?;
-        Ok(Started::detached(run.clone()))
+            v1::ResumeRunRequest { request_id: request_id_bytes(request), run_id: run.to_string() };
+        self.call(|mut service| async move { service.resume_run(request).await })?;
+        Ok(StartedRun::detached(run.clone()))
     }
 
-    fn retry(&self, request: RetryRequest, _mode: StartMode) -> Result<Started, Error> {
+    fn retry(&self, request: RetryRequest, _mode: StartMode) -> Result<StartedRun, Error> {
         let run = request.run.clone();
         let v1::RetryRunResponse { plan, warnings } = self.call_retry(request, false)?;
-        Ok(Started { run, plan, warnings, foreground: None })
+        Ok(StartedRun { run, plan, warnings, foreground: None })
     }
 
-    fn reproduce(&self, request: ReproduceRequest, _mode: StartMode) -> Result<Started, Error> {
+    fn reproduce(&self, request: ReproduceRequest, _mode: StartMode) -> Result<StartedRun, Error> {
         let request = v1::ReproduceRunRequest {
-            request_id: id_bytes(request.request),
+            request_id: request_id_bytes(request.request),
             original_run_id: request.original.to_string(),
             run_id: request.run.to_string(),
-            run_id_generated: request.generated,
+            run_id_generated: request.is_id_generated,
         };
         let v1::ReproduceRunResponse { run_id, warnings } =
-            self.call_with_retries(REPEATS, || {
+            self.call_with_retries(RETRIES_MAX, || {
                 let request = request.clone();
-                self.ask_within(SUBMITTED_WITHIN, |mut service| async move {
+                self.call_with_timeout(SUBMIT_TIMEOUT, |mut service| async move {
                     service.reproduce_run(request).await
                 })
             })?;
-        Ok(Started { warnings, ..Started::detached(RunId::new(&run_id)) })
+        Ok(StartedRun { warnings, ..StartedRun::detached(RunId::new(&run_id)) })
     }
 
     fn plan_run(
@@ -408,7 +410,7 @@ impl RunService for Client {
         let submission =
             Some(v1::SubmitRunRequest { use_cached_run_id, ..submit_request(submission) });
         let request = v1::PlanRunRequest { submission };
-        let response = self.ask_within(SUBMITTED_WITHIN, |mut service| async move {
+        let response = self.call_with_timeout(SUBMIT_TIMEOUT, |mut service| async move {
             service.plan_run(request).await
         })?;
         Ok(response.plan.unwrap_or_default())
@@ -420,46 +422,48 @@ impl RunService for Client {
 
     fn caller(&self) -> Result<Submitter, Error> {
         let request = v1::GetCallerRequest {};
-        let caller = self.ask(|mut service| async move { service.get_caller(request).await })?;
+        let caller = self.call(|mut service| async move { service.get_caller(request).await })?;
         Ok(Submitter { name: caller.name, role: caller.role })
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {
-        let answer = self.call_with_retries(1, || {
+        let response = self.call_with_retries(1, || {
             let request = v1::ResolveRunRequest { reference: reference.to_owned() };
-            self.ask(|mut service| async move { service.resolve_run(request).await })
+            self.call(|mut service| async move { service.resolve_run(request).await })
         })?;
-        dagmar_common::ids::check_run_id(&answer.run_id)
+        dagmar_common::ids::check_run_id(&response.run_id)
     }
 
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {
         let request = v1::EstimateEndTimeRequest { run_id: run.to_string() };
-        self.ask(|mut service| async move { service.estimate_end_time(request).await })
+        self.call(|mut service| async move { service.estimate_end_time(request).await })
             .map(Into::into)
     }
 
     fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
-        let stream = self.analyze(request, async |mut rpc, it| rpc.get_run_log(it).await)?;
+        let stream =
+            self.analyze(request, async |mut rpc, request| rpc.get_run_log(request).await)?;
         Ok(Box::new(self.messages(stream).map(|chunk| Ok(chunk?.json))))
     }
 
     fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
-        self.analyze(request, async |mut rpc, it| rpc.diff_runs(it).await)
+        self.analyze(request, async |mut rpc, request| rpc.diff_runs(request).await)
     }
 
     fn metrics(&self, run: &RunId) -> Result<v1::GetMetricsResponse, Error> {
         let request = v1::GetMetricsRequest { run_id: run.to_string() };
-        self.analyze(request, async |mut rpc, it| rpc.get_metrics(it).await)
+        self.analyze(request, async |mut rpc, request| rpc.get_metrics(request).await)
     }
 
     fn artifact(&self, run: &RunId, path: &str) -> Result<v1::Artifact, Error> {
         let request = v1::GetArtifactRequest { run_id: run.to_string(), path: path.to_owned() };
-        let response = self.analyze(request, async |mut rpc, it| rpc.get_artifact(it).await)?;
-        response.artifact.ok_or_else(|| malformed(Malformed("artifact")))
+        let response =
+            self.analyze(request, async |mut rpc, request| rpc.get_artifact(request).await)?;
+        response.artifact.ok_or_else(|| malformed_error(MalformedMessage("artifact")))
     }
 
     fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
-        self.analyze(request, async |mut rpc, it| rpc.get_lineage(it).await)
+        self.analyze(request, async |mut rpc, request| rpc.get_lineage(request).await)
     }
 
     fn download_blobs(
@@ -471,14 +475,14 @@ impl RunService for Client {
     }
 
     fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error> {
-        self.ask_within(REMOVAL_TIMEOUT, async |mut rpc| rpc.remove_runs(request).await)
+        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| rpc.remove_runs(request).await)
     }
 
     fn collect_garbage(
         &self,
         request: v1::CollectGarbageRequest,
     ) -> Result<v1::CollectGarbageResponse, Error> {
-        self.ask_within(REMOVAL_TIMEOUT, async |mut rpc| rpc.collect_garbage(request).await)
+        self.call_with_timeout(REMOVAL_TIMEOUT, async |mut rpc| rpc.collect_garbage(request).await)
     }
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {
@@ -486,17 +490,17 @@ impl RunService for Client {
     }
 
     fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
-        self.send_code(root, manifest)
+        self.upload_code(root, manifest)
     }
 
-    fn list(&self, question: &ListRunsQuery) -> Result<Page, Error> {
-        let request = list_request(question);
+    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
+        let request = list_request(query);
         let page = self.call_with_retries(1, || {
             let request = request.clone();
-            self.ask(|mut service| async move { service.list_runs(request).await })
+            self.call(|mut service| async move { service.list_runs(request).await })
         })?;
         let runs = page.runs.into_iter().map(RunSummary::try_from).collect::<Result<_, _>>();
-        Ok(Page { runs: runs.map_err(malformed)?, next: page.next_page_token })
+        Ok(RunPage { runs: runs.map_err(malformed_error)?, next_page_token: page.next_page_token })
     }
 }
 
@@ -505,63 +509,69 @@ impl RunAccess for Client {
         self.read_run_log(run)
     }
 
-    fn timeline(&self, run: &RunId, question: &TimelineQuery) -> Result<Timeline, Error> {
-        self.read_timeline(run, question)
+    fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
+        self.read_timeline(run, query)
     }
 
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
-        let most = u32::try_from(most).unwrap_or(u32::MAX);
-        let request = v1::GetProgressRequest { run_id: run.as_str().to_owned(), max_steps: most };
-        let answer = self.ask(|mut service| async move { service.get_progress(request).await })?;
-        answer.try_into().map_err(malformed)
+    fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
+        let max_steps = u32::try_from(max_steps).unwrap_or(u32::MAX);
+        let request = v1::GetProgressRequest { run_id: run.as_str().to_owned(), max_steps };
+        let response =
+            self.call(|mut service| async move { service.get_progress(request).await })?;
+        response.try_into().map_err(malformed_error)
     }
 
-    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
+    fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
         // The run may have started between its submission and this call.
-        let from_begin = matches!(self.asked.server, Server::Coordinator(..));
-        self.follow(Changes::of(run, detail, from_begin))
+        let from_start = matches!(self.target.server, Server::Coordinator(..));
+        self.follow(ChangeStream::new(run, detail, from_start))
     }
 
     fn logs(
         &self,
         run: &RunId,
-        question: LogQuery,
+        query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
-        self.follow(Output::of(run, question))
+        self.follow(OutputStream::new(run, query))
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
-        self.end(run, request, reason, false)
+        self.send_cancel(run, request, reason, false)
     }
 
-    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
-        self.end(run, request, reason, true)
+    fn cancel_without_finalizers(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        reason: &str,
+    ) -> Result<(), Error> {
+        self.send_cancel(run, request, reason, true)
     }
 
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         let request = v1::PauseRunRequest {
-            request_id: id_bytes(request),
+            request_id: request_id_bytes(request),
             run_id: run.as_str().to_owned(),
             resume: by.is_none(),
             user: by.unwrap_or_default().to_owned(),
         };
-        let paused = self.call_with_retries(REPEATS, || {
+        let paused = self.call_with_retries(RETRIES_MAX, || {
             let request = request.clone();
-            self.ask(|mut service| async move { service.pause_run(request).await })
+            self.call(|mut service| async move { service.pause_run(request).await })
         });
         paused.map(|_| ())
     }
 
-    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
+    fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
         let request = v1::ApproveStepRequest {
             run_id: run.as_str().to_owned(),
-            path: answer.path.clone().unwrap_or_default(),
-            reject: !answer.is_approved,
-            comment: answer.comment.clone(),
-            caller: answer.by.clone(),
+            path: approval.path.clone().unwrap_or_default(),
+            reject: !approval.is_approved,
+            comment: approval.comment.clone(),
+            caller: approval.user.clone(),
         };
-        let approved = self.ask(|mut service| async move { service.approve_step(request).await });
-        approved.map(|answer| answer.path.into())
+        let approved = self.call(|mut service| async move { service.approve_step(request).await });
+        approved.map(|approval| approval.path.into())
     }
 
     fn retry_steps(
@@ -573,16 +583,17 @@ impl RunAccess for Client {
         self.call_retry(RetryRequest::recorded(run.clone(), request, selection), false).map(drop)
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
+    fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
         let path = path.unwrap_or_default().to_owned();
         let request = v1::ExplainRunRequest { run_id: run.as_str().to_owned(), path };
-        let answer = self.ask(|mut service| async move { service.explain_run(request).await })?;
-        Ok(answer.explanations.into_iter().map(Into::into).collect())
+        let response =
+            self.call(|mut service| async move { service.explain_run(request).await })?;
+        Ok(response.explanations.into_iter().map(Into::into).collect())
     }
 }
 
-fn malformed(fault: Malformed) -> Error {
-    Error::new(Code::Newer, format!("the owner's answer cannot be read: {fault}"))
+fn malformed_error(error: MalformedMessage) -> Error {
+    Error::new(Code::Newer, format!("the owner's answer cannot be read: {error}"))
         .with_detail("another version of dagmar may own the run; its owner.json names it")
 }
 
@@ -595,13 +606,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_that_does_not_answer_is_named() {
-        let scratch = TempDir::new().unwrap();
-        let socket = scratch.path().join("owner.sock");
-        let _silent = UnixListener::bind(&socket).unwrap();
+    fn a_timeout_names_the_unresponsive_owner() {
+        let dir = TempDir::new().unwrap();
+        let socket = dir.path().join("owner.sock");
+        let _unresponsive = UnixListener::bind(&socket).unwrap();
         let (run, pid) = (RunId::new("etl-7"), std::process::id());
-        let mut client = Client::connect(&run, pid, &socket).unwrap();
-        client.asked.within = Duration::from_millis(1);
+        let mut client = Client::connect_to_owner(&run, pid, &socket).unwrap();
+        client.target.timeout = Duration::from_millis(1);
         for error in [client.summary(&run).err(), client.run_log(&run).err()] {
             let error = error.unwrap();
             assert_eq!(error.code, Code::Unreachable);

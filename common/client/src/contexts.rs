@@ -3,9 +3,10 @@
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use crate::connection::{Certificate, Credentials, Places, Token};
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::member::is_name;
+
+use crate::connection::{AddressList, Credentials, LocalToken, MemberCertificate};
 
 const EXTENSION: &str = "pem";
 
@@ -15,13 +16,13 @@ pub fn from_environment() -> Option<String> {
 }
 
 /// Resolves a context name or a list of coordinator addresses to a cluster and its credentials.
-pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credentials), Error> {
+pub fn find(text: &str, token_file: Option<&Path>) -> Result<(AddressList, Credentials), Error> {
     let directory = directory()?;
     if is_name(text) {
         let path = file(&directory, text);
         if path.exists() {
-            return match Certificate::read(&path)?.places {
-                Some(places) => Ok((places, Credentials::Certificate(path))),
+            return match MemberCertificate::read(&path)?.addresses {
+                Some(addresses) => Ok((addresses, Credentials::Certificate(path))),
                 None => {
                     Err(Error::new(Code::Damaged, format!("{} has no address", path.display()))
                         .with_help("its first line is `address: HOST:PORT`"))
@@ -29,33 +30,36 @@ pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credential
             };
         }
     }
-    let places = Places::parse(text)?;
-    let address = places.first();
+    let addresses = AddressList::parse(text)?;
+    let address = addresses.first();
     if !address.is_loopback() {
         let joined = names(&directory).into_iter().map(|name| file(&directory, &name));
-        let asked = places.all();
-        let is_it = |path: &PathBuf| {
-            let known = Certificate::read(path).ok().and_then(|it| it.places);
-            known.is_some_and(|known| known.all().iter().any(|place| asked.contains(place)))
+        let requested = addresses.all();
+        let is_match = |path: &PathBuf| {
+            let saved =
+                MemberCertificate::read(path).ok().and_then(|certificate| certificate.addresses);
+            saved.is_some_and(|saved| {
+                saved.all().iter().any(|candidate| requested.contains(candidate))
+            })
         };
-        if let Some(path) = joined.into_iter().find(is_it) {
-            return Ok((places, Credentials::Certificate(path)));
+        if let Some(path) = joined.into_iter().find(is_match) {
+            return Ok((addresses, Credentials::Certificate(path)));
         }
     }
-    let token = Token::find(&address, token_file)?;
-    Ok((places, Credentials::Token(token)))
+    let token = LocalToken::find(&address, token_file)?;
+    Ok((addresses, Credentials::Token(token)))
 }
 
 /// The path for the certificate of a new context.
-pub fn place(name: &str) -> Result<PathBuf, Error> {
+pub fn path_for(name: &str) -> Result<PathBuf, Error> {
     if !is_name(name) {
-        let message = format!("\"{}\" cannot be the name of a cluster", shown(name));
+        let message = format!("\"{}\" cannot be the name of a cluster", sanitize(name));
         return Err(Error::new(Code::Usage, message)
             .with_help("letters, digits, `-`, `_`, `.` and `@`, such as production"));
     }
     let directory = directory()?;
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-    made.map_err(|error| Error::storage("make", &directory, &error))?;
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+    created.map_err(|error| Error::storage("make", &directory, &error))?;
     Ok(file(&directory, name))
 }
 
@@ -72,8 +76,10 @@ fn directory() -> Result<PathBuf, Error> {
 
 /// The user's XDG configuration directory.
 pub fn configuration_home() -> Result<PathBuf, Error> {
-    let set = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let home = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")));
+    let variable =
+        |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let home =
+        variable("XDG_CONFIG_HOME").or_else(|| variable("HOME").map(|home| home.join(".config")));
     home.ok_or_else(|| {
         Error::new(Code::Storage, "there is no place for your settings")
             .with_detail("neither HOME nor XDG_CONFIG_HOME is set")

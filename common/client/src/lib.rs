@@ -7,4 +7,4 @@ pub mod connection;
 pub mod contexts;
 pub mod socket;
 
-pub use client::{Client, is_stopped, runtime};
+pub use client::{Client, is_process_stopped, runtime};

@@ -9,23 +9,23 @@ use std::path::{Path, PathBuf};
 const ADDRESS_BYTES_MAX: usize = 107;
 
 /// A path to a socket that fits into an address, valid as long as this value lives.
-pub struct Address {
+pub struct SocketPath {
     path: PathBuf,
     /// The socket's directory. A long path is shortened by going through this descriptor.
     _directory: Option<File>,
 }
 
-impl Address {
-    pub fn of(socket: &Path) -> io::Result<Address> {
+impl SocketPath {
+    pub fn new(socket: &Path) -> io::Result<SocketPath> {
         let (parent, name) = match (socket.parent(), socket.file_name()) {
             (Some(parent), Some(name)) if socket.as_os_str().len() > ADDRESS_BYTES_MAX => {
                 (parent, name)
             }
-            _ => return Ok(Address { path: socket.to_owned(), _directory: None }),
+            _ => return Ok(SocketPath { path: socket.to_owned(), _directory: None }),
         };
         let directory = File::open(parent)?;
         let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
-        Ok(Address { path, _directory: Some(directory) })
+        Ok(SocketPath { path, _directory: Some(directory) })
     }
 
     pub fn path(&self) -> &Path {

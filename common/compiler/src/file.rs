@@ -22,13 +22,13 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
 
 fn read(path: &Path, name: &str) -> Result<String, PendingDiagnostic> {
     let fail = |error: io::Error| {
-        let why = match error.kind() {
+        let reason = match error.kind() {
             io::ErrorKind::NotFound => "there is no such file".to_owned(),
             io::ErrorKind::PermissionDenied => "you may not read it".to_owned(),
             io::ErrorKind::IsADirectory => "it is a directory".to_owned(),
             _ => error.to_string(),
         };
-        diagnostic(format!("cannot read {name}: {why}"))
+        diagnostic(format!("cannot read {name}: {reason}"))
     };
     // A device or a pipe has no known length, and may be endless.
     let max = PIPELINE_FILE_BYTES_MAX as u64 + 1;
@@ -41,9 +41,9 @@ fn read(path: &Path, name: &str) -> Result<String, PendingDiagnostic> {
     let is_utf16 = bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]);
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
-        let looks = if is_utf16 { "it looks like UTF-16; " } else { "" };
+        let hint = if is_utf16 { "it looks like UTF-16; " } else { "" };
         diagnostic(format!("{name} is not valid UTF-8 at byte {at}"))
-            .help(format!("{looks}save it as UTF-8"))
+            .help(format!("{hint}save it as UTF-8"))
     })
 }
 
@@ -64,19 +64,21 @@ mod tests {
 
     #[track_caller]
     fn check(bytes: &[u8], expected: &str) {
-        let file = tempfile::NamedTempFile::new().expect("creates");
+        let file = tempfile::NamedTempFile::new().expect("create a temporary file");
         let path = file.path();
-        std::fs::write(path, bytes).expect("writes");
+        std::fs::write(path, bytes).expect("write the file");
         let outcome = read_file(path);
         let text = match outcome {
             Ok(text) => text,
-            Err(found) => found.render(false).replace(&path.display().to_string(), "FILE"),
+            Err(diagnostics) => {
+                diagnostics.render(false).replace(&path.display().to_string(), "FILE")
+            }
         };
         assert_eq!(text, expected);
     }
 
     #[test]
-    fn a_file_that_is_not_text_is_refused() {
+    fn a_file_that_is_not_text_is_rejected() {
         check("steps: ä".as_bytes(), "steps: ä");
         check(
             b"steps: \xff\xfe",
@@ -92,17 +94,21 @@ mod tests {
 
     #[test]
     fn reading_an_endless_device_stops_at_the_limit() {
-        let found = read_file(Path::new("/dev/zero")).expect_err("it is too large");
-        assert_eq!(found.iter().next().map(|one| one.code), Some(Code::TooLarge));
+        let diagnostics = read_file(Path::new("/dev/zero")).expect_err("an oversized file");
+        assert_eq!(
+            diagnostics.iter().next().map(|diagnostic| diagnostic.code),
+            Some(Code::TooLarge)
+        );
     }
 
     #[test]
     fn a_missing_file_and_a_directory_have_distinct_errors() {
-        let missing = read_file(Path::new("/nowhere/p.yaml")).expect_err("is not there");
-        let message = |found: &Diagnostics| found.iter().next().map(|d| d.message.clone());
+        let missing = read_file(Path::new("/nowhere/p.yaml")).expect_err("a missing file");
+        let message =
+            |diagnostics: &Diagnostics| diagnostics.iter().next().map(|d| d.message.clone());
         let expected = "cannot read /nowhere/p.yaml: there is no such file";
         assert_eq!(message(&missing).as_deref(), Some(expected));
-        let directory = read_file(Path::new("/")).expect_err("is none");
+        let directory = read_file(Path::new("/")).expect_err("a directory");
         assert_eq!(message(&directory).as_deref(), Some("cannot read /: it is a directory"));
     }
 }

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use dagmar_common::envelope::{self, Kind};
+use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::Digest;
 
-use crate::{Code, Compiled, Declarations, Diagnostics, check_conditions};
+use crate::{Code, Compilation, Diagnostics, ParameterDeclarations, check_conditions};
 
 /// Version of the file, which is also that of the graph in a run's archive.
 const VERSION: u16 = 1;
@@ -22,7 +22,7 @@ pub(crate) struct GraphFile {
 
 /// Encodes a graph as the contents of a file.
 pub fn seal(graph: &[u8]) -> Vec<u8> {
-    envelope::seal(Kind::Graph, VERSION, graph)
+    envelope::seal(EnvelopeKind::Graph, VERSION, graph)
 }
 
 /// Reads the graph in a file. None if the file holds something else, such as YAML.
@@ -34,16 +34,16 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
         return None;
     }
     let read = file.read_to_end(&mut bytes).map_err(|error| error.to_string());
-    let graph = read.and_then(|_| open(&bytes)).map_err(|why| {
+    let graph = read.and_then(|_| open(&bytes)).map_err(|reason| {
         let name = path.display();
-        let message = format!("{name} is no graph that this program can run: {why}");
-        Diagnostics::of_file(Code::File, message, "compile the pipeline again")
+        let message = format!("{name} is no graph that this program can run: {reason}");
+        Diagnostics::file_error(Code::File, message, "compile the pipeline again")
     });
     Some(graph.map(|graph| GraphFile { graph, digest: Digest::of(&bytes) }))
 }
 
 fn open(bytes: &[u8]) -> Result<Graph, String> {
-    let opened = envelope::open(Kind::Graph, VERSION, bytes);
+    let opened = envelope::open(EnvelopeKind::Graph, VERSION, bytes);
     let (_, graph) = opened.map_err(|error| format!("it {error}"))?;
     let graph = graph::decode(graph).map_err(|error| format!("the graph {error}"))?;
     check_conditions(graph.conditions.iter().filter_map(|condition| condition.when.as_deref()))?;
@@ -52,18 +52,18 @@ fn open(bytes: &[u8]) -> Result<Graph, String> {
 
 impl GraphFile {
     /// The graph as if a pipeline file had just been compiled.
-    pub fn into_compiled(self) -> Compiled {
+    pub fn into_compiled(self) -> Compilation {
         let parameters = self.graph.parameters.clone();
-        Compiled {
-            declarations: Some(Declarations {
+        Compilation {
+            declarations: Some(ParameterDeclarations {
                 parameters,
-                places: Vec::new(),
+                locations: Vec::new(),
                 is_exhaustive: true,
             }),
             graph: Some(self.graph),
             diagnostics: Diagnostics::default(),
             schedule: None,
-            nested: Default::default(),
+            nested_files: Default::default(),
         }
     }
 }

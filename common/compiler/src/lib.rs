@@ -9,64 +9,65 @@ mod condition;
 mod configuration;
 mod convert;
 mod diagnostic;
+mod doc_tables;
+mod dynamic_section;
+mod element;
 mod file;
 mod fire_times;
 pub mod graph_file;
 mod nesting;
 mod parameters;
 mod pipeline;
-mod reference;
 mod schema;
-mod section;
 mod source;
 mod spec;
-mod subject;
 mod suggest;
 mod yaml;
-
-pub use condition::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, check_conditions};
-pub use configuration::{
-    Argo, Configuration, ExportTarget, StepFunctions, kubernetes_quantity, read_configuration,
-};
-pub use convert::{Conversion, Note, convert};
-pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Place, Severity};
-pub use file::read_file;
-pub use fire_times::{latest_time, next_moment, next_time, stamp};
-pub use parameters::{Declarations, Given, InitialParameters, initial_values};
-pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
-pub use reference::{DocEntry, explain};
-pub use schema::schema;
-pub use section::compile_section;
-pub use subject::PipelineElement;
-pub use yaml::write as write_yaml;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use condition::{
+    CONDITION_THREAD_STACK_BYTES, ConditionBindings, ConditionEvaluator, check_conditions,
+};
+pub use configuration::{
+    ArgoSettings, Configuration, ExportTarget, StepFunctionsSettings, kubernetes_quantity,
+    read_configuration,
+};
+pub use convert::{Conversion, ConversionNote, convert};
 use dagmar_common::graph::{Graph, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_common::schedule::Schedule;
-
 use diagnostic::Report;
+pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Severity, SourceLocation};
+pub use doc_tables::{DocEntry, explain};
+pub use dynamic_section::compile_section;
+pub use element::PipelineElement;
+pub use file::read_file;
+pub use fire_times::{format_fire_time, latest_fire_time, next_fire_time, next_fire_time_zoned};
+pub use parameters::{InitialParameters, ParameterDeclarations, ParameterSources, initial_values};
+pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
+pub use schema::schema;
 use source::Source;
+pub use yaml::write as write_yaml;
 
 /// The result of compiling a file.
 #[derive(Clone, Debug)]
-pub struct Compiled {
+pub struct Compilation {
     /// None if there are errors.
     pub graph: Option<Graph>,
     /// Errors, then warnings.
     pub diagnostics: Diagnostics,
     /// None if the file has errors that hide its declarations.
-    pub declarations: Option<Declarations>,
+    pub declarations: Option<ParameterDeclarations>,
     pub schedule: Option<Schedule>,
     /// The other files that the pipeline consists of, with the digest of each.
-    pub nested: BTreeMap<String, Digest>,
+    pub nested_files: BTreeMap<String, Digest>,
 }
 
 /// Compiles the text of a pipeline without reading other files. `source_name` is for messages.
-pub fn compile(source_name: &str, text: &str) -> Compiled {
+pub fn compile(source_name: &str, text: &str) -> Compilation {
     let source = Source::new(source_name, text);
     finish(&source, Report::new(&source))
 }
@@ -78,31 +79,32 @@ pub fn compile_file(
     text: &str,
     capacity: Option<LocalCapacity>,
     configuration: Arc<Configuration>,
-) -> Compiled {
+) -> Compilation {
     let source = Source::new(path, text);
     let mut report = Report::new(&source);
     report.capacity = capacity;
     report.configuration = configuration;
-    report.files = Some(nesting::Files::of(path));
+    report.files = Some(nesting::FileStack::of(path));
     finish(&source, report)
 }
 
-fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compiled {
+fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compilation {
     let compiled = compile_into(source, &mut report);
-    let is_sound = !report.has_errors();
+    let is_valid = !report.has_errors();
     let (graph, declarations, schedule) = match compiled {
         None => (None, None, None),
-        Some(CompiledFile { graph, places, schedule }) => {
+        Some(CompiledFile { graph, locations, schedule }) => {
             let parameters = graph.parameters.clone();
-            let declarations = Declarations { parameters, places, is_exhaustive: is_sound };
-            if is_sound {
+            let declarations =
+                ParameterDeclarations { parameters, locations, is_exhaustive: is_valid };
+            if is_valid {
                 report.configuration.clone().check_patches(&graph, &mut report);
             }
-            (is_sound.then_some(graph), Some(declarations), schedule)
+            (is_valid.then_some(graph), Some(declarations), schedule)
         }
     };
-    let nested = std::mem::take(&mut report.read);
-    Compiled { graph, diagnostics: report.finish(), declarations, schedule, nested }
+    let nested_files = std::mem::take(&mut report.nested_files);
+    Compilation { graph, diagnostics: report.finish(), declarations, schedule, nested_files }
 }
 
 /// Returns the diagnostics of a pipeline without its graph.
@@ -113,7 +115,7 @@ pub fn lint(source_name: &str, text: &str) -> Diagnostics {
 struct CompiledFile {
     graph: Graph,
     /// The location of each parameter.
-    places: Vec<Place>,
+    locations: Vec<SourceLocation>,
     schedule: Option<Schedule>,
 }
 
@@ -132,11 +134,11 @@ fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<Compiled
         }
     };
     let mut spec = spec::read(tree.root(), report)?;
-    let places = spec.parameters.iter().map(|parameter| report.place_of(parameter.name.span));
-    let places = places.collect();
+    let locations = spec.parameters.iter().map(|parameter| report.location_of(parameter.name.span));
+    let locations = locations.collect();
     let schedule = spec.schedule.take();
     let graph = compile::compile(spec, report);
-    Some(CompiledFile { graph, places, schedule })
+    Some(CompiledFile { graph, locations, schedule })
 }
 
 #[cfg(test)]

@@ -6,27 +6,27 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_DEPTH_MAX;
 
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::file::read_file;
 use crate::source::{Source, Spanned};
 
 /// The stack of files being compiled, outermost first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Files(Vec<PathBuf>);
+pub(crate) struct FileStack(Vec<PathBuf>);
 
-impl Files {
+impl FileStack {
     pub fn of(main: &str) -> Self {
-        Files(vec![PathBuf::from(main)])
+        FileStack(vec![PathBuf::from(main)])
     }
 
     /// Resolves a path relative to the including file or, as in Magnus, to the current directory.
     fn find(&self, name: &str) -> PathBuf {
-        let folder = self.0.last().and_then(|file| file.parent()).unwrap_or(Path::new(""));
-        let beside = folder.join(name);
-        if beside.exists() { beside } else { PathBuf::from(name) }
+        let dir = self.0.last().and_then(|file| file.parent()).unwrap_or(Path::new(""));
+        let sibling = dir.join(name);
+        if sibling.exists() { sibling } else { PathBuf::from(name) }
     }
 
-    fn holds(&self, path: &Path) -> bool {
+    fn contains(&self, path: &Path) -> bool {
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         self.0.iter().any(|file| real(file) == real(path))
     }
@@ -41,33 +41,37 @@ pub(crate) fn compile(name: Spanned<&str>, report: &mut Report<'_>) -> Option<Gr
         return None;
     };
     let path = files.find(name.value);
-    if files.holds(&path) || files.0.len() > PIPELINE_DEPTH_MAX {
-        let message = format!("the pipeline `{}` contains itself", shown(name.value));
+    if files.contains(&path) || files.0.len() > PIPELINE_DEPTH_MAX {
+        let message = format!("the pipeline `{}` contains itself", sanitize(name.value));
         report.add(PendingDiagnostic::error(Code::Cycle, name.span, message));
         return None;
     }
     let text = match read_file(&path) {
         Ok(text) => text,
-        Err(found) => {
-            let why = found.iter().next().map(|one| one.message.clone()).unwrap_or_default();
-            report.add(PendingDiagnostic::error(Code::File, name.span, why));
+        Err(diagnostics) => {
+            let reason = diagnostics
+                .iter()
+                .next()
+                .map(|diagnostic| diagnostic.message.clone())
+                .unwrap_or_default();
+            report.add(PendingDiagnostic::error(Code::File, name.span, reason));
             return None;
         }
     };
     let file_name = path.display().to_string();
     files.0.push(path);
     let source = Source::new(&file_name, &text);
-    report.read.insert(file_name.clone(), Digest::of(text.as_bytes()));
+    report.nested_files.insert(file_name.clone(), Digest::of(text.as_bytes()));
     let mut nested = Report::new(&source);
     nested.capacity = report.capacity.clone();
     nested.files = Some(files);
     nested.configuration = report.configuration.clone();
-    nested.steps_left = report.steps_left;
+    nested.step_budget = report.step_budget;
     let compiled = crate::compile_into(&source, &mut nested);
-    report.steps_left = nested.steps_left;
-    report.read.append(&mut nested.read);
-    let is_sound = !nested.has_errors();
-    let found = nested.finish();
-    report.nested = std::mem::take(&mut report.nested).and(found);
-    compiled.map(|whole| whole.graph).filter(|_| is_sound)
+    report.step_budget = nested.step_budget;
+    report.nested_files.append(&mut nested.nested_files);
+    let is_valid = !nested.has_errors();
+    let diagnostics = nested.finish();
+    report.nested = std::mem::take(&mut report.nested).merge(diagnostics);
+    compiled.map(|file| file.graph).filter(|_| is_valid)
 }

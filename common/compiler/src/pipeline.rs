@@ -5,17 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde_json::{Map, Value as Json};
-
 use dagmar_common::context::RunContext;
 use dagmar_common::graph::{self, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::parameter;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::value::Value;
+use serde_json::{Map, Value as Json};
 
 use crate::{
-    Configuration, Diagnostics, Given, compile_file, graph_file, initial_values,
+    Configuration, Diagnostics, ParameterSources, compile_file, graph_file, initial_values,
     read_configuration, read_file,
 };
 
@@ -87,7 +86,7 @@ impl PipelineSource {
         let parameters_file =
             self.parameters_file.as_deref().and_then(|path| read_or_report(path, &mut diagnostics));
         let (configuration, found) = self.configuration.read();
-        let (configuration, diagnostics) = (Arc::new(configuration), diagnostics.and(found));
+        let (configuration, diagnostics) = (Arc::new(configuration), diagnostics.merge(found));
         let Some((name, text)) = text else { return Err(diagnostics) };
         let (digest, compiled) = match precompiled {
             Some(file) => (file.digest, file.into_compiled()),
@@ -97,12 +96,12 @@ impl PipelineSource {
             ),
         };
 
-        let given = Given {
+        let given = ParameterSources {
             file: parameters_file.as_ref().map(|(name, text)| (name.as_str(), text.as_str())),
             environment: &self.environment,
             arguments: &self.arguments,
             values: Some(&self.values),
-            is_for_later: self.is_for_later,
+            allows_missing: self.is_for_later,
         };
         // If the parameters file is unreadable, there is no way to know which values are missing.
         let has_all_values = self.parameters_file.is_none() || parameters_file.is_some();
@@ -110,7 +109,7 @@ impl PipelineSource {
         let initial = declarations.map(|declarations| initial_values(&declarations, &given));
         let (values, found) = initial.map(|it| (it.values, it.diagnostics)).unwrap_or_default();
         let values = if self.is_for_later { Some(Vec::new()) } else { values };
-        let diagnostics = diagnostics.and(compiled.diagnostics).and(found);
+        let diagnostics = diagnostics.merge(compiled.diagnostics).merge(found);
         let graph = compiled.graph.filter(|_| !diagnostics.has_errors());
         let (Some(graph), Some(parameters)) = (graph, values) else { return Err(diagnostics) };
 
@@ -118,7 +117,7 @@ impl PipelineSource {
             pipeline_name: graph.name.clone(),
             pipeline_file: name,
             pipeline_digest: self.text.is_none().then_some(digest),
-            nested_files: compiled.nested.into_iter().collect(),
+            nested_files: compiled.nested_files.into_iter().collect(),
             parameters_file: file_name(self.parameters_file.as_deref()),
             configuration_file: file_name(self.configuration.files.first().map(PathBuf::as_path)),
             explicit_parameters: self.explicit_parameters().into_iter().map(Into::into).collect(),
@@ -155,14 +154,14 @@ impl ConfigurationSource {
         let mut diagnostics = Diagnostics::default();
         let files = self.files.iter().filter_map(|path| read_or_report(path, &mut diagnostics));
         let (configuration, found) = read_configuration(&Vec::from_iter(files), &self.variables);
-        (configuration, diagnostics.and(found))
+        (configuration, diagnostics.merge(found))
     }
 }
 
 /// Returns the name and the text of a file, or adds the reason why it cannot be read.
 fn read_or_report(path: &Path, diagnostics: &mut Diagnostics) -> Option<(String, String)> {
     let text =
-        read_file(path).map_err(|found| *diagnostics = std::mem::take(diagnostics).and(found));
+        read_file(path).map_err(|found| *diagnostics = std::mem::take(diagnostics).merge(found));
     Some((file_name(Some(path)), text.ok()?))
 }
 

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use crate::reference::describe;
+use crate::doc_tables::describe;
 use crate::spec::keys::{self, Keys};
 
 /// The definitions of steps, each with its types.
@@ -25,7 +25,7 @@ pub fn schema() -> Json {
     let mut definitions = Map::new();
     let mut types: Vec<Json> = Vec::new();
     for (name, keys, kinds) in STEPS {
-        definitions.insert(name.to_owned(), mapping(name, keys));
+        definitions.insert(name.to_owned(), mapping_schema(name, keys));
         let is_type = json!({"properties": {"type": {"enum": kinds}}});
         // Without a type, a step is a task.
         let condition = match name {
@@ -58,7 +58,7 @@ pub fn schema() -> Json {
         ("catalog", keys::CATALOG),
         ("python", keys::PYTHON),
     ] {
-        definitions.insert(name.to_owned(), mapping(name, keys));
+        definitions.insert(name.to_owned(), mapping_schema(name, keys));
     }
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
@@ -76,11 +76,11 @@ fn reference(name: &str) -> Json {
 }
 
 /// A mapping with the keys of one table.
-fn mapping(name: &str, keys: Keys) -> Json {
+fn mapping_schema(name: &str, keys: Keys) -> Json {
     let is_step = keys.known.contains(&"next");
     let foreign = keys::EXECUTOR_OVERRIDE_KEYS.iter().filter(|_| is_step);
     let properties = keys.known.iter().chain(foreign).map(|key| {
-        let mut value = value_of(name, key);
+        let mut value = value_schema(name, key);
         if let (Some(fields), Some(text)) =
             (value.as_object_mut(), describe(key, name == "pipeline"))
         {
@@ -104,10 +104,10 @@ fn mapping(name: &str, keys: Keys) -> Json {
 }
 
 /// The schema of a key's value. Unlisted keys accept anything, so a new key needs no entry here.
-fn value_of(owner: &str, key: &str) -> Json {
+fn value_schema(owner: &str, key: &str) -> Json {
     let text = || json!({"type": ["string", "number", "boolean"]});
     let texts = || json!({"type": "array", "items": text()});
-    let either = |one: Json, other: Json| json!({"anyOf": [one, other]});
+    let either = |a: Json, b: Json| json!({"anyOf": [a, b]});
     let groups = || json!({"type": "object", "additionalProperties": reference("section")});
     match (owner, key) {
         ("pipeline", "schedule") => either(text(), reference("schedule")),

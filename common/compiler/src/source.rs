@@ -3,7 +3,7 @@
 use std::cell::{Cell, OnceCell};
 use std::ops::Range;
 
-use crate::diagnostic::Place;
+use crate::diagnostic::SourceLocation;
 
 /// A range of bytes in one source. Pipeline files are much smaller than 4 GiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,30 +33,33 @@ pub struct Source<'a> {
     pub text: &'a str,
     line_starts: OnceCell<Vec<u32>>,
     /// The offset and column of the last lookup, because a file can be a single line of 64 MiB.
-    last: Cell<(usize, usize)>,
+    last_lookup: Cell<(usize, usize)>,
 }
 
 impl<'a> Source<'a> {
     pub fn new(name: &'a str, text: &'a str) -> Self {
-        Source { name, text, line_starts: OnceCell::new(), last: Cell::new((0, 1)) }
+        Source { name, text, line_starts: OnceCell::new(), last_lookup: Cell::new((0, 1)) }
     }
 
     /// Converts an offset to line and column, both from 1; columns count characters.
-    pub fn place(&self, offset: u32) -> (usize, usize) {
+    pub fn line_and_column(&self, offset: u32) -> (usize, usize) {
         let line = self.line_of(offset);
         let (start, offset) = (self.line_range(line).start, offset as usize);
-        let (known, column) = self.last.get();
-        let (from, column) =
-            if (start..=offset).contains(&known) { (known, column) } else { (start, 1) };
+        let (last_offset, column) = self.last_lookup.get();
+        let (from, column) = if (start..=offset).contains(&last_offset) {
+            (last_offset, column)
+        } else {
+            (start, 1)
+        };
         let between = self.text.get(from..offset).unwrap_or_default();
         let column = column + between.chars().count();
-        self.last.set((offset, column));
+        self.last_lookup.set((offset, column));
         (line, column)
     }
 
-    pub fn place_of(&self, span: Span) -> Place {
-        let (line, column) = self.place(span.start);
-        Place { file: self.name.to_owned(), line, column }
+    pub fn location_of(&self, span: Span) -> SourceLocation {
+        let (line, column) = self.line_and_column(span.start);
+        SourceLocation { file: self.name.to_owned(), line, column }
     }
 
     pub fn line_of(&self, offset: u32) -> usize {
@@ -87,12 +90,12 @@ mod tests {
     #[test]
     fn lines_and_columns_count_from_one_in_characters() {
         let source = Source::new("f", "ä: b\r\nc: d\n");
-        assert_eq!(source.place(0), (1, 1));
-        assert_eq!(source.place(4), (1, 4));
-        assert_eq!(source.place(2), (1, 2));
-        assert_eq!(source.place(3), (1, 3));
-        assert_eq!(source.place(7), (2, 1));
-        assert_eq!(source.place(12), (3, 1));
+        assert_eq!(source.line_and_column(0), (1, 1));
+        assert_eq!(source.line_and_column(4), (1, 4));
+        assert_eq!(source.line_and_column(2), (1, 2));
+        assert_eq!(source.line_and_column(3), (1, 3));
+        assert_eq!(source.line_and_column(7), (2, 1));
+        assert_eq!(source.line_and_column(12), (3, 1));
         assert_eq!(&source.text[source.line_range(1)], "ä: b");
         assert_eq!(&source.text[source.line_range(2)], "c: d");
         assert_eq!(source.line_range(99), 12..12);

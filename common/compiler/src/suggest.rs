@@ -31,8 +31,8 @@ fn distance(word: &str, candidate: &str, max: usize) -> usize {
     let (short, long) =
         if word.len() < candidate.len() { (word, candidate) } else { (candidate, word) };
     let edits = strsim::osa_distance(word, candidate);
-    let is_beginning = short.len() >= 3 && long.starts_with(short);
-    if is_beginning { edits.min(max) } else { edits }
+    let is_prefix = short.len() >= 3 && long.starts_with(short);
+    if is_prefix { edits.min(max) } else { edits }
 }
 
 /// Formats the suggestion: `did you mean `total`?`

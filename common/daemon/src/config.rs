@@ -22,7 +22,7 @@ const FLAG: &str = "--config";
 /// file.
 pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, Error> {
     let mut args: Vec<OsString> = args.into_iter().collect();
-    let Some((daemon, path)) = configured::<P>(&args) else { return P::try_parse_from(args) };
+    let Some((daemon, path)) = find_config::<P>(&args) else { return P::try_parse_from(args) };
     let settings = daemon.read(&path)?;
     // Flags go directly after the daemon's name, before a subcommand such as `join`.
     let after_name = (1..args.len()).find(|end| Daemon::find::<P>(&args[..*end]).is_some());
@@ -32,7 +32,7 @@ pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, E
     P::try_parse_from(args).map_err(|error| attribute_to_file(error, &path, &settings))
 }
 
-fn configured<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {
+fn find_config<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {
     // Avoids parsing the arguments of all other commands twice.
     args.iter().find(|arg| arg.as_encoded_bytes().starts_with(FLAG.as_bytes()))?;
     let daemon = Daemon::find::<P>(args)?;
@@ -56,9 +56,9 @@ impl Daemon {
     /// Finds the selected command or subcommand that accepts a configuration file.
     fn find<P: Parser>(args: &[OsString]) -> Option<Daemon> {
         // Required flags may still be missing.
-        let all = P::command().ignore_errors(true).try_get_matches_from(args).ok()?;
+        let root_matches = P::command().ignore_errors(true).try_get_matches_from(args).ok()?;
         let root = P::command();
-        let (mut command, mut matches) = (&root, &all);
+        let (mut command, mut matches) = (&root, &root_matches);
         while !command.get_arguments().any(|argument| argument.get_id() == ARGUMENT) {
             let (name, inner) = matches.subcommand()?;
             (command, matches) = (command.find_subcommand(name)?, inner);
@@ -77,8 +77,8 @@ impl Daemon {
         let mut settings = Vec::new();
         for (key, value) in table {
             let long = key.replace('_', "-");
-            let mut flags = self.command.get_arguments().filter(|it| it.get_id() != ARGUMENT);
-            let Some(argument) = flags.find(|it| it.get_long() == Some(&long)) else {
+            let mut flags = self.command.get_arguments().filter(|arg| arg.get_id() != ARGUMENT);
+            let Some(argument) = flags.find(|arg| arg.get_long() == Some(&long)) else {
                 let name = self.command.get_name();
                 let reason =
                     format!("unknown key `{key}`; the keys are the flags in `{name} --help`");
@@ -101,11 +101,13 @@ impl Daemon {
 fn to_args(argument: &Arg, flag: &str, value: &Value) -> Option<Vec<String>> {
     let arg = |prefix: &str, value: &Value| Some(format!("{flag}={prefix}{}", scalar(value)?));
     match (argument.get_action(), value) {
-        (ArgAction::Append, Value::Array(all)) => all.iter().map(|one| arg("", one)).collect(),
-        (ArgAction::Append, Value::Table(all)) => {
-            all.iter().map(|(name, one)| arg(&format!("{name}="), one)).collect()
+        (ArgAction::Append, Value::Array(items)) => {
+            items.iter().map(|item| arg("", item)).collect()
         }
-        (ArgAction::Append | ArgAction::Set, one) => Some(vec![arg("", one)?]),
+        (ArgAction::Append, Value::Table(items)) => {
+            items.iter().map(|(name, item)| arg(&format!("{name}="), item)).collect()
+        }
+        (ArgAction::Append | ArgAction::Set, item) => Some(vec![arg("", item)?]),
         (_, Value::Boolean(is_set)) => Some(Vec::from_iter(is_set.then(|| flag.to_owned()))),
         _ => None,
     }

@@ -5,7 +5,7 @@ pub mod clock;
 pub mod config;
 pub mod log;
 pub mod panics;
-pub mod program;
+pub mod subprocess;
 pub mod systemd;
 pub mod user;
 
@@ -21,8 +21,8 @@ pub fn raise_open_file_limit() {
     }
     let raised = Rlimit { current: allowed.maximum, maximum: allowed.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        let now = allowed.current.unwrap_or_default();
-        tracing::warn!("cannot raise the limit of {now} open files: {error}");
+        let current = allowed.current.unwrap_or_default();
+        tracing::warn!("cannot raise the limit of {current} open files: {error}");
     }
 }
 

@@ -13,7 +13,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Libraries log only warnings and errors, unless DAGMAR_LOG overrides this.
-const LIBRARIES: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
+const LIBRARY_FILTER: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
 
 /// The flags of a daemon's log.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -36,7 +36,7 @@ impl LogArguments {
     /// Installs the global logger, unless there is one already.
     pub fn init(self) {
         let filter = std::env::var("DAGMAR_LOG").unwrap_or_else(|_| "info".to_owned());
-        let filter = EnvFilter::new(format!("{LIBRARIES},{filter}"));
+        let filter = EnvFilter::new(format!("{LIBRARY_FILTER},{filter}"));
         let logger = tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_writer(std::io::stderr)
@@ -66,11 +66,11 @@ where
     ) -> fmt::Result {
         let mut time = String::new();
         SystemTime.format_time(&mut Writer::new(&mut time))?;
-        let about = event.metadata();
+        let metadata = event.metadata();
         let mut line = Fields(Map::new());
         line.add("time", time);
-        line.add("level", about.level().as_str().to_lowercase());
-        line.add("target", about.target());
+        line.add("level", metadata.level().as_str().to_lowercase());
+        line.add("target", metadata.target());
         event.record(&mut line);
         writeln!(out, "{}", Value::Object(line.0))
     }

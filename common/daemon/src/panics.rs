@@ -110,12 +110,12 @@ mod tests {
         let mut child = Command::new(std::env::current_exe().unwrap());
         child.args(["only_isolated_panics_are_survived", "--nocapture"]).env(IS_CHILD, "1");
         // A core dump must not land in the repository.
-        let ended = child.current_dir(std::env::temp_dir()).output().unwrap();
-        let out = String::from_utf8_lossy(&ended.stdout);
+        let output = child.current_dir(std::env::temp_dir()).output().unwrap();
+        let out = String::from_utf8_lossy(&output.stdout);
         assert!(
             out.contains("survived internal error: outer 1") && !out.contains("again"),
             "{out}"
         );
-        assert_eq!(ended.status.signal(), Some(rustix::process::Signal::ABORT.as_raw()));
+        assert_eq!(output.status.signal(), Some(rustix::process::Signal::ABORT.as_raw()));
     }
 }

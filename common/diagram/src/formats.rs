@@ -68,7 +68,7 @@ impl Writer<'_> {
         let graph = self.graph;
         let section = graph.section(number);
         for node in steps(section) {
-            let (id, name) = (id(number, node), quoted(section.name(node)));
+            let (id, name) = (node_id(number, node), quote(section.name(node)));
             let NodeKind::Composite(composite) = section.kind(node) else {
                 let state = self.states.label(&graph.path(number, node, &[]));
                 let color = COLORS.iter().find(|(class, _)| *class == state);
@@ -88,7 +88,7 @@ impl Writer<'_> {
             for body in composite.sections() {
                 let branch = composite.branches().iter().find(|branch| branch.body == body);
                 if let Some(branch) = branch {
-                    self.open(&format!("{id}_{}", body.0), &quoted(&branch.name));
+                    self.open(&format!("{id}_{}", body.0), &quote(&branch.name));
                 }
                 self.section(body);
                 let first = steps(graph.section(body)).next();
@@ -127,7 +127,7 @@ impl Writer<'_> {
     fn edge(&mut self, section: SectionNo, from: NodeNo, kind: EdgeKind, to: NodeNo) {
         let is_plain = matches!(kind, EdgeKind::Next | EdgeKind::Needs);
         let label = if kind == EdgeKind::OnFailure { "on failure" } else { "" };
-        let (from_id, to_id) = (id(section, from), id(section, to));
+        let (from_id, to_id) = (node_id(section, from), node_id(section, to));
         if self.language == Language::Mermaid {
             let arrow = match kind {
                 _ if is_plain => "-->",
@@ -158,12 +158,12 @@ impl Writer<'_> {
     }
 }
 
-fn id(section: SectionNo, node: NodeNo) -> String {
+fn node_id(section: SectionNo, node: NodeNo) -> String {
     format!("s{}_{}", section.0, node.0)
 }
 
 /// A quoted string that is valid in both languages.
-fn quoted(text: &str) -> String {
+fn quote(text: &str) -> String {
     let plain = text.replace('&', "&amp;").replace('"', "&quot;").replace('\\', "&#92;");
     format!("\"{}\"", plain.replace(char::is_control, " "))
 }

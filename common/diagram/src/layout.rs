@@ -3,13 +3,13 @@
 use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
-use crate::layers::{Edge, Vertex, arrange, layers};
+use crate::sugiyama::{Edge, Vertex, arrange, assign_layers};
 
 /// Sizes in pixels.
 pub const CHAR_WIDTH: f64 = 7.85;
 const STEP_HEIGHT: f64 = 28.0;
 const STEP_MARGIN: f64 = 34.0;
-const HEAD: f64 = 30.0;
+const HEADER_HEIGHT: f64 = 30.0;
 const PADDING: f64 = 12.0;
 /// Longer conditions are truncated.
 const CONDITION_CHARS_MAX: usize = 24;
@@ -56,19 +56,19 @@ pub struct Line {
 
 /// Lays out a graph. Terminal nodes are omitted, since every pipeline has them.
 pub fn diagram(graph: &Graph) -> Diagram {
-    section(graph, SectionNo(0))
+    layout_section(graph, SectionNo(0))
 }
 
-fn section(graph: &Graph, number: SectionNo) -> Diagram {
+fn layout_section(graph: &Graph, number: SectionNo) -> Diagram {
     let section = graph.section(number);
     let is_step = |node: &NodeNo| !section.kind(*node).is_terminal();
     let nodes: Vec<NodeNo> = section.nodes().filter(is_step).collect();
-    let place = |node: NodeNo| nodes.binary_search(&node).ok();
-    let inner: Vec<Diagram> = nodes.iter().map(|node| step(graph, number, *node)).collect();
+    let index = |node: NodeNo| nodes.binary_search(&node).ok();
+    let inner: Vec<Diagram> = nodes.iter().map(|node| layout_step(graph, number, *node)).collect();
     let mut links = Vec::new();
     for (from, node) in nodes.iter().enumerate() {
         for (kind, target) in section.edges(*node).iter() {
-            let Some(to) = place(target) else { continue };
+            let Some(to) = index(target) else { continue };
             // A condition that names a step that is needed anyway adds no second line.
             if !links.iter().rev().any(|link: &Edge<_>| (link.from, link.to) == (from, to)) {
                 links.push(Edge { from, to, kind });
@@ -76,30 +76,32 @@ fn section(graph: &Graph, number: SectionNo) -> Diagram {
         }
     }
     let vertices: Vec<Vertex> =
-        inner.iter().map(|it| Vertex { width: it.width, height: it.height }).collect();
+        inner.iter().map(|item| Vertex { width: item.width, height: item.height }).collect();
     // Invisible edges place the steps that run at the end of a section after all others.
-    let (drawn, layers) = (links.len(), layers(nodes.len(), &links));
-    let condition = |place: &usize| graph.condition(number, nodes[*place]);
-    let others = (0..nodes.len()).filter(|it| condition(it).is_none_or(|it| it.closing.is_none()));
-    if let Some(from) = others.max_by_key(|place| layers[*place]) {
-        let last = (0..nodes.len()).filter(|it| condition(it).is_some_and(|it| it.ends_section));
+    let (visible_edges, layers) = (links.len(), assign_layers(nodes.len(), &links));
+    let condition = |index: &usize| graph.condition(number, nodes[*index]);
+    let others =
+        (0..nodes.len()).filter(|item| condition(item).is_none_or(|item| item.finalizer.is_none()));
+    if let Some(from) = others.max_by_key(|index| layers[*index]) {
+        let last =
+            (0..nodes.len()).filter(|item| condition(item).is_some_and(|item| item.ends_section));
         links.extend(last.map(|to| Edge { from, to, kind: EdgeKind::State }));
     }
     let arranged = arrange(&vertices, &links);
-    let mut whole = Diagram { width: arranged.width, height: arranged.height, ..<_>::default() };
+    let mut layout = Diagram { width: arranged.width, height: arranged.height, ..<_>::default() };
     for (diagram, (x, y)) in inner.into_iter().zip(arranged.positions) {
-        whole.insert(diagram, x, y);
+        layout.insert(diagram, x, y);
     }
-    let lines = arranged.lines.into_iter().zip(links).take(drawn);
-    whole.lines.extend(lines.map(|(points, link)| Line { kind: link.kind, points }));
-    whole
+    let lines = arranged.lines.into_iter().zip(links).take(visible_edges);
+    layout.lines.extend(lines.map(|(points, link)| Line { kind: link.kind, points }));
+    layout
 }
 
 /// One node alone, at the origin.
-fn step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
+fn layout_step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
     let name = graph.section(section).name(node).to_owned();
     let path = graph.path(section, node, &[]);
-    let mut when = graph.condition(section, node).map(when).unwrap_or_default();
+    let mut when = graph.condition(section, node).map(condition_label).unwrap_or_default();
     if let NodeKind::Approval(_) = graph.section(section).kind(node) {
         when = format!("approval {when}").trim_end().to_owned();
     }
@@ -110,23 +112,29 @@ fn step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
         return shape(Shape { path, name, note: when, kind, ..at_origin(width, STEP_HEIGHT) });
     };
     let composite = graph.composite(composite);
-    let note = format!("{} {when}", note(composite)).trim().to_owned();
+    let note = format!("{} {when}", mode_label(composite)).trim().to_owned();
     let parts = composite.sections().into_iter().map(|body| {
-        let content = self::section(graph, body);
+        let content = self::layout_section(graph, body);
         match composite.branches().iter().find(|branch| branch.body == body) {
             Some(branch) => {
                 let path = format!("{path}.{}", branch.name);
-                boxed(path, branch.name.clone(), String::new(), ShapeKind::Branch, vec![content])
+                layout_box(
+                    path,
+                    branch.name.clone(),
+                    String::new(),
+                    ShapeKind::Branch,
+                    vec![content],
+                )
             }
             None => content,
         }
     });
     let parts = parts.collect();
-    boxed(path, name, note, ShapeKind::Box, parts)
+    layout_box(path, name, note, ShapeKind::Box, parts)
 }
 
 /// Stacks diagrams in a box with a heading.
-fn boxed(
+fn layout_box(
     path: String,
     name: String,
     note: String,
@@ -136,14 +144,14 @@ fn boxed(
     let inner = parts.iter().map(|part| part.width).fold(0.0, f64::max);
     let heading = width_of(&name) + width_of(&note) + STEP_MARGIN;
     let width = f64::max(inner, heading) + 2.0 * PADDING;
-    let mut whole = shape(Shape { path, name, note, kind, ..at_origin(width, HEAD) });
+    let mut layout = shape(Shape { path, name, note, kind, ..at_origin(width, HEADER_HEIGHT) });
     for part in parts {
-        let (top, height) = (whole.height, part.height);
-        whole.insert(part, PADDING, top);
-        whole.height = top + height + PADDING;
+        let (top, height) = (layout.height, part.height);
+        layout.insert(part, PADDING, top);
+        layout.height = top + height + PADDING;
     }
-    whole.shapes[0].height = whole.height;
-    whole
+    layout.shapes[0].height = layout.height;
+    layout
 }
 
 fn at_origin(width: f64, height: f64) -> Shape {
@@ -158,8 +166,8 @@ fn shape(shape: Shape) -> Diagram {
 
 impl Diagram {
     fn insert(&mut self, other: Diagram, x: f64, y: f64) {
-        let moved = |shape: Shape| Shape { x: shape.x + x, y: shape.y + y, ..shape };
-        self.shapes.extend(other.shapes.into_iter().map(moved));
+        let translate = |shape: Shape| Shape { x: shape.x + x, y: shape.y + y, ..shape };
+        self.shapes.extend(other.shapes.into_iter().map(translate));
         self.lines.extend(other.lines.into_iter().map(|line| Line {
             points: line.points.into_iter().map(|(px, py)| (px + x, py + y)).collect(),
             ..line
@@ -171,7 +179,7 @@ pub fn width_of(text: &str) -> f64 {
     text.chars().count() as f64 * CHAR_WIDTH
 }
 
-fn when(condition: &Condition) -> String {
+fn condition_label(condition: &Condition) -> String {
     match condition.when.as_deref() {
         None => "switched off".to_owned(),
         Some(when) if when.chars().count() <= CONDITION_CHARS_MAX => format!("when {when}"),
@@ -179,7 +187,7 @@ fn when(condition: &Condition) -> String {
     }
 }
 
-fn note(composite: &Composite) -> String {
+fn mode_label(composite: &Composite) -> String {
     match &composite.mode {
         CompositeMode::Map { iterate_as, iterate_on, .. } => {
             format!("each {iterate_as} of {iterate_on}")
@@ -188,7 +196,7 @@ fn note(composite: &Composite) -> String {
         CompositeMode::Conditional { parameter, .. } => format!("one by {parameter}"),
         CompositeMode::Loop { break_on: Some(parameter), .. } => format!("until {parameter}"),
         CompositeMode::Loop { max_iterations, .. } => format!("{max_iterations} times"),
-        CompositeMode::Written { parameter, .. } => format!("from {parameter}"),
+        CompositeMode::Dynamic { parameter, .. } => format!("from {parameter}"),
         CompositeMode::Nested { .. } => String::new(),
     }
 }

@@ -1,25 +1,23 @@
 //! Diagrams of graphs and runs: SVG, DOT, Mermaid and JSON, timelines, and metric charts.
 
 mod formats;
-mod layers;
 mod layout;
 mod metrics;
 mod states;
+mod sugiyama;
 mod svg;
 mod timeline;
-
-use layout::{Diagram, Line, Shape, ShapeKind, diagram};
-use svg::svg;
-
-pub use formats::{dot, json, mermaid};
-pub use metrics::{MetricPanel, metrics_svg};
-pub use states::StepStates;
-pub use svg::{DIAGRAM_CSS, SvgLinks, escape_xml};
-pub use timeline::timeline_svg;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::record::RunLogEntry;
+pub use formats::{dot, json, mermaid};
+use layout::{Diagram, Line, Shape, ShapeKind, diagram};
+pub use metrics::{MetricPanel, metrics_svg};
+pub use states::StepStates;
+use svg::svg;
+pub use svg::{DIAGRAM_CSS, SvgLinks, escape_xml};
+pub use timeline::timeline_svg;
 
 /// A diagram with more steps would be unreadable.
 const STEPS_MAX: usize = 5_000;

@@ -8,8 +8,8 @@ use crate::svg::{SvgLinks, escape_xml, open_svg};
 const WIDTH: f64 = 560.0;
 const HEIGHT: f64 = 150.0;
 /// Space for a panel's title and for its axis.
-const ABOVE: f64 = 28.0;
-const BELOW: f64 = 30.0;
+const TITLE_HEIGHT: f64 = 28.0;
+const AXIS_HEIGHT: f64 = 30.0;
 
 /// A colorblind-safe palette that works on light and dark backgrounds.
 const COLORS: [&str; 7] =
@@ -32,17 +32,19 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
         }
     }
     let numbers = panels.iter().flat_map(|panel| &panel.curves).flat_map(|(_, points)| points);
-    let left = numbers.map(|(_, value)| width_of(&number(*value))).fold(40.0, f64::max) + 10.0;
-    let names = runs.iter().map(|run| width_of(run)).fold(0.0, f64::max) + 40.0;
-    let each = ABOVE + HEIGHT + BELOW;
-    let height = f64::max(each * panels.len() as f64, ABOVE + 20.0 * runs.len() as f64);
-    let mut out = open_svg(left + WIDTH + names + 20.0, height + 20.0, SvgLinks::None);
-    for (panel, place) in panels.iter().zip(0_u32..) {
-        draw(&mut out, panel, &runs, (left, each * f64::from(place)));
+    let left =
+        numbers.map(|(_, value)| width_of(&format_number(*value))).fold(40.0, f64::max) + 10.0;
+    let legend_width = runs.iter().map(|run| width_of(run)).fold(0.0, f64::max) + 40.0;
+    let panel_height = TITLE_HEIGHT + HEIGHT + AXIS_HEIGHT;
+    let height =
+        f64::max(panel_height * panels.len() as f64, TITLE_HEIGHT + 20.0 * runs.len() as f64);
+    let mut out = open_svg(left + WIDTH + legend_width + 20.0, height + 20.0, SvgLinks::None);
+    for (panel, index) in panels.iter().zip(0_u32..) {
+        draw_panel(&mut out, panel, &runs, (left, panel_height * f64::from(index)));
     }
-    for (run, place) in runs.iter().zip(0_u32..) {
-        let (x, y) = (left + WIDTH + 16.0, ABOVE + 20.0 * f64::from(place) + 6.0);
-        let (color, run) = (color(place as usize), escape_xml(run));
+    for (run, index) in runs.iter().zip(0_u32..) {
+        let (x, y) = (left + WIDTH + 16.0, TITLE_HEIGHT + 20.0 * f64::from(index) + 6.0);
+        let (color, run) = (color(index as usize), escape_xml(run));
         let _ = writeln!(
             out,
             "<circle cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"4\" fill=\"{color}\"/>\
@@ -55,10 +57,10 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
     out
 }
 
-fn draw(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64, f64)) {
+fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64, f64)) {
     // Runs with a single value are plotted side by side.
     let is_single = panel.curves.iter().all(|(_, points)| points.len() == 1);
-    let place = |run: &str| runs.iter().position(|one| *one == run).unwrap_or(0);
+    let place = |run: &str| runs.iter().position(|candidate| *candidate == run).unwrap_or(0);
     let at = |run: &str, at: f64| if is_single { place(run) as f64 } else { at };
     let points = || {
         panel.curves.iter().flat_map(|(run, points)| {
@@ -67,7 +69,7 @@ fn draw(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64,
     };
     let (first, last) = range(points().map(|(x, _)| x));
     let (low, high) = range(points().map(|(_, y)| y));
-    let (base, title) = (top + ABOVE + HEIGHT, escape_xml(&panel.title));
+    let (base, title) = (top + TITLE_HEIGHT + HEIGHT, escape_xml(&panel.title));
     let x_of = |x: f64| left + WIDTH * (x - first) / (last - first);
     let y_of = |y: f64| base - HEIGHT * (y - low) / (high - low);
     let _ = writeln!(
@@ -75,15 +77,15 @@ fn draw(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64,
         "<text x=\"{left:.0}\" y=\"{:.0}\">{title}</text><g class=\"axis\">\
          <path d=\"M{left:.1} {base:.1}h{WIDTH}M{left:.1} {:.1}h{WIDTH}\"/>",
         top + 16.0,
-        top + ABOVE
+        top + TITLE_HEIGHT
     );
-    for (value, y) in [(high, top + ABOVE), (low, base)] {
-        let (x, y, value) = (left - 6.0, y + 4.0, number(value));
+    for (value, y) in [(high, top + TITLE_HEIGHT), (low, base)] {
+        let (x, y, value) = (left - 6.0, y + 4.0, format_number(value));
         let _ = write!(out, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"end\">{value}</text>");
     }
     if !is_single {
         for (x, anchor) in [(first, "start"), (last, "end")] {
-            let (place, y, x) = (x_of(x), base + 16.0, number(x));
+            let (place, y, x) = (x_of(x), base + 16.0, format_number(x));
             let _ = write!(
                 out,
                 "<text x=\"{place:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{x}</text>"
@@ -93,15 +95,17 @@ fn draw(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64,
     out.push_str("</g>\n");
     for (run, points) in &panel.curves {
         let color = color(place(run));
-        let places = points.iter().map(|(x, y)| (x_of(at(run, *x)), y_of(*y)));
-        let line: Vec<String> = places.clone().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
+        let coordinates = points.iter().map(|(x, y)| (x_of(at(run, *x)), y_of(*y)));
+        let line: Vec<String> =
+            coordinates.clone().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let _ = write!(
             out,
             "<polyline points=\"{}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>",
             line.join(" ")
         );
-        for ((x, y), (position, value)) in places.zip(points) {
-            let (run, value, position) = (escape_xml(run), number(*value), number(*position));
+        for ((x, y), (position, value)) in coordinates.zip(points) {
+            let (run, value, position) =
+                (escape_xml(run), format_number(*value), format_number(*position));
             let tooltip = if is_single { String::new() } else { format!(" at {position}") };
             let _ = write!(
                 out,
@@ -113,22 +117,22 @@ fn draw(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64,
     }
 }
 
-fn color(place: usize) -> &'static str {
-    COLORS[place % COLORS.len()]
+fn color(index: usize) -> &'static str {
+    COLORS[index % COLORS.len()]
 }
 
 /// The minimum and maximum, widened if they are equal.
 fn range(numbers: impl Iterator<Item = f64>) -> (f64, f64) {
     let start = (f64::INFINITY, f64::NEG_INFINITY);
-    let (low, high) = numbers.fold(start, |(low, high), it| (low.min(it), high.max(it)));
+    let (low, high) = numbers.fold(start, |(low, high), value| (low.min(value), high.max(value)));
     if low < high { (low, high) } else { (low - 0.5, low + 0.5) }
 }
 
 /// A number with at most five significant digits.
-fn number(value: f64) -> String {
+fn format_number(value: f64) -> String {
     if value == 0.0 || (1e-4..1e7).contains(&value.abs()) {
-        let whole = value.abs().max(1.0).log10().floor() as usize;
-        let text = format!("{value:.*}", 4_usize.saturating_sub(whole));
+        let magnitude = value.abs().max(1.0).log10().floor() as usize;
+        let text = format!("{value:.*}", 4_usize.saturating_sub(magnitude));
         return if text.contains('.') {
             text.trim_end_matches('0').trim_end_matches('.').to_owned()
         } else {
@@ -144,19 +148,19 @@ mod tests {
 
     #[test]
     fn numbers_are_short() {
-        let formatted = [0.25, 12.0, 1234.56, 0.000_012, 3e9, -0.5].map(number);
+        let formatted = [0.25, 12.0, 1234.56, 0.000_012, 3e9, -0.5].map(format_number);
         assert_eq!(formatted, ["0.25", "12", "1234.6", "1.20e-5", "3.00e9", "-0.5"]);
     }
 
     #[test]
     fn single_values_are_plotted_side_by_side() {
         let curves = vec![("a".to_owned(), vec![(0.0, 1.0)]), ("b&b".to_owned(), vec![(0.0, 2.0)])];
-        let drawn = metrics_svg(&[MetricPanel { title: "loss".to_owned(), curves }]);
-        assert!(drawn.contains("<title>b&amp;b: 2</title>"), "{drawn}");
-        let places: Vec<&str> = drawn.split("<polyline points=\"").skip(1).collect();
+        let svg = metrics_svg(&[MetricPanel { title: "loss".to_owned(), curves }]);
+        assert!(svg.contains("<title>b&amp;b: 2</title>"), "{svg}");
+        let polylines: Vec<&str> = svg.split("<polyline points=\"").skip(1).collect();
         assert!(
-            places[0].starts_with("50.0,178.0") && places[1].starts_with("610.0,28.0"),
-            "{drawn}"
+            polylines[0].starts_with("50.0,178.0") && polylines[1].starts_with("610.0,28.0"),
+            "{svg}"
         );
     }
 }

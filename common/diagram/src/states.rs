@@ -5,19 +5,19 @@ use std::collections::{HashMap, HashSet};
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::SectionNo;
-use dagmar_common::record::words::exit_reason;
-use dagmar_common::record::{Counts, NodeRecord, NodeStatus, RunLogEntry};
+use dagmar_common::record::display::exit_reason;
+use dagmar_common::record::{NodeCounts, NodeRecord, NodeStatus, RunLogEntry};
 
 use crate::Diagram;
 
 /// Status counts for each shape of a diagram.
 #[derive(Clone, Debug, Default)]
 pub struct StepStates {
-    counts: HashMap<String, Counts>,
+    counts: HashMap<String, NodeCounts>,
     /// The first failure of each shape, for its tooltip.
     failures: HashMap<String, String>,
     /// Frames that have a shape of their own, such as branches.
-    known: HashSet<String>,
+    drawn_frames: HashSet<String>,
 }
 
 impl StepStates {
@@ -42,14 +42,14 @@ impl StepStates {
     }
 
     fn of_paths(paths: impl Iterator<Item = impl AsRef<str>>) -> StepStates {
-        let mut known = HashSet::new();
+        let mut drawn_frames = HashSet::new();
         for path in paths {
             let path = path.as_ref();
             let ends = path.match_indices('.').map(|(end, _)| end).chain([path.len()]);
             // Path components alternate between step names and frame keys.
-            known.extend(ends.skip(1).step_by(2).map(|end| path[..end].to_owned()));
+            drawn_frames.extend(ends.skip(1).step_by(2).map(|end| path[..end].to_owned()));
         }
-        StepStates { known, ..StepStates::default() }
+        StepStates { drawn_frames, ..StepStates::default() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -70,9 +70,9 @@ impl StepStates {
                 }
             }
             RunLogEntry::Frame(frame) => drop(self.count(&frame.path, frame.status, 1)),
-            RunLogEntry::Alike(alike) => {
+            RunLogEntry::Repeated(alike) => {
                 for node in &alike.nodes {
-                    let path = format!("{}.{}.{}", alike.composite, alike.first, node.path);
+                    let path = format!("{}.{}.{}", alike.composite, alike.first_index, node.path);
                     self.count(&path, node.status, alike.count.into());
                 }
             }
@@ -81,23 +81,23 @@ impl StepStates {
 
     /// Returns the path of the shape.
     fn count(&mut self, path: &str, status: NodeStatus, nodes: u64) -> String {
-        let mut shown = String::with_capacity(path.len());
-        for (place, name) in path.split('.').enumerate() {
-            if place > 0 {
-                shown.push('.');
+        let mut shape_path = String::with_capacity(path.len());
+        for (index, name) in path.split('.').enumerate() {
+            if index > 0 {
+                shape_path.push('.');
             }
-            let before = shown.len();
-            shown.push_str(name);
-            if place % 2 == 1 && !self.known.contains(&shown) {
-                shown.truncate(before);
-                shown.push('*');
+            let key_start = shape_path.len();
+            shape_path.push_str(name);
+            if index % 2 == 1 && !self.drawn_frames.contains(&shape_path) {
+                shape_path.truncate(key_start);
+                shape_path.push('*');
             }
         }
-        self.counts.entry(shown.clone()).or_default().add(status, nodes);
-        shown
+        self.counts.entry(shape_path.clone()).or_default().add(status, nodes);
+        shape_path
     }
 
-    pub fn get(&self, path: &str) -> Option<&Counts> {
+    pub fn get(&self, path: &str) -> Option<&NodeCounts> {
         self.counts.get(path)
     }
 
@@ -108,13 +108,13 @@ impl StepStates {
 }
 
 /// The CSS class and the symbol of a shape.
-pub fn class(counts: &Counts) -> (&'static str, &'static str) {
+pub fn class(counts: &NodeCounts) -> (&'static str, &'static str) {
     match counts {
-        it if it.failed > 0 => ("failed", "✗ "),
-        it if it.active > 0 => ("running", "● "),
-        it if it.cancelled > 0 => ("cancelled", "⊘ "),
-        it if it.waiting > 0 => ("waiting", ""),
-        it if it.succeeded > 0 => ("done", "✓ "),
+        counts if counts.failed > 0 => ("failed", "✗ "),
+        counts if counts.active > 0 => ("running", "● "),
+        counts if counts.cancelled > 0 => ("cancelled", "⊘ "),
+        counts if counts.waiting > 0 => ("waiting", ""),
+        counts if counts.succeeded > 0 => ("done", "✓ "),
         _ => ("skipped", "– "),
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use dagmar_common::graph::EdgeKind;
-use dagmar_common::record::Counts;
+use dagmar_common::record::NodeCounts;
 
 use crate::layout::{CHAR_WIDTH, width_of};
 use crate::states::class;
@@ -27,7 +27,7 @@ pub fn svg(diagram: &Diagram, states: &StepStates, links: SvgLinks<'_>) -> Strin
     let (width, height) = (diagram.width + 2.0 * MARGIN, diagram.height + 2.0 * MARGIN);
     let mut out = open_svg(width, height, links);
     for shape in &diagram.shapes {
-        draw(&mut out, shape, states, links);
+        draw_shape(&mut out, shape, states, links);
     }
     // Lines come last, or boxes would hide the lines inside them.
     for line in &diagram.lines {
@@ -52,9 +52,9 @@ pub fn open_svg(width: f64, height: f64, links: SvgLinks<'_>) -> String {
     )
 }
 
-fn draw(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLinks<'_>) {
+fn draw_shape(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLinks<'_>) {
     let Shape { x, y, width, height, .. } = *shape;
-    let (state, symbol, word) = state(states.get(&shape.path));
+    let (state, symbol, tooltip) = state_style(states.get(&shape.path));
     let failure = match states.failure(&shape.path) {
         "" => String::new(),
         failure => format!("\n{}", escape_xml(failure)),
@@ -72,7 +72,7 @@ fn draw(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLinks<'_
     }
     let _ = write!(
         out,
-        "<g class=\"{kind} {state}\"><title>{}{word}{failure}</title>\
+        "<g class=\"{kind} {state}\"><title>{}{tooltip}{failure}</title>\
          <rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" rx=\"5\"/>\
          <text x=\"{:.1}\" y=\"{:.1}\">{symbol}{name}</text>",
         escape_xml(&shape.path),
@@ -80,11 +80,11 @@ fn draw(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLinks<'_
         y + 18.5,
     );
     if !shape.note.is_empty() {
-        let after = x + 9.0 + width_of(&shape.name) + 3.5 * CHAR_WIDTH;
+        let note_x = x + 9.0 + width_of(&shape.name) + 3.5 * CHAR_WIDTH;
         let note = escape_xml(&shape.note);
         let _ = write!(
             out,
-            "<text class=\"note\" x=\"{after:.1}\" y=\"{:.1}\">{note}</text>",
+            "<text class=\"note\" x=\"{note_x:.1}\" y=\"{:.1}\">{note}</text>",
             y + 18.5
         );
     }
@@ -108,10 +108,10 @@ fn draw_line(out: &mut String, line: &Line) {
 }
 
 /// The CSS class, the symbol and the tooltip suffix of a shape.
-fn state(counts: Option<&Counts>) -> (&'static str, &'static str, String) {
+fn state_style(counts: Option<&NodeCounts>) -> (&'static str, &'static str, String) {
     let Some(counts) = counts else { return ("", "", String::new()) };
     let (class, symbol) = class(counts);
-    let words = [
+    let labels = [
         (counts.failed, "failed"),
         (counts.active, "running"),
         (counts.succeeded, "done"),
@@ -119,14 +119,18 @@ fn state(counts: Option<&Counts>) -> (&'static str, &'static str, String) {
         (counts.skipped, "skipped"),
         (counts.cancelled, "cancelled"),
     ];
-    let words: Vec<String> = match counts.all() {
-        1 => words.iter().filter(|(count, _)| *count > 0).map(|(_, word)| (*word).into()).collect(),
+    let labels: Vec<String> = match counts.total() {
+        1 => labels
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(_, label)| (*label).into())
+            .collect(),
         _ => {
-            let some = words.iter().filter(|(count, _)| *count > 0);
-            some.map(|(count, word)| format!("{count} {word}")).collect()
+            let nonzero = labels.iter().filter(|(count, _)| *count > 0);
+            nonzero.map(|(count, label)| format!("{count} {label}")).collect()
         }
     };
-    (class, symbol, format!(": {}", words.join(", ")))
+    (class, symbol, format!(": {}", labels.join(", ")))
 }
 
 /// Escapes text and attribute values. Control characters, which XML forbids, are replaced.

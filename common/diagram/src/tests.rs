@@ -60,24 +60,21 @@ fn is_inside(inner: &Shape, outer: &Shape) -> bool {
         && inner.y + inner.height <= outer.y + outer.height
 }
 
-fn overlap(one: &Shape, other: &Shape) -> bool {
-    one.x < other.x + other.width
-        && other.x < one.x + one.width
-        && one.y < other.y + other.height
-        && other.y < one.y + one.height
+fn overlap(a: &Shape, b: &Shape) -> bool {
+    a.x < b.x + b.width && b.x < a.x + a.width && a.y < b.y + b.height && b.y < a.y + a.height
 }
 
 #[track_caller]
 fn check(graph: &Graph) -> Diagram {
     let diagram = diagram(graph);
-    for (place, shape) in diagram.shapes.iter().enumerate() {
-        let whole =
+    for (index, shape) in diagram.shapes.iter().enumerate() {
+        let canvas =
             Shape { x: 0.0, y: 0.0, width: diagram.width, height: diagram.height, ..shape.clone() };
-        assert!(is_inside(shape, &whole), "{shape:?} leaves the picture");
-        for other in &diagram.shapes[..place] {
+        assert!(is_inside(shape, &canvas), "{shape:?} is outside the diagram");
+        for other in &diagram.shapes[..index] {
             let is_part = shape.path.starts_with(&format!("{}.", other.path));
             assert_eq!(is_part, is_inside(shape, other), "{shape:?} and {other:?}");
-            assert!(is_part || !overlap(shape, other), "{shape:?} is over {other:?}");
+            assert!(is_part || !overlap(shape, other), "{shape:?} overlaps {other:?}");
         }
     }
     diagram
@@ -105,7 +102,7 @@ fn a_dense_graph_is_compacted() {
 }
 
 #[test]
-fn a_long_line_goes_around_the_steps_that_it_passes() {
+fn a_long_edge_is_routed_around_steps() {
     let diagram =
         check(&graph(vec![stubs(4, &[(0, 1), (1, 2), (2, 3), (0, 3)]).finish()], Vec::new()));
     for line in &diagram.lines {
@@ -130,10 +127,10 @@ fn node(path: &str, status: NodeStatus) -> RunLogEntry {
         status,
         reason: "".into(),
         attempts: Vec::new(),
-        ended: None,
+        end_index: None,
         outputs: Vec::new(),
         exported: Vec::new(),
-        frames: 0,
+        frame_count: 0,
         approval: None,
     })
 }
@@ -165,7 +162,7 @@ fn text_formats_describe_the_same_graph() {
     let graph = nested();
     let ends = [("step-0", NodeStatus::Succeeded), ("<both>.a.each.7.step-1", NodeStatus::Failed)];
     let states = StepStates::read(&graph, ends.map(|(path, status)| Ok(node(path, status))));
-    let states = states.expect("nothing is damaged");
+    let states = states.expect("valid entries");
     let colored = mermaid(&graph, &states);
     assert!(colored.contains("s0_0[\"step-0\"]:::done"), "{colored}");
     assert!(colored.contains("s3_1[\"step-1\"]:::failed"), "{colored}");

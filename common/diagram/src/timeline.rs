@@ -2,20 +2,20 @@
 
 use std::fmt::Write;
 
-use dagmar_common::record::timeline::Row;
-use dagmar_common::record::words::{attempt_status_label, exit_reason, format_span_short};
-use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeStatus, words};
+use dagmar_common::record::display::{attempt_status_label, exit_reason, format_span_short};
+use dagmar_common::record::timeline::TimelineRow;
+use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeStatus, display};
 use dagmar_common::time::{Span, WallTime};
 
 use crate::layout::width_of;
 use crate::svg::{SvgLinks, escape_xml, open_svg};
 
-const ROW: f64 = 24.0;
-const AXIS: f64 = 24.0;
-const LANE: f64 = 700.0;
+const ROW_HEIGHT: f64 = 24.0;
+const AXIS_HEIGHT: f64 = 24.0;
+const LANE_WIDTH: f64 = 700.0;
 const INDENT: f64 = 12.0;
 const TICKS: u64 = 5;
-const TOOK: f64 = 70.0;
+const DURATION_WIDTH: f64 = 70.0;
 
 struct Bar {
     class: &'static str,
@@ -25,62 +25,63 @@ struct Bar {
 }
 
 /// Renders rows on an axis from `start` to `end`. Running steps extend to `end`.
-pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
-    let name = |row: &Row| match &*row.label {
+pub fn timeline_svg(rows: &[TimelineRow], start: WallTime, end: WallTime) -> String {
+    let name = |row: &TimelineRow| match &*row.label {
         "" => row.path.rsplit('.').next().unwrap_or_default().to_owned(),
         label => format!("{}: {label}", row.path.rsplit('.').next().unwrap_or_default()),
     };
     let names: Vec<String> = rows.iter().map(name).collect();
-    let depth = |row: &Row| row.path.matches('.').count() as f64;
-    let indent = |row: &Row| INDENT * (depth(row) - rows.first().map_or(0.0, depth));
+    let depth = |row: &TimelineRow| row.path.matches('.').count() as f64;
+    let indent = |row: &TimelineRow| INDENT * (depth(row) - rows.first().map_or(0.0, depth));
     let widths = rows.iter().zip(&names).map(|(row, name)| indent(row) + width_of(name));
     let left = widths.fold(0.0, f64::max) + 30.0;
     let length = end.0.saturating_sub(start.0).max(1) as f64;
-    let place = |at: WallTime| left + LANE * (at.0 - start.0) as f64 / length;
-    let height = AXIS + ROW * rows.len() as f64;
-    let mut out = open_svg(left + LANE + TOOK + 20.0, height + 20.0, SvgLinks::None);
+    let x_of = |at: WallTime| left + LANE_WIDTH * (at.0 - start.0) as f64 / length;
+    let height = AXIS_HEIGHT + ROW_HEIGHT * rows.len() as f64;
+    let mut out =
+        open_svg(left + LANE_WIDTH + DURATION_WIDTH + 20.0, height + 20.0, SvgLinks::None);
     out.push_str("<g class=\"axis\">\n");
     for tick in 0..=TICKS {
-        let x = left + LANE * tick as f64 / TICKS as f64;
+        let x = left + LANE_WIDTH * tick as f64 / TICKS as f64;
         let time = format_span_short(Span((length as u64) * tick / TICKS));
         let _ = writeln!(
             out,
-            "<path d=\"M{x:.1} {AXIS}V{height:.0}\"/><text x=\"{x:.1}\" y=\"14\" \
+            "<path d=\"M{x:.1} {AXIS_HEIGHT}V{height:.0}\"/><text x=\"{x:.1}\" y=\"14\" \
              text-anchor=\"middle\">{time}</text>"
         );
     }
     out.push_str("</g>\n");
     for ((row, name), line) in rows.iter().zip(&names).zip(0_u32..) {
-        let top = AXIS + ROW * f64::from(line);
+        let top = AXIS_HEIGHT + ROW_HEIGHT * f64::from(line);
         let symbol = symbol(row.status);
         let (path, name) = (escape_xml(&row.path), escape_xml(name));
-        let spoken = words::node_status_label(row.status);
+        let status_label = display::node_status_label(row.status);
         let _ = write!(
             out,
-            "<g><title>{path}: {spoken}</title><text x=\"{}\" y=\"{:.1}\">{symbol} {name}</text>",
+            "<g><title>{path}: {status_label}</title><text x=\"{}\" y=\"{:.1}\">{symbol} {name}</text>",
             indent(row),
             top + 16.0
         );
         for bar in bars(row, start, end) {
-            let (x, to) = (place(bar.from), place(bar.to));
-            let thin = if bar.class == "ready" { 8.0 } else { 4.0 };
+            let (x, to) = (x_of(bar.from), x_of(bar.to));
+            let inset = if bar.class == "ready" { 8.0 } else { 4.0 };
             let _ = write!(
                 out,
                 "<rect class=\"bar {}\" x=\"{x:.1}\" y=\"{:.1}\" width=\"{:.1}\" height=\"{:.1}\">\
                  <title>{}</title></rect>",
                 bar.class,
-                top + thin,
+                top + inset,
                 f64::max(to - x, if bar.class == "before" { 8.0 } else { 1.5 }),
-                ROW - 2.0 * thin,
+                ROW_HEIGHT - 2.0 * inset,
                 escape_xml(&bar.tooltip)
             );
         }
-        if let Some(began) = row.began {
-            let took = took(began, row.ended.unwrap_or(end));
-            let x = left + LANE + 8.0;
+        if let Some(started_at) = row.started_at {
+            let duration = format_elapsed(started_at, row.ended_at.unwrap_or(end));
+            let x = left + LANE_WIDTH + 8.0;
             let _ = write!(
                 out,
-                "<text class=\"note\" x=\"{x:.1}\" y=\"{:.1}\">{took}</text>",
+                "<text class=\"note\" x=\"{x:.1}\" y=\"{:.1}\">{duration}</text>",
                 top + 16.0
             );
         }
@@ -90,55 +91,66 @@ pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
     out
 }
 
-fn took(from: WallTime, to: WallTime) -> String {
+fn format_elapsed(from: WallTime, to: WallTime) -> String {
     format_span_short(Span(u64::try_from(to.0 - from.0).unwrap_or_default()))
 }
 
 /// The bars of a row: a marker for attempts of earlier generations, then each attempt and the wait
 /// before it.
-fn bars(row: &Row, start: WallTime, now: WallTime) -> Vec<Bar> {
-    let (mut bars, mut before) = (Vec::new(), Vec::new());
-    let mut last = row.ready;
+fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
+    let (mut bars, mut earlier_attempts) = (Vec::new(), Vec::new());
+    let mut last = row.ready_at;
     let mut add = |class, from: WallTime, to: WallTime, tooltip: String| {
         if let Some(last) = last.filter(|last| *last < from) {
-            let tooltip = format!("waited {}", took(last, from));
+            let tooltip = format!("waited {}", format_elapsed(last, from));
             bars.push(Bar { class: "ready", from: last, to: from, tooltip });
         }
-        bars.push(Bar { class, from, to, tooltip: format!("{tooltip} {}", took(from, to)) });
+        bars.push(Bar {
+            class,
+            from,
+            to,
+            tooltip: format!("{tooltip} {}", format_elapsed(from, to)),
+        });
         last = Some(to);
     };
-    let is_current_generation =
-        |it: &AttemptRecord| it.status == AttemptStatus::Running || it.began.plus(it.took) >= start;
+    let is_current_generation = |attempt: &AttemptRecord| {
+        attempt.status == AttemptStatus::Running
+            || attempt.started_at.plus(attempt.duration) >= start
+    };
     for attempt in &row.attempts {
         let (class, to) = match attempt.status {
             AttemptStatus::Running => ("running", now),
-            AttemptStatus::Succeeded => ("done", attempt.began.plus(attempt.took)),
-            AttemptStatus::Cancelled => ("cancelled", attempt.began.plus(attempt.took)),
-            _ => ("failed", attempt.began.plus(attempt.took)),
+            AttemptStatus::Succeeded => ("done", attempt.started_at.plus(attempt.duration)),
+            AttemptStatus::Cancelled => ("cancelled", attempt.started_at.plus(attempt.duration)),
+            _ => ("failed", attempt.started_at.plus(attempt.duration)),
         };
         let reason = attempt.reason.map(exit_reason).unwrap_or_default();
         let status = attempt_status_label(attempt.status);
         let tooltip = format!("attempt {}: {status} {reason}", attempt.number);
         if is_current_generation(attempt) {
-            add(class, attempt.began, to, tooltip.trim_end().to_owned());
+            add(class, attempt.started_at, to, tooltip.trim_end().to_owned());
         } else {
-            before.push(format!("{} {}", tooltip.trim_end(), took(attempt.began, to)));
+            earlier_attempts.push(format!(
+                "{} {}",
+                tooltip.trim_end(),
+                format_elapsed(attempt.started_at, to)
+            ));
         }
     }
-    if let (true, Some(began)) = (row.attempts.is_empty(), row.began) {
-        let spoken = words::node_status_label(row.status).to_owned();
-        add(class(row.status), began, row.ended.unwrap_or(now), spoken);
+    if let (true, Some(started_at)) = (row.attempts.is_empty(), row.started_at) {
+        let status_label = display::node_status_label(row.status).to_owned();
+        add(class(row.status), started_at, row.ended_at.unwrap_or(now), status_label);
     }
     if let (NodeStatus::Waiting | NodeStatus::Ready, Some(from)) = (row.status, last) {
         bars.push(Bar {
             class: "ready",
             from,
             to: now,
-            tooltip: format!("waits for {}", took(from, now)),
+            tooltip: format!("waits for {}", format_elapsed(from, now)),
         });
     }
-    if !before.is_empty() {
-        let tooltip = format!("before the run was retried: {}", before.join(", "));
+    if !earlier_attempts.is_empty() {
+        let tooltip = format!("before the run was retried: {}", earlier_attempts.join(", "));
         bars.insert(0, Bar { class: "before", from: start, to: start, tooltip });
     }
     bars

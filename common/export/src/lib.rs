@@ -27,14 +27,14 @@ pub struct ExportRequest<'a> {
 /// A step or a parameter that an engine cannot express.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
-    pub subject: PipelineElement,
+    pub element: PipelineElement,
     pub limitation: Limitation,
 }
 
 /// Why something cannot be exported, and what to use instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limitation {
-    pub why: &'static str,
+    pub reason: &'static str,
     pub help: &'static str,
 }
 
@@ -66,33 +66,35 @@ pub trait Exporter {
     fn export(&self, request: ExportRequest<'_>) -> Result<String, Vec<Unsupported>> {
         let graph = request.graph;
         let mut unsupported = Vec::new();
-        let mut refuse =
-            |subject, limitation| unsupported.push(Unsupported { subject, limitation });
-        let is_plain = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
+        let mut reject =
+            |element, limitation| unsupported.push(Unsupported { element, limitation });
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
         for parameter in &graph.parameters {
             if self.is_input(parameter) && !parameter.name.chars().all(is_plain) {
-                refuse(PipelineElement::Parameter(parameter.name.clone()), PARAMETER_NAME);
+                reject(PipelineElement::Parameter(parameter.name.clone()), PARAMETER_NAME);
             }
         }
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
             for node in section.nodes() {
                 let limitation = match section.kind(node) {
-                    NodeKind::Task(it) if graph.task(it).surroundings.executor.is_some() => {
+                    NodeKind::Task(item) if graph.task(item).environment.executor.is_some() => {
                         Some(EXECUTOR)
                     }
                     NodeKind::Task(task) => self.check_task(graph.task(task)),
                     NodeKind::Approval(_) => {
                         let condition = graph.condition(number, node);
-                        condition.is_none_or(|it| it.when.is_some()).then_some(APPROVAL)
+                        condition.is_none_or(|item| item.when.is_some()).then_some(APPROVAL)
                     }
-                    NodeKind::Composite(it) if graph.composite(it).is_written() => Some(GENERATED),
-                    NodeKind::Composite(it) => {
-                        self.check_composite(graph.composite(it), request.store)
+                    NodeKind::Composite(item) if graph.composite(item).is_dynamic() => {
+                        Some(GENERATED)
+                    }
+                    NodeKind::Composite(item) => {
+                        self.check_composite(graph.composite(item), request.store)
                     }
                     _ => None,
                 };
                 if let Some(limitation) = limitation {
-                    refuse(PipelineElement::Step(graph.path(number, node, &[])), limitation);
+                    reject(PipelineElement::Step(graph.path(number, node, &[])), limitation);
                 }
             }
         }
@@ -110,19 +112,19 @@ pub fn exporter(target: &ExportTarget) -> &dyn Exporter {
 }
 
 const PARAMETER_NAME: Limitation = Limitation {
-    why: "is a parameter whose name no input can have",
+    reason: "is a parameter whose name no input can have",
     help: "a name of the letters A to Z and a to z, digits, `_` and `-`",
 };
 const APPROVAL: Limitation = Limitation {
-    why: "waits for an approval",
+    reason: "waits for an approval",
     help: "two pipelines, and start the second one after a look at the first",
 };
 const EXECUTOR: Limitation = Limitation {
-    why: "was compiled for an executor plugin",
+    reason: "was compiled for an executor plugin",
     help: "the pipeline file itself, in place of its compiled graph",
 };
 const GENERATED: Limitation = Limitation {
-    why: "runs steps that another step writes",
+    reason: "runs steps that another step writes",
     help: "dagmar run    runs such pipelines, here or on a cluster",
 };
 
@@ -131,23 +133,23 @@ const ESCAPES: [(char, &str); 5] =
     [('$', "%24"), ('{', "%7B"), ('}', "%7D"), ('\'', "%27"), ('\\', "%5C")];
 
 /// Escapes a step or branch name for an engine. Names never contain `%`.
-fn escaped(name: &str) -> String {
+fn escape_name(name: &str) -> String {
     ESCAPES.iter().fold(name.to_owned(), |name, (from, to)| name.replace(*from, to))
 }
 
 /// Decodes a dot path that an engine has assembled from escaped names.
-pub fn unescaped_path(path: &str) -> String {
+pub fn unescape_path(path: &str) -> String {
     ESCAPES.iter().fold(path.to_owned(), |path, (to, from)| path.replace(from, &to.to_string()))
 }
 
 /// The shortest text that parses back to this value.
 fn as_text(kind: ParameterKind, value: &Value) -> String {
-    let bare = value.bare();
-    let is_same =
-        kind == ParameterKind::Text && !bare.starts_with('"') || Value::infer(&bare) == *value;
-    if bare.contains("{{") {
+    let unquoted = value.unquoted();
+    let round_trips = kind == ParameterKind::Text && !unquoted.starts_with('"')
+        || Value::infer(&unquoted) == *value;
+    if unquoted.contains("{{") {
         // Argo would substitute the text between double braces.
-        return value.spelled().replace("{{", "{\\u007b");
+        return value.raw_json().replace("{{", "{\\u007b");
     }
-    if is_same { bare } else { value.spelled().to_owned() }
+    if round_trips { unquoted } else { value.raw_json().to_owned() }
 }

@@ -9,7 +9,7 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use dagmar_common::context::{RunContext, ServiceAddress};
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::plugin::{InvalidPlugin, Plugin};
 
 use crate::sinks::RunSink;
@@ -31,25 +31,25 @@ pub struct Destinations {
         env = "DAGMAR_NOTIFY",
         hide_env_values = true
     )]
-    #[arg(value_parser = |text: &str| defined(SinkKind::Notifier, text))]
+    #[arg(value_parser = |text: &str| parse_destination(SinkKind::Notifier, text))]
     notify: Option<Destination>,
     /// A notifier that runs can select by name: a URL, or exec:PLUGIN; may be repeated
-    #[arg(long, value_name = "NAME=TARGET", value_parser = named(SinkKind::Notifier), global = true)]
-    notifier: Vec<Named>,
+    #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::Notifier), global = true)]
+    notifier: Vec<NamedDestination>,
     /// An MLflow server that runs can select by name. It gets the MLFLOW_TRACKING_* credentials of
     /// this process; may be repeated
-    #[arg(long, value_name = "NAME=URL", value_parser = named(SinkKind::Tracker), global = true)]
-    tracker: Vec<Named>,
+    #[arg(long, value_name = "NAME=URL", value_parser = named_destination_parser(SinkKind::Tracker), global = true)]
+    tracker: Vec<NamedDestination>,
     /// A run log store that runs can select by name: postgres://…, sqlite:PATH or exec:PLUGIN; may
     /// be repeated
-    #[arg(long, value_name = "NAME=TARGET", value_parser = named(SinkKind::RunLogStore), global = true)]
-    run_log_store: Vec<Named>,
+    #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::RunLogStore), global = true)]
+    run_log_store: Vec<NamedDestination>,
     /// A catalog store that runs can select by name: exec:PLUGIN; may be repeated
-    #[arg(long, value_name = "NAME=TARGET", value_parser = named(SinkKind::Catalog), global = true)]
-    catalog: Vec<Named>,
+    #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::Catalog), global = true)]
+    catalog: Vec<NamedDestination>,
     /// An HTTP or Postgres URL that runs may give themselves, with the paths below it. It gets no
     /// credentials of this process; may be repeated
-    #[arg(long, value_name = "URL", value_parser = allowed, global = true)]
+    #[arg(long, value_name = "URL", value_parser = parse_allowed_url, global = true)]
     allow_url: Vec<Endpoint>,
     /// Let runs use any URL, file, plugin and variable with the rights of this process; only for a
     /// cluster whose submitters are its operators
@@ -57,7 +57,7 @@ pub struct Destinations {
     allow_any_url: bool,
 }
 
-type Named = (String, Destination);
+type NamedDestination = (String, Destination);
 
 /// A run has at most one sink of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,15 +91,15 @@ impl Display for SinkKind {
 #[derive(Clone, Debug)]
 pub struct Destination {
     pub sink: Arc<dyn RunSink>,
-    /// A text that tells this destination from others. It can contain secrets.
+    /// A unique key of this destination. It can contain secrets.
     pub identity: String,
-    /// The same for its server, if a run chose the destination: runs can invent any number of URLs.
+    /// The key of its server, if a run chose the destination: runs can invent any number of URLs.
     pub shared_host: Option<String>,
 }
 
 /// Who chose a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum DestinationOrigin {
     Operator,
     /// A run whose submitter has the rights of this process anyway.
     TrustedRun,
@@ -124,9 +124,10 @@ impl Destinations {
     /// Refuses a submission that selects a destination which is invalid or not allowed.
     pub fn check(&self, context: &RunContext) -> Result<(), Error> {
         let mut refusals =
-            SinkKind::ALL.into_iter().filter_map(|it| self.select(it, context).err());
+            SinkKind::ALL.into_iter().filter_map(|kind| self.select(kind, context).err());
         // A variable is read when the run ends, perhaps by another coordinator.
-        let is_final = |refusal: &DestinationRefusal| !matches!(refusal.reason, Reason::Unset(_));
+        let is_final =
+            |refusal: &DestinationRefusal| !matches!(refusal.reason, RefusalReason::Unset(_));
         refusals.find(is_final).map_or(Ok(()), |refusal| Err(refusal.into()))
     }
 
@@ -163,35 +164,37 @@ impl Destinations {
         &self,
         kind: SinkKind,
         address: &ServiceAddress,
-        defined: &[Named],
-    ) -> Result<Destination, Reason> {
+        defined: &[NamedDestination],
+    ) -> Result<Destination, RefusalReason> {
         let text = match address {
             ServiceAddress::Name(name) => {
                 let found = defined.iter().rfind(|(known, _)| known == name);
                 return found
-                    .map(|(_, it)| it.clone())
-                    .ok_or_else(|| Reason::Unknown(name.clone()));
+                    .map(|(_, destination)| destination.clone())
+                    .ok_or_else(|| RefusalReason::Unknown(name.clone()));
             }
             ServiceAddress::Url(text) | ServiceAddress::Plugin(text) => text.clone(),
-            ServiceAddress::UrlVariable(_) if !self.allow_any_url => return Err(Reason::Variable),
+            ServiceAddress::UrlVariable(_) if !self.allow_any_url => {
+                return Err(RefusalReason::Variable);
+            }
             ServiceAddress::UrlVariable(name) => {
-                env::var(name).map_err(|_| Reason::Unset(name.clone()))?
+                env::var(name).map_err(|_| RefusalReason::Unset(name.clone()))?
             }
         };
-        let endpoint = Endpoint::parse(kind, &text).map_err(Reason::Invalid)?;
+        let endpoint = Endpoint::parse(kind, &text).map_err(RefusalReason::Invalid)?;
         let origin = if self.allow_any_url {
-            Origin::TrustedRun
+            DestinationOrigin::TrustedRun
         } else if self.allow_url.iter().any(|allowed| endpoint.is_within(allowed)) {
-            Origin::Run
+            DestinationOrigin::Run
         } else {
-            return Err(Reason::NotAllowed);
+            return Err(RefusalReason::NotAllowed);
         };
-        endpoint.open(kind, origin).map_err(Reason::Invalid)
+        endpoint.open(kind, origin).map_err(RefusalReason::Invalid)
     }
 }
 
 impl Endpoint {
-    fn parse(kind: SinkKind, text: &str) -> Result<Endpoint, Invalid> {
+    fn parse(kind: SinkKind, text: &str) -> Result<Endpoint, InvalidDestination> {
         Ok(match kind {
             _ if text.starts_with(Plugin::PREFIX) => Endpoint::Plugin(text.parse()?),
             SinkKind::RunLogStore => Endpoint::Database(Database::parse(text)?),
@@ -203,12 +206,18 @@ impl Endpoint {
     fn is_within(&self, allowed: &Endpoint) -> bool {
         match (self, allowed) {
             (Endpoint::Web(url), Endpoint::Web(allowed)) => url.is_within(allowed),
-            (Endpoint::Database(own), Endpoint::Database(allowed)) => own.is_within(allowed),
+            (Endpoint::Database(database), Endpoint::Database(allowed)) => {
+                database.is_within(allowed)
+            }
             _ => false,
         }
     }
 
-    fn open(self, kind: SinkKind, origin: Origin) -> Result<Destination, Invalid> {
+    fn open(
+        self,
+        kind: SinkKind,
+        origin: DestinationOrigin,
+    ) -> Result<Destination, InvalidDestination> {
         let (identity, host) = match &self {
             Endpoint::Web(url) => (url.as_str().to_owned(), url.origin()),
             Endpoint::Database(database) => {
@@ -223,43 +232,45 @@ impl Endpoint {
             (SinkKind::RunLogStore, Endpoint::Database(database)) => Arc::new(database),
             (SinkKind::RunLogStore, Endpoint::Plugin(plugin)) => Arc::new(RunLogPlugin(plugin)),
             (SinkKind::Catalog, Endpoint::Plugin(plugin)) => Arc::new(CatalogPlugin(plugin)),
-            _ => return Err(Invalid::Kind(kind)),
+            _ => return Err(InvalidDestination::Kind(kind)),
         };
-        let key = |place: String| format!("{origin:?} {kind} {place}");
-        let shared_host = (origin != Origin::Operator).then(|| key(host));
+        let key = |address: String| format!("{origin:?} {kind} {address}");
+        let shared_host = (origin != DestinationOrigin::Operator).then(|| key(host));
         Ok(Destination { sink, identity: key(identity), shared_host })
     }
 }
 
-fn defined(kind: SinkKind, text: &str) -> Result<Destination, Invalid> {
-    Endpoint::parse(kind, text)?.open(kind, Origin::Operator)
+fn parse_destination(kind: SinkKind, text: &str) -> Result<Destination, InvalidDestination> {
+    Endpoint::parse(kind, text)?.open(kind, DestinationOrigin::Operator)
 }
 
-fn named(kind: SinkKind) -> impl Fn(&str) -> Result<Named, Invalid> + Clone {
+fn named_destination_parser(
+    kind: SinkKind,
+) -> impl Fn(&str) -> Result<NamedDestination, InvalidDestination> + Clone {
     move |text| {
         let is_name = |name: &str| {
-            !name.is_empty() && name.chars().all(|one| one.is_alphanumeric() || "-_.".contains(one))
+            !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c))
         };
         let split = text.split_once('=').filter(|(name, _)| is_name(name));
-        let (name, target) = split.ok_or(Invalid::Name)?;
-        Ok((name.to_owned(), defined(kind, target)?))
+        let (name, target) = split.ok_or(InvalidDestination::Name)?;
+        Ok((name.to_owned(), parse_destination(kind, target)?))
     }
 }
 
-fn allowed(text: &str) -> Result<Endpoint, Invalid> {
+fn parse_allowed_url(text: &str) -> Result<Endpoint, InvalidDestination> {
     match text.split_once("://") {
         Some(("http" | "https", _)) => Ok(Endpoint::Web(WebUrl::parse(text)?)),
         Some(("postgres" | "postgresql", _)) => {
             let database = Database::parse(text)?;
-            database.server().map(|_| Endpoint::Database(database)).ok_or(Invalid::Entry)
+            database.server().map(|_| Endpoint::Database(database)).ok_or(InvalidDestination::Entry)
         }
-        _ => Err(Invalid::Entry),
+        _ => Err(InvalidDestination::Entry),
     }
 }
 
-/// The reason why a text is no destination.
+/// Why a destination cannot be parsed.
 #[derive(Debug, thiserror::Error)]
-enum Invalid {
+enum InvalidDestination {
     #[error(transparent)]
     Url(#[from] InvalidUrl),
     #[error(transparent)]
@@ -274,18 +285,18 @@ enum Invalid {
     Entry,
 }
 
-/// The refusal to contact what a run has selected.
+/// Why the destination that a run selected may not be contacted.
 #[derive(Debug)]
 pub struct DestinationRefusal {
     kind: SinkKind,
-    reason: Reason,
+    reason: RefusalReason,
     /// The names that the run could select.
     defined: Vec<String>,
 }
 
 #[derive(Debug)]
-enum Reason {
-    Invalid(Invalid),
+enum RefusalReason {
+    Invalid(InvalidDestination),
     Unknown(String),
     NotAllowed,
     /// The run asks for a variable of the daemon.
@@ -297,14 +308,18 @@ impl Display for DestinationRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind;
         match &self.reason {
-            Reason::Invalid(why) => write!(f, "the URL of the run's {kind} is invalid: {why}"),
-            Reason::Unknown(name) => write!(f, "no {kind} named `{}` is defined here", shown(name)),
-            Reason::NotAllowed => write!(f, "this cluster does not allow the run's {kind}"),
-            Reason::Variable => {
+            RefusalReason::Invalid(error) => {
+                write!(f, "the URL of the run's {kind} is invalid: {error}")
+            }
+            RefusalReason::Unknown(name) => {
+                write!(f, "no {kind} named `{}` is defined here", sanitize(name))
+            }
+            RefusalReason::NotAllowed => write!(f, "this cluster does not allow the run's {kind}"),
+            RefusalReason::Variable => {
                 write!(f, "this cluster does not allow `url_variable` for a {kind}")
             }
-            Reason::Unset(name) => {
-                write!(f, "the variable `{}` of the run's {kind} is not set", shown(name))
+            RefusalReason::Unset(name) => {
+                write!(f, "the variable `{}` of the run's {kind} is not set", sanitize(name))
             }
         }
     }
@@ -314,15 +329,15 @@ impl From<DestinationRefusal> for Error {
     fn from(refusal: DestinationRefusal) -> Error {
         let (kind, message) = (refusal.kind, refusal.to_string());
         let mut error = match refusal.reason {
-            Reason::Invalid(_) | Reason::Unset(_) => {
+            RefusalReason::Invalid(_) | RefusalReason::Unset(_) => {
                 return Error::new(Code::Usage, message)
                     .with_help(format!("dagmar lint -c FILE    shows the {kind} of a run"));
             }
-            Reason::Unknown(_) => Error::new(Code::Usage, message)
+            RefusalReason::Unknown(_) => Error::new(Code::Usage, message)
                 .with_detail("the operator of a cluster defines names; a local run has none"),
-            Reason::Variable => Error::new(Code::Forbidden, message)
+            RefusalReason::Variable => Error::new(Code::Forbidden, message)
                 .with_detail("runs cannot read the environment of a coordinator"),
-            Reason::NotAllowed => Error::new(Code::Forbidden, message).with_detail(
+            RefusalReason::NotAllowed => Error::new(Code::Forbidden, message).with_detail(
                 "a URL must match `--allow-url`; files and plugins are selected by name",
             ),
         };

@@ -1,4 +1,4 @@
-//! Requests with JSON in both directions, over the HTTP client of the object stores.
+//! A blocking JSON client on top of the object store's HTTP client.
 
 use std::time::Duration;
 
@@ -11,92 +11,102 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::WebUrl;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// A longer answer is an error.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// A longer response is an error.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// A client that blocks its thread until the answer is there.
-pub(crate) struct Http {
+pub(crate) struct BlockingHttpClient {
     runtime: Runtime,
     client: HttpClient,
 }
 
-/// An answer that is no success, or none at all.
+/// A transport error, or a response with an error status.
 #[derive(Debug)]
-pub(crate) struct Fault {
+pub(crate) struct HttpError {
     pub message: String,
-    /// The text of the answer as JSON, if there was one.
-    pub answer: Json,
+    /// The response body; null if there is none.
+    pub body: Json,
 }
 
-impl Http {
-    pub fn new() -> Result<Self, Fault> {
+impl BlockingHttpClient {
+    pub fn new() -> Result<Self, HttpError> {
         let client = reqwest::Client::builder()
             .user_agent(concat!("dagmar/", env!("CARGO_PKG_VERSION")))
             .http1_only()
             // A redirect would lead to a URL that nobody has checked.
             .redirect(Policy::none())
-            .connect_timeout(CONNECT_WITHIN)
-            .timeout(ANSWER_WITHIN);
-        let client = HttpClient::new(client.build().map_err(|it| Fault::of(&it))?);
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT);
+        let client =
+            HttpClient::new(client.build().map_err(|error| HttpError::from_error(&error))?);
         let runtime = Builder::new_current_thread().enable_all().build();
-        Ok(Http { runtime: runtime.map_err(|error| Fault::of(&error))?, client })
+        Ok(BlockingHttpClient {
+            runtime: runtime.map_err(|error| HttpError::from_error(&error))?,
+            client,
+        })
     }
 
-    pub fn wait<T>(&self, work: impl Future<Output = T>) -> T {
+    pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }
 
-    /// Sends a request whose answer has nothing to read.
-    pub fn tell(&self, request: HttpRequest) -> Result<(), Fault> {
-        let answer = self.wait(self.client.execute(request)).map_err(|it| Fault::of(&it))?;
-        match answer.status() {
+    /// Sends a request and ignores the response body.
+    pub fn send(&self, request: HttpRequest) -> Result<(), HttpError> {
+        let response = self
+            .block_on(self.client.execute(request))
+            .map_err(|error| HttpError::from_error(&error))?;
+        match response.status() {
             status if status.is_success() => Ok(()),
-            status => Err(Fault { message: status.to_string(), answer: Json::Null }),
+            status => Err(HttpError { message: status.to_string(), body: Json::Null }),
         }
     }
 
-    /// Sends a request and reads the answer. An empty answer is `null`.
-    pub fn ask(&self, request: HttpRequest) -> Result<Json, Fault> {
-        self.wait(async {
-            let answer = self.client.execute(request).await.map_err(|error| Fault::of(&error))?;
-            let status = answer.status();
-            let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| Fault::of(&*error))?.to_bytes();
-            let json = match body.is_empty() {
-                true => Ok(Json::Null),
-                false => serde_json::from_slice(&body),
-            };
+    /// Sends a request and parses the response. An empty body is `null`.
+    pub fn fetch_json(&self, request: HttpRequest) -> Result<Json, HttpError> {
+        self.block_on(async {
+            let response = self
+                .client
+                .execute(request)
+                .await
+                .map_err(|error| HttpError::from_error(&error))?;
+            let status = response.status();
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+            let body = body.map_err(|error| HttpError::from_error(&*error))?.to_bytes();
+            let json = if body.is_empty() { Ok(Json::Null) } else { serde_json::from_slice(&body) };
             match json {
                 Ok(json) if status.is_success() => Ok(json),
                 Err(_) if status.is_success() => {
-                    Err(Fault { message: "the answer is no JSON".to_owned(), answer: Json::Null })
+                    Err(HttpError { message: "the answer is no JSON".to_owned(), body: Json::Null })
                 }
                 json => {
-                    Err(Fault { message: status.to_string(), answer: json.unwrap_or_default() })
+                    Err(HttpError { message: status.to_string(), body: json.unwrap_or_default() })
                 }
             }
         })
     }
 }
 
-impl Fault {
+impl HttpError {
     /// The innermost error has the reason, such as a refused connection.
-    pub fn of(error: &dyn std::error::Error) -> Self {
+    pub fn from_error(error: &dyn std::error::Error) -> Self {
         let mut innermost = error;
         while let Some(inner) = innermost.source() {
             innermost = inner;
         }
-        Fault { message: innermost.to_string(), answer: Json::Null }
+        HttpError { message: innermost.to_string(), body: Json::Null }
     }
 }
 
 /// Builds a POST request with JSON.
-pub(crate) fn post(url: &str, headers: &[(&str, &str)], body: &Json) -> Result<HttpRequest, Fault> {
-    let url = WebUrl::parse(url).map_err(|error| Fault::of(&error))?;
+pub(crate) fn post(
+    url: &str,
+    headers: &[(&str, &str)],
+    body: &Json,
+) -> Result<HttpRequest, HttpError> {
+    let url = WebUrl::parse(url).map_err(|error| HttpError::from_error(&error))?;
     let request = Request::post(url.as_str());
     let request =
         headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    request.body(body.to_string().into()).map_err(|error| Fault::of(&error))
+    request.body(body.to_string().into()).map_err(|error| HttpError::from_error(&error))
 }

@@ -1,4 +1,4 @@
-//! The tracking server of MLflow, over its REST interface.
+//! A client for the REST API of an MLflow tracking server.
 
 use std::env;
 use std::time::{Duration, Instant};
@@ -8,21 +8,20 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value as Json, json};
 
 use crate::WebUrl;
-use crate::http::{Fault, Http, post};
+use crate::http::{BlockingHttpClient, HttpError, post};
 
-/// The time for all requests of one client. Later ones fail.
-const DONE_WITHIN: Duration = Duration::from_secs(300);
-/// The largest batches that the server takes.
+/// The deadline for all requests of one client.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The largest batches that the server accepts.
 const METRICS_MAX: usize = 1_000;
 const PARAMETERS_MAX: usize = 100;
-/// The longest parameter that the server takes.
+/// The longest parameter that the server accepts.
 const PARAMETER_LENGTH_MAX: usize = 500;
-/// The longest name that the server takes.
+/// The longest name that the server accepts.
 const KEY_LENGTH_MAX: usize = 250;
 
-/// One tracking server.
-pub struct Mlflow {
-    http: Http,
+pub struct MlflowClient {
+    http: BlockingHttpClient,
     url: String,
     authorization: Option<String>,
     deadline: Instant,
@@ -30,7 +29,7 @@ pub struct Mlflow {
 
 /// The credentials that a server gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Credentials {
+pub enum MlflowCredentials {
     /// The user or token in the MLflow variables of this process.
     FromEnvironment,
     None,
@@ -38,25 +37,25 @@ pub enum Credentials {
 
 /// One value of a metric.
 #[derive(Clone, Debug)]
-pub struct Point {
+pub struct MlflowMetric {
     pub name: String,
     pub value: f64,
     pub step: i64,
     /// Milliseconds since 1970.
-    pub at: i64,
+    pub timestamp: i64,
 }
 
-/// The end of a run as MLflow calls it.
+/// The terminal status of an MLflow run.
 #[derive(Clone, Copy, Debug)]
-pub enum Ended {
+pub enum TerminalStatus {
     Finished,
     Failed,
     Killed,
 }
 
-impl Mlflow {
+impl MlflowClient {
     /// A client for one delivery.
-    pub fn at(url: &WebUrl, credentials: Credentials) -> Result<Self, String> {
+    pub fn new(url: &WebUrl, credentials: MlflowCredentials) -> Result<Self, String> {
         let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
         let token = variable("MLFLOW_TRACKING_TOKEN").map(|token| format!("Bearer {token}"));
         let authorization = token.or_else(|| {
@@ -64,55 +63,61 @@ impl Mlflow {
             let password = variable("MLFLOW_TRACKING_PASSWORD").unwrap_or_default();
             Some(format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))))
         });
-        let authorization = authorization.filter(|_| credentials == Credentials::FromEnvironment);
-        let http = Http::new().map_err(|fault| fault.message)?;
+        let authorization =
+            authorization.filter(|_| credentials == MlflowCredentials::FromEnvironment);
+        let http = BlockingHttpClient::new().map_err(|error| error.message)?;
         let url = url.as_str().trim_end_matches('/').to_owned();
-        Ok(Mlflow { http, url, authorization, deadline: Instant::now() + DONE_WITHIN })
+        Ok(MlflowClient { http, url, authorization, deadline: Instant::now() + TOTAL_TIMEOUT })
     }
 
     /// Creates a run, and its experiment if there is none, and returns its id.
-    pub fn begin(&self, experiment: &str, name: &str, at: i64) -> Result<String, String> {
+    pub fn create_run(
+        &self,
+        experiment: &str,
+        name: &str,
+        timestamp: i64,
+    ) -> Result<String, String> {
         let created = self.post("experiments/create", &json!({ "name": experiment }));
         let id = match created {
             Ok(created) => created["experiment_id"].clone(),
-            Err(fault) if fault.answer["error_code"] == "RESOURCE_ALREADY_EXISTS" => {
+            Err(error) if error.body["error_code"] == "RESOURCE_ALREADY_EXISTS" => {
                 let filter = format!("name = '{}'", experiment.replace('\'', "\\'"));
                 let search = json!({ "filter": filter, "max_results": 1 });
                 let found = self.post("experiments/search", &search);
-                let found = found.map_err(|fault| self.told(&fault))?;
+                let found = found.map_err(|error| self.describe_error(&error))?;
                 found["experiments"][0]["experiment_id"].clone()
             }
-            Err(fault) => return Err(self.told(&fault)),
+            Err(error) => return Err(self.describe_error(&error)),
         };
-        let run = json!({ "experiment_id": id, "run_name": name, "start_time": at });
-        let run = self.post("runs/create", &run).map_err(|fault| self.told(&fault))?;
+        let run = json!({ "experiment_id": id, "run_name": name, "start_time": timestamp });
+        let run = self.post("runs/create", &run).map_err(|error| self.describe_error(&error))?;
         let id = run["run"]["info"]["run_id"].as_str();
         id.map(str::to_owned).ok_or_else(|| format!("{}: the answer has no run", self.url))
     }
 
-    pub fn log(&self, run: &str, points: &[Point]) -> Result<(), String> {
+    pub fn log_metrics(&self, run: &str, points: &[MlflowMetric]) -> Result<(), String> {
         for batch in points.chunks(METRICS_MAX) {
-            let metrics: Vec<Json> = batch.iter().map(Point::to_json).collect();
+            let metrics: Vec<Json> = batch.iter().map(MlflowMetric::to_json).collect();
             let batch = json!({ "run_id": run, "metrics": metrics });
-            self.post("runs/log-batch", &batch).map_err(|fault| self.told(&fault))?;
+            self.post("runs/log-batch", &batch).map_err(|error| self.describe_error(&error))?;
         }
         Ok(())
     }
 
-    /// Logs parameters. Those that the run already has with other values keep them.
-    pub fn log_parameters(&self, run: &str, all: &[(String, String)]) -> Result<(), String> {
-        for batch in all.chunks(PARAMETERS_MAX) {
+    /// Logs parameters. MLflow rejects changes to existing ones, which is ignored.
+    pub fn log_parameters(&self, run: &str, values: &[(String, String)]) -> Result<(), String> {
+        for batch in values.chunks(PARAMETERS_MAX) {
             let parameters: Vec<Json> = batch
                 .iter()
                 .map(|(name, value)| {
                     let value: String = value.chars().take(PARAMETER_LENGTH_MAX).collect();
-                    json!({ "key": key(name), "value": value })
+                    json!({ "key": sanitize_key(name), "value": value })
                 })
                 .collect();
             let batch = json!({ "run_id": run, "params": parameters });
             match self.post("runs/log-batch", &batch) {
-                Err(fault) if fault.answer["error_code"] != "INVALID_PARAMETER_VALUE" => {
-                    return Err(self.told(&fault));
+                Err(error) if error.body["error_code"] != "INVALID_PARAMETER_VALUE" => {
+                    return Err(self.describe_error(&error));
                 }
                 _ => {}
             }
@@ -120,45 +125,53 @@ impl Mlflow {
         Ok(())
     }
 
-    pub fn end(&self, run: &str, name: &str, ended: Ended, at: i64) -> Result<(), String> {
-        let status = match ended {
-            Ended::Finished => "FINISHED",
-            Ended::Failed => "FAILED",
-            Ended::Killed => "KILLED",
+    pub fn finish_run(
+        &self,
+        run: &str,
+        name: &str,
+        outcome: TerminalStatus,
+        timestamp: i64,
+    ) -> Result<(), String> {
+        let status = match outcome {
+            TerminalStatus::Finished => "FINISHED",
+            TerminalStatus::Failed => "FAILED",
+            TerminalStatus::Killed => "KILLED",
         };
-        let update = json!({ "run_id": run, "run_name": name, "status": status, "end_time": at });
-        self.post("runs/update", &update).map(drop).map_err(|fault| self.told(&fault))
+        let update =
+            json!({ "run_id": run, "run_name": name, "status": status, "end_time": timestamp });
+        self.post("runs/update", &update).map(drop).map_err(|error| self.describe_error(&error))
     }
 
-    fn post(&self, path: &str, body: &Json) -> Result<Json, Fault> {
+    fn post(&self, path: &str, body: &Json) -> Result<Json, HttpError> {
         if Instant::now() > self.deadline {
-            let message = format!("not done within {} s", DONE_WITHIN.as_secs());
-            return Err(Fault { message, answer: Json::Null });
+            let message = format!("not done within {} s", TOTAL_TIMEOUT.as_secs());
+            return Err(HttpError { message, body: Json::Null });
         }
         let mut headers = vec![("content-type", "application/json")];
         headers.extend(self.authorization.as_deref().map(|value| ("authorization", value)));
         let url = format!("{}/api/2.0/mlflow/{path}", self.url);
-        self.http.ask(post(&url, &headers, body)?)
+        self.http.fetch_json(post(&url, &headers, body)?)
     }
 
-    fn told(&self, fault: &Fault) -> String {
-        format!("{}: {}", self.url, fault.answer["message"].as_str().unwrap_or(&fault.message))
+    fn describe_error(&self, error: &HttpError) -> String {
+        format!("{}: {}", self.url, error.body["message"].as_str().unwrap_or(&error.message))
     }
 }
 
-impl Point {
+impl MlflowMetric {
     fn to_json(&self) -> Json {
-        let key = key(&self.name);
-        json!({ "key": key, "value": self.value, "timestamp": self.at, "step": self.step })
+        let key = sanitize_key(&self.name);
+        json!({ "key": key, "value": self.value, "timestamp": self.timestamp, "step": self.step })
     }
 }
 
-/// A name with `_` for all that the server refuses: one such name would cost its whole batch.
-fn key(name: &str) -> String {
-    let is_allowed = |one: char| one.is_alphanumeric() || "_-. /".contains(one);
-    let allowed = name.chars().map(|one| if is_allowed(one) { one } else { '_' });
+/// Replaces invalid characters with `_`, since one invalid key fails its whole batch.
+fn sanitize_key(name: &str) -> String {
+    let is_allowed = |c: char| c.is_alphanumeric() || "_-. /".contains(c);
+    let allowed = name.chars().map(|c| if is_allowed(c) { c } else { '_' });
     let key: String = allowed.take(KEY_LENGTH_MAX).collect();
-    // The server takes a name for a path, and wants a plain one.
-    let is_odd = key.split('/').any(|part| matches!(part, "" | ".") || part.starts_with(".."));
-    if is_odd { key.replace(['/', '.'], "_") } else { key }
+    // The server treats a key as a path, which must be normalized.
+    let is_invalid_path =
+        key.split('/').any(|part| matches!(part, "" | ".") || part.starts_with(".."));
+    if is_invalid_path { key.replace(['/', '.'], "_") } else { key }
 }

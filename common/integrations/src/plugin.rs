@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::plugin::Plugin;
-use dagmar_daemon::program::{self, ProgramError};
+use dagmar_daemon::subprocess::{self, SubprocessError};
 use serde_json::{Value as Json, json};
 
 /// Changes only when a plugin that ignores unknown fields would break.
@@ -14,7 +14,7 @@ const PROTOCOL: u64 = 1;
 /// The time limit of operations that copy files.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Everything that a plugin can be asked to do.
+/// The operations of the plugin protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PluginOperation {
     PrepareCommand,
@@ -31,14 +31,14 @@ impl PluginOperation {
     /// The `kind` and `operation` of the request, and the time limit.
     fn specification(self) -> (&'static str, &'static str, Duration) {
         match self {
-            Self::PrepareCommand => ("executor", "prepare", program::TIMEOUT),
+            Self::PrepareCommand => ("executor", "prepare", subprocess::TIMEOUT),
             Self::PutRunLog => ("run_log_store", "put", TRANSFER_TIMEOUT),
             Self::PutArtifacts => ("catalog", "put", TRANSFER_TIMEOUT),
-            Self::GetSecrets => ("secrets", "get", program::TIMEOUT),
-            Self::Notify => ("notifier", "notify", program::TIMEOUT),
-            Self::SubmitJob => ("scaler", "submit", program::TIMEOUT),
-            Self::ListJobs => ("scaler", "list", program::TIMEOUT),
-            Self::CancelJob => ("scaler", "cancel", program::TIMEOUT),
+            Self::GetSecrets => ("secrets", "get", subprocess::TIMEOUT),
+            Self::Notify => ("notifier", "notify", subprocess::TIMEOUT),
+            Self::SubmitJob => ("scaler", "submit", subprocess::TIMEOUT),
+            Self::ListJobs => ("scaler", "list", subprocess::TIMEOUT),
+            Self::CancelJob => ("scaler", "cancel", subprocess::TIMEOUT),
         }
     }
 }
@@ -63,7 +63,7 @@ pub struct PluginError {
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
-    Program(ProgramError),
+    Program(SubprocessError),
     #[error("did not print one JSON response on stdout: {0}")]
     Syntax(serde_json::Error),
     #[error("speaks protocol {0}, but this version of Dagmar speaks protocol {PROTOCOL}")]
@@ -92,13 +92,13 @@ impl PluginCall<'_> {
     /// command, so the caller decides on its user, environment and directory.
     pub fn send(&self, command: impl FnOnce(&str) -> Command) -> Result<Json, PluginError> {
         let (.., timeout) = self.operation.specification();
-        let mut command = command(&self.plugin.program());
-        let result = match program::run(&mut command, self.request().as_bytes(), timeout) {
+        let mut command = command(&self.plugin.binary_name());
+        let result = match subprocess::run(&mut command, self.request().as_bytes(), timeout) {
             Ok(stdout) => parse(&stdout),
             // A response that explains the failure says more than the exit code.
-            Err(ProgramError::Failed(output)) => match parse(&output.stdout) {
+            Err(SubprocessError::Failed(output)) => match parse(&output.stdout) {
                 Err(failure @ (Failure::Reported(_) | Failure::Version(_))) => Err(failure),
-                _ => Err(Failure::Program(ProgramError::Failed(output))),
+                _ => Err(Failure::Program(SubprocessError::Failed(output))),
             },
             Err(error) => Err(Failure::Program(error)),
         };
@@ -112,7 +112,7 @@ impl PluginCall<'_> {
 
     fn error(&self, failure: Failure) -> PluginError {
         let (kind, ..) = self.operation.specification();
-        PluginError { kind, program: self.plugin.program(), failure }
+        PluginError { kind, program: self.plugin.binary_name(), failure }
     }
 }
 
@@ -153,14 +153,14 @@ mod tests {
 
     fn script(text: &str) -> Result<Json, String> {
         call(|_| {
-            let mut command = program::command("/bin/sh");
+            let mut command = subprocess::command("/bin/sh");
             command.args(["-c", text]);
             command
         })
     }
 
     #[test]
-    fn the_request_has_the_version_the_operation_and_the_settings() {
+    fn the_request_has_the_protocol_version_operation_and_config() {
         let echoed = script(r#"read -r line && echo "{\"protocol\": 1, \"result\": $line}""#);
         let expected = json!({
             "protocol": 1, "kind": "secrets", "operation": "get", "config": {"a": 1}, "params": {},
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn failures_name_the_plugin_and_never_quote_its_response() {
         let missing = "the secrets plugin `dagmar-test` is not in PATH";
-        assert_eq!(call(program::command), Err(missing.to_owned()));
+        assert_eq!(call(subprocess::command), Err(missing.to_owned()));
         for (text, expected) in [
             ("echo canary", "did not print one JSON response"),
             ("true", "did not print one JSON response"),

@@ -1,16 +1,16 @@
-//! Secret providers that have to be asked: commands, plugins and AWS Secrets Manager.
+//! External secret providers: commands, plugins and AWS Secrets Manager.
 
 mod aws;
 
 use std::process::Command;
 
+use aws::SecretsManager;
 use dagmar_common::graph::SecretSource;
 use dagmar_common::plugin::Plugin;
-use dagmar_daemon::program;
+use dagmar_daemon::subprocess;
 use serde_json::{Value as Json, json};
 
 use crate::plugin::{PluginCall, PluginOperation};
-use aws::SecretsManager;
 
 /// The value of a secret, or the message for a step that needs it.
 pub type SecretLookup = Result<Vec<u8>, String>;
@@ -22,7 +22,7 @@ pub fn fetch(
     names: &[&str],
     command: impl Fn(&str) -> Command,
 ) -> Option<Vec<SecretLookup>> {
-    let all = match source {
+    let lookups = match source {
         SecretSource::Command { text } => {
             Ok(names.iter().map(|name| from_command(command("/bin/sh"), text, name)).collect())
         }
@@ -30,11 +30,11 @@ pub fn fetch(
         SecretSource::Aws { region, prefix, location } => from_aws(region, prefix, location, names),
         _ => return None,
     };
-    Some(all.unwrap_or_else(|why| vec![Err(why); names.len()]))
+    Some(lookups.unwrap_or_else(|reason| vec![Err(reason); names.len()]))
 }
 
-/// Editors and `echo` end a secret with a line break that is no part of it.
-pub fn without_line_end(mut value: Vec<u8>) -> Vec<u8> {
+/// Editors and `echo` append a newline that is not part of the secret.
+pub fn trim_line_end(mut value: Vec<u8>) -> Vec<u8> {
     while value.last().is_some_and(|last| b"\r\n".contains(last)) {
         value.pop();
     }
@@ -42,9 +42,12 @@ pub fn without_line_end(mut value: Vec<u8>) -> Vec<u8> {
 }
 
 fn from_command(mut shell: Command, text: &str, name: &str) -> SecretLookup {
-    let value =
-        program::run(shell.args(["-c", text]).env("DAGMAR_SECRET", name), b"", program::TIMEOUT);
-    match without_line_end(value.map_err(|why| format!("`{text}` {why}"))?) {
+    let value = subprocess::run(
+        shell.args(["-c", text]).env("DAGMAR_SECRET", name),
+        b"",
+        subprocess::TIMEOUT,
+    );
+    match trim_line_end(value.map_err(|reason| format!("`{text}` {reason}"))?) {
         value if value.is_empty() => Err(format!("`{text}` prints nothing")),
         value => Ok(value),
     }
@@ -63,7 +66,7 @@ fn from_plugin(
     let get = |name: &&str| match secrets.get(*name) {
         Some(Json::String(value)) => Ok(value.clone().into_bytes()),
         None | Some(Json::Null) => {
-            Err(format!("the plugin `{}` does not have it", plugin.program()))
+            Err(format!("the plugin `{}` does not have it", plugin.binary_name()))
         }
         Some(_) => Err(invalid()),
     };
@@ -81,9 +84,9 @@ fn from_aws(
         let get = |name: &&str| manager.get(&format!("{prefix}{name}")).map(String::into_bytes);
         return Ok(names.iter().map(get).collect());
     }
-    let all: Json = serde_json::from_str(&manager.get(location)?)
+    let object: Json = serde_json::from_str(&manager.get(location)?)
         .map_err(|_| format!("the secret `{location}` is no JSON object"))?;
-    let get = |name: &&str| match &all[format!("{prefix}{name}")] {
+    let get = |name: &&str| match &object[format!("{prefix}{name}")] {
         Json::String(value) => Ok(value.clone().into_bytes()),
         Json::Null => Err(format!("the secret `{location}` has no key `{prefix}{name}`")),
         other => Ok(other.to_string().into_bytes()),

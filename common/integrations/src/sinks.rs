@@ -17,12 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dagmar_common::data::{DataFile, is_object};
+use dagmar_common::artifact::{ArtifactFile, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
 use dagmar_common::ids::Digest;
-use dagmar_common::record::json::{Page, RunLogWriter};
-use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, spread};
+use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
+use dagmar_common::record::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_common::value::Value;
 use serde_json::Value as Json;
 
@@ -37,7 +37,7 @@ pub trait RunSink: Debug + Send + Sync {
     }
 }
 
-/// Brings a blob to this machine if necessary, and returns the path of its content.
+/// Downloads a blob if necessary, and returns the path of its content.
 pub type BlobLocator = dyn Fn(Digest) -> Result<PathBuf, Error> + Send + Sync;
 
 type Entries = Box<dyn Iterator<Item = Result<RunLogEntry, Error>> + Send>;
@@ -54,12 +54,12 @@ pub struct EndedRun<'a> {
 }
 
 impl EndedRun<'_> {
-    pub fn each_node(
+    pub fn for_each_node(
         &self,
         mut visit: impl FnMut(&NodeRecord) -> Result<(), Error>,
     ) -> Result<(), Error> {
         (self.entries)().try_for_each(|entry| {
-            spread(entry?, &mut |entry| match entry {
+            unfold(entry?, &mut |entry| match entry {
                 RunLogEntry::Node(node) => visit(&node),
                 _ => Ok(()),
             })
@@ -67,31 +67,32 @@ impl EndedRun<'_> {
     }
 
     /// The stored artifacts by path. Of several with one path, the last in the graph counts.
-    pub fn artifacts(&self) -> Result<BTreeMap<Arc<str>, DataFile>, Error> {
+    pub fn artifacts(&self) -> Result<BTreeMap<Arc<str>, ArtifactFile>, Error> {
         let mut artifacts = BTreeMap::new();
-        let mut take = |values: &[(Arc<str>, Value)]| {
-            let files = values.iter().filter_map(|(name, value)| DataFile::read(name, value));
+        let mut collect = |values: &[(Arc<str>, Value)]| {
+            let files =
+                values.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
             let files = files.filter(|file| file.is_stored && !is_object(&file.path));
             artifacts.extend(files.map(|file| (file.path.clone(), file)));
         };
-        self.each_node(|node| {
-            take(&node.outputs);
+        self.for_each_node(|node| {
+            collect(&node.outputs);
             Ok(())
         })?;
-        take(&self.record.parameters_at_end);
+        collect(&self.record.final_parameters);
         Ok(artifacts)
     }
 
     /// Writes the run log as JSON to `file`, which is open at `path`.
     pub fn write_run_log(&self, file: &File, path: &Path) -> Result<(), Error> {
-        let failed = |error: io::Error| Error::storage("write", path, &error);
+        let to_error = |error: io::Error| Error::storage("write", path, &error);
         let graph = decode(&self.graph)
             .map_err(|error| Error::new(Code::Damaged, format!("its graph {error}")))?;
-        let page = Page { record: self.record, graph: &graph, code: self.code };
-        let mut writer = RunLogWriter::begin(BufWriter::new(file), page).map_err(failed)?;
+        let header = RunLogHeader { record: self.record, graph: &graph, code: self.code };
+        let mut writer = RunLogWriter::begin(BufWriter::new(file), header).map_err(to_error)?;
         for entry in (self.entries)() {
-            writer.entry(entry?).map_err(failed)?;
+            writer.entry(entry?).map_err(to_error)?;
         }
-        writer.finish().and_then(|mut out| out.flush()).map_err(failed)
+        writer.finish().and_then(|mut out| out.flush()).map_err(to_error)
     }
 }

@@ -1,7 +1,7 @@
 //! Tables in SQLite and Postgres, in which the rows of one key are replaced together.
 //!
-//! Values are text in both. SQLite converts them by the type of their column, and Postgres reads
-//! them with `COPY`, which is also its fastest way in.
+//! Values are passed as text. SQLite converts them to the column's type, and Postgres reads them
+//! with `COPY`, its fastest way to load rows.
 
 mod database;
 mod postgres;
@@ -13,34 +13,33 @@ pub use database::{Database, InvalidDatabase};
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
     pub name: &'static str,
-    pub columns: &'static [(&'static str, Kind)],
+    pub columns: &'static [(&'static str, ColumnType)],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ColumnType {
     Text,
-    Whole,
+    Integer,
     Real,
-    /// In the form of RFC 3339.
+    /// An RFC 3339 timestamp.
     Time,
 }
 
 /// The values of a row in the order of the columns.
 pub type Row = Vec<Option<String>>;
 
-/// Takes the next row, or says why it cannot be stored.
-pub type Take<'a> = &'a mut dyn FnMut(Row) -> Result<(), String>;
+/// Stores one row.
+pub type RowSink<'a> = &'a mut dyn FnMut(Row) -> Result<(), String>;
 
-/// Passes on all rows of a table.
-pub type Rows<'a> = &'a dyn Fn(&Table, Take<'_>) -> Result<(), String>;
+/// Emits all rows of a table.
+pub type RowSource<'a> = &'a dyn Fn(&Table, RowSink<'_>) -> Result<(), String>;
 
-/// Replaces the rows of a key in all tables, which are made if they are not there. Others see all
-/// of that at once, or nothing.
+/// Replaces the rows of a key in all tables in one transaction, creating missing tables.
 pub fn replace(
     database: &Database,
     tables: &[Table],
     key: &str,
-    rows: Rows<'_>,
+    rows: RowSource<'_>,
 ) -> Result<(), String> {
     match database {
         Database::Sqlite(path) => sqlite::replace(path, tables, key, rows),
@@ -49,9 +48,12 @@ pub fn replace(
 }
 
 impl Table {
-    /// The statement that makes the table, with the types of one kind of database.
-    fn creation(&self, kind: fn(Kind) -> &'static str) -> String {
-        let columns = self.columns.iter().map(|(name, of)| format!("\"{name}\" {}", kind(*of)));
+    /// `type_name` maps a column type to the SQL dialect.
+    fn create_statement(&self, type_name: fn(ColumnType) -> &'static str) -> String {
+        let columns = self
+            .columns
+            .iter()
+            .map(|(name, column_type)| format!("\"{name}\" {}", type_name(*column_type)));
         let columns = columns.collect::<Vec<_>>().join(", ");
         format!("CREATE TABLE IF NOT EXISTS \"{}\" ({columns})", self.name)
     }
@@ -61,12 +63,12 @@ impl Table {
     }
 
     /// An index on the key, without which each replacement would read the whole table.
-    fn index(&self) -> String {
+    fn index_statement(&self) -> String {
         let (name, key) = (self.name, self.key());
         format!("CREATE INDEX IF NOT EXISTS \"{name}_{key}\" ON \"{name}\" (\"{key}\")")
     }
 
-    fn deletion(&self, place: &str) -> String {
-        format!("DELETE FROM \"{}\" WHERE \"{}\" = {place}", self.name, self.key())
+    fn delete_statement(&self, placeholder: &str) -> String {
+        format!("DELETE FROM \"{}\" WHERE \"{}\" = {placeholder}", self.name, self.key())
     }
 }

@@ -3,7 +3,7 @@
 use http::Uri;
 use url::Url;
 
-/// Spellings in a path that some servers resolve to a parent folder after we have compared it.
+/// Spellings in a path that some servers resolve to a parent directory after we have compared it.
 const AMBIGUOUS: [&str; 6] = ["%2f", "%5c", "%2e", "%25", "%00", "..;"];
 
 /// A normalized HTTP or HTTPS URL. Requests use this form, so what was checked is what is sent.

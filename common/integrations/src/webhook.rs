@@ -1,16 +1,16 @@
-//! A URL that is told what has happened.
+//! Delivery to webhooks.
 
 use serde_json::Value as Json;
 
-use crate::http::{Fault, Http, post};
+use crate::http::{BlockingHttpClient, HttpError, post};
 
-/// Sends a message with more headers, and waits until the server has taken it.
-pub fn tell(url: &str, headers: &[(String, String)], message: &Json) -> Result<(), String> {
-    let told = || -> Result<(), Fault> {
-        let own = [("content-type", "application/json")].into_iter();
+/// Posts a JSON message with extra headers, and waits for the response.
+pub fn send(url: &str, headers: &[(String, String)], message: &Json) -> Result<(), String> {
+    let try_send = || -> Result<(), HttpError> {
+        let defaults = [("content-type", "application/json")].into_iter();
         let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let request = post(url, &own.chain(headers).collect::<Vec<_>>(), message)?;
-        Http::new()?.tell(request)
+        let request = post(url, &defaults.chain(headers).collect::<Vec<_>>(), message)?;
+        BlockingHttpClient::new()?.send(request)
     };
-    told().map_err(|fault| fault.message)
+    try_send().map_err(|error| error.message)
 }

@@ -108,8 +108,11 @@ impl RunContext {
         for replaced in &self.replaced_snapshots {
             require("replaced_snapshots", replaced.until.is_some() && replaced.snapshot.is_some())?;
         }
-        for one in self.transfer.iter().flat_map(|transfer| &transfer.checkpoints) {
-            require("transfer.checkpoints", one.key.is_some() && one.manifest.is_some())?;
+        for checkpoint in self.transfer.iter().flat_map(|transfer| &transfer.checkpoints) {
+            require(
+                "transfer.checkpoints",
+                checkpoint.key.is_some() && checkpoint.manifest.is_some(),
+            )?;
         }
         if let Some(PrecedingSteps { state, failures_json }) = &self.preceding_steps {
             let is_state = matches!(state.as_str(), "succeeded" | "failed" | "cancelled");
@@ -147,7 +150,7 @@ impl RunContext {
     }
 
     /// Makes all steps run in `code_snapshot`.
-    pub fn forget_other_snapshots(&mut self) {
+    pub fn clear_snapshot_overrides(&mut self) {
         self.replaced_snapshots.clear();
         self.step_snapshots.clear();
     }
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_of_the_wrong_length_is_refused() {
+    fn a_digest_of_the_wrong_length_is_rejected() {
         // `pipeline_digest { sha256: "x" }`
         let error = RunContext::from_bytes(b"\x32\x03\x0a\x01x").unwrap_err().to_string();
         assert!(error.contains("pipeline_digest") && error.contains("32 bytes"), "{error}");
@@ -196,16 +199,31 @@ mod tests {
 
     #[test]
     fn validation_names_the_field() {
-        let refusal = |change: fn(&mut RunContext)| {
+        let error_after = |change: fn(&mut RunContext)| {
             let mut context = RunContext::default();
             context.validate().unwrap();
             change(&mut context);
             context.validate().unwrap_err().to_string()
         };
-        assert!(refusal(|it| it.pipeline_name = "x".repeat(5_000)).contains("`pipeline_name`"));
-        assert!(refusal(|it| it.explicit_parameters.push("x".repeat(2 << 20))).contains("limit"));
-        assert!(refusal(|it| it.original_run_id = Some("../x".into())).contains("original_run_id"));
-        assert!(refusal(|it| it.notifier = Some(NotifierConfig::default())).contains("notifier"));
-        assert!(refusal(|it| it.preceding_steps = Some(Default::default())).contains("state"));
+        assert!(
+            error_after(|context| context.pipeline_name = "x".repeat(5_000))
+                .contains("`pipeline_name`")
+        );
+        assert!(
+            error_after(|context| context.explicit_parameters.push("x".repeat(2 << 20)))
+                .contains("limit")
+        );
+        assert!(
+            error_after(|context| context.original_run_id = Some("../x".into()))
+                .contains("original_run_id")
+        );
+        assert!(
+            error_after(|context| context.notifier = Some(NotifierConfig::default()))
+                .contains("notifier")
+        );
+        assert!(
+            error_after(|context| context.preceding_steps = Some(Default::default()))
+                .contains("state")
+        );
     }
 }

@@ -77,7 +77,7 @@ impl Message for WallTime {
             _ => return encoding::skip_field(wire_type, tag, buf, context),
         }
         let micros = seconds.checked_mul(MICROS_PER_SECOND);
-        let micros = micros.and_then(|it| it.checked_add((nanos / NANOS_PER_MICRO).into()));
+        let micros = micros.and_then(|base| base.checked_add((nanos / NANOS_PER_MICRO).into()));
         self.0 = micros.ok_or_else(|| invalid("the timestamp is out of range"))?;
         Ok(())
     }

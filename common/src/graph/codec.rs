@@ -5,12 +5,11 @@ use thiserror::Error;
 
 use super::composite_codec::composite_to_wire;
 use super::condition::condition_to_wire;
-use super::secrets;
 use super::verify::VerifyError;
 use super::{
-    Backoff, Catalog, Environment, ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind,
-    Notebook, Parameter, ParameterKind, ParameterKinds, Placement, PythonEnvironment,
-    PythonFunction, Resources, Return, ReturnKind, Section, Shell, Task, TaskCommand,
+    Backoff, Catalog, ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind, Notebook,
+    Parameter, ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction,
+    Resources, Return, ReturnKind, Section, Shell, Task, TaskCommand, TaskEnvironment, secrets,
 };
 use crate::ids::Digest;
 use crate::plugin::Plugin;
@@ -41,7 +40,7 @@ pub enum DecodeError {
         "a coordinator of this cluster has an older version, which does not know `{key}`: submit \
          the same again when all have the new version"
     )]
-    NotYet { key: &'static str },
+    LevelTooLow { key: &'static str },
     #[error("the graph cannot run: {0}")]
     Invalid(#[from] VerifyError),
 }
@@ -61,23 +60,23 @@ pub fn encode(graph: &Graph) -> Vec<u8> {
 /// Decodes a graph. Rejects bytes that [`encode`] would not have written and graphs that do not
 /// verify.
 pub fn decode(bytes: &[u8]) -> Result<Graph, DecodeError> {
-    decode_at(u32::MAX, bytes)
+    decode_at_level(u32::MAX, bytes)
 }
 
 /// Like [`decode`], but also rejects a graph that needs a rule level above `level`.
-pub fn decode_at(level: u32, bytes: &[u8]) -> Result<Graph, DecodeError> {
-    let mut assembly = GraphAssembler::default();
-    assembly.push(bytes)?;
-    assembly.check_level(level)?;
-    assembly.finish().map(|(graph, _)| graph)
+pub fn decode_at_level(level: u32, bytes: &[u8]) -> Result<Graph, DecodeError> {
+    let mut assembler = GraphAssembler::default();
+    assembler.push(bytes)?;
+    assembler.check_level(level)?;
+    assembler.finish().map(|(graph, _)| graph)
 }
 
 pub(super) fn plugin_from_wire(text: String) -> Result<Plugin, DecodeError> {
     text.parse().map_err(|_| malformed("a plugin has an invalid name or invalid settings"))
 }
 
-pub(super) fn malformed(what: &str) -> DecodeError {
-    DecodeError::Malformed(what.to_owned())
+pub(super) fn malformed(message: &str) -> DecodeError {
+    DecodeError::Malformed(message.to_owned())
 }
 
 fn to_wire(graph: &Graph) -> wire::Graph {
@@ -130,8 +129,8 @@ fn section_to_wire(section: &Section) -> wire::Section {
 
 /// Converts end offsets to lengths, which take one byte each where offsets take four.
 fn lengths(ends: &[u32]) -> Vec<u32> {
-    let mut before = 0;
-    ends.iter().map(|end| end - std::mem::replace(&mut before, *end)).collect()
+    let mut previous_end = 0;
+    ends.iter().map(|end| end - std::mem::replace(&mut previous_end, *end)).collect()
 }
 
 /// The canonical bytes of one task.
@@ -157,13 +156,15 @@ pub fn decode_kinds(bytes: &[u8]) -> Result<ParameterKinds, DecodeError> {
     let message =
         wire::DeclaredTypes::decode(bytes).map_err(|error| malformed(&error.to_string()))?;
     let parameters = message.parameters.into_iter().map(parameter_from_wire);
-    parameters.map(|it| it.map(|it| (it.name, it.kind))).collect()
+    parameters
+        .map(|parameter| parameter.map(|parameter| (parameter.name, parameter.kind)))
+        .collect()
 }
 
 fn task_to_wire(task: &Task) -> wire::Task {
     use wire::task::Function as Wire;
     let function = match &task.function {
-        Function::Process(TaskCommand::Words(words)) => {
+        Function::Process(TaskCommand::Argv(words)) => {
             Wire::Argv(wire::Argv { args: words.clone() })
         }
         Function::Process(TaskCommand::Script { text, shell }) => {
@@ -180,9 +181,9 @@ fn task_to_wire(task: &Task) -> wire::Task {
             path: function.path.clone(),
             interpreter: function.interpreter.clone().unwrap_or_default(),
             import_as: function.import_as.clone(),
-            is_reducer: function.reduces,
-            cold_start: function.is_cold,
-            preload: function.ahead.clone(),
+            is_reducer: function.is_reducer,
+            cold_start: function.cold_start,
+            preload: function.preload.clone(),
         }),
         Function::Noop => Wire::Noop(wire::Noop {}),
     };
@@ -191,22 +192,22 @@ fn task_to_wire(task: &Task) -> wire::Task {
         max_attempts: task.max_attempts,
         retry_on: task.retry_on.clone(),
         backoff: task.backoff.map(|backoff| wire::Backoff {
-            initial_micros: backoff.first.0,
-            max_micros: backoff.most.0,
+            initial_micros: backoff.initial.0,
+            max_micros: backoff.max.0,
         }),
         time_limit_micros: task.time_limit.map(|limit| limit.0),
         resources: Some(wire::Resources {
             cpu_millis: task.resources.cpu_millis,
             requests: task.placement.amounts.iter().cloned().map(amount_to_wire).collect(),
         }),
-        exclusive: task.care.exclusive,
-        at_most_once: task.care.once,
+        exclusive: task.guarantees.exclusive,
+        at_most_once: task.guarantees.at_most_once,
         mutex: task.mutex.clone().unwrap_or_default(),
-        env: task.surroundings.env.iter().cloned().map(variable_to_wire).collect(),
-        working_dir: task.surroundings.working_dir.clone().unwrap_or_default(),
-        container: task.surroundings.container.clone().unwrap_or_default(),
-        executor: task.surroundings.executor.as_ref().map(Plugin::to_string),
-        python_environment: task.surroundings.python.clone().map(|python| {
+        env: task.environment.env.iter().cloned().map(variable_to_wire).collect(),
+        working_dir: task.environment.working_dir.clone().unwrap_or_default(),
+        container: task.environment.container.clone().unwrap_or_default(),
+        executor: task.environment.executor.as_ref().map(Plugin::to_string),
+        python_environment: task.environment.python.clone().map(|python| {
             let PythonEnvironment { version, packages, requirements, lockfile } = python;
             wire::PythonEnvironment { version, packages, requirements, lockfile }
         }),
@@ -222,15 +223,15 @@ fn task_to_wire(task: &Task) -> wire::Task {
     }
 }
 
-fn return_to_wire(one: &Return) -> wire::Return {
-    let kind = match one.kind {
+fn return_to_wire(value: &Return) -> wire::Return {
+    let kind = match value.kind {
         ReturnKind::Json => wire::ReturnKind::Json,
         ReturnKind::Metric => wire::ReturnKind::Metric,
         ReturnKind::Object => wire::ReturnKind::Object,
     };
-    let declared = Some(one.declared).filter(|declared| *declared != ParameterKind::Any);
+    let declared = Some(value.declared_type).filter(|declared| *declared != ParameterKind::Any);
     wire::Return {
-        name: one.name.clone(),
+        name: value.name.clone(),
         kind: kind.into(),
         declared_type: declared.map(|declared| type_to_wire(declared).into()),
     }
@@ -246,17 +247,17 @@ fn return_from_wire(message: wire::Return) -> Result<Return, DecodeError> {
         }
     };
     let declared = message.declared_type.map(type_from_wire).transpose()?.unwrap_or_default();
-    Ok(Return { name: message.name, kind, declared })
+    Ok(Return { name: message.name, kind, declared_type: declared })
 }
 
 fn catalog_to_wire(catalog: &Catalog) -> wire::Catalog {
-    let Catalog { get, asked, put, is_optional, is_hash_only } = catalog.clone();
-    wire::Catalog { get, put, optional: is_optional, hash_only: is_hash_only, on_demand: asked }
+    let Catalog { get, on_demand, put, is_optional, is_hash_only } = catalog.clone();
+    wire::Catalog { get, put, optional: is_optional, hash_only: is_hash_only, on_demand }
 }
 
 fn catalog_from_wire(catalog: wire::Catalog) -> Result<Catalog, DecodeError> {
-    let wire::Catalog { get, put, optional, hash_only, on_demand: asked } = catalog;
-    let catalog = Catalog { get, asked, put, is_optional: optional, is_hash_only: hash_only };
+    let wire::Catalog { get, put, optional, hash_only, on_demand } = catalog;
+    let catalog = Catalog { get, on_demand, put, is_optional: optional, is_hash_only: hash_only };
     if catalog.is_empty() { Err(malformed("a task has an empty catalog")) } else { Ok(catalog) }
 }
 
@@ -272,19 +273,19 @@ fn script_to_wire(text: String, shell: &Shell) -> wire::Script {
     let (shell, program) = match shell {
         Shell::Sh => (wire::Shell::Sh, Vec::new()),
         Shell::Bash => (wire::Shell::Bash, Vec::new()),
-        Shell::ShLastLine => (wire::Shell::ShNoErrexit, Vec::new()),
-        Shell::Program(words) => (wire::Shell::Custom, words.clone()),
+        Shell::ShNoErrexit => (wire::Shell::ShNoErrexit, Vec::new()),
+        Shell::Custom(words) => (wire::Shell::Custom, words.clone()),
     };
     wire::Script { text, shell: shell.into(), program }
 }
 
 fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
     let shell = match (wire::Shell::try_from(script.shell), script.program) {
-        (Ok(wire::Shell::Custom), words) => Shell::Program(words),
+        (Ok(wire::Shell::Custom), words) => Shell::Custom(words),
         (_, words) if !words.is_empty() => return Err(malformed("a shell has a program")),
         (Ok(wire::Shell::Sh), _) => Shell::Sh,
         (Ok(wire::Shell::Bash), _) => Shell::Bash,
-        (Ok(wire::Shell::ShNoErrexit), _) => Shell::ShLastLine,
+        (Ok(wire::Shell::ShNoErrexit), _) => Shell::ShNoErrexit,
         (Ok(wire::Shell::Unspecified) | Err(_), _) => {
             return Err(malformed("a script has an unknown shell"));
         }
@@ -295,7 +296,7 @@ fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
 pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
     use wire::task::Function as Wire;
     let function = match message.function {
-        Some(Wire::Argv(words)) => Function::Process(TaskCommand::Words(words.args)),
+        Some(Wire::Argv(words)) => Function::Process(TaskCommand::Argv(words.args)),
         Some(Wire::Script(script)) => Function::Process(script_from_wire(script)?),
         Some(Wire::Notebook(notebook)) => Function::Process(TaskCommand::Notebook(Notebook {
             path: notebook.path,
@@ -308,9 +309,9 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             path: function.path,
             interpreter: Some(function.interpreter).filter(|path| !path.is_empty()),
             import_as: function.import_as,
-            reduces: function.is_reducer,
-            is_cold: function.cold_start,
-            ahead: function.preload,
+            is_reducer: function.is_reducer,
+            cold_start: function.cold_start,
+            preload: function.preload,
         })),
         Some(Wire::Noop(wire::Noop {})) => Function::Noop,
         None => return Err(malformed("a task has an unknown function")),
@@ -323,20 +324,27 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         max_attempts: message.max_attempts,
         retry_on: message.retry_on,
         backoff: message.backoff.map(|backoff| Backoff {
-            first: Span(backoff.initial_micros),
-            most: Span(backoff.max_micros),
+            initial: Span(backoff.initial_micros),
+            max: Span(backoff.max_micros),
         }),
         time_limit: message.time_limit_micros.map(Span),
         resources: Resources { cpu_millis: resources.cpu_millis },
         placement: Placement {
-            amounts: resources.requests.into_iter().map(|one| (one.name, one.amount)).collect(),
-            requires: message.requires.into_iter().map(|one| (one.name, one.value)).collect(),
+            amounts: resources
+                .requests
+                .into_iter()
+                .map(|entry| (entry.name, entry.amount))
+                .collect(),
+            requires: message.requires.into_iter().map(|entry| (entry.name, entry.value)).collect(),
             priority: message.priority,
         },
-        care: ExecutionGuarantees { exclusive: message.exclusive, once: message.at_most_once },
+        guarantees: ExecutionGuarantees {
+            exclusive: message.exclusive,
+            at_most_once: message.at_most_once,
+        },
         mutex: Some(message.mutex).filter(|name| !name.is_empty()),
-        surroundings: Environment {
-            env: message.env.into_iter().map(|one| (one.name, one.value)).collect(),
+        environment: TaskEnvironment {
+            env: message.env.into_iter().map(|entry| (entry.name, entry.value)).collect(),
             working_dir: Some(message.working_dir).filter(|path| !path.is_empty()),
             container: Some(message.container).filter(|image| !image.is_empty()),
             executor: message.executor.map(plugin_from_wire).transpose()?,
@@ -386,7 +394,7 @@ fn parameter_to_wire(parameter: &Parameter) -> wire::Parameter {
     wire::Parameter {
         name: parameter.name.clone(),
         kind: type_to_wire(parameter.kind).into(),
-        default: parameter.default.as_ref().map(|value| value.spelled().to_owned()),
+        default: parameter.default.as_ref().map(|value| value.raw_json().to_owned()),
         description: parameter.description.clone(),
     }
 }
@@ -396,14 +404,14 @@ pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter,
     if let Some(text) = &message.default {
         let value = Value::parse(text)
             .map_err(|error| DecodeError::Malformed(format!("a default is not JSON: {error}")))?;
-        if value.spelled() != text {
+        if value.raw_json() != text {
             return Err(DecodeError::NotCanonical);
         }
     }
     Ok(Parameter {
         name: message.name,
         kind,
-        default: message.default.map(Value::from_spelled),
+        default: message.default.map(Value::from_raw_json),
         description: message.description,
     })
 }

@@ -34,17 +34,17 @@ pub enum CompositeMode {
     /// One frame for each branch.
     Parallel { branches: Vec<Branch>, max_parallel: Option<u32> },
     /// One frame: a nested pipeline, or a section that is used by its name.
-    Nested { body: SectionNo, with: Vec<Given> },
+    Nested { body: SectionNo, arguments: Vec<SectionArgument> },
     /// One frame: a section that an earlier step generated as the value of `parameter`.
-    Written {
+    Dynamic {
         parameter: String,
-        with: Vec<Given>,
+        arguments: Vec<SectionArgument>,
         /// The base directory of file names in the section.
         data_folder: Option<String>,
         /// Where the secrets of the section are looked up.
         secrets: SecretSource,
         executor: Option<Plugin>,
-        sections: Vec<WrittenSection>,
+        sections: Vec<DynamicSection>,
     },
     /// One frame: the branch named like the value of `parameter`. The last branch is the default if
     /// there is one.
@@ -67,22 +67,22 @@ pub struct Branch {
 
 /// A section that was generated at run time, and the value from which it was compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WrittenSection {
-    pub source: Digest,
+pub struct DynamicSection {
+    pub source_digest: Digest,
     pub body: SectionNo,
 }
 
 /// A parameter passed to a nested section: a literal, or a parameter of the enclosing scope.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Given {
+pub enum SectionArgument {
     Value { name: String, value: Value },
     Parameter { name: String, from: String },
 }
 
-/// The key of the only frame of a nested or generated section.
-const NESTED: &str = "dag";
+/// The key of the only frame of a nested or dynamic section.
+const NESTED_FRAME_KEY: &str = "dag";
 /// The key of the frame in which a map's reducer runs.
-const ALL: &str = "all";
+const REDUCER_FRAME_KEY: &str = "all";
 
 impl Composite {
     pub fn new(mode: CompositeMode) -> Self {
@@ -96,7 +96,7 @@ impl Composite {
                 std::iter::once(*body).chain(*reducer).collect()
             }
             CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => vec![*body],
-            CompositeMode::Written { sections, .. } => {
+            CompositeMode::Dynamic { sections, .. } => {
                 sections.iter().map(|section| section.body).collect()
             }
             CompositeMode::Parallel { branches, .. }
@@ -129,18 +129,20 @@ impl Composite {
             CompositeMode::Map { body, .. }
             | CompositeMode::Nested { body, .. }
             | CompositeMode::Loop { body, .. } => *body,
-            CompositeMode::Written { sections, .. } => sections[frame as usize].body,
+            CompositeMode::Dynamic { sections, .. } => sections[frame as usize].body,
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => branches[frame as usize].body,
         }
     }
 
     /// The name of a frame of this section in paths: `each.3`, `each.all`, `both.left`, `load.dag`.
-    pub fn key(&self, frame: u32, section: SectionNo) -> Cow<'_, str> {
+    pub fn frame_key(&self, frame: u32, section: SectionNo) -> Cow<'_, str> {
         match &self.mode {
-            CompositeMode::Map { reducer, .. } if *reducer == Some(section) => ALL.into(),
+            CompositeMode::Map { reducer, .. } if *reducer == Some(section) => {
+                REDUCER_FRAME_KEY.into()
+            }
             CompositeMode::Map { .. } | CompositeMode::Loop { .. } => frame.to_string().into(),
-            CompositeMode::Nested { .. } | CompositeMode::Written { .. } => NESTED.into(),
+            CompositeMode::Nested { .. } | CompositeMode::Dynamic { .. } => NESTED_FRAME_KEY.into(),
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => {
                 branches[frame as usize].name.as_str().into()
@@ -151,31 +153,31 @@ impl Composite {
     /// The frames that can have this key, with their sections: at most one, or every section that
     /// was generated for this composite. The number of a reducer's frame depends on the list, and
     /// is `u32::MAX` here.
-    pub fn frames(&self, key: &str) -> Vec<(u32, SectionNo)> {
+    pub fn frames_with_key(&self, key: &str) -> Vec<(u32, SectionNo)> {
         let frame = match &self.mode {
-            CompositeMode::Map { reducer, .. } if key == ALL => {
+            CompositeMode::Map { reducer, .. } if key == REDUCER_FRAME_KEY => {
                 return reducer.iter().map(|reducer| (u32::MAX, *reducer)).collect();
             }
-            CompositeMode::Written { sections, .. } if key == NESTED => {
+            CompositeMode::Dynamic { sections, .. } if key == NESTED_FRAME_KEY => {
                 return (0..).zip(sections).map(|(frame, section)| (frame, section.body)).collect();
             }
-            CompositeMode::Written { .. } => None,
+            CompositeMode::Dynamic { .. } => None,
             CompositeMode::Map { .. } | CompositeMode::Loop { .. } => key.parse().ok(),
-            CompositeMode::Nested { .. } => (key == NESTED).then_some(0),
+            CompositeMode::Nested { .. } => (key == NESTED_FRAME_KEY).then_some(0),
             CompositeMode::Parallel { branches, .. }
             | CompositeMode::Conditional { branches, .. } => {
-                let place = branches.iter().position(|branch| branch.name == key);
-                place.map(|place| place as u32)
+                let index = branches.iter().position(|branch| branch.name == key);
+                index.map(|index| index as u32)
             }
         };
         frame.map(|frame| (frame, self.body(frame))).into_iter().collect()
     }
 
     /// The frame of the section that was compiled from this value.
-    pub fn written(&self, source: Digest) -> Option<u32> {
-        let CompositeMode::Written { sections, .. } = &self.mode else { return None };
-        let place = sections.iter().position(|section| section.source == source);
-        place.map(|place| place as u32)
+    pub fn dynamic_frame(&self, source: Digest) -> Option<u32> {
+        let CompositeMode::Dynamic { sections, .. } = &self.mode else { return None };
+        let index = sections.iter().position(|section| section.source_digest == source);
+        index.map(|index| index as u32)
     }
 
     /// True if frames are numbered: the items of a map, or the iterations of a loop.
@@ -192,8 +194,8 @@ impl Composite {
     }
 
     /// True if the section is generated by a step.
-    pub fn is_written(&self) -> bool {
-        matches!(self.mode, CompositeMode::Written { .. })
+    pub fn is_dynamic(&self) -> bool {
+        matches!(self.mode, CompositeMode::Dynamic { .. })
     }
 
     /// The limit of concurrent frames that the pipeline sets.
@@ -206,10 +208,10 @@ impl Composite {
     }
 }
 
-impl Given {
+impl SectionArgument {
     pub fn name(&self) -> &str {
         match self {
-            Given::Value { name, .. } | Given::Parameter { name, .. } => name,
+            SectionArgument::Value { name, .. } | SectionArgument::Parameter { name, .. } => name,
         }
     }
 }

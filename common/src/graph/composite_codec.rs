@@ -1,7 +1,9 @@
 //! The wire form of composites.
 
 use super::codec::{malformed, plugin_from_wire, wire};
-use super::{Branch, Composite, CompositeMode, DecodeError, Given, WrittenSection, secrets};
+use super::{
+    Branch, Composite, CompositeMode, DecodeError, DynamicSection, SectionArgument, secrets,
+};
 use crate::ids::{Digest, SectionNo};
 use crate::value::Value;
 
@@ -22,20 +24,25 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             branches: branches_to_wire(branches),
             max_parallel: *max_parallel,
         }),
-        CompositeMode::Nested { body, with } => Mode::Nested(wire::Nested {
+        CompositeMode::Nested { body, arguments: with } => Mode::Nested(wire::Nested {
             body: body.0,
-            arguments: with.iter().map(given_to_wire).collect(),
+            arguments: with.iter().map(argument_to_wire).collect(),
         }),
-        CompositeMode::Written { parameter, with, data_folder, secrets, executor, sections } => {
-            Mode::Dynamic(wire::Dynamic {
-                parameter: parameter.clone(),
-                arguments: with.iter().map(given_to_wire).collect(),
-                sections: sections.iter().map(written_to_wire).collect(),
-                data_folder: data_folder.clone(),
-                executor: executor.as_ref().map(ToString::to_string),
-                secrets: secrets::source_to_wire(secrets),
-            })
-        }
+        CompositeMode::Dynamic {
+            parameter,
+            arguments: with,
+            data_folder,
+            secrets,
+            executor,
+            sections,
+        } => Mode::Dynamic(wire::Dynamic {
+            parameter: parameter.clone(),
+            arguments: with.iter().map(argument_to_wire).collect(),
+            sections: sections.iter().map(dynamic_section_to_wire).collect(),
+            data_folder: data_folder.clone(),
+            executor: executor.as_ref().map(ToString::to_string),
+            secrets: secrets::source_to_wire(secrets),
+        }),
         CompositeMode::Conditional { parameter, branches, has_default } => {
             Mode::Conditional(wire::Conditional {
                 parameter: parameter.clone(),
@@ -72,29 +79,41 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
         },
         Some(Mode::Nested(nested)) => CompositeMode::Nested {
             body: SectionNo(nested.body),
-            with: nested.arguments.into_iter().map(given_from_wire).collect::<Result<_, _>>()?,
+            arguments: nested
+                .arguments
+                .into_iter()
+                .map(argument_from_wire)
+                .collect::<Result<_, _>>()?,
         },
-        Some(Mode::Dynamic(written)) => CompositeMode::Written {
-            parameter: written.parameter,
-            data_folder: written.data_folder,
-            executor: written.executor.map(plugin_from_wire).transpose()?,
+        Some(Mode::Dynamic(dynamic)) => CompositeMode::Dynamic {
+            parameter: dynamic.parameter,
+            data_folder: dynamic.data_folder,
+            executor: dynamic.executor.map(plugin_from_wire).transpose()?,
             secrets: {
-                let secrets = written.secrets.map(secrets::from_wire).transpose()?;
+                let secrets = dynamic.secrets.map(secrets::from_wire).transpose()?;
                 secrets.unwrap_or_default().source
             },
-            with: written.arguments.into_iter().map(given_from_wire).collect::<Result<_, _>>()?,
-            sections: written.sections.iter().map(written_from_wire).collect::<Result<_, _>>()?,
+            arguments: dynamic
+                .arguments
+                .into_iter()
+                .map(argument_from_wire)
+                .collect::<Result<_, _>>()?,
+            sections: dynamic
+                .sections
+                .iter()
+                .map(dynamic_section_from_wire)
+                .collect::<Result<_, _>>()?,
         },
         Some(Mode::Conditional(conditional)) => CompositeMode::Conditional {
             parameter: conditional.parameter,
             branches: branches_from_wire(conditional.branches),
             has_default: conditional.has_default,
         },
-        Some(Mode::Loop(repeated)) => CompositeMode::Loop {
-            body: SectionNo(repeated.body),
-            max_iterations: repeated.max_iterations,
-            break_on: repeated.break_on,
-            index_as: repeated.index_as,
+        Some(Mode::Loop(loop_mode)) => CompositeMode::Loop {
+            body: SectionNo(loop_mode.body),
+            max_iterations: loop_mode.max_iterations,
+            break_on: loop_mode.break_on,
+            index_as: loop_mode.index_as,
         },
         None => return Err(malformed("a composite has an unknown mode")),
     };
@@ -111,32 +130,34 @@ fn branches_from_wire(branches: Vec<wire::Branch>) -> Vec<Branch> {
     branches.into_iter().map(branch).collect()
 }
 
-fn written_to_wire(section: &WrittenSection) -> wire::DynamicSection {
-    wire::DynamicSection { source_digest: section.source.0.to_vec(), body: section.body.0 }
+fn dynamic_section_to_wire(section: &DynamicSection) -> wire::DynamicSection {
+    wire::DynamicSection { source_digest: section.source_digest.0.to_vec(), body: section.body.0 }
 }
 
-fn written_from_wire(message: &wire::DynamicSection) -> Result<WrittenSection, DecodeError> {
+fn dynamic_section_from_wire(
+    message: &wire::DynamicSection,
+) -> Result<DynamicSection, DecodeError> {
     let source = message.source_digest.as_slice().try_into();
     let source = source.map_err(|_| malformed("a written section has no digest"))?;
-    Ok(WrittenSection { source: Digest(source), body: SectionNo(message.body) })
+    Ok(DynamicSection { source_digest: Digest(source), body: SectionNo(message.body) })
 }
 
-fn given_to_wire(given: &Given) -> wire::Argument {
+fn argument_to_wire(argument: &SectionArgument) -> wire::Argument {
     use wire::argument::Source;
-    let source = match given {
-        Given::Value { value, .. } => Source::Value(value.spelled().to_owned()),
-        Given::Parameter { from, .. } => Source::Parameter(from.clone()),
+    let source = match argument {
+        SectionArgument::Value { value, .. } => Source::Value(value.raw_json().to_owned()),
+        SectionArgument::Parameter { from, .. } => Source::Parameter(from.clone()),
     };
-    wire::Argument { name: given.name().to_owned(), source: Some(source) }
+    wire::Argument { name: argument.name().to_owned(), source: Some(source) }
 }
 
-fn given_from_wire(message: wire::Argument) -> Result<Given, DecodeError> {
+fn argument_from_wire(message: wire::Argument) -> Result<SectionArgument, DecodeError> {
     use wire::argument::Source;
     let name = message.name;
     match message.source {
-        Some(Source::Parameter(from)) => Ok(Given::Parameter { name, from }),
+        Some(Source::Parameter(from)) => Ok(SectionArgument::Parameter { name, from }),
         Some(Source::Value(text)) => match Value::parse(&text) {
-            Ok(value) if value.spelled() == text => Ok(Given::Value { name, value }),
+            Ok(value) if value.raw_json() == text => Ok(SectionArgument::Value { name, value }),
             Ok(_) => Err(DecodeError::NotCanonical),
             Err(error) => Err(DecodeError::Malformed(format!("a value is not JSON: {error}"))),
         },

@@ -14,18 +14,18 @@ pub struct Condition {
     pub when: Option<String>,
     /// The steps whose states the expression refers to. If there are any, the node waits for them,
     /// and the condition overrides its other edges.
-    pub states: Vec<NodeNo>,
-    /// Set for a closing step (finalizer), which runs after its predecessors or its whole section.
-    pub closing: Option<Closing>,
-    /// A closing step without `needs`: it waits for all steps of its section that are not closing.
+    pub referenced_steps: Vec<NodeNo>,
+    /// Set for a finalizer, which runs after its predecessors or its whole section.
+    pub finalizer: Option<FinalizerKind>,
+    /// A finalizer without `needs`: it waits for all steps of its section except finalizers.
     pub ends_section: bool,
 }
 
-/// When a closing step runs after its run was stopped.
+/// When a finalizer runs after its run was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Closing {
+pub enum FinalizerKind {
     /// After a time limit, as after any failure.
-    Failure,
+    OnFailure,
     /// After a cancel too.
     Always,
 }
@@ -36,68 +36,69 @@ impl Graph {
         if self.conditions.is_empty() {
             return None;
         }
-        let place = self.conditions.binary_search_by_key(&(section, node), Condition::place);
-        place.ok().map(|place| &self.conditions[place])
+        let index = self.conditions.binary_search_by_key(&(section, node), Condition::sort_key);
+        index.ok().map(|index| &self.conditions[index])
     }
 
     pub(super) fn verify_conditions(&self) -> Result<(), VerifyError> {
-        let violation = |place: usize, rule| Err(VerifyError::Condition { place, rule });
-        for (place, condition) in self.conditions.iter().enumerate() {
-            let before = place.checked_sub(1).map(|before| self.conditions[before].place());
-            if before.is_some_and(|before| before >= condition.place()) {
-                return violation(place, "is not in order");
+        let violation = |index: usize, rule| Err(VerifyError::Condition { index, rule });
+        for (index, condition) in self.conditions.iter().enumerate() {
+            let previous =
+                index.checked_sub(1).map(|previous| self.conditions[previous].sort_key());
+            if previous.is_some_and(|previous| previous >= condition.sort_key()) {
+                return violation(index, "is not in order");
             }
             let section = self.sections.get(condition.section.0 as usize);
             let Some(section) = section.filter(|rows| condition.node.0 < rows.len()) else {
-                return violation(place, "belongs to no node");
+                return violation(index, "belongs to no node");
             };
             if section.kind(condition.node).is_terminal() {
-                return violation(place, "belongs to a terminal");
+                return violation(index, "belongs to a terminal");
             }
             let length = condition.when.as_ref().map_or(1, String::len);
             if !(1..=CONDITION_BYTES_MAX).contains(&length) {
-                return violation(place, "is empty or too long");
+                return violation(index, "is empty or too long");
             }
             let is_approval = matches!(section.kind(condition.node), NodeKind::Approval(_));
-            if is_approval && condition.closing.is_some() {
-                return violation(place, "makes an approval a closing step");
+            if is_approval && condition.finalizer.is_some() {
+                return violation(index, "makes an approval a closing step");
             }
-            let names_states = |name: &NodeNo| name.0 < section.len();
-            if !condition.states.is_sorted_by(|one, next| one < next)
-                || !condition.states.iter().all(names_states)
+            let exists = |name: &NodeNo| name.0 < section.len();
+            if !condition.referenced_steps.is_sorted_by(|a, b| a < b)
+                || !condition.referenced_steps.iter().all(exists)
             {
-                return violation(place, "names states of steps that do not exist, or twice");
+                return violation(index, "names states of steps that do not exist, or twice");
             }
         }
         if self.approvals.iter().any(|message| message.len() > CONDITION_BYTES_MAX) {
             return Err(VerifyError::ApprovalMessage);
         }
-        self.verify_closing()
+        self.verify_finalizers()
     }
 
-    /// Closing steps lead to terminals and to each other, and nothing else waits for them.
-    fn verify_closing(&self) -> Result<(), VerifyError> {
-        for (place, condition) in self.conditions.iter().enumerate() {
+    /// Finalizers lead to terminals and to each other, and nothing else waits for them.
+    fn verify_finalizers(&self) -> Result<(), VerifyError> {
+        for (index, condition) in self.conditions.iter().enumerate() {
             let section = self.section(condition.section);
-            if condition.closing.is_none() {
+            if condition.finalizer.is_none() {
                 if condition.ends_section {
-                    return Err(VerifyError::Condition { place, rule: "ends a section too early" });
+                    return Err(VerifyError::Condition { index, rule: "ends a section too early" });
                 }
                 continue;
             }
-            let closes = |node| {
+            let is_finalizer = |node| {
                 let condition = self.condition(condition.section, node);
-                condition.is_some_and(|condition| condition.closing.is_some())
+                condition.is_some_and(|condition| condition.finalizer.is_some())
             };
             let is_allowed = |(kind, target): (EdgeKind, NodeNo)| match kind {
                 EdgeKind::Next | EdgeKind::OnFailure => section.kind(target).is_terminal(),
-                EdgeKind::Needs | EdgeKind::State => closes(target),
+                EdgeKind::Needs | EdgeKind::State => is_finalizer(target),
             };
             if !section.is_head(condition.node)
                 || !section.edges(condition.node).iter().all(is_allowed)
             {
                 let rule = "is that of a closing step which others wait for";
-                return Err(VerifyError::Condition { place, rule });
+                return Err(VerifyError::Condition { index, rule });
             }
         }
         Ok(())
@@ -105,40 +106,40 @@ impl Graph {
 }
 
 impl Condition {
-    fn place(&self) -> (SectionNo, NodeNo) {
+    fn sort_key(&self) -> (SectionNo, NodeNo) {
         (self.section, self.node)
     }
 }
 
 pub(super) fn condition_to_wire(condition: &Condition) -> wire::Condition {
-    let closing = match condition.closing {
+    let finalizer = match condition.finalizer {
         None => wire::FinalizerKind::Unspecified,
-        Some(Closing::Failure) => wire::FinalizerKind::OnFailure,
-        Some(Closing::Always) => wire::FinalizerKind::Always,
+        Some(FinalizerKind::OnFailure) => wire::FinalizerKind::OnFailure,
+        Some(FinalizerKind::Always) => wire::FinalizerKind::Always,
     };
     wire::Condition {
         section: condition.section.0,
         node: condition.node.0,
         when: condition.when.clone(),
-        referenced_steps: condition.states.iter().map(|node| node.0).collect(),
-        finalizer: closing.into(),
+        referenced_steps: condition.referenced_steps.iter().map(|node| node.0).collect(),
+        finalizer: finalizer.into(),
         ends_section: condition.ends_section,
     }
 }
 
 pub(super) fn condition_from_wire(message: wire::Condition) -> Result<Condition, DecodeError> {
-    let closing = match wire::FinalizerKind::try_from(message.finalizer) {
+    let finalizer = match wire::FinalizerKind::try_from(message.finalizer) {
         Ok(wire::FinalizerKind::Unspecified) => None,
-        Ok(wire::FinalizerKind::OnFailure) => Some(Closing::Failure),
-        Ok(wire::FinalizerKind::Always) => Some(Closing::Always),
+        Ok(wire::FinalizerKind::OnFailure) => Some(FinalizerKind::OnFailure),
+        Ok(wire::FinalizerKind::Always) => Some(FinalizerKind::Always),
         Err(_) => return Err(malformed("a closing step is of an unknown kind")),
     };
     Ok(Condition {
         section: SectionNo(message.section),
         node: NodeNo(message.node),
         when: message.when,
-        states: message.referenced_steps.into_iter().map(NodeNo).collect(),
-        closing,
+        referenced_steps: message.referenced_steps.into_iter().map(NodeNo).collect(),
+        finalizer,
         ends_section: message.ends_section,
     })
 }

@@ -1,58 +1,64 @@
-//! Merging one graph into another: a nested file, or a generated section.
+//! Merging one graph into another: a nested file, or a dynamic section.
 
-use super::{Composite, CompositeMode, Condition, Graph, NodeKind, Task, WrittenSection, share};
+use super::{
+    Composite, CompositeMode, Condition, DynamicSection, Graph, NodeKind, Task,
+    propagate_between_tasks,
+};
 use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
-use crate::limits::{GENERATED_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
+use crate::limits::{DYNAMIC_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
 
 impl Graph {
     /// Merges in all tables of `other` except its parameters, and returns the new number of its
-    /// root. `place` interns each task.
+    /// root. `intern` deduplicates each task.
     pub fn graft(
         &mut self,
         other: Graph,
-        mut place: impl FnMut(&mut Vec<Task>, Task) -> TaskNo,
+        mut intern: impl FnMut(&mut Vec<Task>, Task) -> TaskNo,
     ) -> SectionNo {
         let first = SectionNo(self.sections.len() as u32);
         let composites = self.composites.len() as u32;
         let approvals = self.approvals.len() as u32;
         self.approvals.extend(other.approvals);
-        let own = &mut self.tasks;
-        let tasks: Vec<TaskNo> = other.tasks.into_iter().map(|task| place(own, task)).collect();
-        let moved = |section: SectionNo| SectionNo(section.0 + first.0);
+        let own_tasks = &mut self.tasks;
+        let tasks: Vec<TaskNo> =
+            other.tasks.into_iter().map(|task| intern(own_tasks, task)).collect();
+        let renumber = |section: SectionNo| SectionNo(section.0 + first.0);
         for mut composite in other.composites {
-            composite.each_section(|section| *section = moved(*section));
+            composite.for_each_section_mut(|section| *section = renumber(*section));
             self.composites.push(composite);
         }
         for mut section in other.sections {
-            section.refer(|kind| match kind {
+            section.map_kinds(|kind| match kind {
                 NodeKind::Task(task) => NodeKind::Task(tasks[task.0 as usize]),
-                NodeKind::Composite(at) => NodeKind::Composite(CompositeNo(at.0 + composites)),
-                NodeKind::Approval(at) => NodeKind::Approval(ApprovalNo(at.0 + approvals)),
+                NodeKind::Composite(number) => {
+                    NodeKind::Composite(CompositeNo(number.0 + composites))
+                }
+                NodeKind::Approval(number) => NodeKind::Approval(ApprovalNo(number.0 + approvals)),
                 other => other,
             });
             self.sections.push(section);
         }
-        self.fail_fast.extend(other.fail_fast.into_iter().map(moved));
+        self.fail_fast.extend(other.fail_fast.into_iter().map(renumber));
         self.conditions.extend(
             other
                 .conditions
                 .into_iter()
-                .map(|condition| Condition { section: moved(condition.section), ..condition }),
+                .map(|condition| Condition { section: renumber(condition.section), ..condition }),
         );
         first
     }
 
-    /// Returns this graph extended by a generated section, which the composite at `node` runs when
+    /// Returns this graph extended by a dynamic section, which the composite at `node` runs when
     /// it sees the value `source`.
-    pub fn grown(
+    pub fn with_dynamic_section(
         &self,
-        (above, node): (SectionNo, NodeNo),
+        (parent, node): (SectionNo, NodeNo),
         source: Digest,
         section: Graph,
     ) -> Result<Graph, String> {
         let deepest = (0..).map(SectionNo).take(section.sections.len());
         let deepest = deepest.map(|number| section.depth(number)).max().unwrap_or_default();
-        if self.depth(above) + 1 + deepest > PIPELINE_DEPTH_MAX {
+        if self.depth(parent) + 1 + deepest > PIPELINE_DEPTH_MAX {
             return Err(format!("steps lie in each other more than {PIPELINE_DEPTH_MAX} deep"));
         }
         let mut graph = self.clone();
@@ -60,55 +66,60 @@ impl Graph {
             tasks.push(task);
             TaskNo(tasks.len() as u32 - 1)
         });
-        let NodeKind::Composite(composite) = self.section(above).kind(node) else {
+        let NodeKind::Composite(composite) = self.section(parent).kind(node) else {
             return Err("only a step of `type: section` runs a written section".to_owned());
         };
         match &mut graph.composites[composite.0 as usize].mode {
-            CompositeMode::Written { sections, .. } if sections.len() < GENERATED_SECTIONS_MAX => {
-                sections.push(WrittenSection { source, body });
+            CompositeMode::Dynamic { sections, .. } if sections.len() < DYNAMIC_SECTIONS_MAX => {
+                sections.push(DynamicSection { source_digest: source, body });
             }
-            _ => return Err(format!("a step runs at most {GENERATED_SECTIONS_MAX} sections")),
+            _ => return Err(format!("a step runs at most {DYNAMIC_SECTIONS_MAX} sections")),
         }
-        share(&mut graph.tasks);
+        propagate_between_tasks(&mut graph.tasks);
         Ok(graph.finish())
     }
 
-    /// Whether this is the graph `submitted` extended by generated sections.
+    /// Whether this is the graph `submitted` extended by dynamic sections.
     pub fn extends_graph(&self, submitted: &Graph) -> bool {
-        let mut grown = submitted.clone();
-        for (composite, own) in grown.composites.iter_mut().zip(&self.composites) {
-            if let CompositeMode::Written { sections, .. } = &mut composite.mode
-                && let CompositeMode::Written { sections: written, .. } = &own.mode
+        let mut extended = submitted.clone();
+        for (composite, current) in extended.composites.iter_mut().zip(&self.composites) {
+            if let CompositeMode::Dynamic { sections, .. } = &mut composite.mode
+                && let CompositeMode::Dynamic { sections: dynamic, .. } = &current.mode
             {
-                sections.clone_from(written);
+                sections.clone_from(dynamic);
             }
         }
         let is_new = |section: SectionNo| section.0 as usize >= submitted.sections.len();
-        grown.tasks.extend(self.tasks.iter().skip(submitted.tasks.len()).cloned());
-        grown.composites.extend(self.composites.iter().skip(submitted.composites.len()).cloned());
-        grown.sections.extend(self.sections.iter().skip(submitted.sections.len()).cloned());
-        grown.fail_fast.extend(self.fail_fast.iter().filter(|section| is_new(**section)));
-        grown.conditions.extend(self.conditions.iter().filter(|it| is_new(it.section)).cloned());
-        share(&mut grown.tasks);
-        grown == *self
+        extended.tasks.extend(self.tasks.iter().skip(submitted.tasks.len()).cloned());
+        extended
+            .composites
+            .extend(self.composites.iter().skip(submitted.composites.len()).cloned());
+        extended.sections.extend(self.sections.iter().skip(submitted.sections.len()).cloned());
+        extended.fail_fast.extend(self.fail_fast.iter().filter(|section| is_new(**section)));
+        extended
+            .conditions
+            .extend(self.conditions.iter().filter(|condition| is_new(condition.section)).cloned());
+        propagate_between_tasks(&mut extended.tasks);
+        extended == *self
     }
 
     /// The number of enclosing sections.
     fn depth(&self, section: SectionNo) -> usize {
-        let above = |section: &SectionNo| self.section(*section).parent().map(|(above, _)| above);
-        std::iter::successors(Some(section), above).count() - 1
+        let parent =
+            |section: &SectionNo| self.section(*section).parent().map(|(parent, _)| parent);
+        std::iter::successors(Some(section), parent).count() - 1
     }
 }
 
 impl Composite {
-    fn each_section(&mut self, mut change: impl FnMut(&mut SectionNo)) {
+    fn for_each_section_mut(&mut self, mut change: impl FnMut(&mut SectionNo)) {
         match &mut self.mode {
             CompositeMode::Map { body, reducer, .. } => {
                 change(body);
                 reducer.iter_mut().for_each(change);
             }
             CompositeMode::Nested { body, .. } | CompositeMode::Loop { body, .. } => change(body),
-            CompositeMode::Written { sections, .. } => {
+            CompositeMode::Dynamic { sections, .. } => {
                 sections.iter_mut().for_each(|section| change(&mut section.body));
             }
             CompositeMode::Parallel { branches, .. }

@@ -1,47 +1,48 @@
 //! The compiled graph: sections of nodes in compressed rows, and the tables they point into.
 
-mod assembly;
-mod build;
-mod check;
+mod assembler;
+mod builder;
 mod codec;
 mod composite;
 mod composite_codec;
 mod condition;
+mod decoder;
+mod duplicate_names;
 mod graft;
-mod names;
 mod node;
 mod parameter;
 mod path;
 mod placement;
+mod propagate;
 mod rank;
-mod read;
 mod required_level;
 mod secrets;
 mod section;
-mod shared;
+mod verifier;
 mod verify;
 
-pub use assembly::GraphAssembler;
-pub use build::SectionBuilder;
+pub use assembler::GraphAssembler;
+pub use builder::SectionBuilder;
 pub use codec::{
-    DecodeError, decode, decode_at, decode_kinds, decode_task, encode, encode_kinds, encode_task,
+    DecodeError, decode, decode_at_level, decode_kinds, decode_task, encode, encode_kinds,
+    encode_task,
 };
-pub use composite::{Branch, Composite, CompositeMode, Given, WrittenSection};
-pub use condition::{Closing, Condition};
+pub use composite::{Branch, Composite, CompositeMode, DynamicSection, SectionArgument};
+pub use condition::{Condition, FinalizerKind};
 pub use node::{
-    Backoff, Catalog, Environment, ExecutionGuarantees, Function, NodeKind, Notebook,
-    PythonEnvironment, PythonFunction, Resources, Return, ReturnKind, SecretSource, Secrets, Shell,
-    Task, TaskCommand,
+    Backoff, Catalog, ExecutionGuarantees, Function, NodeKind, Notebook, PythonEnvironment,
+    PythonFunction, Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
+    TaskEnvironment,
 };
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use path::PathComponent;
 pub use placement::{
-    ANY, GPUS, LIFETIME, LocalCapacity, MEMORY, Placement, RESOURCE_NAME_RULE, SecretLocation,
-    amount_of, is_resource_name, is_value, label_of, parse_bytes,
+    GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD, Placement, RESOURCE_NAME_RULE,
+    SecretLocation, amount_of, is_label_value, is_resource_name, label_of, parse_bytes,
 };
+pub use propagate::propagate_between_tasks;
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, Section};
-pub use shared::share;
 pub use verify::{
     MUTEX_NAME_RULE, NodeViolation, StepNameError, VerifyError, check_step_name, is_env_name,
     is_image, is_mutex_name,
@@ -83,7 +84,7 @@ impl Graph {
 
     /// Whether a step is a task that must not run twice.
     pub fn runs_once(&self, kind: NodeKind) -> bool {
-        matches!(kind, NodeKind::Task(task) if self.task(task).care.once)
+        matches!(kind, NodeKind::Task(task) if self.task(task).guarantees.at_most_once)
     }
 
     pub fn composite(&self, composite: CompositeNo) -> &Composite {

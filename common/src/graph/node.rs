@@ -1,10 +1,9 @@
 //! The nodes of a graph: kinds, functions, policies.
 
+use super::{ParameterKind, Placement, SecretLocation};
 use crate::ids::{ApprovalNo, CompositeNo, TaskNo};
 use crate::plugin::Plugin;
 use crate::time::Span;
-
-use super::{ParameterKind, Placement, SecretLocation};
 
 /// The kind of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,10 +39,10 @@ pub struct Task {
     pub time_limit: Option<Span>,
     pub resources: Resources,
     pub placement: Placement,
-    pub care: ExecutionGuarantees,
+    pub guarantees: ExecutionGuarantees,
     /// The name of a lock that only one trial of all runs can hold. It implies `exclusive`.
     pub mutex: Option<String>,
-    pub surroundings: Environment,
+    pub environment: TaskEnvironment,
     /// The declared return values, in the order in which a function returns them.
     pub returns: Vec<Return>,
     pub catalog: Catalog,
@@ -70,9 +69,9 @@ impl Default for Task {
             time_limit: None,
             resources: Resources::default(),
             placement: Placement::default(),
-            care: ExecutionGuarantees::default(),
+            guarantees: ExecutionGuarantees::default(),
             mutex: None,
-            surroundings: Environment::default(),
+            environment: TaskEnvironment::default(),
             catalog: Catalog::default(),
             returns: Vec::new(),
             secrets: Secrets::default(),
@@ -86,7 +85,7 @@ impl Default for Task {
 
 impl Task {
     /// All requirements on the worker. Secrets that workers provide count as labels.
-    pub fn needs(&self) -> Placement {
+    pub fn requirements(&self) -> Placement {
         let placement = match &self.secrets.source {
             SecretSource::Files { folder } if folder.is_empty() => {
                 self.placement.with_secrets(SecretLocation::File, &self.secrets.names)
@@ -104,12 +103,12 @@ pub struct Secrets {
     pub names: Vec<String>,
     /// Optional secrets, which the task's code requests at run time. Also passed in the
     /// environment.
-    pub asked: Vec<String>,
+    pub on_demand: Vec<String>,
     /// Secrets of other tasks, which are masked here too.
     pub masked: Vec<String>,
     pub source: SecretSource,
     /// Secrets of tasks that have other sources, which are masked here too.
-    pub others: Vec<(SecretSource, Vec<String>)>,
+    pub other_sources: Vec<(SecretSource, Vec<String>)>,
 }
 
 impl Secrets {
@@ -118,21 +117,22 @@ impl Secrets {
     }
 
     /// All names that the task may find in its environment.
-    pub fn given(&self) -> impl Iterator<Item = &String> {
-        self.names.iter().chain(&self.asked)
+    pub fn exposed(&self) -> impl Iterator<Item = &String> {
+        self.names.iter().chain(&self.on_demand)
     }
 
     /// These names, and their source; None if there are none.
     pub fn declared(&self) -> Option<(Vec<&String>, &SecretSource)> {
-        let given: Vec<&String> = self.given().collect();
-        (!given.is_empty()).then_some((given, &self.source))
+        let exposed: Vec<&String> = self.exposed().collect();
+        (!exposed.is_empty()).then_some((exposed, &self.source))
     }
 
     /// Every secret that is looked up for the task, with its source.
     pub fn all(&self) -> impl Iterator<Item = (&SecretSource, &String)> {
-        let own = self.given().chain(&self.masked).map(|name| (&self.source, name));
-        let others = self.others.iter();
-        own.chain(others.flat_map(|(source, names)| names.iter().map(move |name| (source, name))))
+        let primary = self.exposed().chain(&self.masked).map(|name| (&self.source, name));
+        let others = self.other_sources.iter();
+        primary
+            .chain(others.flat_map(|(source, names)| names.iter().map(move |name| (source, name))))
     }
 
     /// The worker's environment variables that hold the secrets; empty for other sources.
@@ -178,7 +178,7 @@ pub enum SecretSource {
 
 impl SecretSource {
     /// Whether a lookup calls a process or a service, and is therefore slow.
-    pub fn is_asked(&self) -> bool {
+    pub fn is_external(&self) -> bool {
         matches!(
             self,
             SecretSource::Command { .. } | SecretSource::Plugin(_) | SecretSource::Aws { .. }
@@ -198,14 +198,14 @@ pub struct Return {
     pub name: String,
     pub kind: ReturnKind,
     /// The type in which text is read as a value.
-    pub declared: ParameterKind,
+    pub declared_type: ParameterKind,
 }
 
 impl Return {
     /// A value of any type that JSON can hold.
     pub fn json(name: &str) -> Self {
         let (kind, declared) = (ReturnKind::Json, ParameterKind::Any);
-        Return { name: name.to_owned(), kind, declared }
+        Return { name: name.to_owned(), kind, declared_type: declared }
     }
 }
 
@@ -222,7 +222,7 @@ pub enum ReturnKind {
 
 impl ReturnKind {
     /// The keyword in pipeline files.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             ReturnKind::Json => "json",
             ReturnKind::Metric => "metric",
@@ -233,7 +233,7 @@ impl ReturnKind {
 
 /// The environment and working directory that a pipeline sets for a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Environment {
+pub struct TaskEnvironment {
     /// Environment variables, sorted by name. They replace inherited ones and plain parameters.
     pub env: Vec<(String, String)>,
     /// The working directory, relative to that of the worker; None: the same.
@@ -267,14 +267,14 @@ impl PythonEnvironment {
     }
 }
 
-/// The artifacts that a task gets and puts, each a [`crate::data::Pattern`]. Paths are relative to
+/// The artifacts that a task gets and puts, each a [`crate::artifact::PathPattern`], relative to
 /// the task's working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Catalog {
     pub get: Vec<String>,
     /// Optional files that the task's code requests at run time. They are staged in a separate
     /// directory.
-    pub asked: Vec<String>,
+    pub on_demand: Vec<String>,
     pub put: Vec<String>,
     /// A pattern without matches is not an error.
     pub is_optional: bool,
@@ -284,32 +284,33 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn is_empty(&self) -> bool {
-        self.got().next().is_none() && self.put.is_empty()
+        self.input_patterns().next().is_none() && self.put.is_empty()
     }
 
     /// The patterns of all files that the task may find.
-    pub fn got(&self) -> impl Iterator<Item = &String> {
-        self.get.iter().chain(&self.asked)
+    pub fn input_patterns(&self) -> impl Iterator<Item = &String> {
+        self.get.iter().chain(&self.on_demand)
     }
 }
 
-/// The wait before attempt n + 1: `first * 2^(n-1)`, at most `most`.
+/// The wait before attempt n + 1: `initial * 2^(n-1)`, capped at `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backoff {
-    pub first: Span,
-    pub most: Span,
+    pub initial: Span,
+    pub max: Span,
 }
 
 impl Backoff {
-    /// The wait after `failed` attempts (at least 1).
-    pub fn after(&self, failed: u32) -> Span {
-        let doubled = self.first.0.checked_shl(failed.saturating_sub(1)).unwrap_or(u64::MAX);
-        let doubled = if doubled >> failed.saturating_sub(1).min(63) == self.first.0 {
+    /// The wait after `failed_attempts` failures (at least 1).
+    pub fn delay_after(&self, failed_attempts: u32) -> Span {
+        let doubled =
+            self.initial.0.checked_shl(failed_attempts.saturating_sub(1)).unwrap_or(u64::MAX);
+        let doubled = if doubled >> failed_attempts.saturating_sub(1).min(63) == self.initial.0 {
             doubled
         } else {
             u64::MAX
         };
-        Span(doubled.min(self.most.0))
+        Span(doubled.min(self.max.0))
     }
 }
 
@@ -324,7 +325,7 @@ pub enum Function {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TaskCommand {
     /// A program and its arguments, run without a shell.
-    Words(Vec<String>),
+    Argv(Vec<String>),
     /// A script for a shell.
     Script {
         text: String,
@@ -358,11 +359,11 @@ pub struct PythonFunction {
     pub import_as: Vec<String>,
     /// True for the reducer of a map: `path` is then any function or a lambda. It is called for
     /// each list that the task `returns`, and its results replace the lists.
-    pub reduces: bool,
+    pub is_reducer: bool,
     /// Whether the function always gets a fresh interpreter instead of a fork of a warm one.
-    pub is_cold: bool,
+    pub cold_start: bool,
     /// Modules to preload before the fork, in addition to those that the worker chooses.
-    pub ahead: Vec<String>,
+    pub preload: Vec<String>,
 }
 
 impl PythonFunction {
@@ -372,27 +373,27 @@ impl PythonFunction {
             Some(halves) => halves,
             None => text.rsplit_once('.').unwrap_or_default(),
         };
-        Self::is_module(module) && function.split('.').all(Self::is_name)
+        Self::is_module(module) && function.split('.').all(Self::is_identifier)
     }
 
     /// Whether a text is a lambda expression: `lambda x: …`.
     pub fn is_lambda(text: &str) -> bool {
         let rest = text.strip_prefix("lambda").filter(|rest| rest.contains(':'));
-        rest.is_some_and(|rest| !rest.starts_with(|one: char| one.is_alphanumeric() || one == '_'))
+        rest.is_some_and(|rest| !rest.starts_with(|c: char| c.is_alphanumeric() || c == '_'))
     }
 
     /// Whether a text can be the path of a module.
     pub fn is_module(text: &str) -> bool {
         // A dynamic import also finds files that an `import` statement cannot name.
         let is_part = |name: &str| {
-            !name.is_empty() && name.chars().all(|one| one.is_alphanumeric() || "_-".contains(one))
+            !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "_-".contains(c))
         };
         text.split('.').all(is_part)
     }
 
     /// Whether a text is a valid Python identifier.
-    pub fn is_name(text: &str) -> bool {
-        let is_word = |one: char| one.is_alphanumeric() || one == '_';
+    pub fn is_identifier(text: &str) -> bool {
+        let is_word = |c: char| c.is_alphanumeric() || c == '_';
         !text.starts_with(char::is_numeric) && !text.is_empty() && text.chars().all(is_word)
     }
 }
@@ -406,9 +407,9 @@ pub enum Shell {
     /// `bash -eo pipefail -c`: fails also when a command in a pipe fails.
     Bash,
     /// `/bin/sh -c`: only the last line decides, as in Magnus.
-    ShLastLine,
+    ShNoErrexit,
     /// A program and its arguments; the script is the last argument.
-    Program(Vec<String>),
+    Custom(Vec<String>),
 }
 
 /// The resources that a trial occupies on its worker.
@@ -432,7 +433,7 @@ pub struct ExecutionGuarantees {
     pub exclusive: bool,
     /// `idempotent: false`: never started twice. If its worker is lost and its progress is unknown,
     /// the trial fails.
-    pub once: bool,
+    pub at_most_once: bool,
 }
 
 impl ExecutionGuarantees {

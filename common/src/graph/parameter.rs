@@ -30,7 +30,7 @@ pub enum ParameterKind {
 impl ParameterKind {
     /// Infers the type of a value.
     pub fn of(value: &Value) -> Self {
-        let json = value.spelled();
+        let json = value.raw_json();
         match json.as_bytes().first() {
             None | Some(b'n') => ParameterKind::Any,
             Some(b't' | b'f') => ParameterKind::Boolean,
@@ -43,7 +43,7 @@ impl ParameterKind {
     }
 
     /// The keyword in pipeline files.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             ParameterKind::Any => "any",
             ParameterKind::Boolean => "boolean",
@@ -55,7 +55,7 @@ impl ParameterKind {
         }
     }
 
-    pub fn fits(self, value: &Value) -> bool {
+    pub fn accepts(self, value: &Value) -> bool {
         match (self, ParameterKind::of(value)) {
             (ParameterKind::Any, _) | (ParameterKind::Number, ParameterKind::Integer) => true,
             (declared, found) => declared == found,
@@ -63,23 +63,23 @@ impl ParameterKind {
     }
 
     /// Reads a text as this type; None if it does not fit.
-    pub fn read(self, text: &str) -> Option<Value> {
+    pub fn parse(self, text: &str) -> Option<Value> {
         let value = match (self, text) {
             (ParameterKind::Any, _) => Value::infer(text),
             (ParameterKind::Text, _) => Value::text(text),
             // Python's spelling.
-            (ParameterKind::Boolean, "True") => Value::from_spelled("true"),
-            (ParameterKind::Boolean, "False") => Value::from_spelled("false"),
+            (ParameterKind::Boolean, "True") => Value::from_raw_json("true"),
+            (ParameterKind::Boolean, "False") => Value::from_raw_json("false"),
             _ => Value::parse(text).ok()?,
         };
-        self.fits(&value).then_some(value)
+        self.accepts(&value).then_some(value)
     }
 
     /// Parses a variable such as `DAGMAR_PRM_x`. Tasks receive strings JSON-quoted, but may write
     /// them unquoted.
-    pub fn read_variable(self, text: &str) -> Option<Value> {
+    pub fn parse_variable(self, text: &str) -> Option<Value> {
         let quoted = Value::parse(text).ok().filter(|_| self == ParameterKind::Text);
-        quoted.filter(|value| self.fits(value)).or_else(|| self.read(text))
+        quoted.filter(|value| self.accepts(value)).or_else(|| self.parse(text))
     }
 }
 
@@ -92,21 +92,21 @@ impl ParameterKinds {
     /// over later ones.
     pub fn of(graph: &Graph) -> Self {
         let returned = graph.tasks.iter().rev().flat_map(|task| task.returns.iter().rev());
-        let returned = returned.map(|one| (&one.name, one.declared));
-        let declared = graph.parameters.iter().map(|one| (&one.name, one.kind));
+        let returned = returned.map(|entry| (&entry.name, entry.declared_type));
+        let declared = graph.parameters.iter().map(|entry| (&entry.name, entry.kind));
         let typed = returned.chain(declared).filter(|(_, kind)| *kind != ParameterKind::Any);
         typed.map(|(name, kind)| (name.clone(), kind)).collect()
     }
 
     /// Parses a text that a task wrote for the parameter `name`. If it does not match the declared
     /// type, the type is inferred: declarations constrain user input, not step outputs.
-    pub fn read(&self, name: &str, text: &str) -> Value {
-        self.kind(name).read(text).unwrap_or_else(|| Value::infer(text))
+    pub fn parse(&self, name: &str, text: &str) -> Value {
+        self.kind(name).parse(text).unwrap_or_else(|| Value::infer(text))
     }
 
     /// The same for the text of a variable such as `DAGMAR_PRM_x`.
-    pub fn read_variable(&self, name: &str, text: &str) -> Value {
-        self.kind(name).read_variable(text).unwrap_or_else(|| Value::infer(text))
+    pub fn parse_variable(&self, name: &str, text: &str) -> Value {
+        self.kind(name).parse_variable(text).unwrap_or_else(|| Value::infer(text))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&String, &ParameterKind)> {
@@ -129,12 +129,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_declared_type_decides_how_text_is_read() {
+    fn the_declared_type_decides_how_text_is_parsed() {
         use ParameterKind::{Any, Boolean, Integer, List, Number, Text};
         #[track_caller]
         fn check(kind: ParameterKind, text: &str, expected: Option<&str>) {
-            let value = kind.read(text);
-            assert_eq!(value.as_ref().map(Value::spelled), expected, "{kind:?} {text}");
+            let value = kind.parse(text);
+            assert_eq!(value.as_ref().map(Value::raw_json), expected, "{kind:?} {text}");
         }
         check(Text, "1.10", Some("\"1.10\""));
         check(Text, "\"a\"", Some(r#""\"a\"""#));
@@ -150,8 +150,9 @@ mod tests {
     }
 
     #[test]
-    fn a_text_in_a_variable_may_have_quotes() {
-        let read = |text: &str| ParameterKind::Text.read_variable(text).map(|value| value.bare());
+    fn a_string_in_a_variable_may_be_quoted() {
+        let read =
+            |text: &str| ParameterKind::Text.parse_variable(text).map(|value| value.unquoted());
         assert_eq!(read("\"Outer\"").as_deref(), Some("Outer"));
         assert_eq!(read("Outer").as_deref(), Some("Outer"));
         assert_eq!(read("1.10").as_deref(), Some("1.10"));

@@ -32,17 +32,17 @@ impl Graph {
     /// composite, outermost first. Where one is missing, a numbered frame is written `*`, which
     /// means every item.
     pub fn path(&self, section: SectionNo, node: NodeNo, indices: &[u32]) -> String {
-        let mut around = Vec::new();
-        let mut scratch = section;
-        while let Some((above, composite)) = self.section(scratch).parent() {
-            around.push((above, composite, scratch));
-            scratch = above;
+        let mut ancestors = Vec::new();
+        let mut current = section;
+        while let Some((parent, composite)) = self.section(current).parent() {
+            ancestors.push((parent, composite, current));
+            current = parent;
         }
         let mut path = String::new();
-        for (depth, (above, composite, body)) in around.iter().rev().enumerate() {
-            path.push_str(self.section(*above).name(*composite));
+        for (depth, (parent, composite, body)) in ancestors.iter().rev().enumerate() {
+            path.push_str(self.section(*parent).name(*composite));
             path.push('.');
-            path.push_str(&self.frame_key(*above, *composite, *body, indices.get(depth)));
+            path.push_str(&self.frame_key(*parent, *composite, *body, indices.get(depth)));
             path.push('.');
         }
         path.push_str(self.section(section).name(node));
@@ -51,20 +51,20 @@ impl Graph {
 
     fn frame_key(
         &self,
-        above: SectionNo,
+        parent: SectionNo,
         node: NodeNo,
         body: SectionNo,
         index: Option<&u32>,
     ) -> Cow<'_, str> {
-        let NodeKind::Composite(composite) = self.section(above).kind(node) else {
+        let NodeKind::Composite(composite) = self.section(parent).kind(node) else {
             unreachable!("only a composite runs a section")
         };
         let composite = self.composite(composite);
-        let place = || composite.sections().iter().position(|section| *section == body);
+        let position = || composite.sections().iter().position(|section| *section == body);
         match index {
-            Some(index) => composite.key(*index, body),
+            Some(index) => composite.frame_key(*index, body),
             None if composite.is_numbered() && composite.reducer() != Some(body) => "*".into(),
-            None => composite.key(place().unwrap_or_default() as u32, body),
+            None => composite.frame_key(position().unwrap_or_default() as u32, body),
         }
     }
 }
@@ -80,20 +80,20 @@ pub struct PathComponent {
 
 impl Graph {
     /// Resolves a dot path, outermost component first; None if the graph has no such step.
-    pub fn way_to(&self, path: &str) -> Option<Vec<PathComponent>> {
-        let (mut section, mut way) = (SectionNo(0), Vec::new());
+    pub fn resolve_path(&self, path: &str) -> Option<Vec<PathComponent>> {
+        let (mut section, mut components) = (SectionNo(0), Vec::new());
         let mut parts = path.split('.');
         while let Some(name) = parts.next() {
             let node = self.section(section).find(name)?;
             let Some(key) = parts.next() else {
-                way.push(PathComponent { section, node, frame: 0 });
-                return Some(way);
+                components.push(PathComponent { section, node, frame: 0 });
+                return Some(components);
             };
             let NodeKind::Composite(composite) = self.section(section).kind(node) else {
                 return None;
             };
-            let (frame, body) = self.composite(composite).frames(key).first().copied()?;
-            way.push(PathComponent { section, node, frame });
+            let (frame, body) = self.composite(composite).frames_with_key(key).first().copied()?;
+            components.push(PathComponent { section, node, frame });
             section = body;
         }
         None
@@ -107,10 +107,10 @@ impl Graph {
             let Some(key) = parts.next() else { break };
             let NodeKind::Composite(composite) = section.kind(node) else { return false };
             let composite = self.composite(composite);
-            match composite.frames(key).pop() {
+            match composite.frames_with_key(key).pop() {
                 Some((_, body)) => section = self.section(body),
                 // Steps that are not generated yet can have any name.
-                None => return composite.is_written(),
+                None => return composite.is_dynamic(),
             }
         }
         true
@@ -129,25 +129,25 @@ impl Graph {
     /// Whether the step at `other` can only start when the one at `path` has ended. A `*` stands
     /// for the same item in both.
     pub fn precedes(&self, path: &str, other: &str) -> bool {
-        let way_to = |path: &str| self.way_to(&path.replace(".*.", ".0."));
-        let (Some(way), Some(other)) = (way_to(path), way_to(other)) else {
+        let resolve = |path: &str| self.resolve_path(&path.replace(".*.", ".0."));
+        let (Some(components), Some(other)) = (resolve(path), resolve(other)) else {
             return false;
         };
-        let fork = way.iter().zip(&other).find(|(one, other)| one != other);
-        let Some((one, other)) = fork else { return false };
-        if one.node != other.node {
-            let ends_section = |place: &PathComponent| {
-                let condition = self.condition(place.section, place.node);
+        let fork = components.iter().zip(&other).find(|(this, other)| this != other);
+        let Some((this, other)) = fork else { return false };
+        if this.node != other.node {
+            let ends_section = |component: &PathComponent| {
+                let condition = self.condition(component.section, component.node);
                 condition.is_some_and(|condition| condition.ends_section)
             };
-            return self.leads_to(one, other.node) || ends_section(other) && !ends_section(one);
+            return self.leads_to(this, other.node) || ends_section(other) && !ends_section(this);
         }
-        match self.section(one.section).kind(one.node) {
+        match self.section(this.section).kind(this.node) {
             // A reducer has the highest number.
             NodeKind::Composite(composite) => {
                 let composite = self.composite(composite);
-                composite.is_loop() && one.frame < other.frame
-                    || composite.is_map() && one.frame != u32::MAX && other.frame == u32::MAX
+                composite.is_loop() && this.frame < other.frame
+                    || composite.is_map() && this.frame != u32::MAX && other.frame == u32::MAX
             }
             _ => false,
         }
@@ -156,36 +156,36 @@ impl Graph {
     /// The frame of the composite at `path` that contains the step at `inner`, if any.
     pub fn frame_in(&self, path: &str, inner: &str) -> Option<u32> {
         inner.strip_prefix(path)?.strip_prefix('.')?;
-        let (depth, way) = (self.way_to(path)?.len(), self.way_to(inner)?);
-        Some(way[depth - 1].frame)
+        let (depth, components) = (self.resolve_path(path)?.len(), self.resolve_path(inner)?);
+        Some(components[depth - 1].frame)
     }
 
     /// Whether there is a map at `path`.
     pub fn is_map(&self, path: &str) -> bool {
-        let last = self.way_to(path).and_then(|way| way.last().copied());
+        let last = self.resolve_path(path).and_then(|components| components.last().copied());
         let kind = last.map(|last| self.section(last.section).kind(last.node));
         matches!(kind, Some(NodeKind::Composite(composite)) if self.composite(composite).is_map())
     }
 
-    /// Whether the step at `path` is a closing step, or inside one.
-    pub fn closes(&self, path: &str) -> bool {
-        let way = self.way_to(path).unwrap_or_default();
-        way.iter().any(|place| {
-            let condition = self.condition(place.section, place.node);
-            condition.is_some_and(|condition| condition.closing.is_some())
+    /// Whether the step at `path` is a finalizer, or inside one.
+    pub fn is_in_finalizer(&self, path: &str) -> bool {
+        let components = self.resolve_path(path).unwrap_or_default();
+        components.iter().any(|component| {
+            let condition = self.condition(component.section, component.node);
+            condition.is_some_and(|condition| condition.finalizer.is_some())
         })
     }
 
     fn leads_to(&self, from: &PathComponent, to: NodeNo) -> bool {
         let section = self.section(from.section);
-        let (mut seen, mut open) = (vec![false; section.len() as usize], vec![from.node]);
-        while let Some(node) = open.pop() {
+        let (mut seen, mut stack) = (vec![false; section.len() as usize], vec![from.node]);
+        while let Some(node) = stack.pop() {
             for target in section.edges(node).targets {
                 if *target == to {
                     return true;
                 }
                 if !std::mem::replace(&mut seen[target.0 as usize], true) {
-                    open.push(*target);
+                    stack.push(*target);
                 }
             }
         }

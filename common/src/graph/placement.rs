@@ -13,7 +13,7 @@ pub const GPUS: &str = "gpus";
 pub const LIFETIME: &str = "time left";
 /// A wildcard for every resource or label that a worker does not list. The worker of a local run
 /// has both, because there is no other machine to choose.
-pub const ANY: &str = "*";
+pub const PLACEMENT_WILDCARD: &str = "*";
 
 /// Where a worker provides a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,17 +28,19 @@ impl SecretLocation {
     /// The label of a worker that provides this secret; None for names that are not valid in a
     /// label, and for paths, which are not secret names.
     pub fn label(self, name: &str) -> Option<(String, String)> {
-        let key = format!("{}{name}", self.word());
+        let key = format!("{}{name}", self.label_prefix());
         let is_name = is_resource_name(&key) && !name.contains('/') && !name.starts_with('.');
         is_name.then(|| (key, "yes".to_owned()))
     }
 
-    /// The secret for which a label stands, and its place.
-    pub fn of_label(key: &str) -> Option<(SecretLocation, &str)> {
-        Self::ALL.into_iter().find_map(|place| Some((place, key.strip_prefix(place.word())?)))
+    /// The location and the name of the secret for which a label stands.
+    pub fn from_label(key: &str) -> Option<(SecretLocation, &str)> {
+        Self::ALL
+            .into_iter()
+            .find_map(|location| Some((location, key.strip_prefix(location.label_prefix())?)))
     }
 
-    fn word(self) -> &'static str {
+    fn label_prefix(self) -> &'static str {
         match self {
             SecretLocation::Variable => "secret/",
             SecretLocation::File => "secret-file/",
@@ -90,54 +92,55 @@ pub struct LocalCapacity {
 
 /// True for a valid name of an operator-defined resource or label.
 pub fn is_resource_name(name: &str) -> bool {
-    let is_allowed = |symbol: char| symbol.is_ascii_alphanumeric() || "-_./".contains(symbol);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
     (1..=63).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
 /// A worker's total amount of a resource.
 pub fn amount_of(amounts: &[(String, u64)], name: &str) -> u64 {
-    let find = |name: &str| amounts.iter().find(|(known, _)| known == name);
-    find(name).or_else(|| find(ANY)).map_or(0, |(_, amount)| *amount)
+    let find = |name: &str| amounts.iter().find(|(candidate, _)| candidate == name);
+    find(name).or_else(|| find(PLACEMENT_WILDCARD)).map_or(0, |(_, amount)| *amount)
 }
 
 /// The value of a worker's label; None if it has no such label.
 pub fn label_of<'a>(labels: &'a [(String, String)], key: &str) -> Option<&'a str> {
-    let find = |key: &str| labels.iter().find(|(known, _)| known == key);
-    find(key).or_else(|| find(ANY)).map(|(_, value)| value.as_str())
+    let find = |key: &str| labels.iter().find(|(candidate, _)| candidate == key);
+    find(key).or_else(|| find(PLACEMENT_WILDCARD)).map(|(_, value)| value.as_str())
 }
 
 impl Placement {
     /// Whether a worker with these amounts and labels could run the task while it is idle.
     pub fn fits(&self, amounts: &[(String, u64)], labels: &[(String, String)]) -> bool {
-        self.amounts.iter().all(|(name, need)| amount_of(amounts, name) >= *need)
+        self.amounts.iter().all(|(name, required)| amount_of(amounts, name) >= *required)
             && self.allows(labels)
     }
 
     /// Whether a worker with these labels may run the task.
     pub fn allows(&self, labels: &[(String, String)]) -> bool {
         self.requires.iter().filter(|(key, _)| key != LIFETIME).all(|(key, value)| {
-            label_of(labels, key).is_some_and(|found| found == value || found == ANY)
+            label_of(labels, key).is_some_and(|found| found == value || found == PLACEMENT_WILDCARD)
         })
     }
 
     /// The remaining lifetime required of the worker; None if unknown.
-    pub fn stay(&self) -> Option<Span> {
+    pub fn required_lifetime(&self) -> Option<Span> {
         let (_, micros) = self.requires.iter().find(|(key, _)| key == LIFETIME)?;
         micros.parse().ok().map(Span)
     }
 
     /// The same requirements with this required worker lifetime.
-    pub fn with_lifetime(mut self, stay: Option<Span>) -> Placement {
+    pub fn with_lifetime(mut self, lifetime: Option<Span>) -> Placement {
         self.requires.retain(|(key, _)| key != LIFETIME);
-        self.requires.extend(stay.map(|stay| (LIFETIME.to_owned(), stay.0.to_string())));
+        self.requires
+            .extend(lifetime.map(|lifetime| (LIFETIME.to_owned(), lifetime.0.to_string())));
         self.requires.sort();
         self
     }
 
     /// The same requirements, plus the labels for these secrets.
-    pub(super) fn with_secrets(&self, place: SecretLocation, names: &[String]) -> Placement {
+    pub(super) fn with_secrets(&self, location: SecretLocation, names: &[String]) -> Placement {
         let mut placement = self.clone();
-        placement.requires.extend(names.iter().filter_map(|name| place.label(name)));
+        placement.requires.extend(names.iter().filter_map(|name| location.label(name)));
         placement.requires.sort();
         placement.requires.dedup();
         placement
@@ -147,8 +150,8 @@ impl Placement {
     pub fn with_memory(&self, bytes: u64) -> Placement {
         let mut placement = self.clone();
         match placement.amounts.binary_search_by(|(name, _)| name.as_str().cmp(MEMORY)) {
-            Ok(place) => placement.amounts[place].1 = bytes,
-            Err(place) => placement.amounts.insert(place, (MEMORY.to_owned(), bytes)),
+            Ok(index) => placement.amounts[index].1 = bytes,
+            Err(index) => placement.amounts.insert(index, (MEMORY.to_owned(), bytes)),
         }
         placement
     }
@@ -158,13 +161,14 @@ impl Placement {
         if amounts.len() + requires.len() > PLACEMENT_ENTRIES_MAX {
             return Err("it asks for too many resources and labels");
         }
-        if !amounts.is_sorted_by(|one, next| one.0 < next.0)
+        if !amounts.is_sorted_by(|a, b| a.0 < b.0)
             || !amounts.iter().all(|(name, amount)| is_resource_name(name) && *amount > 0)
         {
             return Err("a resource that it asks for is not allowed");
         }
-        let is_allowed = |(key, value): &(String, String)| is_resource_name(key) && is_value(value);
-        if !requires.is_sorted_by(|one, next| one.0 < next.0) || !requires.iter().all(is_allowed) {
+        let is_allowed =
+            |(key, value): &(String, String)| is_resource_name(key) && is_label_value(value);
+        if !requires.is_sorted_by(|a, b| a.0 < b.0) || !requires.iter().all(is_allowed) {
             return Err("a label that it requires is not allowed");
         }
         Ok(())
@@ -172,22 +176,22 @@ impl Placement {
 }
 
 /// True if a label can have this value.
-pub fn is_value(value: &str) -> bool {
-    value.len() <= 255 && value != ANY && !value.chars().any(char::is_control)
+pub fn is_label_value(value: &str) -> bool {
+    value.len() <= 255 && value != PLACEMENT_WILDCARD && !value.chars().any(char::is_control)
 }
 
 /// Reads a number with at most three decimals and a unit as bytes.
 pub fn parse_bytes(text: &str) -> Option<u64> {
-    let end = text.find(|symbol: char| symbol.is_ascii_alphabetic())?;
+    let end = text.find(|c: char| c.is_ascii_alphabetic())?;
     let unit = text[end..].to_ascii_uppercase();
     let (_, size) = UNITS.iter().find(|(name, _)| *name == unit)?;
     let number = text[..end].trim_end();
-    let (whole, part) = number.split_once('.').unwrap_or((number, ""));
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
     let all_digits = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
-    if whole.is_empty() || part.len() > 3 || !all_digits(whole) || !all_digits(part) {
+    if integer.is_empty() || fraction.len() > 3 || !all_digits(integer) || !all_digits(fraction) {
         return None;
     }
-    let thousandths: u64 = format!("{whole}{part:0<3}").parse().ok()?;
+    let thousandths: u64 = format!("{integer}{fraction:0<3}").parse().ok()?;
     Some(thousandths.checked_mul(*size)? / 1_000)
 }
 
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_needs_every_label_unless_it_takes_any() {
+    fn a_worker_needs_every_label_or_the_wildcard() {
         let requires = pairs(&[("disk", "ssd".to_owned()), ("zone", "a".to_owned())]);
         let placement = Placement { requires, ..Placement::default() };
         let check = |labels: &[(&str, &str)], fits| {
@@ -217,14 +221,14 @@ mod tests {
     }
 
     #[test]
-    fn a_resource_that_is_not_named_has_the_amount_of_any() {
+    fn an_unlisted_resource_has_the_wildcard_amount() {
         let all = pairs(&[("*", 9), ("gpus", 2)]);
         assert_eq!((amount_of(&all, "gpus"), amount_of(&all, "licences")), (2, 9));
         assert_eq!(amount_of(&all[1..], "licences"), 0);
     }
 
     #[test]
-    fn memory_has_a_unit() {
+    fn memory_sizes_require_a_unit() {
         let check = |text, bytes| assert_eq!(parse_bytes(text), bytes, "{text}");
         check("4GB", Some(4_000_000_000));
         check("4 GiB", Some(4 << 30));

@@ -6,53 +6,53 @@ use std::ops::Range;
 
 use super::Section;
 use crate::ids::NodeNo;
-use crate::view::Rank;
+use crate::scope::Rank;
 
 /// Computes ranks in steps: the next rank goes to the earliest declared node whose predecessors all
 /// have one. Nodes on a cycle, which a verified graph does not have, keep rank 0.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     pub ranks: Vec<Rank>,
-    taken: Rank,
+    last_rank: Rank,
     /// For each node, its incoming edges whose source has a rank.
-    arrived: Vec<u32>,
+    ranked_predecessors: Vec<u32>,
     /// The next candidate among nodes without incoming edges, in order of declaration.
     root: usize,
     /// Nodes whose predecessors all have a rank.
-    free: BinaryHeap<Reverse<NodeNo>>,
+    ready: BinaryHeap<Reverse<NodeNo>>,
     /// Edges of the node ranked last that are still to be followed.
     edges: Range<usize>,
 }
 
 impl Ranking {
     pub fn new(nodes: usize) -> Self {
-        Ranking { ranks: vec![0; nodes], arrived: vec![0; nodes], ..Ranking::default() }
+        Ranking { ranks: vec![0; nodes], ranked_predecessors: vec![0; nodes], ..Ranking::default() }
     }
 
-    /// Processes up to `left` nodes and edges; true once every node has its rank.
-    pub fn work(&mut self, section: &Section, incoming: &[u32], left: &mut u64) -> bool {
-        while *left > 0 {
-            let scratch = piece(&self.edges, *left);
-            self.edges.start = scratch.end;
-            *left -= scratch.len() as u64;
-            for target in &section.targets[scratch] {
-                let arrived = &mut self.arrived[target.0 as usize];
-                *arrived += 1;
-                if *arrived == incoming[target.0 as usize] {
-                    self.free.push(Reverse(*target));
+    /// Processes up to `budget` nodes and edges; true once every node has its rank.
+    pub fn advance(&mut self, section: &Section, incoming: &[u32], budget: &mut u64) -> bool {
+        while *budget > 0 {
+            let batch = next_batch(&self.edges, *budget);
+            self.edges.start = batch.end;
+            *budget -= batch.len() as u64;
+            for target in &section.targets[batch] {
+                let ranked = &mut self.ranked_predecessors[target.0 as usize];
+                *ranked += 1;
+                if *ranked == incoming[target.0 as usize] {
+                    self.ready.push(Reverse(*target));
                 }
             }
-            if *left == 0 {
+            if *budget == 0 {
                 return false;
             }
-            *left -= 1;
+            *budget -= 1;
             if incoming.get(self.root).is_some_and(|count| *count > 0) {
                 self.root += 1;
                 continue;
             }
             let Some(node) = self.next(incoming.len()) else { return true };
-            self.taken += 1;
-            self.ranks[node.0 as usize] = self.taken;
+            self.last_rank += 1;
+            self.ranks[node.0 as usize] = self.last_rank;
             self.edges = section.edge_range(node);
         }
         false
@@ -60,17 +60,17 @@ impl Ranking {
 
     fn next(&mut self, nodes: usize) -> Option<NodeNo> {
         let root = (self.root < nodes).then_some(NodeNo(self.root as u32));
-        let free = self.free.peek().map(|Reverse(node)| *node);
-        if root.is_some() && free.is_none_or(|free| root < Some(free)) {
+        let ready = self.ready.peek().map(|Reverse(node)| *node);
+        if root.is_some() && ready.is_none_or(|ready| root < Some(ready)) {
             self.root += 1;
             return root;
         }
-        self.free.pop().map(|Reverse(node)| node)
+        self.ready.pop().map(|Reverse(node)| node)
     }
 }
 
-/// The first part of `range`, at most `left` long.
-pub(super) fn piece(range: &Range<usize>, left: u64) -> Range<usize> {
-    let length = range.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+/// The first part of `range`, at most `budget` long.
+pub(super) fn next_batch(range: &Range<usize>, budget: u64) -> Range<usize> {
+    let length = range.len().min(usize::try_from(budget).unwrap_or(usize::MAX));
     range.start..range.start + length
 }

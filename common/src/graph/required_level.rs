@@ -26,6 +26,6 @@ impl RequiredLevel {
 
     /// Rejects the key if a log of this level does not have it.
     pub fn check(self, level: u32) -> Result<(), DecodeError> {
-        if self.level <= level { Ok(()) } else { Err(DecodeError::NotYet { key: self.key }) }
+        if self.level <= level { Ok(()) } else { Err(DecodeError::LevelTooLow { key: self.key }) }
     }
 }

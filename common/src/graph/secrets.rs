@@ -7,28 +7,29 @@ use super::{SecretSource, Secrets, is_env_name};
 pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
     let other = |(from, masked): &(SecretSource, Vec<String>)| wire::Secrets {
         masked: masked.clone(),
-        source: Some(source(from)),
+        source: Some(source_kind_to_wire(from)),
         ..Default::default()
     };
-    let Secrets { names, asked, masked, source: _, others: _ } = secrets.clone();
-    let others = secrets.others.iter().map(other).collect();
-    let source = Some(source(&secrets.source));
+    let Secrets { names, on_demand, masked, source: _, other_sources: _ } = secrets.clone();
+    let others = secrets.other_sources.iter().map(other).collect();
+    let source = Some(source_kind_to_wire(&secrets.source));
     (!secrets.is_empty()).then_some(wire::Secrets {
         names,
         masked,
         source,
-        on_demand: asked,
+        on_demand,
         other_sources: others,
     })
 }
 
 /// A source without names; None for the default source.
 pub(super) fn source_to_wire(from: &SecretSource) -> Option<wire::Secrets> {
-    let is_usual = *from == SecretSource::default();
-    (!is_usual).then(|| wire::Secrets { source: Some(source(from)), ..Default::default() })
+    let is_default = *from == SecretSource::default();
+    (!is_default)
+        .then(|| wire::Secrets { source: Some(source_kind_to_wire(from)), ..Default::default() })
 }
 
-fn source(source: &SecretSource) -> wire::secrets::Source {
+fn source_kind_to_wire(source: &SecretSource) -> wire::secrets::Source {
     use wire::secrets::Source;
     match source.clone() {
         SecretSource::Environment { prefix, suffix } => {
@@ -62,20 +63,20 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
     let others = message.other_sources.into_iter().map(from_wire);
     let others = others.map(|other| other.map(|other| (other.source, other.masked)));
     let others = others.collect::<Result<_, _>>()?;
-    let wire::Secrets { names, masked, on_demand: asked, .. } = message;
-    Ok(Secrets { names, asked, masked, source, others })
+    let wire::Secrets { names, masked, on_demand, .. } = message;
+    Ok(Secrets { names, on_demand, masked, source, other_sources: others })
 }
 
 /// Checks names and sources.
 pub(super) fn verify(secrets: &Secrets) -> Result<(), &'static str> {
-    let mut sources =
-        std::iter::once(&secrets.source).chain(secrets.others.iter().map(|(source, _)| source));
-    let holds = sources.all(is_source)
+    let mut sources = std::iter::once(&secrets.source)
+        .chain(secrets.other_sources.iter().map(|(source, _)| source));
+    let is_valid = sources.all(is_valid_source)
         && secrets.all().all(|(_, name)| is_env_name(name) && !name.contains('\0'));
-    if holds { Ok(()) } else { Err("a name or the source of its secrets is not allowed") }
+    if is_valid { Ok(()) } else { Err("a name or the source of its secrets is not allowed") }
 }
 
-fn is_source(source: &SecretSource) -> bool {
+fn is_valid_source(source: &SecretSource) -> bool {
     let texts = match source {
         SecretSource::Environment { prefix, suffix } => vec![prefix, suffix],
         SecretSource::Plugin(_) => Vec::new(),

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::NodeKind;
 use crate::ids::{NodeNo, SectionNo};
-use crate::view::Rank;
+use crate::scope::Rank;
 
 /// When an edge is taken, failed or skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,9 +69,9 @@ impl Section {
     }
 
     pub fn name(&self, node: NodeNo) -> &str {
-        let place = node.0 as usize;
-        let start = if place == 0 { 0 } else { self.name_ends[place - 1] as usize };
-        &self.names[start..self.name_ends[place] as usize]
+        let index = node.0 as usize;
+        let start = if index == 0 { 0 } else { self.name_ends[index - 1] as usize };
+        &self.names[start..self.name_ends[index] as usize]
     }
 
     pub fn kind(&self, node: NodeNo) -> NodeKind {
@@ -79,8 +79,8 @@ impl Section {
     }
 
     /// Replaces the kind of every node, when the section moves to another graph.
-    pub fn refer(&mut self, kind: impl Fn(NodeKind) -> NodeKind) {
-        self.kinds.iter_mut().for_each(|scratch| *scratch = kind(*scratch));
+    pub fn map_kinds(&mut self, map: impl Fn(NodeKind) -> NodeKind) {
+        self.kinds.iter_mut().for_each(|kind| *kind = map(*kind));
     }
 
     /// True if the node starts a chain: by its `needs`, or with its frame.
@@ -95,9 +95,9 @@ impl Section {
 
     /// The range of the node's outgoing edges in the section's columns.
     pub(super) fn edge_range(&self, node: NodeNo) -> Range<usize> {
-        let place = node.0 as usize;
-        let start = if place == 0 { 0 } else { self.edge_ends[place - 1] as usize };
-        start..self.edge_ends[place] as usize
+        let index = node.0 as usize;
+        let start = if index == 0 { 0 } else { self.edge_ends[index - 1] as usize };
+        start..self.edge_ends[index] as usize
     }
 
     /// The number of edges that must end before the node can start or be skipped.

@@ -27,7 +27,7 @@ fn script(text: &str) -> Task {
         backoff: None,
         time_limit: None,
         resources: Resources::default(),
-        care: Default::default(),
+        guarantees: Default::default(),
         mutex: None,
         ..Task::default()
     }
@@ -42,7 +42,7 @@ fn graph_of(fill: impl FnOnce(&mut SectionBuilder)) -> Graph {
 }
 
 /// A graph in which `m` maps over `list` with `work` inside.
-fn mapped() -> Graph {
+fn map_graph() -> Graph {
     let mut root = SectionBuilder::default();
     root.node("first", NodeKind::Stub, true);
     let map = root.node("m", NodeKind::Composite(CompositeNo(0)), true);
@@ -80,11 +80,11 @@ fn random_graph(random: &mut Random) -> Graph {
         let mut task = script(&format!("echo {task}"));
         task.max_attempts = 1 + random.below(3);
         task.time_limit = random.one_in(2).then(|| Span::from_secs(u64::from(task.max_attempts)));
-        task.backoff = random.one_in(2).then_some(Backoff { first: Span(1), most: Span(300) });
+        task.backoff = random.one_in(2).then_some(Backoff { initial: Span(1), max: Span(300) });
         graph.tasks.push(task);
     }
     graph.tasks.push(Task {
-        function: Function::Process(TaskCommand::Words(vec!["/bin/echo".into(), String::new()])),
+        function: Function::Process(TaskCommand::Argv(vec!["/bin/echo".into(), String::new()])),
         ..script("")
     });
     graph.sections.push(Section::default());
@@ -92,11 +92,11 @@ fn random_graph(random: &mut Random) -> Graph {
     graph.finish()
 }
 
-fn fill_section(random: &mut Random, graph: &mut Graph, at: SectionNo, depth: u32) {
+fn fill_section(random: &mut Random, graph: &mut Graph, number: SectionNo, depth: u32) {
     let mut section = SectionBuilder::default();
     let mut chains: Vec<NodeNo> = Vec::new();
     let count = 1 + random.below(12);
-    for place in 0..count {
+    for index in 0..count {
         let kind = match random.below(5) {
             0 => NodeKind::Stub,
             1 if depth < 3 => {
@@ -119,13 +119,13 @@ fn fill_section(random: &mut Random, graph: &mut Graph, at: SectionNo, depth: u3
         };
         let follows = (!chains.is_empty() && random.one_in(2))
             .then(|| random.below(chains.len() as u32) as usize);
-        let node = section.node(&format!("s{place} ü"), kind, follows.is_none());
+        let node = section.node(&format!("s{index} ü"), kind, follows.is_none());
         if let Some(chain) = follows {
-            let way = if random.one_in(4) { EdgeKind::OnFailure } else { EdgeKind::Next };
-            section.edge(chains[chain], way, node);
+            let edge_kind = if random.one_in(4) { EdgeKind::OnFailure } else { EdgeKind::Next };
+            section.edge(chains[chain], edge_kind, node);
             chains[chain] = node;
         } else {
-            for earlier in 0..place {
+            for earlier in 0..index {
                 if random.one_in(3) {
                     section.edge(NodeNo(earlier), EdgeKind::Needs, node);
                 }
@@ -139,11 +139,11 @@ fn fill_section(random: &mut Random, graph: &mut Graph, at: SectionNo, depth: u3
             section.edge(chain, EdgeKind::Next, fail);
         }
     }
-    graph.sections[at.0 as usize] = section.finish();
+    graph.sections[number.0 as usize] = section.finish();
 }
 
 #[test]
-fn random_graphs_survive_encoding() {
+fn random_graphs_round_trip() {
     let mut random = Random(1);
     for _ in 0..500 {
         let graph = random_graph(&mut random);
@@ -154,22 +154,22 @@ fn random_graphs_survive_encoding() {
 }
 
 #[test]
-fn damaged_bytes_are_refused_or_decode_to_a_valid_graph() {
+fn corrupt_bytes_are_rejected_or_decode_to_a_valid_graph() {
     let mut random = Random(2);
-    let (mut refused, mut other) = (0, 0);
+    let (mut rejected, mut decoded) = (0, 0);
     for _ in 0..40 {
         let bytes = encode(&random_graph(&mut random));
-        for place in 0..bytes.len() {
+        for index in 0..bytes.len() {
             let mut damaged = bytes.clone();
-            damaged[place] ^= 1 << random.below(8);
+            damaged[index] ^= 1 << random.below(8);
             match decode(&damaged) {
                 Ok(graph) => {
-                    other += 1;
+                    decoded += 1;
                     assert_eq!(graph.verify(), Ok(()));
                     assert_eq!(encode(&graph), damaged);
                     let _ = graph.step_count();
                 }
-                Err(_) => refused += 1,
+                Err(_) => rejected += 1,
             }
         }
         for length in 0..bytes.len() {
@@ -178,43 +178,43 @@ fn damaged_bytes_are_refused_or_decode_to_a_valid_graph() {
             }
         }
     }
-    assert!(refused > 1_000 && other > 100, "{refused} refused, {other} decoded");
+    assert!(rejected > 1_000 && decoded > 100, "{rejected} rejected, {decoded} decoded");
 }
 
 /// Decodes `bytes` in chunks of random length, and checks in steps of random size.
 fn assemble(random: &mut Random, bytes: &[u8]) -> Result<(Graph, Digest), DecodeError> {
-    let mut assembly = GraphAssembler::default();
+    let mut assembler = GraphAssembler::default();
     let mut rest = bytes;
     while !rest.is_empty() {
-        let (piece, more) = rest.split_at((1 + random.below(9) as usize).min(rest.len()));
-        assembly.push(piece)?;
-        rest = more;
+        let (chunk, tail) = rest.split_at((1 + random.below(9) as usize).min(rest.len()));
+        assembler.push(chunk)?;
+        rest = tail;
     }
-    while assembly.work(1 + u64::from(random.below(7)))? == 0 {}
-    assembly.finish()
+    while assembler.advance(1 + u64::from(random.below(7)))? == 0 {}
+    assembler.finish()
 }
 
 #[test]
 fn chunks_of_any_length_give_the_same_graph_or_the_same_error() {
     let mut random = Random(3);
-    let mut refused = 0;
+    let mut rejected = 0;
     for _ in 0..300 {
         let graph = random_graph(&mut random);
         let mut bytes = encode(&graph);
         let digest = Graph::hash(&bytes);
         assert_eq!(assemble(&mut random, &bytes), Ok((graph, digest)));
-        let place = random.below(bytes.len() as u32) as usize;
-        bytes[place] ^= 1 << random.below(8);
-        let whole = decode(&bytes);
-        refused += u32::from(whole.is_err());
-        assert_eq!(assemble(&mut random, &bytes).map(|(graph, _)| graph), whole);
+        let index = random.below(bytes.len() as u32) as usize;
+        bytes[index] ^= 1 << random.below(8);
+        let one_shot = decode(&bytes);
+        rejected += u32::from(one_shot.is_err());
+        assert_eq!(assemble(&mut random, &bytes).map(|(graph, _)| graph), one_shot);
     }
-    assert!(refused > 100, "{refused} refused");
+    assert!(rejected > 100, "{rejected} rejected");
 }
 
 #[test]
 fn bytes_and_hash_do_not_change_between_versions() {
-    let bytes = encode(&mapped());
+    let bytes = encode(&map_graph());
     assert_eq!(
         Graph::hash(&bytes).to_string(),
         "9a5ae36aa2dc749d25f7582e3e08e9f0d86fd2ee249f6616ba997c87d5fd64f7",
@@ -224,8 +224,8 @@ fn bytes_and_hash_do_not_change_between_versions() {
 }
 
 #[test]
-fn bytes_that_are_not_canonical_are_refused() {
-    let bytes = encode(&mapped());
+fn non_canonical_bytes_are_rejected() {
+    let bytes = encode(&map_graph());
     // An unknown field, and the version written twice.
     for tail in [&[0x78, 1][..], &[0x08, 1][..]] {
         assert_eq!(decode(&[&bytes, tail].concat()), Err(DecodeError::NotCanonical));
@@ -236,19 +236,19 @@ fn bytes_that_are_not_canonical_are_refused() {
 
 #[test]
 fn paths_name_items_by_index() {
-    let graph = mapped();
+    let graph = map_graph();
     assert_eq!(graph.path(SectionNo(0), NodeNo(1), &[]), "m");
     assert_eq!(graph.path(SectionNo(1), NodeNo(0), &[0]), "m.0.work");
     assert_eq!(graph.path(SectionNo(1), NodeNo(0), &[]), "m.*.work");
-    let decoded = decode(&encode(&graph)).expect("decodes");
+    let decoded = decode(&encode(&graph)).expect("decode the graph");
     assert_eq!(decoded.path(SectionNo(1), NodeNo(0), &[7]), "m.7.work");
 }
 
 #[track_caller]
-fn refused(node: u32, broken: NodeViolation, fill: impl FnOnce(&mut SectionBuilder)) {
+fn assert_violation(node: u32, violation: NodeViolation, fill: impl FnOnce(&mut SectionBuilder)) {
     let (section, node) = (SectionNo(0), NodeNo(node));
     let graph = graph_of(fill);
-    let expected = VerifyError::Node { section, node, broken };
+    let expected = VerifyError::Node { section, node, violation };
     assert_eq!(graph.verify(), Err(expected.clone()));
     assert_eq!(decode(&encode(&graph)), Err(DecodeError::Invalid(expected)));
 }
@@ -263,52 +263,52 @@ fn stubs(section: &mut SectionBuilder, names_and_heads: &[(&str, bool)]) {
 fn every_rule_of_a_section_is_checked() {
     use EdgeKind::{Needs, Next, OnFailure};
     use NodeNo as N;
-    refused(0, NodeViolation::Name, |s| stubs(s, &[("a.b", true)]));
-    refused(0, NodeViolation::Name, |s| stubs(s, &[("", true)]));
-    refused(0, NodeViolation::Name, |s| stubs(s, &[("a\u{202e}b", true)]));
-    refused(1, NodeViolation::DuplicateName, |s| stubs(s, &[("a", true), ("a", true)]));
-    refused(0, NodeViolation::Reference, |s| {
+    assert_violation(0, NodeViolation::Name, |s| stubs(s, &[("a.b", true)]));
+    assert_violation(0, NodeViolation::Name, |s| stubs(s, &[("", true)]));
+    assert_violation(0, NodeViolation::Name, |s| stubs(s, &[("a\u{202e}b", true)]));
+    assert_violation(1, NodeViolation::DuplicateName, |s| stubs(s, &[("a", true), ("a", true)]));
+    assert_violation(0, NodeViolation::Reference, |s| {
         s.node("a", NodeKind::Task(TaskNo(1)), true);
     });
-    refused(0, NodeViolation::Cycle, |s| {
+    assert_violation(0, NodeViolation::Cycle, |s| {
         stubs(s, &[("a", true), ("b", true)]);
         s.edge(N(0), Needs, N(1));
         s.edge(N(1), Needs, N(0));
     });
-    refused(0, NodeViolation::TwoWays, |s| {
+    assert_violation(0, NodeViolation::MultipleSuccessors, |s| {
         stubs(s, &[("a", true), ("b", false), ("c", false)]);
         s.edge(N(0), Next, N(1));
         s.edge(N(0), Next, N(2));
     });
-    refused(0, NodeViolation::EdgeOrder, |s| {
+    assert_violation(0, NodeViolation::EdgeOrder, |s| {
         stubs(s, &[("a", true), ("b", true)]);
         s.edge(N(0), Needs, N(1));
         s.edge(N(0), Needs, N(1));
     });
-    refused(1, NodeViolation::NeedsWithoutHead, |s| {
+    assert_violation(1, NodeViolation::NeedsWithoutHead, |s| {
         stubs(s, &[("a", true), ("b", false)]);
         s.edge(N(0), Needs, N(1));
     });
-    refused(1, NodeViolation::ReachedHead, |s| {
+    assert_violation(1, NodeViolation::ReachedHead, |s| {
         stubs(s, &[("a", true), ("b", true)]);
         s.edge(N(0), OnFailure, N(1));
     });
-    refused(2, NodeViolation::TwoChains, |s| {
+    assert_violation(2, NodeViolation::TwoChains, |s| {
         stubs(s, &[("a", true), ("b", true), ("c", false)]);
         s.edge(N(0), Next, N(2));
         s.edge(N(1), Next, N(2));
     });
-    refused(0, NodeViolation::Terminal, |s| {
+    assert_violation(0, NodeViolation::Terminal, |s| {
         s.node("done", NodeKind::Success, false);
         s.node("a", NodeKind::Stub, true);
         s.edge(N(0), Next, N(1));
     });
-    refused(1, NodeViolation::Terminal, |s| {
+    assert_violation(1, NodeViolation::Terminal, |s| {
         s.node("a", NodeKind::Stub, true);
         s.node("done", NodeKind::Success, false);
         s.edge(N(0), Needs, N(1));
     });
-    refused(0, NodeViolation::Terminal, |s| {
+    assert_violation(0, NodeViolation::Terminal, |s| {
         s.node("done", NodeKind::Success, true);
     });
     let two = graph_of(|s| {
@@ -368,7 +368,7 @@ fn every_rule_of_the_tables_is_checked() {
         (|g| g.sections.truncate(1), "composite 0: its body is not there"),
     ];
     for (damage, expected) in breaks {
-        let mut graph = mapped();
+        let mut graph = map_graph();
         damage(&mut graph);
         assert_eq!(graph.verify().map_err(|error| error.to_string()), Err((*expected).to_owned()));
     }

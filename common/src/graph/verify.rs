@@ -4,15 +4,14 @@ use std::collections::HashSet;
 
 use thiserror::Error;
 
-use super::secrets;
 use super::{
-    Composite, CompositeMode, Environment, Function, Given, Notebook, PythonEnvironment,
-    PythonFunction, Secrets, Section, Shell, Task, TaskCommand,
+    Composite, CompositeMode, Function, Notebook, PythonEnvironment, PythonFunction, Secrets,
+    Section, SectionArgument, Shell, Task, TaskCommand, TaskEnvironment, secrets,
 };
-use crate::data::Pattern;
+use crate::artifact::PathPattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::{
-    ATTEMPTS_MAX, COMMAND_BYTES_MAX, COMMAND_WORD_BYTES_MAX, ENV_BYTES_MAX, IMAGE_BYTES_MAX,
+    ATTEMPTS_MAX, COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, IMAGE_BYTES_MAX,
     LOOP_ITERATIONS_MAX, MUTEX_NAME_BYTES_MAX, PIPELINE_DEPTH_MAX, SCRIPT_BYTES_MAX,
     SECTION_EDGES_MAX, SECTION_NODES_MAX, STEP_NAME_BYTES_MAX,
 };
@@ -28,14 +27,14 @@ pub enum VerifyError {
     Columns(SectionNo),
     #[error("section {0} is empty")]
     Empty(SectionNo),
-    #[error("section {section} has {found} {what}; at most {most} are allowed")]
-    TooMany { section: SectionNo, what: &'static str, found: usize, most: usize },
-    #[error("section {section}: {node} {broken}")]
-    Node { section: SectionNo, node: NodeNo, broken: NodeViolation },
+    #[error("section {section} has {found} {items}; at most {max} are allowed")]
+    TooMany { section: SectionNo, items: &'static str, found: usize, max: usize },
+    #[error("section {section}: {node} {violation}")]
+    Node { section: SectionNo, node: NodeNo, violation: NodeViolation },
     #[error("section {0} is used by no node, or by several, or by one that stands after it")]
-    NotOneParent(SectionNo),
+    InvalidParent(SectionNo),
     #[error("composite {0} is used by no node, or by several")]
-    NotOneUse(CompositeNo),
+    NotUsedOnce(CompositeNo),
     #[error("section {0} is nested deeper than {PIPELINE_DEPTH_MAX}")]
     TooDeep(SectionNo),
     #[error("section {0} has more than one success or more than one fail")]
@@ -44,10 +43,10 @@ pub enum VerifyError {
     Task { task: TaskNo, rule: &'static str },
     #[error("composite {composite}: {rule}")]
     Composite { composite: CompositeNo, rule: &'static str },
-    #[error("parameter {place}: {rule}")]
-    Parameter { place: usize, rule: &'static str },
-    #[error("condition {place} {rule}")]
-    Condition { place: usize, rule: &'static str },
+    #[error("parameter {index}: {rule}")]
+    Parameter { index: usize, rule: &'static str },
+    #[error("condition {index} {rule}")]
+    Condition { index: usize, rule: &'static str },
     #[error("the message of an approval is too long")]
     ApprovalMessage,
     #[error("the time limit is zero")]
@@ -70,7 +69,7 @@ pub enum NodeViolation {
     #[error("has duplicate or unsorted edges")]
     EdgeOrder,
     #[error("has more than one `next` or more than one `on_failure`")]
-    TwoWays,
+    MultipleSuccessors,
     #[error("is a terminal with needs or outgoing edges, or a head")]
     Terminal,
     #[error("heads a chain and is reached by another")]
@@ -98,7 +97,7 @@ impl Section {
     /// Checks the lengths of the columns before their rows are read.
     pub(super) fn verify_columns(&self, section: SectionNo) -> Result<(), VerifyError> {
         let (nodes, edges) = (self.kinds.len(), self.targets.len());
-        let too_many = |what, found, most| VerifyError::TooMany { section, what, found, most };
+        let too_many = |items, found, max| VerifyError::TooMany { section, items, found, max };
         if nodes > SECTION_NODES_MAX {
             return Err(too_many("nodes", nodes, SECTION_NODES_MAX));
         }
@@ -126,18 +125,19 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
             parameters.extend([iterate_on.as_str(), iterate_as]);
             parameters.extend(index_as.as_deref());
         }
-        CompositeMode::Nested { with, .. } | CompositeMode::Written { with, .. } => {
-            if let CompositeMode::Written { parameter, secrets: source, .. } = &composite.mode {
+        CompositeMode::Nested { arguments: with, .. }
+        | CompositeMode::Dynamic { arguments: with, .. } => {
+            if let CompositeMode::Dynamic { parameter, secrets: source, .. } = &composite.mode {
                 secrets::verify(&Secrets { source: source.clone(), ..Secrets::default() })?;
                 parameters.push(parameter);
             }
-            for given in with {
-                parameters.push(given.name());
-                if let Given::Parameter { from, .. } = given {
+            for argument in with {
+                parameters.push(argument.name());
+                if let SectionArgument::Parameter { from, .. } = argument {
                     parameters.push(from);
                 }
             }
-            let mut names: Vec<&str> = with.iter().map(Given::name).collect();
+            let mut names: Vec<&str> = with.iter().map(SectionArgument::name).collect();
             names.sort_unstable();
             if names.windows(2).any(|pair| pair[0] == pair[1]) {
                 return Err("a parameter is given twice");
@@ -161,7 +161,7 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
             return Err("a branch has a name that is not allowed, or that of another branch");
         }
     }
-    if composite.sections().is_empty() && !composite.is_written() {
+    if composite.sections().is_empty() && !composite.is_dynamic() {
         return Err("it has no branches");
     }
     if composite.max_parallel() == Some(0) { Err("max_parallel is zero") } else { Ok(()) }
@@ -171,39 +171,43 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if let Function::Process(command) = &task.function {
         verify_command(command)?;
     }
-    verify_environment(&task.surroundings)?;
+    verify_environment(&task.environment)?;
     secrets::verify(&task.secrets)?;
-    if !task.returns.iter().all(|one| parameter::is_name(&one.name)) {
+    if !task.returns.iter().all(|item| parameter::is_name(&item.name)) {
         return Err("a name that it returns is not allowed");
     }
     let catalog = &task.catalog;
-    if catalog.got().chain(&catalog.put).any(|pattern| Pattern::check(pattern).is_err()) {
+    if catalog
+        .input_patterns()
+        .chain(&catalog.put)
+        .any(|pattern| PathPattern::validate(pattern).is_err())
+    {
         return Err("a pattern of its catalog is malformed, or leads out of its directory");
     }
     task.placement.verify()?;
     if !(1..=ATTEMPTS_MAX).contains(&task.max_attempts) {
         return Err("its number of attempts is out of range");
     }
-    if task.backoff.is_some_and(|backoff| backoff.first > backoff.most || backoff.most == Span(0)) {
+    if task.backoff.is_some_and(|backoff| backoff.initial > backoff.max || backoff.max == Span(0)) {
         return Err("its backoff is zero or begins above its most");
     }
-    if !task.retry_on.is_sorted_by(|one, next| one < next) || task.retry_on.first() == Some(&0) {
+    if !task.retry_on.is_sorted_by(|item, next| item < next) || task.retry_on.first() == Some(&0) {
         return Err("its exit codes for another attempt are not sorted, or one is 0");
     }
     if task.time_limit == Some(Span(0)) {
         return Err("its time limit is zero");
     }
-    if task.mutex.as_ref().is_some_and(|name| !is_mutex_name(name) || !task.care.exclusive) {
+    if task.mutex.as_ref().is_some_and(|name| !is_mutex_name(name) || !task.guarantees.exclusive) {
         return Err("its mutex has a name that is not allowed, or it is not exclusive");
     }
     if task.resources.cpu_millis == 0 { Err("it asks for no cpu") } else { Ok(()) }
 }
 
 fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
-    if let TaskCommand::Words(words) | TaskCommand::Script { shell: Shell::Program(words), .. } =
+    if let TaskCommand::Argv(words) | TaskCommand::Script { shell: Shell::Custom(words), .. } =
         command
     {
-        verify_words(words)?;
+        verify_argv(words)?;
     }
     if let TaskCommand::Notebook(Notebook {
         path,
@@ -214,22 +218,23 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
     }) = command
     {
         let texts = [path, output_path, output_tag].into_iter().chain(interpreter);
-        let holds = !path.is_empty()
+        let is_valid = !path.is_empty()
             && !output_path.is_empty()
             && texts.chain(import_as).all(|text| !text.contains('\0'))
-            && path.len() + output_path.len() <= COMMAND_WORD_BYTES_MAX;
-        return if holds { Ok(()) } else { Err("it names no notebook") };
+            && path.len() + output_path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
+        return if is_valid { Ok(()) } else { Err("it names no notebook") };
     }
     if let TaskCommand::Python(function) = command {
-        let PythonFunction { path, interpreter, import_as, reduces, is_cold: _, ahead } = function;
+        let PythonFunction { path, interpreter, import_as, is_reducer, cold_start: _, preload } =
+            function;
         let is_text = !path.trim().is_empty() && !path.contains('\0');
-        let holds = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
-            && import_as.iter().all(|name| PythonFunction::is_name(name))
-            && ahead.iter().all(|name| PythonFunction::is_module(name))
+        let is_valid = interpreter.as_ref().is_none_or(|path| !path.contains('\0'))
+            && import_as.iter().all(|name| PythonFunction::is_identifier(name))
+            && preload.iter().all(|name| PythonFunction::is_module(name))
             && (PythonFunction::is_path(path)
-                || is_text && (*reduces || PythonFunction::is_lambda(path)))
-            && path.len() <= COMMAND_WORD_BYTES_MAX;
-        return if holds { Ok(()) } else { Err("it names no Python function") };
+                || is_text && (*is_reducer || PythonFunction::is_lambda(path)))
+            && path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
+        return if is_valid { Ok(()) } else { Err("it names no Python function") };
     }
     let TaskCommand::Script { text, .. } = command else { return Ok(()) };
     if text.trim().is_empty() {
@@ -241,21 +246,21 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
     if text.len() > SCRIPT_BYTES_MAX { Err("its script is too long") } else { Ok(()) }
 }
 
-fn verify_words(words: &[String]) -> Result<(), &'static str> {
-    if words.first().is_none_or(String::is_empty) {
+fn verify_argv(argv: &[String]) -> Result<(), &'static str> {
+    if argv.first().is_none_or(String::is_empty) {
         return Err("it names no program");
     }
-    if words.iter().any(|word| word.contains('\0')) {
+    if argv.iter().any(|argument| argument.contains('\0')) {
         return Err("a word of its command holds NUL");
     }
-    let bytes: usize = words.iter().map(String::len).sum();
-    let longest = words.iter().map(String::len).max().unwrap_or_default();
-    let is_long = bytes > COMMAND_BYTES_MAX || longest > COMMAND_WORD_BYTES_MAX;
+    let bytes: usize = argv.iter().map(String::len).sum();
+    let longest = argv.iter().map(String::len).max().unwrap_or_default();
+    let is_long = bytes > COMMAND_BYTES_MAX || longest > COMMAND_ARGUMENT_BYTES_MAX;
     if is_long { Err("its command is too long") } else { Ok(()) }
 }
 
-fn verify_environment(surroundings: &Environment) -> Result<(), &'static str> {
-    let Environment { env, working_dir, container, python, executor: _ } = surroundings;
+fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str> {
+    let TaskEnvironment { env, working_dir, container, python, executor: _ } = environment;
     let is_allowed = |(name, value): &(String, String)| is_env_name(name) && !value.contains('\0');
     if !env.iter().all(is_allowed) || !env.is_sorted_by(|one, next| one.0 < next.0) {
         return Err("a variable of its `env` is not allowed");
@@ -297,15 +302,16 @@ const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
 /// True if `env` may set this variable. Parameters and the description of an attempt have other
 /// sources.
 pub fn is_env_name(name: &str) -> bool {
-    let is_ours = name.starts_with("DAGMAR_") && name != PYTHON_PATH;
-    let is_reserved = is_ours || ATTEMPT_VARIABLES.contains(&name) || parameter::is_variable(name);
+    let is_internal = name.starts_with("DAGMAR_") && name != PYTHON_PATH;
+    let is_reserved =
+        is_internal || ATTEMPT_VARIABLES.contains(&name) || parameter::is_variable(name);
     !name.is_empty() && !name.contains(['=', '\0']) && !is_reserved
 }
 
 /// True if `name` can name an image, such as `python:3.12` or `host:5000/team/tool@sha256:…`. The
 /// engine knows the exact rules.
 pub fn is_image(name: &str) -> bool {
-    let is_allowed = |symbol: char| symbol.is_ascii_alphanumeric() || "-_.:/@".contains(symbol);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:/@".contains(c);
     name.len() <= IMAGE_BYTES_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.chars().all(is_allowed)
@@ -317,7 +323,7 @@ pub const MUTEX_NAME_RULE: &str =
 
 /// True if `name` can be the name of a mutex, which may become the name of a file.
 pub fn is_mutex_name(name: &str) -> bool {
-    let is_allowed = |symbol: char| symbol.is_alphanumeric() || "-_.".contains(symbol);
+    let is_allowed = |c: char| c.is_alphanumeric() || "-_.".contains(c);
     name.starts_with(char::is_alphanumeric)
         && name.len() <= MUTEX_NAME_BYTES_MAX
         && name.chars().all(is_allowed)
@@ -332,17 +338,17 @@ pub fn check_step_name(name: &str) -> Result<(), StepNameError> {
     if name.len() > STEP_NAME_BYTES_MAX {
         return Err(StepNameError::TooLong);
     }
-    for symbol in name.chars() {
-        match symbol {
-            '.' | '%' => return Err(StepNameError::Separator(symbol)),
+    for c in name.chars() {
+        match c {
+            '.' | '%' => return Err(StepNameError::Separator(c)),
             '\u{061c}'
             | '\u{200e}'
             | '\u{200f}'
             | '\u{202a}'..='\u{202e}'
-            | '\u{2066}'..='\u{2069}' => return Err(StepNameError::Bidirectional(symbol)),
+            | '\u{2066}'..='\u{2069}' => return Err(StepNameError::Bidirectional(c)),
             // The line and paragraph separators break lines without being control characters.
-            '\u{2028}' | '\u{2029}' => return Err(StepNameError::Control(symbol)),
-            _ if symbol.is_control() => return Err(StepNameError::Control(symbol)),
+            '\u{2028}' | '\u{2029}' => return Err(StepNameError::Control(c)),
+            _ if c.is_control() => return Err(StepNameError::Control(c)),
             _ => {}
         }
     }

@@ -8,14 +8,14 @@ use super::Outcome;
 use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
 use crate::limits::WORKER_REASON_BYTES_MAX;
+use crate::scope::Scope;
 use crate::time::{Span, WallTime};
 use crate::value::Value;
-use crate::view::Scope;
 
 /// A message with its sequence number in its direction, from 1. A hello has number 0.
 #[derive(Clone, Debug)]
 pub struct Sequenced<M> {
-    pub number: u64,
+    pub sequence: u64,
     pub message: M,
 }
 
@@ -26,26 +26,26 @@ pub enum FromWorker {
     Hello(Box<Hello>),
     Heartbeat(Heartbeat),
     /// Processes that started; never written to the log.
-    Begun(Vec<Begun>),
-    /// Ended trials. The worker keeps each until it is answered `Recorded` or `Refused`.
+    Started(Vec<StartedTrial>),
+    /// Ended trials. The worker keeps each until it receives `Recorded` or `Rejected`.
     Outcomes(Vec<Outcome>),
     /// Leases that the worker returns without an outcome; resent until acknowledged.
-    Returned(Vec<Returned>),
+    Returned(Vec<ReturnedLease>),
 }
 
 /// A message from a leader to a worker.
 #[derive(Clone, Debug)]
 pub enum ToWorker {
-    HelloAnswer(HelloAnswer),
-    HeartbeatAcknowledged {
+    HelloResponse(HelloResponse),
+    HeartbeatAck {
         /// The number of the acknowledged heartbeat.
         number: u64,
     },
-    Start(Vec<Start>),
+    Start(Vec<StartTrial>),
     /// Outcomes that are now in the log, and returned leases that were taken back.
     Recorded(Vec<Fence>),
     /// Outcomes that will never be recorded, because a newer fence or another outcome counts.
-    Refused(Vec<Fence>),
+    Rejected(Vec<Fence>),
     /// Stop running trials (TERM, grace period, KILL) and report them as cancelled; return leases
     /// that have not started.
     Cancel(Vec<Fence>),
@@ -64,7 +64,7 @@ impl FromWorker {
         match self {
             FromWorker::Hello(_) => "hello",
             FromWorker::Heartbeat(_) => "heartbeat",
-            FromWorker::Begun(_) => "begun",
+            FromWorker::Started(_) => "begun",
             FromWorker::Outcomes(_) => "outcomes",
             FromWorker::Returned(_) => "returned",
         }
@@ -75,11 +75,11 @@ impl ToWorker {
     /// The name of the message, for traces.
     pub fn name(&self) -> &'static str {
         match self {
-            ToWorker::HelloAnswer(_) => "hello answer",
-            ToWorker::HeartbeatAcknowledged { .. } => "heartbeat acknowledged",
+            ToWorker::HelloResponse(_) => "hello answer",
+            ToWorker::HeartbeatAck { .. } => "heartbeat acknowledged",
             ToWorker::Start(_) => "start",
             ToWorker::Recorded(_) => "recorded",
-            ToWorker::Refused(_) => "refused",
+            ToWorker::Rejected(_) => "refused",
             ToWorker::Cancel(_) => "cancel",
             ToWorker::Kill(_) => "kill",
             ToWorker::Recall(_) => "recall",
@@ -89,9 +89,9 @@ impl ToWorker {
 }
 
 /// The protocol version, which a worker sends in its hello.
-pub const PROTOCOL: u32 = 1;
+pub const PROTOCOL_VERSION: u32 = 1;
 
-/// A worker's identity, its resources, and every fence for which it still awaits an answer.
+/// A worker's identity, its resources, and every fence for which it still awaits a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hello {
     pub worker: WorkerId,
@@ -102,26 +102,26 @@ pub struct Hello {
     /// Sorted by key.
     pub labels: Vec<(String, String)>,
     /// The version of the worker's binary, for display.
-    pub program: String,
+    pub binary_version: String,
     /// The version of the lease messages that it speaks.
-    pub protocol: u32,
+    pub protocol_version: u32,
     /// Resources besides CPUs, as `memory` in bytes; sorted by name.
     pub resources: Vec<(String, u64)>,
     /// The worker's own `--lost-after`; None: that of the coordinator.
     pub lost_after: Option<Span>,
     /// Why the worker takes no leases at the moment; None if it is healthy.
-    pub unhealthy: Option<String>,
+    pub unhealthy_reason: Option<String>,
     pub held: Vec<HeldFence>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct HeldFence {
     pub fence: Fence,
-    pub state: HeldAs,
+    pub state: LeaseState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum HeldAs {
+pub enum LeaseState {
     Queued,
     Running,
     /// Ended; the outcome is ready to be sent.
@@ -131,14 +131,14 @@ pub enum HeldAs {
 }
 
 #[derive(Clone, Debug)]
-pub struct HelloAnswer {
+pub struct HelloResponse {
     pub session: Session,
     /// One verdict for each fence of the hello that needs one.
-    pub verdicts: Vec<(Fence, Verdict)>,
+    pub verdicts: Vec<(Fence, LeaseVerdict)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LeaseVerdict {
     Keep,
     /// The lease was given to another worker: kill the process and report nothing.
     Kill,
@@ -156,17 +156,17 @@ pub struct Heartbeat {
     pub sent: u64,
     /// The XOR of the hashes of all fences that have started and were not reported yet, as of these
     /// numbers.
-    pub begun_sum: u64,
+    pub started_checksum: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Begun {
+pub struct StartedTrial {
     pub fence: Fence,
-    pub at: crate::time::WallTime,
+    pub started_at: crate::time::WallTime,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Returned {
+pub struct ReturnedLease {
     pub fence: Fence,
     /// The process may have started, and may have done part of its work.
     pub started: bool,
@@ -174,13 +174,17 @@ pub struct Returned {
     pub staging_failure: Option<Arc<str>>,
 }
 
-impl Returned {
+impl ReturnedLease {
     pub fn new(fence: Fence, started: bool) -> Self {
-        Returned { fence, started, staging_failure: None }
+        ReturnedLease { fence, started, staging_failure: None }
     }
 
     pub fn not_staged(fence: Fence, reason: &str) -> Self {
-        Returned { fence, started: false, staging_failure: Some(bounded_reason(reason).into()) }
+        ReturnedLease {
+            fence,
+            started: false,
+            staging_failure: Some(truncate_reason(reason).into()),
+        }
     }
 
     /// An upper bound of the size in the log.
@@ -191,14 +195,14 @@ impl Returned {
 }
 
 /// Truncates a worker's reason to the length that the log allows.
-pub fn bounded_reason(reason: &str) -> &str {
+pub fn truncate_reason(reason: &str) -> &str {
     let end = (0..=WORKER_REASON_BYTES_MAX).rev().find(|end| reason.is_char_boundary(*end));
     &reason[..end.unwrap_or(0)]
 }
 
 /// A granted trial with all that is needed to run it. Large parts are shared.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct StartTrial {
     pub fence: Fence,
     pub name: TrialName,
     pub task: Arc<Task>,
@@ -208,28 +212,28 @@ pub struct Start {
     /// The declared types of parameters, which decide how outputs are read.
     pub kinds: Arc<ParameterKinds>,
     /// The manifest of the run's code snapshot. None: the trial runs in place.
-    pub code: Option<Digest>,
+    pub code_snapshot: Option<Digest>,
     /// For steps that handle a failure or run at the end.
-    pub before: Option<Arc<Before>>,
+    pub preceding_steps: Option<Arc<PrecedingResults>>,
 }
 
-/// The upstream results that are passed to a failure handler or a closing step.
+/// The upstream results that are passed to a failure handler or a finalizer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Before {
+pub struct PrecedingResults {
     /// `succeeded`, `failed` or `cancelled`.
     pub state: Arc<str>,
     /// The first failures, as a JSON list of objects.
     pub failures: Arc<str>,
 }
 
-impl Before {
+impl PrecedingResults {
     /// The text of one failure in the list. `item` is JSON.
-    pub fn failure(
+    pub fn failure_json(
         step: &str,
         item: Option<&str>,
         (attempt, reason, last_lines): (u32, &str, &str),
     ) -> String {
-        let text = |text: &str| Value::text(text).spelled().to_owned();
+        let text = |text: &str| Value::text(text).raw_json().to_owned();
         format!(
             "{{\"step\": {}, \"item\": {}, \"attempt\": {attempt}, \"reason\": {}, \
              \"last_lines\": {}}}",
@@ -240,7 +244,7 @@ impl Before {
         )
     }
 
-    pub fn list(failures: &[String]) -> String {
+    pub fn failures_json(failures: &[String]) -> String {
         format!("[{}]\n", failures.join(",\n "))
     }
 }
@@ -263,7 +267,7 @@ pub struct TrialName {
     pub tag: Arc<str>,
     /// The dot path of the step: `step`, or `map.3.step`.
     pub path: Arc<str>,
-    /// The node in its section, which ties `Begun` and outcomes to a position in the graph.
+    /// The node in its section, which ties starts and outcomes to a position in the graph.
     pub node: NodeNo,
     /// The number of the attempt, from 1.
     pub attempt: u32,

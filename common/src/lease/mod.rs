@@ -3,14 +3,15 @@
 mod message;
 mod outcome;
 
+pub use message::{
+    FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, MapNames,
+    PROTOCOL_VERSION, PrecedingResults, ReturnedLease, Sequenced, StartTrial, StartedTrial,
+    ToWorker, TrialName, truncate_reason,
+};
+pub use outcome::{ExitReason, LogRange, Outcome, OutputSource, OutputValue, TrialStatus};
+
 use crate::limits::{LOST_AFTER_MIN, TIME_LIMIT_MAX};
 use crate::time::Span;
-
-pub use message::{
-    Before, Begun, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, MapNames,
-    PROTOCOL, Returned, Sequenced, Start, ToWorker, TrialName, Verdict, bounded_reason,
-};
-pub use outcome::{Ending, ExitReason, LogPlace, Outcome, OutputValue, OutputWay};
 
 /// Reads the value of `--lost-after`.
 pub fn parse_lost_after(text: &str) -> Result<Span, &'static str> {

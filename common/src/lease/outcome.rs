@@ -12,14 +12,14 @@ use crate::value::Value;
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Outcome {
     pub fence: Fence,
-    pub ending: Ending,
+    pub status: TrialStatus,
     /// The start by the worker's clock.
-    pub began: WallTime,
-    pub took: Span,
+    pub started_at: WallTime,
+    pub duration: Span,
     /// Sorted by name, without duplicates. Only the outputs of a success become parameters.
     pub outputs: Vec<OutputValue>,
     /// Where the worker keeps stdout and stderr; None if the trial wrote nothing.
-    pub log: Option<LogPlace>,
+    pub log: Option<LogRange>,
     /// The last lines that a failed trial wrote; they are stored in the run log itself.
     pub last_lines: Arc<str>,
 }
@@ -31,7 +31,8 @@ impl Outcome {
         const FIXED_LOG: usize = 40;
         const FIXED_OUTPUT: usize = 24;
         let outputs = self.outputs.iter();
-        let outputs = outputs.map(|one| FIXED_OUTPUT + one.name.len() + one.value.spelled().len());
+        let outputs =
+            outputs.map(|output| FIXED_OUTPUT + output.name.len() + output.value.raw_json().len());
         let log = if self.log.is_some() { FIXED_LOG } else { 0 };
         FIXED + log + self.last_lines.len() + outputs.sum::<usize>()
     }
@@ -39,56 +40,56 @@ impl Outcome {
     /// Hashes the outcome, to distinguish it from another one under the same fence. The hash is not
     /// cryptographic: a worker trusted with the trial is trusted with its outcome, too.
     pub fn digest(&self) -> u64 {
-        let Outcome { fence, ending, began, took, outputs, log, last_lines } = self;
-        let (kind, detail) = match *ending {
-            Ending::Succeeded => (0, 0),
-            Ending::Cancelled => (1, 0),
-            Ending::Failed(ExitReason::Code(code)) => (2, u64::from(code)),
-            Ending::Failed(ExitReason::Signal(signal)) => (3, u64::from(signal)),
-            Ending::Failed(ExitReason::TimeLimit) => (4, 0),
-            Ending::Failed(ExitReason::NotStarted(errno)) => (5, errno as u64),
-            Ending::Failed(ExitReason::BadOutput) => (6, 0),
-            Ending::Failed(ExitReason::OutOfMemory) => (7, 0),
+        let Outcome { fence, status, started_at, duration, outputs, log, last_lines } = self;
+        let (kind, detail) = match *status {
+            TrialStatus::Succeeded => (0, 0),
+            TrialStatus::Cancelled => (1, 0),
+            TrialStatus::Failed(ExitReason::Code(code)) => (2, u64::from(code)),
+            TrialStatus::Failed(ExitReason::Signal(signal)) => (3, u64::from(signal)),
+            TrialStatus::Failed(ExitReason::TimeLimit) => (4, 0),
+            TrialStatus::Failed(ExitReason::NotStarted(errno)) => (5, errno as u64),
+            TrialStatus::Failed(ExitReason::InvalidOutput) => (6, 0),
+            TrialStatus::Failed(ExitReason::OutOfMemory) => (7, 0),
         };
-        let mut mix = Mix(fence.hash());
-        mix.words(&[kind, detail, began.0 as u64, took.0]);
-        for OutputValue { name, value, way } in outputs {
-            mix.word(1 + *way as u64);
-            mix.text(name);
-            mix.text(value.spelled());
+        let mut hasher = WordHasher(fence.hash());
+        hasher.write_words(&[kind, detail, started_at.0 as u64, duration.0]);
+        for OutputValue { name, value, source } in outputs {
+            hasher.write_word(1 + *source as u64);
+            hasher.write_text(name);
+            hasher.write_text(value.raw_json());
         }
-        if let Some(LogPlace { fence, segment, offset, length, dropped }) = log {
-            mix.words(&[3, fence.0, u64::from(*segment), *offset, *length, *dropped]);
+        if let Some(LogRange { fence, segment, offset, length, dropped_bytes: dropped }) = log {
+            hasher.write_words(&[3, fence.0, u64::from(*segment), *offset, *length, *dropped]);
         }
-        mix.text(last_lines);
-        Fence(mix.0).hash()
+        hasher.write_text(last_lines);
+        Fence(hasher.0).hash()
     }
 }
 
 /// A hash that takes eight bytes at a time.
-struct Mix(u64);
+struct WordHasher(u64);
 
-impl Mix {
-    fn word(&mut self, word: u64) {
+impl WordHasher {
+    fn write_word(&mut self, word: u64) {
         self.0 = (self.0.rotate_left(23) ^ word).wrapping_mul(0x9fb2_1c65_1e98_df25);
     }
 
-    fn words(&mut self, words: &[u64]) {
-        words.iter().for_each(|word| self.word(*word));
+    fn write_words(&mut self, words: &[u64]) {
+        words.iter().for_each(|word| self.write_word(*word));
     }
 
-    fn text(&mut self, text: &str) {
-        self.word(text.len() as u64);
-        for part in text.as_bytes().chunks(8) {
+    fn write_text(&mut self, text: &str) {
+        self.write_word(text.len() as u64);
+        for chunk in text.as_bytes().chunks(8) {
             let mut word = [0; 8];
-            word[..part.len()].copy_from_slice(part);
-            self.word(u64::from_le_bytes(word));
+            word[..chunk.len()].copy_from_slice(chunk);
+            self.write_word(u64::from_le_bytes(word));
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Ending {
+pub enum TrialStatus {
     Succeeded,
     Failed(ExitReason),
     /// Stopped because its run was cancelled.
@@ -105,7 +106,7 @@ pub enum ExitReason {
     /// The program could not be started; holds the errno.
     NotStarted(i32),
     /// The outputs or exports could not be parsed, or were too large.
-    BadOutput,
+    InvalidOutput,
     /// Killed by the kernel's OOM killer.
     OutOfMemory,
 }
@@ -116,12 +117,12 @@ pub struct OutputValue {
     /// The kind and the name, as [`crate::output`] encodes them.
     pub name: Arc<str>,
     pub value: Value,
-    pub way: OutputWay,
+    pub source: OutputSource,
 }
 
 /// How an output was written, which decides how the items of a map are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum OutputWay {
+pub enum OutputSource {
     /// A line in the file `$DAGMAR_OUTPUT`: the items of a map make a list.
     File,
     /// An exported `*_PRM_*` variable whose text has changed: the last item of a map wins.
@@ -130,21 +131,21 @@ pub enum OutputWay {
 
 /// A range in a worker's log segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct LogPlace {
+pub struct LogRange {
     /// The trial whose chunks these are; chunks of concurrent trials lie between them.
     pub fence: Fence,
     pub segment: u32,
     pub offset: u64,
     pub length: u64,
     /// Bytes that were read but not kept, because the output was too long.
-    pub dropped: u64,
+    pub dropped_bytes: u64,
 }
 
-impl LogPlace {
+impl LogRange {
     /// True if the process that captured the output died before it recorded the range; the chunks
     /// can still be found by their fence.
-    pub fn is_cut(&self) -> bool {
-        self.length == 0 && self.dropped == 0
+    pub fn is_truncated(&self) -> bool {
+        self.length == 0 && self.dropped_bytes == 0
     }
 }
 
@@ -155,49 +156,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outcomes_that_differ_anywhere_have_other_digests() {
-        let output = |name: &str, value: &str, way| OutputValue {
+    fn every_field_of_an_outcome_affects_its_digest() {
+        let output = |name: &str, value: &str, source| OutputValue {
             name: name.into(),
             value: Value::infer(value),
-            way,
+            source,
         };
         let plain = Outcome {
             fence: Fence(7),
-            ending: Ending::Succeeded,
-            began: WallTime(5),
-            took: Span(9),
+            status: TrialStatus::Succeeded,
+            started_at: WallTime(5),
+            duration: Span(9),
             outputs: Vec::new(),
             log: None,
             last_lines: "".into(),
         };
-        let place = LogPlace { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped: 4 };
-        let ended = |ending| Outcome { ending, ..plain.clone() };
+        let range =
+            LogRange { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped_bytes: 4 };
+        let ended = |status| Outcome { status, ..plain.clone() };
         let wrote =
             |outputs: &[OutputValue]| Outcome { outputs: outputs.to_vec(), ..plain.clone() };
-        let (file, variable) = (OutputWay::File, OutputWay::Variable);
-        let logged = |place| Outcome { log: Some(place), ..plain.clone() };
+        let (file, variable) = (OutputSource::File, OutputSource::Variable);
+        let logged = |range| Outcome { log: Some(range), ..plain.clone() };
         let all = [
             plain.clone(),
             Outcome { fence: Fence(8), ..plain.clone() },
-            Outcome { began: WallTime(6), ..plain.clone() },
-            Outcome { took: Span(10), ..plain.clone() },
+            Outcome { started_at: WallTime(6), ..plain.clone() },
+            Outcome { duration: Span(10), ..plain.clone() },
             Outcome { last_lines: "oh".into(), ..plain.clone() },
-            ended(Ending::Cancelled),
-            ended(Ending::Failed(ExitReason::Code(1))),
-            ended(Ending::Failed(ExitReason::Code(2))),
-            ended(Ending::Failed(ExitReason::Signal(1))),
-            ended(Ending::Failed(ExitReason::TimeLimit)),
-            ended(Ending::Failed(ExitReason::NotStarted(-1))),
-            ended(Ending::Failed(ExitReason::BadOutput)),
-            ended(Ending::Failed(ExitReason::OutOfMemory)),
+            ended(TrialStatus::Cancelled),
+            ended(TrialStatus::Failed(ExitReason::Code(1))),
+            ended(TrialStatus::Failed(ExitReason::Code(2))),
+            ended(TrialStatus::Failed(ExitReason::Signal(1))),
+            ended(TrialStatus::Failed(ExitReason::TimeLimit)),
+            ended(TrialStatus::Failed(ExitReason::NotStarted(-1))),
+            ended(TrialStatus::Failed(ExitReason::InvalidOutput)),
+            ended(TrialStatus::Failed(ExitReason::OutOfMemory)),
             wrote(&[output("x", "1", file)]),
             wrote(&[output("x", "1", variable)]),
             wrote(&[output("x", "12", file)]),
             wrote(&[output("x1", "2", file)]),
             wrote(&[output("x", "1", file), output("y", "1", file)]),
             wrote(&[output("x", "\"longer than a word\"", file)]),
-            logged(place),
-            logged(LogPlace { dropped: 5, ..place }),
+            logged(range),
+            logged(LogRange { dropped_bytes: 5, ..range }),
         ];
         let digests: BTreeSet<u64> = all.iter().map(Outcome::digest).collect();
         assert_eq!(digests.len(), all.len());

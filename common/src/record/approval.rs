@@ -9,17 +9,17 @@ use crate::time::WallTime;
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ApprovalDecision {
     pub is_approved: bool,
-    pub by: String,
+    pub user: String,
     pub comment: String,
-    pub at: WallTime,
+    pub decided_at: WallTime,
 }
 
 /// `approved by anna: looks good (2026-12-25T04:25:38.389Z)`
 impl fmt::Display for ApprovalDecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ApprovalDecision { is_approved, by, comment, at } = self;
-        let word = if *is_approved { "approved" } else { "refused" };
+        let ApprovalDecision { is_approved, user, comment, decided_at: at } = self;
+        let verb = if *is_approved { "approved" } else { "refused" };
         let colon = if comment.is_empty() { "" } else { ": " };
-        write!(f, "{word} by {by}{colon}{comment} ({})", at.rfc3339())
+        write!(f, "{verb} by {user}{colon}{comment} ({})", at.rfc3339())
     }
 }

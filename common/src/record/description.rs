@@ -2,93 +2,92 @@
 
 use std::collections::BTreeMap;
 
+use super::display;
 use crate::graph::{
-    CompositeMode, EdgeKind, Function, Given, Graph, NodeKind, SecretSource, Shell, Task,
+    CompositeMode, EdgeKind, Function, Graph, NodeKind, SecretSource, SectionArgument, Shell, Task,
     TaskCommand,
 };
 use crate::ids::{NodeNo, SectionNo};
 use crate::time::Span;
 
-use super::words;
-
 /// The key that lists the steps of a section in rank order.
-pub const ORDER: &str = "order of steps";
+pub const ORDER_KEY: &str = "order of steps";
 /// The key that every step has.
-pub const KIND: &str = "step";
+pub const KIND_KEY: &str = "step";
 
 /// Texts by key, such as `command` or `variable STAGE`.
-pub type Parts = BTreeMap<String, String>;
+pub type StepAttributes = BTreeMap<String, String>;
 
 /// The parts of all steps by path, with `*` for the items of maps and the iterations of loops. The
 /// empty path stands for the pipeline itself.
-pub fn describe(graph: &Graph) -> BTreeMap<String, Parts> {
-    let mut steps = BTreeMap::from([(String::new(), Parts::new())]);
-    let mut open = vec![(SectionNo(0), String::new())];
-    while let Some((number, around)) = open.pop() {
+pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
+    let mut steps = BTreeMap::from([(String::new(), StepAttributes::new())]);
+    let mut stack = vec![(SectionNo(0), String::new())];
+    while let Some((number, prefix)) = stack.pop() {
         let Some(section) = graph.sections.get(number.0 as usize) else { continue };
         let mut nodes: Vec<NodeNo> =
             section.nodes().filter(|node| !section.kind(*node).is_terminal()).collect();
         let mut needs: BTreeMap<NodeNo, Vec<String>> = BTreeMap::new();
         for node in section.nodes() {
             for (kind, target) in section.edges(node).iter() {
-                needs.entry(target).or_default().push(edge(kind, section.name(node)));
+                needs.entry(target).or_default().push(describe_edge(kind, section.name(node)));
             }
         }
         for node in &nodes {
-            let path = format!("{around}{}", section.name(*node));
-            let mut parts = Parts::new();
+            let path = format!("{prefix}{}", section.name(*node));
+            let mut attributes = StepAttributes::new();
             let mut add = |key: &str, text: String| {
                 if !text.is_empty() {
-                    parts.insert(key.to_owned(), text);
+                    attributes.insert(key.to_owned(), text);
                 }
             };
-            let mut before = needs.remove(node).unwrap_or_default();
-            before.sort_unstable();
-            add("needs", before.join(", "));
-            condition(graph, (number, *node), &mut add);
+            let mut predecessors = needs.remove(node).unwrap_or_default();
+            predecessors.sort_unstable();
+            add("needs", predecessors.join(", "));
+            describe_condition(graph, (number, *node), &mut add);
             match section.kind(*node) {
-                NodeKind::Task(own) => task(graph.task(own), &mut add),
-                NodeKind::Composite(own) => {
-                    let composite = graph.composite(own);
+                NodeKind::Task(index) => describe_task(graph.task(index), &mut add),
+                NodeKind::Composite(index) => {
+                    let composite = graph.composite(index);
                     add("fail_fast", composite.fail_fast.to_string());
-                    mode(&composite.mode, &mut add);
+                    describe_mode(&composite.mode, &mut add);
                     let has_names = !composite.branches().is_empty();
-                    let inside = composite.sections().into_iter().zip(0..).map(|(body, frame)| {
-                        let key = composite.key(frame, body);
+                    let bodies = composite.sections().into_iter().zip(0..).map(|(body, frame)| {
+                        let key = composite.frame_key(frame, body);
                         let is_number = key.bytes().all(|byte| byte.is_ascii_digit());
                         let key = if is_number && !has_names { "*" } else { &key };
                         (body, format!("{path}.{key}."))
                     });
-                    open.extend(inside);
+                    stack.extend(bodies);
                 }
-                NodeKind::Approval(own) => {
-                    add(KIND, "approval".to_owned());
-                    add("message", graph.approval_message(own).to_owned());
+                NodeKind::Approval(index) => {
+                    add(KIND_KEY, "approval".to_owned());
+                    add("message", graph.approval_message(index).to_owned());
                 }
-                _ => add(KIND, "stub".to_owned()),
+                _ => add(KIND_KEY, "stub".to_owned()),
             }
-            steps.insert(path, parts);
+            steps.insert(path, attributes);
         }
         nodes.sort_by_key(|node| section.rank(*node));
         let names: Vec<&str> = nodes.into_iter().map(|node| section.name(node)).collect();
-        let whole = steps.entry(around.trim_end_matches('.').to_owned()).or_default();
-        whole.insert(ORDER.to_owned(), names.join(", "));
+        let parent = steps.entry(prefix.trim_end_matches('.').to_owned()).or_default();
+        parent.insert(ORDER_KEY.to_owned(), names.join(", "));
         if let Some(limit) = graph.time_limit.filter(|_| number.0 == 0) {
-            whole.insert("timeout".to_owned(), exact(limit));
+            parent.insert("timeout".to_owned(), format_span_exact(limit));
         }
     }
     steps
 }
 
 /// Formats in the largest unit that leaves no remainder: `90s`, `2h`.
-fn exact(span: Span) -> String {
+fn format_span_exact(span: Span) -> String {
     let units = [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000)];
     let unit = units.into_iter().find(|(_, micros)| span.0.is_multiple_of(*micros));
     let (unit, micros) = unit.unwrap_or(("µs", 1));
     format!("{}{unit}", span.0 / micros)
 }
 
-fn edge(kind: EdgeKind, name: &str) -> String {
+fn describe_edge(kind: EdgeKind, name: &str) -> String {
     match kind {
         EdgeKind::Next | EdgeKind::Needs => name.to_owned(),
         EdgeKind::OnFailure => format!("{name} (on_failure)"),
@@ -96,63 +95,68 @@ fn edge(kind: EdgeKind, name: &str) -> String {
     }
 }
 
-fn condition(graph: &Graph, place: (SectionNo, NodeNo), add: &mut impl FnMut(&str, String)) {
-    let Some(condition) = graph.condition(place.0, place.1) else { return };
+fn describe_condition(
+    graph: &Graph,
+    position: (SectionNo, NodeNo),
+    add: &mut impl FnMut(&str, String),
+) {
+    let Some(condition) = graph.condition(position.0, position.1) else { return };
     match &condition.when {
         None => add("enabled", "false".to_owned()),
         Some(when) => add("when", when.clone()),
     }
 }
 
-fn task(task: &Task, add: &mut impl FnMut(&str, String)) {
-    function(&task.function, add);
-    let around = &task.surroundings;
-    add("image", around.container.clone().unwrap_or_default());
-    add("executor", around.executor.as_ref().map(ToString::to_string).unwrap_or_default());
-    add("working_dir", around.working_dir.clone().unwrap_or_default());
-    for (name, value) in &around.env {
+fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
+    describe_function(&task.function, add);
+    let environment = &task.environment;
+    add("image", environment.container.clone().unwrap_or_default());
+    add("executor", environment.executor.as_ref().map(ToString::to_string).unwrap_or_default());
+    add("working_dir", environment.working_dir.clone().unwrap_or_default());
+    for (name, value) in &environment.env {
         add(&format!("variable {name}"), format!("{value:?}"));
     }
-    if let Some(own) = &around.python {
-        let files = [&own.version, &own.requirements, &own.lockfile].map(String::as_str);
+    if let Some(python) = &environment.python {
+        let files = [&python.version, &python.requirements, &python.lockfile].map(String::as_str);
         let all = files.into_iter().filter(|text| !text.is_empty());
-        let all: Vec<&str> = all.chain(own.packages.iter().map(String::as_str)).collect();
+        let all: Vec<&str> = all.chain(python.packages.iter().map(String::as_str)).collect();
         add("python", all.join(", "));
     }
     let codes: Vec<String> = task.retry_on.iter().map(u8::to_string).collect();
     let codes = if codes.is_empty() { codes } else { vec![format!("on {}", codes.join(", "))] };
-    let waits = task.backoff.map(|it| format!("after {}", exact(it.first)));
-    let attempts = words::format_count(task.max_attempts.into(), "attempt");
-    let retry: Vec<String> = [attempts].into_iter().chain(codes).chain(waits).collect();
+    let delay = task.backoff.map(|backoff| format!("after {}", format_span_exact(backoff.initial)));
+    let attempts = display::format_count(task.max_attempts.into(), "attempt");
+    let retry: Vec<String> = [attempts].into_iter().chain(codes).chain(delay).collect();
     add("retry", retry.join(", "));
-    add("timeout", task.time_limit.map(exact).unwrap_or_default());
-    add("resources", words::format_requirements(task.resources.cpu_millis, &task.placement));
-    add("idempotent", (!task.care.once).to_string());
-    let returns = task.returns.iter().map(|one| {
-        format!("{} ({}, {:?})", one.name, one.kind.word(), one.declared).to_lowercase()
+    add("timeout", task.time_limit.map(format_span_exact).unwrap_or_default());
+    add("resources", display::format_requirements(task.resources.cpu_millis, &task.placement));
+    add("idempotent", (!task.guarantees.at_most_once).to_string());
+    let returns = task.returns.iter().map(|value| {
+        format!("{} ({}, {:?})", value.name, value.kind.as_str(), value.declared_type)
+            .to_lowercase()
     });
     add("returns", returns.collect::<Vec<_>>().join(", "));
     add("catalog get", task.catalog.get.join(", "));
     add("catalog put", task.catalog.put.join(", "));
-    add("get_from_catalog", task.catalog.asked.join(", "));
+    add("get_from_catalog", task.catalog.on_demand.join(", "));
     add("secrets", task.secrets.names.join(", "));
-    add("get_secret", task.secrets.asked.join(", "));
-    if task.secrets.given().next().is_some() && task.secrets.source != SecretSource::default() {
+    add("get_secret", task.secrets.on_demand.join(", "));
+    if task.secrets.exposed().next().is_some() && task.secrets.source != SecretSource::default() {
         add("source of secrets", format!("{:?}", task.secrets.source));
     }
     add("cache", task.cache.to_string());
 }
 
-fn function(function: &Function, add: &mut impl FnMut(&str, String)) {
+fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
     let command = match function {
         Function::Noop => "none".to_owned(),
-        Function::Process(TaskCommand::Words(words)) => words.join(" "),
+        Function::Process(TaskCommand::Argv(words)) => words.join(" "),
         Function::Process(TaskCommand::Script { text, shell }) => {
             let shell = match shell {
                 Shell::Sh => "sh".to_owned(),
                 Shell::Bash => "bash".to_owned(),
-                Shell::ShLastLine => "sh, where the last line decides".to_owned(),
-                Shell::Program(words) => words.join(" "),
+                Shell::ShNoErrexit => "sh, where the last line decides".to_owned(),
+                Shell::Custom(words) => words.join(" "),
             };
             add("shell", shell);
             text.clone()
@@ -169,13 +173,13 @@ fn function(function: &Function, add: &mut impl FnMut(&str, String)) {
     add("command", command);
 }
 
-fn mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
-    let given = |with: &[Given]| {
-        let one = |given: &Given| match given {
-            Given::Value { name, value } => format!("{name}: {}", value.spelled()),
-            Given::Parameter { name, from } => format!("{name}: ${from}"),
+fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
+    let given = |with: &[SectionArgument]| {
+        let describe_argument = |given: &SectionArgument| match given {
+            SectionArgument::Value { name, value } => format!("{name}: {}", value.raw_json()),
+            SectionArgument::Parameter { name, from } => format!("{name}: ${from}"),
         };
-        with.iter().map(one).collect::<Vec<_>>().join(", ")
+        with.iter().map(describe_argument).collect::<Vec<_>>().join(", ")
     };
     let kind = match mode {
         CompositeMode::Map { iterate_on, iterate_as, .. } => {
@@ -184,11 +188,11 @@ fn mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             "map"
         }
         CompositeMode::Parallel { .. } => "parallel",
-        CompositeMode::Nested { with, .. } => {
+        CompositeMode::Nested { arguments: with, .. } => {
             add("with", given(with));
             "nested"
         }
-        CompositeMode::Written { parameter, with, .. } => {
+        CompositeMode::Dynamic { parameter, arguments: with, .. } => {
             add("parameter", parameter.clone());
             add("with", given(with));
             "written by a step"
@@ -203,5 +207,5 @@ fn mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             "loop"
         }
     };
-    add(KIND, kind.to_owned());
+    add(KIND_KEY, kind.to_owned());
 }

@@ -9,7 +9,7 @@ const RUNS_MIN: usize = 3;
 const TRIM_DIVISOR: usize = 10;
 
 /// The number of recent runs to consider.
-pub const RUNS: usize = 30;
+pub const HISTORY_RUNS: usize = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Eta {
@@ -25,25 +25,26 @@ pub enum Eta {
 
 /// None if the run has ended, or if too few runs of its pipeline have succeeded.
 pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Eta> {
-    let is_like = |other: &&RunSummary| {
+    let is_comparable = |other: &&RunSummary| {
         // The duration of a retry says nothing about a whole run.
         other.status == RunStatus::Succeeded && other.generation == 0 && other.run_id != run.run_id
     };
-    let took = |other: &RunSummary| Some(other.ended?.since(other.submitted));
-    let mut lengths: Vec<Span> = earlier.iter().filter(is_like).filter_map(took).collect();
-    let runs = lengths.len();
+    let duration_of = |other: &RunSummary| Some(other.ended_at?.since(other.submitted_at));
+    let mut durations: Vec<Span> =
+        earlier.iter().filter(is_comparable).filter_map(duration_of).collect();
+    let runs = durations.len();
     if run.status != RunStatus::Running || run.generation > 0 || runs < RUNS_MIN {
         return None;
     }
-    lengths.sort_unstable();
-    let longest = *lengths.last()?;
-    let past = now.since(run.submitted);
-    lengths.retain(|length| *length > past);
-    let cut = lengths.len() / TRIM_DIVISOR;
-    Some(match (lengths.get(cut), lengths.iter().nth_back(cut)) {
+    durations.sort_unstable();
+    let longest = *durations.last()?;
+    let elapsed = now.since(run.submitted_at);
+    durations.retain(|duration| *duration > elapsed);
+    let trimmed = durations.len() / TRIM_DIVISOR;
+    Some(match (durations.get(trimmed), durations.iter().nth_back(trimmed)) {
         (Some(shortest), Some(longest)) => Eta::Between {
-            earliest: run.submitted.plus(*shortest),
-            latest: run.submitted.plus(*longest),
+            earliest: run.submitted_at.plus(*shortest),
+            latest: run.submitted_at.plus(*longest),
             runs,
         },
         _ => Eta::Late { longest, runs },
@@ -62,20 +63,21 @@ mod tests {
         RunSummary {
             run_id: RunId::new(&format!("r{number}")),
             status,
-            submitted: WallTime(0),
-            ended: seconds.map(|it| WallTime(it * SECOND)),
+            submitted_at: WallTime(0),
+            ended_at: seconds.map(|seconds| WallTime(seconds * SECOND)),
             ..RunSummary::of(&fixture::record(), "nightly")
         }
     }
 
-    fn estimate(lengths: &[i64], past: i64) -> Option<(i64, i64)> {
-        let done =
-            |(number, it): (usize, &i64)| run(number as i64, RunStatus::Succeeded, Some(*it));
-        let mut earlier: Vec<RunSummary> = lengths.iter().enumerate().map(done).collect();
+    fn estimate(durations: &[i64], elapsed: i64) -> Option<(i64, i64)> {
+        let done = |(number, seconds): (usize, &i64)| {
+            run(number as i64, RunStatus::Succeeded, Some(*seconds))
+        };
+        let mut earlier: Vec<RunSummary> = durations.iter().enumerate().map(done).collect();
         // Failed runs end early and are ignored.
         earlier.push(run(98, RunStatus::Failed, Some(1)));
-        let live = run(99, RunStatus::Running, None);
-        match eta(&live, &earlier, WallTime(past * SECOND))? {
+        let running = run(99, RunStatus::Running, None);
+        match eta(&running, &earlier, WallTime(elapsed * SECOND))? {
             Eta::Between { earliest, latest, .. } => Some((earliest.0 / SECOND, latest.0 / SECOND)),
             Eta::Late { longest, .. } => Some((longest.0 as i64 / SECOND, 0)),
         }

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use super::segment::{Manifest, SegmentName};
+use super::segment::{ArchiveManifest, SegmentInfo};
 use super::{
-    AttemptRecord, AttemptStatus, CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus,
+    AttemptRecord, AttemptStatus, CodeIdentity, FrameRecord, NodeCounts, NodeRecord, NodeStatus,
     RunLogEntry, RunRecord, RunStatus,
 };
 use crate::context::{ExecutorConfig, RunContext, Submitter};
 use crate::ids::{Digest, Fence, LogIndex, RunId};
-use crate::lease::{ExitReason, LogPlace};
+use crate::lease::{ExitReason, LogRange};
 use crate::time::{Span, WallTime};
 use crate::value::Value;
 
-const NOON: i64 = 1_763_640_131_869_129;
+const SUBMIT_TIME: i64 = 1_763_640_131_869_129;
 
 fn values(pairs: &[(&str, &str)]) -> Vec<(Arc<str>, Value)> {
     pairs.iter().map(|(name, value)| (Arc::from(*name), Value::infer(value))).collect()
@@ -28,10 +28,10 @@ pub fn record() -> RunRecord {
         status: RunStatus::Failed,
         hold: None,
         reason: String::new(),
-        submitted: WallTime(NOON),
-        ended: Some(WallTime(NOON + 1_200_000)),
-        parameters_at_start: values(&[("items", "[1,2]"), ("n", "4")]),
-        parameters_at_end: values(&[("items", "[1,2]"), ("n", "5")]),
+        submitted_at: WallTime(SUBMIT_TIME),
+        ended_at: Some(WallTime(SUBMIT_TIME + 1_200_000)),
+        initial_parameters: values(&[("items", "[1,2]"), ("n", "4")]),
+        final_parameters: values(&[("items", "[1,2]"), ("n", "5")]),
         context: RunContext {
             submitter: Some(Submitter { name: "anna".to_owned(), role: "operator".to_owned() }),
             client_host: "here".to_owned(),
@@ -42,7 +42,7 @@ pub fn record() -> RunRecord {
             }),
             ..RunContext::default()
         },
-        counts: Counts { succeeded: 2, failed: 2, skipped: 1, ..Counts::default() },
+        counts: NodeCounts { succeeded: 2, failed: 2, skipped: 1, ..NodeCounts::default() },
         first_index: LogIndex(2),
         last_index: LogIndex(9),
     }
@@ -50,7 +50,7 @@ pub fn record() -> RunRecord {
 
 pub fn code() -> CodeIdentity {
     CodeIdentity {
-        since: WallTime(NOON),
+        since: WallTime(SUBMIT_TIME),
         identifier: "ff60e7fa379c38adaa03755977057cd10acc4baa".to_owned(),
         kind: "git".to_owned(),
         dependable: false,
@@ -59,15 +59,15 @@ pub fn code() -> CodeIdentity {
     }
 }
 
-pub fn manifest() -> Manifest {
+pub fn manifest() -> ArchiveManifest {
     let digest = Digest::of(b"a segment");
-    Manifest {
+    ArchiveManifest {
         record: record(),
         pipeline: "hello".to_owned(),
         code: vec![code()],
-        segments: vec![SegmentName { digest, bytes: 77, entries: 5 }],
+        segments: vec![SegmentInfo { digest, bytes: 77, entries: 5 }],
         logs: vec!["0".to_owned()],
-        program: "0.1.0".to_owned(),
+        binary_version: "0.1.0".to_owned(),
     }
 }
 
@@ -77,10 +77,10 @@ pub fn plain_node(path: &str) -> NodeRecord {
         status: NodeStatus::Succeeded,
         reason: "".into(),
         attempts: Vec::new(),
-        ended: Some(LogIndex(3)),
+        end_index: Some(LogIndex(3)),
         outputs: Vec::new(),
         exported: Vec::new(),
-        frames: 0,
+        frame_count: 0,
         approval: None,
     }
 }
@@ -91,14 +91,20 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
         number,
         status: if failed { AttemptStatus::Failed } else { AttemptStatus::Succeeded },
         reason,
-        began: WallTime(NOON + 1_000),
-        took: Span(9_299),
+        started_at: WallTime(SUBMIT_TIME + 1_000),
+        duration: Span(9_299),
         worker: "here".into(),
-        log: Some(LogPlace { fence: Fence(7), segment: 0, offset: 10, length: 33, dropped: 0 }),
+        log: Some(LogRange {
+            fence: Fence(7),
+            segment: 0,
+            offset: 10,
+            length: 33,
+            dropped_bytes: 0,
+        }),
         last_lines: if failed { "no\u{1b}[2J good".into() } else { "".into() },
         parameters: values(&[("x", "1")]),
-        granted: LogIndex(4),
-        recorded: LogIndex(5),
+        grant_index: LogIndex(4),
+        record_index: LogIndex(5),
     }
 }
 
@@ -114,7 +120,7 @@ pub fn run_log() -> Vec<RunLogEntry> {
             outputs: values(&[("n", "5")]),
             ..plain_node("extract")
         }),
-        RunLogEntry::Node(NodeRecord { status: failed, frames: 2, ..plain_node("m") }),
+        RunLogEntry::Node(NodeRecord { status: failed, frame_count: 2, ..plain_node("m") }),
         frame("m.0", "1", NodeStatus::Succeeded),
         RunLogEntry::Node(plain_node("m.0.w")),
         frame("m.1", "2", failed),

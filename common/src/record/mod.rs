@@ -3,10 +3,10 @@
 mod approval;
 pub mod compare;
 mod description;
+pub mod display;
 pub mod eta;
 #[cfg(test)]
 mod fixture;
-pub mod follow;
 pub mod json;
 pub mod list;
 pub mod retry;
@@ -15,20 +15,19 @@ pub mod segment;
 mod state;
 mod submission;
 pub mod timeline;
-pub mod words;
+pub mod watch;
 
 use std::sync::Arc;
 
 pub use approval::ApprovalDecision;
-pub use run_log::{Alike, Folder, FrameRecord, RunLogEntry, RunSummary, spread};
+use bincode::{Decode, Encode};
+pub use run_log::{FrameFolder, FrameRecord, RepeatedFrames, RunLogEntry, RunSummary, unfold};
 pub use state::{RunHold, RunState};
 pub use submission::Submission;
 
-use bincode::{Decode, Encode};
-
 use crate::context::RunContext;
 use crate::ids::{Digest, LogIndex, RunId};
-use crate::lease::{ExitReason, LogPlace, OutputWay};
+use crate::lease::{ExitReason, LogRange, OutputSource};
 use crate::time::{Span, WallTime};
 use crate::value::Value;
 
@@ -43,13 +42,13 @@ pub struct RunRecord {
     pub hold: Option<RunHold>,
     /// For display only: `time limit`, `paused by …`. Programs use [`RunRecord::state`].
     pub reason: String,
-    pub submitted: WallTime,
-    pub ended: Option<WallTime>,
+    pub submitted_at: WallTime,
+    pub ended_at: Option<WallTime>,
     /// Sorted by name.
-    pub parameters_at_start: Vec<(Arc<str>, Value)>,
-    pub parameters_at_end: Vec<(Arc<str>, Value)>,
+    pub initial_parameters: Vec<(Arc<str>, Value)>,
+    pub final_parameters: Vec<(Arc<str>, Value)>,
     pub context: RunContext,
-    pub counts: Counts,
+    pub counts: NodeCounts,
     pub first_index: LogIndex,
     pub last_index: LogIndex,
 }
@@ -79,7 +78,7 @@ pub struct CodeIdentity {
 
 impl CodeIdentity {
     /// An identity that a worker determined for one step.
-    pub fn found(kind: &str, identifier: &str) -> Self {
+    pub fn from_worker(kind: &str, identifier: &str) -> Self {
         let (kind, identifier) = (kind.to_owned(), identifier.to_owned());
         CodeIdentity { kind, identifier, dependable: true, ..CodeIdentity::default() }
     }
@@ -96,7 +95,7 @@ pub enum RunStatus {
 
 /// The number of nodes by status, without terminals, in all frames of a run or composite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Counts {
+pub struct NodeCounts {
     pub waiting: u64,
     /// Ready or leased.
     pub active: u64,
@@ -106,17 +105,17 @@ pub struct Counts {
     pub cancelled: u64,
 }
 
-impl Counts {
+impl NodeCounts {
     pub fn ended(&self) -> u64 {
         self.succeeded + self.failed + self.skipped + self.cancelled
     }
 
-    pub fn all(&self) -> u64 {
+    pub fn total(&self) -> u64 {
         self.waiting + self.active + self.ended()
     }
 
     pub fn add(&mut self, status: NodeStatus, nodes: u64) {
-        let place = match status {
+        let count = match status {
             NodeStatus::Waiting => &mut self.waiting,
             NodeStatus::Ready | NodeStatus::Leased => &mut self.active,
             NodeStatus::Succeeded => &mut self.succeeded,
@@ -124,15 +123,15 @@ impl Counts {
             NodeStatus::Skipped => &mut self.skipped,
             NodeStatus::Cancelled => &mut self.cancelled,
         };
-        *place += nodes;
+        *count += nodes;
     }
 }
 
 /// Implements an operator on counts, field by field.
 macro_rules! by_field {
     ($operation:ident, $name:ident, $sign:tt) => {
-        impl std::ops::$operation for Counts {
-            fn $name(&mut self, other: Counts) {
+        impl std::ops::$operation for NodeCounts {
+            fn $name(&mut self, other: NodeCounts) {
                 self.waiting $sign other.waiting;
                 self.active $sign other.active;
                 self.succeeded $sign other.succeeded;
@@ -176,14 +175,14 @@ pub struct NodeRecord {
     pub reason: Arc<str>,
     pub attempts: Vec<AttemptRecord>,
     /// The log entry that ended the node.
-    pub ended: Option<LogIndex>,
+    pub end_index: Option<LogIndex>,
     /// What the node produced, by the keys of [`crate::output`].
     pub outputs: Vec<(Arc<str>, Value)>,
     /// Outputs that came as exported variables: a map keeps the last item's value of them, and
     /// makes lists of all others.
     pub exported: Vec<Arc<str>>,
     /// The number of frames of a composite.
-    pub frames: u32,
+    pub frame_count: u32,
     /// The decision that ended an approval step.
     pub approval: Option<Box<ApprovalDecision>>,
 }
@@ -196,7 +195,7 @@ impl NodeRecord {
         let replaced = || {
             // Results from `--use-cached` have no attempts, and match the first snapshot.
             let reused = (self.status == NodeStatus::Succeeded).then_some(WallTime(0));
-            let started = attempt.map(|attempt| attempt.began).or(reused)?;
+            let started = attempt.map(|attempt| attempt.started_at).or(reused)?;
             context.replaced_snapshots.iter().find(|it| it.until >= Some(started))?.snapshot
         };
         context.step_snapshots.get(&*self.path).copied().or_else(replaced)
@@ -209,16 +208,16 @@ impl NodeRecord {
 
     /// The attempt that led to the status. A skipped node has none: a retry skipped it, and its
     /// attempts are those of an earlier generation.
-    pub fn deciding(&self) -> Option<&AttemptRecord> {
+    pub fn deciding_attempt(&self) -> Option<&AttemptRecord> {
         self.attempts.last().filter(|_| self.status != NodeStatus::Skipped)
     }
 
     /// How the node wrote an output.
-    pub fn way_of(&self, output: &str) -> OutputWay {
+    pub fn source_of(&self, output: &str) -> OutputSource {
         if self.exported.iter().any(|name| **name == *output) {
-            OutputWay::Variable
+            OutputSource::Variable
         } else {
-            OutputWay::File
+            OutputSource::File
         }
     }
 
@@ -235,17 +234,17 @@ pub struct AttemptRecord {
     pub number: u32,
     pub status: AttemptStatus,
     pub reason: Option<ExitReason>,
-    pub began: WallTime,
-    pub took: Span,
+    pub started_at: WallTime,
+    pub duration: Span,
     pub worker: Arc<str>,
-    pub log: Option<LogPlace>,
+    pub log: Option<LogRange>,
     pub last_lines: Arc<str>,
     /// The parameters that the attempt saw beyond the run's initial ones, sorted by name. Above
     /// [`crate::limits::ATTEMPT_PARAMETERS_BYTES_MAX`], parameters in an earlier record of the same frame
     /// are left out. The item of a map is the label of its frame.
     pub parameters: Vec<(Arc<str>, Value)>,
-    pub granted: LogIndex,
-    pub recorded: LogIndex,
+    pub grant_index: LogIndex,
+    pub record_index: LogIndex,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]

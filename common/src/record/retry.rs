@@ -42,11 +42,11 @@ impl RetrySelection {
     }
 
     /// Whether a step, or a composite or item around it, is named.
-    pub fn names(&self, path: &str) -> bool {
-        let is_around = |around: &String| {
-            path.strip_prefix(&**around)
+    pub fn covers(&self, path: &str) -> bool {
+        let is_ancestor = |ancestor: &String| {
+            path.strip_prefix(&**ancestor)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         };
-        self.named().is_some_and(|named| named.iter().any(is_around))
+        self.named().is_some_and(|named| named.iter().any(is_ancestor))
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use super::{Counts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus};
+use super::{NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus};
 use crate::ids::{Digest, RunId};
 use crate::limits::FOLDED_FRAMES_MAX;
 use crate::time::WallTime;
@@ -21,17 +21,17 @@ pub struct RunSummary {
     pub status: RunStatus,
     pub hold: Option<RunHold>,
     pub reason: String,
-    pub submitted: WallTime,
+    pub submitted_at: WallTime,
     /// The time of the first submission, if the run was retried since.
-    pub first: Option<WallTime>,
-    pub ended: Option<WallTime>,
-    pub counts: Counts,
+    pub first_submitted_at: Option<WallTime>,
+    pub ended_at: Option<WallTime>,
+    pub counts: NodeCounts,
 }
 
 impl RunSummary {
     /// Whether this is a run of `pipeline`: its name, or its file name with or without the
     /// extension.
-    pub fn is_of(&self, pipeline: &str) -> bool {
+    pub fn is_of_pipeline(&self, pipeline: &str) -> bool {
         let file = self.pipeline.rsplit('/').next().unwrap_or_default();
         let stem = file.strip_suffix(".yaml").or(file.strip_suffix(".yml"));
         *pipeline == self.pipeline || pipeline == file || stem == Some(pipeline)
@@ -47,13 +47,13 @@ impl RunSummary {
             status: record.status,
             hold: record.hold,
             reason: record.reason.clone(),
-            submitted: record.submitted,
-            first: match record.generation {
+            submitted_at: record.submitted_at,
+            first_submitted_at: match record.generation {
                 // A rerun inherits the time in its context from the original run.
                 0 => None,
                 _ => record.context.first_submit_time,
             },
-            ended: record.ended,
+            ended_at: record.ended_at,
             counts: record.counts,
         }
     }
@@ -68,7 +68,7 @@ pub enum RunLogEntry {
     Node(NodeRecord),
     Frame(FrameRecord),
     /// Several equal frames of one composite that has no composites inside.
-    Alike(Alike),
+    Repeated(RepeatedFrames),
 }
 
 /// An instance of a section: an item of a map, a branch, an iteration.
@@ -82,10 +82,10 @@ pub struct FrameRecord {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Alike {
+pub struct RepeatedFrames {
     /// The path of the composite.
     pub composite: Arc<str>,
-    pub first: u32,
+    pub first_index: u32,
     pub count: u32,
     /// One label for each frame, or none at all.
     pub labels: Vec<Arc<str>>,
@@ -94,37 +94,37 @@ pub struct Alike {
     pub nodes: Vec<NodeRecord>,
 }
 
-impl Alike {
+impl RepeatedFrames {
     /// Checks the bounds of an entry that was read from outside: the number of frames, their last
     /// index and their labels.
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         self.count <= FOLDED_FRAMES_MAX
-            && self.first.checked_add(self.count.saturating_sub(1)).is_some()
+            && self.first_index.checked_add(self.count.saturating_sub(1)).is_some()
             && (self.labels.is_empty() || self.labels.len() == self.count as usize)
     }
 
     /// Returns each frame with its nodes under their full paths.
-    pub fn spread(&self) -> impl Iterator<Item = (FrameRecord, Vec<NodeRecord>)> + '_ {
-        (0..self.count).map(|place| {
-            let path: Arc<str> = format!("{}.{}", self.composite, self.first + place).into();
+    pub fn unfold(&self) -> impl Iterator<Item = (FrameRecord, Vec<NodeRecord>)> + '_ {
+        (0..self.count).map(|index| {
+            let path: Arc<str> = format!("{}.{}", self.composite, self.first_index + index).into();
             let nodes = self.nodes.iter().map(|node| NodeRecord {
                 path: format!("{path}.{}", node.path).into(),
                 ..node.clone()
             });
             let nodes = nodes.collect();
-            let label = self.labels.get(place as usize).cloned().unwrap_or_else(|| "".into());
+            let label = self.labels.get(index as usize).cloned().unwrap_or_else(|| "".into());
             (FrameRecord { path, label, status: self.status }, nodes)
         })
     }
 }
 
 /// Calls `visit` with every frame and node of an entry, folded ones included.
-pub fn spread<E>(
+pub fn unfold<E>(
     entry: RunLogEntry,
     visit: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
 ) -> Result<(), E> {
-    let RunLogEntry::Alike(alike) = entry else { return visit(entry) };
-    for (frame, nodes) in alike.spread() {
+    let RunLogEntry::Repeated(repeated) = entry else { return visit(entry) };
+    for (frame, nodes) in repeated.unfold() {
         visit(RunLogEntry::Frame(frame))?;
         for node in nodes {
             visit(RunLogEntry::Node(node))?;
@@ -136,12 +136,12 @@ pub fn spread<E>(
 /// Folds equal frames of a run log into one entry. Keeps at most one frame and one folded entry in
 /// memory.
 #[derive(Debug, Default)]
-pub struct Folder {
+pub struct FrameFolder {
     frame: Option<(FrameRecord, Vec<NodeRecord>)>,
-    alike: Option<Alike>,
+    repeated: Option<RepeatedFrames>,
 }
 
-impl Folder {
+impl FrameFolder {
     /// Takes the next entry, and appends to `out` what can no longer be folded.
     pub fn push(&mut self, entry: RunLogEntry, out: &mut Vec<RunLogEntry>) {
         match entry {
@@ -150,8 +150,10 @@ impl Folder {
                 self.frame = Some((frame, Vec::new()));
             }
             RunLogEntry::Node(node) => match &mut self.frame {
-                Some((frame, nodes)) if is_in(&node, frame) && node.frames == 0 => nodes.push(node),
-                Some((frame, _)) if is_in(&node, frame) => {
+                Some((frame, nodes)) if is_in_frame(&node, frame) && node.frame_count == 0 => {
+                    nodes.push(node)
+                }
+                Some((frame, _)) if is_in_frame(&node, frame) => {
                     self.spill(out);
                     out.push(RunLogEntry::Node(node));
                 }
@@ -160,21 +162,21 @@ impl Folder {
                     out.push(RunLogEntry::Node(node));
                 }
             },
-            RunLogEntry::Alike(alike) => {
+            RunLogEntry::Repeated(repeated) => {
                 self.close_frame(out);
-                self.append(alike, out);
+                self.append(repeated, out);
             }
         }
     }
 
     pub fn finish(&mut self, out: &mut Vec<RunLogEntry>) {
         self.close_frame(out);
-        out.extend(self.alike.take().map(unfold_single).into_iter().flatten());
+        out.extend(self.repeated.take().map(unfold_single).into_iter().flatten());
     }
 
     /// Gives up folding the open frame, because it holds a composite.
     fn spill(&mut self, out: &mut Vec<RunLogEntry>) {
-        out.extend(self.alike.take().map(unfold_single).into_iter().flatten());
+        out.extend(self.repeated.take().map(unfold_single).into_iter().flatten());
         if let Some((frame, nodes)) = self.frame.take() {
             out.push(RunLogEntry::Frame(frame));
             out.extend(nodes.into_iter().map(RunLogEntry::Node));
@@ -183,14 +185,14 @@ impl Folder {
 
     fn close_frame(&mut self, out: &mut Vec<RunLogEntry>) {
         let Some((frame, mut nodes)) = self.frame.take() else { return };
-        if let Some(alike) = &mut self.alike
-            && is_next(alike, &frame, &mut nodes)
+        if let Some(repeated) = &mut self.repeated
+            && continues_fold(repeated, &frame, &mut nodes)
         {
-            alike.count += 1;
-            return alike.labels.push(frame.label);
+            repeated.count += 1;
+            return repeated.labels.push(frame.label);
         }
         match fold(&frame, &nodes) {
-            Some(alike) => self.append(alike, out),
+            Some(repeated) => self.append(repeated, out),
             None => {
                 self.frame = Some((frame, nodes));
                 self.spill(out);
@@ -198,59 +200,63 @@ impl Folder {
         }
     }
 
-    fn append(&mut self, next: Alike, out: &mut Vec<RunLogEntry>) {
-        if let Some(alike) = &mut self.alike {
-            let follows = alike.composite == next.composite
-                && alike.first.checked_add(alike.count) == Some(next.first)
-                && alike.count.saturating_add(next.count) <= FOLDED_FRAMES_MAX
-                && alike.labels.is_empty() == next.labels.is_empty();
-            if follows && alike.status == next.status && alike.nodes == next.nodes {
-                alike.count += next.count;
-                alike.labels.extend(next.labels);
+    fn append(&mut self, next: RepeatedFrames, out: &mut Vec<RunLogEntry>) {
+        if let Some(repeated) = &mut self.repeated {
+            let follows = repeated.composite == next.composite
+                && repeated.first_index.checked_add(repeated.count) == Some(next.first_index)
+                && repeated.count.saturating_add(next.count) <= FOLDED_FRAMES_MAX
+                && repeated.labels.is_empty() == next.labels.is_empty();
+            if follows && repeated.status == next.status && repeated.nodes == next.nodes {
+                repeated.count += next.count;
+                repeated.labels.extend(next.labels);
                 return;
             }
         }
-        out.extend(self.alike.replace(next).map(unfold_single).into_iter().flatten());
+        out.extend(self.repeated.replace(next).map(unfold_single).into_iter().flatten());
     }
 }
 
 /// Whether a frame continues a folded entry. Most frames of a large map do, so the check copies
 /// nothing.
-fn is_next(alike: &Alike, frame: &FrameRecord, nodes: &mut [NodeRecord]) -> bool {
-    let key = frame.path.strip_prefix(&*alike.composite).and_then(|rest| rest.strip_prefix('.'));
+fn continues_fold(
+    repeated: &RepeatedFrames,
+    frame: &FrameRecord,
+    nodes: &mut [NodeRecord],
+) -> bool {
+    let key = frame.path.strip_prefix(&*repeated.composite).and_then(|rest| rest.strip_prefix('.'));
     let number = key.filter(|key| !key.starts_with(['0', '+'])).and_then(|key| key.parse().ok());
-    let is_same = |(node, known): (&mut NodeRecord, &NodeRecord)| {
-        let path = std::mem::replace(&mut node.path, known.path.clone());
-        let is_same = node == known && path[frame.path.len() + 1..] == *known.path;
+    let is_same = |(node, expected): (&mut NodeRecord, &NodeRecord)| {
+        let path = std::mem::replace(&mut node.path, expected.path.clone());
+        let is_same = node == expected && path[frame.path.len() + 1..] == *expected.path;
         node.path = path;
         is_same && node.exported.is_empty()
     };
-    number.is_some_and(|number| alike.first.checked_add(alike.count) == Some(number))
-        && (1..FOLDED_FRAMES_MAX as usize).contains(&alike.labels.len())
-        && (alike.status, alike.nodes.len()) == (frame.status, nodes.len())
-        && nodes.iter_mut().zip(&alike.nodes).all(is_same)
+    number.is_some_and(|number| repeated.first_index.checked_add(repeated.count) == Some(number))
+        && (1..FOLDED_FRAMES_MAX as usize).contains(&repeated.labels.len())
+        && (repeated.status, repeated.nodes.len()) == (frame.status, nodes.len())
+        && nodes.iter_mut().zip(&repeated.nodes).all(is_same)
 }
 
 /// Turns a folded entry of one frame back into that frame.
-fn unfold_single(alike: Alike) -> Vec<RunLogEntry> {
-    if alike.count != 1 {
-        return vec![RunLogEntry::Alike(alike)];
+fn unfold_single(repeated: RepeatedFrames) -> Vec<RunLogEntry> {
+    if repeated.count != 1 {
+        return vec![RunLogEntry::Repeated(repeated)];
     }
-    let mut entries = Vec::with_capacity(1 + alike.nodes.len());
-    for (frame, nodes) in alike.spread() {
+    let mut entries = Vec::with_capacity(1 + repeated.nodes.len());
+    for (frame, nodes) in repeated.unfold() {
         entries.push(RunLogEntry::Frame(frame));
         entries.extend(nodes.into_iter().map(RunLogEntry::Node));
     }
     entries
 }
 
-fn is_in(node: &NodeRecord, frame: &FrameRecord) -> bool {
+fn is_in_frame(node: &NodeRecord, frame: &FrameRecord) -> bool {
     node.path.strip_prefix(&*frame.path).and_then(|rest| rest.strip_prefix('.')).is_some()
 }
 
 /// Converts a frame to a folded entry of one; None if its key is not a number, or if a node has
 /// exported outputs, which the stored form of folded entries does not hold.
-fn fold(frame: &FrameRecord, nodes: &[NodeRecord]) -> Option<Alike> {
+fn fold(frame: &FrameRecord, nodes: &[NodeRecord]) -> Option<RepeatedFrames> {
     if nodes.iter().any(|node| !node.exported.is_empty()) {
         return None;
     }
@@ -259,9 +265,9 @@ fn fold(frame: &FrameRecord, nodes: &[NodeRecord]) -> Option<Alike> {
     let first: u32 = key.parse().ok().filter(|number: &u32| number.to_string() == key)?;
     let name = |node: &NodeRecord| Arc::from(&node.path[frame.path.len() + 1..]);
     let nodes = nodes.iter().map(|node| NodeRecord { path: name(node), ..node.clone() });
-    Some(Alike {
+    Some(RepeatedFrames {
         composite: composite.into(),
-        first,
+        first_index: first,
         count: 1,
         labels: vec![frame.label.clone()],
         status: frame.status,

@@ -13,11 +13,11 @@ use crate::value::Value;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Submission {
-    /// The same in all retries, so that a repeated request gets the first answer.
+    /// The same in all retries, so that a repeated request gets the first response.
     pub request: RequestId,
     pub run: RunId,
     /// True if the run id was generated; then a taken one gets a suffix instead of an error.
-    pub generated: bool,
+    pub is_id_generated: bool,
     pub tag: String,
     /// The graph in its canonical bytes.
     pub graph: Bytes,
@@ -35,17 +35,17 @@ impl Submission {
     pub fn from_record(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
         let mut context = record.context;
         (context.submitter, context.first_submitter, context.schedule) = (None, None, None);
-        context.forget_other_snapshots();
+        context.clear_snapshot_overrides();
         if record.generation == 0 {
-            context.first_submit_time = Some(record.submitted);
+            context.first_submit_time = Some(record.submitted_at);
         }
         Submission {
             request,
             run: record.run_id,
-            generated: false,
+            is_id_generated: false,
             tag: record.tag,
             graph,
-            parameters: record.parameters_at_start,
+            parameters: record.initial_parameters,
             context,
         }
     }

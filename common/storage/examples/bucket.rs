@@ -1,4 +1,4 @@
-//! The rate at which files go to a bucket and come back, beside a bare loop of `object_store`.
+//! Upload and download throughput of a bucket, compared with plain `object_store` calls.
 //!
 //! `cargo run --release -p dagmar-storage --example bucket -- BUCKET [FILES]`, with the server and
 //! the credentials in the environment.
@@ -15,15 +15,15 @@ use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreExt};
 use tokio::task::JoinSet;
 
-type Done = Result<(), Box<dyn Error + Send + Sync>>;
+type BenchResult = Result<(), Box<dyn Error + Send + Sync>>;
 
 const FILE_BYTES: usize = 10_000;
-/// As many requests at the same time as a shared store has.
-const AT_ONCE: usize = 16;
+/// The same as that of a shared store.
+const CONCURRENCY: usize = 16;
 const ROUNDS: u32 = 5;
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Done {
+async fn main() -> BenchResult {
     let mut arguments = std::env::args().skip(1);
     let bucket = arguments.next().ok_or("name a bucket")?;
     let files: u32 = arguments.next().map_or(Ok(10_000), |text| text.parse())?;
@@ -31,44 +31,45 @@ async fn main() -> Done {
     measure(dir.path(), &bucket, files).await
 }
 
-async fn measure(root: &Path, bucket: &str, files: u32) -> Done {
+async fn measure(root: &Path, bucket: &str, files: u32) -> BenchResult {
     let options = object_store::ClientOptions::new().with_allow_http(true);
-    let bare = AmazonS3Builder::from_env().with_bucket_name(bucket).with_client_options(options);
-    let bare: Arc<dyn ObjectStore> = Arc::new(bare.build()?);
+    let baseline =
+        AmazonS3Builder::from_env().with_bucket_name(bucket).with_client_options(options);
+    let baseline: Arc<dyn ObjectStore> = Arc::new(baseline.build()?);
     println!("{:>10} {:>10} {:>6}   {:>10} {:>10} {:>6}", "put", "bare", "", "get", "bare", "");
     for round in 0..ROUNDS {
-        // In turn, so that whatever else the machine does falls on both.
-        let here = made(&root.join(format!("here-{round}")), files, round)?;
+        // Alternate, so that other load on the machine affects both equally.
+        let source = populated_store(&root.join(format!("here-{round}")), files, round)?;
         let shared = SharedStore::open(&format!("s3://{bucket}/ours-{round}"))?;
         let key = |blob: &Digest| Key::from(format!("bare-{round}/{blob}"));
-        let (store, blobs) = &here;
-        let began = Instant::now();
-        shared.send(store, blobs).await?;
-        let put = began.elapsed();
-        let began = Instant::now();
-        let work = blobs.iter().map(|blob| (bare.clone(), key(blob), store.path(*blob)));
-        at_once(work, put_bare).await?;
-        let bare_put = began.elapsed();
+        let (store, blobs) = &source;
+        let started_at = Instant::now();
+        shared.upload(store, blobs).await?;
+        let put = started_at.elapsed();
+        let started_at = Instant::now();
+        let transfers = blobs.iter().map(|blob| (baseline.clone(), key(blob), store.path(*blob)));
+        run_concurrently(transfers, put_baseline).await?;
+        let baseline_put = started_at.elapsed();
 
-        let there = BlobStore::open(&directory(root, &format!("there-{round}"))?)?;
-        let began = Instant::now();
-        shared.fetch(&there, blobs).await?;
-        let get = began.elapsed();
+        let destination = BlobStore::open(&directory(root, &format!("there-{round}"))?)?;
+        let started_at = Instant::now();
+        shared.fetch(&destination, blobs).await?;
+        let get = started_at.elapsed();
         let copies = directory(root, &format!("copies-{round}"))?;
-        let began = Instant::now();
-        let work =
-            blobs.iter().map(|blob| (bare.clone(), key(blob), copies.join(blob.to_string())));
-        at_once(work, get_bare).await?;
-        let (bare_get, rate) =
-            (began.elapsed(), |took: Duration| f64::from(files) / took.as_secs_f64());
+        let started_at = Instant::now();
+        let transfers =
+            blobs.iter().map(|blob| (baseline.clone(), key(blob), copies.join(blob.to_string())));
+        run_concurrently(transfers, get_baseline).await?;
+        let (baseline_get, rate) =
+            (started_at.elapsed(), |took: Duration| f64::from(files) / took.as_secs_f64());
         println!(
             "{:>8.0}/s {:>8.0}/s {:>4.2} x   {:>8.0}/s {:>8.0}/s {:>4.2} x",
             rate(put),
-            rate(bare_put),
-            rate(put) / rate(bare_put),
+            rate(baseline_put),
+            rate(put) / rate(baseline_put),
             rate(get),
-            rate(bare_get),
-            rate(get) / rate(bare_get),
+            rate(baseline_get),
+            rate(get) / rate(baseline_get),
         );
     }
     Ok(())
@@ -80,14 +81,14 @@ fn directory(root: &Path, name: &str) -> std::io::Result<PathBuf> {
     Ok(path)
 }
 
-/// A store with files that no round before had.
-fn made(
-    place: &Path,
+/// A store with blobs that are unique to this round.
+fn populated_store(
+    dir: &Path,
     files: u32,
     round: u32,
 ) -> Result<(BlobStore, Vec<Digest>), Box<dyn Error + Send + Sync>> {
-    std::fs::create_dir_all(place)?;
-    let store = BlobStore::open(place)?;
+    std::fs::create_dir_all(dir)?;
+    let store = BlobStore::open(dir)?;
     let mut writer = store.writer()?;
     let mut blobs = Vec::new();
     for number in 0..files {
@@ -101,33 +102,36 @@ fn made(
     Ok((store, blobs))
 }
 
-type Work = (Arc<dyn ObjectStore>, Key, PathBuf);
+type Transfer = (Arc<dyn ObjectStore>, Key, PathBuf);
 
-async fn put_bare((store, key, path): Work) -> Done {
+async fn put_baseline((store, key, path): Transfer) -> BenchResult {
     store.put(&key, std::fs::read(path)?.into()).await?;
     Ok(())
 }
 
-async fn get_bare((store, key, path): Work) -> Done {
+async fn get_baseline((store, key, path): Transfer) -> BenchResult {
     std::fs::write(path, store.get(&key).await?.bytes().await?)?;
     Ok(())
 }
 
-async fn at_once<F>(work: impl Iterator<Item = Work>, perform: impl Fn(Work) -> F) -> Done
+async fn run_concurrently<F>(
+    transfers: impl Iterator<Item = Transfer>,
+    perform: impl Fn(Transfer) -> F,
+) -> BenchResult
 where
-    F: Future<Output = Done> + Send + 'static,
+    F: Future<Output = BenchResult> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
-    for one in work {
-        if tasks.len() == AT_ONCE
-            && let Some(ended) = tasks.join_next().await
+    for transfer in transfers {
+        if tasks.len() == CONCURRENCY
+            && let Some(joined) = tasks.join_next().await
         {
-            ended??;
+            joined??;
         }
-        tasks.spawn(perform(one));
+        tasks.spawn(perform(transfer));
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended??;
+    while let Some(joined) = tasks.join_next().await {
+        joined??;
     }
     Ok(())
 }

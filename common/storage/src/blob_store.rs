@@ -29,7 +29,7 @@ const MIN_CACHE_AGE: Duration = Duration::from_secs(600);
 struct CacheLimit {
     bytes_max: u64,
     /// Bytes added since the last scan.
-    grown: AtomicU64,
+    added_bytes: AtomicU64,
 }
 
 /// A directory of immutable blobs, which appear atomically. Several processes can share it.
@@ -60,7 +60,7 @@ impl BlobStore {
 
     /// Opens a cache, which evicts the least recently used blobs beyond `bytes_max`.
     pub fn open_cache(root: &Path, bytes_max: u64) -> Result<BlobStore, Error> {
-        let cache = Some(CacheLimit { bytes_max, grown: AtomicU64::new(0) });
+        let cache = Some(CacheLimit { bytes_max, added_bytes: AtomicU64::new(0) });
         Ok(BlobStore { cache, ..BlobStore::open(root)? })
     }
 
@@ -78,7 +78,7 @@ impl BlobStore {
     }
 
     /// Does not detect corruption; [`read`](Self::read) does.
-    pub fn has(&self, blob: Digest) -> bool {
+    pub fn contains(&self, blob: Digest) -> bool {
         self.path(blob).exists()
     }
 
@@ -95,21 +95,21 @@ impl BlobStore {
     }
 
     /// When a blob was last stored or renewed; None if it does not exist.
-    pub fn used(&self, blob: Digest) -> Option<SystemTime> {
-        fs::metadata(self.path(blob)).and_then(|found| found.modified()).ok()
+    pub fn last_used(&self, blob: Digest) -> Option<SystemTime> {
+        fs::metadata(self.path(blob)).and_then(|metadata| metadata.modified()).ok()
     }
 
     /// The blobs that have not been stored or renewed since `time`.
     pub fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
         let to_error = |error| Error::storage("read", &self.root, &error);
-        let mut found = Vec::new();
+        let mut blobs = Vec::new();
         for entry in fs::read_dir(&self.root).map_err(to_error)? {
             let entry = entry.map_err(to_error)?;
             let blob = entry.file_name().to_str().and_then(Digest::from_hex);
-            let at = entry.metadata().and_then(|found| found.modified());
-            found.extend(blob.filter(|_| at.is_ok_and(|at| at < time)));
+            let at = entry.metadata().and_then(|blobs| blobs.modified());
+            blobs.extend(blob.filter(|_| at.is_ok_and(|at| at < time)));
         }
-        Ok(found)
+        Ok(blobs)
     }
 
     /// Missing blobs are ignored.
@@ -175,10 +175,10 @@ impl BlobStore {
         let from = self.path(blob);
         let source = File::open(&from).map_err(|error| self.read_error(blob, &error))?;
         let mut target = File::create(to).map_err(|e| Error::storage("write", to, &e))?;
-        let found = hash_into(source, &mut target);
-        let found = found.map_err(|error| Error::storage("write", to, &error))?;
+        let actual = hash_into(source, &mut target);
+        let actual = actual.map_err(|error| Error::storage("write", to, &error))?;
         self.touch(blob);
-        if found == blob { Ok(()) } else { Err(self.damaged(blob)) }
+        if actual == blob { Ok(()) } else { Err(self.damaged(blob)) }
     }
 
     fn read_error(&self, blob: Digest, error: &io::Error) -> Error {
@@ -212,10 +212,11 @@ impl BlobStore {
     }
 
     fn record_growth(&self, bytes: u64) {
-        let Some(CacheLimit { bytes_max, grown }) = &self.cache else { return };
-        if grown.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
-            grown.store(0, Ordering::Relaxed);
-            if let Err(error) = self.shrink(|all| all.saturating_sub(*bytes_max), MIN_CACHE_AGE) {
+        let Some(CacheLimit { bytes_max, added_bytes }) = &self.cache else { return };
+        if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
+            added_bytes.store(0, Ordering::Relaxed);
+            if let Err(error) = self.shrink(|total| total.saturating_sub(*bytes_max), MIN_CACHE_AGE)
+            {
                 tracing::warn!("cannot evict files from {}: {error}", self.root.display());
             }
         }
@@ -233,19 +234,19 @@ impl BlobStore {
 
     /// `excess` maps the total size of the cache to the number of bytes to evict.
     fn shrink(&self, excess: impl Fn(u64) -> u64, min_age: Duration) -> io::Result<()> {
-        let (mut blobs, mut all) = (Vec::new(), 0);
+        let (mut blobs, mut total) = (Vec::new(), 0);
         for entry in fs::read_dir(&self.root)? {
             let entry = entry?;
             let metadata = entry.metadata()?;
             if metadata.is_file() {
-                all += metadata.len();
+                total += metadata.len();
                 blobs.push((metadata.modified()?, metadata.len(), entry.path()));
             }
         }
         blobs.sort();
-        let mut excess = excess(all);
+        let mut excess = excess(total);
         for (used, size, path) in blobs {
-            if excess == 0 || used.elapsed().is_ok_and(|ago| ago < min_age) {
+            if excess == 0 || used.elapsed().is_ok_and(|age| age < min_age) {
                 break;
             }
             fs::remove_file(path)?;
@@ -256,10 +257,10 @@ impl BlobStore {
 
     /// Removes cached blobs, except recently used ones, which a step may be about to read. Returns
     /// whether all were removed.
-    pub fn forget_unused(&self, blobs: &[Digest]) -> Result<bool, Error> {
+    pub fn remove_unused(&self, blobs: &[Digest]) -> Result<bool, Error> {
         let is_used = |blob: &Digest| {
-            let used = self.used(*blob);
-            used.is_some_and(|at| at.elapsed().map_or(true, |ago| ago < MIN_CACHE_AGE))
+            let used = self.last_used(*blob);
+            used.is_some_and(|at| at.elapsed().map_or(true, |age| age < MIN_CACHE_AGE))
         };
         let (used, unused): (Vec<_>, Vec<_>) = blobs.iter().copied().partition(is_used);
         self.remove(&unused)?;
@@ -313,11 +314,11 @@ impl BlobWriter<'_> {
             self.open = Some(partial);
             return Ok(());
         }
-        let found = Digest(partial.hash.finalize().into());
-        if found != blob {
+        let actual = Digest(partial.hash.finalize().into());
+        if actual != blob {
             let message = format!("blob {blob} does not match its hash");
             return Err(Error::new(Code::Damaged, message)
-                .with_detail(format!("its content has the hash {found}")));
+                .with_detail(format!("its content has the hash {actual}")));
         }
         self.complete.insert(blob);
         Ok(())
@@ -378,8 +379,8 @@ impl BlobWriter<'_> {
         let mut bytes = 0;
         for blob in &self.complete {
             let path = self.store.path(*blob);
-            bytes +=
-                fs::metadata(self.directory.path().join(blob.to_string())).map_or(0, |it| it.len());
+            bytes += fs::metadata(self.directory.path().join(blob.to_string()))
+                .map_or(0, |metadata| metadata.len());
             let moved = fs::rename(self.directory.path().join(blob.to_string()), &path);
             moved.map_err(|error| Error::storage("write", &path, &error))?;
         }
@@ -431,7 +432,7 @@ mod tests {
         writer.append(one, b"one ", false).unwrap();
         writer.append(one, b"and two", true).unwrap();
         writer.append(two, b"", true).unwrap();
-        assert_eq!((writer.staged_paths().len(), store.has(one)), (2, false));
+        assert_eq!((writer.staged_paths().len(), store.contains(one)), (2, false));
         writer.commit().unwrap();
         assert_eq!(content(&store, one), Ok("one and two".to_owned()));
         assert_eq!(content(&store, two), Ok(String::new()));
@@ -472,15 +473,15 @@ mod tests {
             writer.commit().unwrap();
             Digest::of(&bytes)
         });
-        let there = || blobs.map(|blob| store.has(blob));
-        assert_eq!(there(), [true; 4], "all of them are in use");
+        let presence = || blobs.map(|blob| store.contains(blob));
+        assert_eq!(presence(), [true; 4], "all of them are in use");
         for (blob, hours) in blobs.iter().zip([2, 3, 1, 0]) {
             let file = File::open(store.path(*blob)).unwrap();
             file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3_600)).unwrap();
         }
         store.touch(blobs[1]);
         store.record_growth(40);
-        assert_eq!(there(), [false, true, false, true]);
+        assert_eq!(presence(), [false, true, false, true]);
     }
 
     #[test]
@@ -497,7 +498,7 @@ mod tests {
         let mut writer = store.writer().unwrap();
         writer.append(one, b"o", false).unwrap();
         assert_eq!(writer.commit().unwrap_err().code, Code::Damaged);
-        assert!(!store.has(one) && !store.has(two));
+        assert!(!store.contains(one) && !store.contains(two));
     }
 
     #[test]

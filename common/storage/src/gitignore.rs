@@ -2,18 +2,17 @@
 //!
 //! Each contains a `.gitignore` that excludes everything, as virtual environments and caches do.
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use crate::regular;
 
-const FILE: &str = ".gitignore";
+const FILE_NAME: &str = ".gitignore";
 /// A larger file certainly has other rules than `*`.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 pub fn is_ignored_dir(directory: &Path) -> bool {
-    let file = regular::open(&directory.join(FILE));
+    let file = regular::open(&directory.join(FILE_NAME));
     let text = file.and_then(|file| regular::read(file, FILE_BYTES_MAX)).unwrap_or_default();
     let text = String::from_utf8(text).unwrap_or_default();
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
@@ -24,7 +23,7 @@ pub fn is_ignored_dir(directory: &Path) -> bool {
 /// Marks a directory as ignored, unless it has files: it could then be the project itself.
 pub fn ignore_if_empty(directory: &Path) -> io::Result<()> {
     let is_new = fs::read_dir(directory)?.next().is_none();
-    if is_new { fs::write(directory.join(FILE), "*\n") } else { Ok(()) }
+    if is_new { fs::write(directory.join(FILE_NAME), "*\n") } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -40,7 +39,7 @@ mod tests {
         ignore_if_empty(dir.path()).unwrap();
         assert!(is_ignored_dir(dir.path()));
         for (text, expected) in [("# by a tool\n*\n", true), ("*\n!*.py\n", false), ("", false)] {
-            fs::write(dir.path().join(FILE), text).unwrap();
+            fs::write(dir.path().join(FILE_NAME), text).unwrap();
             ignore_if_empty(dir.path()).unwrap();
             assert_eq!(is_ignored_dir(dir.path()), expected, "{text:?}");
         }

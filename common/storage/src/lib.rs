@@ -17,11 +17,13 @@ mod shared;
 pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, hash};
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
 pub use inputs::comparison::{
-    InputChange, InputComparison, WRITTEN_MEANWHILE, concerns, interpreter,
+    InputChange, InputComparison, MODIFIED_DURING_RUN, depends_on, python_interpreter,
 };
-pub use inputs::fingerprints::{InputFingerprints, PACKAGE, PYTHON, SECRET, VARIABLE};
-pub use inputs::references::{InputContext, InputReferences, text, text_of};
-pub use inputs::upstream::{UpstreamArtifacts, writes};
+pub use inputs::fingerprints::{
+    InputFingerprints, PACKAGE_PREFIX, PYTHON_PREFIX, SECRET_PREFIX, VARIABLE_PREFIX,
+};
+pub use inputs::references::{InputContext, InputReferences, decode_text, read_text_file};
+pub use inputs::upstream::{UpstreamArtifacts, writes_file};
 pub use manifest::{
     CodeManifest, ManifestContent, ManifestEntry, check_size, is_unmodified_input, mark_as_input,
     stays_inside,

@@ -14,11 +14,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::envelope::{self, Kind};
+use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
-use dagmar_common::record::words;
+use dagmar_common::record::display;
 
 use crate::blob_store::{BlobStore, hash, hash_into};
 
@@ -50,7 +50,7 @@ pub struct ManifestEntry {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ManifestContent {
-    File { blob: Digest, size: u64, is_program: bool },
+    File { blob: Digest, size: u64, is_executable: bool },
     Link { target: PathBuf },
 }
 
@@ -80,7 +80,7 @@ impl CodeManifest {
 
     /// Whether `copy` is the unmodified project file `path`. The content is compared too, because a
     /// step can copy another file over it along with its mtime.
-    pub fn has(&self, path: &Path, copy: &Path) -> bool {
+    pub fn is_unmodified_copy(&self, path: &Path, copy: &Path) -> bool {
         let found = self.entries.binary_search_by(|entry| (*entry.path).cmp(path));
         let Some(ManifestContent::File { blob, .. }) =
             found.ok().map(|at| &self.entries[at].content)
@@ -104,8 +104,8 @@ impl CodeManifest {
         for ManifestEntry { path, content } in &self.entries {
             let path = path.as_os_str().as_bytes();
             match content {
-                ManifestContent::File { blob, size, is_program } => {
-                    body.push(if *is_program { EXECUTABLE } else { FILE });
+                ManifestContent::File { blob, size, is_executable } => {
+                    body.push(if *is_executable { EXECUTABLE } else { FILE });
                     body.extend_from_slice(path);
                     body.push(0);
                     body.extend_from_slice(&size.to_le_bytes());
@@ -120,24 +120,31 @@ impl CodeManifest {
                 }
             }
         }
-        envelope::seal(Kind::CodeSnapshot, VERSION, &body)
+        envelope::seal(EnvelopeKind::CodeSnapshot, VERSION, &body)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<CodeManifest, Error> {
-        let opened = envelope::open(Kind::CodeSnapshot, VERSION, bytes);
+        let opened = envelope::open(EnvelopeKind::CodeSnapshot, VERSION, bytes);
         let (_, mut rest) = opened.map_err(|error| invalid(&format!("its manifest {error}")))?;
         let mut entries = Vec::new();
         while !rest.is_empty() {
-            entries.push(entry(&mut rest).ok_or_else(|| invalid("its manifest cannot be read"))?);
+            entries.push(
+                parse_entry(&mut rest).ok_or_else(|| invalid("its manifest cannot be read"))?,
+            );
         }
         CodeManifest::new(entries)
     }
 
-    /// Writes the project into a directory. Blobs modified after `checked` are verified again.
-    pub fn unpack(&self, store: &BlobStore, into: &Path, checked: SystemTime) -> Result<(), Error> {
+    /// Writes the project into a directory. Blobs modified after `verified_at` are verified again.
+    pub fn unpack(
+        &self,
+        store: &BlobStore,
+        into: &Path,
+        verified_at: SystemTime,
+    ) -> Result<(), Error> {
         let make = |directory: &Path| {
-            let made = fs::create_dir_all(directory);
-            made.map_err(|error| Error::storage("make", directory, &error))
+            let created = fs::create_dir_all(directory);
+            created.map_err(|error| Error::storage("make", directory, &error))
         };
         make(into)?;
         let mut last = into.to_owned();
@@ -148,8 +155,8 @@ impl CodeManifest {
                 last = parent.to_owned();
             }
             let written = match content {
-                ManifestContent::File { blob, is_program, .. } => {
-                    copy(store, (*blob, checked), &path, *is_program)
+                ManifestContent::File { blob, is_executable, .. } => {
+                    copy(store, (*blob, verified_at), &path, *is_executable)
                 }
                 ManifestContent::Link { target } => symlink(target, &path),
             };
@@ -175,12 +182,13 @@ impl ManifestEntry {
 /// name its meaning depends on whether that name is a link.
 pub fn stays_inside(link: &Path, target: &Path) -> bool {
     let depth = link.components().count().saturating_sub(1);
-    let mut steps = target.components().filter(|step| *step != Component::CurDir).peekable();
+    let mut components =
+        target.components().filter(|component| *component != Component::CurDir).peekable();
     let mut up = 0;
-    while steps.next_if_eq(&Component::ParentDir).is_some() {
+    while components.next_if_eq(&Component::ParentDir).is_some() {
         up += 1;
     }
-    up <= depth && steps.all(|step| matches!(step, Component::Normal(_)))
+    up <= depth && components.all(|component| matches!(component, Component::Normal(_)))
 }
 
 /// Rejects a project that is too large to copy for each step, and lists its largest files.
@@ -191,8 +199,8 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
         return Ok(());
     }
     let describe = |files: usize, bytes| {
-        let files = words::format_count(files as u64, "file");
-        format!("{files} and {}", words::format_bytes(bytes))
+        let files = display::format_count(files as u64, "file");
+        format!("{files} and {}", display::format_bytes(bytes))
     };
     let message =
         format!("this project is too large for a cluster: {}", describe(files.len(), bytes));
@@ -206,34 +214,34 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
     files.sort_by_key(|(_, size)| Reverse(*size));
     let largest = files.iter().take(LARGEST_FILES_SHOWN);
     let largest = largest
-        .map(|(path, size)| format!("{} has {}", path.display(), words::format_bytes(*size)));
+        .map(|(path, size)| format!("{} has {}", path.display(), display::format_bytes(*size)));
     Err(largest.fold(error, Error::with_detail))
 }
 
-fn invalid(why: &str) -> Error {
-    Error::new(Code::BadProject, "this code snapshot cannot be used").with_detail(why)
+fn invalid(reason: &str) -> Error {
+    Error::new(Code::BadProject, "this code snapshot cannot be used").with_detail(reason)
 }
 
 /// Consumes one entry; None if it is malformed.
-fn entry(rest: &mut &[u8]) -> Option<ManifestEntry> {
+fn parse_entry(rest: &mut &[u8]) -> Option<ManifestEntry> {
     let (kind, after) = rest.split_first()?;
     *rest = after;
-    let path = path(rest)?;
+    let path = parse_path(rest)?;
     let content = match *kind {
         FILE | EXECUTABLE => {
             let (size, after) = rest.split_first_chunk()?;
             let (blob, after) = after.split_first_chunk()?;
             *rest = after;
             let (blob, size) = (Digest(*blob), u64::from_le_bytes(*size));
-            ManifestContent::File { blob, size, is_program: *kind == EXECUTABLE }
+            ManifestContent::File { blob, size, is_executable: *kind == EXECUTABLE }
         }
-        LINK => ManifestContent::Link { target: self::path(rest)? },
+        LINK => ManifestContent::Link { target: self::parse_path(rest)? },
         _ => return None,
     };
     Some(ManifestEntry { path, content })
 }
 
-fn path(rest: &mut &[u8]) -> Option<PathBuf> {
+fn parse_path(rest: &mut &[u8]) -> Option<PathBuf> {
     let end = rest.iter().position(|byte| *byte == 0)?;
     let path = PathBuf::from(OsStr::from_bytes(&rest[..end]));
     *rest = &rest[end + 1..];
@@ -262,20 +270,20 @@ fn has_mtime(metadata: &fs::Metadata, time: u64) -> bool {
 /// `io::copy` uses a reflink where the file system supports it.
 fn copy(
     store: &BlobStore,
-    (blob, checked): (Digest, SystemTime),
+    (blob, verified_at): (Digest, SystemTime),
     to: &Path,
-    is_program: bool,
+    is_executable: bool,
 ) -> io::Result<()> {
     let (mut copy, mut source) = (File::create(to)?, File::open(store.path(blob))?);
-    let found = source.metadata()?;
-    let changed = Duration::new(found.ctime().max(0) as u64, found.ctime_nsec() as u32);
-    if SystemTime::UNIX_EPOCH + changed <= checked {
+    let metadata = source.metadata()?;
+    let changed = Duration::new(metadata.ctime().max(0) as u64, metadata.ctime_nsec() as u32);
+    if SystemTime::UNIX_EPOCH + changed <= verified_at {
         io::copy(&mut source, &mut copy)?;
     } else if hash_into(source, &mut copy)? != blob {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "its blob is damaged"));
     }
     set_mtime(&copy, PROJECT_FILE_MTIME)?;
-    if is_program {
+    if is_executable {
         fs::set_permissions(to, Permissions::from_mode(EXECUTABLE_MODE))
     } else {
         Ok(())
@@ -288,11 +296,11 @@ mod tests {
 
     use super::*;
 
-    fn file(path: &str, text: &str, is_program: bool) -> ManifestEntry {
+    fn file(path: &str, text: &str, is_executable: bool) -> ManifestEntry {
         let (blob, size) = (Digest::of(text.as_bytes()), text.len() as u64);
         ManifestEntry {
             path: path.into(),
-            content: ManifestContent::File { blob, size, is_program },
+            content: ManifestContent::File { blob, size, is_executable },
         }
     }
 
@@ -326,15 +334,15 @@ mod tests {
         let mode = |name: &str| fs::metadata(project.join(name)).unwrap().permissions().mode();
         assert_eq!((mode("run.sh") & 0o777, mode("data/a b/table.csv") & 0o111), (0o755, 0));
         // Modifying the copy is detected, and does not affect the blob.
-        let is_found = || is_unmodified_input(&fs::metadata(project.join("run.sh")).unwrap());
-        assert!(is_found());
+        let is_unmodified = || is_unmodified_input(&fs::metadata(project.join("run.sh")).unwrap());
+        assert!(is_unmodified());
         fs::write(project.join("run.sh"), "changed").unwrap();
-        assert!(!is_found());
+        assert!(!is_unmodified());
         assert!(store.read(Digest::of(b"echo hello\n")).is_ok());
     }
 
     #[test]
-    fn a_blob_that_was_changed_since_its_check_is_checked_again() {
+    fn a_blob_modified_since_its_verification_is_verified_again() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(&dir.path().join("blobs")).unwrap();
         let mut writer = store.writer().unwrap();

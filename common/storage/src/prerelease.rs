@@ -15,23 +15,23 @@ use dagmar_common::error::{Code, Error, shell_quote};
 const PROBED_BYTES: u64 = 1 << 10;
 
 /// Whether these first bytes of a file come from a pre-release build.
-pub fn matches(bytes: &[u8]) -> bool {
+pub fn is_prerelease(bytes: &[u8]) -> bool {
     let start = bytes.iter().position(|byte| *byte != 0).unwrap_or_default();
     bytes[start..].starts_with(&PRERELEASE_MAGIC)
 }
 
 /// False for a file that cannot be read: its regular reader reports that.
-pub fn wrote(file: &Path) -> bool {
+pub fn is_prerelease_file(file: &Path) -> bool {
     let mut bytes = Vec::new();
     // Opening a FIFO would block.
     file.is_file()
         && File::open(file).and_then(|file| file.take(PROBED_BYTES).read_to_end(&mut bytes)).is_ok()
-        && matches(&bytes)
+        && is_prerelease(&bytes)
 }
 
-/// The error for `what`, such as "the backup FILE".
-pub fn error(what: &str) -> Error {
-    Error::new(Code::Older, format!("{what} was written by a pre-release build of Dagmar"))
+/// The error for `subject`, such as "the backup FILE".
+pub fn error(subject: &str) -> Error {
+    Error::new(Code::Older, format!("{subject} was written by a pre-release build of Dagmar"))
         .with_detail("this version cannot read that format, and has changed nothing")
         .with_help("the build that wrote it can still read it")
 }
@@ -41,7 +41,7 @@ pub fn check_directory(
     directory: &Path,
     files: impl IntoIterator<Item = PathBuf>,
 ) -> Result<(), Error> {
-    let Some(file) = files.into_iter().find(|file| wrote(file)) else { return Ok(()) };
+    let Some(file) = files.into_iter().find(|file| is_prerelease_file(file)) else { return Ok(()) };
     let name = directory.display().to_string();
     let (from, to) =
         (shell_quote(&name), shell_quote(&format!("{}.old", name.trim_end_matches('/'))));

@@ -22,7 +22,7 @@ pub struct ResultCache {
 
 impl ResultCache {
     /// The cache next to a blob store. Its directory is created by the first write.
-    pub fn beside(store: &Path) -> ResultCache {
+    pub fn next_to(store: &Path) -> ResultCache {
         ResultCache { directory: store.with_file_name(DIRECTORY) }
     }
 
@@ -46,7 +46,8 @@ impl ResultCache {
             let file = AtomicFile::create(&path)?;
             file.as_file().write_all(text)?;
             // A power failure may have left an empty salt, which must be replaced.
-            let is_complete = || fs::metadata(&path).is_ok_and(|it| it.len() == text.len() as u64);
+            let is_complete =
+                || fs::metadata(&path).is_ok_and(|metadata| metadata.len() == text.len() as u64);
             if file.commit_new(Durability::None).is_ok() || is_complete() {
                 return Ok(());
             }
@@ -55,9 +56,9 @@ impl ResultCache {
     }
 
     /// Removes the entries of these runs, and returns their names.
-    pub fn forget(&self, is_removed: impl Fn(&RunId) -> bool) -> io::Result<Vec<String>> {
+    pub fn remove_runs(&self, is_removed: impl Fn(&RunId) -> bool) -> io::Result<Vec<String>> {
         #[derive(Deserialize)]
-        struct Source {
+        struct EntryOwner {
             run: String,
         }
         let (mut removed, entries) = (
@@ -73,8 +74,8 @@ impl ResultCache {
             if !entry.file_name().to_str().is_some_and(is_valid_entry_name) {
                 continue;
             }
-            let source: Option<Source> = serde_json::from_slice(&fs::read(entry.path())?).ok();
-            if source.is_none_or(|source| is_removed(&RunId::new(&source.run))) {
+            let owner: Option<EntryOwner> = serde_json::from_slice(&fs::read(entry.path())?).ok();
+            if owner.is_none_or(|owner| is_removed(&RunId::new(&owner.run))) {
                 fs::remove_file(entry.path())?;
                 removed.push(entry.file_name().to_string_lossy().into_owned());
             }
@@ -98,12 +99,12 @@ mod tests {
     #[test]
     fn entries_are_removed_with_their_run() {
         let dir = TempDir::new().unwrap();
-        let cache = ResultCache::beside(&dir.path().join("catalog"));
-        assert_eq!(cache.forget(|_| true).unwrap(), [""; 0]);
+        let cache = ResultCache::next_to(&dir.path().join("catalog"));
+        assert_eq!(cache.remove_runs(|_| true).unwrap(), [""; 0]);
         for run in ["one", "two"] {
             cache.write(run, format!("{{\"run\": \"{run}\"}}").as_bytes()).unwrap();
         }
-        assert_eq!(cache.forget(|run| run.as_str() == "one").unwrap(), ["one"]);
+        assert_eq!(cache.remove_runs(|run| run.as_str() == "one").unwrap(), ["one"]);
         assert_eq!(cache.read("one").unwrap(), None);
         assert!(cache.read("two").unwrap().is_some());
     }
@@ -112,18 +113,18 @@ mod tests {
     fn concurrent_writers_agree_on_the_salt() {
         for _ in 0..100 {
             let dir = TempDir::new().unwrap();
-            let cache = ResultCache::beside(&dir.path().join("catalog"));
-            let found = std::thread::scope(|scope| {
-                let write = |own: &'static str| {
+            let cache = ResultCache::next_to(&dir.path().join("catalog"));
+            let salts = std::thread::scope(|scope| {
+                let write = |salt: &'static str| {
                     let cache = cache.clone();
                     scope.spawn(move || {
-                        cache.write(SALT, own.as_bytes()).unwrap();
+                        cache.write(SALT, salt.as_bytes()).unwrap();
                         cache.read(SALT).unwrap()
                     })
                 };
                 ["one", "two", "six"].map(write).map(|writer| writer.join().unwrap())
             });
-            assert!(found[0].is_some() && found.iter().all(|one| *one == found[0]), "{found:?}");
+            assert!(salts[0].is_some() && salts.iter().all(|salt| *salt == salts[0]), "{salts:?}");
             assert_eq!(fs::read_dir(&cache.directory).unwrap().count(), 1);
             fs::write(cache.path(SALT), "").unwrap();
             cache.write(SALT, b"new").unwrap();

@@ -40,7 +40,7 @@ const PROBE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// reused. Must be less than [`BLOB_RETENTION`](crate::BLOB_RETENTION).
 pub const REUPLOAD_AFTER: Duration = Duration::from_secs(6 * 24 * 3600);
 /// For blobs that arrive corrupt, or are not visible right after their upload.
-const ATTEMPTS: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Identifies the store, so that a host can detect that its URL points to a different one.
@@ -71,7 +71,7 @@ impl SharedStore {
     }
 
     fn open_with_retry_timeout(url: &str, retry_timeout: Duration) -> Result<SharedStore, Error> {
-        let cannot = |error: StoreError| {
+        let open_error = |error: StoreError| {
             Error::new(Code::Usage, format!("cannot use {url} as a store"))
                 .with_detail(errors::cause(&error))
         };
@@ -85,16 +85,21 @@ impl SharedStore {
                         .with_detail(format!("{url} is the store of this cluster"))
                         .with_help("mount it at this place on every host"));
                 }
-                let opened = LocalFileSystem::new_with_prefix(directory).map_err(cannot)?;
+                let opened = LocalFileSystem::new_with_prefix(directory).map_err(open_error)?;
                 (Arc::new(opened.with_fsync(true)), "")
             }
-            Some(("s3", place)) if place.strip_prefix("//").is_some_and(|it| !it.is_empty()) => {
-                let (place, endpoint) = match place[2..].split_once("?endpoint=") {
-                    Some((place, endpoint)) => (place, Some(endpoint)),
-                    None => (&place[2..], None),
+            Some(("s3", location))
+                if location.strip_prefix("//").is_some_and(|rest| !rest.is_empty()) =>
+            {
+                let (location, endpoint) = match location[2..].split_once("?endpoint=") {
+                    Some((location, endpoint)) => (location, Some(endpoint)),
+                    None => (&location[2..], None),
                 };
-                let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
-                (Arc::new(open_bucket(bucket, endpoint, retry_timeout).map_err(cannot)?), prefix)
+                let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+                (
+                    Arc::new(open_bucket(bucket, endpoint, retry_timeout).map_err(open_error)?),
+                    prefix,
+                )
             }
             _ => {
                 let message = format!("{url} is not a supported store URL");
@@ -140,7 +145,7 @@ impl SharedStore {
         let mut attempt = 1;
         while let Err(error) = read(&probe).await {
             // Some stores are eventually consistent.
-            if attempt == ATTEMPTS || !matches!(error, StoreError::NotFound { .. }) {
+            if attempt == ATTEMPTS_MAX || !matches!(error, StoreError::NotFound { .. }) {
                 return Err(self.error("reading", &error));
             }
             attempt += 1;
@@ -150,8 +155,8 @@ impl SharedStore {
         match (read(&key).await, new_name) {
             (Ok(name), _) => Ok(String::from_utf8_lossy(&name).into_owned()),
             (Err(StoreError::NotFound { .. }), Some(name)) => {
-                let named = self.store.put(&key, name.to_owned().into()).await;
-                named.map_err(|error| self.error("writing", &error))?;
+                let written = self.store.put(&key, name.to_owned().into()).await;
+                written.map_err(|error| self.error("writing", &error))?;
                 Ok(name.to_owned())
             }
             (Err(StoreError::NotFound { .. }), None) => Ok(String::new()),
@@ -218,13 +223,13 @@ impl SharedStore {
     /// The blobs that were last uploaded before `time`.
     pub async fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
         let mut objects = self.store.list(Some(&self.prefix.clone().join("blobs")));
-        let mut found = Vec::new();
+        let mut blobs = Vec::new();
         while let Some(object) = objects.next().await {
             let object = object.map_err(|error| self.error("listing", &error))?;
             let blob = object.location.filename().and_then(Digest::from_hex);
-            found.extend(blob.filter(|_| SystemTime::from(object.last_modified) < time));
+            blobs.extend(blob.filter(|_| SystemTime::from(object.last_modified) < time));
         }
-        Ok(found)
+        Ok(blobs)
     }
 
     /// Returns None if the blob is missing or older than `age_max`.
@@ -232,20 +237,20 @@ impl SharedStore {
         let key = self.key(blob);
         for attempt in 1.. {
             let error = match self.store.head(&key).await {
-                Ok(found) => {
-                    let age = SystemTime::from(found.last_modified).elapsed();
+                Ok(metadata) => {
+                    let age = SystemTime::from(metadata.last_modified).elapsed();
                     let is_old = age.is_ok_and(|age| age > age_max);
-                    return Ok((!is_old).then_some(found.size));
+                    return Ok((!is_old).then_some(metadata.size));
                 }
                 Err(StoreError::NotFound { .. }) => return Ok(None),
                 Err(error) => self.error("reading", &error),
             };
             if error.code == Code::Forbidden {
                 // A HEAD response has no body, so another request has to find the reason.
-                let explained = self.check().await.err().filter(|it| it.code == error.code);
+                let explained = self.check().await.err().filter(|cause| cause.code == error.code);
                 return Err(explained.unwrap_or(error));
             }
-            if error.code != Code::Unreachable || attempt == ATTEMPTS {
+            if error.code != Code::Unreachable || attempt == ATTEMPTS_MAX {
                 return Err(error);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -284,25 +289,25 @@ impl SharedStore {
         }
     }
 
-    fn error(&self, what: &str, error: &StoreError) -> Error {
-        errors::error(&self.url, what, error)
+    fn error(&self, operation: &str, error: &StoreError) -> Error {
+        errors::error(&self.url, operation, error)
     }
 
     /// Uploads the missing blobs. When this returns, all of them can be fetched (decision 0039).
-    pub async fn send(&self, from: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+    pub async fn upload(&self, from: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         // After a series of new, immediately visible blobs, the next one is probably new too.
-        let new_in_a_row = AtomicUsize::new(0);
+        let consecutive_new = AtomicUsize::new(0);
         let send = |blob: Digest| {
             let (shared, path) = (self.clone(), from.path(blob));
-            let is_likely_new = new_in_a_row.load(Ordering::Relaxed) >= MAX_CONCURRENCY;
+            let is_likely_new = consecutive_new.load(Ordering::Relaxed) >= MAX_CONCURRENCY;
             async move {
                 let is_confirmed = is_likely_new && shared.upload_with_checksum(blob, &path).await;
                 Ok(is_confirmed || shared.upload_and_verify(blob, &path).await?)
             }
         };
         let count = |was_new| {
-            let before = new_in_a_row.load(Ordering::Relaxed);
-            new_in_a_row.store(if was_new { before + 1 } else { 0 }, Ordering::Relaxed);
+            let before = consecutive_new.load(Ordering::Relaxed);
+            consecutive_new.store(if was_new { before + 1 } else { 0 }, Ordering::Relaxed);
             Ok(())
         };
         for_each_concurrent(blobs.iter().copied(), send, count).await
@@ -327,7 +332,7 @@ impl SharedStore {
         let read_error = |error| Error::storage("read", path, &error);
         let size = fs::metadata(path).map_err(read_error)?.len();
         let (key, mut last) = (self.key(blob), None);
-        for attempt in 1..=ATTEMPTS {
+        for attempt in 1..=ATTEMPTS_MAX {
             // Some stores are eventually consistent, and some expose partial objects.
             if self.size_of(blob, REUPLOAD_AFTER).await? == Some(size) {
                 return Ok(false);
@@ -352,16 +357,16 @@ impl SharedStore {
     /// Downloads and verifies a blob; None if it needs a download in parts.
     async fn fetch_small(&self, blob: Digest) -> Result<Option<Vec<u8>>, Error> {
         let mut failures = Vec::new();
-        for _ in 0..ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             if !failures.is_empty() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            let found = match self.store.get(&self.key(blob)).await {
-                Ok(found) if found.meta.size > PART_BYTES => return Ok(None),
-                Ok(found) => found.bytes().await,
+            let object = match self.store.get(&self.key(blob)).await {
+                Ok(object) if object.meta.size > PART_BYTES => return Ok(None),
+                Ok(object) => object.bytes().await,
                 Err(error) => Err(error),
             };
-            failures.push(match found.map(|bytes| (Digest::of(&bytes), bytes)) {
+            failures.push(match object.map(|bytes| (Digest::of(&bytes), bytes)) {
                 Ok((hash, bytes)) if hash == blob => return Ok(Some(bytes.into())),
                 Ok((hash, _)) => {
                     self.damaged(blob).with_detail(format!("its content has the hash {hash}"))
@@ -375,7 +380,7 @@ impl SharedStore {
 
     async fn fetch_large(&self, blob: Digest, writer: &mut BlobWriter<'_>) -> Result<(), Error> {
         let mut failures = Vec::new();
-        for _ in 0..ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             match self.fetch_parts(blob, writer).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => writer.discard(blob),
@@ -407,8 +412,8 @@ impl SharedStore {
     /// corrupt. It is then deleted, because no upload replaces an object of the right size.
     async fn final_error(&self, blob: Digest, failures: Vec<Error>) -> Error {
         let Some(last) = failures.last() else { return self.damaged(blob) };
-        let alike = failures.iter().filter(|failure| *failure == last).count();
-        if last.code != Code::Damaged || alike < ATTEMPTS as usize {
+        let identical = failures.iter().filter(|failure| *failure == last).count();
+        if last.code != Code::Damaged || identical < ATTEMPTS_MAX as usize {
             return last.clone();
         }
         let key = self.key(blob);
@@ -436,21 +441,21 @@ impl SharedStore {
 
     /// The size of each of these blobs that exists, whatever its age.
     pub async fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
-        let mut found = Vec::new();
+        let mut sizes = Vec::new();
         let stat = |blob: Digest| {
             let shared = self.clone();
             async move { Ok((blob, shared.size_of(blob, Duration::MAX).await?)) }
         };
         for_each_concurrent(blobs.iter().copied(), stat, |(blob, size)| {
-            found.extend(size.map(|size| (blob, size)));
+            sizes.extend(size.map(|size| (blob, size)));
             Ok(())
         })
         .await?;
-        Ok(found)
+        Ok(sizes)
     }
 
     /// The blocking version of [`put_files`](Self::put_files).
-    pub fn copy(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
+    pub fn put_files_blocking(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| {
             Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
@@ -480,12 +485,12 @@ impl SharedStore {
     /// Lists the files in a directory that sort after `name`, in order.
     pub async fn list_after(&self, directory: &str, name: &str) -> Result<Vec<String>, Error> {
         let directory = self.file_key(directory);
-        let mut found = match name {
+        let mut listing = match name {
             "" => self.store.list(Some(&directory)),
             name => self.store.list_with_offset(Some(&directory), &directory.clone().join(name)),
         };
         let mut names = Vec::new();
-        while let Some(file) = found.next().await {
+        while let Some(file) = listing.next().await {
             let file = file.map_err(|error| self.error("reading", &error))?.location;
             let parts = file.prefix_match(&directory).into_iter().flatten();
             let parts: Vec<_> = parts.map(|part| part.as_ref().to_owned()).collect();
@@ -524,11 +529,11 @@ impl SharedStore {
     ) -> Result<T, Error> {
         let mut work = pin!(work);
         loop {
-            if let Ok(done) = timeout(HEALTH_CHECK_INTERVAL, &mut work).await {
-                return done;
+            if let Ok(result) = timeout(HEALTH_CHECK_INTERVAL, &mut work).await {
+                return result;
             }
             tokio::select! {
-                done = &mut work => return done,
+                result = &mut work => return result,
                 healthy = self.health_check() => healthy?,
             }
         }
@@ -577,27 +582,27 @@ fn open_bucket(
 async fn for_each_concurrent<T, F>(
     blobs: impl Iterator<Item = Digest>,
     work: impl Fn(Digest) -> F,
-    mut take: impl FnMut(T) -> Result<(), Error>,
+    mut on_result: impl FnMut(T) -> Result<(), Error>,
 ) -> Result<(), Error>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
-    let mut done = |ended: Result<Result<T, Error>, tokio::task::JoinError>| match ended {
-        Ok(result) => result.and_then(&mut take),
+    let mut finish = |joined: Result<Result<T, Error>, tokio::task::JoinError>| match joined {
+        Ok(result) => result.and_then(&mut on_result),
         Err(error) => Err(Error::new(Code::Internal, format!("a transfer failed: {error}"))),
     };
     for blob in blobs {
         if tasks.len() == MAX_CONCURRENCY
-            && let Some(ended) = tasks.join_next().await
+            && let Some(joined) = tasks.join_next().await
         {
-            done(ended)?;
+            finish(joined)?;
         }
         tasks.spawn(work(blob));
     }
-    while let Some(ended) = tasks.join_next().await {
-        done(ended)?;
+    while let Some(joined) = tasks.join_next().await {
+        finish(joined)?;
     }
     Ok(())
 }
@@ -608,7 +613,7 @@ mod tests {
 
     use super::*;
 
-    fn wait<T>(work: impl Future<Output = T>) -> T {
+    fn block_on<T>(work: impl Future<Output = T>) -> T {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(work)
     }
@@ -623,31 +628,31 @@ mod tests {
         };
         let shared =
             SharedStore::open(&format!("file://{}", directory("shared").display())).unwrap();
-        let (one, other) =
+        let (source, destination) =
             (BlobStore::open(&directory("one")).unwrap(), BlobStore::open(&directory("two")));
-        let other = other.unwrap();
+        let destination = destination.unwrap();
         let contents = [Vec::new(), b"text".to_vec(), vec![7; PART_BYTES as usize + 5]];
-        let mut writer = one.writer().unwrap();
+        let mut writer = source.writer().unwrap();
         let blobs = contents.clone().map(|bytes| {
             let blob = Digest::of(&bytes);
             writer.append(blob, &bytes, true).unwrap();
             blob
         });
         writer.commit().unwrap();
-        wait(async {
+        block_on(async {
             assert_eq!(shared.probe(None).await, Ok(String::new()));
             assert_eq!(shared.probe(Some("one")).await, Ok("one".to_owned()));
             assert_eq!(shared.probe(Some("two")).await, Ok("one".to_owned()));
             assert_eq!(shared.missing(&blobs).await.unwrap().len(), 3);
-            shared.send(&one, &blobs).await.unwrap();
+            shared.upload(&source, &blobs).await.unwrap();
             assert_eq!(shared.missing(&blobs).await.unwrap(), []);
             // A blob that looks expired, perhaps because of a wrong clock, can still be fetched.
             let large = directory("shared").join(shared.key(blobs[2]).as_ref());
             File::open(large).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-            shared.fetch(&other, &blobs).await.unwrap();
-            shared.send(&one, &blobs).await.unwrap();
+            shared.fetch(&destination, &blobs).await.unwrap();
+            shared.upload(&source, &blobs).await.unwrap();
             for (blob, bytes) in blobs.iter().zip(&contents) {
-                assert_eq!(&fs::read(other.path(*blob)).unwrap(), bytes);
+                assert_eq!(&fs::read(destination.path(*blob)).unwrap(), bytes);
             }
             shared.remove(&blobs[..1]).await.unwrap();
             assert_eq!(shared.missing(&blobs).await.unwrap(), blobs[..1]);
@@ -663,7 +668,7 @@ mod tests {
             ("file:///nowhere/at/all", "there is no directory /nowhere/at/all here"),
         ] {
             assert_eq!(
-                SharedStore::open(url).map_err(|it| it.message).err().as_deref(),
+                SharedStore::open(url).map_err(|error| error.message).err().as_deref(),
                 Some(message)
             );
         }

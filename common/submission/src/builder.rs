@@ -66,7 +66,7 @@ impl<'a> SubmissionBuilder<'a> {
     /// Whether the pipeline goes to the engine that its configuration selects, such as Argo,
     /// instead of the service. A cluster runs every pipeline itself.
     pub fn needs_export(&self, pipeline: &CompiledPipeline) -> bool {
-        self.service.shares_working_tree() && pipeline.configuration.elsewhere().is_some()
+        self.service.shares_working_tree() && pipeline.configuration.export_target().is_some()
     }
 
     /// Uploads the code unless steps run in place, and creates the MLflow run if one is configured.
@@ -113,7 +113,7 @@ impl<'a> SubmissionBuilder<'a> {
         };
         Ok(Submission {
             request: new_request_id()?,
-            generated: run.is_none(),
+            is_id_generated: run.is_none(),
             run: run.unwrap_or_else(names::generate),
             tag: self.options.tag.clone(),
             context: RunContext { jobs: self.options.jobs, ..run_context(self.project, &pipeline) },
@@ -157,14 +157,14 @@ impl<'a> SubmissionBuilder<'a> {
     /// Lets the steps log to MLflow, if the configuration names a tracking server.
     pub(crate) fn add_tracking(&self, submission: &mut Submission) -> Result<(), Error> {
         let variables =
-            tracker::begin(&mut submission.context, &submission.tag, submission.run.as_str());
+            tracker::start_run(&mut submission.context, &submission.tag, submission.run.as_str());
         // The metrics are still reported when the run has ended.
         let variables = variables.inspect_err(|error| self.notices.warn(error)).unwrap_or_default();
         if variables.is_empty() {
             return Ok(());
         }
         edit_graph(submission, |graph| {
-            for env in graph.tasks.iter_mut().map(|task| &mut task.surroundings.env) {
+            for env in graph.tasks.iter_mut().map(|task| &mut task.environment.env) {
                 for variable in &variables {
                     if !env.iter().any(|(name, _)| *name == variable.0) {
                         env.push(variable.clone());
@@ -189,7 +189,7 @@ pub fn run_context(project: &ProjectDir, pipeline: &CompiledPipeline) -> RunCont
 /// The digests of the images on this machine that the container names of a graph refer to.
 pub fn local_images(graph: &Graph) -> BTreeMap<String, Vec<String>> {
     let names: BTreeSet<&String> =
-        graph.tasks.iter().filter_map(|task| task.surroundings.container.as_ref()).collect();
+        graph.tasks.iter().filter_map(|task| task.environment.container.as_ref()).collect();
     let images = names.into_iter().map(|name| (name.clone(), local_image_digests(name)));
     images.filter(|(_, digests)| !digests.is_empty()).collect()
 }

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use git2::{ErrorCode, Repository, Status, StatusOptions};
-
 use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
+use git2::{ErrorCode, Repository, Status, StatusOptions};
 
 /// Changed files listed by name; the rest are counted.
 const LISTED_CHANGES_MAX: usize = 20;
@@ -185,9 +184,10 @@ fn unknown(since: WallTime, why: &str) -> CodeIdentity {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dagmar_fixtures::NOON;
     use tempfile::TempDir;
+
+    use super::*;
 
     fn commit(repository: &Repository, file: &str) {
         let mut index = repository.index().unwrap();

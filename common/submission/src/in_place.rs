@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use dagmar_common::data::{Pattern, is_name, is_object};
+use dagmar_common::artifact::{PathPattern, is_literal, is_object};
 use dagmar_common::graph::{CompositeMode, Graph, NodeKind};
 use dagmar_common::ids::SectionNo;
 
@@ -22,15 +22,15 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
     }
     let mut lines = Vec::new();
     for ((composite, name), step) in graph.composites.iter_mut().zip(shared).zip(steps) {
-        let (what, most) = match &mut composite.mode {
+        let (unit, limit) = match &mut composite.mode {
             CompositeMode::Map { max_parallel, .. } => ("items", max_parallel),
             CompositeMode::Parallel { max_parallel, .. } => ("branches", max_parallel),
             _ => continue,
         };
-        let Some(name) = name.filter(|_| *most != Some(1)) else { continue };
-        *most = Some(1);
+        let Some(name) = name.filter(|_| *limit != Some(1)) else { continue };
+        *limit = Some(1);
         lines.push(format!(
-            "the {what} of `{step}` run one at a time, because all write `{name}` in this \
+            "the {unit} of `{step}` run one at a time, because all write `{name}` in this \
              directory; --isolated gives each a copy"
         ));
     }
@@ -40,41 +40,41 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
 /// An artifact that several frames of a composite store.
 fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
     match &graph.composites[composite].mode {
-        CompositeMode::Map { body, .. } => names(graph, *body).into_iter().next(),
+        CompositeMode::Map { body, .. } => written_files(graph, *body).into_iter().next(),
         CompositeMode::Parallel { branches, .. } => {
             let mut seen = BTreeSet::new();
-            let all = branches.iter().flat_map(|branch| names(graph, branch.body));
-            all.into_iter().find(|name| !seen.insert(name.clone()))
+            let patterns = branches.iter().flat_map(|branch| written_files(graph, branch.body));
+            patterns.into_iter().find(|name| !seen.insert(name.clone()))
         }
         _ => None,
     }
 }
 
 /// The files that the steps of a section write by name, including nested sections.
-fn names(graph: &Graph, section: SectionNo) -> BTreeSet<String> {
+fn written_files(graph: &Graph, section: SectionNo) -> BTreeSet<String> {
     let section = graph.section(section);
     let has_several = section.nodes().filter(|it| !section.kind(*it).is_terminal()).count() > 1;
-    let inside = section.nodes().flat_map(|node| match section.kind(node) {
+    let files = section.nodes().flat_map(|node| match section.kind(node) {
         NodeKind::Task(task) => {
             let catalog = &graph.task(task).catalog;
             // An undeclared file is stored by a step's code, possibly in the same item.
-            let got = catalog.get.iter().filter(|_| has_several).chain(&catalog.asked);
-            let written = catalog.put.iter().chain(got.filter(|name| !is_declared(graph, name)));
-            written.filter(|name| is_name(name) && !is_object(name)).cloned().collect()
+            let inputs = catalog.get.iter().filter(|_| has_several).chain(&catalog.on_demand);
+            let written = catalog.put.iter().chain(inputs.filter(|name| !is_declared(graph, name)));
+            written.filter(|name| is_literal(name) && !is_object(name)).cloned().collect()
         }
         NodeKind::Composite(composite) => {
             let sections = graph.composite(composite).sections().into_iter();
-            sections.flat_map(|section| names(graph, section)).collect()
+            sections.flat_map(|section| written_files(graph, section)).collect()
         }
         _ => BTreeSet::new(),
     });
-    inside.collect()
+    files.collect()
 }
 
-/// Whether a step names this file in its `put`, or something in this folder.
+/// Whether a step names this file in its `put`, or something in this directory.
 fn is_declared(graph: &Graph, name: &str) -> bool {
-    let mut all = graph.tasks.iter().flat_map(|task| &task.catalog.put);
-    all.any(|put| {
-        Path::new(put).starts_with(name) || Pattern::new(put).is_ok_and(|it| it.matches(name))
+    let mut patterns = graph.tasks.iter().flat_map(|task| &task.catalog.put);
+    patterns.any(|put| {
+        Path::new(put).starts_with(name) || PathPattern::new(put).is_ok_and(|it| it.matches(name))
     })
 }

@@ -9,18 +9,19 @@ pub fn generate() -> RunId {
     RunId::new(&format!("{words}-{:02}{:02}", now.hour(), now.minute()))
 }
 
-/// Returns the next candidate after `run` was taken `times` times.
-pub fn with_suffix(run: &RunId, times: u32) -> RunId {
-    match times {
+/// Returns the next candidate after this many `collisions`.
+pub fn with_suffix(run: &RunId, collisions: u32) -> RunId {
+    match collisions {
         0 => run.clone(),
-        _ => RunId::new(&format!("{run}-{}", times + 1)),
+        _ => RunId::new(&format!("{run}-{}", collisions + 1)),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dagmar_common::ids::check_run_id;
+
+    use super::*;
 
     #[test]
     fn a_generated_name_is_two_words_and_a_time() {

@@ -10,32 +10,32 @@ use dagmar_common::ids::Digest;
 /// A pipeline file that differs from the submitted one.
 pub struct ChangedFile {
     pub name: String,
-    pub is_gone: bool,
+    pub is_missing: bool,
 }
 
 impl fmt::Display for ChangedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.name, if self.is_gone { "is gone" } else { "has changed" })
+        write!(f, "{} {}", self.name, if self.is_missing { "is gone" } else { "has changed" })
     }
 }
 
 /// Returns a file that has changed since the submission, or else one that is gone.
-pub fn changed(root: &Path, context: &RunContext) -> Option<ChangedFile> {
+pub fn changed_file(root: &Path, context: &RunContext) -> Option<ChangedFile> {
     let main = (&context.pipeline_file, context.pipeline_digest.as_ref()?);
     let files = std::iter::once(main).chain(&context.nested_files);
     let changed = files.filter_map(|(file, submitted)| {
-        let is_gone = match std::fs::read(root.join(file)) {
+        let is_missing = match std::fs::read(root.join(file)) {
             Ok(text) if Digest::of(&text) == *submitted => return None,
             Ok(_) => false,
             Err(error) if error.kind() == ErrorKind::NotFound => true,
             Err(_) => return None,
         };
-        Some(ChangedFile { name: file.to_owned(), is_gone })
+        Some(ChangedFile { name: file.to_owned(), is_missing })
     });
-    changed.min_by_key(|changed| changed.is_gone)
+    changed.min_by_key(|changed| changed.is_missing)
 }
 
 /// Whether `root` has the pipeline of a run as it was submitted, and so is the run's project.
 pub fn is_project_of(root: &Path, context: &RunContext) -> bool {
-    changed(root, context).is_none() && root.join(&context.pipeline_file).is_file()
+    changed_file(root, context).is_none() && root.join(&context.pipeline_file).is_file()
 }

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 
 /// Default name of the state directory, and the required prefix of any other name.
 pub const STATE_DIR: &str = ".dagmar";
@@ -48,7 +48,7 @@ fn check_name(name: OsString) -> Result<OsString, Error> {
     match name.to_str() {
         Some(text) if text.starts_with(STATE_DIR) && !text.contains('/') => Ok(name),
         _ => {
-            let name = shown(&name.to_string_lossy());
+            let name = sanitize(&name.to_string_lossy());
             let message =
                 format!("DAGMAR_DIR is \"{name}\", not a name that begins with {STATE_DIR}");
             Err(Error::new(Code::Usage, message).with_help("export DAGMAR_DIR=.dagmar-mine"))

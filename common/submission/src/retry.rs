@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use bytes::Bytes;
-
 use dagmar_api::{RetryRequest, RetrySource, new_request_id};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_quote};
@@ -113,7 +112,7 @@ impl SubmissionBuilder<'_> {
                 return Ok(RetrySource::Current(Box::new(recorded)));
             }
         };
-        if let Some(changed) = pipeline_files::changed(root, context) {
+        if let Some(changed) = pipeline_files::changed_file(root, context) {
             self.notices.info(changed);
         }
         let current = self.recompile(record, &recorded, file, options.overrides.clone())?;

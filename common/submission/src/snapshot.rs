@@ -13,17 +13,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_api::{Notices, RunService};
-use dagmar_storage::files;
-use git2::{ErrorCode, Repository, Status, StatusOptions};
-use walkdir::WalkDir;
-
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_storage::{
-    BlobStore, CodeManifest, ManifestContent, ManifestEntry, check_size, hash, is_ignored_dir,
-    stays_inside,
+    BlobStore, CodeManifest, ManifestContent, ManifestEntry, check_size, files, hash,
+    is_ignored_dir, stays_inside,
 };
+use git2::{ErrorCode, Repository, Status, StatusOptions};
+use walkdir::WalkDir;
 
 use crate::ProjectDir;
 use crate::credentials::is_credential;
@@ -136,7 +134,7 @@ pub fn store(catalog: &Path, root: &Path, manifest: &CodeManifest) -> Result<Dig
 fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
     let names = paths.iter().take(LISTED_PATHS_MAX);
     let names: Vec<String> =
-        names.map(|path| dagmar_common::error::visible(&path.to_string_lossy())).collect();
+        names.map(|path| dagmar_common::error::escape_invisible(&path.to_string_lossy())).collect();
     let more = match paths.len() - names.len() {
         0 => String::new(),
         more => format!(" and {more} more"),
@@ -170,7 +168,7 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
     let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     for task in &graph.tasks {
         let Function::Process(TaskCommand::Python(function)) = &task.function else { continue };
-        let module_path = task.surroundings.env.iter().find(|(name, _)| name == MODULE_PATH);
+        let module_path = task.environment.env.iter().find(|(name, _)| name == MODULE_PATH);
         let module = function.path.split([':', '.']).next().unwrap_or_default();
         let has = |folder: &Path| {
             let folder = project.root().join(folder);
@@ -180,7 +178,7 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
             module_path.into_iter().flat_map(|(_, folders)| folders.split(':').map(Path::new));
         let first = std::iter::once(Path::new("")).chain(folders).find(|folder| has(folder));
         if let Some(folder) = first.filter(|folder| folder.is_absolute()) {
-            let folder = dagmar_common::error::visible(&folder.to_string_lossy());
+            let folder = dagmar_common::error::escape_invisible(&folder.to_string_lossy());
             let message = format!(
                 "the module `{module}` lies in {folder}, and steps get copies of this directory \
                  alone"
@@ -225,7 +223,7 @@ fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<M
     // A growing file, such as a log, is captured at its current length.
     let blob = hash(File::open(root.join(path))?.take(metadata.len()))?;
     let is_program = metadata.permissions().mode() & 0o100 != 0;
-    Ok(Some(ManifestContent::File { blob, size: metadata.len(), is_program }))
+    Ok(Some(ManifestContent::File { blob, size: metadata.len(), is_executable: is_program }))
 }
 
 /// The paths of a project, relative to it.

@@ -4,8 +4,6 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use serde_json::Value as Json;
-
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
@@ -13,6 +11,7 @@ use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
 use dagmar_compiler::{ConfigurationSource, PipelineSource};
+use serde_json::Value as Json;
 
 use crate::ProjectDir;
 
@@ -90,20 +89,21 @@ pub fn pipeline_of_run(
 }
 
 /// Adds the parameters of an earlier run, with lower precedence than `-p` and the environment:
-/// those that the user set explicitly, and the others that `keeps` accepts unless a parameters file
+/// those that the user set explicitly, and the others that `should_inherit` accepts unless a parameters file
 /// replaces them.
 pub fn inherit_parameters(
     source: &mut PipelineSource,
     record: &RunRecord,
-    keeps: impl Fn(&str, &Value) -> bool,
+    should_inherit: impl Fn(&str, &Value) -> bool,
 ) {
     let is_explicit = |name: &str| record.context.explicit_parameters.iter().any(|it| it == name);
     let has_file = source.parameters_file.is_some();
-    let inherited = record.parameters_at_start.iter().filter(|(name, value)| {
-        !OutputKind::File.matches(name) && (is_explicit(name) || !has_file && keeps(name, value))
+    let inherited = record.initial_parameters.iter().filter(|(name, value)| {
+        !OutputKind::File.matches(name)
+            && (is_explicit(name) || !has_file && should_inherit(name, value))
     });
     // Passed as variables, they are parsed by their declared types. The last duplicate wins.
-    let inherited = inherited.map(|(name, it)| (parameter::variable(name), it.spelled().into()));
+    let inherited = inherited.map(|(name, it)| (parameter::variable(name), it.raw_json().into()));
     source.environment.splice(0..0, inherited);
 }
 

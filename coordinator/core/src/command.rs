@@ -7,7 +7,7 @@ use dagmar_common::ids::{
     ClusterId, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term,
     WorkerId,
 };
-use dagmar_common::lease::{HeldFence, Outcome, Returned};
+use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
 use dagmar_common::level::TEST_LEVEL;
 use dagmar_common::record::ApprovalDecision;
 use dagmar_common::time::{LogTime, Span, WallTime};
@@ -16,7 +16,7 @@ use crate::ruleset::Ruleset;
 
 /// One entry of the log: all commands that arrived while the previous entry was being written.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Batch {
+pub struct CommandBatch {
     /// The term of the proposing leader. If the entry has another term, the whole batch is dropped.
     pub term: Term,
     pub at: LogTime,
@@ -27,7 +27,7 @@ pub struct Batch {
 
 /// The position of a batch in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Position {
+pub struct LogPosition {
     pub index: LogIndex,
     pub term: Term,
 }
@@ -48,8 +48,8 @@ pub enum Command {
         total: u64,
         bytes: Vec<u8>,
     },
-    Submit(Submit),
-    Import(Box<Import>),
+    Submit(SubmitRun),
+    Import(Box<ImportRun>),
     Cancel {
         request: RequestId,
         run: RunId,
@@ -70,9 +70,9 @@ pub enum Command {
         worker: WorkerId,
         incarnation: Incarnation,
         session: Session,
-        /// Fences that the worker still holds although their leases lapsed. It regains each trial
+        /// Fences that the worker still holds although they have expired. It reacquires each trial
         /// that was not granted to another worker.
-        regains: Vec<Fence>,
+        reacquire: Vec<Fence>,
     },
     WorkerSuspended {
         worker: WorkerId,
@@ -92,7 +92,7 @@ pub enum Command {
     Returned {
         worker: WorkerId,
         incarnation: Incarnation,
-        returned: Vec<Returned>,
+        returned: Vec<ReturnedLease>,
     },
     /// The run's record is durable elsewhere, so the run leaves the state.
     Archived {
@@ -101,7 +101,7 @@ pub enum Command {
     /// While on, the worker gets no new leases and returns those that have not started.
     Drain {
         worker: WorkerId,
-        is_on: bool,
+        enabled: bool,
     },
     /// The worker will not come back under this id; its leases end.
     RemoveWorker {
@@ -111,19 +111,19 @@ pub enum Command {
     Restored {
         cluster: ClusterId,
     },
-    /// The leader's answer to a node's question: see [`Verdict`].
+    /// The leader's decision for a node: see [`NodeDecision`].
     Decided {
         run: RunNo,
-        /// The row of the node, and the ticket of the question.
+        /// The row of the node, and the ticket of the decision request.
         node: u32,
         ticket: u64,
-        verdict: Verdict,
+        decision: NodeDecision,
     },
     /// Stores a schedule under its name, or removes it (None). The bytes are opaque to the state
     /// machine; only the leader's shell reads them.
     PutSchedule {
         name: String,
-        kept: Option<Vec<u8>>,
+        definition: Option<Vec<u8>>,
     },
     /// Revokes this member's certificates whose validity starts no later than `until`.
     RevokeMember {
@@ -134,16 +134,16 @@ pub enum Command {
     TestOnly,
 }
 
-/// The leader's answer to a node's question.
+/// The result of a node's decision request.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Verdict {
+pub enum NodeDecision {
     True,
     /// A user's decision on an approval node.
     Approval(ApprovalDecision),
     False,
     /// The condition cannot be evaluated, or the section cannot be compiled; the node fails with
     /// this reason.
-    Fault(Arc<str>),
+    Error(Arc<str>),
     /// The encoded graph of a section that a step generated.
     Section(Vec<u8>),
     /// The list that a map iterates over, as stored in the catalog.
@@ -151,11 +151,11 @@ pub enum Verdict {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Submit {
+pub struct SubmitRun {
     pub request: RequestId,
     pub run: RunId,
     /// Whether the run id was generated; if such an id is taken, it gets a suffix.
-    pub generated: bool,
+    pub is_generated_id: bool,
     pub tag: String,
     pub graph: Payload,
     /// Initial values as [`encode_parameters`](crate::stored) bytes, already merged and checked.
@@ -167,8 +167,8 @@ pub struct Submit {
 /// A run that imports steps of an archived one: the next generation of a failed run, or a new run
 /// that reuses results.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Import {
-    pub submit: Submit,
+pub struct ImportRun {
+    pub submit: SubmitRun,
     /// 0 for a new run; otherwise the archived run of the same id is continued.
     pub generation: u32,
     /// The steps to import, as encoded by [`retry`](crate::retry). An ended step keeps its result;
@@ -210,9 +210,9 @@ pub struct WorkerHello {
     pub cpu_millis: u32,
     pub labels: Vec<(String, String)>,
     /// The version of the worker's binary, for display.
-    pub program: String,
+    pub binary_version: String,
     /// The version of its lease protocol.
-    pub protocol: u32,
+    pub protocol_version: u32,
     /// Resources other than CPUs, such as `memory` in bytes; sorted by name.
     pub resources: Vec<(String, u64)>,
     /// Fences of earlier leases that the worker knows of. An in-process worker lists those left by
@@ -221,12 +221,12 @@ pub struct WorkerHello {
     pub held: Vec<HeldFence>,
     /// Set for the in-process worker of a standalone coordinator, which is ready immediately, with
     /// this session.
-    pub born_ready: Option<Session>,
+    pub local_session: Option<Session>,
     /// Time without contact after which its leases end; at least
     /// [`dagmar_common::limits::LOST_AFTER_MIN`], by default [`dagmar_common::limits::LOST_AFTER`].
     pub lost_after: Option<Span>,
     /// Why the worker takes no leases at the moment; None if it is healthy.
-    pub unhealthy: Option<String>,
+    pub unhealthy_reason: Option<String>,
 }
 
 impl Command {
@@ -245,14 +245,14 @@ impl Command {
     }
 
     /// Estimates the command's encoded size in bytes; at least half of the actual size.
-    pub fn weight(&self) -> usize {
-        const FIXED: usize = 64;
-        const FENCE: usize = 10;
-        let held = |count: usize| count * FENCE;
-        FIXED
+    pub fn estimated_size(&self) -> usize {
+        const FIXED_BYTES: usize = 64;
+        const FENCE_BYTES: usize = 10;
+        let fences_size = |count: usize| count * FENCE_BYTES;
+        FIXED_BYTES
             + match self {
                 // A few bytes for each constant.
-                Command::LeaderUp(_) => FIXED,
+                Command::LeaderUp(_) => FIXED_BYTES,
                 Command::Continue
                 | Command::TestOnly
                 | Command::WorkerSuspended { .. }
@@ -261,12 +261,14 @@ impl Command {
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
                 Command::RevokeMember { member, .. } => member.len(),
-                Command::PutSchedule { name, kept } => {
-                    name.len() + kept.as_ref().map_or(0, Vec::len)
+                Command::PutSchedule { name, definition } => {
+                    name.len() + definition.as_ref().map_or(0, Vec::len)
                 }
                 Command::Stage { bytes, .. } => bytes.len(),
-                Command::Submit(submit) => submit.weight(),
-                Command::Import(import) => import.submit.weight() + import.steps.weight(),
+                Command::Submit(submit) => submit.estimated_size(),
+                Command::Import(import) => {
+                    import.submit.estimated_size() + import.steps.estimated_size()
+                }
                 Command::Cancel { reason, run, .. } => reason.len() + run.as_str().len(),
                 Command::Pause { run, by, .. } => {
                     run.as_str().len() + by.as_ref().map_or(0, String::len)
@@ -277,31 +279,35 @@ impl Command {
                     let labels: usize = hello.labels.iter().map(label).sum();
                     let resource = |(name, _): &(String, u64)| name.len() + 9;
                     let resources: usize = hello.resources.iter().map(resource).sum();
-                    let reason = hello.unhealthy.as_ref().map_or(0, String::len);
-                    let texts = hello.name.len() + hello.program.len() + reason;
-                    texts + labels + resources + held(hello.held.len())
+                    let reason = hello.unhealthy_reason.as_ref().map_or(0, String::len);
+                    let text_size = hello.name.len() + hello.binary_version.len() + reason;
+                    text_size + labels + resources + fences_size(hello.held.len())
                 }
-                Command::WorkerReady { regains, .. } => held(regains.len()),
-                Command::WorkerLost { started, unsent, .. } => held(started.len() + unsent.len()),
+                Command::WorkerReady { reacquire, .. } => fences_size(reacquire.len()),
+                Command::WorkerLost { started, unsent, .. } => {
+                    fences_size(started.len() + unsent.len())
+                }
                 Command::Outcomes { outcomes, .. } => outcomes.iter().map(Outcome::bytes).sum(),
-                Command::Returned { returned, .. } => returned.iter().map(Returned::bytes).sum(),
-                Command::Decided { verdict: Verdict::Fault(text), .. } => text.len(),
-                Command::Decided { verdict: Verdict::Approval(decision), .. } => {
-                    decision.by.len() + decision.comment.len()
+                Command::Returned { returned, .. } => {
+                    returned.iter().map(ReturnedLease::bytes).sum()
                 }
-                Command::Decided { verdict: Verdict::Section(graph), .. } => graph.len(),
-                Command::Decided { verdict: Verdict::List(Payload::Inline(list)), .. } => {
-                    list.len()
+                Command::Decided { decision: NodeDecision::Error(text), .. } => text.len(),
+                Command::Decided { decision: NodeDecision::Approval(approval), .. } => {
+                    approval.user.len() + approval.comment.len()
                 }
+                Command::Decided { decision: NodeDecision::Section(graph), .. } => graph.len(),
+                Command::Decided {
+                    decision: NodeDecision::List(Payload::Inline(list)), ..
+                } => list.len(),
                 Command::Decided { .. } => 0,
             }
     }
 }
 
-impl Submit {
-    fn weight(&self) -> usize {
-        self.graph.weight()
-            + self.parameters.weight()
+impl SubmitRun {
+    fn estimated_size(&self) -> usize {
+        self.graph.estimated_size()
+            + self.parameters.estimated_size()
             + self.context.len()
             + self.tag.len()
             + self.run.as_str().len()
@@ -317,7 +323,7 @@ impl Payload {
         }
     }
 
-    fn weight(&self) -> usize {
+    fn estimated_size(&self) -> usize {
         match self {
             Payload::Inline(bytes) => bytes.len(),
             Payload::Staged(_) => 32,

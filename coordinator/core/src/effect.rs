@@ -9,14 +9,14 @@ use dagmar_common::time::WallTime;
 
 /// The replies and effects of one entry. Its buffers are reused from entry to entry.
 #[derive(Debug, Default)]
-pub struct Applied {
+pub struct ApplyOutput {
     /// One reply for each command of the batch, in order.
     pub replies: Vec<Reply>,
     /// Effects in the order in which the leader performs them; followers drop them.
     pub effects: Vec<Effect>,
 }
 
-impl Applied {
+impl ApplyOutput {
     pub fn clear(&mut self) {
         self.replies.clear();
         self.effects.clear();
@@ -24,19 +24,19 @@ impl Applied {
 
     /// Mixes the decisions of this entry into a hash. Replicas of different versions compare such
     /// hashes, so the numbers below never change.
-    pub fn mix(&self, hash: u64) -> u64 {
-        self.effects.iter().filter_map(Effect::numbers).flatten().fold(hash, mix)
+    pub fn hash_into(&self, hash: u64) -> u64 {
+        self.effects.iter().filter_map(Effect::hash_words).flatten().fold(hash, mix_hash)
     }
 }
 
-/// The answer to one command.
+/// The reply to one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Done,
     /// A deposed leader proposed the batch, or the command was obsolete: retry.
     Dropped,
     /// The staged graph is still being validated, or the run has pending work: retry soon.
-    Later,
+    RetryLater,
     Submitted {
         run: RunId,
         number: RunNo,
@@ -57,20 +57,20 @@ pub enum Refusal {
         run: RunId,
         status: RunStatus,
     },
-    BadGraph {
-        why: String,
+    InvalidGraph {
+        reason: String,
     },
-    BadParameters {
-        why: String,
+    InvalidParameters {
+        reason: String,
     },
     /// The steps of an import do not decode.
-    BadSteps {
-        why: String,
+    InvalidSteps {
+        reason: String,
     },
     /// The step of a live run cannot be retried now.
     StepNotRetryable {
         path: String,
-        why: String,
+        reason: String,
     },
     NotStaged,
     StagingFull,
@@ -100,7 +100,7 @@ pub enum Effect {
         worker: WorkerNo,
         fence: Fence,
     },
-    /// The answer to one outcome or one returned fence.
+    /// The acknowledgement of one outcome or one returned fence.
     Recorded {
         worker: WorkerNo,
         fence: Fence,
@@ -127,7 +127,7 @@ pub enum Effect {
 
 impl Effect {
     /// None for events, which only report other changes.
-    fn numbers(&self) -> Option<[u64; 3]> {
+    fn hash_words(&self) -> Option<[u64; 3]> {
         Some(match self {
             Effect::Start { worker, fence } => [1, worker.0.into(), fence.0],
             Effect::Recall { worker, fence } => [2, worker.0.into(), fence.0],
@@ -143,7 +143,7 @@ impl Effect {
     }
 }
 
-pub(crate) fn mix(hash: u64, number: u64) -> u64 {
+pub(crate) fn mix_hash(hash: u64, number: u64) -> u64 {
     Fence(hash ^ number).hash()
 }
 
@@ -165,7 +165,7 @@ pub enum RunEvent {
         status: NodeStatus,
         attempt: u32,
         /// Attempts of earlier generations, which `attempt` does not count.
-        earlier: u32,
+        earlier_attempts: u32,
         /// Wall time of the entry that changed the node.
         at: WallTime,
     },

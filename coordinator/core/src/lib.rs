@@ -1,10 +1,10 @@
 //! The coordinator's state machine: the replicated state, its commands, and their effects.
 
 mod apply;
-pub mod ask;
 pub mod command;
 pub mod effect;
 pub mod leader;
+pub mod query;
 pub mod retry;
 mod rules;
 pub mod ruleset;
@@ -12,7 +12,7 @@ mod schedule;
 mod state;
 pub mod stored;
 
-pub use state::{State, Summary};
+pub use state::{ArchivedRunSummary, State};
 
 #[cfg(test)]
 mod tests;

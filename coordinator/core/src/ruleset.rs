@@ -12,18 +12,18 @@ use dagmar_common::time::Span;
 /// never valid: some constants are divisors.
 trait Constant: Copy {
     const MAX: u64;
-    fn number(self) -> u64;
-    fn from_number(number: u64) -> Self;
+    fn to_u64(self) -> u64;
+    fn from_u64(number: u64) -> Self;
 }
 
 impl Constant for u32 {
     const MAX: u64 = 1 << 24;
 
-    fn number(self) -> u64 {
+    fn to_u64(self) -> u64 {
         u64::from(self)
     }
 
-    fn from_number(number: u64) -> Self {
+    fn from_u64(number: u64) -> Self {
         number as u32
     }
 }
@@ -31,17 +31,17 @@ impl Constant for u32 {
 impl Constant for Span {
     const MAX: u64 = limits::TIME_LIMIT_MAX.0;
 
-    fn number(self) -> u64 {
+    fn to_u64(self) -> u64 {
         self.0
     }
 
-    fn from_number(number: u64) -> Self {
+    fn from_u64(number: u64) -> Self {
         Span(number)
     }
 }
 
-fn checked<T: Constant>(number: u64) -> Option<T> {
-    (1..=T::MAX).contains(&number).then(|| T::from_number(number))
+fn in_range<T: Constant>(number: u64) -> Option<T> {
+    (1..=T::MAX).contains(&number).then(|| T::from_u64(number))
 }
 
 /// Declares the constants: each one's id in the log (never reused), its value in this build, and
@@ -70,18 +70,18 @@ macro_rules! constants {
             }
 
             /// The constants that differ from their baseline, by id.
-            pub(crate) fn named(&self) -> Vec<(u8, u64)> {
-                let (baseline, mut named) = (Ruleset::baseline(), Vec::new());
+            pub(crate) fn overrides(&self) -> Vec<(u8, u64)> {
+                let (baseline, mut overrides) = (Ruleset::baseline(), Vec::new());
                 $( if self.$name != baseline.$name {
-                    named.push(($id, self.$name.number()));
+                    overrides.push(($id, self.$name.to_u64()));
                 } )*
-                named
+                overrides
             }
 
             /// Sets a constant; None if its id is unknown or the value is out of range.
             fn set(&mut self, id: u8, number: u64) -> Option<()> {
                 match id {
-                    $( $id => self.$name = checked(number)?, )*
+                    $( $id => self.$name = in_range(number)?, )*
                     _ => return None,
                 }
                 Some(())
@@ -100,16 +100,16 @@ constants! {
     /// While runs have an agenda, validating staged graphs gets 1/n of the units.
     4 staged_share: u32 = 4, baseline 4;
     5 staged_kib: u32 = (limits::STAGED_BYTES_MAX >> 10) as u32, baseline 512 << 10;
-    6 request_memory: Span = limits::REQUEST_DEDUP_TTL, baseline Span::from_secs(24 * 3_600);
+    6 request_dedup_ttl: Span = limits::REQUEST_DEDUP_TTL, baseline Span::from_secs(24 * 3_600);
     7 run_id_bytes: u32 = limits::RUN_ID_BYTES_MAX as u32, baseline 128;
     8 run_id_suffixes: u32 = limits::RUN_ID_SUFFIXES_MAX as u32, baseline 64;
     9 map_frames_open: u32 = limits::MAP_FRAMES_OPEN_MIN, baseline 1_024;
     10 schedule_pairs: u32 = limits::SCHEDULE_PAIRS_MAX, baseline 256;
     11 worker_leases: u32 = limits::WORKER_LEASES_MAX, baseline 4_096;
     12 grants: u32 = limits::GRANTS_MAX, baseline 4_096;
-    13 ahead: u32 = limits::PREFETCH_LEASES_MAX, baseline 2_048;
-    14 ahead_span: Span = limits::PREFETCH_WINDOW, baseline Span::from_millis(100);
-    15 ahead_trial: Span = limits::PREFETCH_TRIAL_TIME_MAX, baseline Span::from_secs(1);
+    13 prefetch_leases: u32 = limits::PREFETCH_LEASES_MAX, baseline 2_048;
+    14 prefetch_window: Span = limits::PREFETCH_WINDOW, baseline Span::from_millis(100);
+    15 prefetch_trial_time: Span = limits::PREFETCH_TRIAL_TIME_MAX, baseline Span::from_secs(1);
     /// A new sample has weight 1/n in a class's mean run time.
     16 mean_weight: u32 = 8, baseline 8;
     17 reserve_after: Span = limits::RESERVE_AFTER, baseline Span::from_secs(60);
@@ -117,16 +117,16 @@ constants! {
     19 lost_after_min: Span = limits::LOST_AFTER_MIN, baseline Span::from_secs(60);
     20 crash_limit: u32 = limits::CRASH_LIMIT as u32, baseline 5;
     21 lost_attempts: u32 = limits::LOST_ATTEMPTS_MAX, baseline 32;
-    22 not_started_waits: Span = limits::SPAWN_RETRY_DELAY, baseline Span::from_secs(1);
-    23 alone_after: u32 = limits::ALONE_AFTER as u32, baseline 3;
-    24 closing_time: Span = limits::CLOSING_STEP_TIMEOUT, baseline Span::from_secs(300);
+    22 spawn_retry_delay: Span = limits::SPAWN_RETRY_DELAY, baseline Span::from_secs(1);
+    23 isolate_after: u32 = limits::ISOLATE_AFTER_CRASHES as u32, baseline 3;
+    24 finalizer_timeout: Span = limits::FINALIZER_TIMEOUT, baseline Span::from_secs(300);
     25 staging_failures: u32 = limits::STAGING_FAILURES_MAX, baseline 5;
-    26 other_worker_waits: Span = limits::OTHER_WORKER_TIMEOUT, baseline Span::from_secs(15);
+    26 other_worker_timeout: Span = limits::OTHER_WORKER_TIMEOUT, baseline Span::from_secs(15);
 }
 
 impl Ruleset {
     /// The rule set with which this build leads a cluster whose members all support `level`.
-    pub fn at(level: u32) -> Self {
+    pub fn at_level(level: u32) -> Self {
         let level = if level == TEST_LEVEL { level } else { level.clamp(LEVEL_MIN, LEVEL) };
         Ruleset { level, ..Ruleset::current() }
     }
@@ -137,9 +137,9 @@ impl Ruleset {
     }
 
     /// The rule set recorded in a log; None if this build does not support it.
-    pub(crate) fn from_named(level: u32, named: &[(u8, u64)]) -> Option<Self> {
+    pub(crate) fn from_overrides(level: u32, overrides: &[(u8, u64)]) -> Option<Self> {
         let mut ruleset = Ruleset { level, ..Ruleset::baseline() };
-        named.iter().try_for_each(|(id, number)| ruleset.set(*id, *number))?;
+        overrides.iter().try_for_each(|(id, number)| ruleset.set(*id, *number))?;
         level::is_supported(level).then_some(ruleset)
     }
 }

@@ -1,20 +1,20 @@
 //! Applies committed entries and installed snapshots to the state, and dispatches their effects.
 
 use dagmar_common::time::BootTime;
-use dagmar_coordinator_core::command::Position;
+use dagmar_coordinator_core::command::LogPosition;
 use dagmar_coordinator_core::effect::Effect;
 use dagmar_coordinator_core::stored;
 use dagmar_replica::waiters::ProposalOutcome;
-use dagmar_replica::{Body, Committed};
+use dagmar_replica::{CommittedEntry, EntryBody};
 
-use crate::checks::Checks;
 use crate::member::Member;
-use crate::output::{AppliedEntry, Halt, MemberOutput};
+use crate::output::{AppliedEntry, HaltReason, MemberOutput};
 use crate::snapshots::ReceivedSnapshot;
+use crate::state_hashes::StateHashes;
 
 /// An applied entry whose effects are not dispatched yet.
 #[derive(Clone, Copy, Debug)]
-pub struct Undispatched {
+pub struct UndispatchedEntry {
     started_at: BootTime,
     is_batch: bool,
     /// Whether the current leadership proposed the entry; only then does it perform the effects.
@@ -23,51 +23,53 @@ pub struct Undispatched {
 
 impl<T, L> Member<T, L> {
     /// Applies the next committed entry; false if there is none.
-    pub(crate) fn apply(&mut self) -> bool {
-        let Some(Committed { index, term, body }) = self.committed.pop_front() else {
+    pub(crate) fn apply_next(&mut self) -> bool {
+        let Some(CommittedEntry { index, term, body }) = self.committed.pop_front() else {
             return false;
         };
         self.applied.clear();
-        let position = Position { index, term };
+        let position = LogPosition { index, term };
         let mut entry = AppliedEntry { position, bytes: None };
         let mut undispatched =
-            Undispatched { started_at: self.now.boot, is_batch: false, is_own: false };
+            UndispatchedEntry { started_at: self.now.boot, is_batch: false, is_own: false };
         match body {
-            Body::Data(bytes) => {
+            EntryBody::Data(bytes) => {
                 let batch = match stored::decode_batch(&bytes) {
                     Ok(batch) => batch,
                     Err(error) => {
-                        self.halt(Halt::Entry { index, why: error.to_string() });
+                        self.halt(HaltReason::UnreadableEntry { index, reason: error.to_string() });
                         return true;
                     }
                 };
-                if let Some(command) = batch.commands.iter().find(|it| it.level() > self.levels.own)
+                if let Some(command) =
+                    batch.commands.iter().find(|candidate| candidate.level() > self.levels.own)
                 {
-                    let (needed, own) = (command.level(), self.levels.own);
-                    let why =
-                        format!("it needs rules of level {needed}, and this program has {own}");
-                    self.halt(Halt::Entry { index, why });
+                    let (needed, supported) = (command.level(), self.levels.own);
+                    let reason = format!(
+                        "it needs rules of level {needed}, and this program has {supported}"
+                    );
+                    self.halt(HaltReason::UnreadableEntry { index, reason });
                     return true;
                 }
                 if let Some(leadership) = &mut self.leadership {
-                    leadership.committed(position, &batch);
+                    leadership.on_committed(position, &batch);
                     undispatched.is_own = batch.term == leadership.term();
                 }
                 self.state.apply(position, batch, &mut self.applied);
-                self.snapshots.applied(bytes.len());
+                self.snapshots.on_applied(bytes.len());
                 undispatched.is_batch = true;
                 entry.bytes = Some(bytes);
             }
-            Body::Nothing => {}
-            Body::Membership(membership) => {
+            EntryBody::Empty => {}
+            EntryBody::Membership(membership) => {
                 self.membership = membership;
-                self.snapshots.members_changed();
+                self.snapshots.on_membership_changed();
             }
         }
-        self.checks.applied(index, &self.state, &self.applied);
+        self.state_hashes.on_applied(index, &self.state, &self.applied);
         self.last_applied = position;
         self.is_full = false;
-        self.replica.applied(index);
+        self.replica.on_applied(index);
         // Retry reads now, so that one requested before the first entry of a term does not have to
         // wait for a tick.
         self.pending_reads.retry_dropped(&mut self.replica);
@@ -78,15 +80,16 @@ impl<T, L> Member<T, L> {
 
     /// Answers the clients of the applied entry and turns its effects into messages.
     pub(crate) fn dispatch_effects(&mut self) -> bool {
-        let Some(Undispatched { started_at, is_batch, is_own }) = self.undispatched.take() else {
+        let Some(UndispatchedEntry { started_at, is_batch, is_own }) = self.undispatched.take()
+        else {
             return false;
         };
-        let Position { index, term } = self.last_applied;
+        let LogPosition { index, term } = self.last_applied;
         if is_batch {
-            self.pace.applied(started_at, self.now.boot);
+            self.latency.on_applied(started_at, self.now.boot);
         }
-        for (fate, tickets) in self.waiters.applied(term, index, !is_batch) {
-            match fate {
+        for (outcome, tickets) in self.waiters.on_applied(term, index, !is_batch) {
+            match outcome {
                 ProposalOutcome::Applied => {
                     let replies = tickets.into_iter().zip(self.applied.replies.drain(..));
                     self.outputs.extend(replies.filter_map(|(ticket, reply)| {
@@ -97,7 +100,7 @@ impl<T, L> Member<T, L> {
             }
         }
         if let Some(leadership) = &mut self.leadership {
-            leadership.applied(index, &self.applied.effects, &self.state);
+            leadership.on_applied(index, &self.applied.effects, &self.state);
         }
         self.route_session_outputs();
         if is_own {
@@ -107,8 +110,8 @@ impl<T, L> Member<T, L> {
                         self.outputs.push_back(MemberOutput::Archive { run: *run });
                     }
                     Effect::Decide { run, node } => {
-                        let question = self.state.question(*run, *node).map(Box::new);
-                        self.outputs.extend(question.map(MemberOutput::Decide));
+                        let request = self.state.decision_request(*run, *node).map(Box::new);
+                        self.outputs.extend(request.map(MemberOutput::Decide));
                     }
                     _ => {}
                 }
@@ -118,16 +121,16 @@ impl<T, L> Member<T, L> {
     }
 
     /// Replaces the state by the leader's snapshot. The outcome of older proposals is unknown.
-    pub(crate) fn install(&mut self) -> bool {
+    pub(crate) fn install_snapshot(&mut self) -> bool {
         let Some(ReceivedSnapshot { meta, state }) = self.installed.take() else { return false };
         self.state = state;
         self.applied.clear();
-        self.checks = Checks::after(meta.index);
-        self.last_applied = Position { index: meta.index, term: meta.term };
+        self.state_hashes = StateHashes::starting_after(meta.index);
+        self.last_applied = LogPosition { index: meta.index, term: meta.term };
         self.membership = meta.membership.clone();
-        self.snapshots.installed();
-        self.replica.applied(meta.index);
-        for (_, tickets) in self.waiters.passed(meta.index) {
+        self.snapshots.on_installed();
+        self.replica.on_applied(meta.index);
+        for (_, tickets) in self.waiters.take_up_to(meta.index) {
             self.reply_dropped(tickets);
         }
         self.outputs.push_back(MemberOutput::Installed(meta));

@@ -4,10 +4,10 @@ use dagmar_common::ids::{LogIndex, Session, StreamNo, Term};
 use dagmar_common::lease::{FromWorker, Sequenced};
 use dagmar_common::time::{BootTime, LogTime, Now, Span};
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::ask::RunningTrials;
-use dagmar_coordinator_core::command::{Batch, Command, Position, WorkerHello};
+use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
 use dagmar_coordinator_core::effect::Effect;
 use dagmar_coordinator_core::leader::{Leader, LeaderInput, LeaderOutput, LeaderTime};
+use dagmar_coordinator_core::query::RunningTrials;
 use dagmar_coordinator_core::ruleset::Ruleset;
 
 use crate::clock::LogClock;
@@ -19,19 +19,19 @@ const LOG_TIME_CHECKPOINT_INTERVAL: Span = Span::from_secs(30);
 
 /// An event on a worker's stream.
 #[derive(Debug)]
-pub enum FromStream {
+pub enum StreamEvent {
     Opened,
     Message(Sequenced<FromWorker>),
     Closed,
 }
 
-impl FromStream {
+impl StreamEvent {
     /// The event's name for log lines.
     pub fn name(&self) -> &'static str {
         match self {
-            FromStream::Opened => "opened",
-            FromStream::Message(message) => message.message.name(),
-            FromStream::Closed => "closed",
+            StreamEvent::Opened => "opened",
+            StreamEvent::Message(message) => message.message.name(),
+            StreamEvent::Closed => "closed",
         }
     }
 }
@@ -53,7 +53,7 @@ pub struct Leadership {
 
 /// An entry to propose, and the ticket of each of its commands.
 pub struct NextEntry<T> {
-    pub batch: Batch,
+    pub batch: CommandBatch,
     pub tickets: Vec<Option<T>>,
 }
 
@@ -93,7 +93,7 @@ impl Leadership {
     }
 
     /// Returns the first commands of the first entry, and the session of a worker in this process.
-    pub fn begin(
+    pub fn start(
         &mut self,
         boot: BootTime,
         (log_time, ruleset): (LogTime, Ruleset),
@@ -101,45 +101,46 @@ impl Leadership {
     ) -> (Vec<Command>, Option<(StreamNo, Session)>) {
         self.clock = Some(LogClock::new(log_time, boot));
         self.level = ruleset.level;
-        let mut first = vec![Command::LeaderUp(Box::new(ruleset))];
+        let mut commands = vec![Command::LeaderUp(Box::new(ruleset))];
         let ready = local_worker.map(|(stream, hello)| {
             let now = self.now(boot);
-            let session = self.leader.born_ready(now, stream, hello.worker, hello.incarnation);
-            first.push(Command::Hello(WorkerHello { born_ready: Some(session), ..hello }));
+            let session =
+                self.leader.open_local_session(now, stream, hello.worker, hello.incarnation);
+            commands.push(Command::Hello(WorkerHello { local_session: Some(session), ..hello }));
             (stream, session)
         });
-        (first, ready)
+        (commands, ready)
     }
 
-    /// When the leader must next be polled. If proposals are `blocked`, a due deadline waits until
+    /// When the leader must next be polled. If proposals are `is_blocked`, a due deadline waits until
     /// they are unblocked instead of setting a timer.
-    pub fn wakes_at(&self, state: &State, now: BootTime, blocked: bool) -> BootTime {
-        let wakes_at = self.leader.wakes_at();
-        match (state.next_deadline().filter(|_| !blocked), &self.clock) {
+    pub fn next_wakeup(&self, state: &State, now: BootTime, is_blocked: bool) -> BootTime {
+        let wakeup = self.leader.next_wakeup();
+        match (state.next_deadline().filter(|_| !is_blocked), &self.clock) {
             (Some(deadline), Some(clock)) => {
                 let due = now + clock.until(deadline, now);
-                wakes_at.min(due).min(self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL)
+                wakeup.min(due).min(self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL)
             }
-            _ => wakes_at,
+            _ => wakeup,
         }
     }
 
-    pub fn on_stream_event(&mut self, stream: StreamNo, what: FromStream) {
-        self.inputs.push(match what {
-            FromStream::Opened => LeaderInput::StreamOpened { stream },
-            FromStream::Message(message) => LeaderInput::Received { stream, message },
-            FromStream::Closed => LeaderInput::StreamClosed { stream },
+    pub fn on_stream_event(&mut self, stream: StreamNo, event: StreamEvent) {
+        self.inputs.push(match event {
+            StreamEvent::Opened => LeaderInput::StreamOpened { stream },
+            StreamEvent::Message(message) => LeaderInput::Received { stream, message },
+            StreamEvent::Closed => LeaderInput::StreamClosed { stream },
         });
     }
 
     /// Notifies the sessions of a client's command, so that they stop acknowledging workers whose
     /// leases it may end.
-    pub fn is_proposed(&mut self, command: &Command) {
-        self.leader.is_proposed(command);
+    pub fn track_proposal(&mut self, command: &Command) {
+        self.leader.track_proposal(command);
     }
 
     /// Reports that a quorum confirmed this leadership.
-    pub fn confirmed(&mut self, round: u64, index: LogIndex) {
+    pub fn on_confirmed(&mut self, round: u64, index: LogIndex) {
         self.inputs.push(LeaderInput::Confirmed { round, index });
     }
 
@@ -148,7 +149,7 @@ impl Leadership {
     }
 
     pub fn is_due(&self, boot: BootTime) -> bool {
-        boot >= self.leader.wakes_at()
+        boot >= self.leader.next_wakeup()
     }
 
     /// Feeds worker messages and timers to the leader's sessions.
@@ -158,44 +159,46 @@ impl Leadership {
     }
 
     /// Forms the next entry, if there is anything to propose.
-    pub fn next<T>(
+    pub fn next_entry<T>(
         &mut self,
         now: Now,
         state: &State,
         queue: &mut ProposalQueue<T>,
     ) -> Option<NextEntry<T>> {
         let clock = self.clock.as_mut()?;
-        let at = clock.at(now.boot);
+        let at = clock.now(now.boot);
         let QueuedBatch { mut commands, mut tickets } = queue.take_batch();
         if commands.is_empty() {
             let deadline = state.next_deadline();
-            let kept = now.boot < self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL;
-            if !state.has_agenda() && deadline.is_none_or(|deadline| deadline > at && kept) {
+            let is_checkpoint_recent = now.boot < self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL;
+            if !state.has_agenda()
+                && deadline.is_none_or(|deadline| deadline > at && is_checkpoint_recent)
+            {
                 return None;
             }
             commands.push(Command::Continue);
             tickets.push(None);
         }
         self.proposed_at = now.boot;
-        let batch = Batch { term: self.term, at, wall: now.wall, commands };
+        let batch = CommandBatch { term: self.term, at, wall: now.wall, commands };
         Some(NextEntry { batch, tickets })
     }
 
     /// Resolves pending worker commands; called before the entry is applied.
-    pub fn committed(&mut self, position: Position, batch: &Batch) {
-        self.leader.committed(position, batch);
+    pub fn on_committed(&mut self, position: LogPosition, batch: &CommandBatch) {
+        self.leader.on_committed(position, batch);
     }
 
     /// Turns effects into messages; called after the entry is applied.
-    pub fn applied(&mut self, index: LogIndex, effects: &[Effect], state: &State) {
-        self.leader.applied(index, effects, state, &mut self.outputs);
+    pub fn on_applied(&mut self, index: LogIndex, effects: &[Effect], state: &State) {
+        self.leader.on_applied(index, effects, state, &mut self.outputs);
     }
 
-    pub fn begun(&self, boot: BootTime) -> RunningTrials {
-        let now = self.clock.map_or(LogTime(0), |mut clock| clock.at(boot));
-        let mut begun = self.leader.begun();
-        begun.now = now;
-        begun
+    pub fn running_trials(&self, boot: BootTime) -> RunningTrials {
+        let now = self.clock.map_or(LogTime(0), |mut clock| clock.now(boot));
+        let mut running = self.leader.running_trials();
+        running.now = now;
+        running
     }
 
     /// Panics if an invariant that must hold between two turns is broken.
@@ -204,7 +207,7 @@ impl Leadership {
     }
 
     fn now(&mut self, boot: BootTime) -> LeaderTime {
-        let log = self.clock.as_mut().map_or(LogTime(0), |clock| clock.at(boot));
+        let log = self.clock.as_mut().map_or(LogTime(0), |clock| clock.now(boot));
         LeaderTime { boot, log }
     }
 }

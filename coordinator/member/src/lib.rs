@@ -5,22 +5,22 @@
 //! surrounding I/O shell owns those.
 
 mod apply;
-mod checks;
 mod clock;
+mod latency;
 mod leadership;
 mod member;
 mod output;
-mod pace;
 mod pending_reads;
 mod queue;
 mod snapshots;
+mod state_hashes;
 mod turn;
 
 #[cfg(test)]
 mod tests;
 
-pub use checks::Check;
-pub use leadership::FromStream;
-pub use member::{FIRST_REMOTE_STREAM, Levels, Member, MemberConfig};
-pub use output::{AppliedEntry, Halt, MemberOutput};
+pub use leadership::StreamEvent;
+pub use member::{FIRST_REMOTE_STREAM, Member, MemberConfig, RuleLevels};
+pub use output::{AppliedEntry, HaltReason, MemberOutput};
 pub use snapshots::{ENTRIES_RETAINED, LOG_BYTES_MIN, SnapshotPolicy};
+pub use state_hashes::StateHash;

@@ -6,27 +6,28 @@ use dagmar_common::ids::{LogIndex, ReplicaId, RunId, StreamNo};
 use dagmar_common::level::LEVEL;
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::ask::RunningTrials;
-use dagmar_coordinator_core::command::{Command, Position, WorkerHello};
-use dagmar_coordinator_core::effect::{Applied, Effect, Reply};
+use dagmar_coordinator_core::command::{Command, LogPosition, WorkerHello};
+use dagmar_coordinator_core::effect::{ApplyOutput, Effect, Reply};
 use dagmar_coordinator_core::leader::Leader;
-use dagmar_coordinator_core::stored::Frozen;
+use dagmar_coordinator_core::query::RunningTrials;
+use dagmar_coordinator_core::stored::FrozenState;
+use dagmar_replica::disk_watchdog::DiskWatchdog;
 use dagmar_replica::durable::InconsistentLog;
-use dagmar_replica::gate::Gate;
 use dagmar_replica::waiters::Waiters;
 use dagmar_replica::{
-    ChangeError, Committed, ELECTION_TICKS, Membership, MembershipChange, Proposed, Read,
-    ReceiveError, Recovered, Replica, ReplicaConfig, SnapshotMeta, Standing, Status, Token,
+    CommittedEntry, CompletedRead, ELECTION_TICKS, Membership, MembershipChange,
+    MembershipChangeError, ProposalId, ReceiveError, RecoveredLog, Replica, ReplicaConfig,
+    ReplicaStatus, RoleState, SnapshotMeta, WriteToken,
 };
 
-use crate::apply::Undispatched;
-use crate::checks::{Check, Checks};
-use crate::leadership::{FromStream, Leadership};
-use crate::output::{Halt, MemberOutput};
-use crate::pace::Pace;
-use crate::pending_reads::{PendingReads, Reader};
+use crate::apply::UndispatchedEntry;
+use crate::latency::LatencyTracker;
+use crate::leadership::{Leadership, StreamEvent};
+use crate::output::{HaltReason, MemberOutput};
+use crate::pending_reads::{PendingReads, ReadOrigin};
 use crate::queue::{Proposal, ProposalQueue};
 use crate::snapshots::{ReceivedSnapshot, SnapshotPolicy, Snapshots};
+use crate::state_hashes::{StateHash, StateHashes};
 use crate::turn::Turn;
 
 /// The first number for streams that the shell opens; lower numbers belong to workers in this
@@ -37,7 +38,7 @@ pub const FIRST_REMOTE_STREAM: u64 = 1 << 32;
 pub struct MemberConfig {
     pub replica: ReplicaConfig,
     /// The election timeout.
-    pub elect_after: Span,
+    pub election_timeout: Span,
     /// How long a worker may be disconnected before its leases end; None for the default.
     pub lost_after: Option<Span>,
     /// The in-process worker of a standalone coordinator. Its session starts with each leadership,
@@ -48,16 +49,16 @@ pub struct MemberConfig {
 
 /// Ruleset levels.
 #[derive(Clone, Copy, Debug)]
-pub struct Levels {
+pub struct RuleLevels {
     /// The highest level that this build supports.
     pub own: u32,
     /// The highest level that all members support.
     pub common: u32,
 }
 
-impl Default for Levels {
+impl Default for RuleLevels {
     fn default() -> Self {
-        Levels { own: LEVEL, common: LEVEL }
+        RuleLevels { own: LEVEL, common: LEVEL }
     }
 }
 
@@ -66,22 +67,22 @@ pub struct Member<T, L> {
     pub(crate) replica: Replica,
     pub(crate) state: State,
     /// The results of the last applied entry.
-    pub(crate) applied: Applied,
+    pub(crate) applied: ApplyOutput,
     /// The last applied index. Empty entries of consensus, which the state never sees, count too.
-    pub(crate) last_applied: Position,
+    pub(crate) last_applied: LogPosition,
     pub(crate) membership: Membership,
     /// The term and role last reported to the shell.
-    pub(crate) standing: Standing,
+    pub(crate) role_state: RoleState,
     /// Present only while this replica leads.
     pub(crate) leadership: Option<Leadership>,
     pub(crate) queue: ProposalQueue<T>,
     pub(crate) waiters: Waiters<Vec<Option<T>>>,
     pub(crate) pending_reads: PendingReads<L>,
-    pub(crate) gate: Gate,
-    pub(crate) pace: Pace,
+    pub(crate) disk_watchdog: DiskWatchdog,
+    pub(crate) latency: LatencyTracker,
     pub(crate) snapshots: Snapshots,
-    pub(crate) checks: Checks,
-    pub(crate) levels: Levels,
+    pub(crate) state_hashes: StateHashes,
+    pub(crate) levels: RuleLevels,
     /// Snapshots from a leader that are not in a write yet.
     pub(crate) received_snapshots: Vec<ReceivedSnapshot>,
     /// The snapshot in the current write.
@@ -90,19 +91,19 @@ pub struct Member<T, L> {
     pub(crate) installed: Option<ReceivedSnapshot>,
     pub(crate) lost_after: Option<Span>,
     pub(crate) local_worker: Option<WorkerHello>,
-    pub(crate) local_streams: u64,
+    pub(crate) local_stream_count: u64,
     /// Whether a write is in flight; commands that arrive meanwhile wait for the next entry.
-    pub(crate) writing: bool,
+    pub(crate) is_writing: bool,
     /// Whether the log accepts nothing more until something is committed.
     pub(crate) is_full: bool,
-    pub(crate) campaigns: bool,
-    pub(crate) committed: VecDeque<Committed>,
-    pub(crate) undispatched: Option<Undispatched>,
-    pub(crate) reads: Vec<Read>,
+    pub(crate) should_campaign: bool,
+    pub(crate) committed: VecDeque<CommittedEntry>,
+    pub(crate) undispatched: Option<UndispatchedEntry>,
+    pub(crate) reads: Vec<CompletedRead>,
     pub(crate) outputs: VecDeque<MemberOutput<T, L>>,
     pub(crate) turn: Turn,
     pub(crate) now: Now,
-    pub(crate) tick: Span,
+    pub(crate) tick_interval: Span,
     pub(crate) next_tick: BootTime,
     pub(crate) has_halted: bool,
 }
@@ -113,45 +114,45 @@ impl<T, L> Member<T, L> {
     /// timeout before it campaigns.
     pub fn new(
         config: MemberConfig,
-        recovered: Recovered,
+        recovered: RecoveredLog,
         state: State,
         now: Now,
     ) -> Result<Self, InconsistentLog> {
         let base = recovered.base.clone();
-        let tick = Span(config.elect_after.0 / ELECTION_TICKS);
+        let tick = Span(config.election_timeout.0 / ELECTION_TICKS);
         let replica = Replica::new(config.replica, recovered)?;
         Ok(Member {
-            standing: replica.standing(),
+            role_state: replica.role_state(),
             replica,
             state,
-            applied: Applied::default(),
-            last_applied: Position { index: base.index, term: base.term },
+            applied: ApplyOutput::default(),
+            last_applied: LogPosition { index: base.index, term: base.term },
             membership: base.membership,
             leadership: None,
             queue: ProposalQueue::new(),
             waiters: Waiters::default(),
             pending_reads: PendingReads::new(),
-            gate: Gate::new(tick),
-            pace: Pace::default(),
+            disk_watchdog: DiskWatchdog::new(tick),
+            latency: LatencyTracker::default(),
             snapshots: Snapshots::new(config.snapshots),
-            checks: Checks::after(base.index),
-            levels: Levels::default(),
+            state_hashes: StateHashes::starting_after(base.index),
+            levels: RuleLevels::default(),
             received_snapshots: Vec::new(),
             installing: None,
             installed: None,
             lost_after: config.lost_after,
             local_worker: config.local_worker,
-            local_streams: 0,
-            writing: false,
+            local_stream_count: 0,
+            is_writing: false,
             is_full: false,
-            campaigns: false,
+            should_campaign: false,
             committed: VecDeque::new(),
             undispatched: None,
             reads: Vec::new(),
             outputs: VecDeque::new(),
             turn: Turn::default(),
             now,
-            tick,
+            tick_interval: tick,
             next_tick: now.boot + tick,
             has_halted: false,
         })
@@ -160,78 +161,78 @@ impl<T, L> Member<T, L> {
     /// Campaigns immediately, for a single replica. Commands proposed earlier go into its first
     /// entry, and that entry into its first write.
     pub fn campaign(&mut self) {
-        self.campaigns = true;
+        self.should_campaign = true;
     }
 
     /// Proposes a command. [`MemberOutput::Reply`] answers once it is applied, or once this member
     /// knows that it cannot answer; a follower answers at once.
     pub fn propose(&mut self, command: Command, ticket: Option<T>) {
         if let Some(leadership) = &mut self.leadership {
-            leadership.is_proposed(&command);
+            leadership.track_proposal(&command);
         }
-        self.queue.put(Proposal { command, ticket });
+        self.queue.push(Proposal { command, ticket });
     }
 
-    /// Asks for a linearizable read of the state, answered by [`MemberOutput::Look`].
+    /// Asks for a linearizable read of the state, answered by [`MemberOutput::Client`].
     pub fn read(&mut self, ticket: L) {
-        self.pending_reads.ask(&mut self.replica, Reader::Look(ticket));
+        self.pending_reads.request(&mut self.replica, ReadOrigin::Client(ticket));
     }
 
     /// Reports that the write with this token is durable.
-    pub fn persisted(&mut self, now: Now, token: Token) {
-        self.writing = false;
-        self.gate.finished();
-        self.pace.written(now.boot);
-        self.replica.persisted(token);
+    pub fn on_persisted(&mut self, now: Now, token: WriteToken) {
+        self.is_writing = false;
+        self.disk_watchdog.on_write_finished();
+        self.latency.on_write_finished(now.boot);
+        self.replica.on_persisted(token);
         self.installed = self.installing.take();
     }
 
     /// Reports that the requested snapshot is durable.
-    pub fn snapshot_saved(&mut self, meta: SnapshotMeta, bytes: u64) {
-        let before = self.snapshots.saved(meta.index, bytes);
-        self.replica.snapshot_saved(meta);
-        self.outputs.push_back(MemberOutput::TruncateBefore(before));
+    pub fn on_snapshot_saved(&mut self, meta: SnapshotMeta, bytes: u64) {
+        let truncate_before = self.snapshots.on_saved(meta.index, bytes);
+        self.replica.on_snapshot_saved(meta);
+        self.outputs.push_back(MemberOutput::TruncateBefore(truncate_before));
     }
 
     /// Requests a snapshot and the removal of all entries before it.
-    pub fn clean_log(&mut self) {
-        self.snapshots.clean();
+    pub fn purge_log(&mut self) {
+        self.snapshots.request_purge();
     }
 
     /// Accepts an event of a worker's stream; dropped unless this replica leads, since followers
     /// have no sessions.
-    pub fn from_stream(&mut self, stream: StreamNo, what: FromStream) {
+    pub fn on_stream_event(&mut self, stream: StreamNo, event: StreamEvent) {
         if let Some(leadership) = &mut self.leadership {
-            leadership.on_stream_event(stream, what);
+            leadership.on_stream_event(stream, event);
         }
     }
 
     /// Accepts a message from a replica that the transport has authenticated.
-    pub fn from_peer(&mut self, from: ReplicaId, bytes: &[u8]) {
-        let received = self.replica.receive(from, bytes);
-        self.received(received);
+    pub fn on_peer_message(&mut self, from: ReplicaId, bytes: &[u8]) {
+        let result = self.replica.receive(from, bytes);
+        self.handle_receive_result(result);
     }
 
     /// Accepts a message that [announces a snapshot](dagmar_replica::announced_snapshot) with this
     /// metadata. Its chunks must be durable locally, and `state` restored from them.
-    pub fn snapshot_from_peer(
+    pub fn on_peer_snapshot(
         &mut self,
         from: ReplicaId,
         bytes: &[u8],
         meta: SnapshotMeta,
         state: State,
     ) {
-        let received = self.replica.receive_snapshot(from, bytes, &meta);
-        if received.is_ok() {
+        let result = self.replica.receive_snapshot(from, bytes, &meta);
+        if result.is_ok() {
             self.received_snapshots.push(ReceivedSnapshot { meta, state });
         }
-        self.received(received);
+        self.handle_receive_result(result);
     }
 
-    fn received(&mut self, received: Result<(), ReceiveError>) {
-        match received {
+    fn handle_receive_result(&mut self, result: Result<(), ReceiveError>) {
+        match result {
             Ok(()) => {}
-            Err(lost @ ReceiveError::LostData { .. }) => self.halt(Halt::LostData(lost)),
+            Err(lost @ ReceiveError::LostData { .. }) => self.halt(HaltReason::LostData(lost)),
             Err(refused) => self.outputs.push_back(MemberOutput::Refused(refused)),
         }
     }
@@ -241,46 +242,49 @@ impl<T, L> Member<T, L> {
     }
 
     /// Reports whether the peer holds the snapshot durably; until then nothing else is sent to it.
-    pub fn report_snapshot(&mut self, peer: ReplicaId, durable_there: bool) {
-        self.replica.report_snapshot(peer, durable_there);
+    pub fn report_snapshot(&mut self, peer: ReplicaId, is_durable: bool) {
+        self.replica.report_snapshot(peer, is_durable);
     }
 
     /// Proposes one membership change; it takes effect when it is applied.
-    pub fn change(&mut self, change: MembershipChange) -> Result<Proposed, ChangeError> {
-        self.replica.change(change)
+    pub fn change_membership(
+        &mut self,
+        change: MembershipChange,
+    ) -> Result<ProposalId, MembershipChangeError> {
+        self.replica.change_membership(change)
     }
 
     /// Sets the supported levels. A leader keeps the level with which it started.
-    pub fn knows(&mut self, levels: Levels) {
+    pub fn set_levels(&mut self, levels: RuleLevels) {
         self.levels = levels;
     }
 
     /// Hashes of the last entries, for comparison with other members.
-    pub fn checks(&self) -> &VecDeque<Check> {
-        self.checks.kept()
+    pub fn state_hashes(&self) -> &VecDeque<StateHash> {
+        self.state_hashes.retained()
     }
 
     /// Reports that this member's state has diverged from that of the majority.
-    pub fn differs(&mut self, index: LogIndex) {
-        self.halt(Halt::Differs { index });
+    pub fn report_divergence(&mut self, index: LogIndex) {
+        self.halt(HaltReason::Diverged { index });
     }
 
     /// Transfers the leadership, if this replica has it.
-    pub fn transfer(&mut self, to: ReplicaId) {
-        self.replica.transfer(to);
+    pub fn transfer_leadership(&mut self, to: ReplicaId) {
+        self.replica.transfer_leadership(to);
     }
 
     /// Returns the tickets of all unanswered commands, for the end of the process.
     pub fn abandon(&mut self) -> Vec<T> {
         let waiting = self.waiters.abandon().into_iter().flat_map(|(_, tickets)| tickets);
-        waiting.flatten().chain(self.queue.refuse()).collect()
+        waiting.flatten().chain(self.queue.drain_tickets()).collect()
     }
 
     /// When `next_output` must be called again even if no input arrives.
-    pub fn wakes_at(&self, now: BootTime) -> BootTime {
+    pub fn next_wakeup(&self, now: BootTime) -> BootTime {
         let (leadership, blocked) = (self.leadership.as_ref(), self.is_blocked());
         let leadership =
-            leadership.map(|leadership| leadership.wakes_at(&self.state, now, blocked));
+            leadership.map(|leadership| leadership.next_wakeup(&self.state, now, blocked));
         leadership.map_or(self.next_tick, |at| at.min(self.next_tick))
     }
 
@@ -302,15 +306,15 @@ impl<T, L> Member<T, L> {
         self.replica.id()
     }
 
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leadership.is_some()
     }
 
-    pub fn standing(&self) -> Standing {
-        self.standing
+    pub fn role_state(&self) -> RoleState {
+        self.role_state
     }
 
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ReplicaStatus {
         self.replica.status()
     }
 
@@ -319,7 +323,7 @@ impl<T, L> Member<T, L> {
         &self.membership
     }
 
-    pub fn applied_to(&self) -> LogIndex {
+    pub fn applied_index(&self) -> LogIndex {
         self.last_applied.index
     }
 
@@ -328,11 +332,11 @@ impl<T, L> Member<T, L> {
     }
 
     /// The leased attempts that have started; only a leader knows them.
-    pub fn begun(&self) -> RunningTrials {
+    pub fn running_trials(&self) -> RunningTrials {
         let Some(leadership) = &self.leadership else { return RunningTrials::default() };
-        let mut begun = leadership.begun(self.now.boot);
-        begun.assume_running(&self.state);
-        begun
+        let mut running = leadership.running_trials(self.now.boot);
+        running.assume_running(&self.state);
+        running
     }
 
     /// The replies of the entry that was just [applied](MemberOutput::Applied), by command.
@@ -345,13 +349,13 @@ impl<T, L> Member<T, L> {
     }
 
     /// A copy-on-write copy of the state, to be read or saved on another thread.
-    pub fn freeze(&mut self) -> Frozen {
+    pub fn freeze(&mut self) -> FrozenState {
         self.state.freeze()
     }
 
     /// Like [`freeze`](Self::freeze), for one run.
-    pub fn copy_of_run(&mut self, run: &RunId) -> State {
-        self.state.copy_of_run(run)
+    pub fn clone_run(&mut self, run: &RunId) -> State {
+        self.state.clone_run(run)
     }
 
     /// Replaces the state by an equal one, as read back at a restart; for simulators.
@@ -366,9 +370,9 @@ impl<T, L> Member<T, L> {
         }
     }
 
-    pub(crate) fn halt(&mut self, why: Halt) {
+    pub(crate) fn halt(&mut self, reason: HaltReason) {
         self.has_halted = true;
-        self.outputs.push_back(MemberOutput::Halt(why));
+        self.outputs.push_back(MemberOutput::Halt(reason));
     }
 
     /// Replies `Dropped`: the command may or may not take effect; retrying the request reveals it.

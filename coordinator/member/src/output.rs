@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use dagmar_common::ids::{LogIndex, RunNo, Session, StreamNo};
 use dagmar_common::lease::{Sequenced, ToWorker};
-use dagmar_coordinator_core::ask::Question;
-use dagmar_coordinator_core::command::Position;
+use dagmar_coordinator_core::command::LogPosition;
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_coordinator_core::leader::CloseReason;
-use dagmar_replica::{Outgoing, Persist, ReceiveError, SnapshotMeta, Standing};
+use dagmar_coordinator_core::query::DecisionRequest;
+use dagmar_replica::{OutgoingMessage, PersistRequest, ReceiveError, RoleState, SnapshotMeta};
 use thiserror::Error;
 
 /// `T` identifies the client that waits for a reply, `L` the one that waits to read the state.
@@ -15,13 +15,13 @@ use thiserror::Error;
 pub enum MemberOutput<T, L> {
     /// This replica's role has changed. The shell closes all worker streams of a former leader, and
     /// opens none while another replica leads.
-    Standing(Standing),
+    RoleChanged(RoleState),
     /// Sends bytes to another replica; they may be lost. If the message announces a snapshot, send
     /// its chunks first and pass the result to [`report_snapshot`](crate::Member::report_snapshot).
-    ToPeer(Outgoing),
+    ToPeer(OutgoingMessage),
     /// Makes a write durable in one transaction, answered by
     /// [`persisted`](crate::Member::persisted). No other write comes before the answer.
-    Persist(Persist),
+    Persist(PersistRequest),
     /// An entry was applied, and no client has been notified yet. Until the next output is
     /// requested, the state and [`effects`](crate::Member::effects) are as the entry left them.
     Applied(AppliedEntry),
@@ -30,7 +30,7 @@ pub enum MemberOutput<T, L> {
         reply: Reply,
     },
     /// Lets a client read the state, which is unchanged until the next output is asked for.
-    Look(L),
+    ReadReady(L),
     /// The worker in this process has this session, on this stream.
     LocalWorkerReady {
         stream: StreamNo,
@@ -42,7 +42,7 @@ pub enum MemberOutput<T, L> {
     },
     CloseWorker {
         stream: StreamNo,
-        why: CloseReason,
+        reason: CloseReason,
     },
     /// Pass in all worker messages received so far; the next entry is formed after that.
     PollWorkers,
@@ -51,7 +51,7 @@ pub enum MemberOutput<T, L> {
         run: RunNo,
     },
     /// Evaluate the condition of a step, then propose `Decided`.
-    Decide(Box<Question>),
+    Decide(Box<DecisionRequest>),
     /// Freeze the state before requesting the next output, and save it with this metadata; answered
     /// by [`snapshot_saved`](crate::Member::snapshot_saved).
     SnapshotDue(SnapshotMeta),
@@ -62,12 +62,12 @@ pub enum MemberOutput<T, L> {
     /// A peer's message was malformed and is dropped; count it.
     Refused(ReceiveError),
     /// The last output: the process must exit.
-    Halt(Halt),
+    Halt(HaltReason),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedEntry {
-    pub position: Position,
+    pub position: LogPosition,
     /// The batch as stored in the log; None for an empty entry of consensus, which changes no
     /// state.
     pub bytes: Option<Bytes>,
@@ -75,17 +75,17 @@ pub struct AppliedEntry {
 
 /// A fatal error of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Halt {
+pub enum HaltReason {
     /// The result of the write is unknown, and retrying would not reveal it.
     #[error("a write to the log has not come back for 30 s; the disk hangs")]
-    Hung,
-    #[error("entry {index} of the log cannot be read: {why}")]
-    Entry { index: LogIndex, why: String },
+    DiskHung,
+    #[error("entry {index} of the log cannot be read: {reason}")]
+    UnreadableEntry { index: LogIndex, reason: String },
     #[error("{0}")]
     LostData(ReceiveError),
     #[error(
         "its state differs from that of most coordinators, at or before entry {index}; if that \
          happens again, empty its --data but for the authority, and it gets theirs"
     )]
-    Differs { index: LogIndex },
+    Diverged { index: LogIndex },
 }

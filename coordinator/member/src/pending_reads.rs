@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::LogIndex;
-use dagmar_replica::{Read, ReadId, ReadResult, Replica};
+use dagmar_replica::{CompletedRead, ReadId, ReadResult, Replica};
 
 /// The origin of a read.
 #[derive(Debug)]
-pub enum Reader<L> {
+pub enum ReadOrigin<L> {
     /// The leader's sessions, which need a quorum to confirm that this replica still leads.
-    Round(u64),
-    Look(L),
+    QuorumRound(u64),
+    Client(L),
 }
 
 #[derive(Debug)]
 pub struct PendingReads<L> {
-    waiting: BTreeMap<ReadId, Reader<L>>,
+    waiting: BTreeMap<ReadId, ReadOrigin<L>>,
     /// Reads that were dropped because there was no leader; each retry gets a new context.
-    dropped: Vec<Reader<L>>,
+    dropped: Vec<ReadOrigin<L>>,
 }
 
 impl<L> PendingReads<L> {
@@ -25,25 +25,25 @@ impl<L> PendingReads<L> {
         PendingReads { waiting: BTreeMap::new(), dropped: Vec::new() }
     }
 
-    pub fn ask(&mut self, replica: &mut Replica, reader: Reader<L>) {
-        self.waiting.insert(replica.read(), reader);
+    pub fn request(&mut self, replica: &mut Replica, origin: ReadOrigin<L>) {
+        self.waiting.insert(replica.read(), origin);
     }
 
     /// Retries dropped reads: with every tick, every entry, and when this replica becomes leader.
     pub fn retry_dropped(&mut self, replica: &mut Replica) {
-        for reader in std::mem::take(&mut self.dropped) {
-            self.ask(replica, reader);
+        for origin in std::mem::take(&mut self.dropped) {
+            self.request(replica, origin);
         }
     }
 
     /// Returns the reader and the index up to which everything is applied; a dropped read is kept
     /// for a retry.
-    pub fn released(&mut self, read: Read) -> Option<(Reader<L>, LogIndex)> {
-        let reader = self.waiting.remove(&read.id)?;
-        match read.fate {
-            ReadResult::Released { index } => Some((reader, index)),
+    pub fn complete(&mut self, read: CompletedRead) -> Option<(ReadOrigin<L>, LogIndex)> {
+        let origin = self.waiting.remove(&read.id)?;
+        match read.result {
+            ReadResult::Released { index } => Some((origin, index)),
             ReadResult::Dropped => {
-                self.dropped.push(reader);
+                self.dropped.push(origin);
                 None
             }
         }
@@ -53,12 +53,12 @@ impl<L> PendingReads<L> {
     #[cfg(test)]
     pub fn rounds(&self) -> Vec<bool> {
         let all = self.waiting.values().chain(&self.dropped);
-        all.map(|reader| matches!(reader, Reader::Round(_))).collect()
+        all.map(|origin| matches!(origin, ReadOrigin::QuorumRound(_))).collect()
     }
 
     /// Drops the confirmations that an ended leadership asked for.
-    pub fn forget_rounds(&mut self) {
-        self.waiting.retain(|_, reader| matches!(reader, Reader::Look(_)));
-        self.dropped.retain(|reader| matches!(reader, Reader::Look(_)));
+    pub fn drop_quorum_rounds(&mut self) {
+        self.waiting.retain(|_, origin| matches!(origin, ReadOrigin::Client(_)));
+        self.dropped.retain(|origin| matches!(origin, ReadOrigin::Client(_)));
     }
 }

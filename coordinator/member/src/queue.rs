@@ -16,7 +16,7 @@ pub struct Proposal<T> {
 pub struct ProposalQueue<T> {
     waiting: VecDeque<Proposal<T>>,
     /// Staged chunks, which yield to all other traffic.
-    paced: VecDeque<Proposal<T>>,
+    chunks: VecDeque<Proposal<T>>,
 }
 
 /// The commands of one entry, and the ticket of each.
@@ -28,22 +28,22 @@ pub struct QueuedBatch<T> {
 
 impl<T> ProposalQueue<T> {
     pub fn new() -> Self {
-        ProposalQueue { waiting: VecDeque::new(), paced: VecDeque::new() }
+        ProposalQueue { waiting: VecDeque::new(), chunks: VecDeque::new() }
     }
 
-    pub fn put(&mut self, proposal: Proposal<T>) {
+    pub fn push(&mut self, proposal: Proposal<T>) {
         match proposal.command {
-            Command::Stage { .. } => self.paced.push_back(proposal),
+            Command::Stage { .. } => self.chunks.push_back(proposal),
             _ => self.waiting.push_back(proposal),
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.paced.is_empty()
+        self.waiting.is_empty() && self.chunks.is_empty()
     }
 
     pub fn commands(&self) -> impl Iterator<Item = &Command> {
-        self.waiting.iter().chain(&self.paced).map(|proposal| &proposal.command)
+        self.waiting.iter().chain(&self.chunks).map(|proposal| &proposal.command)
     }
 
     /// Inserts commands at the front, in the given order.
@@ -66,37 +66,39 @@ impl<T> ProposalQueue<T> {
         let mut batch = QueuedBatch { commands: Vec::new(), tickets: Vec::new() };
         let mut bytes = 0;
         while let Some(proposal) = self.waiting.front() {
-            bytes += proposal.command.weight();
+            bytes += proposal.command.estimated_size();
             if bytes > ENTRY_BYTES_MAX && !batch.commands.is_empty() {
                 return batch;
             }
-            batch.take(self.waiting.pop_front());
+            batch.push(self.waiting.pop_front());
         }
-        if let Some(proposal) = self.paced.front()
-            && (batch.commands.is_empty() || bytes + proposal.command.weight() <= ENTRY_BYTES_MAX)
+        if let Some(proposal) = self.chunks.front()
+            && (batch.commands.is_empty()
+                || bytes + proposal.command.estimated_size() <= ENTRY_BYTES_MAX)
         {
-            batch.take(self.paced.pop_front());
+            batch.push(self.chunks.pop_front());
         }
         batch
     }
 
     /// Removes the commands that need a level above `level`, and returns their tickets.
-    pub fn take_newer(&mut self, level: u32) -> Vec<T> {
-        let is_known = |proposal: &Proposal<T>| proposal.command.level() <= level;
-        let (known, newer): (_, VecDeque<_>) = self.waiting.drain(..).partition(is_known);
-        self.waiting = known;
-        newer.into_iter().filter_map(|proposal| proposal.ticket).collect()
+    pub fn remove_unsupported(&mut self, level: u32) -> Vec<T> {
+        let is_supported = |proposal: &Proposal<T>| proposal.command.level() <= level;
+        let (supported, unsupported): (_, VecDeque<_>) =
+            self.waiting.drain(..).partition(is_supported);
+        self.waiting = supported;
+        unsupported.into_iter().filter_map(|proposal| proposal.ticket).collect()
     }
 
     /// Empties the queue when this replica cannot propose; the clients retry at the leader.
-    pub fn refuse(&mut self) -> impl Iterator<Item = T> {
-        let all = self.waiting.drain(..).chain(self.paced.drain(..));
+    pub fn drain_tickets(&mut self) -> impl Iterator<Item = T> {
+        let all = self.waiting.drain(..).chain(self.chunks.drain(..));
         all.filter_map(|proposal| proposal.ticket)
     }
 }
 
 impl<T> QueuedBatch<T> {
-    fn take(&mut self, proposal: Option<Proposal<T>>) {
+    fn push(&mut self, proposal: Option<Proposal<T>>) {
         if let Some(Proposal { command, ticket }) = proposal {
             self.commands.push(command);
             self.tickets.push(ticket);
@@ -126,7 +128,7 @@ mod tests {
     fn queue(commands: Vec<Command>) -> ProposalQueue<usize> {
         let mut queue = ProposalQueue::new();
         for (number, command) in commands.into_iter().enumerate() {
-            queue.put(Proposal { command, ticket: Some(number) });
+            queue.push(Proposal { command, ticket: Some(number) });
         }
         queue
     }
@@ -147,11 +149,11 @@ mod tests {
     fn a_refused_entry_is_proposed_next() {
         let mut queue = queue(vec![Command::Continue, chunk(0)]);
         let refused = queue.take_batch();
-        queue.put(Proposal { command: Command::Continue, ticket: Some(2) });
+        queue.push(Proposal { command: Command::Continue, ticket: Some(2) });
         queue.requeue(refused);
         assert_eq!(take_batch(&mut queue), [0, 1, 2]);
         queue.push_front_all(vec![Command::leader_up()]);
         assert!(!queue.is_empty());
-        assert_eq!(queue.refuse().count(), 0, "nobody waits for a leader's own");
+        assert_eq!(queue.drain_tickets().count(), 0, "a leader's own commands have no ticket");
     }
 }

@@ -12,27 +12,27 @@ pub const ENTRIES_RETAINED: u64 = 1_000;
 #[derive(Clone, Copy, Debug)]
 pub struct SnapshotPolicy {
     pub log_bytes_min: u64,
-    pub entries_kept: u64,
+    pub entries_retained: u64,
 }
 
 impl Default for SnapshotPolicy {
     fn default() -> Self {
-        SnapshotPolicy { log_bytes_min: LOG_BYTES_MIN, entries_kept: ENTRIES_RETAINED }
+        SnapshotPolicy { log_bytes_min: LOG_BYTES_MIN, entries_retained: ENTRIES_RETAINED }
     }
 }
 
 #[derive(Debug)]
 pub struct Snapshots {
-    rule: SnapshotPolicy,
+    policy: SnapshotPolicy,
     /// Log bytes since the last snapshot was frozen.
     log_bytes: u64,
-    last_bytes: u64,
+    last_snapshot_bytes: u64,
     /// Whether a snapshot is needed regardless of log size, for example for a new member.
     is_forced: bool,
     /// Whether to remove all entries behind the next snapshot.
     purges_log: bool,
     /// The number of entries to retain behind the snapshot that is being saved.
-    kept: u64,
+    retained: u64,
     /// Whether a snapshot is being saved. If the shell fails to save one, no other is taken and the
     /// log grows.
     is_saving: bool,
@@ -45,45 +45,54 @@ pub struct ReceivedSnapshot {
 }
 
 impl Snapshots {
-    pub fn new(rule: SnapshotPolicy) -> Self {
-        let (log_bytes, last_bytes, kept) = (0, 0, rule.entries_kept);
+    pub fn new(policy: SnapshotPolicy) -> Self {
+        let (log_bytes, last_snapshot_bytes, retained) = (0, 0, policy.entries_retained);
         let (is_forced, purges_log, is_saving) = (false, false, false);
-        Snapshots { rule, log_bytes, last_bytes, is_forced, purges_log, kept, is_saving }
+        Snapshots {
+            policy,
+            log_bytes,
+            last_snapshot_bytes,
+            is_forced,
+            purges_log,
+            retained,
+            is_saving,
+        }
     }
 
-    pub fn applied(&mut self, bytes: usize) {
+    pub fn on_applied(&mut self, bytes: usize) {
         self.log_bytes += bytes as u64;
     }
 
-    pub fn members_changed(&mut self) {
+    pub fn on_membership_changed(&mut self) {
         self.is_forced = true;
     }
 
     /// Forces a snapshot and a full truncation, because old entries still contain deleted data.
-    pub fn clean(&mut self) {
+    pub fn request_purge(&mut self) {
         (self.is_forced, self.purges_log) = (true, true);
     }
 
-    /// Begins a snapshot if one is due.
-    pub fn begin(&mut self) -> bool {
-        let is_due = self.log_bytes >= self.rule.log_bytes_min.max(self.last_bytes);
+    /// Starts a snapshot if one is due.
+    pub fn start_if_due(&mut self) -> bool {
+        let is_due = self.log_bytes >= self.policy.log_bytes_min.max(self.last_snapshot_bytes);
         if self.is_saving || !is_due && !self.is_forced {
             return false;
         }
         self.log_bytes = 0;
-        self.kept = if std::mem::take(&mut self.purges_log) { 0 } else { self.rule.entries_kept };
+        self.retained =
+            if std::mem::take(&mut self.purges_log) { 0 } else { self.policy.entries_retained };
         (self.is_forced, self.is_saving) = (false, true);
         true
     }
 
     /// Returns the index before which the log may be truncated.
-    pub fn saved(&mut self, index: LogIndex, bytes: u64) -> LogIndex {
+    pub fn on_saved(&mut self, index: LogIndex, bytes: u64) -> LogIndex {
         self.is_saving = false;
-        self.last_bytes = bytes;
-        LogIndex(index.0.saturating_sub(self.kept))
+        self.last_snapshot_bytes = bytes;
+        LogIndex(index.0.saturating_sub(self.retained))
     }
 
-    pub fn installed(&mut self) {
+    pub fn on_installed(&mut self) {
         self.log_bytes = 0;
     }
 }
@@ -94,23 +103,28 @@ mod tests {
 
     #[test]
     fn snapshots_are_taken_one_at_a_time_when_the_log_outgrows_the_last() {
-        let mut snapshots = Snapshots::new(SnapshotPolicy { log_bytes_min: 100, entries_kept: 10 });
-        assert!(!snapshots.begin());
-        snapshots.applied(100);
-        assert!(snapshots.begin());
-        snapshots.applied(500);
-        assert!(!snapshots.begin(), "one is being saved");
-        assert_eq!(snapshots.saved(LogIndex(30), 501), LogIndex(20));
-        assert!(!snapshots.begin(), "the last one is larger than the log since");
-        snapshots.applied(1);
-        assert!(snapshots.begin());
-        snapshots.members_changed();
-        assert!(!snapshots.begin());
-        assert_eq!(snapshots.saved(LogIndex(7), 0), LogIndex(0));
-        assert!(snapshots.begin(), "a newcomer waits for it");
-        snapshots.clean();
-        assert_eq!(snapshots.saved(LogIndex(50), 0), LogIndex(40), "this one began before");
-        assert!(snapshots.begin());
-        assert_eq!(snapshots.saved(LogIndex(60), 0), LogIndex(60));
+        let mut snapshots =
+            Snapshots::new(SnapshotPolicy { log_bytes_min: 100, entries_retained: 10 });
+        assert!(!snapshots.start_if_due());
+        snapshots.on_applied(100);
+        assert!(snapshots.start_if_due());
+        snapshots.on_applied(500);
+        assert!(!snapshots.start_if_due(), "one is being saved");
+        assert_eq!(snapshots.on_saved(LogIndex(30), 501), LogIndex(20));
+        assert!(!snapshots.start_if_due(), "the last one is larger than the log since");
+        snapshots.on_applied(1);
+        assert!(snapshots.start_if_due());
+        snapshots.on_membership_changed();
+        assert!(!snapshots.start_if_due());
+        assert_eq!(snapshots.on_saved(LogIndex(7), 0), LogIndex(0));
+        assert!(snapshots.start_if_due(), "a new member needs it");
+        snapshots.request_purge();
+        assert_eq!(
+            snapshots.on_saved(LogIndex(50), 0),
+            LogIndex(40),
+            "this one started before the purge"
+        );
+        assert!(snapshots.start_if_due());
+        assert_eq!(snapshots.on_saved(LogIndex(60), 0), LogIndex(60));
     }
 }

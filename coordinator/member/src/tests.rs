@@ -6,17 +6,18 @@ use dagmar_common::ids::{Digest, LogIndex, ReplicaId, RequestId, RunId, Term};
 use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
 use dagmar_common::time::{BootTime, LogTime, Now, Span, WallTime};
-use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Batch, Command, Position, StagedPart};
-use dagmar_coordinator_core::effect::{Applied, Refusal, Reply};
-use dagmar_coordinator_core::stored;
+use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, StagedPart};
+use dagmar_coordinator_core::effect::{ApplyOutput, Refusal, Reply};
+use dagmar_coordinator_core::{State, stored};
 use dagmar_replica::{
-    ELECTION_TIMEOUT, EntryKind, HardState, LogEntry, MembershipChange, Outgoing, Recovered,
-    ReplicaConfig, SnapshotMeta, TICK, announced_snapshot,
+    ELECTION_TIMEOUT, EntryKind, HardState, LogEntry, MembershipChange, OutgoingMessage,
+    RecoveredLog, ReplicaConfig, SnapshotMeta, TICK, announced_snapshot,
 };
 
-use crate::pending_reads::Reader;
-use crate::{Check, Halt, Levels, Member, MemberConfig, MemberOutput, SnapshotPolicy};
+use crate::pending_reads::ReadOrigin;
+use crate::{
+    HaltReason, Member, MemberConfig, MemberOutput, RuleLevels, SnapshotPolicy, StateHash,
+};
 
 const A: ReplicaId = ReplicaId(1);
 const B: ReplicaId = ReplicaId(2);
@@ -28,10 +29,10 @@ fn at(millis: u64) -> Now {
     Now { boot: BootTime(0) + Span::from_millis(millis), ..Now::default() }
 }
 
-fn member(id: ReplicaId, recovered: Recovered) -> Member<u64, u64> {
+fn member(id: ReplicaId, recovered: RecoveredLog) -> Member<u64, u64> {
     let config = MemberConfig {
         replica: ReplicaConfig { id, seed: id.0, boot_nonce: 1 },
-        elect_after: ELECTION_TIMEOUT,
+        election_timeout: ELECTION_TIMEOUT,
         lost_after: None,
         local_worker: None,
         snapshots: SnapshotPolicy::default(),
@@ -52,7 +53,7 @@ fn chunk(number: u64) -> Command {
 }
 
 /// The names of all outputs.
-fn names(member: &mut Member<u64, u64>, now: Now) -> Vec<String> {
+fn output_names(member: &mut Member<u64, u64>, now: Now) -> Vec<String> {
     std::iter::from_fn(|| member.next_output(now))
         .map(|output| {
             let text = format!("{output:?}");
@@ -61,7 +62,7 @@ fn names(member: &mut Member<u64, u64>, now: Now) -> Vec<String> {
         .collect()
 }
 
-fn token(member: &mut Member<u64, u64>, now: Now) -> dagmar_replica::Token {
+fn last_write_token(member: &mut Member<u64, u64>, now: Now) -> dagmar_replica::WriteToken {
     let outputs = std::iter::from_fn(|| member.next_output(now));
     let tokens = outputs.filter_map(|output| match output {
         MemberOutput::Persist(persist) => Some(persist.token),
@@ -73,15 +74,15 @@ fn token(member: &mut Member<u64, u64>, now: Now) -> dagmar_replica::Token {
 /// If the same replica asked the old round again in a later term, the answer would pass for a
 /// confirmation of that term.
 #[test]
-fn a_round_ends_with_the_leadership_that_asked_for_it() {
-    let mut member = member(A, Recovered::bootstrap(&[A]));
-    member.pending_reads.ask(&mut member.replica, Reader::Round(1));
+fn a_quorum_round_is_dropped_when_the_role_changes() {
+    let mut member = member(A, RecoveredLog::bootstrap(&[A]));
+    member.pending_reads.request(&mut member.replica, ReadOrigin::QuorumRound(1));
     member.read(7);
-    let _ = names(&mut member, at(1));
+    let _ = output_names(&mut member, at(1));
     assert_eq!(
         member.pending_reads.rounds(),
         [true, false],
-        "nobody leads: they are to be asked again"
+        "without a leader, reads are kept for a retry"
     );
     member.campaign();
     member.next_output(at(2));
@@ -89,8 +90,8 @@ fn a_round_ends_with_the_leadership_that_asked_for_it() {
 }
 
 #[test]
-fn a_single_replica_writes_vote_mark_and_first_entry_in_one_transaction() {
-    let mut member = member(A, Recovered::bootstrap(&[A]));
+fn a_single_replica_persists_its_vote_and_first_entries_in_one_write() {
+    let mut member = member(A, RecoveredLog::bootstrap(&[A]));
     member.propose(cancel(1), Some(7));
     member.campaign();
     let mut persists = Vec::new();
@@ -101,32 +102,32 @@ fn a_single_replica_writes_vote_mark_and_first_entry_in_one_transaction() {
     }
     let [persist] = &persists[..] else { panic!("{persists:?}") };
     assert_eq!((persist.entries.len(), persist.hard_state.vote), (2, Some(A)));
-    member.persisted(at(2), persist.token);
-    let outputs = names(&mut member, at(3));
+    member.on_persisted(at(2), persist.token);
+    let outputs = output_names(&mut member, at(3));
     assert_eq!(outputs, ["PollWorkers", "Applied", "Applied", "Reply", "PollWorkers"]);
 }
 
 #[test]
 fn commands_that_arrive_during_a_write_form_the_next_entry() {
-    let mut member = member(A, Recovered::bootstrap(&[A]));
+    let mut member = member(A, RecoveredLog::bootstrap(&[A]));
     member.campaign();
-    let first = token(&mut member, at(1));
+    let first = last_write_token(&mut member, at(1));
     for ticket in 0..3 {
         member.propose(cancel(u128::from(ticket)), Some(ticket));
     }
-    assert_eq!(names(&mut member, at(2)), ["PollWorkers"]);
-    member.persisted(at(3), first);
-    let outputs = names(&mut member, at(3));
+    assert_eq!(output_names(&mut member, at(2)), ["PollWorkers"]);
+    member.on_persisted(at(3), first);
+    let outputs = output_names(&mut member, at(3));
     assert_eq!(outputs, ["PollWorkers", "Persist", "Applied", "Applied", "PollWorkers"]);
 }
 
 #[test]
 fn a_hung_disk_halts_the_member_but_a_suspended_machine_does_not() {
-    let mut member = member(A, Recovered::bootstrap(&[A]));
+    let mut member = member(A, RecoveredLog::bootstrap(&[A]));
     member.campaign();
-    token(&mut member, at(1));
+    last_write_token(&mut member, at(1));
     let mut now = 3_600_000;
-    assert!(!names(&mut member, at(now)).contains(&"Halt".to_owned()));
+    assert!(!output_names(&mut member, at(now)).contains(&"Halt".to_owned()));
     let halted = loop {
         now += TICK.0 / 1_000;
         let outputs = std::iter::from_fn(|| member.next_output(at(now)));
@@ -134,79 +135,83 @@ fn a_hung_disk_halts_the_member_but_a_suspended_machine_does_not() {
         if let Some(halt) = halts.next() {
             break halt;
         }
-        assert!(now < 3_640_000, "nobody noticed");
+        assert!(now < 3_640_000, "the hung disk was not detected");
     };
-    assert!(matches!(halted, MemberOutput::Halt(Halt::Hung)) && now > 3_629_000, "after {now}");
-    assert!(member.next_output(at(now + 1_000)).is_none(), "that was its last word");
+    assert!(
+        matches!(halted, MemberOutput::Halt(HaltReason::DiskHung)) && now > 3_629_000,
+        "after {now}"
+    );
+    assert!(member.next_output(at(now + 1_000)).is_none(), "no output follows a halt");
 }
 
-/// If the leader began before the old entries are applied, log time would go back.
+/// If the leader started before the old entries are applied, log time would go back.
 #[test]
 fn a_new_leader_applies_all_older_entries_before_its_first_command() {
     let (term, at_base) = (Term(2), LogIndex(2));
     let before = LogTime(10_000_000);
     let commands = vec![Command::leader_up()];
-    let batch = Batch { term, at: before, wall: WallTime(0), commands };
+    let batch = CommandBatch { term, at: before, wall: WallTime(0), commands };
     let mut data = Vec::new();
     stored::encode_batch(&batch, &mut data);
     let last = LogEntry { index: LogIndex(3), term, kind: EntryKind::Data, data: data.into() };
-    let mut recovered = Recovered::bootstrap(&[A]);
+    let mut recovered = RecoveredLog::bootstrap(&[A]);
     recovered.base = SnapshotMeta { index: at_base, term, ..recovered.base };
     recovered.hard_state = HardState { term, vote: Some(A), commit: at_base };
     recovered.entries = vec![last];
     let mut member = member(A, recovered);
     member.campaign();
-    let mut led_at = None;
+    let mut first_entry_time = None;
     while let Some(output) = member.next_output(at(1)) {
         let MemberOutput::Persist(persist) = output else { continue };
         let batches = persist.entries.iter().filter(|entry| !entry.data.is_empty());
-        led_at = batches.map(|entry| stored::decode_batch(&entry.data).unwrap().at).next_back();
-        member.persisted(at(1), persist.token);
+        first_entry_time =
+            batches.map(|entry| stored::decode_batch(&entry.data).unwrap().at).next_back();
+        member.on_persisted(at(1), persist.token);
     }
-    assert_eq!(led_at, Some(before));
+    assert_eq!(first_entry_time, Some(before));
 }
 
 /// Members, their disks (every write is durable at once), and messages in flight.
 struct Cluster {
     now: u64,
     members: BTreeMap<ReplicaId, Member<u64, u64>>,
-    saved: BTreeMap<LogIndex, Chunks>,
-    network: VecDeque<(ReplicaId, Outgoing)>,
-    silent: BTreeSet<ReplicaId>,
+    snapshots: BTreeMap<LogIndex, Chunks>,
+    network: VecDeque<(ReplicaId, OutgoingMessage)>,
+    partitioned: BTreeSet<ReplicaId>,
     /// Members whose writes never become durable.
     hung: BTreeSet<ReplicaId>,
     replies: BTreeMap<u64, Reply>,
     /// The last applied index that each read saw.
-    timers_due: BTreeMap<u64, LogIndex>,
+    reads: BTreeMap<u64, LogIndex>,
     installs: usize,
 }
 
 impl Cluster {
     fn new(ids: &[ReplicaId]) -> Cluster {
-        let add = |id: &ReplicaId| (*id, member(*id, Recovered::bootstrap(ids)));
+        let add = |id: &ReplicaId| (*id, member(*id, RecoveredLog::bootstrap(ids)));
         let mut cluster = Cluster {
             now: 0,
             members: ids.iter().map(add).collect(),
-            saved: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             network: VecDeque::new(),
-            silent: BTreeSet::new(),
+            partitioned: BTreeSet::new(),
             hung: BTreeSet::new(),
             replies: BTreeMap::new(),
-            timers_due: BTreeMap::new(),
+            reads: BTreeMap::new(),
             installs: 0,
         };
-        cluster.of(A).campaign();
-        cluster.flow();
-        assert!(cluster.of(A).leads());
+        cluster.member(A).campaign();
+        cluster.run_until_idle();
+        assert!(cluster.member(A).is_leader());
         cluster
     }
 
-    fn of(&mut self, id: ReplicaId) -> &mut Member<u64, u64> {
+    fn member(&mut self, id: ReplicaId) -> &mut Member<u64, u64> {
         self.members.get_mut(&id).unwrap()
     }
 
     /// Runs until no member has an output and no message is in flight.
-    fn flow(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             for id in self.members.keys().copied().collect::<Vec<_>>() {
                 while let Some(output) =
@@ -225,16 +230,16 @@ impl Cluster {
         match output {
             MemberOutput::ToPeer(message) => self.network.push_back((id, message)),
             MemberOutput::Persist(_) if self.hung.contains(&id) => {}
-            MemberOutput::Persist(persist) => member.persisted(now, persist.token),
+            MemberOutput::Persist(persist) => member.on_persisted(now, persist.token),
             MemberOutput::Reply { ticket, reply } => {
                 assert_eq!(self.replies.insert(ticket, reply), None, "{ticket} is answered twice");
             }
-            MemberOutput::Look(ticket) => {
-                self.timers_due.insert(ticket, member.state().last_applied());
+            MemberOutput::ReadReady(ticket) => {
+                self.reads.insert(ticket, member.state().last_applied());
             }
             MemberOutput::SnapshotDue(meta) => {
-                self.saved.insert(meta.index, chunks(member));
-                member.snapshot_saved(meta, 1);
+                self.snapshots.insert(meta.index, chunks(member));
+                member.on_snapshot_saved(meta, 1);
             }
             MemberOutput::Installed(_) => self.installs += 1,
             MemberOutput::Halt(_) | MemberOutput::Refused(_) => panic!("{output:?}"),
@@ -242,47 +247,48 @@ impl Cluster {
         }
     }
 
-    fn deliver(&mut self, from: ReplicaId, message: Outgoing) {
-        let Outgoing { to, bytes, snapshot } = message;
-        let arrives = !self.silent.contains(&from) && !self.silent.contains(&to);
-        let there = arrives && self.members.contains_key(&to);
-        if there && let Some(meta) = announced_snapshot(&bytes) {
-            let state = State::restore(&self.saved[&meta.index]).unwrap();
-            self.of(to).snapshot_from_peer(from, &bytes, meta, state);
-        } else if there {
-            self.of(to).from_peer(from, &bytes);
+    fn deliver(&mut self, from: ReplicaId, message: OutgoingMessage) {
+        let OutgoingMessage { to, bytes, snapshot } = message;
+        let is_connected = !self.partitioned.contains(&from) && !self.partitioned.contains(&to);
+        let is_delivered = is_connected && self.members.contains_key(&to);
+        if is_delivered && let Some(meta) = announced_snapshot(&bytes) {
+            let state = State::restore(&self.snapshots[&meta.index]).unwrap();
+            self.member(to).on_peer_snapshot(from, &bytes, meta, state);
+        } else if is_delivered {
+            self.member(to).on_peer_message(from, &bytes);
         }
         if snapshot.is_some() {
-            self.of(from).report_snapshot(to, there);
+            self.member(from).report_snapshot(to, is_delivered);
         }
     }
 
-    fn ticks(&mut self, count: u64) {
+    fn tick(&mut self, count: u64) {
         for _ in 0..count {
             self.now += TICK.0 / 1_000;
-            self.flow();
+            self.run_until_idle();
         }
     }
 
     /// Checks that all members have applied the same index and hold the same state.
     #[track_caller]
-    fn agrees(&mut self) {
-        let mut all = self.members.values_mut().map(|it| (it.applied_to(), chunks(it)));
+    fn assert_converged(&mut self) {
+        let mut all =
+            self.members.values_mut().map(|member| (member.applied_index(), chunks(member)));
         let first = all.next().unwrap();
-        assert!(all.all(|one| one == first), "they differ");
+        assert!(all.all(|state| state == first), "the members have diverged");
     }
 
-    fn last_check(&mut self, id: ReplicaId) -> Option<Check> {
-        self.of(id).checks().back().copied()
+    fn last_hash(&mut self, id: ReplicaId) -> Option<StateHash> {
+        self.member(id).state_hashes().back().copied()
     }
 
     /// Lets the leader form many entries.
-    fn work(&mut self, from: u128) {
+    fn apply_many_entries(&mut self, from: u128) {
         for request in from..from + 512 {
-            self.of(A).propose(cancel(request), None);
-            self.flow();
+            self.member(A).propose(cancel(request), None);
+            self.run_until_idle();
         }
-        self.ticks(3);
+        self.tick(3);
     }
 }
 
@@ -299,154 +305,155 @@ fn chunks(member: &mut Member<u64, u64>) -> Chunks {
 #[test]
 fn an_acknowledged_command_is_on_every_member_and_a_follower_refuses_at_once() {
     let mut cluster = Cluster::new(&[A, B, C]);
-    cluster.of(A).propose(cancel(1), Some(1));
-    cluster.of(B).propose(cancel(2), Some(2));
-    cluster.flow();
+    cluster.member(A).propose(cancel(1), Some(1));
+    cluster.member(B).propose(cancel(2), Some(2));
+    cluster.run_until_idle();
     assert!(matches!(cluster.replies[&1], Reply::Refused(_)));
     assert_eq!(cluster.replies[&2], Reply::Dropped);
-    cluster.of(C).read(3);
-    let leader = cluster.of(A).state().last_applied();
-    cluster.ticks(3);
-    assert!(cluster.timers_due[&3] >= leader);
-    cluster.agrees();
+    cluster.member(C).read(3);
+    let leader = cluster.member(A).state().last_applied();
+    cluster.tick(3);
+    assert!(cluster.reads[&3] >= leader);
+    cluster.assert_converged();
 }
 
 #[test]
 fn clients_are_notified_of_a_lost_leadership_and_the_next_leader_continues() {
     let mut cluster = Cluster::new(&[A, B, C]);
-    cluster.silent.insert(A);
-    cluster.of(A).propose(cancel(1), Some(1));
-    cluster.ticks(60);
-    assert!(!cluster.of(A).leads(), "a leader that hears nobody steps down");
-    assert_eq!(cluster.replies[&1], Reply::Dropped, "it is not known what became of it");
-    let next = if cluster.of(B).leads() { B } else { C };
-    cluster.of(next).propose(cancel(1), Some(2));
-    cluster.flow();
+    cluster.partitioned.insert(A);
+    cluster.member(A).propose(cancel(1), Some(1));
+    cluster.tick(60);
+    assert!(!cluster.member(A).is_leader(), "a partitioned leader steps down");
+    assert_eq!(cluster.replies[&1], Reply::Dropped, "the outcome is unknown");
+    let next = if cluster.member(B).is_leader() { B } else { C };
+    cluster.member(next).propose(cancel(1), Some(2));
+    cluster.run_until_idle();
     assert!(matches!(cluster.replies[&2], Reply::Refused(_)));
-    cluster.silent.clear();
-    cluster.ticks(10);
-    cluster.agrees();
+    cluster.partitioned.clear();
+    cluster.tick(10);
+    cluster.assert_converged();
 }
 
 #[test]
-fn a_leader_with_a_hung_disk_falls_silent_and_another_is_elected() {
+fn a_leader_with_a_hung_disk_is_replaced() {
     let mut cluster = Cluster::new(&[A, B, C]);
     cluster.hung.insert(A);
-    cluster.of(A).propose(cancel(1), Some(1));
-    cluster.ticks(60);
-    assert!(cluster.of(B).leads() || cluster.of(C).leads());
+    cluster.member(A).propose(cancel(1), Some(1));
+    cluster.tick(60);
+    assert!(cluster.member(B).is_leader() || cluster.member(C).is_leader());
 }
 
 #[test]
-fn commands_survive_a_failed_transfer_of_the_leadership() {
+fn commands_survive_a_failed_leadership_transfer() {
     let mut cluster = Cluster::new(&[A, B, C]);
-    cluster.silent.insert(B);
-    cluster.of(A).transfer(B);
-    cluster.of(A).propose(cancel(1), None);
-    cluster.of(A).propose(cancel(2), Some(2));
-    cluster.flow();
-    assert!(cluster.of(A).leads() && cluster.replies.is_empty(), "nobody else leads yet");
-    cluster.ticks(30);
-    assert!(cluster.of(A).leads(), "B never answered");
+    cluster.partitioned.insert(B);
+    cluster.member(A).transfer_leadership(B);
+    cluster.member(A).propose(cancel(1), None);
+    cluster.member(A).propose(cancel(2), Some(2));
+    cluster.run_until_idle();
+    assert!(cluster.member(A).is_leader() && cluster.replies.is_empty(), "nobody else leads yet");
+    cluster.tick(30);
+    assert!(cluster.member(A).is_leader(), "B never answered");
     assert!(matches!(cluster.replies[&2], Reply::Refused(_)), "{:?}", cluster.replies);
 }
 
 #[test]
 fn commands_wait_while_the_log_is_full() {
     let mut cluster = Cluster::new(&[A, B, C]);
-    cluster.silent.extend([B, C]);
+    cluster.partitioned.extend([B, C]);
     for ticket in 0..100 {
-        cluster.of(A).propose(chunk(ticket), Some(ticket));
-        cluster.flow();
+        cluster.member(A).propose(chunk(ticket), Some(ticket));
+        cluster.run_until_idle();
     }
-    assert!(cluster.of(A).has_proposals(), "the log takes 4 MiB that nobody else has");
+    assert!(cluster.member(A).has_proposals(), "the log accepts 4 MiB of uncommitted data");
     assert!(cluster.replies.is_empty());
-    cluster.silent.clear();
-    cluster.ticks(5);
+    cluster.partitioned.clear();
+    cluster.tick(5);
     assert!((0..100).all(|ticket| cluster.replies.get(&ticket) == Some(&Reply::Done)));
-    cluster.agrees();
+    cluster.assert_converged();
 }
 
 #[test]
 fn a_new_member_starts_from_a_snapshot_that_contains_it() {
     let mut cluster = Cluster::new(&[A]);
-    cluster.of(A).propose(cancel(1), Some(1));
-    cluster.flow();
-    cluster.of(A).change(MembershipChange::AddLearner(B)).unwrap();
-    cluster.flow();
-    cluster.members.insert(B, member(B, Recovered::joining()));
-    cluster.ticks(10);
-    assert_eq!((cluster.installs, cluster.of(B).membership().learners.clone()), (1, vec![B]));
-    cluster.of(A).change(MembershipChange::Promote(B)).unwrap();
-    cluster.ticks(3);
-    cluster.of(A).transfer(B);
-    cluster.ticks(3);
-    assert!(cluster.of(B).leads());
-    cluster.of(B).propose(cancel(2), Some(2));
-    cluster.ticks(3);
+    cluster.member(A).propose(cancel(1), Some(1));
+    cluster.run_until_idle();
+    cluster.member(A).change_membership(MembershipChange::AddLearner(B)).unwrap();
+    cluster.run_until_idle();
+    cluster.members.insert(B, member(B, RecoveredLog::joining()));
+    cluster.tick(10);
+    assert_eq!((cluster.installs, cluster.member(B).membership().learners.clone()), (1, vec![B]));
+    cluster.member(A).change_membership(MembershipChange::Promote(B)).unwrap();
+    cluster.tick(3);
+    cluster.member(A).transfer_leadership(B);
+    cluster.tick(3);
+    assert!(cluster.member(B).is_leader());
+    cluster.member(B).propose(cancel(2), Some(2));
+    cluster.tick(3);
     assert!(matches!(cluster.replies[&2], Reply::Refused(_)));
-    cluster.agrees();
+    cluster.assert_converged();
 }
 
 #[test]
 fn state_hashes_detect_divergence() {
     let mut cluster = Cluster::new(&[A, B, C]);
-    cluster.work(0);
-    let first = cluster.last_check(A);
-    assert!(first.is_some() && first == cluster.last_check(B) && first == cluster.last_check(C));
+    cluster.apply_many_entries(0);
+    let first = cluster.last_hash(A);
+    assert!(first.is_some() && first == cluster.last_hash(B) && first == cluster.last_hash(C));
     // The state of B has diverged: its time is an hour ahead.
     let (index, term) = (LogIndex(2), Term(1));
-    let ahead = Batch { term, at: LogTime(3_600_000_000), wall: WallTime(0), commands: vec![] };
+    let ahead =
+        CommandBatch { term, at: LogTime(3_600_000_000), wall: WallTime(0), commands: vec![] };
     let mut other = State::new();
-    other.apply(Position { index, term }, ahead, &mut Applied::default());
-    cluster.of(B).replace_state(other);
-    cluster.work(512);
-    let second = cluster.last_check(A);
-    assert!(second != first && second == cluster.last_check(C));
-    assert!(second.map(|it| it.index) == cluster.last_check(B).map(|it| it.index));
-    assert_ne!(second, cluster.last_check(B));
+    other.apply(LogPosition { index, term }, ahead, &mut ApplyOutput::default());
+    cluster.member(B).replace_state(other);
+    cluster.apply_many_entries(512);
+    let second = cluster.last_hash(A);
+    assert!(second != first && second == cluster.last_hash(C));
+    assert!(second.map(|it| it.index) == cluster.last_hash(B).map(|it| it.index));
+    assert_ne!(second, cluster.last_hash(B));
 }
 
 #[test]
-fn a_leader_uses_the_level_of_the_oldest_member_until_it_is_gone() {
+fn a_leader_uses_the_level_of_the_oldest_member() {
     let mut cluster = Cluster::new(&[A, B, C]);
     // A new log has no rules yet, so B runs the previous version from the start.
     let ids = [A, B, C];
-    cluster.members = ids.map(|id| (id, member(id, Recovered::bootstrap(&ids)))).into();
+    cluster.members = ids.map(|id| (id, member(id, RecoveredLog::bootstrap(&ids)))).into();
     let own = |id| if id == B { LEVEL } else { TEST_LEVEL };
     for id in ids {
-        cluster.of(id).knows(Levels { own: own(id), common: LEVEL });
+        cluster.member(id).set_levels(RuleLevels { own: own(id), common: LEVEL });
     }
-    cluster.of(A).campaign();
-    cluster.flow();
-    cluster.of(A).propose(Command::TestOnly, Some(1));
-    cluster.of(A).propose(cancel(1), Some(2));
-    cluster.flow();
+    cluster.member(A).campaign();
+    cluster.run_until_idle();
+    cluster.member(A).propose(Command::TestOnly, Some(1));
+    cluster.member(A).propose(cancel(1), Some(2));
+    cluster.run_until_idle();
     assert_eq!(cluster.replies[&1], Reply::Refused(Refusal::UnsupportedByReplicas));
     assert!(matches!(cluster.replies[&2], Reply::Refused(Refusal::NoSuchRun { .. })));
-    assert_eq!(cluster.of(B).state().level(), LEVEL);
+    assert_eq!(cluster.member(B).state().level(), LEVEL);
     for id in ids {
-        cluster.of(id).knows(Levels { own: TEST_LEVEL, common: TEST_LEVEL });
+        cluster.member(id).set_levels(RuleLevels { own: TEST_LEVEL, common: TEST_LEVEL });
     }
-    cluster.of(A).transfer(C);
-    cluster.ticks(3);
-    cluster.of(C).propose(Command::TestOnly, Some(3));
-    cluster.ticks(3);
+    cluster.member(A).transfer_leadership(C);
+    cluster.tick(3);
+    cluster.member(C).propose(Command::TestOnly, Some(3));
+    cluster.tick(3);
     assert_eq!(cluster.replies[&3], Reply::Done);
-    assert_eq!(cluster.of(B).state().level(), TEST_LEVEL);
-    cluster.agrees();
+    assert_eq!(cluster.member(B).state().level(), TEST_LEVEL);
+    cluster.assert_converged();
 }
 
 #[test]
 fn a_member_halts_at_an_unsupported_level() {
-    let mut member = member(A, Recovered::bootstrap(&[A]));
-    member.knows(Levels { own: LEVEL, common: TEST_LEVEL });
+    let mut member = member(A, RecoveredLog::bootstrap(&[A]));
+    member.set_levels(RuleLevels { own: LEVEL, common: TEST_LEVEL });
     member.campaign();
     let halted = loop {
         match member.next_output(at(1)) {
-            Some(MemberOutput::Persist(persist)) => member.persisted(at(1), persist.token),
-            Some(MemberOutput::Halt(why)) => break why.to_string(),
-            output => assert!(output.is_some(), "it goes on"),
+            Some(MemberOutput::Persist(persist)) => member.on_persisted(at(1), persist.token),
+            Some(MemberOutput::Halt(reason)) => break reason.to_string(),
+            output => assert!(output.is_some(), "the member did not halt"),
         }
     };
     assert!(halted.contains("needs rules of level"), "{halted}");

@@ -7,13 +7,13 @@ use dagmar_coordinator_core::effect::{Refusal, Reply};
 use dagmar_coordinator_core::leader::LeaderOutput;
 use dagmar_coordinator_core::ruleset::Ruleset;
 use dagmar_coordinator_core::stored;
-use dagmar_replica::gate::Disk;
-use dagmar_replica::{Persist, ProposeError, Role, SnapshotMeta, Standing};
+use dagmar_replica::disk_watchdog::DiskHealth;
+use dagmar_replica::{PersistRequest, ProposeError, RaftRole, RoleState, SnapshotMeta};
 
 use crate::leadership::{Leadership, NextEntry};
 use crate::member::Member;
-use crate::output::{Halt, MemberOutput};
-use crate::pending_reads::Reader;
+use crate::output::{HaltReason, MemberOutput};
+use crate::pending_reads::ReadOrigin;
 use crate::queue::{Proposal, QueuedBatch};
 
 /// Events since the replica was last asked for work.
@@ -46,36 +46,36 @@ impl<T, L> Member<T, L> {
     /// the turn, so its outcomes are included in that entry.
     fn step(&mut self) -> bool {
         self.dispatch_effects()
-            || self.apply()
-            || self.install()
-            || self.release()
+            || self.apply_next()
+            || self.install_snapshot()
+            || self.release_reads()
             || self.tick()
-            || self.refuse()
-            || self.begin()
+            || self.refuse_if_follower()
+            || self.start_leadership()
             || self.drive_sessions()
             || self.fetch_worker_messages()
-            || self.work()
+            || self.process_ready()
             || self.start_campaign()
-            || self.save()
+            || self.request_snapshot()
     }
 
     /// Answers the reads whose index is applied.
-    fn release(&mut self) -> bool {
-        let any = !self.reads.is_empty();
+    fn release_reads(&mut self) -> bool {
+        let has_reads = !self.reads.is_empty();
         for read in std::mem::take(&mut self.reads) {
-            match self.pending_reads.released(read) {
-                Some((Reader::Look(ticket), _)) => {
-                    self.outputs.push_back(MemberOutput::Look(ticket))
+            match self.pending_reads.complete(read) {
+                Some((ReadOrigin::Client(ticket), _)) => {
+                    self.outputs.push_back(MemberOutput::ReadReady(ticket))
                 }
-                Some((Reader::Round(round), index)) => {
+                Some((ReadOrigin::QuorumRound(round), index)) => {
                     if let Some(leadership) = &mut self.leadership {
-                        leadership.confirmed(round, index);
+                        leadership.on_confirmed(round, index);
                     }
                 }
                 None => {}
             }
         }
-        any
+        has_reads
     }
 
     /// Ticks at most once per call: ticks missed during a pause are skipped.
@@ -83,21 +83,22 @@ impl<T, L> Member<T, L> {
         if self.now.boot < self.next_tick {
             return false;
         }
-        self.next_tick = self.now.boot + self.tick;
-        match self.gate.tick() {
-            Disk::Fine => self.replica.tick(),
+        self.next_tick = self.now.boot + self.tick_interval;
+        match self.disk_watchdog.tick() {
+            DiskHealth::Healthy => self.replica.tick(),
             // Stay silent, so that the others elect a replica whose disk makes progress.
-            Disk::Slow => {}
-            Disk::Hung => self.halt(Halt::Hung),
+            DiskHealth::Slow => {}
+            DiskHealth::Hung => self.halt(HaltReason::DiskHung),
         }
         self.pending_reads.retry_dropped(&mut self.replica);
         true
     }
 
     /// Rejects all queued commands if another replica leads.
-    fn refuse(&mut self) -> bool {
-        let another = matches!(self.standing.role, Role::Follower { leader: Some(_) });
-        if !another || self.queue.is_empty() {
+    fn refuse_if_follower(&mut self) -> bool {
+        let has_other_leader =
+            matches!(self.role_state.role, RaftRole::Follower { leader: Some(_) });
+        if !has_other_leader || self.queue.is_empty() {
             return false;
         }
         self.refuse_all();
@@ -105,27 +106,27 @@ impl<T, L> Member<T, L> {
     }
 
     fn refuse_all(&mut self) {
-        let refused: Vec<_> = self.queue.refuse().map(Some).collect();
+        let refused: Vec<_> = self.queue.drain_tickets().map(Some).collect();
         self.reply_dropped(refused);
     }
 
-    /// Begins a leadership with `LeaderUp`, once everything before its term is applied.
-    fn begin(&mut self) -> bool {
+    /// Starts a leadership with `LeaderUp`, once everything before its term is applied.
+    fn start_leadership(&mut self) -> bool {
         let Some(leadership) = &mut self.leadership else { return false };
         if !leadership.can_start(self.last_applied.index) {
             return false;
         }
         let local_worker = self.local_worker.as_mut().map(|worker| {
-            self.local_streams += 1;
+            self.local_stream_count += 1;
             // The attempts left by an earlier process are reported once.
             let held = std::mem::take(&mut worker.held);
-            (StreamNo(self.local_streams), WorkerHello { held, ..worker.clone() })
+            (StreamNo(self.local_stream_count), WorkerHello { held, ..worker.clone() })
         });
         // The level never decreases: all members support the level of the log.
-        let ruleset = Ruleset::at(self.levels.common.max(self.state.level()));
+        let ruleset = Ruleset::at_level(self.levels.common.max(self.state.level()));
         let base = (self.state.log_time(), ruleset);
-        let (first, ready) = leadership.begin(self.now.boot, base, local_worker);
-        self.queue.push_front_all(first);
+        let (commands, ready) = leadership.start(self.now.boot, base, local_worker);
+        self.queue.push_front_all(commands);
         let ready =
             ready.map(|(stream, session)| MemberOutput::LocalWorkerReady { stream, session });
         self.outputs.extend(ready);
@@ -149,30 +150,30 @@ impl<T, L> Member<T, L> {
         true
     }
 
-    /// Routes what the sessions ask for to the intake, the shell or the replica.
+    /// Routes the outputs of the sessions to the queue, the shell or the replica.
     pub(crate) fn route_session_outputs(&mut self) {
         let Some(leadership) = &mut self.leadership else { return };
         for output in leadership.outputs.drain(..) {
             match output {
                 LeaderOutput::Propose(command) => {
-                    self.queue.put(Proposal { command, ticket: None });
+                    self.queue.push(Proposal { command, ticket: None });
                 }
                 LeaderOutput::Send { stream, message } => {
                     self.outputs.push_back(MemberOutput::ToWorker { stream, message });
                 }
-                LeaderOutput::CloseStream { stream, why } => {
-                    self.outputs.push_back(MemberOutput::CloseWorker { stream, why });
+                LeaderOutput::CloseStream { stream, reason } => {
+                    self.outputs.push_back(MemberOutput::CloseWorker { stream, reason });
                 }
                 LeaderOutput::Confirm { round } => {
-                    self.pending_reads.ask(&mut self.replica, Reader::Round(round));
+                    self.pending_reads.request(&mut self.replica, ReadOrigin::QuorumRound(round));
                 }
             }
         }
     }
 
     fn fetch_worker_messages(&mut self) -> bool {
-        let leads = self.leadership.as_ref().is_some_and(Leadership::has_started);
-        if !leads || self.turn.workers_polled {
+        let is_leader = self.leadership.as_ref().is_some_and(Leadership::has_started);
+        if !is_leader || self.turn.workers_polled {
             return false;
         }
         self.turn.workers_polled = true;
@@ -182,22 +183,22 @@ impl<T, L> Member<T, L> {
 
     /// Proposes the next entry and takes the replica's work. The next write starts before the
     /// entries of the last one are applied, so that disk and state machine work in parallel.
-    fn work(&mut self) -> bool {
+    fn process_ready(&mut self) -> bool {
         self.propose_next();
         let Some(work) = self.replica.ready() else {
-            if !self.writing {
+            if !self.is_writing {
                 // Consensus has put every snapshot that it wants into a write.
                 self.received_snapshots.clear();
             }
             return false;
         };
         self.turn = Turn::default();
-        if let Some(standing) = work.standing {
-            self.change_standing(standing);
+        if let Some(role_state) = work.role_state {
+            self.change_role(role_state);
         }
-        self.outputs.extend(work.send.into_iter().map(MemberOutput::ToPeer));
+        self.outputs.extend(work.messages.into_iter().map(MemberOutput::ToPeer));
         if let Some(persist) = work.persist {
-            self.write(persist);
+            self.start_write(persist);
         }
         self.committed.extend(work.committed);
         self.reads.extend(work.reads);
@@ -211,8 +212,8 @@ impl<T, L> Member<T, L> {
         if self.is_blocked() {
             return;
         }
-        self.refuse_newer();
-        let mut turns = if self.state.has_leases() { 1 } else { self.pace.turns() };
+        self.refuse_unsupported();
+        let mut turns = if self.state.has_leases() { 1 } else { self.latency.turns_per_write() };
         while self.propose_one() && self.state.has_agenda() && turns > 1 {
             turns -= 1;
         }
@@ -220,16 +221,16 @@ impl<T, L> Member<T, L> {
 
     /// Whether proposals wait for something other than the time.
     pub(crate) fn is_blocked(&self) -> bool {
-        self.writing || self.is_full || self.replica.is_transferring_leadership()
+        self.is_writing || self.is_full || self.replica.is_transferring_leadership()
     }
 
     /// Rejects queued commands that a member at a lower level does not support.
-    fn refuse_newer(&mut self) {
+    fn refuse_unsupported(&mut self) {
         let leadership = self.leadership.as_ref().filter(|leadership| leadership.has_started());
         if let Some(level) =
             leadership.map(Leadership::level).filter(|level| *level < self.levels.own)
         {
-            let refused = self.queue.take_newer(level).into_iter();
+            let refused = self.queue.remove_unsupported(level).into_iter();
             self.outputs.extend(refused.map(|ticket| {
                 let reply = Reply::Refused(Refusal::UnsupportedByReplicas);
                 MemberOutput::Reply { ticket, reply }
@@ -240,7 +241,7 @@ impl<T, L> Member<T, L> {
     fn propose_one(&mut self) -> bool {
         let Some(leadership) = &mut self.leadership else { return false };
         let Some(NextEntry { batch, tickets }) =
-            leadership.next(self.now, &self.state, &mut self.queue)
+            leadership.next_entry(self.now, &self.state, &mut self.queue)
         else {
             return false;
         };
@@ -250,8 +251,8 @@ impl<T, L> Member<T, L> {
             Ok(proposed) => {
                 // The entry reaches the disk with the replica's next work, which is taken right
                 // after this.
-                self.writing = true;
-                self.waiters.wait(proposed, tickets);
+                self.is_writing = true;
+                self.waiters.insert(proposed, tickets);
                 true
             }
             Err(ProposeError::Full) => {
@@ -267,36 +268,37 @@ impl<T, L> Member<T, L> {
         }
     }
 
-    fn write(&mut self, persist: Persist) {
-        self.writing = true;
-        self.gate.started();
-        self.pace.writes(self.now.boot);
+    fn start_write(&mut self, persist: PersistRequest) {
+        self.is_writing = true;
+        self.disk_watchdog.on_write_started();
+        self.latency.on_write_started(self.now.boot);
         if let Some(meta) = &persist.snapshot {
-            let found = self.received_snapshots.iter().position(|received| received.meta == *meta);
-            self.installing = found.map(|index| self.received_snapshots.swap_remove(index));
+            let position =
+                self.received_snapshots.iter().position(|received| received.meta == *meta);
+            self.installing = position.map(|index| self.received_snapshots.swap_remove(index));
             assert!(self.installing.is_some(), "a snapshot that was not received: {}", meta.index);
         }
         self.outputs.push_back(MemberOutput::Persist(persist));
     }
 
-    fn change_standing(&mut self, standing: Standing) {
-        if std::mem::replace(&mut self.standing, standing) == standing {
+    fn change_role(&mut self, role_state: RoleState) {
+        if std::mem::replace(&mut self.role_state, role_state) == role_state {
             return;
         }
-        let leads = standing.role == Role::Leader;
+        let is_leader = role_state.role == RaftRole::Leader;
         let first_index = self.replica.status().last;
         self.leadership =
-            leads.then(|| Leadership::new(standing.term, first_index, self.lost_after));
+            is_leader.then(|| Leadership::new(role_state.term, first_index, self.lost_after));
         if let Some(leadership) = &mut self.leadership {
-            self.queue.commands().for_each(|command| leadership.is_proposed(command));
+            self.queue.commands().for_each(|command| leadership.track_proposal(command));
         }
         self.is_full = false;
-        self.pending_reads.forget_rounds();
-        self.outputs.push_back(MemberOutput::Standing(standing));
+        self.pending_reads.drop_quorum_rounds();
+        self.outputs.push_back(MemberOutput::RoleChanged(role_state));
         for (_, tickets) in self.waiters.abandon() {
             self.reply_dropped(tickets);
         }
-        if leads {
+        if is_leader {
             self.pending_reads.retry_dropped(&mut self.replica);
         } else {
             self.refuse_all();
@@ -306,16 +308,16 @@ impl<T, L> Member<T, L> {
     /// Campaigns before anything reaches the disk, so that the first write of a single replica
     /// holds its vote, its empty first entry and its first commands.
     fn start_campaign(&mut self) -> bool {
-        if !std::mem::take(&mut self.campaigns) {
+        if !std::mem::take(&mut self.should_campaign) {
             return false;
         }
         self.replica.campaign();
-        self.change_standing(self.replica.standing());
+        self.change_role(self.replica.role_state());
         true
     }
 
-    fn save(&mut self) -> bool {
-        if !self.snapshots.begin() {
+    fn request_snapshot(&mut self) -> bool {
+        if !self.snapshots.start_if_due() {
             return false;
         }
         let (index, term) = (self.last_applied.index, self.last_applied.term);

@@ -4,7 +4,7 @@ use dagmar_common::ids::ReplicaId;
 use dagmar_common::time::Span;
 use raft::{Config, ReadOnlyOption};
 
-/// The default tick interval: a tenth of the [election timeout](ELECT_AFTER).
+/// The default tick interval: a tenth of the [election timeout](ELECTION_TIMEOUT).
 pub const TICK: Span = Span(ELECTION_TIMEOUT.0 / ELECTION_TICKS);
 /// The default election timeout. Members may use different values: safety does not depend on
 /// clocks.

@@ -7,24 +7,24 @@ use thiserror::Error;
 use crate::membership::Membership;
 
 /// The position of a new cluster's log before its first entry. It is not 0, so that a member that
-/// joins later, at 0, always begins with a snapshot and learns the membership.
+/// joins later, at 0, always starts with a snapshot and learns the membership.
 pub const BOOTSTRAP: (LogIndex, Term) = (LogIndex(1), Term(1));
 
 /// The kind of an entry. The numbers are stored and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// A batch of commands, or without bytes the empty entry with which a leader begins its term.
+    /// A batch of commands, or without bytes the empty entry with which a leader starts its term.
     Data = 0,
     /// One membership change.
-    Change = 1,
+    MembershipChange = 1,
 }
 
 impl EntryKind {
     pub fn from_number(number: u8) -> Option<Self> {
         match number {
             0 => Some(EntryKind::Data),
-            1 => Some(EntryKind::Change),
+            1 => Some(EntryKind::MembershipChange),
             _ => None,
         }
     }
@@ -54,20 +54,20 @@ pub struct SnapshotMeta {
     pub membership: Membership,
 }
 
-/// Identifies one [`Persist`]; pass it to [`persisted`](crate::Replica::persisted).
+/// Identifies one [`PersistRequest`]; pass it to [`persisted`](crate::Replica::persisted).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Token(pub(crate) u64);
+pub struct WriteToken(pub(crate) u64);
 
-impl Token {
+impl WriteToken {
     /// The token of a write that no replica asked for, as in benchmarks and tests.
-    pub const UNSOLICITED: Token = Token(0);
+    pub const UNSOLICITED: WriteToken = WriteToken(0);
 }
 
 /// One durable write. All of it goes into one transaction, in this order; if it fails, the replica
 /// must halt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Persist {
-    pub token: Token,
+pub struct PersistRequest {
+    pub token: WriteToken,
     /// A snapshot that replaces the whole log; its chunks are durable already.
     pub snapshot: Option<SnapshotMeta>,
     /// New entries, which replace the log from the first one's index on.
@@ -77,7 +77,7 @@ pub struct Persist {
 
 /// The durable state from which a replica starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovered {
+pub struct RecoveredLog {
     pub hard_state: HardState,
     /// The last snapshot, or the start of a new cluster's log.
     pub base: SnapshotMeta,
@@ -87,17 +87,17 @@ pub struct Recovered {
 
 /// Inconsistent durable state: corruption, or files from different logs.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the log does not hold together: {why}")]
+#[error("the log does not hold together: {reason}")]
 pub struct InconsistentLog {
-    pub why: String,
+    pub reason: String,
 }
 
-impl Recovered {
+impl RecoveredLog {
     /// The initial state of a member of a new cluster; all members must get the same voters.
     pub fn bootstrap(voters: &[ReplicaId]) -> Self {
         let (index, term) = BOOTSTRAP;
         let membership = Membership { voters: voters.to_vec(), learners: Vec::new() };
-        Recovered {
+        RecoveredLog {
             hard_state: HardState { term, vote: None, commit: index },
             base: SnapshotMeta { index, term, membership },
             entries: Vec::new(),
@@ -106,7 +106,7 @@ impl Recovered {
 
     /// The initial state of an empty member that waits for a leader's snapshot.
     pub fn joining() -> Self {
-        Recovered {
+        RecoveredLog {
             hard_state: HardState::default(),
             base: SnapshotMeta::default(),
             entries: Vec::new(),
@@ -120,11 +120,11 @@ impl Recovered {
     /// Completes a snapshot installation that a crash interrupted, and rejects any other
     /// inconsistency between snapshot, log and hard state.
     pub fn reconciled(mut self) -> Result<Self, InconsistentLog> {
-        let refuse = |why: String| Err(InconsistentLog { why });
+        let refuse = |reason: String| Err(InconsistentLog { reason });
         for pair in self.entries.windows(2) {
             if pair[1].index.0 != pair[0].index.0 + 1 || pair[1].term < pair[0].term {
-                let (index, before) = (pair[1].index, pair[0].index);
-                return refuse(format!("entry {index} follows entry {before}"));
+                let (index, previous) = (pair[1].index, pair[0].index);
+                return refuse(format!("entry {index} follows entry {previous}"));
             }
         }
         let base = &self.base;

@@ -1,11 +1,11 @@
 //! The replica: one member's part in consensus, as a sans-I/O core.
 //!
 //! This crate alone knows raft-rs. It has no clock (ticks are inputs), no randomness (the seed is
-//! an input), no disk (a [`Persist`] goes out and its [`Token`] comes back) and no network
+//! an input), no disk (a [`PersistRequest`] goes out and its [`WriteToken`] comes back) and no network
 //! (messages are bytes).
 
+pub mod disk_watchdog;
 pub mod durable;
-pub mod gate;
 pub mod membership;
 pub mod waiters;
 
@@ -24,10 +24,12 @@ mod tests;
 pub use config::{
     ELECTION_TICKS, ELECTION_TIMEOUT, ELECTION_TIMEOUT_RANGE, HEARTBEAT_TICKS, ReplicaConfig, TICK,
 };
-pub use durable::{EntryKind, HardState, LogEntry, Persist, Recovered, SnapshotMeta, Token};
-pub use membership::{ChangeError, Membership, MembershipChange};
+pub use durable::{
+    EntryKind, HardState, LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken,
+};
+pub use membership::{Membership, MembershipChange, MembershipChangeError};
 pub use message::{ReceiveError, announced_snapshot};
-pub use reads::{Read, ReadId, ReadResult};
-pub use ready::{Body, Committed, Work};
-pub use replica::{ProposeError, Proposed, Replica, Role, Standing, Status};
-pub use writes::Outgoing;
+pub use reads::{CompletedRead, ReadId, ReadResult};
+pub use ready::{CommittedEntry, EntryBody, ReplicaWork};
+pub use replica::{ProposalId, ProposeError, RaftRole, Replica, ReplicaStatus, RoleState};
+pub use writes::OutgoingMessage;

@@ -6,7 +6,7 @@ use thiserror::Error;
 
 /// The maximum lag, in entries, at which a learner can be promoted; a voter further behind would
 /// delay every commit.
-pub const PROMOTE_WITHIN_ENTRIES: u64 = 1_000;
+pub const PROMOTION_LAG_MAX: u64 = 1_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
@@ -17,14 +17,14 @@ pub struct Membership {
 /// One membership change; the next may be proposed when this one is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a member; every new member begins as a learner.
+    /// Adds a member; every new member starts as a learner.
     AddLearner(ReplicaId),
     Promote(ReplicaId),
     Remove(ReplicaId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum ChangeError {
+pub enum MembershipChangeError {
     #[error("this replica does not lead{}", hint_text(*.hint))]
     NotLeader { hint: Option<ReplicaId> },
     #[error("another change of the membership is under way; try again when it is applied")]
@@ -34,11 +34,11 @@ pub enum ChangeError {
     #[error("replica {0} is a member already")]
     AlreadyMember(ReplicaId),
     #[error("replica {0} is no member")]
-    NoMember(ReplicaId),
+    NotMember(ReplicaId),
     #[error("learner {learner} is {entries} entries behind; promote it when it has caught up")]
-    Behind { learner: ReplicaId, entries: u64 },
+    LearnerLagging { learner: ReplicaId, entries: u64 },
     #[error("replica {0} leads; transfer the leadership before you remove it")]
-    Leads(ReplicaId),
+    IsLeader(ReplicaId),
     #[error("too much is uncommitted; try again")]
     Full,
 }
@@ -63,7 +63,7 @@ impl Membership {
 
     /// None for a joint configuration, which single-step changes never make.
     pub(crate) fn from_raft(state: &ConfState) -> Option<Self> {
-        let joint = !state.voters_outgoing.is_empty()
+        let is_joint = !state.voters_outgoing.is_empty()
             || !state.learners_next.is_empty()
             || state.auto_leave;
         let sorted = |ids: &[u64]| {
@@ -72,7 +72,7 @@ impl Membership {
             ids
         };
         let (voters, learners) = (sorted(&state.voters), sorted(&state.learners));
-        (!joint).then_some(Membership { voters, learners })
+        (!is_joint).then_some(Membership { voters, learners })
     }
 }
 

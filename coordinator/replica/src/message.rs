@@ -23,8 +23,8 @@ const CONTEXT_BYTES_MAX: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ReceiveError {
     /// Drop the message and count it.
-    #[error("a message that says it is from replica {from} is refused: {why}")]
-    Refused { from: ReplicaId, why: &'static str },
+    #[error("a message that says it is from replica {from} is refused: {reason}")]
+    Refused { from: ReplicaId, reason: &'static str },
     /// Halt: continuing would violate this replica's acknowledgements.
     #[error(
         "this replica lost data it had acknowledged: its log ends at {last}, and the leader was \
@@ -53,8 +53,8 @@ pub(crate) fn snapshot_meta(message: &Message) -> Option<SnapshotMeta> {
 }
 
 /// Parses a message from `from` to `to`, and refuses it if no peer may send it.
-pub(crate) fn open(from: ReplicaId, to: ReplicaId, bytes: &[u8]) -> Result<Message, ReceiveError> {
-    let refuse = |why| Err(ReceiveError::Refused { from, why });
+pub(crate) fn parse(from: ReplicaId, to: ReplicaId, bytes: &[u8]) -> Result<Message, ReceiveError> {
+    let refuse = |reason| Err(ReceiveError::Refused { from, reason });
     if bytes.len() > MESSAGE_BYTES_MAX {
         return refuse("larger than 8 MiB");
     }
@@ -62,7 +62,7 @@ pub(crate) fn open(from: ReplicaId, to: ReplicaId, bytes: &[u8]) -> Result<Messa
         return refuse("not a message");
     };
     match validate(from, to, &message) {
-        Some(why) => refuse(why),
+        Some(reason) => refuse(reason),
         None => Ok(message),
     }
 }
@@ -151,10 +151,12 @@ mod tests {
 
     fn check(message: &Message, expected: Option<&str>) {
         let bytes = message.write_to_bytes().unwrap();
-        let found = open(ReplicaId(2), ReplicaId(1), &bytes).err().map(|error| error.to_string());
+        let actual = parse(ReplicaId(2), ReplicaId(1), &bytes).err().map(|error| error.to_string());
         match expected {
-            None => assert_eq!(found, None),
-            Some(why) => assert!(found.as_ref().is_some_and(|it| it.contains(why)), "{found:?}"),
+            None => assert_eq!(actual, None),
+            Some(reason) => {
+                assert!(actual.as_ref().is_some_and(|text| text.contains(reason)), "{actual:?}")
+            }
         }
     }
 
@@ -169,7 +171,7 @@ mod tests {
         check(&Message { term: 0, ..append(&[]) }, Some("term"));
         check(&Message { term: 1 << 40, ..append(&[]) }, Some("term"));
         check(&Message { index: u64::MAX, ..append(&[]) }, Some("index"));
-        for (kind, why) in [
+        for (kind, reason) in [
             (MessageType::MsgHup, "itself"),
             (MessageType::MsgPropose, "forwarded"),
             (MessageType::MsgReadIndexResp, "context"),
@@ -177,7 +179,7 @@ mod tests {
         ] {
             let mut message = append(&[]);
             message.set_msg_type(kind);
-            check(&message, Some(why));
+            check(&message, Some(reason));
         }
         let mut message = append(&[(11, 2)]);
         message.set_msg_type(MessageType::MsgHeartbeat);
@@ -189,7 +191,7 @@ mod tests {
 
     #[test]
     fn malformed_bytes_are_refused() {
-        let open = |bytes: &[u8]| open(ReplicaId(2), ReplicaId(1), bytes);
+        let open = |bytes: &[u8]| parse(ReplicaId(2), ReplicaId(1), bytes);
         assert!(open(b"\xff\xff\xff").is_err());
         assert!(open(&vec![0; MESSAGE_BYTES_MAX + 1]).is_err());
         assert_eq!(announced_snapshot(b"\xff"), None);

@@ -16,9 +16,9 @@ const READS_WAITING_MAX: usize = 4_096;
 pub struct ReadId(u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Read {
+pub struct CompletedRead {
     pub id: ReadId,
-    pub fate: ReadResult,
+    pub result: ReadResult,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum ReadResult {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Waiting {
+enum ReadState {
     /// The read waits for a quorum, for this many ticks so far.
     Unconfirmed {
         ticks: u64,
@@ -42,28 +42,28 @@ enum Waiting {
 }
 
 #[derive(Debug)]
-pub(crate) struct Reads {
+pub(crate) struct ReadTracker {
     boot_nonce: u64,
     replica: u64,
     count: u64,
-    waiting: BTreeMap<ReadId, Waiting>,
+    waiting: BTreeMap<ReadId, ReadState>,
     dropped: Vec<ReadId>,
 }
 
-impl Reads {
+impl ReadTracker {
     pub(crate) fn new(replica: u64, boot_nonce: u64) -> Self {
-        Reads { boot_nonce, replica, count: 0, waiting: BTreeMap::new(), dropped: Vec::new() }
+        ReadTracker { boot_nonce, replica, count: 0, waiting: BTreeMap::new(), dropped: Vec::new() }
     }
 
     /// Registers a read and returns its raft context, or None if too many reads are pending.
-    pub(crate) fn ask(&mut self) -> (ReadId, Option<Vec<u8>>) {
+    pub(crate) fn register(&mut self) -> (ReadId, Option<Vec<u8>>) {
         self.count += 1;
         let id = ReadId(self.count);
         if self.waiting.len() >= READS_WAITING_MAX {
             self.dropped.push(id);
             return (id, None);
         }
-        self.waiting.insert(id, Waiting::Unconfirmed { ticks: 0 });
+        self.waiting.insert(id, ReadState::Unconfirmed { ticks: 0 });
         let mut context = Vec::with_capacity(24);
         for number in [self.replica, self.boot_nonce, self.count] {
             context.extend_from_slice(&number.to_le_bytes());
@@ -80,17 +80,17 @@ impl Reads {
     /// Drops reads that no quorum confirmed yet. The index of a confirmed one holds under any
     /// leader.
     pub(crate) fn drop_unconfirmed(&mut self) {
-        self.drop_where(|waiting| matches!(waiting, Waiting::Unconfirmed { .. }));
+        self.drop_where(|waiting| matches!(waiting, ReadState::Unconfirmed { .. }));
     }
 
     pub(crate) fn tick(&mut self) {
         for waiting in self.waiting.values_mut() {
-            if let Waiting::Unconfirmed { ticks } = waiting {
+            if let ReadState::Unconfirmed { ticks } = waiting {
                 *ticks += 1;
             }
         }
         self.drop_where(
-            |waiting| matches!(waiting, Waiting::Unconfirmed { ticks } if *ticks > ELECTION_TICKS),
+            |waiting| matches!(waiting, ReadState::Unconfirmed { ticks } if *ticks > ELECTION_TICKS),
         );
     }
 
@@ -108,23 +108,27 @@ impl Reads {
         else {
             return;
         };
-        *waiting = Waiting::Confirmed { index: LogIndex(index) };
+        *waiting = ReadState::Confirmed { index: LogIndex(index) };
     }
 
-    pub(crate) fn take(&mut self, applied: LogIndex) -> Vec<Read> {
-        let dropped = self.dropped.drain(..).map(|id| Read { id, fate: ReadResult::Dropped });
-        let mut taken: Vec<_> = dropped.collect();
+    pub(crate) fn take_completed(&mut self, applied: LogIndex) -> Vec<CompletedRead> {
+        let dropped =
+            self.dropped.drain(..).map(|id| CompletedRead { id, result: ReadResult::Dropped });
+        let mut completed: Vec<_> = dropped.collect();
         self.waiting.retain(|id, waiting| match waiting {
-            Waiting::Confirmed { index } if *index <= applied => {
-                taken.push(Read { id: *id, fate: ReadResult::Released { index: *index } });
+            ReadState::Confirmed { index } if *index <= applied => {
+                completed.push(CompletedRead {
+                    id: *id,
+                    result: ReadResult::Released { index: *index },
+                });
                 false
             }
             _ => true,
         });
-        taken
+        completed
     }
 
-    fn drop_where(&mut self, condition: impl Fn(&Waiting) -> bool) {
+    fn drop_where(&mut self, condition: impl Fn(&ReadState) -> bool) {
         let dropped = &mut self.dropped;
         self.waiting.retain(|id, waiting| {
             let should_drop = condition(waiting);
@@ -140,50 +144,50 @@ impl Reads {
 mod tests {
     use super::*;
 
-    fn asked(reads: &mut Reads) -> (ReadId, Vec<u8>) {
-        let (id, context) = reads.ask();
+    fn register(reads: &mut ReadTracker) -> (ReadId, Vec<u8>) {
+        let (id, context) = reads.register();
         (id, context.unwrap())
     }
 
-    fn released(id: ReadId, index: u64) -> Vec<Read> {
-        vec![Read { id, fate: ReadResult::Released { index: LogIndex(index) } }]
+    fn released(id: ReadId, index: u64) -> Vec<CompletedRead> {
+        vec![CompletedRead { id, result: ReadResult::Released { index: LogIndex(index) } }]
     }
 
     #[test]
     fn a_read_is_released_when_its_index_is_applied_and_not_before() {
-        let mut reads = Reads::new(1, 7);
-        let (id, context) = asked(&mut reads);
+        let mut reads = ReadTracker::new(1, 7);
+        let (id, context) = register(&mut reads);
         reads.confirm(&context, 5);
-        assert_eq!(reads.take(LogIndex(4)), []);
-        assert_eq!(reads.take(LogIndex(5)), released(id, 5));
-        assert_eq!(reads.take(LogIndex(6)), []);
+        assert_eq!(reads.take_completed(LogIndex(4)), []);
+        assert_eq!(reads.take_completed(LogIndex(5)), released(id, 5));
+        assert_eq!(reads.take_completed(LogIndex(6)), []);
     }
 
     #[test]
-    fn every_try_has_its_own_context_and_earlier_processes_are_ignored() {
-        let (mut before, mut now) = (Reads::new(1, 7), Reads::new(1, 8));
-        let (_, old) = asked(&mut before);
-        let (_, first) = asked(&mut now);
-        let (_, second) = asked(&mut now);
+    fn each_read_has_a_context_that_is_unique_across_restarts() {
+        let (mut previous, mut current) = (ReadTracker::new(1, 7), ReadTracker::new(1, 8));
+        let (_, old) = register(&mut previous);
+        let (_, first) = register(&mut current);
+        let (_, second) = register(&mut current);
         assert!(old != first && first != second && old != second);
-        now.confirm(&old, 1);
-        assert_eq!(now.take(LogIndex(9)), []);
+        current.confirm(&old, 1);
+        assert_eq!(current.take_completed(LogIndex(9)), []);
     }
 
     #[test]
-    fn unconfirmed_reads_are_dropped_with_the_leader_or_when_they_grow_old() {
-        let mut reads = Reads::new(1, 7);
-        let (confirmed, context) = asked(&mut reads);
-        let (unconfirmed, _) = asked(&mut reads);
+    fn unconfirmed_reads_are_dropped_on_leader_change_or_timeout() {
+        let mut reads = ReadTracker::new(1, 7);
+        let (confirmed, context) = register(&mut reads);
+        let (unconfirmed, _) = register(&mut reads);
         reads.confirm(&context, 5);
         reads.drop_unconfirmed();
-        let dropped = |id| Read { id, fate: ReadResult::Dropped };
-        assert_eq!(reads.take(LogIndex(0)), [dropped(unconfirmed)]);
-        let (old, _) = asked(&mut reads);
+        let dropped = |id| CompletedRead { id, result: ReadResult::Dropped };
+        assert_eq!(reads.take_completed(LogIndex(0)), [dropped(unconfirmed)]);
+        let (old, _) = register(&mut reads);
         for _ in 0..=ELECTION_TICKS {
             reads.tick();
         }
-        assert_eq!(reads.take(LogIndex(0)), [dropped(old)]);
-        assert_eq!(reads.take(LogIndex(5)), released(confirmed, 5));
+        assert_eq!(reads.take_completed(LogIndex(0)), [dropped(old)]);
+        assert_eq!(reads.take_completed(LogIndex(5)), released(confirmed, 5));
     }
 }

@@ -6,50 +6,50 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, Entry, EntryType, Message};
 use raft::{INVALID_ID, Ready, StateRole};
 
-use crate::durable::{EntryKind, HardState, LogEntry, Persist, SnapshotMeta};
+use crate::durable::{EntryKind, HardState, LogEntry, PersistRequest, SnapshotMeta};
 use crate::membership::Membership;
 use crate::message;
-use crate::reads::Read;
-use crate::replica::{Replica, Standing};
-use crate::writes::{Outgoing, ReadyWrite};
+use crate::reads::CompletedRead;
+use crate::replica::{Replica, RoleState};
+use crate::writes::{OutgoingMessage, ReadyWrite};
 
 /// Work for the caller, to be done in the order of the fields. No part of it waits for another:
 /// messages that must wait for the disk come out only after [`persisted`](Replica::persisted).
 #[derive(Debug, Default)]
-pub struct Work {
+pub struct ReplicaWork {
     /// The new role of this replica, if it changed.
-    pub standing: Option<Standing>,
+    pub role_state: Option<RoleState>,
     /// Messages to send, in any order; each may be lost.
-    pub send: Vec<Outgoing>,
+    pub messages: Vec<OutgoingMessage>,
     /// A write to make durable in one transaction. At most one is in flight.
-    pub persist: Option<Persist>,
+    pub persist: Option<PersistRequest>,
     /// Entries to apply, in order. All are committed, and durable here.
-    pub committed: Vec<Committed>,
-    pub reads: Vec<Read>,
+    pub committed: Vec<CommittedEntry>,
+    pub reads: Vec<CompletedRead>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedEntry {
     pub index: LogIndex,
     pub term: Term,
-    pub body: Body,
+    pub body: EntryBody,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Body {
+pub enum EntryBody {
     /// Proposed data.
     Data(Bytes),
     /// An empty entry, whose index still counts: a new leader's first, or a refused membership
     /// change.
-    Nothing,
+    Empty,
     /// The new membership, to be stored in the metadata of every later snapshot.
     Membership(Membership),
 }
 
-impl Work {
+impl ReplicaWork {
     fn is_empty(&self) -> bool {
-        self.standing.is_none()
-            && self.send.is_empty()
+        self.role_state.is_none()
+            && self.messages.is_empty()
             && self.persist.is_none()
             && self.committed.is_empty()
             && self.reads.is_empty()
@@ -58,19 +58,19 @@ impl Work {
 
 impl Replica {
     /// Returns the next work; None when there is none.
-    pub fn ready(&mut self) -> Option<Work> {
-        let mut work = Work::default();
+    pub fn ready(&mut self) -> Option<ReplicaWork> {
+        let mut work = ReplicaWork::default();
         while work.is_empty() && self.node.has_ready() {
-            self.turn(&mut work);
+            self.handle_ready(&mut work);
         }
         self.finish(&mut work);
         (!work.is_empty()).then_some(work)
     }
 
     /// Handles one `Ready` of raft. The order matters:
-    fn turn(&mut self, work: &mut Work) {
+    fn handle_ready(&mut self, work: &mut ReplicaWork) {
         let mut ready = self.node.ready();
-        let mut part = ReadyWrite {
+        let mut write = ReadyWrite {
             number: ready.number(),
             hard_state: ready.hs().map(hard_state),
             must_sync: ready.must_sync(),
@@ -80,12 +80,12 @@ impl Replica {
         // 1. A leader's messages leave at once, in parallel with its own write, so that followers
         // write at the same time. The exception is a term that is not durable yet: a single voter
         // elects itself in this very turn, and must not send anything to learners in a term that a
-        // crash would let it begin again.
+        // crash would let it start again.
         let immediate = outgoing(ready.take_messages());
         if self.writes.is_durable_term(self.node.raft.term) {
-            work.send.extend(immediate);
+            work.messages.extend(immediate);
         } else {
-            part.messages.extend(immediate);
+            write.messages.extend(immediate);
         }
 
         // 2. A snapshot goes before entries, which follow it. Both go into memory, where raft reads
@@ -93,15 +93,15 @@ impl Replica {
         if !ready.snapshot().is_empty() {
             let snapshot = snapshot_meta(&ready);
             self.node.mut_store().install(snapshot.clone());
-            part.snapshot = Some(snapshot);
+            write.snapshot = Some(snapshot);
         }
         self.node.mut_store().append(ready.entries());
-        part.entries = ready.entries().iter().map(log_entry).collect();
+        write.entries = ready.entries().iter().map(log_entry).collect();
 
         // 3. All other messages promise something durable (a vote, an append), so they wait for the
         // write that makes it durable.
-        let promises = outgoing(ready.take_persisted_messages());
-        part.messages.extend(promises);
+        let persisted_messages = outgoing(ready.take_persisted_messages());
+        write.messages.extend(persisted_messages);
 
         // 4. Reads that a quorum confirmed; they wait until their index is applied.
         for state in ready.take_read_states() {
@@ -111,7 +111,7 @@ impl Replica {
         // 5. Committed entries. Raft returns only those that are durable here too, so a crash
         // cannot take back what was applied. Membership changes take effect here.
         let committed = ready.take_committed_entries();
-        self.writes.gather(part);
+        self.writes.push(write);
         self.node.advance_append_async(ready);
         for entry in committed {
             let committed = self.commit(entry);
@@ -120,47 +120,47 @@ impl Replica {
 
         // 6. Raft asks for applied entries only because of membership changes, and these are
         // applied above. While a snapshot is installed there is nothing to apply.
-        if !self.writes.installing() {
+        if !self.writes.is_installing_snapshot() {
             self.node.advance_apply();
         }
         self.after_input();
     }
 
     /// Adds the next write, and the messages that no longer wait for a write.
-    fn finish(&mut self, work: &mut Work) {
+    fn finish(&mut self, work: &mut ReplicaWork) {
         work.persist = self.writes.start_write();
-        if let Some(number) = self.writes.nothing_to_write() {
+        if let Some(number) = self.writes.release_if_idle() {
             self.node.on_persist_ready(number);
         }
-        work.send.extend(self.writes.take_released());
-        let standing = self.standing();
-        if standing != self.reported {
-            self.reported = standing;
-            work.standing = Some(standing);
+        work.messages.extend(self.writes.take_released());
+        let role_state = self.role_state();
+        if role_state != self.reported_role {
+            self.reported_role = role_state;
+            work.role_state = Some(role_state);
         }
-        work.reads = self.reads.take(self.applied);
+        work.reads = self.reads.take_completed(self.applied);
     }
 
-    fn commit(&mut self, entry: Entry) -> Committed {
+    fn commit(&mut self, entry: Entry) -> CommittedEntry {
         let (index, term) = (LogIndex(entry.index), Term(entry.term));
         let body = match entry.get_entry_type() {
-            EntryType::EntryNormal if entry.data.is_empty() => Body::Nothing,
-            EntryType::EntryNormal => Body::Data(entry.data),
+            EntryType::EntryNormal if entry.data.is_empty() => EntryBody::Empty,
+            EntryType::EntryNormal => EntryBody::Data(entry.data),
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                 self.apply_membership_change(&entry)
             }
         };
-        Committed { index, term, body }
+        CommittedEntry { index, term, body }
     }
 
     /// Applies a membership change. One that does not fit is refused by all replicas alike, since
     /// it is checked against the membership alone, which is the same everywhere at this index.
-    fn apply_membership_change(&mut self, entry: &Entry) -> Body {
+    fn apply_membership_change(&mut self, entry: &Entry) -> EntryBody {
         let Ok(change) = ConfChange::parse_from_bytes(&entry.data) else {
             panic!("entry {} is committed and is no change of the membership", entry.index);
         };
         if self.node.apply_conf_change(&change).is_err() {
-            return Body::Nothing;
+            return EntryBody::Empty;
         }
         let membership = self.membership();
         // raft-rs 0.7.0 lets a removed leader keep leading. Another replica proposed the removal
@@ -169,12 +169,12 @@ impl Replica {
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, INVALID_ID);
         }
-        Body::Membership(membership)
+        EntryBody::Membership(membership)
     }
 }
 
-fn outgoing(messages: Vec<Message>) -> impl Iterator<Item = Outgoing> {
-    messages.into_iter().map(|message| Outgoing {
+fn outgoing(messages: Vec<Message>) -> impl Iterator<Item = OutgoingMessage> {
+    messages.into_iter().map(|message| OutgoingMessage {
         to: ReplicaId(message.to),
         snapshot: message::snapshot_meta(&message),
         // Writing into memory fails only for a message without a required field; these have none.
@@ -188,16 +188,16 @@ fn hard_state(raw: &raft::eraftpb::HardState) -> HardState {
 }
 
 fn snapshot_meta(ready: &Ready) -> SnapshotMeta {
-    let head = ready.snapshot().get_metadata();
+    let metadata = ready.snapshot().get_metadata();
     // A joint configuration is refused where the message comes in.
-    let membership = Membership::from_raft(head.get_conf_state()).unwrap_or_default();
-    SnapshotMeta { index: LogIndex(head.index), term: Term(head.term), membership }
+    let membership = Membership::from_raft(metadata.get_conf_state()).unwrap_or_default();
+    SnapshotMeta { index: LogIndex(metadata.index), term: Term(metadata.term), membership }
 }
 
 fn log_entry(entry: &Entry) -> LogEntry {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => EntryKind::Data,
-        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => EntryKind::Change,
+        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => EntryKind::MembershipChange,
     };
     let (index, term) = (LogIndex(entry.index), Term(entry.term));
     LogEntry { index, term, kind, data: entry.data.clone() }

@@ -8,34 +8,34 @@ use raft::{Error, RawNode, SnapshotStatus, StateRole};
 use thiserror::Error as ThisError;
 
 use crate::config::{ReplicaConfig, raft_config};
-use crate::durable::{InconsistentLog, Recovered, SnapshotMeta, Token};
+use crate::durable::{InconsistentLog, RecoveredLog, SnapshotMeta, WriteToken};
 use crate::jitter::Jitter;
 use crate::membership::{
-    ChangeError, Membership, MembershipChange, PROMOTE_WITHIN_ENTRIES, hint_text,
+    Membership, MembershipChange, MembershipChangeError, PROMOTION_LAG_MAX, hint_text,
 };
 use crate::message::{self, ReceiveError};
-use crate::reads::{ReadId, Reads};
+use crate::reads::{ReadId, ReadTracker};
 use crate::storage::LogTail;
-use crate::writes::Writes;
+use crate::writes::WriteBatcher;
 
 pub struct Replica {
     pub(crate) id: ReplicaId,
     pub(crate) node: RawNode<LogTail>,
-    /// The current write, and parts gathered for the next.
-    pub(crate) writes: Writes,
-    pub(crate) reads: Reads,
-    /// The state last reported to the caller.
-    pub(crate) reported: Standing,
+    /// The write in flight, and the next one being batched.
+    pub(crate) writes: WriteBatcher,
+    pub(crate) reads: ReadTracker,
+    /// The term and role last reported to the caller.
+    pub(crate) reported_role: RoleState,
     /// The last index that the caller's state machine has applied.
     pub(crate) applied: LogIndex,
-    /// The state at the time the election timeout was drawn.
-    drawn_at: Standing,
+    /// The term and role at the time the election timeout was drawn.
+    role_at_last_draw: RoleState,
     election_ticks: usize,
     jitter: Jitter,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     Follower {
         leader: Option<ReplicaId>,
     },
@@ -45,14 +45,14 @@ pub enum Role {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct RoleState {
     pub term: Term,
-    pub role: Role,
+    pub role: RaftRole,
 }
 
 /// The position that a proposal will have if it is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Proposed {
+pub struct ProposalId {
     pub term: Term,
     pub index: LogIndex,
 }
@@ -68,8 +68,8 @@ pub enum ProposeError {
 
 /// A summary for metrics and status output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Status {
-    pub standing: Standing,
+pub struct ReplicaStatus {
+    pub role_state: RoleState,
     pub commit: LogIndex,
     pub last: LogIndex,
     pub persisted: LogIndex,
@@ -77,25 +77,25 @@ pub struct Status {
 }
 
 impl Replica {
-    pub fn new(config: ReplicaConfig, recovered: Recovered) -> Result<Self, InconsistentLog> {
+    pub fn new(config: ReplicaConfig, recovered: RecoveredLog) -> Result<Self, InconsistentLog> {
         let recovered = recovered.reconciled()?;
         let applied = recovered.base.index;
         let hard_state = recovered.hard_state;
         let raft_config = raft_config(config.id, applied.0);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&raft_config, LogTail::new(recovered), &logger)
-            .map_err(|error| InconsistentLog { why: error.to_string() })?;
-        let standing = standing_of(&node);
+            .map_err(|error| InconsistentLog { reason: error.to_string() })?;
+        let role_state = role_state_of(&node);
         let mut jitter = Jitter::new(config.seed);
         let election_ticks = jitter.draw();
         let mut replica = Replica {
             id: config.id,
             node,
-            writes: Writes::new(hard_state),
-            reads: Reads::new(config.id.0, config.boot_nonce),
-            reported: standing,
+            writes: WriteBatcher::new(hard_state),
+            reads: ReadTracker::new(config.id.0, config.boot_nonce),
+            reported_role: role_state,
             applied,
-            drawn_at: standing,
+            role_at_last_draw: role_state,
             election_ticks,
             jitter,
         };
@@ -103,14 +103,14 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Advances time by one [`TICK`](crate::TICK); call it whenever the [gate](crate::gate) allows.
+    /// Advances time by one [`TICK`](crate::TICK); call it whenever the disk watchdog allows.
     pub fn tick(&mut self) {
         self.reads.tick();
         if self.must_not_campaign() {
             return;
         }
         self.node.tick();
-        if !self.leads() && self.node.raft.election_elapsed == 0 {
+        if !self.is_leader() && self.node.raft.election_elapsed == 0 {
             self.election_ticks = self.jitter.draw();
         }
         self.after_input();
@@ -148,10 +148,10 @@ impl Replica {
         bytes: &[u8],
         local_snapshot: Option<&SnapshotMeta>,
     ) -> Result<(), ReceiveError> {
-        let message = message::open(from, self.id, bytes)?;
+        let message = message::parse(from, self.id, bytes)?;
         if message::snapshot_meta(&message).as_ref() != local_snapshot {
-            let why = "it announces another snapshot than the one that is here";
-            return Err(ReceiveError::Refused { from, why });
+            let reason = "it announces another snapshot than the one that is here";
+            return Err(ReceiveError::Refused { from, reason });
         }
         self.detect_data_loss(&message)?;
         if self.should_drop_message(&message) {
@@ -161,8 +161,8 @@ impl Replica {
             // The sender is no longer a member, or not yet.
             Ok(()) | Err(Error::StepPeerNotFound) => {}
             Err(_) => {
-                let why = "it makes no sense to this replica";
-                return Err(ReceiveError::Refused { from, why });
+                let reason = "it makes no sense to this replica";
+                return Err(ReceiveError::Refused { from, reason });
             }
         }
         self.after_input();
@@ -170,32 +170,35 @@ impl Replica {
     }
 
     /// Appends to a leader's log. Followers do not forward proposals: the answer would be lost.
-    pub fn propose(&mut self, data: Vec<u8>) -> Result<Proposed, ProposeError> {
+    pub fn propose(&mut self, data: Vec<u8>) -> Result<ProposalId, ProposeError> {
         if !self.may_propose() {
-            return Err(ProposeError::NotLeader { hint: self.hint() });
+            return Err(ProposeError::NotLeader { hint: self.leader_hint() });
         }
         // This replica leads and transfers nothing, so the only reason left is a full log.
         self.node.propose(Vec::new(), data).map_err(|_| ProposeError::Full)?;
-        Ok(self.proposed())
+        Ok(self.last_proposal_id())
     }
 
-    pub fn change(&mut self, change: MembershipChange) -> Result<Proposed, ChangeError> {
+    pub fn change_membership(
+        &mut self,
+        change: MembershipChange,
+    ) -> Result<ProposalId, MembershipChangeError> {
         if !self.may_propose() {
-            return Err(ChangeError::NotLeader { hint: self.hint() });
+            return Err(MembershipChangeError::NotLeader { hint: self.leader_hint() });
         }
         self.validate_change(change)?;
         let raw = change.to_raft();
         match self.node.propose_conf_change(Vec::new(), raw) {
-            Ok(()) => Ok(self.proposed()),
-            Err(_) => Err(ChangeError::Full),
+            Ok(()) => Ok(self.last_proposal_id()),
+            Err(_) => Err(MembershipChangeError::Full),
         }
     }
 
     /// Starts one linearizable read attempt; a later [`ready`](Self::ready) returns the result.
     pub fn read(&mut self) -> ReadId {
-        let (id, context) = self.reads.ask();
+        let (id, context) = self.reads.register();
         let Some(context) = context else { return id };
-        if self.writes.installing() {
+        if self.writes.is_installing_snapshot() {
             self.reads.drop_read(id);
             return id;
         }
@@ -214,27 +217,27 @@ impl Replica {
 
     /// Reports that the write with this token is durable, which releases the messages that waited
     /// for it.
-    pub fn persisted(&mut self, token: Token) {
-        let done = self.writes.done(token);
+    pub fn on_persisted(&mut self, token: WriteToken) {
+        let completed = self.writes.complete(token);
         // Raft must learn of the write before the messages are sent (with the next `ready`): a
         // response to one of them may make this replica the leader.
-        self.node.on_persist_ready(done.number);
-        if done.installed {
+        self.node.on_persist_ready(completed.number);
+        if completed.installed_snapshot {
             self.node.advance_apply();
         }
         self.after_input();
     }
 
     /// Reports that the state machine has applied everything up to `index`.
-    pub fn applied(&mut self, index: LogIndex) {
+    pub fn on_applied(&mut self, index: LogIndex) {
         assert!(index >= self.applied, "applied went back from {} to {index}", self.applied);
         self.applied = index;
     }
 
     /// Reports that a snapshot of our own state is durable, so that older entries may leave memory.
-    pub fn snapshot_saved(&mut self, meta: SnapshotMeta) {
+    pub fn on_snapshot_saved(&mut self, meta: SnapshotMeta) {
         assert!(meta.index <= self.applied, "a snapshot of what is not applied: {}", meta.index);
-        self.node.mut_store().snapshot_saved(meta);
+        self.node.mut_store().on_snapshot_saved(meta);
     }
 
     pub fn report_unreachable(&mut self, peer: ReplicaId) {
@@ -242,39 +245,39 @@ impl Replica {
     }
 
     /// Reports whether the peer holds the snapshot durably; until then nothing else is sent to it.
-    pub fn report_snapshot(&mut self, peer: ReplicaId, durable_there: bool) {
-        let status = if durable_there { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+    pub fn report_snapshot(&mut self, peer: ReplicaId, is_durable: bool) {
+        let status = if is_durable { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(peer.0, status);
     }
 
     /// Transfers the leadership; proposals are refused until that succeeds or is given up.
-    pub fn transfer(&mut self, to: ReplicaId) {
-        if self.leads() {
+    pub fn transfer_leadership(&mut self, to: ReplicaId) {
+        if self.is_leader() {
             self.node.transfer_leader(to.0);
         }
     }
 
     /// Whether a leadership transfer is in progress, which blocks proposals.
     pub fn is_transferring_leadership(&self) -> bool {
-        self.leads() && self.node.raft.lead_transferee.is_some()
+        self.is_leader() && self.node.raft.lead_transferee.is_some()
     }
 
     pub fn id(&self) -> ReplicaId {
         self.id
     }
 
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    pub fn standing(&self) -> Standing {
-        standing_of(&self.node)
+    pub fn role_state(&self) -> RoleState {
+        role_state_of(&self.node)
     }
 
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ReplicaStatus {
         let log = &self.node.raft.raft_log;
-        Status {
-            standing: self.standing(),
+        ReplicaStatus {
+            role_state: self.role_state(),
             commit: LogIndex(log.committed),
             last: LogIndex(log.last_index()),
             persisted: LogIndex(log.persisted),
@@ -290,43 +293,47 @@ impl Replica {
         Membership::from_raft(&state).unwrap_or_default()
     }
 
-    fn proposed(&self) -> Proposed {
+    fn last_proposal_id(&self) -> ProposalId {
         let raft = &self.node.raft;
-        Proposed { term: Term(raft.term), index: LogIndex(raft.raft_log.last_index()) }
+        ProposalId { term: Term(raft.term), index: LogIndex(raft.raft_log.last_index()) }
     }
 
     fn may_propose(&self) -> bool {
-        self.leads() && self.node.raft.lead_transferee.is_none()
+        self.is_leader() && self.node.raft.lead_transferee.is_none()
     }
 
-    fn hint(&self) -> Option<ReplicaId> {
+    fn leader_hint(&self) -> Option<ReplicaId> {
         let raft = &self.node.raft;
         let next = raft.lead_transferee.unwrap_or(raft.leader_id);
         (next != 0 && next != self.id.0).then_some(ReplicaId(next))
     }
 
-    fn validate_change(&self, change: MembershipChange) -> Result<(), ChangeError> {
+    fn validate_change(&self, change: MembershipChange) -> Result<(), MembershipChangeError> {
         let (raft, members) = (&self.node.raft, self.membership());
         if raft.has_pending_conf() {
-            return Err(ChangeError::Pending);
+            return Err(MembershipChangeError::Pending);
         }
         match change {
             MembershipChange::AddLearner(id) if members.contains(id) => {
-                Err(ChangeError::AlreadyMember(id))
+                Err(MembershipChangeError::AlreadyMember(id))
             }
             MembershipChange::Promote(id) if !members.learners.contains(&id) => {
-                Err(ChangeError::NotLearner(id))
+                Err(MembershipChangeError::NotLearner(id))
             }
             MembershipChange::Promote(learner) => {
                 let matched = raft.prs().get(learner.0).map_or(0, |progress| progress.matched);
                 let entries = raft.raft_log.last_index().saturating_sub(matched);
-                if matched == 0 || entries > PROMOTE_WITHIN_ENTRIES {
-                    return Err(ChangeError::Behind { learner, entries });
+                if matched == 0 || entries > PROMOTION_LAG_MAX {
+                    return Err(MembershipChangeError::LearnerLagging { learner, entries });
                 }
                 Ok(())
             }
-            MembershipChange::Remove(id) if id == self.id => Err(ChangeError::Leads(id)),
-            MembershipChange::Remove(id) if !members.contains(id) => Err(ChangeError::NoMember(id)),
+            MembershipChange::Remove(id) if id == self.id => {
+                Err(MembershipChangeError::IsLeader(id))
+            }
+            MembershipChange::Remove(id) if !members.contains(id) => {
+                Err(MembershipChangeError::NotMember(id))
+            }
             MembershipChange::AddLearner(_) | MembershipChange::Remove(_) => Ok(()),
         }
     }
@@ -336,18 +343,18 @@ impl Replica {
     /// durable.
     fn must_not_campaign(&self) -> bool {
         let log = &self.node.raft.raft_log;
-        let would_win_unpersisted = !self.leads()
+        let would_win_unpersisted = !self.is_leader()
             && self.membership().is_only_voter(self.id)
             && log.persisted < log.last_index();
-        self.writes.installing() || would_win_unpersisted
+        self.writes.is_installing_snapshot() || would_win_unpersisted
     }
 
     /// Refuses a heartbeat that commits entries missing here. A leader commits in a heartbeat only
     /// what its receiver has acknowledged, so this disk has lost data.
     fn detect_data_loss(&self, message: &Message) -> Result<(), ReceiveError> {
         let last = self.node.raft.raft_log.last_index();
-        let heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
-        if heartbeat && message.term >= self.node.raft.term && message.commit > last {
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
+        if is_heartbeat && message.term >= self.node.raft.term && message.commit > last {
             let (id, acknowledged) = (self.id, LogIndex(message.commit));
             return Err(ReceiveError::LostData { id, last: LogIndex(last), acknowledged });
         }
@@ -359,10 +366,10 @@ impl Replica {
         let is_untimely = match message.get_msg_type() {
             MessageType::MsgTimeoutNow => self.must_not_campaign(),
             // Raft would forward a read to the current leader in the name of the original sender.
-            MessageType::MsgReadIndex => !self.leads(),
+            MessageType::MsgReadIndex => !self.is_leader(),
             _ => false,
         };
-        is_untimely || self.writes.installing() || self.is_late_rejection(message)
+        is_untimely || self.writes.is_installing_snapshot() || self.is_late_rejection(message)
     }
 
     /// Whether a rejection is older than what its sender has acknowledged since. raft-rs 0.7.0
@@ -378,8 +385,8 @@ impl Replica {
     /// Runs after every input: drops unconfirmed reads if the term or role changed, and sets the
     /// election timeout from our own jitter.
     pub(crate) fn after_input(&mut self) {
-        let standing = self.standing();
-        if mem::replace(&mut self.drawn_at, standing) != standing {
+        let role_state = self.role_state();
+        if mem::replace(&mut self.role_at_last_draw, role_state) != role_state {
             self.reads.drop_unconfirmed();
             self.election_ticks = self.jitter.draw();
         }
@@ -387,14 +394,14 @@ impl Replica {
     }
 }
 
-fn standing_of(node: &RawNode<LogTail>) -> Standing {
+fn role_state_of(node: &RawNode<LogTail>) -> RoleState {
     let raft = &node.raft;
     let role = match raft.state {
-        StateRole::Leader => Role::Leader,
-        StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-        StateRole::Follower => {
-            Role::Follower { leader: (raft.leader_id != 0).then_some(ReplicaId(raft.leader_id)) }
-        }
+        StateRole::Leader => RaftRole::Leader,
+        StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
+        StateRole::Follower => RaftRole::Follower {
+            leader: (raft.leader_id != 0).then_some(ReplicaId(raft.leader_id)),
+        },
     };
-    Standing { term: Term(raft.term), role }
+    RoleState { term: Term(raft.term), role }
 }

@@ -7,7 +7,7 @@ use dagmar_common::ids::{LogIndex, ReplicaId};
 use raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
-use crate::durable::{EntryKind, HardState, LogEntry, Recovered, SnapshotMeta};
+use crate::durable::{EntryKind, HardState, LogEntry, RecoveredLog, SnapshotMeta};
 
 /// Entries retained in memory behind the last snapshot, so that a briefly disconnected follower
 /// needs no snapshot. A replica without followers retains none.
@@ -20,7 +20,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 24;
 
 pub(crate) struct LogTail {
     /// Index and term right before the first entry.
-    before: (u64, u64),
+    base: (u64, u64),
     entries: VecDeque<Entry>,
     snapshot: SnapshotMeta,
     /// The hard state that raft reads once, when it starts.
@@ -29,19 +29,19 @@ pub(crate) struct LogTail {
 
 impl LogTail {
     /// Builds the tail from [reconciled](Recovered::reconciled) state.
-    pub(crate) fn new(recovered: Recovered) -> Self {
-        let Recovered { hard_state, base, entries } = recovered;
+    pub(crate) fn new(recovered: RecoveredLog) -> Self {
+        let RecoveredLog { hard_state, base, entries } = recovered;
         let mut tail = LogTail {
-            before: (base.index.0, base.term.0),
+            base: (base.index.0, base.term.0),
             entries: entries.iter().map(to_raft).collect(),
             snapshot: base,
             initial: hard_state,
         };
         // An entry at or before the snapshot only provides the term preceding the next one.
-        if tail.entries.front().is_some_and(|first| first.index <= tail.before.0)
+        if tail.entries.front().is_some_and(|first| first.index <= tail.base.0)
             && let Some(first) = tail.entries.pop_front()
         {
-            tail.before = (first.index, first.term);
+            tail.base = (first.index, first.term);
         }
         tail.compact();
         tail
@@ -50,7 +50,7 @@ impl LogTail {
     /// Appends entries of a `Ready`, which replace the log from the first one's index on.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        let (start, end) = (self.before.0, self.last());
+        let (start, end) = (self.base.0, self.last());
         assert!(
             start < first.index && first.index <= end + 1,
             "entry {} does not fit a log that holds ({start}, {end}]",
@@ -63,12 +63,12 @@ impl LogTail {
     /// Replaces everything by a snapshot from the leader.
     pub(crate) fn install(&mut self, snapshot: SnapshotMeta) {
         self.entries.clear();
-        self.before = (snapshot.index.0, snapshot.term.0);
+        self.base = (snapshot.index.0, snapshot.term.0);
         self.snapshot = snapshot;
     }
 
     /// Removes entries that a durable snapshot of our own holds, except for a tail.
-    pub(crate) fn snapshot_saved(&mut self, snapshot: SnapshotMeta) {
+    pub(crate) fn on_snapshot_saved(&mut self, snapshot: SnapshotMeta) {
         if snapshot.index > self.snapshot.index {
             self.snapshot = snapshot;
             self.compact();
@@ -76,11 +76,11 @@ impl LogTail {
     }
 
     pub(crate) fn first_in_memory(&self) -> LogIndex {
-        LogIndex(self.before.0 + 1)
+        LogIndex(self.base.0 + 1)
     }
 
     fn compact(&mut self) {
-        let behind = self.snapshot.index.0.saturating_sub(self.before.0) as usize;
+        let covered = self.snapshot.index.0.saturating_sub(self.base.0) as usize;
         let member_count =
             self.snapshot.membership.voters.len() + self.snapshot.membership.learners.len();
         let (entries_max, bytes_max) =
@@ -89,7 +89,7 @@ impl LogTail {
         let retained = self
             .entries
             .iter()
-            .take(behind)
+            .take(covered)
             .rev()
             .take(entries_max)
             .take_while(|entry| {
@@ -97,13 +97,13 @@ impl LogTail {
                 bytes <= bytes_max
             })
             .count();
-        if let Some(last_dropped) = self.entries.drain(..behind - retained).next_back() {
-            self.before = (last_dropped.index, last_dropped.term);
+        if let Some(last_dropped) = self.entries.drain(..covered - retained).next_back() {
+            self.base = (last_dropped.index, last_dropped.term);
         }
     }
 
     fn last(&self) -> u64 {
-        self.before.0 + self.entries.len() as u64
+        self.base.0 + self.entries.len() as u64
     }
 }
 
@@ -126,41 +126,41 @@ impl Storage for LogTail {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.before.0 {
+        if low <= self.base.0 {
             return Err(Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        let offset = |index: u64| (index - self.before.0 - 1) as usize;
+        let offset = |index: u64| (index - self.base.0 - 1) as usize;
         let mut budget = max_size.into().unwrap_or(u64::MAX) as usize;
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         for entry in self.entries.range(offset(low)..offset(high)) {
             let size = entry.data.len() + ENTRY_OVERHEAD_BYTES;
             // The first entry is always returned, whatever its size, or replication would stop.
-            if size > budget && !found.is_empty() {
+            if size > budget && !entries.is_empty() {
                 break;
             }
             budget = budget.saturating_sub(size);
-            found.push(entry.clone());
+            entries.push(entry.clone());
         }
-        Ok(found)
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        match index.cmp(&self.before.0) {
+        match index.cmp(&self.base.0) {
             cmp::Ordering::Less => Err(Error::Store(StorageError::Compacted)),
-            cmp::Ordering::Equal => Ok(self.before.1),
+            cmp::Ordering::Equal => Ok(self.base.1),
             cmp::Ordering::Greater => self
                 .entries
-                .get((index - self.before.0 - 1) as usize)
+                .get((index - self.base.0 - 1) as usize)
                 .map(|entry| entry.term)
                 .ok_or(Error::Store(StorageError::Unavailable)),
         }
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.before.0 + 1)
+        Ok(self.base.0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -175,9 +175,9 @@ impl Storage for LogTail {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         let mut snapshot = Snapshot::default();
-        let head = snapshot.mut_metadata();
-        (head.index, head.term) = (meta.index.0, meta.term.0);
-        head.set_conf_state(meta.membership.to_raft());
+        let metadata = snapshot.mut_metadata();
+        (metadata.index, metadata.term) = (meta.index.0, meta.term.0);
+        metadata.set_conf_state(meta.membership.to_raft());
         Ok(snapshot)
     }
 }
@@ -186,7 +186,7 @@ pub(crate) fn to_raft(entry: &LogEntry) -> Entry {
     let mut raw = Entry::default();
     raw.set_entry_type(match entry.kind {
         EntryKind::Data => EntryType::EntryNormal,
-        EntryKind::Change => EntryType::EntryConfChange,
+        EntryKind::MembershipChange => EntryType::EntryConfChange,
     });
     raw.index = entry.index.0;
     raw.term = entry.term.0;
@@ -221,22 +221,22 @@ mod tests {
     fn tail(base: u64, voters: u64, from: u64, to: u64) -> LogTail {
         let hard_state = HardState { term: Term(10_000), ..HardState::default() };
         let recovered =
-            Recovered { hard_state, base: meta(base, voters), entries: entries(from, to) };
+            RecoveredLog { hard_state, base: meta(base, voters), entries: entries(from, to) };
         LogTail::new(recovered.reconciled().unwrap())
     }
 
-    fn check(tail: &LogTail, before: u64, last: u64) {
-        assert_eq!((tail.first_index().unwrap(), tail.last_index().unwrap()), (before + 1, last));
-        assert_eq!(tail.term(before).unwrap(), before / 10, "the term before the first is known");
-        assert!(tail.term(before.wrapping_sub(1)).is_err() && tail.term(last + 1).is_err());
+    fn check(tail: &LogTail, base: u64, last: u64) {
+        assert_eq!((tail.first_index().unwrap(), tail.last_index().unwrap()), (base + 1, last));
+        assert_eq!(tail.term(base).unwrap(), base / 10, "the term before the first is known");
+        assert!(tail.term(base.wrapping_sub(1)).is_err() && tail.term(last + 1).is_err());
         let all = GetEntriesContext::empty(false);
-        let found = tail.entries(before + 1, last + 1, None, all).unwrap();
-        let expected = (before + 1..=last).collect::<Vec<_>>();
-        assert_eq!(found.iter().map(|entry| entry.index).collect::<Vec<_>>(), expected);
+        let entries = tail.entries(base + 1, last + 1, None, all).unwrap();
+        let expected = (base + 1..=last).collect::<Vec<_>>();
+        assert_eq!(entries.iter().map(|entry| entry.index).collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn the_log_begins_after_its_snapshot_or_a_tail_earlier() {
+    fn the_log_retains_a_tail_before_its_snapshot_only_with_followers() {
         check(&tail(20, 3, 21, 30), 20, 30);
         check(&tail(20, 3, 15, 30), 15, 30);
         check(&tail(20, 3, 15, 20), 15, 20);
@@ -248,13 +248,13 @@ mod tests {
     fn the_tail_behind_a_snapshot_is_bounded_in_entries_and_bytes() {
         let last = 2 * TAIL_ENTRIES_MAX;
         let mut few = tail(10, 3, 11, last);
-        few.snapshot_saved(meta(last, 3));
+        few.on_snapshot_saved(meta(last, 3));
         check(&few, last - TAIL_ENTRIES_MAX, last);
         let mut many = tail(10, 3, 11, 40_000);
         for entry in &mut many.entries {
             entry.data = Bytes::from_static(&[0; 100_000]);
         }
-        many.snapshot_saved(meta(39_000, 3));
+        many.on_snapshot_saved(meta(39_000, 3));
         let retained = 39_001 - many.first_index().unwrap();
         assert!((160..=168).contains(&retained), "16 MiB of 100 kB each, not {retained}");
     }
@@ -277,11 +277,11 @@ mod tests {
     }
 
     #[test]
-    fn contradictory_parts_are_refused() {
+    fn an_inconsistent_log_is_refused() {
         let reconciled = |base, entries: Vec<LogEntry>, term, commit| {
             let (term, commit) = (Term(term), LogIndex(commit));
             let hard_state = HardState { term, vote: None, commit };
-            Recovered { hard_state, base: meta(base, 3), entries }.reconciled()
+            RecoveredLog { hard_state, base: meta(base, 3), entries }.reconciled()
         };
         assert!(reconciled(20, entries(21, 30), 3, 25).is_ok());
         assert!(reconciled(20, entries(22, 30), 3, 25).is_err(), "a gap behind the snapshot");
@@ -296,9 +296,9 @@ mod tests {
         let behind = reconciled(40, entries(21, 30), 3, 25).unwrap();
         assert_eq!((behind.entries.len(), behind.hard_state.commit), (0, LogIndex(40)));
         assert_eq!((behind.hard_state.term, behind.hard_state.vote), (Term(4), None));
-        let mut overtaken = entries(15, 30);
-        overtaken.iter_mut().for_each(|entry| entry.term = Term(1));
-        let overtaken = reconciled(20, overtaken, 2, 14).unwrap();
-        assert_eq!((overtaken.entries.len(), overtaken.last_index()), (0, LogIndex(20)));
+        let mut superseded = entries(15, 30);
+        superseded.iter_mut().for_each(|entry| entry.term = Term(1));
+        let superseded = reconciled(20, superseded, 2, 14).unwrap();
+        assert_eq!((superseded.entries.len(), superseded.last_index()), (0, LogIndex(20)));
     }
 }

@@ -4,14 +4,15 @@ use dagmar_common::ids::{LogIndex, ReplicaId, Term};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use crate::durable::{EntryKind, Persist, Recovered};
+use crate::durable::{EntryKind, PersistRequest, RecoveredLog};
 use crate::{
-    Body, ChangeError, Committed, MembershipChange, ProposeError, Proposed, ReadResult,
-    ReceiveError, Replica, ReplicaConfig, Role, SnapshotMeta, Standing, Work,
+    CommittedEntry, EntryBody, MembershipChange, MembershipChangeError, ProposalId, ProposeError,
+    RaftRole, ReadResult, ReceiveError, Replica, ReplicaConfig, ReplicaWork, RoleState,
+    SnapshotMeta,
 };
 
-const ALONE: &[u64] = &[1];
-const THREE: &[u64] = &[1, 2, 3];
+const ONE_VOTER: &[u64] = &[1];
+const THREE_VOTERS: &[u64] = &[1, 2, 3];
 
 fn config() -> ReplicaConfig {
     ReplicaConfig { id: ReplicaId(1), seed: 5, boot_nonce: 9 }
@@ -19,11 +20,11 @@ fn config() -> ReplicaConfig {
 
 fn bootstrapped(voters: &[u64]) -> Replica {
     let voters: Vec<_> = voters.iter().map(|id| ReplicaId(*id)).collect();
-    Replica::new(config(), Recovered::bootstrap(&voters)).unwrap()
+    Replica::new(config(), RecoveredLog::bootstrap(&voters)).unwrap()
 }
 
 /// The durable parts after `persist`, as a store would return them.
-fn after(mut recovered: Recovered, persist: &Persist) -> Recovered {
+fn after_write(mut recovered: RecoveredLog, persist: &PersistRequest) -> RecoveredLog {
     if let Some(snapshot) = &persist.snapshot {
         recovered.base = snapshot.clone();
         recovered.entries.clear();
@@ -36,47 +37,47 @@ fn after(mut recovered: Recovered, persist: &Persist) -> Recovered {
     recovered
 }
 
-fn turn(replica: &mut Replica) -> Work {
+fn next_work(replica: &mut Replica) -> ReplicaWork {
     replica.ready().expect("something is ready")
 }
 
-fn write(work: &mut Work) -> Persist {
+fn take_write(work: &mut ReplicaWork) -> PersistRequest {
     work.persist.take().expect("something must be written")
 }
 
-fn data(committed: &[Committed]) -> Vec<&[u8]> {
+fn data(committed: &[CommittedEntry]) -> Vec<&[u8]> {
     committed
         .iter()
         .filter_map(|entry| match &entry.body {
-            Body::Data(data) => Some(&data[..]),
-            Body::Nothing | Body::Membership(_) => None,
+            EntryBody::Data(data) => Some(&data[..]),
+            EntryBody::Empty | EntryBody::Membership(_) => None,
         })
         .collect()
 }
 
 /// A single replica that leads, with everything written and applied.
 fn leader() -> Replica {
-    let mut replica = bootstrapped(ALONE);
+    let mut replica = bootstrapped(ONE_VOTER);
     replica.campaign();
     run_until_idle(&mut replica);
     replica
 }
 
-fn run_until_idle(replica: &mut Replica) -> Vec<Committed> {
+fn run_until_idle(replica: &mut Replica) -> Vec<CommittedEntry> {
     let mut committed = Vec::new();
     while let Some(mut work) = replica.ready() {
         if let Some(persist) = work.persist.take() {
-            replica.persisted(persist.token);
+            replica.on_persisted(persist.token);
         }
         if let Some(last) = work.committed.last() {
-            replica.applied(last.index);
+            replica.on_applied(last.index);
         }
         committed.append(&mut work.committed);
     }
     committed
 }
 
-fn heard(kind: MessageType, from: u64, change: impl FnOnce(&mut Message)) -> Vec<u8> {
+fn peer_message(kind: MessageType, from: u64, change: impl FnOnce(&mut Message)) -> Vec<u8> {
     let mut message = Message { from, to: 1, term: 1, ..Default::default() };
     message.set_msg_type(kind);
     change(&mut message);
@@ -85,23 +86,23 @@ fn heard(kind: MessageType, from: u64, change: impl FnOnce(&mut Message)) -> Vec
 
 #[test]
 fn a_single_replica_leads_after_one_turn_and_one_write() {
-    let mut replica = bootstrapped(ALONE);
+    let mut replica = bootstrapped(ONE_VOTER);
     replica.campaign();
     let proposed = replica.propose(b"first".to_vec()).unwrap();
-    assert_eq!(proposed, Proposed { term: Term(2), index: LogIndex(3) });
-    let mut work = turn(&mut replica);
-    assert_eq!(work.standing, Some(Standing { term: Term(2), role: Role::Leader }));
-    let persist = write(&mut work);
+    assert_eq!(proposed, ProposalId { term: Term(2), index: LogIndex(3) });
+    let mut work = next_work(&mut replica);
+    assert_eq!(work.role_state, Some(RoleState { term: Term(2), role: RaftRole::Leader }));
+    let persist = take_write(&mut work);
     assert_eq!(persist.hard_state.vote, Some(ReplicaId(1)));
     assert_eq!(persist.hard_state.term, Term(2));
     let written: Vec<_> = persist.entries.iter().map(|entry| entry.index.0).collect();
     assert_eq!(written, [2, 3]);
     assert_eq!(work.committed, [], "nothing is committed before it is durable");
     assert!(replica.ready().is_none());
-    replica.persisted(persist.token);
-    let work = turn(&mut replica);
+    replica.on_persisted(persist.token);
+    let work = next_work(&mut replica);
     assert_eq!(data(&work.committed), [b"first"]);
-    assert_eq!(work.committed[0].body, Body::Nothing);
+    assert_eq!(work.committed[0].body, EntryBody::Empty);
     assert!(work.persist.is_none(), "a commit index is not worth a write of its own");
 }
 
@@ -109,128 +110,128 @@ fn a_single_replica_leads_after_one_turn_and_one_write() {
 fn proposals_made_during_a_write_share_the_next() {
     let mut replica = leader();
     replica.propose(b"a".to_vec()).unwrap();
-    let first = write(&mut turn(&mut replica));
+    let first = take_write(&mut next_work(&mut replica));
     for text in [b"b", b"c", b"d"] {
         replica.propose(text.to_vec()).unwrap();
         assert!(replica.ready().is_none_or(|work| work.persist.is_none()));
     }
-    replica.persisted(first.token);
-    let mut work = turn(&mut replica);
+    replica.on_persisted(first.token);
+    let mut work = next_work(&mut replica);
     assert_eq!(data(&work.committed), [b"a"]);
-    let second = write(&mut work);
+    let second = take_write(&mut work);
     let written: Vec<_> = second.entries.iter().map(|entry| &entry.data[..]).collect();
     assert_eq!(written, [b"b", b"c", b"d"]);
-    replica.persisted(second.token);
-    assert_eq!(data(&turn(&mut replica).committed), [b"b", b"c", b"d"]);
+    replica.on_persisted(second.token);
+    assert_eq!(data(&next_work(&mut replica).committed), [b"b", b"c", b"d"]);
 }
 
 #[test]
 fn a_restarted_replica_replays_its_whole_log() {
-    let mut replica = bootstrapped(ALONE);
+    let mut replica = bootstrapped(ONE_VOTER);
     replica.campaign();
     replica.propose(b"first".to_vec()).unwrap();
-    let persist = write(&mut turn(&mut replica));
-    let recovered = after(Recovered::bootstrap(&[ReplicaId(1)]), &persist);
+    let persist = take_write(&mut next_work(&mut replica));
+    let recovered = after_write(RecoveredLog::bootstrap(&[ReplicaId(1)]), &persist);
     assert_eq!(recovered.hard_state.commit, LogIndex(1), "what was committed is not known yet");
     let mut replica = Replica::new(config(), recovered).unwrap();
     assert!(replica.ready().is_none());
     replica.campaign();
-    assert_eq!(replica.standing(), Standing { term: Term(3), role: Role::Leader });
+    assert_eq!(replica.role_state(), RoleState { term: Term(3), role: RaftRole::Leader });
     let committed = run_until_idle(&mut replica);
     assert_eq!(data(&committed), [b"first"]);
-    assert_eq!(committed.last().unwrap().index, LogIndex(4), "its new mark");
+    assert_eq!(committed.last().unwrap().index, LogIndex(4), "the empty entry of the new term");
 }
 
 #[test]
 fn a_restart_from_a_snapshot_replays_only_later_entries() {
     let mut replica = leader();
-    let mut parts = Recovered::bootstrap(&[ReplicaId(1)]);
-    parts.hard_state.term = Term(2);
+    let mut durable = RecoveredLog::bootstrap(&[ReplicaId(1)]);
+    durable.hard_state.term = Term(2);
     for text in [b"a", b"b", b"c"] {
         replica.propose(text.to_vec()).unwrap();
     }
-    let persist = write(&mut turn(&mut replica));
+    let persist = take_write(&mut next_work(&mut replica));
     let meta = SnapshotMeta { index: LogIndex(4), term: Term(2), membership: replica.membership() };
-    let mut recovered = after(parts, &persist);
+    let mut recovered = after_write(durable, &persist);
     recovered.base = meta.clone();
-    let mut again = Replica::new(config(), recovered).unwrap();
-    again.campaign();
-    assert_eq!(data(&run_until_idle(&mut again)), [b"c"]);
-    replica.persisted(persist.token);
+    let mut restarted = Replica::new(config(), recovered).unwrap();
+    restarted.campaign();
+    assert_eq!(data(&run_until_idle(&mut restarted)), [b"c"]);
+    replica.on_persisted(persist.token);
     run_until_idle(&mut replica);
-    replica.snapshot_saved(meta);
+    replica.on_snapshot_saved(meta);
     assert_eq!(replica.status().first_in_memory, LogIndex(5));
 }
 
 #[test]
 fn one_of_three_cannot_lead_propose_or_read_alone() {
-    let mut replica = bootstrapped(THREE);
+    let mut replica = bootstrapped(THREE_VOTERS);
     replica.campaign();
-    assert_eq!(replica.standing().role, Role::Candidate);
+    assert_eq!(replica.role_state().role, RaftRole::Candidate);
     assert_eq!(replica.propose(b"x".to_vec()), Err(ProposeError::NotLeader { hint: None }));
     let id = replica.read();
-    let mut work = turn(&mut replica);
-    assert_eq!(work.reads, [crate::Read { id, fate: ReadResult::Dropped }]);
-    assert_eq!(work.send.len(), 2, "asking whether it may stand changes nothing durable");
+    let mut work = next_work(&mut replica);
+    assert_eq!(work.reads, [crate::CompletedRead { id, result: ReadResult::Dropped }]);
+    assert_eq!(work.messages.len(), 2, "a pre-vote needs no write");
     assert!(work.persist.take().is_none());
 }
 
 #[test]
 fn a_vote_is_sent_only_when_it_is_durable() {
-    let mut replica = bootstrapped(THREE);
+    let mut replica = bootstrapped(THREE_VOTERS);
     let request = |message: &mut Message| {
         (message.term, message.index, message.log_term) = (2, 1, 1);
     };
-    let bytes = heard(MessageType::MsgRequestVote, 2, request);
+    let bytes = peer_message(MessageType::MsgRequestVote, 2, request);
     replica.receive(ReplicaId(2), &bytes).unwrap();
-    let mut work = turn(&mut replica);
-    assert_eq!(work.send, []);
-    let persist = write(&mut work);
+    let mut work = next_work(&mut replica);
+    assert_eq!(work.messages, []);
+    let persist = take_write(&mut work);
     assert_eq!(persist.hard_state.vote, Some(ReplicaId(2)));
     assert!(replica.ready().is_none());
-    replica.persisted(persist.token);
-    assert_eq!(turn(&mut replica).send.len(), 1);
+    replica.on_persisted(persist.token);
+    assert_eq!(next_work(&mut replica).messages.len(), 1);
 }
 
 #[test]
-fn a_follower_names_the_leader_and_a_read_lost_on_the_way_is_dropped() {
-    let mut replica = bootstrapped(THREE);
-    let bytes = heard(MessageType::MsgHeartbeat, 3, |_| {});
+fn a_follower_hints_at_the_leader_and_drops_a_lost_read() {
+    let mut replica = bootstrapped(THREE_VOTERS);
+    let bytes = peer_message(MessageType::MsgHeartbeat, 3, |_| {});
     replica.receive(ReplicaId(3), &bytes).unwrap();
     let hint = Some(ReplicaId(3));
     assert_eq!(replica.propose(b"x".to_vec()), Err(ProposeError::NotLeader { hint }));
     let id = replica.read();
-    assert!(turn(&mut replica).reads.is_empty(), "the leader may answer");
+    assert!(next_work(&mut replica).reads.is_empty(), "the leader may answer");
     for _ in 0..=crate::ELECTION_TICKS {
         replica.receive(ReplicaId(3), &bytes).unwrap();
         replica.tick();
     }
     let reads: Vec<_> =
         std::iter::from_fn(|| replica.ready()).flat_map(|work| work.reads).collect();
-    assert_eq!(reads, [crate::Read { id, fate: ReadResult::Dropped }]);
+    assert_eq!(reads, [crate::CompletedRead { id, result: ReadResult::Dropped }]);
 }
 
 #[test]
 fn a_read_of_a_leader_waits_until_its_index_is_applied() {
     let mut replica = leader();
     replica.propose(b"a".to_vec()).unwrap();
-    let persist = write(&mut turn(&mut replica));
-    replica.persisted(persist.token);
-    let committed = turn(&mut replica).committed;
+    let persist = take_write(&mut next_work(&mut replica));
+    replica.on_persisted(persist.token);
+    let committed = next_work(&mut replica).committed;
     let id = replica.read();
     assert!(replica.ready().is_none_or(|work| work.reads.is_empty()));
     let index = committed.last().unwrap().index;
-    replica.applied(index);
+    replica.on_applied(index);
     assert_eq!(
-        turn(&mut replica).reads,
-        [crate::Read { id, fate: ReadResult::Released { index } }]
+        next_work(&mut replica).reads,
+        [crate::CompletedRead { id, result: ReadResult::Released { index } }]
     );
 }
 
 #[test]
-fn lost_data_is_noticed_by_a_heartbeat_and_halts_the_replica() {
-    let mut replica = bootstrapped(THREE);
-    let bytes = heard(MessageType::MsgHeartbeat, 2, |message| message.commit = 7);
+fn a_heartbeat_detects_data_loss() {
+    let mut replica = bootstrapped(THREE_VOTERS);
+    let bytes = peer_message(MessageType::MsgHeartbeat, 2, |message| message.commit = 7);
     let error = replica.receive(ReplicaId(2), &bytes).unwrap_err();
     assert!(matches!(error, ReceiveError::LostData { acknowledged: LogIndex(7), .. }));
     assert!(error.to_string().contains("remove replica 1 from the cluster"), "{error}");
@@ -250,30 +251,36 @@ fn proposals_are_refused_while_too_much_is_uncommitted() {
 fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
     let mut replica = leader();
     assert_eq!(
-        replica.change(MembershipChange::Remove(ReplicaId(1))),
-        Err(ChangeError::Leads(ReplicaId(1)))
+        replica.change_membership(MembershipChange::Remove(ReplicaId(1))),
+        Err(MembershipChangeError::IsLeader(ReplicaId(1)))
     );
     let promote = MembershipChange::Promote(ReplicaId(2));
-    assert_eq!(replica.change(promote), Err(ChangeError::NotLearner(ReplicaId(2))));
-    replica.change(MembershipChange::AddLearner(ReplicaId(2))).unwrap();
     assert_eq!(
-        replica.change(MembershipChange::AddLearner(ReplicaId(3))),
-        Err(ChangeError::Pending)
+        replica.change_membership(promote),
+        Err(MembershipChangeError::NotLearner(ReplicaId(2)))
+    );
+    replica.change_membership(MembershipChange::AddLearner(ReplicaId(2))).unwrap();
+    assert_eq!(
+        replica.change_membership(MembershipChange::AddLearner(ReplicaId(3))),
+        Err(MembershipChangeError::Pending)
     );
     let committed = run_until_idle(&mut replica);
-    let Body::Membership(members) = &committed.last().unwrap().body else {
+    let EntryBody::Membership(members) = &committed.last().unwrap().body else {
         panic!("{committed:?}");
     };
     assert_eq!(members.learners, [ReplicaId(2)]);
     assert_eq!(*members, replica.membership());
     let check_behind = |replica: &mut Replica| {
-        let behind = replica.change(promote).unwrap_err();
-        assert!(matches!(behind, ChangeError::Behind { learner: ReplicaId(2), .. }), "{behind}");
+        let behind = replica.change_membership(promote).unwrap_err();
+        assert!(
+            matches!(behind, MembershipChangeError::LearnerLagging { learner: ReplicaId(2), .. }),
+            "{behind}"
+        );
     };
     // However short the log: this member may not even be reachable.
     check_behind(&mut replica);
-    let (term, last) = (replica.standing().term, replica.status().last);
-    let bytes = heard(MessageType::MsgAppendResponse, 2, |message| {
+    let (term, last) = (replica.role_state().term, replica.status().last);
+    let bytes = peer_message(MessageType::MsgAppendResponse, 2, |message| {
         (message.term, message.index) = (term.0, last.0);
     });
     replica.receive(ReplicaId(2), &bytes).unwrap();
@@ -282,36 +289,36 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
     }
     check_behind(&mut replica);
     run_until_idle(&mut replica);
-    replica.change(MembershipChange::Remove(ReplicaId(2))).unwrap();
+    replica.change_membership(MembershipChange::Remove(ReplicaId(2))).unwrap();
     run_until_idle(&mut replica);
     assert_eq!(replica.membership().learners, []);
 }
 
 #[test]
 fn a_single_voter_sends_nothing_to_a_learner_before_its_term_is_durable() {
-    let mut parts = Recovered::bootstrap(&[ReplicaId(1)]);
-    parts.base.membership.learners.push(ReplicaId(2));
-    let mut replica = Replica::new(config(), parts).unwrap();
+    let mut durable = RecoveredLog::bootstrap(&[ReplicaId(1)]);
+    durable.base.membership.learners.push(ReplicaId(2));
+    let mut replica = Replica::new(config(), durable).unwrap();
     replica.campaign();
-    let mut work = turn(&mut replica);
-    assert_eq!(work.send, []);
-    replica.persisted(write(&mut work).token);
-    assert!(!turn(&mut replica).send.is_empty());
+    let mut work = next_work(&mut replica);
+    assert_eq!(work.messages, []);
+    replica.on_persisted(take_write(&mut work).token);
+    assert!(!next_work(&mut replica).messages.is_empty());
 }
 
 #[test]
-fn entries_keep_their_kind_on_the_way_to_the_disk_and_back() {
+fn entry_kinds_survive_a_restart() {
     let mut replica = leader();
-    replica.change(MembershipChange::AddLearner(ReplicaId(2))).unwrap();
-    let persist = write(&mut turn(&mut replica));
-    assert_eq!(persist.entries[0].kind, EntryKind::Change);
-    let mut parts = Recovered::bootstrap(&[ReplicaId(1)]);
-    parts.base.index = LogIndex(2);
-    parts.base.term = Term(2);
-    let mut again = Replica::new(config(), after(parts, &persist)).unwrap();
-    again.campaign();
-    run_until_idle(&mut again);
-    assert_eq!(again.membership().learners, [ReplicaId(2)]);
+    replica.change_membership(MembershipChange::AddLearner(ReplicaId(2))).unwrap();
+    let persist = take_write(&mut next_work(&mut replica));
+    assert_eq!(persist.entries[0].kind, EntryKind::MembershipChange);
+    let mut durable = RecoveredLog::bootstrap(&[ReplicaId(1)]);
+    durable.base.index = LogIndex(2);
+    durable.base.term = Term(2);
+    let mut restarted = Replica::new(config(), after_write(durable, &persist)).unwrap();
+    restarted.campaign();
+    run_until_idle(&mut restarted);
+    assert_eq!(restarted.membership().learners, [ReplicaId(2)]);
 }
 
 #[test]
@@ -320,7 +327,7 @@ fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
     let appended = |index, kind, data: Vec<u8>| {
         let mut entry = Entry { index, term: 2, data: data.into(), ..Default::default() };
         entry.set_entry_type(kind);
-        heard(MessageType::MsgAppend, 2, |message| {
+        peer_message(MessageType::MsgAppend, 2, |message| {
             (message.term, message.index, message.commit) = (2, index - 1, index - 1);
             message.log_term = if index == 2 { 1 } else { 2 };
             message.entries = vec![entry].into();
@@ -333,12 +340,12 @@ fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
     // The replica is now the only voter, with an entry on its way to the disk.
     let last = appended(3, EntryType::EntryNormal, b"last".to_vec());
     replica.receive(ReplicaId(2), &last).unwrap();
-    let persist = write(&mut turn(&mut replica));
+    let persist = take_write(&mut next_work(&mut replica));
     assert_eq!(replica.membership().voters, [ReplicaId(1)]);
     replica.campaign();
-    assert!(!replica.leads());
-    replica.persisted(persist.token);
+    assert!(!replica.is_leader());
+    replica.on_persisted(persist.token);
     run_until_idle(&mut replica);
     replica.campaign();
-    assert!(replica.leads());
+    assert!(replica.is_leader());
 }

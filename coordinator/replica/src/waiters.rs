@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::ids::{LogIndex, Term};
 
-use crate::replica::Proposed;
+use crate::replica::ProposalId;
 
 /// The outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,23 +30,23 @@ impl<T> Default for Waiters<T> {
 }
 
 impl<T> Waiters<T> {
-    pub fn wait(&mut self, proposed: Proposed, tag: T) {
+    pub fn insert(&mut self, proposed: ProposalId, tag: T) {
         self.waiting.entry(proposed.index).or_default().push((proposed.term, tag));
     }
 
     /// Returns the clients to answer when an entry is applied. `is_empty` means that the entry
     /// carries no commands, as when raft replaces a rejected membership change.
-    pub fn applied(
+    pub fn on_applied(
         &mut self,
         term: Term,
         index: LogIndex,
         is_empty: bool,
     ) -> Vec<(ProposalOutcome, T)> {
-        let mut answered = self.passed(LogIndex(index.0.saturating_sub(1)));
-        let here = self.waiting.remove(&index).unwrap_or_default();
-        answered.extend(here.into_iter().map(|(proposed, tag)| {
+        let mut resolved = self.take_up_to(LogIndex(index.0.saturating_sub(1)));
+        let at_index = self.waiting.remove(&index).unwrap_or_default();
+        resolved.extend(at_index.into_iter().map(|(proposed_term, tag)| {
             (
-                if proposed == term && !is_empty {
+                if proposed_term == term && !is_empty {
                     ProposalOutcome::Applied
                 } else {
                     ProposalOutcome::Dropped
@@ -54,12 +54,12 @@ impl<T> Waiters<T> {
                 tag,
             )
         }));
-        answered
+        resolved
     }
 
     /// Returns the clients of all proposals up to `index`, which a snapshot replaced; their outcome
     /// is unknown.
-    pub fn passed(&mut self, index: LogIndex) -> Vec<(ProposalOutcome, T)> {
+    pub fn take_up_to(&mut self, index: LogIndex) -> Vec<(ProposalOutcome, T)> {
         let later = self.waiting.split_off(&LogIndex(index.0 + 1));
         unknown(std::mem::replace(&mut self.waiting, later))
     }
@@ -85,27 +85,36 @@ mod tests {
     fn waiting(proposals: &[(u64, u64, &'static str)]) -> Waiters<&'static str> {
         let mut waiters = Waiters::default();
         for (term, index, tag) in proposals {
-            let proposed = Proposed { term: Term(*term), index: LogIndex(*index) };
-            waiters.wait(proposed, *tag);
+            let proposed = ProposalId { term: Term(*term), index: LogIndex(*index) };
+            waiters.insert(proposed, *tag);
         }
         waiters
     }
 
     #[test]
-    fn the_same_entry_answers_applied_and_any_other_dropped() {
+    fn a_proposal_is_applied_only_if_its_own_entry_commits() {
         let mut waiters = waiting(&[(2, 5, "a"), (2, 6, "b"), (2, 7, "c")]);
-        assert_eq!(waiters.applied(Term(2), LogIndex(5), false), [(ProposalOutcome::Applied, "a")]);
-        assert_eq!(waiters.applied(Term(3), LogIndex(6), false), [(ProposalOutcome::Dropped, "b")]);
-        assert_eq!(waiters.applied(Term(2), LogIndex(7), true), [(ProposalOutcome::Dropped, "c")]);
+        assert_eq!(
+            waiters.on_applied(Term(2), LogIndex(5), false),
+            [(ProposalOutcome::Applied, "a")]
+        );
+        assert_eq!(
+            waiters.on_applied(Term(3), LogIndex(6), false),
+            [(ProposalOutcome::Dropped, "b")]
+        );
+        assert_eq!(
+            waiters.on_applied(Term(2), LogIndex(7), true),
+            [(ProposalOutcome::Dropped, "c")]
+        );
         assert!(waiters.is_empty());
     }
 
     #[test]
-    fn one_index_proposed_in_two_terms_answers_each_by_its_own() {
+    fn proposals_at_one_index_are_resolved_by_term() {
         let mut waiters = waiting(&[(2, 5, "old"), (4, 5, "new")]);
-        let answered = waiters.applied(Term(4), LogIndex(5), false);
+        let resolved = waiters.on_applied(Term(4), LogIndex(5), false);
         assert_eq!(
-            answered,
+            resolved,
             [(ProposalOutcome::Dropped, "old"), (ProposalOutcome::Applied, "new")]
         );
     }
@@ -114,7 +123,7 @@ mod tests {
     fn proposals_covered_by_a_snapshot_or_a_lost_leadership_are_unknown() {
         let mut waiters = waiting(&[(2, 5, "a"), (2, 6, "b"), (2, 9, "c")]);
         assert_eq!(
-            waiters.passed(LogIndex(6)),
+            waiters.take_up_to(LogIndex(6)),
             [(ProposalOutcome::Unknown, "a"), (ProposalOutcome::Unknown, "b")]
         );
         assert_eq!(waiters.abandon(), [(ProposalOutcome::Unknown, "c")]);

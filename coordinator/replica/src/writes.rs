@@ -6,11 +6,11 @@
 
 use dagmar_common::ids::ReplicaId;
 
-use crate::durable::{HardState, LogEntry, Persist, SnapshotMeta, Token};
+use crate::durable::{HardState, LogEntry, PersistRequest, SnapshotMeta, WriteToken};
 
 /// A message to another replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outgoing {
+pub struct OutgoingMessage {
     pub to: ReplicaId,
     pub bytes: Vec<u8>,
     /// The metadata of the snapshot that the message announces. Send the chunks first and
@@ -20,14 +20,14 @@ pub struct Outgoing {
 }
 
 #[derive(Debug)]
-pub(crate) struct Writes {
+pub(crate) struct WriteBatcher {
     next: PendingWrite,
     in_flight: Option<InFlightWrite>,
-    released: Vec<Outgoing>,
+    released: Vec<OutgoingMessage>,
     /// The latest hard state; a new commit index alone does not justify a write.
     hard_state: HardState,
     durable_term: u64,
-    tokens: u64,
+    last_token: u64,
 }
 
 /// The write that one `Ready` asks for, and the messages that must wait for it.
@@ -39,7 +39,7 @@ pub(crate) struct ReadyWrite {
     pub(crate) entries: Vec<LogEntry>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) must_sync: bool,
-    pub(crate) messages: Vec<Outgoing>,
+    pub(crate) messages: Vec<OutgoingMessage>,
 }
 
 #[derive(Debug, Default)]
@@ -48,16 +48,16 @@ struct PendingWrite {
     snapshot: Option<SnapshotMeta>,
     entries: Vec<LogEntry>,
     must_sync: bool,
-    messages: Vec<Outgoing>,
+    messages: Vec<OutgoingMessage>,
 }
 
 #[derive(Debug)]
 struct InFlightWrite {
-    token: Token,
+    token: WriteToken,
     number: u64,
     term: u64,
-    installs: bool,
-    messages: Vec<Outgoing>,
+    installs_snapshot: bool,
+    messages: Vec<OutgoingMessage>,
 }
 
 /// A finished write.
@@ -65,63 +65,68 @@ struct InFlightWrite {
 pub(crate) struct CompletedWrite {
     /// All `Ready`s up to this number are durable.
     pub(crate) number: u64,
-    pub(crate) installed: bool,
+    pub(crate) installed_snapshot: bool,
 }
 
-impl Writes {
+impl WriteBatcher {
     pub(crate) fn new(hard_state: HardState) -> Self {
-        Writes {
+        WriteBatcher {
             next: PendingWrite::default(),
             in_flight: None,
             released: Vec::new(),
             hard_state,
             durable_term: hard_state.term.0,
-            tokens: 0,
+            last_token: 0,
         }
     }
 
-    pub(crate) fn gather(&mut self, part: ReadyWrite) {
+    pub(crate) fn push(&mut self, write: ReadyWrite) {
         let next = &mut self.next;
-        assert!(part.number > next.number, "raft numbers its readies upwards");
-        next.number = part.number;
-        if let Some(snapshot) = part.snapshot {
+        assert!(write.number > next.number, "Ready numbers increase");
+        next.number = write.number;
+        if let Some(snapshot) = write.snapshot {
             // A snapshot replaces everything before it, written or not.
             next.entries.clear();
             next.snapshot = Some(snapshot);
         }
-        if let Some(first) = part.entries.first() {
+        if let Some(first) = write.entries.first() {
             // New entries replace older ones from the first one's index on.
-            let kept = next.entries.partition_point(|entry| entry.index < first.index);
-            next.entries.truncate(kept);
-            next.entries.extend(part.entries);
+            let retained = next.entries.partition_point(|entry| entry.index < first.index);
+            next.entries.truncate(retained);
+            next.entries.extend(write.entries);
         }
-        if let Some(hard_state) = part.hard_state {
+        if let Some(hard_state) = write.hard_state {
             self.hard_state = hard_state;
         }
-        next.must_sync |= part.must_sync;
-        next.messages.extend(part.messages);
+        next.must_sync |= write.must_sync;
+        next.messages.extend(write.messages);
     }
 
     /// Returns the next write, if none is in flight and one is needed.
-    pub(crate) fn start_write(&mut self) -> Option<Persist> {
+    pub(crate) fn start_write(&mut self) -> Option<PersistRequest> {
         if self.in_flight.is_some() || !self.next.must_sync {
             return None;
         }
         let PendingWrite { number, snapshot, entries, messages, .. } =
             std::mem::take(&mut self.next);
-        // The numbers increase over the whole life of the replica.
+        // The numbers increase over the lifetime of the replica.
         self.next.number = number;
-        self.tokens += 1;
-        let token = Token(self.tokens);
-        let installs = snapshot.is_some();
-        self.in_flight =
-            Some(InFlightWrite { token, number, term: self.hard_state.term.0, installs, messages });
-        Some(Persist { token, snapshot, entries, hard_state: self.hard_state })
+        self.last_token += 1;
+        let token = WriteToken(self.last_token);
+        let installs_snapshot = snapshot.is_some();
+        self.in_flight = Some(InFlightWrite {
+            token,
+            number,
+            term: self.hard_state.term.0,
+            installs_snapshot,
+            messages,
+        });
+        Some(PersistRequest { token, snapshot, entries, hard_state: self.hard_state })
     }
 
     /// If no write is in flight or needed, releases the waiting messages and returns the number up
     /// to which everything is durable.
-    pub(crate) fn nothing_to_write(&mut self) -> Option<u64> {
+    pub(crate) fn release_if_idle(&mut self) -> Option<u64> {
         if self.in_flight.is_some() || self.next.must_sync {
             return None;
         }
@@ -129,23 +134,23 @@ impl Writes {
         Some(self.next.number)
     }
 
-    pub(crate) fn done(&mut self, token: Token) -> CompletedWrite {
+    pub(crate) fn complete(&mut self, token: WriteToken) -> CompletedWrite {
         let Some(in_flight) = self.in_flight.take_if(|in_flight| in_flight.token == token) else {
-            panic!("{token:?} is said to be durable and is not out");
+            panic!("{token:?} is reported durable but is not in flight");
         };
         self.durable_term = in_flight.term;
         self.released.extend(in_flight.messages);
-        CompletedWrite { number: in_flight.number, installed: in_flight.installs }
+        CompletedWrite { number: in_flight.number, installed_snapshot: in_flight.installs_snapshot }
     }
 
-    pub(crate) fn take_released(&mut self) -> Vec<Outgoing> {
+    pub(crate) fn take_released(&mut self) -> Vec<OutgoingMessage> {
         std::mem::take(&mut self.released)
     }
 
     /// Whether a snapshot from the leader is not yet durable.
-    pub(crate) fn installing(&self) -> bool {
+    pub(crate) fn is_installing_snapshot(&self) -> bool {
         self.next.snapshot.is_some()
-            || self.in_flight.as_ref().is_some_and(|in_flight| in_flight.installs)
+            || self.in_flight.as_ref().is_some_and(|in_flight| in_flight.installs_snapshot)
     }
 
     pub(crate) fn is_durable_term(&self, term: u64) -> bool {
@@ -166,94 +171,95 @@ mod tests {
         LogEntry { index, term, kind: EntryKind::Data, data: Bytes::new() }
     }
 
-    fn part(number: u64, entries: &[(u64, u64)]) -> ReadyWrite {
+    fn ready_write(number: u64, entries: &[(u64, u64)]) -> ReadyWrite {
         let entries: Vec<_> = entries.iter().map(|(index, term)| entry(*index, *term)).collect();
-        let messages = vec![Outgoing { to: ReplicaId(number), bytes: Vec::new(), snapshot: None }];
+        let messages =
+            vec![OutgoingMessage { to: ReplicaId(number), bytes: Vec::new(), snapshot: None }];
         let must_sync = !entries.is_empty();
         ReadyWrite { number, entries, must_sync, messages, ..ReadyWrite::default() }
     }
 
-    fn released(writes: &mut Writes) -> Vec<u64> {
+    fn released(writes: &mut WriteBatcher) -> Vec<u64> {
         writes.take_released().iter().map(|message| message.to.0).collect()
     }
 
     #[test]
-    fn parts_gathered_during_a_write_form_the_next() {
-        let mut writes = Writes::new(HardState::default());
-        writes.gather(part(1, &[(2, 1)]));
+    fn writes_queued_during_a_write_are_merged() {
+        let mut writes = WriteBatcher::new(HardState::default());
+        writes.push(ready_write(1, &[(2, 1)]));
         let first = writes.start_write().unwrap();
-        writes.gather(part(2, &[(3, 1), (4, 1)]));
-        writes.gather(part(3, &[]));
-        writes.gather(part(4, &[(4, 2), (5, 2)]));
-        assert_eq!(writes.start_write(), None, "one is out");
+        writes.push(ready_write(2, &[(3, 1), (4, 1)]));
+        writes.push(ready_write(3, &[]));
+        writes.push(ready_write(4, &[(4, 2), (5, 2)]));
+        assert_eq!(writes.start_write(), None, "a write is in flight");
         assert!(released(&mut writes).is_empty(), "nothing is durable yet");
-        assert_eq!(writes.done(first.token).number, 1);
+        assert_eq!(writes.complete(first.token).number, 1);
         assert_eq!(released(&mut writes), [1]);
         let second = writes.start_write().unwrap();
         assert_eq!(second.entries, [entry(3, 1), entry(4, 2), entry(5, 2)]);
-        assert_eq!(writes.done(second.token).number, 4);
+        assert_eq!(writes.complete(second.token).number, 4);
         assert_eq!(released(&mut writes), [2, 3, 4]);
     }
 
     #[test]
     fn a_message_without_a_write_of_its_own_waits_for_those_before() {
-        let mut writes = Writes::new(HardState::default());
-        writes.gather(part(1, &[]));
-        assert_eq!(writes.nothing_to_write(), Some(1));
+        let mut writes = WriteBatcher::new(HardState::default());
+        writes.push(ready_write(1, &[]));
+        assert_eq!(writes.release_if_idle(), Some(1));
         assert_eq!(released(&mut writes), [1]);
-        writes.gather(part(2, &[(2, 1)]));
+        writes.push(ready_write(2, &[(2, 1)]));
         let persist = writes.start_write().unwrap();
-        writes.gather(part(3, &[]));
-        assert_eq!(writes.nothing_to_write(), None);
-        writes.done(persist.token);
+        writes.push(ready_write(3, &[]));
+        assert_eq!(writes.release_if_idle(), None);
+        writes.complete(persist.token);
         assert_eq!(released(&mut writes), [2]);
-        assert_eq!(writes.nothing_to_write(), Some(3));
+        assert_eq!(writes.release_if_idle(), Some(3));
         assert_eq!(released(&mut writes), [3]);
     }
 
     #[test]
-    fn a_snapshot_replaces_gathered_entries() {
-        let mut writes = Writes::new(HardState::default());
-        writes.gather(part(1, &[(2, 1)]));
+    fn a_snapshot_replaces_queued_entries() {
+        let mut writes = WriteBatcher::new(HardState::default());
+        writes.push(ready_write(1, &[(2, 1)]));
         let meta = SnapshotMeta { index: LogIndex(9), term: Term(2), ..Default::default() };
-        writes.gather(ReadyWrite {
+        writes.push(ReadyWrite {
             number: 2,
             snapshot: Some(meta.clone()),
             must_sync: true,
             ..ReadyWrite::default()
         });
-        assert!(writes.installing());
+        assert!(writes.is_installing_snapshot());
         let persist = writes.start_write().unwrap();
         assert_eq!((persist.snapshot, persist.entries), (Some(meta), vec![]));
-        assert!(writes.installing());
-        assert!(writes.done(persist.token).installed);
-        assert!(!writes.installing());
+        assert!(writes.is_installing_snapshot());
+        assert!(writes.complete(persist.token).installed_snapshot);
+        assert!(!writes.is_installing_snapshot());
     }
 
     #[test]
     fn a_term_is_durable_with_the_write_that_holds_it_and_not_before() {
-        let mut writes = Writes::new(HardState::default());
+        let mut writes = WriteBatcher::new(HardState::default());
         let vote = |number, term| {
             let hard_state = Some(HardState { term: Term(term), ..HardState::default() });
             ReadyWrite { number, hard_state, must_sync: true, ..ReadyWrite::default() }
         };
-        writes.gather(vote(1, 2));
+        writes.push(vote(1, 2));
         let first = writes.start_write().unwrap();
-        writes.gather(vote(2, 3));
-        writes.done(first.token);
+        writes.push(vote(2, 3));
+        writes.complete(first.token);
         assert!(writes.is_durable_term(2) && !writes.is_durable_term(3));
         let second = writes.start_write().unwrap();
-        writes.done(second.token);
+        writes.complete(second.token);
         assert!(writes.is_durable_term(3));
     }
 
     #[test]
-    #[should_panic(expected = "is not out")]
-    fn a_token_answers_once() {
-        let mut writes = Writes::new(HardState::default());
-        writes.gather(part(1, &[(2, 1)]));
+    #[should_panic(expected = "is not in flight")]
+    fn completing_a_write_twice_panics() {
+        let mut writes = WriteBatcher::new(HardState::default());
+        writes.push(ready_write(1, &[(2, 1)]));
         let persist = writes.start_write().unwrap();
-        writes.done(persist.token);
-        writes.done(persist.token);
+        writes.complete(persist.token);
+        writes.complete(persist.token);
     }
 }

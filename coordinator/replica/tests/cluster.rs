@@ -1,20 +1,20 @@
 //! Three replicas in one thread, from a seed: crashes, loss, partitions, slow disks, snapshots.
 
-mod world;
+mod simulation;
 
-use world::{Disks, World};
+use simulation::{DiskMode, Simulation};
 
 /// Steps of 10 ms: half a minute of faults for each seed.
 const STEPS: u32 = 3_000;
 
 #[test]
 fn nothing_acknowledged_is_lost_and_no_two_replicas_differ() {
-    let mut totals = world::Totals::default();
+    let mut totals = simulation::Totals::default();
     for seed in 0..200 {
-        let mut world = World::new(seed, 3, Disks::Honest);
-        world.run(STEPS).unwrap_or_else(|validate| panic!("seed {seed}: {validate}"));
-        world.heal().unwrap_or_else(|validate| panic!("seed {seed}, healed: {validate}"));
-        totals.add(&world.totals);
+        let mut simulation = Simulation::new(seed, 3, DiskMode::Durable);
+        simulation.run(STEPS).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        simulation.heal().unwrap_or_else(|violation| panic!("seed {seed}, healed: {violation}"));
+        totals.add(&simulation.totals);
     }
     // The faults must really have happened, or nothing was tested.
     assert!(totals.acknowledged > 50_000, "{totals:?}");
@@ -26,9 +26,9 @@ fn nothing_acknowledged_is_lost_and_no_two_replicas_differ() {
 #[test]
 fn equal_seeds_give_equal_histories() {
     let history = |seed| {
-        let mut world = World::new(seed, 3, Disks::Honest);
-        world.run(STEPS).unwrap();
-        (world.totals, world.digest())
+        let mut simulation = Simulation::new(seed, 3, DiskMode::Durable);
+        simulation.run(STEPS).unwrap();
+        (simulation.totals, simulation.digest())
     };
     for seed in 1_000..1_005 {
         assert_eq!(history(seed), history(seed), "seed {seed}");
@@ -38,9 +38,9 @@ fn equal_seeds_give_equal_histories() {
 
 #[test]
 fn disks_that_lose_acknowledged_writes_are_detected() {
-    let found = (0..60).filter(|seed| {
-        let mut world = World::new(*seed, 3, Disks::Lying);
-        world.run(STEPS).and_then(|()| world.heal()).is_err()
+    let detected = (0..60).filter(|seed| {
+        let mut simulation = Simulation::new(*seed, 3, DiskMode::LosesWrites);
+        simulation.run(STEPS).and_then(|()| simulation.heal()).is_err()
     });
-    assert!(found.count() > 20, "this test would not see a lost write");
+    assert!(detected.count() > 20, "this test would not see a lost write");
 }

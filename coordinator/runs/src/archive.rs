@@ -1,4 +1,5 @@
-//! The archive of an ended run: written aside, synced, verified, then renamed into place.
+//! The archive of an ended run: written to a staging directory, synced, verified, then renamed into
+//! place.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -6,37 +7,34 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dagmar_storage::prerelease;
-
-use dagmar_common::envelope::{self, Kind};
+use dagmar_api::{RunLog, RunLogEntries};
+use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::limits::ARCHIVE_SEGMENTS_MAX;
 use dagmar_common::record::segment::{
-    Manifest, SegmentName, SegmentWriter, Unreadable, open_manifest, read_segment, seal_manifest,
-    verify_segment,
+    ArchiveDecodeError, ArchiveManifest, SegmentInfo, SegmentWriter, open_manifest, read_segment,
+    seal_manifest, verify_segment,
 };
-use dagmar_common::record::{CodeIdentity, Folder, RunLogEntry, RunSummary};
+use dagmar_common::record::{CodeIdentity, FrameFolder, RunLogEntry, RunSummary};
 use dagmar_integrations::sinks::{BlobLocator, EndedRun};
-use dagmar_storage::InputFingerprints;
+use dagmar_storage::{InputFingerprints, files, prerelease};
 
-use super::{History, deletion_hint};
-use dagmar_api::{Entries, RunLog};
-use dagmar_storage::files;
+use super::{RunHistory, deletion_hint};
 
 /// The directory of the log segments in an archive.
-const LOGS: &str = "logs";
+const LOGS_DIR: &str = "logs";
 /// The file that lists the inputs of a local run's steps.
-const SOURCES: &str = "sources";
+const SOURCES_FILE: &str = "sources";
 
 const GRAPH_VERSION: u16 = 1;
 /// The name of the manifest in the directory of a generation.
-pub const MANIFEST: &str = "manifest";
+pub const MANIFEST_FILE: &str = "manifest";
 
 /// Data in an archive besides the run log.
 #[derive(Debug)]
-pub struct Extras<'a> {
+pub struct ArchiveExtras<'a> {
     /// Name of the pipeline, or its file.
     pub pipeline: &'a str,
     pub code: Vec<CodeIdentity>,
@@ -52,16 +50,22 @@ pub struct Extras<'a> {
 ///
 /// An existing archive is kept: an earlier owner wrote it and died before removing the live
 /// directory.
-pub fn write(history: &History, run_log: RunLog, extras: Extras<'_>) -> Result<Manifest, Error> {
+pub fn write(
+    history: &RunHistory,
+    run_log: RunLog,
+    extras: ArchiveExtras<'_>,
+) -> Result<ArchiveManifest, Error> {
     let generation = run_log.record.generation;
     let run_directory = history.run_directory(&run_log.record.run_id)?;
     let target = run_directory.join(generation.to_string());
     if target.exists() {
-        match Archive::open_at(target.clone()).and_then(|it| it.verify().map(|()| it.manifest)) {
+        match Archive::open_at(target.clone())
+            .and_then(|archive| archive.verify().map(|()| archive.manifest))
+        {
             // Damaged since it was written; the live directory still has everything to write it
             // again.
             Err(error) if error.code == Code::Damaged => move_damaged(&target)?,
-            kept => return kept,
+            existing => return existing,
         }
     }
     let staging = run_directory.join(format!(".{generation}.new"));
@@ -71,33 +75,34 @@ pub fn write(history: &History, run_log: RunLog, extras: Extras<'_>) -> Result<M
     let segments = staging.join("segments");
     fs::create_dir_all(&segments).map_err(|e| Error::storage("make", &segments, &e))?;
 
-    let graph = envelope::seal(Kind::Graph, GRAPH_VERSION, &run_log.graph);
+    let graph = envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, &run_log.graph);
     files::write_new(&staging.join("graph"), &graph)?;
     let sources = extras.sources.filter(|sources| !sources.is_empty());
     if let Some(sources) = &sources {
-        files::write_new(&staging.join(SOURCES), &sources.encode())?;
+        files::write_new(&staging.join(SOURCES_FILE), &sources.encode())?;
     }
     let names = write_segments(&segments, run_log.entries)?;
-    let logs = extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &staging.join(LOGS)))?;
-    let manifest = Manifest {
+    let logs =
+        extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &staging.join(LOGS_DIR)))?;
+    let manifest = ArchiveManifest {
         record: run_log.record,
         pipeline: extras.pipeline.to_owned(),
         code: extras.code,
         segments: names,
         logs,
-        program: env!("CARGO_PKG_VERSION").to_owned(),
+        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let sealed = seal_manifest(&manifest);
-    files::write_new(&staging.join(MANIFEST), &sealed)?;
+    files::write_new(&staging.join(MANIFEST_FILE), &sealed)?;
     let names = manifest.segments.iter().map(|name| segments.join(name.digest.to_string()));
     let mut written: Vec<PathBuf> = names.collect();
-    written.extend([staging.join("graph"), staging.join(MANIFEST), segments, staging.clone()]);
-    written.extend(sources.map(|_| staging.join(SOURCES)));
+    written.extend([staging.join("graph"), staging.join(MANIFEST_FILE), segments, staging.clone()]);
+    written.extend(sources.map(|_| staging.join(SOURCES_FILE)));
     files::sync_all(&written)?;
 
     Archive::open_at(staging.clone())?.verify()?;
     fs::rename(&staging, &target).map_err(|error| Error::storage("name", &target, &error))?;
-    files::sync_all(&[run_directory, history.runs()])?;
+    files::sync_all(&[run_directory, history.runs_dir()])?;
     Ok(manifest)
 }
 
@@ -110,10 +115,10 @@ fn move_damaged(target: &Path) -> Result<(), Error> {
 }
 
 /// Writes entries as segments, equal frames folded into one; holds one segment in memory.
-fn write_segments(dir: &Path, entries: Entries) -> Result<Vec<SegmentName>, Error> {
-    let (mut folder, mut folded) = (Folder::default(), Vec::new());
+fn write_segments(dir: &Path, entries: RunLogEntries) -> Result<Vec<SegmentInfo>, Error> {
+    let (mut folder, mut folded) = (FrameFolder::default(), Vec::new());
     let (mut writer, mut names) = (SegmentWriter::default(), Vec::new());
-    let mut write_segment = |full: Option<(SegmentName, Vec<u8>)>| -> Result<(), Error> {
+    let mut write_segment = |full: Option<(SegmentInfo, Vec<u8>)>| -> Result<(), Error> {
         let Some((name, bytes)) = full else { return Ok(()) };
         let path = dir.join(name.digest.to_string());
         // Segments are named by their hash, so an existing file has the same content.
@@ -122,10 +127,10 @@ fn write_segments(dir: &Path, entries: Entries) -> Result<Vec<SegmentName>, Erro
         }
         names.push(name);
         if names.len() > ARCHIVE_SEGMENTS_MAX {
-            let most = ARCHIVE_SEGMENTS_MAX;
+            let limit = ARCHIVE_SEGMENTS_MAX;
             return Err(Error::new(
                 Code::Storage,
-                format!("the run is too long for an archive: more than {most} segments"),
+                format!("the run is too long for an archive: more than {limit} segments"),
             ));
         }
         Ok(())
@@ -180,16 +185,16 @@ fn generations(run_directory: &Path) -> Result<Vec<u32>, Error> {
         Err(error) => return Err(Error::storage("read", run_directory, &error)),
     };
     let names = entries.flatten().map(|entry| entry.file_name());
-    let mut found: Vec<u32> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
-    found.sort_unstable();
-    Ok(found)
+    let mut numbers: Vec<u32> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
+    numbers.sort_unstable();
+    Ok(numbers)
 }
 
 /// A readable archive. Every byte is verified before use.
 #[derive(Clone, Debug)]
 pub struct Archive {
     dir: PathBuf,
-    pub manifest: Manifest,
+    pub manifest: ArchiveManifest,
     /// The contents of an archive that exists only in memory.
     draft: Option<Arc<Draft>>,
 }
@@ -204,25 +209,27 @@ struct Draft {
 impl Archive {
     /// An in-memory archive of a run as it is now. Retry plans treat unfinished steps as cancelled.
     pub fn draft(
-        history: &History,
+        history: &RunHistory,
         run_log: RunLog,
         sources: InputFingerprints,
     ) -> Result<Archive, Error> {
-        let (mut folder, mut entries) = (Folder::default(), Vec::new());
+        let (mut folder, mut entries) = (FrameFolder::default(), Vec::new());
         for entry in run_log.entries {
             folder.push(entry?, &mut entries);
         }
         folder.finish(&mut entries);
         let record = run_log.record;
-        let dir = history.runs().join(record.run_id.as_str()).join(record.generation.to_string());
+        let dir =
+            history.runs_dir().join(record.run_id.as_str()).join(record.generation.to_string());
         let (pipeline, code, segments, logs, program) = Default::default();
-        let manifest = Manifest { record, pipeline, code, segments, logs, program };
+        let manifest =
+            ArchiveManifest { record, pipeline, code, segments, logs, binary_version: program };
         let draft = Some(Arc::new(Draft { graph: run_log.graph, entries, sources }));
         Ok(Archive { dir, manifest, draft })
     }
 
     /// Opens the newest generation of a run; None if the run has no archive.
-    pub fn newest(history: &History, run: &RunId) -> Result<Option<Archive>, Error> {
+    pub fn newest(history: &RunHistory, run: &RunId) -> Result<Option<Archive>, Error> {
         let run_directory = history.run_directory(run)?;
         match generations(&run_directory)?.last() {
             Some(newest) => Archive::open_at(run_directory.join(newest.to_string())).map(Some),
@@ -231,14 +238,14 @@ impl Archive {
     }
 
     /// Opens all generations of a run, newest first.
-    pub fn all(history: &History, run: &RunId) -> Result<Vec<Archive>, Error> {
+    pub fn all_generations(history: &RunHistory, run: &RunId) -> Result<Vec<Archive>, Error> {
         let Some(newest) = Archive::newest(history, run)? else { return Ok(Vec::new()) };
-        let earlier = newest.earlier()?;
+        let earlier = newest.earlier_generations()?;
         Ok([vec![newest], earlier].concat())
     }
 
     /// Opens the earlier generations of the run, newest first.
-    pub fn earlier(&self) -> Result<Vec<Archive>, Error> {
+    pub fn earlier_generations(&self) -> Result<Vec<Archive>, Error> {
         let Some(run_directory) = self.dir.parent() else { return Ok(Vec::new()) };
         let earlier = generations(run_directory)?.into_iter().rev();
         let earlier = earlier.filter(|generation| *generation < self.manifest.record.generation);
@@ -254,14 +261,14 @@ impl Archive {
     }
 
     fn open_at(dir: PathBuf) -> Result<Archive, Error> {
-        let path = dir.join(MANIFEST);
+        let path = dir.join(MANIFEST_FILE);
         let bytes = fs::read(&path).map_err(|error| Error::storage("read", &path, &error))?;
         let manifest = open_manifest(&bytes).map_err(|error| damaged(&path, &error))?;
         Ok(Archive { dir, manifest, draft: None })
     }
 
     pub fn logs(&self) -> PathBuf {
-        self.dir.join(LOGS)
+        self.dir.join(LOGS_DIR)
     }
 
     pub fn summary(&self) -> RunSummary {
@@ -270,7 +277,7 @@ impl Archive {
 
     /// The run as sinks read it.
     pub fn for_sinks<'a>(&'a self, locate_blob: &'a BlobLocator) -> Result<EndedRun<'a>, Error> {
-        let Manifest { record, pipeline, code, .. } = &self.manifest;
+        let ArchiveManifest { record, pipeline, code, .. } = &self.manifest;
         let (graph, entries) = (self.graph()?, Box::new(|| self.entries()));
         Ok(EndedRun { record, pipeline, code, graph, entries, locate_blob })
     }
@@ -287,12 +294,15 @@ impl Archive {
         }
         let path = self.dir.join("graph");
         let bytes = fs::read(&path).map_err(|error| Error::storage("read", &path, &error))?;
-        let opened = envelope::open(Kind::Graph, GRAPH_VERSION, &bytes);
+        let opened = envelope::open(EnvelopeKind::Graph, GRAPH_VERSION, &bytes);
         let (_, graph) = opened.map_err(|error| damaged(&path, &error.into()))?;
-        let found = Graph::hash(graph);
+        let actual = Graph::hash(graph);
         let expected = self.manifest.record.graph;
-        if found != expected {
-            return Err(damaged(&path, &Unreadable::OtherContent { expected, found }));
+        if actual != expected {
+            return Err(damaged(
+                &path,
+                &ArchiveDecodeError::DigestMismatch { expected, found: actual },
+            ));
         }
         Ok(Bytes::copy_from_slice(graph))
     }
@@ -302,14 +312,14 @@ impl Archive {
         if let Some(draft) = &self.draft {
             return Ok(draft.sources.clone());
         }
-        let path = self.dir.join(SOURCES);
+        let path = self.dir.join(SOURCES_FILE);
         let bytes = files::read_if_exists(&path)?;
         let read = bytes.map(|bytes| InputFingerprints::decode(&bytes)).transpose();
         read.map(Option::unwrap_or_default).map_err(|error| damaged(&path, &error.into()))
     }
 
     /// Streams all entries; holds one segment in memory.
-    pub fn entries(&self) -> Entries {
+    pub fn entries(&self) -> RunLogEntries {
         if let Some(draft) = self.draft.clone() {
             return Box::new((0..draft.entries.len()).map(move |at| Ok(draft.entries[at].clone())));
         }
@@ -328,18 +338,18 @@ impl Archive {
         })
     }
 
-    fn segment(&self, name: &SegmentName) -> Result<Vec<RunLogEntry>, Error> {
+    fn segment(&self, name: &SegmentInfo) -> Result<Vec<RunLogEntry>, Error> {
         let (path, bytes) = self.segment_bytes(name)?;
         let mut entries = Vec::new();
         let read = read_segment(name, &bytes, &mut |entry| {
             entries.push(entry);
-            Ok::<(), Unreadable>(())
+            Ok::<(), ArchiveDecodeError>(())
         });
         read.map_err(|error| damaged(&path, &error))?;
         Ok(entries)
     }
 
-    fn segment_bytes(&self, name: &SegmentName) -> Result<(PathBuf, Vec<u8>), Error> {
+    fn segment_bytes(&self, name: &SegmentInfo) -> Result<(PathBuf, Vec<u8>), Error> {
         let path = self.dir.join("segments").join(name.digest.to_string());
         match fs::read(&path) {
             Ok(bytes) => Ok((path, bytes)),
@@ -369,18 +379,21 @@ impl Archive {
     }
 }
 
-fn damaged(path: &Path, error: &Unreadable) -> Error {
+fn damaged(path: &Path, error: &ArchiveDecodeError) -> Error {
     let code = match error {
-        Unreadable::Envelope(envelope::EnvelopeError::Newer { .. }) => Code::Newer,
-        Unreadable::Envelope(envelope::EnvelopeError::Prerelease) => {
+        ArchiveDecodeError::Envelope(envelope::EnvelopeError::UnsupportedVersion { .. }) => {
+            Code::Newer
+        }
+        ArchiveDecodeError::Envelope(envelope::EnvelopeError::Prerelease) => {
             return prerelease::error("the archived run").at(path.display().to_string());
         }
         _ => Code::Damaged,
     };
     let error = Error::new(code, format!("{} {error}", path.display()));
     // The run's directory is the parent of the generation's.
-    let is_generation =
-        |one: &&Path| one.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()).is_some();
+    let is_generation = |ancestor: &&Path| {
+        ancestor.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()).is_some()
+    };
     let run_directory = path.ancestors().find(is_generation).and_then(Path::parent);
     match (code, run_directory) {
         (Code::Newer, _) => error

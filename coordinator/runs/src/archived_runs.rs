@@ -1,43 +1,44 @@
-//! Ended runs, answering the queries of a live run from their archives.
+//! Ended runs, serving the queries of a live run from their archives.
 
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
-use dagmar_api::Approval;
-use dagmar_common::record::retry::RetrySelection;
-
+use dagmar_api::{ApprovalRequest, RunAccess, RunLog, is_inside};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
-use dagmar_common::record::follow::{
-    Change, Detail, LogFragment, LogQuery, Progress, Reason, StepProgress, choose,
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::watch::{
+    Explanation, LogFragment, LogQuery, RunChange, RunProgress, StepProgress, WatchDetail,
+    select_steps,
 };
-use dagmar_common::record::{Alike, Counts, NodeRecord, RunLogEntry, RunSummary, spread, words};
+use dagmar_common::record::{
+    NodeCounts, NodeRecord, RepeatedFrames, RunLogEntry, RunSummary, display, unfold,
+};
 
 use super::archive::Archive;
+use crate::catch_up::missed_changes;
 use crate::explain;
-use crate::logs::{Logs, stored};
-use crate::missed::missed;
-use dagmar_api::{RunAccess, RunLog, is_inside};
+use crate::logs::{LogReader, stream_stored};
 
 /// An archive with the interface of a live run.
 pub struct ArchivedRuns {
     archive: Archive,
-    logs: Arc<dyn Logs>,
+    logs: Arc<dyn LogReader>,
 }
 
 impl ArchivedRuns {
-    pub fn new(archive: Archive, logs: Arc<dyn Logs>) -> Self {
+    pub fn new(archive: Archive, logs: Arc<dyn LogReader>) -> Self {
         ArchivedRuns { archive, logs }
     }
 
     /// The latest earlier generation that has a step which the newest one lacks: a retry can have
     /// different items and branches.
-    fn newest_with(&self, path: &str) -> Result<Option<Archive>, Error> {
+    fn earlier_generation_with(&self, path: &str) -> Result<Option<Archive>, Error> {
         let is_first = self.archive.manifest.record.generation == 0;
         if is_first || has_step(&self.archive, path)? {
             return Ok(None);
         }
-        for earlier in self.archive.earlier()? {
+        for earlier in self.archive.earlier_generations()? {
             if has_step(&earlier, path)? {
                 return Ok(Some(earlier));
             }
@@ -47,7 +48,7 @@ impl ArchivedRuns {
 
     fn refuse<T>(&self) -> Result<T, Error> {
         let record = &self.archive.manifest.record;
-        let (run, status) = (&record.run_id, words::run_status_label(record.status));
+        let (run, status) = (&record.run_id, display::run_status_label(record.status));
         Err(Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
             .with_help(format!("dagmar show {run}")))
     }
@@ -69,11 +70,13 @@ impl RunAccess for ArchivedRuns {
         Ok(run_log)
     }
 
-    fn progress(&self, _run: &RunId, max_steps: usize) -> Result<Progress, Error> {
+    fn progress(&self, _run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
         let mut steps: Vec<StepProgress> = Vec::new();
         for entry in self.archive.entries() {
             match entry? {
-                RunLogEntry::Node(node) if !node.path.contains('.') => steps.push(step(&node)),
+                RunLogEntry::Node(node) if !node.path.contains('.') => {
+                    steps.push(step_progress(&node))
+                }
                 RunLogEntry::Node(node) => {
                     if let Some(step) = steps.last_mut() {
                         step.counts.add(node.status, 1);
@@ -81,27 +84,28 @@ impl RunAccess for ArchivedRuns {
                 }
                 RunLogEntry::Frame(frame) => {
                     if let Some(step) = steps.last_mut() {
-                        let is_own = frame.path.matches('.').count() == 1;
-                        step.frames_ended += u32::from(is_own && frame.status.has_ended());
+                        let is_direct_child = frame.path.matches('.').count() == 1;
+                        step.ended_frame_count +=
+                            u32::from(is_direct_child && frame.status.has_ended());
                     }
                 }
-                RunLogEntry::Alike(alike) => {
+                RunLogEntry::Repeated(folded) => {
                     if let Some(step) = steps.last_mut() {
-                        count_alike(step, &alike);
+                        count_folded(step, &folded);
                     }
                 }
             }
         }
-        let (steps, left_out) = choose(steps.into_iter(), max_steps);
-        Ok(Progress { summary: self.archive.summary(), steps, left_out })
+        let (steps, omitted) = select_steps(steps.into_iter(), max_steps);
+        Ok(RunProgress { summary: self.archive.summary(), steps, omitted_step_count: omitted })
     }
 
-    fn watch(&self, _run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Error> {
+    fn watch(&self, _run: &RunId, _detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
         let record = &self.archive.manifest.record;
         let (sender, receiver) = bounded(1);
-        let at = record.ended.unwrap_or(record.submitted);
+        let at = record.ended_at.unwrap_or(record.submitted_at);
         let end =
-            Change::Ended { at, status: record.status, reason: record.reason.as_str().into() };
+            RunChange::Ended { at, status: record.status, reason: record.reason.as_str().into() };
         // The channel has capacity, and its receiver still exists.
         let _ = sender.send(end);
         Ok(receiver)
@@ -110,14 +114,14 @@ impl RunAccess for ArchivedRuns {
     fn watch_after(
         &self,
         run: &RunId,
-        detail: Detail,
+        detail: WatchDetail,
         after: LogIndex,
-    ) -> Result<Receiver<Change>, Error> {
+    ) -> Result<Receiver<RunChange>, Error> {
         let replayed =
-            missed(self.archive.entries(), detail, after, &self.archive.manifest.record)?;
+            missed_changes(self.archive.entries(), detail, after, &self.archive.manifest.record)?;
         let (sender, receiver) = bounded(replayed.len() + 1);
         let end = self.watch(run, detail)?;
-        for change in replayed.into_iter().map(Change::Step).chain(end) {
+        for change in replayed.into_iter().map(RunChange::Step).chain(end) {
             // The channel has capacity, and its receiver still exists.
             let _ = sender.send(change);
         }
@@ -130,11 +134,11 @@ impl RunAccess for ArchivedRuns {
         query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         let archive = match &query.path {
-            Some(path) => self.newest_with(path)?,
+            Some(path) => self.earlier_generation_with(path)?,
             None => None,
         };
         let entries = archive.as_ref().unwrap_or(&self.archive).entries();
-        stored(entries, self.logs.clone(), query)
+        stream_stored(entries, self.logs.clone(), query)
     }
 
     fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
@@ -145,7 +149,7 @@ impl RunAccess for ArchivedRuns {
         self.refuse()
     }
 
-    fn approve(&self, run: &RunId, _answer: &Approval) -> Result<Arc<str>, Error> {
+    fn approve(&self, run: &RunId, _approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
         Err(Error::new(Code::NotFound, format!("{run} waits for no approval"))
             .with_help(format!("dagmar why {run}")))
     }
@@ -154,45 +158,45 @@ impl RunAccess for ArchivedRuns {
         self.refuse()
     }
 
-    fn why(&self, _run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
+    fn explain(&self, _run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
         explain::why(&self.archive.manifest.record, self.archive.entries(), path)
     }
 }
 
 fn has_step(archive: &Archive, path: &str) -> Result<bool, Error> {
     for entry in archive.entries() {
-        let mut is_there = false;
-        spread(entry?, &mut |entry| {
-            is_there |= matches!(&entry, RunLogEntry::Node(node) if is_inside(&node.path, path));
+        let mut is_found = false;
+        unfold(entry?, &mut |entry| {
+            is_found |= matches!(&entry, RunLogEntry::Node(node) if is_inside(&node.path, path));
             Ok::<(), Error>(())
         })?;
-        if is_there {
+        if is_found {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn step(node: &NodeRecord) -> StepProgress {
+fn step_progress(node: &NodeRecord) -> StepProgress {
     let (first, last) = (node.attempts.first(), node.attempts.last());
     StepProgress {
         name: node.path.clone(),
         status: node.status,
         attempt: last.map_or(0, |last| last.number),
-        began: first.map(|first| first.began),
-        took: last.filter(|last| last.status.has_duration()).map(|last| last.took),
-        frames: node.frames,
-        frames_ended: 0,
-        counts: Counts::default(),
+        started_at: first.map(|first| first.started_at),
+        duration: last.filter(|last| last.status.has_duration()).map(|last| last.duration),
+        frame_count: node.frame_count,
+        ended_frame_count: 0,
+        counts: NodeCounts::default(),
         reason: node.reason.clone(),
     }
 }
 
-fn count_alike(step: &mut StepProgress, alike: &Alike) {
-    if !alike.composite.contains('.') && alike.status.has_ended() {
-        step.frames_ended += alike.count;
+fn count_folded(step: &mut StepProgress, folded: &RepeatedFrames) {
+    if !folded.composite.contains('.') && folded.status.has_ended() {
+        step.ended_frame_count += folded.count;
     }
-    for node in &alike.nodes {
-        step.counts.add(node.status, alike.count.into());
+    for node in &folded.nodes {
+        step.counts.add(node.status, folded.count.into());
     }
 }

@@ -3,22 +3,21 @@
 use std::path::Path;
 
 use crossbeam_channel::Receiver;
-
-use dagmar_api::{RunAccess, RunLog, StartMode, Started};
+use dagmar_api::{RunAccess, RunLog, StartMode, StartedRun};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::list::{ListRunsQuery, Page};
+use dagmar_common::record::list::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
 use dagmar_storage::CodeManifest;
 
 use crate::archive::Archive;
-use crate::{BlobSource, History, Retention, WorkingTree};
+use crate::{BlobSource, Retention, RunHistory, WorkingTree};
 
 /// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
-pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
+pub trait RunBackend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// The archives of ended runs.
-    fn history(&self) -> Result<History, Error>;
+    fn history(&self) -> Result<RunHistory, Error>;
 
     /// Calls `call` with the run where it is now, and again if the run moved meanwhile.
     fn with_run<T>(
@@ -29,20 +28,20 @@ pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
 
     /// The last archive of a run, which is waited for if the run has just ended. Returns None if the
     /// run is live, and fails if it is interrupted.
-    fn ended(&self, run: &RunId) -> Result<Option<Archive>, Error>;
+    fn archive_if_ended(&self, run: &RunId) -> Result<Option<Archive>, Error>;
 
     fn contains(&self, run: &RunId) -> Result<bool, Error>;
 
     /// All runs, oldest first. The summary of a live run may have only its name and start time.
     fn summaries(&self) -> Result<Vec<RunSummary>, Error>;
 
-    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error>;
+    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error>;
 
     /// Writes a run to the log, and returns when it is durable.
-    fn start(&self, launch: Launch, mode: StartMode) -> Result<Started, Error>;
+    fn start(&self, launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error>;
 
     /// Takes over a run whose process has died. Returns None if the run is not interrupted.
-    fn recover(&self, run: &RunId, recovery: Recovery) -> Result<Option<Started>, Error>;
+    fn recover(&self, run: &RunId, recovery: RecoveryAction) -> Result<Option<StartedRun>, Error>;
 
     fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error>;
 
@@ -73,7 +72,7 @@ pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
 }
 
 /// A new run, or the next generation of an archived one.
-pub struct Launch {
+pub struct RunLaunch {
     pub submission: Submission,
     pub import: Option<ImportedSteps>,
 }
@@ -84,13 +83,13 @@ pub struct ImportedSteps {
     pub generation: u32,
     /// Encoded for the state machine's import command.
     pub steps: Vec<u8>,
-    /// Whether the kept results are known to match the current files. If not, the run must go on
+    /// Whether the kept results are known to match the current files. If not, the run must keep
     /// recording the files from which they were made.
     pub inputs_verified: bool,
 }
 
 /// What happens to an interrupted run.
-pub enum Recovery {
+pub enum RecoveryAction {
     Resume(StartMode),
     /// The run is cancelled before any of its steps can start.
     Cancel {

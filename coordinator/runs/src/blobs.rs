@@ -5,16 +5,16 @@ use std::io::Read as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use dagmar_common::data::DataFile;
+use dagmar_api::{RunLog, RunLogEntries};
+use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::large;
+use dagmar_common::large_value;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
 use dagmar_storage::{BlobStore, CodeManifest, InputFingerprints};
 
 use crate::snapshots;
-use dagmar_api::{Entries, RunLog};
 
 /// Read access to the blobs of a backend.
 pub trait BlobSource {
@@ -27,7 +27,7 @@ pub trait BlobSource {
     fn read_blob(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         let mut content = Vec::new();
         let read = self.open_blob(blob)?.read_to_end(&mut content);
-        read.map(|_| content).map_err(|error| Error::storage("read", &name_of(blob), &error))
+        read.map(|_| content).map_err(|error| Error::storage("read", &display_name(blob), &error))
     }
 }
 
@@ -37,48 +37,48 @@ pub(crate) fn copy_missing(
     blobs: &[Digest],
     into: &BlobStore,
 ) -> Result<(), Error> {
-    let mut missing = blobs.iter().copied().filter(|blob| !into.has(*blob)).peekable();
+    let mut missing = blobs.iter().copied().filter(|blob| !into.contains(*blob)).peekable();
     if missing.peek().is_none() {
         return Ok(());
     }
     let mut writer = into.writer()?;
     for blob in missing {
-        writer.add_open_file(from.open_blob(blob)?, &name_of(blob))?;
+        writer.add_open_file(from.open_blob(blob)?, &display_name(blob))?;
     }
     writer.commit_durably()
 }
 
 /// What error messages call a blob.
-fn name_of(blob: Digest) -> PathBuf {
+fn display_name(blob: Digest) -> PathBuf {
     blob.to_string().into()
 }
 
 /// Visits every blob that a run references, some of them more than once. `read` returns the
 /// content of one.
-pub fn each(
+pub fn visit_run(
     run_log: RunLog,
     read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
     visit: &mut dyn FnMut(Digest),
 ) -> Result<(), Error> {
     let record = &run_log.record;
-    each_in(&record.parameters_at_start, visit);
-    each_in(&record.parameters_at_end, visit);
+    visit_values(&record.initial_parameters, visit);
+    visit_values(&record.final_parameters, visit);
     let context = &record.context;
-    for manifest in snapshots::all(context).into_iter().chain(context.exported_snapshot) {
-        each_of_project(manifest, read, visit)?;
+    for manifest in snapshots::all_snapshots(context).into_iter().chain(context.exported_snapshot) {
+        visit_snapshot(manifest, read, visit)?;
     }
-    each_of_steps(run_log.entries, visit)
+    visit_steps(run_log.entries, visit)
 }
 
 /// Visits the listing of a checkpoint, and its files.
-pub fn each_of_checkpoint(
+pub fn visit_checkpoint(
     listing: Digest,
     store: &dyn BlobSource,
     visit: &mut dyn FnMut(Digest),
 ) -> Result<(), Error> {
     visit(listing);
     match store.read_blob(listing) {
-        Ok(text) => DataFile::listed(&text)?.iter().for_each(|file| visit(file.blob)),
+        Ok(text) => ArtifactFile::decode_list(&text)?.iter().for_each(|file| visit(file.blob)),
         // Without its listing, the step starts from scratch.
         Err(error) if error.code == Code::NotFound => {}
         Err(error) => return Err(error),
@@ -87,7 +87,7 @@ pub fn each_of_checkpoint(
 }
 
 /// Visits the manifest of a code snapshot, and its files.
-pub fn each_of_project(
+pub fn visit_snapshot(
     manifest: Digest,
     read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
     visit: &mut dyn FnMut(Digest),
@@ -103,21 +103,22 @@ pub fn each_of_project(
 }
 
 /// The files of a code snapshot; None if steps run in place.
-pub fn project(
+pub fn snapshot_fingerprints(
     snapshot: Option<Digest>,
     read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
 ) -> Result<Option<InputFingerprints>, Error> {
-    let sources = |manifest| Ok(InputFingerprints::of(&CodeManifest::decode(&read(manifest)?)?));
+    let sources =
+        |manifest| Ok(InputFingerprints::from_manifest(&CodeManifest::decode(&read(manifest)?)?));
     snapshot.map(sources).transpose()
 }
 
 /// Visits the inputs and outputs of steps. The inputs of a single-step run come from another run.
-pub fn each_of_steps(entries: Entries, visit: &mut dyn FnMut(Digest)) -> Result<(), Error> {
+pub fn visit_steps(entries: RunLogEntries, visit: &mut dyn FnMut(Digest)) -> Result<(), Error> {
     for entry in entries {
         match entry? {
-            RunLogEntry::Node(node) => each_of_step(&node, visit),
-            RunLogEntry::Alike(alike) => {
-                alike.nodes.iter().for_each(|node| each_of_step(node, visit));
+            RunLogEntry::Node(node) => visit_step(&node, visit),
+            RunLogEntry::Repeated(folded) => {
+                folded.nodes.iter().for_each(|node| visit_step(node, visit));
             }
             RunLogEntry::Frame(_) => {}
         }
@@ -125,14 +126,14 @@ pub fn each_of_steps(entries: Entries, visit: &mut dyn FnMut(Digest)) -> Result<
     Ok(())
 }
 
-fn each_of_step(node: &NodeRecord, visit: &mut dyn FnMut(Digest)) {
-    each_in(&node.outputs, visit);
-    node.attempts.iter().for_each(|attempt| each_in(&attempt.parameters, visit));
+fn visit_step(node: &NodeRecord, visit: &mut dyn FnMut(Digest)) {
+    visit_values(&node.outputs, visit);
+    node.attempts.iter().for_each(|attempt| visit_values(&attempt.parameters, visit));
 }
 
-fn each_in(values: &[(Arc<str>, Value)], visit: &mut dyn FnMut(Digest)) {
+fn visit_values(values: &[(Arc<str>, Value)], visit: &mut dyn FnMut(Digest)) {
     for (name, value) in values {
-        large::blobs_of(name, value).into_iter().for_each(&mut *visit);
+        large_value::blobs_of(name, value).into_iter().for_each(&mut *visit);
     }
 }
 
@@ -142,32 +143,33 @@ mod tests {
     use dagmar_storage::{ManifestContent, ManifestEntry};
 
     use super::*;
-    use crate::testing::{node, story_of};
+    use crate::testing::{node, run_log_of};
 
     #[test]
-    fn files_projects_and_large_values_are_visited() {
+    fn artifacts_snapshots_and_large_values_are_visited() {
         let [file, text, source] = [1, 2, 3].map(|byte| Digest([byte; 32]));
-        let content = ManifestContent::File { blob: source, size: 1, is_program: false };
-        let project = CodeManifest::new(vec![ManifestEntry { path: "a.py".into(), content }])
+        let content = ManifestContent::File { blob: source, size: 1, is_executable: false };
+        let manifest = CodeManifest::new(vec![ManifestEntry { path: "a.py".into(), content }])
             .unwrap()
             .encode();
-        let of_project = Digest::of(&project);
+        let snapshot = Digest::of(&manifest);
 
-        let output = DataFile {
+        let output = ArtifactFile {
             path: "out.csv".into(),
             blob: file,
             size: 3,
-            is_program: false,
+            is_executable: false,
             is_stored: true,
         };
         let output = output.to_output();
         let mut step = node("step", NodeStatus::Succeeded);
-        step.outputs = vec![(output.name, output.value), ("x".into(), large::reference(text, 9))];
-        let mut run_log = story_of(vec![RunLogEntry::Node(step)]);
-        run_log.record.context.code_snapshot = Some(of_project);
+        step.outputs =
+            vec![(output.name, output.value), ("x".into(), large_value::reference(text, 9))];
+        let mut run_log = run_log_of(vec![RunLogEntry::Node(step)]);
+        run_log.record.context.code_snapshot = Some(snapshot);
 
-        let (mut found, read) = (Vec::new(), |_| Ok(project.clone()));
-        each(run_log, &read, &mut |blob| found.push(blob)).unwrap();
-        assert_eq!(found, [of_project, source, file, text]);
+        let (mut visited, read) = (Vec::new(), |_| Ok(manifest.clone()));
+        visit_run(run_log, &read, &mut |blob| visited.push(blob)).unwrap();
+        assert_eq!(visited, [snapshot, source, file, text]);
     }
 }

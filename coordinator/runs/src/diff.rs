@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use dagmar_api::{RunAccess, RunLog};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::compare::{ComparedRun, Difference, PACKAGES_OF, compare};
+use dagmar_common::record::compare::{ComparedRun, Difference, PACKAGES_PREFIX, compare};
 use dagmar_proto::v1;
 
 use crate::inputs::InputFiles;
-use crate::steps::each_step;
-use crate::{Backend, Runs, images};
+use crate::steps::for_each_step;
+use crate::{RunBackend, Runs, images};
 
 /// The steps of both runs are held in memory.
 const RUN_STEPS_MAX: usize = 250_000;
@@ -20,17 +20,17 @@ const ITEMS_MAX: usize = 1_000;
 const VALUE_CHARS_MAX: usize = 1_000;
 
 pub(crate) fn diff(
-    runs: &Runs<impl Backend>,
+    runs: &Runs<impl RunBackend>,
     request: &v1::DiffRunsRequest,
 ) -> Result<v1::DiffRunsResponse, Error> {
-    let load = |run: &str| side(runs.run_log(&check_run_id(run)?)?);
+    let load = |run: &str| load_side(runs.run_log(&check_run_id(run)?)?);
     let (left, right) = (load(&request.left_run_id)?, load(&request.right_run_id)?);
     let comparison = compare(&left, &right);
-    let mut causes = comparison.given;
+    let mut causes = comparison.inputs;
     if let Some((first, _)) = comparison.steps.first() {
         InputFiles::of_backend(&runs.0)?.add_causes([&left, &right], first, &mut causes)?;
     }
-    for difference in comparison.around {
+    for difference in comparison.environment {
         causes.extend(package_differences(&runs.0, &difference).unwrap_or(vec![difference]));
     }
     let max_steps = match request.max_steps {
@@ -39,10 +39,10 @@ pub(crate) fn diff(
     };
     let omitted_steps = comparison.steps.len().saturating_sub(max_steps) as u64;
     let steps = comparison.steps.into_iter().take(max_steps).map(|(path, differences)| {
-        v1::StepDifference { path: path.to_string(), differences: messages(differences) }
+        v1::StepDifference { path: path.to_string(), differences: to_messages(differences) }
     });
     Ok(v1::DiffRunsResponse {
-        causes: messages(causes),
+        causes: to_messages(causes),
         steps: steps.collect(),
         omitted_step_count: omitted_steps,
     })
@@ -51,32 +51,32 @@ pub(crate) fn diff(
 /// Breaks a difference between two Python environments down into packages, if the backend
 /// still has both environments.
 fn package_differences(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     environments: &Difference,
 ) -> Option<Vec<Difference>> {
-    environments.what.strip_prefix(PACKAGES_OF)?;
-    let [left, right] = environments.texts.each_ref().map(|identity| {
+    environments.name.strip_prefix(PACKAGES_PREFIX)?;
+    let [left, right] = environments.values.each_ref().map(|identity| {
         let list = backend.python_packages(identity.as_deref()?)?;
         // The first line is the version of Python.
-        let pairs = list.lines().filter_map(|it| it.split_once("==").or(it.split_once(' ')));
+        let pairs = list.lines().filter_map(|line| line.split_once("==").or(line.split_once(' ')));
         Some(pairs.map(|(name, version)| (name.to_owned(), version.to_owned())).collect())
     });
     let [left, right]: [BTreeMap<String, String>; 2] = [left?, right?];
     let names: BTreeSet<&String> = left.keys().chain(right.keys()).collect();
     let changed = names.into_iter().filter(|name| left.get(*name) != right.get(*name));
     let differences = changed.map(|name| Difference {
-        what: format!("package {name}"),
-        texts: [&left, &right].map(|versions| versions.get(name).cloned()),
+        name: format!("package {name}"),
+        values: [&left, &right].map(|versions| versions.get(name).cloned()),
     });
     Some(differences.collect())
 }
 
 /// Loads a run as one side of a comparison.
-pub fn side(run_log: RunLog) -> Result<ComparedRun, Error> {
+pub fn load_side(run_log: RunLog) -> Result<ComparedRun, Error> {
     let graph = images::unpinned(run_log.decode_graph()?);
     let code = run_log.record.context.code_identities.clone();
     let mut side = ComparedRun::new(run_log.record, graph, code);
-    each_step(run_log.entries, |step| {
+    for_each_step(run_log.entries, |step| {
         if side.steps.len() >= RUN_STEPS_MAX {
             let run = &side.record.run_id;
             return Err(Error::new(Code::Usage, format!("{run} is too large to compare"))
@@ -90,12 +90,12 @@ pub fn side(run_log: RunLog) -> Result<ComparedRun, Error> {
 }
 
 /// Converts a difference for a response, with its values truncated.
-pub fn message(Difference { what, texts }: Difference) -> v1::Difference {
+pub fn to_message(Difference { name: subject, values }: Difference) -> v1::Difference {
     let truncated = |text: String| text.chars().take(VALUE_CHARS_MAX).collect();
-    let [left, right] = texts.map(|text| text.map(truncated));
-    v1::Difference { subject: what, left, right }
+    let [left, right] = values.map(|text| text.map(truncated));
+    v1::Difference { subject, left, right }
 }
 
-fn messages(differences: Vec<Difference>) -> Vec<v1::Difference> {
-    differences.into_iter().take(ITEMS_MAX).map(message).collect()
+fn to_messages(differences: Vec<Difference>) -> Vec<v1::Difference> {
+    differences.into_iter().take(ITEMS_MAX).map(to_message).collect()
 }

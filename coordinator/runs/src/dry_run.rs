@@ -2,22 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_api::Entries;
+use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
 use dagmar_common::ids::RunId;
-use dagmar_common::large;
+use dagmar_common::large_value;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::compare::general;
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{RunSummary, Submission};
+use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
-use dagmar_common::view::{Scope, View};
-use dagmar_compiler::{Bindings, Conditions};
+use dagmar_compiler::{ConditionBindings, ConditionEvaluator};
 use dagmar_proto::v1::{self, StepAction, WorkerStatus};
 
 use crate::retry::plan::{Listing, describe};
-use crate::steps::each_step;
-use crate::{Backend, reuse};
+use crate::steps::for_each_step;
+use crate::{RunBackend, reuse};
 
 /// For tasks with `cache: true`, by path: why they will run. No reason means a cache hit, and a
 /// task that is absent cannot be predicted.
@@ -27,7 +27,7 @@ const UNLESS_CACHED: &str = "unless an earlier run had the same files and values
 const LISTED_WORKERS_MAX: usize = 100;
 
 pub(crate) fn plan(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     submission: &Submission,
     use_cached: Option<&RunId>,
 ) -> Result<v1::RunPlan, Error> {
@@ -50,7 +50,7 @@ pub(crate) fn plan(
 }
 
 fn plan_from_cache(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     submission: &Submission,
     graph: &Graph,
 ) -> Result<v1::RunPlan, Error> {
@@ -59,8 +59,8 @@ fn plan_from_cache(
     if graph.tasks.iter().any(|task| task.cache) {
         if let Some(tree) = backend.working_tree() {
             forecast = tree.forecast_cache(submission, graph);
-        } else if let Some((run, found)) = forecast_from_last_run(backend, submission, graph)? {
-            (plan.forecast_run_id, forecast) = (run.to_string(), found);
+        } else if let Some((run, predicted)) = forecast_from_last_run(backend, submission, graph)? {
+            (plan.forecast_run_id, forecast) = (run.to_string(), predicted);
         }
     }
     let step = |(path, task): (String, &Task)| {
@@ -87,7 +87,7 @@ fn plan_from_cache(
 /// On a cluster only workers can look up the cache, because their environment is part of the key.
 /// So this compares the submission with the last run of its pipeline.
 fn forecast_from_last_run(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     submission: &Submission,
     graph: &Graph,
 ) -> Result<Option<(RunId, CacheForecast)>, Error> {
@@ -95,7 +95,9 @@ fn forecast_from_last_run(
         return Ok(None);
     }
     let (runs, pipeline) = (backend.summaries()?, submission.context.pipeline());
-    let Some(last) = runs.iter().rfind(|run| run.ended.is_some() && run.is_of(pipeline)) else {
+    let Some(last) =
+        runs.iter().rfind(|run| run.ended_at.is_some() && run.is_of_pipeline(pipeline))
+    else {
         return Ok(None);
     };
     let (archive, plan) = reuse::plan(backend, submission, &last.run_id)?;
@@ -113,14 +115,14 @@ fn forecast_from_last_run(
 }
 
 /// The steps of a run that left no cache entry, or that hit one of a run that has been removed.
-fn uncached_steps(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<String>, Error> {
+fn uncached_steps(entries: RunLogEntries, runs: &[RunSummary]) -> Result<BTreeSet<String>, Error> {
     let exists = |entry: &Value| {
         let entry = entry.to_json();
         let from = entry["from"].as_str().and_then(|from| from.split('/').next());
         from.is_none_or(|from| runs.iter().rev().any(|run| run.run_id.as_str() == from))
     };
     let mut uncached = BTreeSet::new();
-    each_step(entries, |step| {
+    for_each_step(entries, |step| {
         // A step without attempts got its result from `--use-cached`.
         if step.attempts.is_empty()
             || !step
@@ -128,7 +130,7 @@ fn uncached_steps(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<Stri
                 .iter()
                 .any(|(name, entry)| OutputKind::CacheStatus.matches(name) && exists(entry))
         {
-            uncached.insert(general(&step.path));
+            uncached.insert(wildcard_path(&step.path));
         }
         Ok(())
     })?;
@@ -138,23 +140,27 @@ fn uncached_steps(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<Stri
 /// The parameters that the first steps of a run see.
 pub fn initial_scope(submission: &Submission) -> Scope {
     let values = submission.parameters.iter();
-    let overlay = values.fold(View::default(), |view, (name, it)| view.with(name, 0, it.clone()));
+    let overlay =
+        values.fold(ValueView::default(), |view, (name, value)| view.with(name, 0, value.clone()));
     Scope { overlay, base: None }
 }
 
 /// The steps that the pipeline and its parameters disable, by path, each with the reason.
 fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, String> {
-    let (parameters, mut conditions) = (initial_scope(submission), Conditions::default());
+    let (parameters, mut conditions) = (initial_scope(submission), ConditionEvaluator::default());
     let mut is_false = |when: &str| {
         // A condition on a large value stays undecided.
-        let whole =
-            large::resolve_scope(&parameters, |it| when.contains(it), &mut |_| Err(String::new()));
-        whole.is_ok_and(|parameters| {
-            let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
-            conditions.decide(when, &bindings) == Ok(false)
+        let resolved = large_value::resolve_scope(&parameters, |it| when.contains(it), &mut |_| {
+            Err(String::new())
+        });
+        resolved.is_ok_and(|parameters| {
+            let bindings =
+                ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+            conditions.evaluate(when, &bindings) == Ok(false)
         })
     };
-    let depends_on_states = |it: &Condition| it.closing.is_some() || !it.states.is_empty();
+    let depends_on_states =
+        |it: &Condition| it.finalizer.is_some() || !it.referenced_steps.is_empty();
     let mut pending = Vec::new();
     for condition in &graph.conditions {
         let reason = match &condition.when {
@@ -191,17 +197,19 @@ fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, Str
 fn add_workers(plan: &mut v1::RunPlan, graph: &Graph, mut workers: Vec<v1::WorkerSummary>) {
     workers.retain(|worker| !worker.draining && worker.status() != WorkerStatus::Lost);
     plan.worker_count = Some(workers.len() as u32);
-    let offers = workers.iter().map(|worker| {
-        let amounts = worker.resources.iter().map(|it| (it.name.clone(), it.amount));
-        let labels = worker.labels.iter().map(|it| (it.key.clone(), it.value.clone()));
+    let capacities = workers.iter().map(|worker| {
+        let amounts = worker.resources.iter().map(|entry| (entry.name.clone(), entry.amount));
+        let labels = worker.labels.iter().map(|entry| (entry.key.clone(), entry.value.clone()));
         (worker, amounts.collect::<Vec<_>>(), labels.collect::<Vec<_>>())
     });
-    let (offers, tasks): (Vec<_>, BTreeMap<_, _>) = (offers.collect(), graph.steps().collect());
+    let (capacities, tasks): (Vec<_>, BTreeMap<_, _>) =
+        (capacities.collect(), graph.steps().collect());
     for step in &mut plan.steps {
         let Some(task) = tasks.get(&step.path) else { continue };
-        let needs = task.needs();
-        for (worker, amounts, labels) in &offers {
-            if task.resources.cpu_millis <= worker.cpu_millis && needs.fits(amounts, labels) {
+        let requirements = task.requirements();
+        for (worker, amounts, labels) in &capacities {
+            if task.resources.cpu_millis <= worker.cpu_millis && requirements.fits(amounts, labels)
+            {
                 step.eligible_worker_count += 1;
                 if step.workers.len() < LISTED_WORKERS_MAX {
                     step.workers.push(worker.name.clone());

@@ -1,36 +1,45 @@
 //! `why` for ended runs: the outcome of a run and of its steps, from the run log.
 
+use dagmar_api::{RunLogEntries, is_inside};
 use dagmar_common::error::Error;
-use dagmar_common::record::follow::Reason;
+use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{
-    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, spread, words,
+    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, display, unfold,
 };
-
-use dagmar_api::{Entries, is_inside};
 
 /// Failed steps explained for a whole run.
 const REASONS_MAX: usize = 10;
 
 /// Explains the end of the run, or that of the step at `path`, and every failed step inside.
-pub fn why(record: &RunRecord, entries: Entries, path: Option<&str>) -> Result<Vec<Reason>, Error> {
+pub fn why(
+    record: &RunRecord,
+    entries: RunLogEntries,
+    path: Option<&str>,
+) -> Result<Vec<Explanation>, Error> {
     let mut reasons = Vec::new();
     if path.is_none() {
-        let mut sentence = format!("the run has ended: {}", words::run_status_label(record.status));
+        let mut message =
+            format!("the run has ended: {}", display::run_status_label(record.status));
         if !record.reason.is_empty() {
-            sentence += &format!(", {}", record.reason);
+            message += &format!(", {}", record.reason);
         }
-        reasons.push(Reason { path: "".into(), sentence, details: Vec::new(), asks: false });
+        reasons.push(Explanation {
+            path: "".into(),
+            message,
+            details: Vec::new(),
+            awaiting_approval: false,
+        });
     }
-    let (mut item, mut more) = (None, 0_u64);
+    let (mut item, mut omitted) = (None, 0_u64);
     for entry in entries {
-        spread(entry?, &mut |entry| {
+        unfold(entry?, &mut |entry| {
             let node = match entry {
                 RunLogEntry::Node(node) => node,
                 RunLogEntry::Frame(frame) => {
                     item = Some(frame);
                     return Ok(());
                 }
-                RunLogEntry::Alike(_) => return Ok(()),
+                RunLogEntry::Repeated(_) => return Ok(()),
             };
             let has_failed = node.status == NodeStatus::Failed;
             let is_selected = match path {
@@ -38,31 +47,31 @@ pub fn why(record: &RunRecord, entries: Entries, path: Option<&str>) -> Result<V
                 None => has_failed,
             };
             if is_selected && reasons.len() >= REASONS_MAX {
-                more += 1;
+                omitted += 1;
                 return Ok(());
             }
             if is_selected {
                 let item = item.as_ref().filter(|item| is_inside(&node.path, &item.path));
-                reasons.push(why_node(&node, item));
+                reasons.push(explain_node(&node, item));
             }
             Ok::<(), Error>(())
         })?;
     }
-    if more > 0 {
-        let (sentence, details) = (format!("{more} more steps failed"), Vec::new());
-        reasons.push(Reason { path: "".into(), sentence, details, asks: false });
+    if omitted > 0 {
+        let (message, details) = (format!("{omitted} more steps failed"), Vec::new());
+        reasons.push(Explanation { path: "".into(), message, details, awaiting_approval: false });
     }
     Ok(reasons)
 }
 
-fn why_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Reason {
+fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     // An attempt that was lost with its worker has the number of the next one.
     let attempts = node.attempts.last().map_or(0, |last| last.number);
-    let sentence = match node.status {
+    let message = match node.status {
         NodeStatus::Succeeded if attempts > 1 => format!("succeeded at attempt {attempts}"),
         NodeStatus::Succeeded => "succeeded".to_owned(),
         NodeStatus::Failed => match node.attempts.last().and_then(|last| last.reason) {
-            Some(reason) => format!("failed: {}", words::exit_reason(reason)),
+            Some(reason) => format!("failed: {}", display::exit_reason(reason)),
             None if node.reason.is_empty() => "failed".to_owned(),
             None => format!("failed: {}", node.reason),
         },
@@ -74,13 +83,13 @@ fn why_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Reason {
         }
     };
     let details = node.attempts.iter().map(|attempt| {
-        let (number, status) = (attempt.number, words::attempt_status_label(attempt.status));
-        let reason = attempt.reason.map(words::exit_reason).unwrap_or_default();
+        let (number, status) = (attempt.number, display::attempt_status_label(attempt.status));
+        let reason = attempt.reason.map(display::exit_reason).unwrap_or_default();
         let mut detail = format!("attempt {number} on {}: {status}", attempt.worker);
         if !reason.is_empty() {
             detail += &format!(" {reason}");
         }
-        if let Some(took) = words::format_attempt_duration(attempt.status, attempt.took) {
+        if let Some(took) = display::format_attempt_duration(attempt.status, attempt.duration) {
             detail += &format!(" after {took}");
         }
         detail
@@ -88,10 +97,10 @@ fn why_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Reason {
     let item =
         item.filter(|item| !item.label.is_empty()).map(|item| format!("item: {}", item.label));
     let item = item.into_iter().filter(|_| node.status == NodeStatus::Failed);
-    Reason {
+    Explanation {
         path: node.path.clone(),
-        sentence,
+        message,
         details: item.chain(details).collect(),
-        asks: false,
+        awaiting_approval: false,
     }
 }

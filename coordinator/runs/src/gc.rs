@@ -12,14 +12,14 @@ use dagmar_proto::v1;
 use dagmar_storage::REUPLOAD_AFTER;
 
 use crate::archive::Archive;
-use crate::{Backend, blobs};
+use crate::{RunBackend, blobs};
 
 pub(crate) fn collect(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     request: &v1::CollectGarbageRequest,
 ) -> Result<v1::CollectGarbageResponse, Error> {
     // A default of zero would delete the uploads of runs that are about to be submitted.
-    let grace = request.grace_period.filter(|it| it.seconds >= 0 && it.nanos >= 0);
+    let grace = request.grace_period.filter(|period| period.seconds >= 0 && period.nanos >= 0);
     let grace = grace.ok_or_else(|| Error::new(Code::Usage, "a grace period is required"))?;
     backend.prepare_deletion()?;
     let (now, runs) = (clock::wall(), backend.all_runs()?);
@@ -30,13 +30,13 @@ pub(crate) fn collect(
             .with_help("dagmar ls --all    lists the runs that cannot be read"));
     }
     // A live run references a blob only after the step that stored it has ended.
-    let needed_since = minus(now, span(&grace)).min(oldest_live(&runs).unwrap_or(now));
-    let added = if backend.has_shared_store() && needed_since < now {
+    let needed_since = minus(now, span(&grace)).min(oldest_live_submission(&runs).unwrap_or(now));
+    let extra_grace = if backend.has_shared_store() && needed_since < now {
         Span::from(REUPLOAD_AFTER)
     } else {
         Span(0)
     };
-    let cutoff = minus(needed_since, added);
+    let cutoff = minus(needed_since, extra_grace);
     let old = backend.blobs_older_than(clock::system(cutoff))?;
     let mut garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
     // Only another coordinator may know which checkpoint of a step is the current one.
@@ -45,7 +45,7 @@ pub(crate) fn collect(
             break;
         }
         for listing in backend.checkpoints_of(&run.run_id)? {
-            blobs::each_of_checkpoint(listing, backend, &mut |blob| _ = garbage.remove(&blob))?;
+            blobs::visit_checkpoint(listing, backend, &mut |blob| _ = garbage.remove(&blob))?;
         }
     }
     let garbage = Vec::from_iter(garbage);
@@ -59,14 +59,14 @@ pub(crate) fn collect(
     Ok(v1::CollectGarbageResponse {
         blob_count: sizes.len() as u64,
         size_bytes: sizes.iter().map(|(_, size)| size).sum(),
-        added_grace_period: Some(duration(added)),
+        added_grace_period: Some(duration(extra_grace)),
     })
 }
 
 /// The candidates that nothing references, apart from the `removed` runs. Fails if any other
 /// run cannot be read.
 pub fn unreferenced(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     mut candidates: HashSet<Digest>,
     removed: &BTreeSet<RunId>,
 ) -> Result<HashSet<Digest>, Error> {
@@ -79,20 +79,20 @@ pub fn unreferenced(
         let mark = &mut |blob| _ = candidates.remove(&blob);
         let current = backend.with_run(&run.run_id, |access| access.run_log(&run.run_id))?;
         let generation = current.record.generation;
-        blobs::each(current, &read, mark)?;
-        for archive in Archive::all(history, &run.run_id)? {
+        blobs::visit_run(current, &read, mark)?;
+        for archive in Archive::all_generations(history, &run.run_id)? {
             if archive.manifest.record.generation != generation {
-                blobs::each(archive.run_log()?, &read, mark)?;
+                blobs::visit_run(archive.run_log()?, &read, mark)?;
             }
         }
     }
-    backend.each_root(removed, &mut |blob| _ = candidates.remove(&blob))?;
+    backend.visit_roots(removed, &mut |blob| _ = candidates.remove(&blob))?;
     Ok(candidates)
 }
 
 /// When the oldest run that has not ended was submitted.
-pub(crate) fn oldest_live(runs: &[RunSummary]) -> Option<WallTime> {
-    runs.iter().filter(|run| run.ended.is_none()).map(|run| run.submitted).min()
+pub(crate) fn oldest_live_submission(runs: &[RunSummary]) -> Option<WallTime> {
+    runs.iter().filter(|run| run.ended_at.is_none()).map(|run| run.submitted_at).min()
 }
 
 fn minus(time: WallTime, span: Span) -> WallTime {

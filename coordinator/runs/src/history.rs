@@ -10,17 +10,17 @@ use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::RunId;
 
 use crate::archive::Archive;
-use crate::index::{self, Index};
+use crate::index::{self, RunIndex};
 
 /// The directory that holds the archives and the index.
 #[derive(Clone, Debug)]
-pub struct History {
+pub struct RunHistory {
     directory: PathBuf,
 }
 
-impl History {
+impl RunHistory {
     pub fn at(directory: impl Into<PathBuf>) -> Self {
-        History { directory: directory.into() }
+        RunHistory { directory: directory.into() }
     }
 
     pub fn directory(&self) -> &Path {
@@ -28,23 +28,23 @@ impl History {
     }
 
     /// The archives: a directory per run, with one per generation in it.
-    pub fn runs(&self) -> PathBuf {
+    pub fn runs_dir(&self) -> PathBuf {
         self.directory.join("runs")
     }
 
     /// The directory with the archives of one run, after a check that it contains no links.
     pub fn run_directory(&self, run: &RunId) -> Result<PathBuf, Error> {
-        let directory = self.runs().join(run.as_str());
+        let directory = self.runs_dir().join(run.as_str());
         dagmar_storage::files::refuse_links(&directory, |_| true).map(|()| directory)
     }
 
-    pub fn index(&self) -> PathBuf {
+    pub fn index_path(&self) -> PathBuf {
         self.directory.join("index")
     }
 
     /// Whether a run has an archive, readable or not.
     pub fn contains(&self, run: &RunId) -> Result<bool, Error> {
-        let directory = self.runs().join(run.as_str());
+        let directory = self.runs_dir().join(run.as_str());
         directory.try_exists().map_err(|error| Error::storage("look for", &directory, &error))
     }
 
@@ -60,7 +60,7 @@ impl History {
         for run in runs {
             // Renamed first, so that a crash leaves no partial run.
             fs::create_dir_all(&trash).map_err(|error| Error::storage("make", &trash, &error))?;
-            let directory = self.runs().join(run.as_str());
+            let directory = self.runs_dir().join(run.as_str());
             match fs::rename(&directory, trash.join(run.as_str())) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(Error::storage("remove", &directory, &error));
@@ -80,11 +80,11 @@ impl History {
     }
 
     /// Lists all ended runs. The index is only a cache: archives that are missing from it are read
-    /// directly. `name` accepts the names of directories that may be runs.
-    pub fn list(&self, name: impl Fn(&str) -> Option<RunId>) -> Result<Index, Error> {
+    /// directly. `parse_name` accepts the names of directories that may be runs.
+    pub fn list(&self, parse_name: impl Fn(&str) -> Option<RunId>) -> Result<RunIndex, Error> {
         let (mut index, directories) = self.with_directories(|| index::read(self))?;
         let listed = index.runs.iter().map(|run| run.run_id.clone()).collect();
-        self.add_unlisted(&mut index, &listed, &directories, name);
+        self.add_unlisted(&mut index, &listed, &directories, parse_name);
         Ok(index)
     }
 
@@ -92,13 +92,13 @@ impl History {
     pub fn newest(
         &self,
         limit: usize,
-        name: impl Fn(&str) -> Option<RunId>,
-    ) -> Result<(Index, usize), Error> {
+        parse_name: impl Fn(&str) -> Option<RunId>,
+    ) -> Result<(RunIndex, usize), Error> {
         let ((mut index, listed), directories) =
             self.with_directories(|| index::newest(self, limit))?;
-        let before = index.runs.len();
-        self.add_unlisted(&mut index, &listed, &directories, name);
-        let unlisted = index.runs.len() - before;
+        let indexed = index.runs.len();
+        self.add_unlisted(&mut index, &listed, &directories, parse_name);
+        let unlisted = index.runs.len() - indexed;
         Ok((index, listed.len() + unlisted))
     }
 
@@ -108,8 +108,8 @@ impl History {
         read: impl FnOnce() -> Result<T, Error>,
     ) -> Result<(T, Vec<OsString>), Error> {
         let list = || -> Vec<OsString> {
-            let found = std::fs::read_dir(self.runs()).into_iter().flatten().flatten();
-            found.map(|entry| entry.file_name()).collect()
+            let entries = std::fs::read_dir(self.runs_dir()).into_iter().flatten().flatten();
+            entries.map(|entry| entry.file_name()).collect()
         };
         std::thread::scope(|scope| {
             let lister = std::thread::Builder::new().spawn_scoped(scope, list).ok();
@@ -119,12 +119,12 @@ impl History {
 
     fn add_unlisted(
         &self,
-        index: &mut Index,
+        index: &mut RunIndex,
         listed: &HashSet<RunId>,
         directories: &[OsString],
-        name: impl Fn(&str) -> Option<RunId>,
+        parse_name: impl Fn(&str) -> Option<RunId>,
     ) {
-        let names = directories.iter().filter_map(|directory| name(directory.to_str()?));
+        let names = directories.iter().filter_map(|directory| parse_name(directory.to_str()?));
         for run in names.filter(|run| !listed.contains(run)) {
             match Archive::newest(self, &run) {
                 Ok(Some(archive)) => index.runs.push(archive.summary()),
@@ -138,8 +138,8 @@ impl History {
     /// writes.
     pub fn complete_index(&self) -> Result<(), Error> {
         let listed = index::read(self)?.runs.len();
-        let all = self.list(|name| Some(RunId::new(name)))?;
-        all.runs.iter().skip(listed).try_for_each(|run| index::append(self, run))
+        let listing = self.list(|parse_name| Some(RunId::new(parse_name)))?;
+        listing.runs.iter().skip(listed).try_for_each(|run| index::append(self, run))
     }
 }
 
@@ -153,6 +153,6 @@ fn size_of(directory: &Path) -> io::Result<u64> {
 
 /// The shell command that deletes a run by hand.
 pub fn deletion_hint(directory: &Path) -> String {
-    let word = shell_quote(&directory.display().to_string());
-    format!("rm -r {word}    to delete the run and free its name")
+    let quoted = shell_quote(&directory.display().to_string());
+    format!("rm -r {quoted}    to delete the run and free its name")
 }

@@ -6,22 +6,21 @@ use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 
-use serde::{Deserialize, Serialize};
-
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::{Counts, RunStatus, RunSummary};
+use dagmar_common::record::{NodeCounts, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
-
-use super::History;
 use dagmar_storage::files;
+use serde::{Deserialize, Serialize};
+
+use super::RunHistory;
 
 const VERSION: u64 = 1;
 const BLOCK_BYTES: u64 = 64 << 10;
 
 /// Content of the index, and its damaged lines.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Index {
+pub struct RunIndex {
     /// In the order in which the runs ended; the last line of a run counts.
     pub runs: Vec<RunSummary>,
     /// One message for each damaged line.
@@ -29,33 +28,33 @@ pub struct Index {
 }
 
 /// Appends a run durably.
-pub fn append(history: &History, summary: &RunSummary) -> Result<(), Error> {
-    let path = history.index();
-    let failed = |error| Error::storage("append to", &path, &error);
+pub fn append(history: &RunHistory, summary: &RunSummary) -> Result<(), Error> {
+    let path = history.index_path();
+    let to_error = |error| Error::storage("append to", &path, &error);
     let mut options = OpenOptions::new();
-    let mut file = options.create(true).read(true).append(true).open(&path).map_err(failed)?;
-    file.lock().map_err(failed)?;
+    let mut file = options.create(true).read(true).append(true).open(&path).map_err(to_error)?;
+    file.lock().map_err(to_error)?;
     let mut line = Vec::new();
     // A writer that died may have left half a line; start a new one.
-    if file.seek(SeekFrom::End(0)).map_err(failed)? > 0 {
+    if file.seek(SeekFrom::End(0)).map_err(to_error)? > 0 {
         let mut last = [0];
-        file.seek(SeekFrom::End(-1)).map_err(failed)?;
-        file.read_exact(&mut last).map_err(failed)?;
+        file.seek(SeekFrom::End(-1)).map_err(to_error)?;
+        file.read_exact(&mut last).map_err(to_error)?;
         if last != *b"\n" {
             line.push(b'\n');
         }
     }
     let text = serde_json::to_string(&LineV1::of(summary));
-    let text = text.map_err(|error| failed(error.into()))?;
+    let text = text.map_err(|error| to_error(error.into()))?;
     line.extend_from_slice(format!("{:08x} {text}\n", crc32c::crc32c(text.as_bytes())).as_bytes());
-    file.write_all(&line).map_err(failed)?;
-    file.sync_data().map_err(failed)
+    file.write_all(&line).map_err(to_error)?;
+    file.sync_data().map_err(to_error)
 }
 
 /// Removes runs from the index. A line that another process appends at the same time may be lost;
 /// its archive is then read instead.
-pub fn remove(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-    let path = history.index();
+pub fn remove(history: &RunHistory, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+    let path = history.index_path();
     let Some(bytes) = files::read_if_exists(&path)? else { return Ok(()) };
     let is_kept = |line: &&[u8]| !parse(line).is_ok_and(|run| runs.contains(&run.run_id));
     let lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').filter(is_kept).collect();
@@ -63,24 +62,24 @@ pub fn remove(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Error> {
 }
 
 /// Reads the index. Torn and damaged lines are reported and do not affect others.
-pub fn read(history: &History) -> Result<Index, Error> {
-    let Some(file) = open(history)? else { return Ok(Index::default()) };
+pub fn read(history: &RunHistory) -> Result<RunIndex, Error> {
+    let Some(file) = open(history)? else { return Ok(RunIndex::default()) };
     let (runs, damage) = parse_lines(history, &file, |line, _| parse(line))?;
-    Ok(Index { runs: last_of_each(runs, |run| run.run_id.clone()).0, damage })
+    Ok(RunIndex { runs: keep_last_per_run(runs, |run| run.run_id.clone()).0, damage })
 }
 
 /// Reads up to `limit` of the most recently submitted runs, and the ids of all. The other lines are
 /// only parsed for their id and time.
-pub fn newest(history: &History, limit: usize) -> Result<(Index, HashSet<RunId>), Error> {
+pub fn newest(history: &RunHistory, limit: usize) -> Result<(RunIndex, HashSet<RunId>), Error> {
     let Some(file) = open(history)? else { return Ok(Default::default()) };
     let read = |line: &[u8], offset| {
         let text = verify_checksum(line)?;
-        let whole = || summary(text).map(|run| (run.run_id, run.submitted));
-        let (run, submitted) = parse_key(text).map_or_else(whole, Ok)?;
+        let parse_fully = || summary(text).map(|run| (run.run_id, run.submitted_at));
+        let (run, submitted) = parse_key(text).map_or_else(parse_fully, Ok)?;
         Ok((run, submitted, offset, line.len()))
     };
     let (keys, mut damage) = parse_lines(history, &file, read)?;
-    let (mut keys, names) = last_of_each(keys, |(run, ..)| run.clone());
+    let (mut keys, names) = keep_last_per_run(keys, |(run, ..)| run.clone());
     if limit < keys.len() {
         keys.select_nth_unstable_by(limit, |a, b| (b.1, &b.0).cmp(&(a.1, &a.0)));
         keys.truncate(limit);
@@ -96,7 +95,7 @@ pub fn newest(history: &History, limit: usize) -> Result<(Index, HashSet<RunId>)
             }
         }
     }
-    Ok((Index { runs, damage }, names))
+    Ok((RunIndex { runs, damage }, names))
 }
 
 /// Extracts the id and the submission time from a line that [`append`] wrote, without parsing the
@@ -109,43 +108,45 @@ fn parse_key(text: &[u8]) -> Option<(RunId, WallTime)> {
     Some((RunId::new(run), WallTime(submitted.parse().ok()?)))
 }
 
-fn open(history: &History) -> Result<Option<File>, Error> {
-    match File::open(history.index()) {
+fn open(history: &RunHistory) -> Result<Option<File>, Error> {
+    match File::open(history.index_path()) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        file => file.map(Some).map_err(|error| Error::storage("read", &history.index(), &error)),
+        file => {
+            file.map(Some).map_err(|error| Error::storage("read", &history.index_path(), &error))
+        }
     }
 }
 
 /// Parses all lines, each with its offset, and reports the damaged ones.
 fn parse_lines<T>(
-    history: &History,
+    history: &RunHistory,
     file: &File,
     read: impl Fn(&[u8], u64) -> Result<T, String>,
 ) -> Result<(Vec<T>, Vec<String>), Error> {
-    let index = history.index();
-    let (path, mut found, mut damage) = (index.display(), Vec::new(), Vec::new());
+    let index = history.index_path();
+    let (path, mut items, mut damage) = (index.display(), Vec::new(), Vec::new());
     let mut reader = BufReader::with_capacity(BLOCK_BYTES as usize, file);
-    let (mut whole, mut offset, mut number) = (Vec::new(), 0, 1);
-    let failed = |error| Error::storage("read", &index, &error);
-    while reader.read_until(b'\n', &mut whole).map_err(failed)? > 0 {
-        let line = whole.strip_suffix(b"\n").unwrap_or(&whole);
+    let (mut buffer, mut offset, mut number) = (Vec::new(), 0, 1);
+    let to_error = |error| Error::storage("read", &index, &error);
+    while reader.read_until(b'\n', &mut buffer).map_err(to_error)? > 0 {
+        let line = buffer.strip_suffix(b"\n").unwrap_or(&buffer);
         match read(line, offset) {
-            Ok(one) => found.push(one),
+            Ok(item) => items.push(item),
             Err(_) if line.is_empty() => {}
-            Err(_) if line == whole => {
+            Err(_) if line == buffer => {
                 damage.push(format!("the last line of {path} is incomplete"));
                 break;
             }
             Err(reason) => damage.push(format!("line {number} of {path} is damaged: {reason}")),
         }
-        (offset, number) = (offset + whole.len() as u64, number + 1);
-        whole.clear();
+        (offset, number) = (offset + buffer.len() as u64, number + 1);
+        buffer.clear();
     }
-    Ok((found, damage))
+    Ok((items, damage))
 }
 
 /// Keeps the last line of each run, and returns the names of all.
-fn last_of_each<T>(mut lines: Vec<T>, name: impl Fn(&T) -> RunId) -> (Vec<T>, HashSet<RunId>) {
+fn keep_last_per_run<T>(mut lines: Vec<T>, name: impl Fn(&T) -> RunId) -> (Vec<T>, HashSet<RunId>) {
     let mut seen = HashSet::with_capacity(lines.len());
     lines.reverse();
     lines.retain(|line| seen.insert(name(line)));
@@ -154,8 +155,8 @@ fn last_of_each<T>(mut lines: Vec<T>, name: impl Fn(&T) -> RunId) -> (Vec<T>, Ha
 }
 
 /// The length of the index in bytes, and thus the offset of the next entry.
-pub fn length(history: &History) -> Result<u64, Error> {
-    let path = history.index();
+pub fn length(history: &RunHistory) -> Result<u64, Error> {
+    let path = history.index_path();
     match std::fs::metadata(&path) {
         Ok(file) => Ok(file.len()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
@@ -164,40 +165,40 @@ pub fn length(history: &History) -> Result<u64, Error> {
 }
 
 /// The runs in the lines from an offset on.
-pub fn read_from(history: &History, offset: u64) -> Result<Vec<RunSummary>, Error> {
-    let path = history.index();
-    let failed = |error| Error::storage("read", &path, &error);
+pub fn read_from(history: &RunHistory, offset: u64) -> Result<Vec<RunSummary>, Error> {
+    let path = history.index_path();
+    let to_error = |error| Error::storage("read", &path, &error);
     if length(history)? <= offset {
         return Ok(Vec::new());
     }
     let mut bytes = Vec::new();
-    let mut file = File::open(&path).map_err(failed)?;
-    file.seek(SeekFrom::Start(offset)).map_err(failed)?;
-    file.read_to_end(&mut bytes).map_err(failed)?;
+    let mut file = File::open(&path).map_err(to_error)?;
+    file.seek(SeekFrom::Start(offset)).map_err(to_error)?;
+    file.read_to_end(&mut bytes).map_err(to_error)?;
     Ok(bytes.split(|byte| *byte == b'\n').filter_map(|line| parse(line).ok()).collect())
 }
 
 /// Reads the lines before an offset, backwards, until `visit` returns false. Returns the offset of
 /// the last line that was read. Damaged lines are skipped; [`read`] reports them.
 pub fn scan_backwards(
-    history: &History,
+    history: &RunHistory,
     offset: u64,
     visit: &mut dyn FnMut(RunSummary) -> bool,
 ) -> Result<u64, Error> {
-    let path = history.index();
-    let failed = |error| Error::storage("read", &path, &error);
+    let path = history.index_path();
+    let to_error = |error| Error::storage("read", &path, &error);
     let mut position = offset.min(length(history)?);
     if position == 0 {
         return Ok(0);
     }
-    let file = File::open(&path).map_err(failed)?;
+    let file = File::open(&path).map_err(to_error)?;
     // The bytes read so far of a line that may start in an earlier block.
     let mut text = Vec::new();
     while position > 0 {
         let size = position.min(BLOCK_BYTES);
         position -= size;
         let mut block = vec![0; size as usize];
-        file.read_exact_at(&mut block, position).map_err(failed)?;
+        file.read_exact_at(&mut block, position).map_err(to_error)?;
         block.append(&mut text);
         text = block;
         while let Some(start) = last_line(&text) {
@@ -226,9 +227,11 @@ fn parse(line: &[u8]) -> Result<RunSummary, String> {
 
 /// Verifies the checksum of a line and returns its payload.
 fn verify_checksum(line: &[u8]) -> Result<&[u8], String> {
-    let (sum, text) = line.split_at_checked(9).ok_or("it is too short")?;
-    let sum = str::from_utf8(sum).ok().and_then(|sum| sum.strip_suffix(' '));
-    if sum.and_then(|sum| u32::from_str_radix(sum, 16).ok()) != Some(crc32c::crc32c(text)) {
+    let (checksum, text) = line.split_at_checked(9).ok_or("it is too short")?;
+    let checksum = str::from_utf8(checksum).ok().and_then(|checksum| checksum.strip_suffix(' '));
+    if checksum.and_then(|checksum| u32::from_str_radix(checksum, 16).ok())
+        != Some(crc32c::crc32c(text))
+    {
         return Err("its checksum does not fit".to_owned());
     }
     Ok(text)
@@ -302,9 +305,9 @@ impl LineV1<'_> {
                 RunStatus::Cancelled => StatusV1::Cancelled,
             },
             reason: summary.reason.clone(),
-            submitted: summary.submitted.0,
-            ended: summary.ended.map(|at| at.0),
-            first: summary.first.map(|at| at.0),
+            submitted: summary.submitted_at.0,
+            ended: summary.ended_at.map(|at| at.0),
+            first: summary.first_submitted_at.map(|at| at.0),
             counts: [
                 counts.waiting,
                 counts.active,
@@ -318,7 +321,7 @@ impl LineV1<'_> {
 
     /// None if `graph` is not a digest.
     fn summary(self) -> Option<RunSummary> {
-        let [waiting, active, succeeded, failed, skipped, cancelled] = self.counts;
+        let [waiting, active, succeeded, to_error, skipped, cancelled] = self.counts;
         Some(RunSummary {
             run_id: RunId::new(&self.run),
             tag: self.tag,
@@ -333,10 +336,10 @@ impl LineV1<'_> {
             },
             hold: None,
             reason: self.reason,
-            submitted: WallTime(self.submitted),
-            ended: self.ended.map(WallTime),
-            first: self.first.map(WallTime),
-            counts: Counts { waiting, active, succeeded, failed, skipped, cancelled },
+            submitted_at: WallTime(self.submitted),
+            ended_at: self.ended.map(WallTime),
+            first_submitted_at: self.first.map(WallTime),
+            counts: NodeCounts { waiting, active, succeeded, failed: to_error, skipped, cancelled },
         })
     }
 }
@@ -346,17 +349,17 @@ mod tests {
     use super::*;
     use crate::testing::{history_dir, summary};
 
-    fn names(index: &Index) -> Vec<&str> {
+    fn names(index: &RunIndex) -> Vec<&str> {
         index.runs.iter().map(|run| run.run_id.as_str()).collect()
     }
 
     #[test]
-    fn the_last_line_of_a_run_counts() {
-        let scratch = history_dir();
-        let history = History::at(scratch.path());
-        assert_eq!(read(&history), Ok(Index::default()));
-        let again = RunSummary { generation: 1, ..summary("a", RunStatus::Succeeded) };
-        let runs = [summary("a", RunStatus::Failed), summary("b", RunStatus::Cancelled), again];
+    fn the_last_line_of_a_run_wins() {
+        let dir = history_dir();
+        let history = RunHistory::at(dir.path());
+        assert_eq!(read(&history), Ok(RunIndex::default()));
+        let retried = RunSummary { generation: 1, ..summary("a", RunStatus::Succeeded) };
+        let runs = [summary("a", RunStatus::Failed), summary("b", RunStatus::Cancelled), retried];
         for run in &runs {
             append(&history, run).unwrap();
         }
@@ -366,11 +369,11 @@ mod tests {
 
     #[test]
     fn the_newest_runs_are_those_that_were_submitted_last() {
-        let scratch = history_dir();
-        let history = History::at(scratch.path());
+        let dir = history_dir();
+        let history = RunHistory::at(dir.path());
         for (name, submitted) in [("c", 30), ("a", 10), ("d", 40), ("b", 20), ("a", 10)] {
             let run = summary(name, RunStatus::Failed);
-            append(&history, &RunSummary { submitted: WallTime(submitted), ..run }).unwrap();
+            append(&history, &RunSummary { submitted_at: WallTime(submitted), ..run }).unwrap();
         }
         let all = read(&history).unwrap();
         for limit in 0..=5 {
@@ -383,15 +386,15 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_tail_is_reported_and_costs_only_itself() {
-        let scratch = history_dir();
-        let history = History::at(scratch.path());
+    fn a_torn_last_line_is_reported_and_affects_no_other() {
+        let dir = history_dir();
+        let history = RunHistory::at(dir.path());
         append(&history, &summary("a", RunStatus::Failed)).unwrap();
         append(&history, &summary("b", RunStatus::Failed)).unwrap();
-        let whole = std::fs::read(history.index()).unwrap();
-        let first = whole.iter().position(|byte| *byte == b'\n').unwrap() + 1;
-        for cut in first + 1..whole.len() - 1 {
-            std::fs::write(history.index(), &whole[..cut]).unwrap();
+        let intact = std::fs::read(history.index_path()).unwrap();
+        let first = intact.iter().position(|byte| *byte == b'\n').unwrap() + 1;
+        for cut in first + 1..intact.len() - 1 {
+            std::fs::write(history.index_path(), &intact[..cut]).unwrap();
             let torn = read(&history).unwrap();
             assert_eq!((names(&torn), torn.damage.len()), (vec!["a"], 1), "cut at {cut}");
             append(&history, &summary("c", RunStatus::Failed)).unwrap();
@@ -401,19 +404,19 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_byte_is_reported_and_costs_one_line() {
-        let scratch = history_dir();
-        let history = History::at(scratch.path());
+    fn a_flipped_byte_is_reported_and_loses_one_line() {
+        let dir = history_dir();
+        let history = RunHistory::at(dir.path());
         append(&history, &summary("a", RunStatus::Failed)).unwrap();
         append(&history, &summary("b", RunStatus::Succeeded)).unwrap();
-        let whole = std::fs::read(history.index()).unwrap();
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
+        let intact = std::fs::read(history.index_path()).unwrap();
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
             damaged[at] ^= 0x15;
-            std::fs::write(history.index(), &damaged).unwrap();
+            std::fs::write(history.index_path(), &damaged).unwrap();
             let index = read(&history).unwrap();
             // Without its final newline the last line is still complete.
-            let is_last = at == whole.len() - 1;
+            let is_last = at == intact.len() - 1;
             assert!(is_last || !index.damage.is_empty(), "byte {at}");
             assert!(index.runs.len() <= 2 && index.runs.iter().all(|run| run.tag == "weekly"));
         }
@@ -421,8 +424,8 @@ mod tests {
 
     #[test]
     fn concurrent_writers_lose_nothing() {
-        let scratch = history_dir();
-        let history = History::at(scratch.path());
+        let dir = history_dir();
+        let history = RunHistory::at(dir.path());
         std::thread::scope(|scope| {
             for writer in 0..4 {
                 let history = &history;

@@ -1,39 +1,39 @@
 //! Submitting, resuming and cancelling runs.
 
-use dagmar_api::{Reuse, StartMode, Started, SubmitRequest};
+use dagmar_api::{ResultReuse, StartMode, StartedRun, SubmitRequest};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RequestId, RunId, check_run_id};
-use dagmar_common::record::follow::Change;
 use dagmar_common::record::retry::TransferredSteps;
+use dagmar_common::record::watch::RunChange;
 use dagmar_common::record::{RunState, RunStatus};
-use dagmar_coordinator_core::retry::gathered;
+use dagmar_coordinator_core::retry::encode_step_records;
 
-use crate::{Backend, ImportedSteps, Launch, Recovery, reuse};
+use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, reuse};
 
-pub fn submit(backend: &impl Backend, request: SubmitRequest) -> Result<Started, Error> {
+pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<StartedRun, Error> {
     let SubmitRequest { submission, reuse, mode } = request;
     // Run ids become directory names.
     check_run_id(submission.run.as_str())?;
     let import = match reuse {
         None => None,
-        Some(Reuse::Transferred(TransferredSteps { generation, steps })) => {
-            let steps = gathered(steps.into_iter());
+        Some(ResultReuse::Transferred(TransferredSteps { generation, steps })) => {
+            let steps = encode_step_records(steps.into_iter());
             Some(ImportedSteps { generation, steps, inputs_verified: false })
         }
-        Some(Reuse::ValidResults(source)) => {
+        Some(ResultReuse::ValidResults(source)) => {
             return reuse::submit(backend, submission, &source, mode);
         }
     };
-    backend.start(Launch { submission, import }, mode)
+    backend.start(RunLaunch { submission, import }, mode)
 }
 
 pub fn resume(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     run: &RunId,
     request: RequestId,
     mode: StartMode,
-) -> Result<Started, Error> {
-    if let Some(started) = backend.recover(run, Recovery::Resume(mode))? {
+) -> Result<StartedRun, Error> {
+    if let Some(started) = backend.recover(run, RecoveryAction::Resume(mode))? {
         return Ok(started);
     }
     backend.with_run(run, |access| {
@@ -49,17 +49,17 @@ pub fn resume(
         }
         access.pause(run, request, None)
     })?;
-    Ok(Started::detached(run.clone()))
+    Ok(StartedRun::detached(run.clone()))
 }
 
 /// Cancels a run. No other process can record the end of an interrupted run, so this call does.
 pub fn cancel(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     run: &RunId,
     request: RequestId,
     reason: &str,
 ) -> Result<(), Error> {
-    let recovered = backend.recover(run, Recovery::Cancel { reason: reason.to_owned() })?;
+    let recovered = backend.recover(run, RecoveryAction::Cancel { reason: reason.to_owned() })?;
     let Some(foreground) = recovered.and_then(|started| started.foreground) else {
         return backend.with_run(run, |access| access.cancel(run, request, reason));
     };
@@ -67,11 +67,11 @@ pub fn cancel(
     loop {
         crossbeam_channel::select! {
             recv(changes) -> change => match change {
-                Ok(Change::Ended { .. }) => return foreground.finish().map(drop),
+                Ok(RunChange::Ended { .. }) => return foreground.finish().map(drop),
                 Ok(_) => {}
-                Err(_) => return Err(dagmar_api::interrupted(run)),
+                Err(_) => return Err(dagmar_api::interrupted_error(run)),
             },
-            recv(interrupts) -> _ => return Err(dagmar_api::interrupted(run)),
+            recv(interrupts) -> _ => return Err(dagmar_api::interrupted_error(run)),
         }
     }
 }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use dagmar_api::{RunLog, RunService};
-use dagmar_common::data::DataFile;
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::value::Value;
 use dagmar_proto::v1;
 
-use crate::steps::each_step;
+use crate::steps::for_each_step;
 
 /// A shorter prefix would match unrelated files.
 const PREFIX_DIGITS_MIN: usize = 6;
@@ -24,7 +24,11 @@ pub(crate) fn search(
     let prefix = check_prefix(&request.sha256_prefix)?;
     let is_match = |artifact: &v1::Artifact| artifact.sha256.starts_with(&prefix);
     let after = request.page_token.clone();
-    let page = service.list(&ListRunsQuery { most: RUNS_PER_PAGE, after, ..Default::default() })?;
+    let page = service.list(&ListRunsQuery {
+        limit: RUNS_PER_PAGE,
+        page_token: after,
+        ..Default::default()
+    })?;
     let (mut runs, mut matches) = (Vec::new(), 0);
     for run in page.runs.iter().map(|run| &run.run_id) {
         let run_log = match service.run_log(run) {
@@ -33,7 +37,7 @@ pub(crate) fn search(
             run_log => run_log?,
         };
         let mut lineage = v1::RunLineage { run_id: run.to_string(), ..Default::default() };
-        each_step(run_log.entries, |step| {
+        for_each_step(run_log.entries, |step| {
             let inputs = step.attempts.last().map(|last| artifacts(&last.parameters));
             let inputs: Vec<_> = inputs.into_iter().flatten().collect();
             let (output, is_consumer) =
@@ -58,7 +62,7 @@ pub(crate) fn search(
     let omitted_steps = matches.saturating_sub(STEPS_PER_PAGE);
     Ok(v1::GetLineageResponse {
         runs,
-        next_page_token: page.next,
+        next_page_token: page.next_page_token,
         omitted_step_count: omitted_steps,
     })
 }
@@ -66,7 +70,7 @@ pub(crate) fn search(
 /// The last artifact with this path in a run log.
 pub(crate) fn find_artifact(run_log: RunLog, path: &str) -> Result<v1::Artifact, Error> {
     let mut last = None;
-    each_step(run_log.entries, |step| {
+    for_each_step(run_log.entries, |step| {
         if let Some(artifact) = artifacts(&step.outputs).find(|artifact| artifact.path == path) {
             last = Some(artifact);
         }
@@ -74,7 +78,7 @@ pub(crate) fn find_artifact(run_log: RunLog, path: &str) -> Result<v1::Artifact,
     })?;
     last.ok_or_else(|| {
         let run = &run_log.record.run_id;
-        Error::new(Code::NotFound, format!("{run} has no artifact {}", shown(path)))
+        Error::new(Code::NotFound, format!("{run} has no artifact {}", sanitize(path)))
             .with_help(format!("dagmar show {run}    lists its artifacts"))
     })
 }
@@ -83,15 +87,13 @@ fn check_prefix(prefix: &str) -> Result<String, Error> {
     if prefix.len() >= PREFIX_DIGITS_MIN && prefix.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(prefix.to_lowercase());
     }
-    Err(Error::new(Code::NotFound, format!("{} is neither a file nor a hash", shown(prefix)))
+    Err(Error::new(Code::NotFound, format!("{} is neither a file nor a hash", sanitize(prefix)))
         .with_detail(format!("a hash prefix has at least {PREFIX_DIGITS_MIN} hexadecimal digits"))
         .with_help("dagmar catalog lineage RUN:FILE"))
 }
 
 fn artifacts(values: &[(Arc<str>, Value)]) -> impl Iterator<Item = v1::Artifact> {
-    values.iter().filter_map(|(name, value)| DataFile::read(name, value)).map(|file| v1::Artifact {
-        path: file.path.to_string(),
-        sha256: file.blob.to_string(),
-        size: file.size,
+    values.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value)).map(|file| {
+        v1::Artifact { path: file.path.to_string(), sha256: file.blob.to_string(), size: file.size }
     })
 }

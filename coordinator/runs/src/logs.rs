@@ -3,25 +3,24 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
+use dagmar_api::{RunLogEntries, is_inside};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Fence, WorkerId};
-use dagmar_common::lease::LogPlace;
-use dagmar_common::record::follow::{LogEnd, LogFragment, LogQuery, LogText, Stream};
-use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, spread};
-
-use dagmar_api::{Entries, is_inside};
+use dagmar_common::lease::LogRange;
+use dagmar_common::record::watch::{LogEnd, LogFragment, LogQuery, LogStream, LogText};
+use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, unfold};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 
-/// Pieces that wait for a slow reader; beyond that the reading thread blocks.
-pub const PIECES_MAX: usize = 64;
+/// Fragments that wait for a slow reader; beyond that the reading thread blocks.
+pub const FRAGMENTS_MAX: usize = 64;
 
 /// A source of task output: the segments of a worker in this process, or workers elsewhere.
-pub trait Logs: Send + Sync + 'static {
+pub trait LogReader: Send + Sync + 'static {
     /// Reads the output of an ended attempt until `visit` returns false.
     fn read(
         &self,
-        place: &LogPlace,
+        location: &LogRange,
         visit: &mut dyn FnMut(LogText<&[u8]>) -> bool,
     ) -> Result<(), Error>;
 
@@ -31,7 +30,7 @@ pub trait Logs: Send + Sync + 'static {
 
     /// The step of another run that holds a mutex, as `RUN/STEP`. Only for runs that share mutexes
     /// outside of a coordinator.
-    fn holder(&self, _mutex: &str) -> Option<String> {
+    fn mutex_holder(&self, _mutex: &str) -> Option<String> {
         None
     }
 
@@ -48,21 +47,21 @@ pub trait Logs: Send + Sync + 'static {
     }
 }
 
-/// A piece of the output of a running attempt.
+/// A part of the output of a running attempt.
 pub struct LiveOutput {
-    pub pieces: Vec<LogText<Vec<u8>>>,
+    pub records: Vec<LogText<Vec<u8>>>,
     /// The offset at which the next read begins.
     pub next: u64,
 }
 
 /// Streams the output of ended attempts, in the order of the run log.
-pub fn stored(
-    entries: Entries,
-    logs: Arc<dyn Logs>,
+pub fn stream_stored(
+    entries: RunLogEntries,
+    logs: Arc<dyn LogReader>,
     query: LogQuery,
 ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
-    let (pieces, receiver) = bounded(PIECES_MAX);
-    let failures = pieces.clone();
+    let (fragments, receiver) = bounded(FRAGMENTS_MAX);
+    let failures = fragments.clone();
     let send_all = move || {
         let (mut first_error, mut has_reader) = (None, true);
         for entry in entries {
@@ -70,12 +69,12 @@ pub fn stored(
                 return Ok(());
             }
             let sent = entry.and_then(|entry| {
-                spread(entry, &mut |entry| {
+                unfold(entry, &mut |entry| {
                     let RunLogEntry::Node(node) = entry else { return Ok(()) };
                     for attempt in selected_attempts(&query, &node) {
-                        let mut send = |piece| pieces.send(Ok(piece)).is_ok();
+                        let mut send = |fragment| fragments.send(Ok(fragment)).is_ok();
                         // Damaged output of one step must not hide that of the others.
-                        match send_attempt(&*logs, &node.path, attempt, query.from, &mut send) {
+                        match send_attempt(&*logs, &node.path, attempt, query.offset, &mut send) {
                             Ok(is_connected) => has_reader &= is_connected,
                             Err(error) => _ = first_error.get_or_insert(error),
                         }
@@ -105,39 +104,41 @@ pub fn selected_attempts<'a>(
     node: &'a NodeRecord,
 ) -> impl Iterator<Item = &'a AttemptRecord> {
     let is_inside = query.path.as_ref().is_none_or(|path| is_inside(&node.path, path));
-    let named = query.attempt.and_then(|number| node.attempt(number));
+    let selected = query.attempt.and_then(|number| node.attempt(number));
     let all = if query.attempt.is_none() { &node.attempts[..] } else { &[] };
-    all.iter().chain(named).filter(move |_| is_inside)
+    all.iter().chain(selected).filter(move |_| is_inside)
 }
 
 /// Sends the stored output after the first `from` bytes, and an end marker. Returns false if the
 /// reader has disconnected.
 pub fn send_attempt(
-    logs: &dyn Logs,
+    logs: &dyn LogReader,
     path: &Arc<str>,
     attempt: &AttemptRecord,
     mut from: u64,
     send: &mut dyn FnMut(LogFragment) -> bool,
 ) -> Result<bool, Error> {
-    let Some(place) = attempt.log else { return Ok(true) };
+    let Some(location) = attempt.log else { return Ok(true) };
     let (mut is_connected, mut omitted) = (true, 0);
-    logs.read(&place, &mut |text| {
-        omitted += text.omitted;
+    logs.read(&location, &mut |text| {
+        omitted += text.omitted_bytes;
         let skipped = from.min(text.bytes.len() as u64);
         from -= skipped;
-        let rest = text.behind(skipped as usize);
-        is_connected = rest.is_none_or(|rest| send(piece(path, attempt, rest.to_vec())));
+        let rest = text.skip(skipped as usize);
+        is_connected = rest.is_none_or(|rest| send(fragment(path, attempt, rest.to_vec())));
         is_connected
     })?;
-    let is_cut = attempt.status == AttemptStatus::Lost || place.is_cut();
-    let end = LogEnd { dropped: place.dropped.saturating_sub(omitted), is_cut };
-    let nothing = LogText { stream: Stream::Stdout, at: None, omitted: 0, bytes: Vec::new() };
-    let last = piece(path, attempt, nothing);
+    let is_truncated = attempt.status == AttemptStatus::Lost || location.is_truncated();
+    let end =
+        LogEnd { dropped_bytes: location.dropped_bytes.saturating_sub(omitted), is_truncated };
+    let empty =
+        LogText { stream: LogStream::Stdout, at: None, omitted_bytes: 0, bytes: Vec::new() };
+    let last = fragment(path, attempt, empty);
     Ok(is_connected && send(LogFragment { end: Some(end), ..last }))
 }
 
-pub fn piece(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogFragment {
-    let LogText { stream, at, omitted, bytes } = text;
+pub fn fragment(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogFragment {
+    let LogText { stream, at, omitted_bytes: omitted, bytes } = text;
     let (path, attempt) = (path.clone(), attempt.number);
-    LogFragment { path, attempt, stream, at, omitted, bytes, end: None }
+    LogFragment { path, attempt, stream, at, omitted_bytes: omitted, bytes, end: None }
 }

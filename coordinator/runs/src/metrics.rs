@@ -6,10 +6,10 @@ use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::metrics;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::compare::general;
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_proto::v1;
 
-use crate::steps::each_step;
+use crate::steps::for_each_step;
 
 /// Bounds the memory of one response.
 const POINTS_MAX: usize = 1_000_000;
@@ -18,7 +18,7 @@ pub(crate) fn collect(run_log: RunLog) -> Result<v1::GetMetricsResponse, Error> 
     let RunLog { record, entries, .. } = run_log;
     let mut series = BTreeMap::<(String, String), Vec<v1::MetricPoint>>::new();
     let mut count = 0;
-    each_step(entries, |step| {
+    for_each_step(entries, |step| {
         for (name, value) in &step.outputs {
             let Some(name) = OutputKind::Metric.name_in(name) else { continue };
             let points = metrics::points(value);
@@ -33,7 +33,7 @@ pub(crate) fn collect(run_log: RunLog) -> Result<v1::GetMetricsResponse, Error> 
                 position: position.unwrap_or_else(|| item_index(&step.path)),
                 value_json: value.to_string(),
             });
-            series.entry((general(&step.path), name.to_owned())).or_default().extend(points);
+            series.entry((wildcard_path(&step.path), name.to_owned())).or_default().extend(points);
         }
         Ok(())
     })?;
@@ -41,8 +41,9 @@ pub(crate) fn collect(run_log: RunLog) -> Result<v1::GetMetricsResponse, Error> 
         points.sort_by_key(|point| point.position);
         v1::MetricSeries { step, name, points }
     });
-    let parameters = record.parameters_at_start.iter();
-    let parameters = parameters.map(|(name, value)| (name.to_string(), value.spelled().to_owned()));
+    let parameters = record.initial_parameters.iter();
+    let parameters =
+        parameters.map(|(name, value)| (name.to_string(), value.raw_json().to_owned()));
     Ok(v1::GetMetricsResponse { parameters_json: parameters.collect(), metrics: metrics.collect() })
 }
 

@@ -10,8 +10,8 @@ use dagmar_proto::convert::{run_status, wall_time};
 use dagmar_proto::v1;
 
 use crate::archive::Archive;
-use crate::gc::{oldest_live, unreferenced};
-use crate::{Backend, Footprint, History, blobs};
+use crate::gc::{oldest_live_submission, unreferenced};
+use crate::{RunBackend, RunFootprint, RunHistory, blobs};
 
 /// Scans of all runs for one removal. Each concurrent submission invalidates the current scan.
 const SCANS_MAX: u32 = 3;
@@ -19,7 +19,7 @@ const SCANS_MAX: u32 = 3;
 const BATCH_BLOBS: usize = 128;
 
 pub(crate) fn remove(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     request: &v1::RemoveRunsRequest,
 ) -> Result<v1::RemoveRunsResponse, Error> {
     backend.prepare_deletion()?;
@@ -37,7 +37,7 @@ pub(crate) fn remove(
         return Ok(response);
     }
 
-    let (history, mut footprint) = (backend.history()?, Footprint::default());
+    let (history, mut footprint) = (backend.history()?, RunFootprint::default());
     for run in &runs {
         match add_footprint(backend, &history, run, &mut footprint) {
             // Otherwise a damaged run could never be removed.
@@ -50,7 +50,7 @@ pub(crate) fn remove(
     backend.begin_removal(&runs, &mut footprint)?;
     let mut deleted = Vec::new();
     match delete_blobs_of(backend, &runs, footprint.blobs.clone(), &mut deleted) {
-        Ok(spared) => response.retained_blob_count = spared as u64,
+        Ok(retained) => response.retained_blob_count = retained as u64,
         // Garbage collection deletes them later.
         Err(error) => response.warnings.push(format!("files of these runs remain: {error}")),
     }
@@ -64,22 +64,22 @@ pub(crate) fn remove(
 
 /// Adds the archived generations and the checkpoints of a run.
 pub fn add_footprint(
-    backend: &impl Backend,
-    history: &History,
+    backend: &impl RunBackend,
+    history: &RunHistory,
     run: &RunId,
-    footprint: &mut Footprint,
+    footprint: &mut RunFootprint,
 ) -> Result<(), Error> {
     for listing in backend.checkpoints_of(run)? {
-        blobs::each_of_checkpoint(listing, backend, &mut |it| _ = footprint.blobs.insert(it))?;
+        blobs::visit_checkpoint(listing, backend, &mut |it| _ = footprint.blobs.insert(it))?;
     }
-    let archives = Archive::all(history, run)?;
+    let archives = Archive::all_generations(history, run)?;
     archives.iter().try_for_each(|it| footprint.add(it.run_log()?, it.entries(), backend))
 }
 
-/// Deletes the candidates that no other run references or is about to reference. Returns the
-/// number of unreferenced ones that had to be spared.
+/// Deletes the candidates that no other run references or is about to reference. Returns the number
+/// of unreferenced ones that had to be retained.
 fn delete_blobs_of(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     removed: &BTreeSet<RunId>,
     mut candidates: HashSet<Digest>,
     deleted: &mut Vec<Digest>,
@@ -91,7 +91,7 @@ fn delete_blobs_of(
             Ok(())
         })?;
         // Read before the scan: a run that has ended by now has recorded all of its blobs.
-        let live_since = oldest_live(&backend.all_runs()?);
+        let live_since = oldest_live_submission(&backend.all_runs()?);
         candidates = unreferenced(backend, candidates, removed)?;
         // A worker that finds a blob in a shared store relies on it without telling anybody.
         if live_since.is_some() && backend.has_shared_store() {
@@ -118,7 +118,10 @@ fn delete_blobs_of(
     Ok(candidates.len())
 }
 
-fn select(backend: &impl Backend, policy: &v1::RetentionPolicy) -> Result<BTreeSet<RunId>, Error> {
+fn select(
+    backend: &impl RunBackend,
+    policy: &v1::RetentionPolicy,
+) -> Result<BTreeSet<RunId>, Error> {
     if *policy == v1::RetentionPolicy::default() {
         return Err(Error::new(Code::Usage, "no runs are selected")
             .with_help("dagmar rm RUN")
@@ -141,20 +144,24 @@ fn select(backend: &impl Backend, policy: &v1::RetentionPolicy) -> Result<BTreeS
     }
     let keep = policy.keep_count.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
     let before = policy.ended_before.as_ref().map(wall_time);
-    let is_old = |run: &&RunSummary| before.is_none_or(|at| run.ended.is_some_and(|e| e < at));
+    let is_old = |run: &&RunSummary| before.is_none_or(|at| run.ended_at.is_some_and(|e| e < at));
     let selected = newest_first.into_iter().skip(fitting.max(keep).unwrap_or(0)).filter(is_old);
     Ok(selected.map(|run| run.run_id.clone()).collect())
 }
 
 /// The length of the longest prefix of `runs` that fits in `limit` bytes. Blobs that runs share
 /// count once.
-fn count_fitting(backend: &impl Backend, runs: &[&RunSummary], limit: u64) -> Result<usize, Error> {
+fn count_fitting(
+    backend: &impl RunBackend,
+    runs: &[&RunSummary],
+    limit: u64,
+) -> Result<usize, Error> {
     let (history, mut counted, mut bytes) = (backend.history()?, HashSet::new(), 0);
     for (index, run) in runs.iter().map(|run| &run.run_id).enumerate() {
         if !backend.await_archive(run)? {
             continue;
         }
-        let mut footprint = Footprint::default();
+        let mut footprint = RunFootprint::default();
         add_footprint(backend, &history, run, &mut footprint)?;
         let new: Vec<_> = footprint.blobs.into_iter().filter(|it| counted.insert(*it)).collect();
         bytes += backend.blob_sizes(&new)?.iter().map(|(_, size)| size).sum::<u64>();
@@ -175,13 +182,13 @@ fn matches(policy: &v1::RetentionPolicy, run: &RunSummary) -> bool {
     let status = run_status(run.status);
     run.status != RunStatus::Running
         && (policy.statuses.is_empty() || policy.statuses.contains(&status))
-        && policy.pipeline.as_ref().is_none_or(|pipeline| run.is_of(pipeline))
+        && policy.pipeline.as_ref().is_none_or(|pipeline| run.is_of_pipeline(pipeline))
         && policy.tag.as_ref().is_none_or(|tag| *tag == run.tag)
-        && policy.submitted_since.as_ref().is_none_or(|since| run.submitted >= wall_time(since))
+        && policy.submitted_since.as_ref().is_none_or(|since| run.submitted_at >= wall_time(since))
 }
 
 /// The error for an attempt to remove a live or interrupted run.
-pub fn not_ended(run: &RunId) -> Error {
+pub fn not_ended_error(run: &RunId) -> Error {
     Error::new(Code::StillRunning, format!("{run} has not ended"))
         .with_help(format!("dagmar cancel {run}    and then remove it"))
 }

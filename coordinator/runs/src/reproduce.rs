@@ -2,35 +2,36 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_api::{ReproduceRequest, StartMode, Started};
+use dagmar_api::{ReproduceRequest, StartMode, StartedRun};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, check_run_id};
 use dagmar_common::record::Submission;
 use dagmar_storage::{
-    InputComparison, InputContext, InputFingerprints, PACKAGE, PYTHON, UpstreamArtifacts,
-    WRITTEN_MEANWHILE,
+    InputComparison, InputContext, InputFingerprints, MODIFIED_DURING_RUN, PACKAGE_PREFIX,
+    PYTHON_PREFIX, UpstreamArtifacts,
 };
 
 use crate::archive::Archive;
 use crate::blobs::{self, BlobSource};
-use crate::retry::not_ended;
-use crate::{Backend, Launch, WorkingTree, images, snapshots};
+use crate::retry::not_ended_error;
+use crate::{RunBackend, RunLaunch, WorkingTree, images, snapshots};
 
 pub(crate) fn reproduce(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     request: ReproduceRequest,
     mode: StartMode,
-) -> Result<Started, Error> {
-    let ReproduceRequest { request, original, run, generated, submitter } = request;
+) -> Result<StartedRun, Error> {
+    let ReproduceRequest { request, original, run, is_id_generated: generated, submitter } =
+        request;
     check_run_id(run.as_str())?;
-    let archive = backend.ended(&original)?.ok_or_else(|| not_ended(&original))?;
+    let archive = backend.archive_if_ended(&original)?.ok_or_else(|| not_ended_error(&original))?;
     let record = &archive.manifest.record;
     let mut graph = images::pinned_graph(archive.run_log()?, None)?;
     // A cache hit would prove nothing.
     graph.tasks.iter_mut().for_each(|task| task.cache = false);
     let recorded = Submission::from_record(record.clone(), graph::encode(&graph).into(), request);
-    let mut submission = Submission { run, generated, ..recorded };
+    let mut submission = Submission { run, is_id_generated: generated, ..recorded };
     submission.context.submitter = submitter;
 
     let mut warnings = Vec::new();
@@ -41,15 +42,15 @@ pub(crate) fn reproduce(
     }
     snapshots::use_recorded(backend, &original, &mut submission.context)?;
     if record.context.exported_snapshot.is_some() && submission.context.code_snapshot.is_none() {
-        return Err(snapshots::missing(&original));
+        return Err(snapshots::missing_snapshot_error(&original));
     }
     if let Some(tree) = backend.working_tree().filter(|_| record.context.code_snapshot.is_none()) {
         let exported = submission.context.code_snapshot;
         warnings.extend(check_inputs(tree, backend, &archive, &graph, exported)?);
     }
-    let started = backend.start(Launch { submission, import: None }, mode)?;
+    let started = backend.start(RunLaunch { submission, import: None }, mode)?;
     warnings.extend(started.warnings);
-    Ok(Started { warnings, ..started })
+    Ok(StartedRun { warnings, ..started })
 }
 
 /// Refuses a run that ran in place if its inputs differ in the working tree, or in the snapshot
@@ -61,29 +62,31 @@ fn check_inputs(
     graph: &Graph,
     exported: Option<Digest>,
 ) -> Result<Vec<String>, Error> {
-    let (record, then) = (&archive.manifest.record, archive.sources()?);
-    let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
-    let given = InputContext::new(&record.context.pipeline_file, values).through(graph);
-    let given = given.beside(tree.environment(graph)?);
-    let now = blobs::project(exported, &|blob| store.read_blob(blob))?;
-    let now = now
-        .unwrap_or_else(|| InputFingerprints::read(tree.root(), graph.tasks.iter(), &given, &then));
+    let (record, old) = (&archive.manifest.record, archive.sources()?);
+    let values = record.initial_parameters.iter().chain(&record.final_parameters);
+    let input_context =
+        InputContext::new(&record.context.pipeline_file, values).with_composite_bindings(graph);
+    let input_context = input_context.with_environment(tree.environment(graph)?);
+    let new = blobs::snapshot_fingerprints(exported, &|blob| store.read_blob(blob))?;
+    let new = new.unwrap_or_else(|| {
+        InputFingerprints::read(tree.root(), graph.tasks.iter(), &input_context, &old)
+    });
     let text = |path: &str, blob: Option<Digest>| match exported {
-        Some(_) => dagmar_storage::text(store.read_blob(blob?).ok()?),
-        None => dagmar_storage::text_of(&tree.root().join(path)),
+        Some(_) => dagmar_storage::decode_text(store.read_blob(blob?).ok()?),
+        None => dagmar_storage::read_text_file(&tree.root().join(path)),
     };
-    let comparison = InputComparison::new([&then, &now], &given, &text);
-    let artifacts = UpstreamArtifacts::made_again(graph);
+    let comparison = InputComparison::new([&old, &new], &input_context, &text);
+    let artifacts = UpstreamArtifacts::for_rerun(graph);
     let changed = graph.steps().flat_map(|(path, task)| {
-        comparison.differing(task, &|file| artifacts.reaches(file, &path, task))
+        comparison.changed_inputs(task, &|file| artifacts.provides(file, &path, task))
     });
     let mut tolerated = Vec::new();
     for input in changed.collect::<BTreeSet<_>>() {
         if exported.is_some() && !input.starts_with("file ") {
             // Another machine has its own variables, secrets and packages.
-        } else if input.starts_with(PACKAGE) || input.starts_with(PYTHON) {
+        } else if input.starts_with(PACKAGE_PREFIX) || input.starts_with(PYTHON_PREFIX) {
             tolerated.push(format!("  changed since: {input}"));
-        } else if let Some(file) = input.strip_suffix(WRITTEN_MEANWHILE) {
+        } else if let Some(file) = input.strip_suffix(MODIFIED_DURING_RUN) {
             tolerated.push(format!("  taken as it is now: {file}, which changed during that run"));
         } else {
             let message = format!("{input} is not as {} found it", record.run_id);

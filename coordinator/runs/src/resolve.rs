@@ -1,17 +1,17 @@
 //! Resolves references to runs: names, prefixes of names, `@latest` and `@failed`.
 
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::{RunStatus, RunSummary};
 
-use crate::Backend;
+use crate::RunBackend;
 
 /// How many matching runs the error for an ambiguous prefix lists.
-const NAMED_MAX: usize = 5;
+const LISTED_MATCHES_MAX: usize = 5;
 /// The search for similar names takes time in proportion to the length of the reference.
 const REFERENCE_BYTES_MAX: usize = 1_024;
 
-pub fn resolve(backend: &impl Backend, reference: &str) -> Result<RunId, Error> {
+pub fn resolve(backend: &impl RunBackend, reference: &str) -> Result<RunId, Error> {
     if reference.is_empty() || reference.len() > REFERENCE_BYTES_MAX {
         return check_run_id(reference);
     }
@@ -44,27 +44,27 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
     if let Some(exact) = runs.iter().find(|run| run.run_id.as_str() == name) {
         return Ok(exact.run_id.clone());
     }
-    let begins = runs.iter().rev().filter(|run| run.run_id.as_str().starts_with(name));
-    let found: Vec<&RunSummary> = begins.collect();
-    match found.as_slice() {
-        [one] => Ok(one.run_id.clone()),
+    let by_prefix = runs.iter().rev().filter(|run| run.run_id.as_str().starts_with(name));
+    let matches: Vec<&RunSummary> = by_prefix.collect();
+    match matches.as_slice() {
+        [run] => Ok(run.run_id.clone()),
         [] => {
-            let near = runs.iter().map(|run| run.run_id.as_str()).filter_map(|run| {
+            let similar = runs.iter().map(|run| run.run_id.as_str()).filter_map(|run| {
                 let distance = strsim::damerau_levenshtein(run, name);
                 (distance <= 1 + name.len() / 4).then_some((distance, run))
             });
-            let error = Error::new(Code::NotFound, format!("no run \"{}\" here", shown(name)));
-            Err(match near.min() {
+            let error = Error::new(Code::NotFound, format!("no run \"{}\" here", sanitize(name)));
+            Err(match similar.min() {
                 Some((_, run)) => error.with_detail(format!("did you mean {run}?")),
                 None => error,
             }
             .with_help("dagmar ls --all"))
         }
-        several => {
+        candidates => {
             let names: Vec<&str> =
-                several.iter().take(NAMED_MAX).map(|run| run.run_id.as_str()).collect();
-            let more = if several.len() > NAMED_MAX { ", …" } else { "" };
-            let count = several.len();
+                candidates.iter().take(LISTED_MATCHES_MAX).map(|run| run.run_id.as_str()).collect();
+            let more = if candidates.len() > LISTED_MATCHES_MAX { ", …" } else { "" };
+            let count = candidates.len();
             let message = format!("{name:?} matches {count} runs: {}{more}", names.join(", "));
             Err(Error::new(Code::Ambiguous, message).with_help("add characters, or use @latest"))
         }
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(error.message, "\"etl-\" matches 2 runs: etl-2042, etl-2041");
         let (code, error) = choose("trian-1").unwrap_err();
         assert_eq!((code, &*error.details[0]), (Code::NotFound, "did you mean train-1?"));
-        let nothing = super::choose("@latest", &[]);
-        assert_eq!(nothing.map_err(|error| error.code), Err(Code::NotFound));
+        let empty = super::choose("@latest", &[]);
+        assert_eq!(empty.map_err(|error| error.code), Err(Code::NotFound));
     }
 }

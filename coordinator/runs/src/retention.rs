@@ -3,13 +3,13 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::SystemTime;
 
-use dagmar_api::{Entries, RunLog};
+use dagmar_api::{RunLog, RunLogEntries};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 
-use crate::steps::each_step;
+use crate::steps::for_each_step;
 use crate::{BlobSource, blobs};
 
 /// The data that a backend keeps about runs besides their archives, and how it is deleted.
@@ -32,7 +32,7 @@ pub trait Retention {
 
     /// Visits the blobs that must be kept although no run log references them: those of schedules,
     /// and the current checkpoints of all runs except the `removed` ones.
-    fn each_root(
+    fn visit_roots(
         &self,
         removed: &BTreeSet<RunId>,
         visit: &mut dyn FnMut(Digest),
@@ -55,14 +55,17 @@ pub trait Retention {
     ) -> Result<(), Error>;
 
     /// Called before anything is deleted. Adds what only the backend knows to the footprint.
-    fn begin_removal(&self, runs: &BTreeSet<RunId>, footprint: &mut Footprint)
-    -> Result<(), Error>;
+    fn begin_removal(
+        &self,
+        runs: &BTreeSet<RunId>,
+        footprint: &mut RunFootprint,
+    ) -> Result<(), Error>;
 
     /// Deletes output, cache entries, checkpoints and copies elsewhere; not the archives.
     fn finish_removal(
         &self,
         runs: &BTreeSet<RunId>,
-        footprint: Footprint,
+        footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error>;
 
@@ -72,7 +75,7 @@ pub trait Retention {
 
 /// Everything that a set of runs has stored besides their archives, in all generations.
 #[derive(Debug, Default)]
-pub struct Footprint {
+pub struct RunFootprint {
     pub blobs: HashSet<Digest>,
     /// The attempts that have written output.
     pub attempts: BTreeSet<Fence>,
@@ -81,22 +84,22 @@ pub struct Footprint {
     pub period: Option<(WallTime, WallTime)>,
 }
 
-impl Footprint {
+impl RunFootprint {
     /// Adds one generation of a run. `entries` is a second stream of the entries of `run_log`.
     pub fn add(
         &mut self,
         run_log: RunLog,
-        entries: Entries,
+        entries: RunLogEntries,
         store: &dyn BlobSource,
     ) -> Result<(), Error> {
-        let start = run_log.record.submitted;
-        let end = run_log.record.ended.unwrap_or(start);
+        let start = run_log.record.submitted_at;
+        let end = run_log.record.ended_at.unwrap_or(start);
         let (first, last) = self.period.unwrap_or((start, end));
         self.period = Some((first.min(start), last.max(end)));
-        blobs::each(run_log, &|blob| store.read_blob(blob), &mut |blob| {
+        blobs::visit_run(run_log, &|blob| store.read_blob(blob), &mut |blob| {
             _ = self.blobs.insert(blob)
         })?;
-        each_step(entries, |step| {
+        for_each_step(entries, |step| {
             for log in step.attempts.iter().filter_map(|attempt| attempt.log) {
                 if self.attempts.insert(log.fence) {
                     self.output_bytes += log.length;

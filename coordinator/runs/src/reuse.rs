@@ -1,42 +1,48 @@
 //! `--use-cached`: a new run that starts with the valid results of an ended one.
 
-use dagmar_api::{StartMode, Started};
+use dagmar_api::{StartMode, StartedRun};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
-use dagmar_coordinator_core::retry::{Plan, Planner};
+use dagmar_coordinator_core::retry::{RetryPlan, RetryPlanner};
 
 use crate::archive::Archive;
-use crate::retry::changes::{self, Scope};
-use crate::retry::not_ended;
+use crate::retry::changes::{self, InvalidationScope};
+use crate::retry::not_ended_error;
 use crate::retry::plan::{self, Listing};
-use crate::{Backend, ImportedSteps, Launch};
+use crate::{ImportedSteps, RunBackend, RunLaunch};
 
 pub(crate) fn submit(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     mut submission: Submission,
     source: &RunId,
     mode: StartMode,
-) -> Result<Started, Error> {
+) -> Result<StartedRun, Error> {
     submission.context.original_run_id = Some(source.to_string());
     let (archive, plan) = plan(backend, &submission, source)?;
     if let Some(tree) = backend.working_tree() {
         tree.check_restore(&archive, &submission, &plan)?;
         tree.restore(&archive, &submission, &plan)?;
     }
-    let import = ImportedSteps { generation: 0, steps: plan.steps(), inputs_verified: true };
-    let started = backend.start(Launch { submission, import: Some(import) }, mode)?;
-    Ok(Started { plan: Some(plan::describe(&plan, Listing::Notable)), ..started })
+    let import = ImportedSteps { generation: 0, steps: plan.encode_steps(), inputs_verified: true };
+    let started = backend.start(RunLaunch { submission, import: Some(import) }, mode)?;
+    Ok(StartedRun { plan: Some(plan::describe(&plan, Listing::Notable)), ..started })
 }
 
 pub(crate) fn plan(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     submission: &Submission,
     source: &RunId,
-) -> Result<(Archive, Plan), Error> {
-    let archive = backend.ended(source)?.ok_or_else(|| not_ended(source))?;
+) -> Result<(Archive, RetryPlan), Error> {
+    let archive = backend.archive_if_ended(source)?.ok_or_else(|| not_ended_error(source))?;
     let (recorded, graph) = (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
-    let changes = changes::find(backend, &archive, submission, [&recorded, &graph], Scope::NewRun)?;
-    let plan = plan::build(&archive, Planner::reusing(&graph, source.clone(), changes))?;
+    let changes = changes::find(
+        backend,
+        &archive,
+        submission,
+        [&recorded, &graph],
+        InvalidationScope::NewRun,
+    )?;
+    let plan = plan::build(&archive, RetryPlanner::reusing(&graph, source.clone(), changes))?;
     Ok((archive, plan))
 }

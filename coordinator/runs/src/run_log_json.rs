@@ -6,7 +6,7 @@ use crossbeam_channel::{Sender, bounded};
 use dagmar_api::{JsonChunks, RunAccess, RunLog, StepFilter};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::json::{Page, RunLogWriter};
+use dagmar_common::record::json::{RunLogHeader, RunLogWriter};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 use dagmar_proto::v1;
@@ -39,17 +39,17 @@ pub(crate) fn stream(
 fn write(out: &mut Chunker, run_log: RunLog, mut filter: StepFilter) -> Result<(), Error> {
     let graph = run_log.decode_graph()?;
     let record = &run_log.record;
-    let failed = |error: io::Error| {
+    let to_error = |error: io::Error| {
         let run = &record.run_id;
         Error::new(Code::Damaged, format!("cannot write the run log of {run}: {error}"))
     };
-    let page = Page { record, graph: &graph, code: &record.context.code_identities };
-    let mut writer = RunLogWriter::begin(out, page).map_err(failed)?;
+    let header = RunLogHeader { record, graph: &graph, code: &record.context.code_identities };
+    let mut writer = RunLogWriter::begin(out, header).map_err(to_error)?;
     for entry in run_log.entries {
-        filter.apply(entry?, &mut |entry| writer.entry(entry).map_err(failed))?;
+        filter.apply(entry?, &mut |entry| writer.entry(entry).map_err(to_error))?;
     }
     filter.check_found(&record.run_id)?;
-    writer.finish().map(drop).map_err(failed)
+    writer.finish().map(drop).map_err(to_error)
 }
 
 /// Sends what is written in chunks that end at character boundaries.

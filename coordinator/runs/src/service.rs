@@ -4,26 +4,27 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-
 use dagmar_api::{
-    Approval, JsonChunks, LocalWorker, ReproduceRequest, RetryRequest, RunAccess, RunLog,
-    RunService, StartMode, Started, SubmitRequest,
+    ApprovalRequest, JsonChunks, LocalWorker, ReproduceRequest, RetryRequest, RunAccess, RunLog,
+    RunService, StartMode, StartedRun, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
 use dagmar_common::record::eta::{self, Eta};
-use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
-use dagmar_common::record::list::{ListRunsQuery, Page};
+use dagmar_common::record::list::{ListRunsQuery, RunPage};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::timeline::{Timeline, TimelineQuery};
+use dagmar_common::record::watch::{
+    Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
+};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
 use dagmar_storage::{BlobStore, CodeManifest};
 
 use crate::{
-    Backend, blobs, diff, dry_run, gc, lifecycle, lineage, metrics, remove, reproduce, resolve,
+    RunBackend, blobs, diff, dry_run, gc, lifecycle, lineage, metrics, remove, reproduce, resolve,
     retry, run_log_json,
 };
 
@@ -31,20 +32,25 @@ use crate::{
 #[derive(Clone)]
 pub struct Runs<B>(pub B);
 
-impl<B: Backend> RunService for Runs<B> {
-    fn submit(&self, request: SubmitRequest) -> Result<Started, Error> {
+impl<B: RunBackend> RunService for Runs<B> {
+    fn submit(&self, request: SubmitRequest) -> Result<StartedRun, Error> {
         lifecycle::submit(&self.0, request)
     }
 
-    fn resume(&self, run: &RunId, request: RequestId, mode: StartMode) -> Result<Started, Error> {
+    fn resume(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        mode: StartMode,
+    ) -> Result<StartedRun, Error> {
         lifecycle::resume(&self.0, run, request, mode)
     }
 
-    fn retry(&self, request: RetryRequest, mode: StartMode) -> Result<Started, Error> {
+    fn retry(&self, request: RetryRequest, mode: StartMode) -> Result<StartedRun, Error> {
         retry::retry(&self.0, request, mode)
     }
 
-    fn reproduce(&self, request: ReproduceRequest, mode: StartMode) -> Result<Started, Error> {
+    fn reproduce(&self, request: ReproduceRequest, mode: StartMode) -> Result<StartedRun, Error> {
         reproduce::reproduce(&self.0, request, mode)
     }
 
@@ -68,7 +74,7 @@ impl<B: Backend> RunService for Runs<B> {
         resolve::resolve(&self.0, reference)
     }
 
-    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error> {
+    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
         self.0.list(query)
     }
 
@@ -80,7 +86,7 @@ impl<B: Backend> RunService for Runs<B> {
         let earlier = self.list(&ListRunsQuery {
             statuses: vec![RunStatus::Succeeded],
             pipeline: run.pipeline.clone(),
-            most: eta::RUNS,
+            limit: eta::HISTORY_RUNS,
             ..ListRunsQuery::default()
         })?;
         Ok(eta::eta(&run, &earlier.runs, clock::wall()))
@@ -130,13 +136,13 @@ impl<B: Backend> RunService for Runs<B> {
     }
 }
 
-impl<B: Backend> RunAccess for Runs<B> {
+impl<B: RunBackend> RunAccess for Runs<B> {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let run_log = self.0.with_run(run, |access| access.run_log(run))?;
         self.0.annotate(run_log)
     }
 
-    fn progress(&self, run: &RunId, max_steps: usize) -> Result<Progress, Error> {
+    fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
         self.0.with_run(run, |access| access.progress(run, max_steps))
     }
 
@@ -148,20 +154,20 @@ impl<B: Backend> RunAccess for Runs<B> {
         self.0.with_run(run, |access| access.timeline(run, query))
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
-        self.0.with_run(run, |access| access.why(run, path))
+    fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
+        self.0.with_run(run, |access| access.explain(run, path))
     }
 
-    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
+    fn watch(&self, run: &RunId, detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
         self.0.with_run(run, |access| access.watch(run, detail))
     }
 
     fn watch_after(
         &self,
         run: &RunId,
-        detail: Detail,
+        detail: WatchDetail,
         after: LogIndex,
-    ) -> Result<Receiver<Change>, Error> {
+    ) -> Result<Receiver<RunChange>, Error> {
         self.0.with_run(run, |access| access.watch_after(run, detail, after))
     }
 
@@ -181,16 +187,21 @@ impl<B: Backend> RunAccess for Runs<B> {
         lifecycle::cancel(&self.0, run, request, reason)
     }
 
-    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
-        self.0.with_run(run, |access| access.leave(run, request, reason))
+    fn cancel_without_finalizers(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        reason: &str,
+    ) -> Result<(), Error> {
+        self.0.with_run(run, |access| access.cancel_without_finalizers(run, request, reason))
     }
 
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         self.0.with_run(run, |access| access.pause(run, request, by))
     }
 
-    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
-        self.0.with_run(run, |access| access.approve(run, answer))
+    fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
+        self.0.with_run(run, |access| access.approve(run, approval))
     }
 
     fn retry_steps(

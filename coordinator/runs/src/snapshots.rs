@@ -8,16 +8,16 @@ use dagmar_common::context::{ReplacedSnapshot, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunRecord;
-use dagmar_common::record::compare::general;
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_storage::InputFingerprints;
 
-use crate::Backend;
+use crate::RunBackend;
 use crate::archive::Archive;
 use crate::blobs::{self, BlobSource};
 use crate::retry::plan::missing_blobs;
-use crate::steps::each_step;
+use crate::steps::for_each_step;
 
 /// How many steps can have a snapshot of their own. With more, all get the last one.
 const PINNED_STEPS_MAX: usize = 5_000;
@@ -29,7 +29,7 @@ pub(crate) fn inherit(next: &mut RunContext, record: &RunRecord) {
     next.replaced_snapshots.clone_from(&record.context.replaced_snapshots);
     if snapshot.is_some() && snapshot != next.code_snapshot {
         // The middle between two generations tolerates the most clock skew of workers.
-        let until = record.ended.unwrap_or(record.submitted).0.midpoint(clock::wall().0);
+        let until = record.ended_at.unwrap_or(record.submitted_at).0.midpoint(clock::wall().0);
         next.replaced_snapshots.push(ReplacedSnapshot { until: Some(WallTime(until)), snapshot });
     }
 }
@@ -37,7 +37,7 @@ pub(crate) fn inherit(next: &mut RunContext, record: &RunRecord) {
 /// Makes steps run in the recorded code of `run`: its own snapshots, or the one that was exported
 /// with it. With neither, they run in place.
 pub fn use_recorded(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     run: &RunId,
     context: &mut RunContext,
 ) -> Result<(), Error> {
@@ -46,15 +46,15 @@ pub fn use_recorded(
         return Ok(());
     }
     let is_complete = |snapshot| {
-        let mut all = HashSet::new();
-        blobs::each_of_project(snapshot, &|blob| backend.read_blob(blob), &mut |it| {
-            _ = all.insert(it)
+        let mut digests = HashSet::new();
+        blobs::visit_snapshot(snapshot, &|blob| backend.read_blob(blob), &mut |blob| {
+            _ = digests.insert(blob)
         })?;
-        Ok::<_, Error>(missing_blobs(backend, all)?.is_empty())
+        Ok::<_, Error>(missing_blobs(backend, digests)?.is_empty())
     };
-    for snapshot in all(context) {
+    for snapshot in all_snapshots(context) {
         if !is_complete(snapshot)? {
-            return Err(missing(run));
+            return Err(missing_snapshot_error(run));
         }
     }
     if let (None, Some(exported)) = (context.code_snapshot, context.exported_snapshot) {
@@ -63,7 +63,7 @@ pub fn use_recorded(
     Ok(())
 }
 
-pub(crate) fn missing(run: &RunId) -> Error {
+pub(crate) fn missing_snapshot_error(run: &RunId) -> Error {
     Error::new(Code::FilesMissing, format!("the files of the project of {run} are not here"))
         .with_detail("it was imported without its files")
         .with_help(format!("dagmar export {run}    where it ran; then import that file here"))
@@ -78,21 +78,23 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
     if !replaced.is_empty() {
         // The steps of each snapshot, including the last one.
         let mut paths = vec![Vec::new(); replaced.len() + 1];
-        each_step(run_log.entries, |step| {
-            if step.frames == 0 {
+        for_each_step(run_log.entries, |step| {
+            if step.frame_count == 0 {
                 // Results from `--use-cached` have no attempts, and match the first snapshot.
-                let started = step.attempts.last().map(|last| last.began);
-                paths[replaced.partition_point(|it| it.until < started)].push(step.path);
+                let started = step.attempts.last().map(|last| last.started_at);
+                paths[replaced.partition_point(|entry| entry.until < started)].push(step.path);
             }
             Ok(())
         })?;
-        let snapshot =
-            |at: usize| replaced.get(at).map_or(recorded.code_snapshot, |it| it.snapshot);
+        let snapshot = |index: usize| {
+            replaced.get(index).map_or(recorded.code_snapshot, |entry| entry.snapshot)
+        };
         // The list is shortest if the most common snapshot is the default.
-        let common = (0..paths.len()).max_by_key(|at| paths[*at].len()).unwrap_or_default();
+        let common = (0..paths.len()).max_by_key(|index| paths[*index].len()).unwrap_or_default();
         default = snapshot(common);
-        for (at, paths) in paths.iter().enumerate().filter(|(at, _)| *at != common) {
-            pinned.extend(paths.iter().filter_map(|path| Some((path.to_string(), snapshot(at)?))));
+        for (index, paths) in paths.iter().enumerate().filter(|(index, _)| *index != common) {
+            pinned
+                .extend(paths.iter().filter_map(|path| Some((path.to_string(), snapshot(index)?))));
         }
     }
     if pinned.is_empty() || pinned.len() > PINNED_STEPS_MAX {
@@ -103,15 +105,15 @@ pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, 
 }
 
 /// Every snapshot in which steps of a run ran.
-pub fn all(context: &RunContext) -> Vec<Digest> {
-    let replaced = context.replaced_snapshots.iter().filter_map(|it| it.snapshot);
-    let mut all = Vec::from_iter(context.code_snapshot);
+pub fn all_snapshots(context: &RunContext) -> Vec<Digest> {
+    let replaced = context.replaced_snapshots.iter().filter_map(|entry| entry.snapshot);
+    let mut snapshots = Vec::from_iter(context.code_snapshot);
     for snapshot in replaced.chain(context.step_snapshots.values().copied()) {
-        if !all.contains(&snapshot) {
-            all.push(snapshot);
+        if !snapshots.contains(&snapshot) {
+            snapshots.push(snapshot);
         }
     }
-    all
+    snapshots
 }
 
 /// The versions of the project from which the steps of an ended run got their results.
@@ -119,19 +121,20 @@ pub struct SourceHistory {
     /// That of the last generation is first.
     versions: Vec<InputFingerprints>,
     /// Indices into `versions`, by task. A task that is absent ran in the first.
-    of_tasks: BTreeMap<String, BTreeSet<usize>>,
+    by_task: BTreeMap<String, BTreeSet<usize>>,
 }
 
 impl SourceHistory {
     pub fn of(archive: &Archive, store: &dyn BlobSource) -> Result<Self, Error> {
         let read = |snapshot| {
-            blobs::project(snapshot, &|blob| store.read_blob(blob)).map(Option::unwrap_or_default)
+            blobs::snapshot_fingerprints(snapshot, &|blob| store.read_blob(blob))
+                .map(Option::unwrap_or_default)
         };
         let newest = &archive.manifest.record;
         let last = &newest.context;
         // Everything differs from a snapshot that is gone.
         let mut versions = vec![read(last.code_snapshot).unwrap_or_default()];
-        let mut of_tasks = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut by_task = BTreeMap::<_, BTreeSet<_>>::new();
         let mut indices = BTreeMap::from([(last.code_snapshot, 0)]);
         let mut index_of = |snapshot: Option<Digest>, versions: &mut Vec<InputFingerprints>| {
             *indices.entry(snapshot).or_insert_with(|| {
@@ -141,46 +144,47 @@ impl SourceHistory {
         };
         // When each version came into use, newest first.
         let mut since = Vec::new();
-        let older = archive.earlier()?;
+        let older = archive.earlier_generations()?;
         let older = older.iter().map(|older| &older.manifest.record);
         let mut records = std::iter::once(newest).chain(older).peekable();
         while let Some(record) = records.next() {
             let context = &record.context;
             let index = index_of(context.code_snapshot, &mut versions);
-            since.push((record.submitted, index));
+            since.push((record.submitted_at, index));
             for (path, snapshot) in &context.step_snapshots {
                 let index = index_of(Some(*snapshot), &mut versions);
-                of_tasks.entry(general(path)).or_default().insert(index);
+                by_task.entry(wildcard_path(path)).or_default().insert(index);
             }
             let previous = records.peek();
-            let was_sent = previous.map_or(0, |it| it.generation + 1) < record.generation;
-            if was_sent && let Some(transfer) = &context.transfer {
+            let was_transferred =
+                previous.map_or(0, |older_record| older_record.generation + 1) < record.generation;
+            if was_transferred && let Some(transfer) = &context.transfer {
                 since.push((
-                    previous.and_then(|it| it.ended).unwrap_or(WallTime(0)),
+                    previous.and_then(|older_record| older_record.ended_at).unwrap_or(WallTime(0)),
                     versions.len(),
                 ));
                 let edited = transfer.edited_files.iter().map(String::as_str);
                 versions.push(versions[index].clone().with_edited(edited));
             }
         }
-        if versions.len() > 1 || all(last).len() > 1 {
-            each_step(archive.entries(), |step| {
+        if versions.len() > 1 || all_snapshots(last).len() > 1 {
+            for_each_step(archive.entries(), |step| {
                 // A run that was fetched has no archives of its earlier generations.
                 let recorded = step.code_snapshot(last, None);
                 let recorded = recorded.map(|snapshot| index_of(Some(snapshot), &mut versions));
                 let archived = step.attempts.last().map(|attempt| {
-                    let version = since.iter().find(|(since, _)| *since <= attempt.began);
+                    let version = since.iter().find(|(since, _)| *since <= attempt.started_at);
                     version.map_or(recorded.unwrap_or(0), |(_, index)| *index)
                 });
                 for index in recorded.into_iter().chain(archived) {
-                    of_tasks.entry(general(&step.path)).or_default().insert(index);
+                    by_task.entry(wildcard_path(&step.path)).or_default().insert(index);
                 }
                 Ok(())
             })?;
         }
         // Steps that ran in place have recorded their files themselves, for all generations.
-        versions[0].after(archive.sources()?);
-        Ok(SourceHistory { versions, of_tasks })
+        versions[0].merge_earlier(archive.sources()?);
+        Ok(SourceHistory { versions, by_task })
     }
 
     pub fn versions(&self) -> &[InputFingerprints] {
@@ -191,13 +195,13 @@ impl SourceHistory {
         &self.versions[0]
     }
 
-    /// Calls `compare` with the index of each version in which a task ran, and merges the answers.
+    /// Calls `compare` with the index of each version in which a task ran, and merges the results.
     pub(crate) fn compare(
         &self,
         path: &str,
         compare: impl Fn(usize) -> Vec<String>,
     ) -> Vec<String> {
-        let Some(indices) = self.of_tasks.get(path) else { return compare(0) };
+        let Some(indices) = self.by_task.get(path) else { return compare(0) };
         let merged: BTreeSet<String> = indices.iter().flat_map(|index| compare(*index)).collect();
         merged.into_iter().collect()
     }

@@ -1,18 +1,18 @@
 //! Traversal of the steps in a run log.
 
-use dagmar_api::Entries;
+use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
-use dagmar_common::record::{NodeRecord, RunLogEntry, spread};
+use dagmar_common::record::{NodeRecord, RunLogEntry, unfold};
 
 /// Visits every step, including each step of frames that are stored folded.
-pub fn each_step(
-    entries: Entries,
+pub fn for_each_step(
+    entries: RunLogEntries,
     mut visit: impl FnMut(NodeRecord) -> Result<(), Error>,
 ) -> Result<(), Error> {
     for entry in entries {
-        spread(entry?, &mut |entry| match entry {
+        unfold(entry?, &mut |entry| match entry {
             RunLogEntry::Node(step) => visit(step),
-            RunLogEntry::Frame(_) | RunLogEntry::Alike(_) => Ok(()),
+            RunLogEntry::Frame(_) | RunLogEntry::Repeated(_) => Ok(()),
         })?;
     }
     Ok(())

@@ -1,16 +1,15 @@
 //! A small ended run for the tests of this module, and a directory for its archive.
 
+use dagmar_api::RunLog;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RunId};
 use dagmar_common::record::{
-    CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, RunStatus,
-    RunSummary,
+    CodeIdentity, FrameRecord, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord,
+    RunStatus, RunSummary,
 };
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use tempfile::TempDir;
-
-use dagmar_api::RunLog;
 
 /// The name of the run.
 pub const RUN: &str = "greedy-yonath-1608";
@@ -32,12 +31,12 @@ pub fn record() -> RunRecord {
         status: RunStatus::Failed,
         hold: None,
         reason: String::new(),
-        submitted: WallTime(7),
-        ended: Some(WallTime(9)),
-        parameters_at_start: Vec::new(),
-        parameters_at_end: vec![("items".into(), Value::infer("[1,2]"))],
+        submitted_at: WallTime(7),
+        ended_at: Some(WallTime(9)),
+        initial_parameters: Vec::new(),
+        final_parameters: vec![("items".into(), Value::infer("[1,2]"))],
         context: Default::default(),
-        counts: Counts { succeeded: 2, failed: 1, ..Counts::default() },
+        counts: NodeCounts { succeeded: 2, failed: 1, ..NodeCounts::default() },
         first_index: LogIndex(2),
         last_index: LogIndex(9),
     }
@@ -65,10 +64,10 @@ pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
         status,
         reason: "".into(),
         attempts: Vec::new(),
-        ended: Some(LogIndex(3)),
+        end_index: Some(LogIndex(3)),
         outputs: Vec::new(),
         exported: Vec::new(),
-        frames: 0,
+        frame_count: 0,
         approval: None,
     }
 }
@@ -77,13 +76,13 @@ pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
 pub fn entries() -> Vec<RunLogEntry> {
     let (path, label) = ("square.0".into(), "1".into());
     vec![
-        RunLogEntry::Node(NodeRecord { frames: 1, ..node("square", NodeStatus::Failed) }),
+        RunLogEntry::Node(NodeRecord { frame_count: 1, ..node("square", NodeStatus::Failed) }),
         RunLogEntry::Frame(FrameRecord { path, label, status: NodeStatus::Failed }),
         RunLogEntry::Node(node("square.0.work", NodeStatus::Failed)),
     ]
 }
 
-pub fn story_of(entries: Vec<RunLogEntry>) -> RunLog {
+pub fn run_log_of(entries: Vec<RunLogEntry>) -> RunLog {
     let entries = Box::new(entries.into_iter().map(Ok));
     RunLog { record: record(), graph: GRAPH.into(), entries }
 }

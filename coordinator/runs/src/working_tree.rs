@@ -9,7 +9,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
 use dagmar_common::record::retry::RetrySelection;
-use dagmar_coordinator_core::retry::Plan;
+use dagmar_coordinator_core::retry::RetryPlan;
 use dagmar_storage::InputFingerprints;
 
 use crate::archive::Archive;
@@ -35,12 +35,16 @@ pub trait WorkingTree: LocalWorker {
         &self,
         archive: &Archive,
         submission: &Submission,
-        plan: &Plan,
+        plan: &RetryPlan,
     ) -> Result<(), Error>;
 
     /// Puts the artifacts of kept steps back where these steps wrote them.
-    fn restore(&self, archive: &Archive, submission: &Submission, plan: &Plan)
-    -> Result<(), Error>;
+    fn restore(
+        &self,
+        archive: &Archive,
+        submission: &Submission,
+        plan: &RetryPlan,
+    ) -> Result<(), Error>;
 
     /// Fails if failed steps of a live run would overwrite a file that the user has edited.
     fn check_live_retry(&self, run_log: RunLog, selection: &RetrySelection) -> Result<(), Error>;

@@ -15,7 +15,7 @@ pub enum Caller {
     /// The holder of a certificate.
     Member(MemberName),
     /// An anonymous caller, for the few methods that need no certificate.
-    Nobody,
+    Anonymous,
 }
 
 impl Caller {
@@ -32,7 +32,7 @@ impl Caller {
             Caller::Member(member) => {
                 Submitter { name: member.name.clone(), role: member.role.to_string() }
             }
-            Caller::Nobody => Submitter { name: "anonymous".to_owned(), role: String::new() },
+            Caller::Anonymous => Submitter { name: "anonymous".to_owned(), role: String::new() },
         }
     }
 
@@ -44,7 +44,7 @@ impl Caller {
                 let id = u128::from_str_radix(&member.name, 16);
                 member.role == Role::Worker && id == Ok(worker.0)
             }
-            Caller::Nobody => false,
+            Caller::Anonymous => false,
         }
     }
 }

@@ -3,55 +3,55 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_client::connection::{Token, private_file, token_file};
+use dagmar_client::connection::{LocalToken, token_file, write_private_file};
 use dagmar_common::error::{Code, Error};
 
-const TOKEN: &str = "token";
+const TOKEN_FILE: &str = "token";
 const TOKEN_BYTES: usize = 32;
 
 /// The token of a data directory, and its copy for this user's other processes.
-pub struct Access {
-    token: Token,
-    copy: PathBuf,
+pub struct PublishedToken {
+    token: LocalToken,
+    copy_path: PathBuf,
 }
 
 /// Reads or creates the token of a data directory. Also returns its path.
-pub fn token(data: &Path) -> Result<(PathBuf, Token), Error> {
-    let path = data.join(TOKEN);
+pub fn token(data_dir: &Path) -> Result<(PathBuf, LocalToken), Error> {
+    let path = data_dir.join(TOKEN_FILE);
     if !path.exists() {
-        private_file(&path, &random()?)?;
+        write_private_file(&path, &random_token()?)?;
     }
-    let token = Token::read(&path)?;
+    let token = LocalToken::read(&path)?;
     Ok((path, token))
 }
 
-impl Access {
+impl PublishedToken {
     /// Opens the token, and writes a copy that clients find by port.
-    pub fn open(data: &Path, port: u16) -> Result<Access, Error> {
-        let (path, token) = token(data)?;
-        let copy = token_file(port)?;
+    pub fn open(data_dir: &Path, port: u16) -> Result<PublishedToken, Error> {
+        let (path, token) = token(data_dir)?;
+        let copy_path = token_file(port)?;
         let text = fs::read_to_string(&path).map_err(|e| Error::storage("read", &path, &e))?;
-        if let Err(error) = private_file(&copy, text.trim()) {
+        if let Err(error) = write_private_file(&copy_path, text.trim()) {
             // Another coordinator may be writing a copy for the same port elsewhere.
             let file = path.display();
             tracing::warn!("other programs here have to name the token, {file}: {error}");
         }
-        Ok(Access { token, copy })
+        Ok(PublishedToken { token, copy_path })
     }
 
-    pub fn token(&self) -> Token {
+    pub fn token(&self) -> LocalToken {
         self.token.clone()
     }
 }
 
-impl Drop for Access {
+impl Drop for PublishedToken {
     fn drop(&mut self) {
         // A leftover copy is replaced by the next coordinator on this port.
-        let _ = fs::remove_file(&self.copy);
+        let _ = fs::remove_file(&self.copy_path);
     }
 }
 
-fn random() -> Result<String, Error> {
+fn random_token() -> Result<String, Error> {
     let mut bytes = [0_u8; TOKEN_BYTES];
     getrandom::fill(&mut bytes).map_err(|error| {
         Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))

@@ -17,19 +17,19 @@ const VIEWERS_AND_WORKERS: &[Role] = &[Viewer, Submitter, Operator, Admin, Worke
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MethodAccess {
     /// Needs neither a certificate nor a token.
-    Anybody,
+    Public,
     Roles(&'static [Role]),
 }
 
-use MethodAccess::{Anybody, Roles};
+use MethodAccess::{Public, Roles};
 
 pub const RENEW: &str = "/dagmar.v1.AccessService/RenewCertificate";
 pub const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
 /// The methods that need the shared store.
-pub const BLOBS: &str = "/dagmar.v1.BlobService/";
+pub const BLOB_SERVICE: &str = "/dagmar.v1.BlobService/";
 
 /// Keyed by gRPC method or HTTP path.
-const RIGHTS: &[(&str, MethodAccess)] = &[
+const METHOD_ACCESS: &[(&str, MethodAccess)] = &[
     ("/dagmar.v1.RunService/SubmitRun", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/ListRuns", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/GetRun", Roles(VIEWERS)),
@@ -75,7 +75,7 @@ const RIGHTS: &[(&str, MethodAccess)] = &[
     (STORE_LOGS, Roles(WORKERS)),
     ("/dagmar.v1.WorkerService/GetNextRemoval", Roles(WORKERS)),
     // The method itself verifies the join token in the request.
-    ("/dagmar.v1.AccessService/Join", Anybody),
+    ("/dagmar.v1.AccessService/Join", Public),
     (RENEW, Roles(&Role::ALL)),
     ("/dagmar.v1.AccessService/CreateToken", Roles(ADMINS)),
     ("/dagmar.v1.AccessService/RemoveMember", Roles(ADMINS)),
@@ -94,22 +94,22 @@ const RIGHTS: &[(&str, MethodAccess)] = &[
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Roles(VIEWERS)),
     ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Roles(VIEWERS)),
     // Health checks reveal nothing but yes or no.
-    ("/livez", Anybody),
-    ("/readyz", Anybody),
+    ("/livez", Public),
+    ("/readyz", Public),
     ("/metrics", Roles(VIEWERS)),
 ];
 
 /// None if there is no such path.
-pub fn right(path: &str) -> Option<MethodAccess> {
-    if web::is_page(path) {
-        return Some(Anybody);
+pub fn required_access(path: &str) -> Option<MethodAccess> {
+    if web::is_static_asset(path) {
+        return Some(Public);
     }
-    RIGHTS.iter().find(|(known, _)| *known == path).map(|(_, right)| *right)
+    METHOD_ACCESS.iter().find(|(method, _)| *method == path).map(|(_, access)| *access)
 }
 
-/// Methods that only the leader can answer, by service or by name. All coordinators serve the
+/// Methods that only the leader can serve, by service or by name. All coordinators serve the
 /// others.
-const FOR_LEADER: [&str; 11] = [
+const LEADER_ONLY: [&str; 11] = [
     "/dagmar.v1.DiagramService/",
     "/dagmar.v1.RunService/",
     "/dagmar.v1.ScheduleService/",
@@ -124,12 +124,12 @@ const FOR_LEADER: [&str; 11] = [
     "/dagmar.v1.PeerService/AddLearner",
 ];
 
-pub fn is_for_leader(path: &str) -> bool {
-    FOR_LEADER.iter().any(|start| path.starts_with(start))
+pub fn is_leader_only(path: &str) -> bool {
+    LEADER_ONLY.iter().any(|prefix| path.starts_with(prefix))
 }
 
 /// Streams on which a healthy client may send nothing for hours.
-const MAY_IDLE: [&str; 2] = ["/dagmar.v1.WorkerService/Lease", STORE_LOGS];
+const IDLE_STREAMS: [&str; 2] = ["/dagmar.v1.WorkerService/Lease", STORE_LOGS];
 /// All other streaming methods, except those of peers.
 const STREAMS: [&str; 10] = [
     "/dagmar.v1.RunService/GetRun",
@@ -145,7 +145,7 @@ const STREAMS: [&str; 10] = [
 ];
 
 pub fn may_idle(path: &str) -> bool {
-    MAY_IDLE.contains(&path)
+    IDLE_STREAMS.contains(&path)
 }
 
 pub fn is_stream(path: &str) -> bool {
@@ -153,17 +153,17 @@ pub fn is_stream(path: &str) -> bool {
 }
 
 impl MethodAccess {
-    pub fn has(self, role: Role) -> bool {
+    pub fn allows(self, role: Role) -> bool {
         match self {
-            Anybody => true,
+            Public => true,
             Roles(roles) => roles.contains(&role),
         }
     }
 
     /// The least privileged of the roles, for error messages.
-    pub fn least(self) -> Option<Role> {
+    pub fn min_role(self) -> Option<Role> {
         match self {
-            Anybody => None,
+            Public => None,
             Roles(roles) => roles.first().copied(),
         }
     }

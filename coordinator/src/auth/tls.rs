@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dagmar_client::connection::{CERTIFICATE, Certificate, Facts, now};
+use dagmar_client::connection::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate, now};
 use dagmar_common::error::{Code, Error};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
@@ -18,70 +18,74 @@ use tokio_rustls::rustls::{
     ServerConfig, SignatureScheme,
 };
 
-use crate::auth::authority::Authority;
+use crate::auth::authority::CertificateAuthority;
 
 /// Serves a certificate signed by the cluster's CA; client certificates are optional. An external
 /// certificate in the data directory takes precedence, and its CAs are trusted too.
-pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, Error> {
+pub fn acceptor(
+    data_dir: &Path,
+    authority: Arc<CertificateAuthority>,
+) -> Result<TlsAcceptor, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let fault = |error: &dyn fmt::Display| {
+    let to_error = |error: &dyn fmt::Display| {
         Error::new(Code::Damaged, format!("the authority of this cluster is not usable: {error}"))
     };
     let mut roots = RootCertStore::empty();
-    roots.add(authority.certificate().clone()).map_err(|error| fault(&error))?;
-    let outside = Some(data.join(CERTIFICATE)).filter(|path| path.exists());
-    if let Some(path) = &outside {
-        let chain = Certificate::read(path)?.chain;
+    roots.add(authority.certificate().clone()).map_err(|error| to_error(&error))?;
+    let external_path = Some(data_dir.join(CERTIFICATE_FILE)).filter(|path| path.exists());
+    if let Some(path) = &external_path {
+        let chain = MemberCertificate::read(path)?.chain;
         roots.add_parsable_certificates(chain.into_iter().skip(1));
     }
     let inner = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .allow_unauthenticated()
         .build()
-        .map_err(|error| fault(&error))?;
-    let (current, provider_of_own) = (Mutex::new(None), provider.clone());
-    let own = OwnCertificate { authority, outside, provider: provider_of_own, current };
+        .map_err(|error| to_error(&error))?;
+    let (current, resolver_provider) = (Mutex::new(None), provider.clone());
+    let resolver =
+        OwnCertificate { authority, external_path, provider: resolver_provider, current };
     // Fail at startup rather than on the first connection.
-    own.get().map_err(|error| fault(&error))?;
+    resolver.get().map_err(|error| to_error(&error))?;
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .map_err(|error| fault(&error))?
+        .map_err(|error| to_error(&error))?
         .with_client_cert_verifier(Arc::new(IgnoreValidityPeriod(inner)));
-    let mut config = config.with_cert_resolver(Arc::new(own));
+    let mut config = config.with_cert_resolver(Arc::new(resolver));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 /// This coordinator's certificate, renewed when it is due.
 struct OwnCertificate {
-    authority: Arc<Authority>,
+    authority: Arc<CertificateAuthority>,
     /// An externally managed certificate, which is reloaded for each connection.
-    outside: Option<PathBuf>,
+    external_path: Option<PathBuf>,
     provider: Arc<CryptoProvider>,
-    current: Mutex<Option<(Facts, Arc<CertifiedKey>)>>,
+    current: Mutex<Option<(CertificateClaims, Arc<CertifiedKey>)>>,
 }
 
 impl OwnCertificate {
     fn get(&self) -> Result<Arc<CertifiedKey>, Error> {
-        if let Some(path) = &self.outside {
-            let Certificate { chain, key, .. } = Certificate::read(path)?;
-            return self.certified(chain, key);
+        if let Some(path) = &self.external_path {
+            let MemberCertificate { chain, key, .. } = MemberCertificate::read(path)?;
+            return self.certified_key(chain, key);
         }
         let now = now();
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((facts, key)) = &*current
-            && !facts.is_due(now)
-            && facts.check(now).is_ok()
+        if let Some((claims, key)) = &*current
+            && !claims.is_due_for_renewal(now)
+            && claims.check_expiry(now).is_ok()
         {
             return Ok(key.clone());
         }
-        let made = self.authority.server_identity(now)?;
-        let facts = made.chain.first().and_then(|own| Facts::of(own));
-        let key = self.certified(made.chain, made.key)?;
-        *current = facts.map(|facts| (facts, key.clone()));
+        let identity = self.authority.server_identity(now)?;
+        let claims = identity.chain.first().and_then(|leaf| CertificateClaims::from_der(leaf));
+        let key = self.certified_key(identity.chain, identity.key)?;
+        *current = claims.map(|claims| (claims, key.clone()));
         Ok(key)
     }
 
-    fn certified(
+    fn certified_key(
         &self,
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
@@ -124,7 +128,7 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        let then = match self.0.verify_client_cert(certificate, chain, now) {
+        let valid_at = match self.0.verify_client_cert(certificate, chain, now) {
             Err(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
                 not_after,
                 ..
@@ -135,7 +139,7 @@ impl ClientCertVerifier for IgnoreValidityPeriod {
             })) => not_before,
             verified => return verified,
         };
-        self.0.verify_client_cert(certificate, chain, then)
+        self.0.verify_client_cert(certificate, chain, valid_at)
     }
 
     fn verify_tls12_signature(

@@ -13,19 +13,19 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
-use dagmar_runs::remove::{add_footprint, not_ended};
-use dagmar_runs::{Backend, BlobSource, Footprint, Retention, blobs, gc};
+use dagmar_runs::remove::{add_footprint, not_ended_error};
+use dagmar_runs::{BlobSource, Retention, RunBackend, RunFootprint, blobs, gc};
 
 use super::ClusterBackend;
-use crate::background::mirror::LOOK_EVERY;
-use crate::background::tombstones::Notice;
+use crate::background::mirror::POLL_INTERVAL;
+use crate::background::tombstones::Tombstone;
 use crate::background::{scheduler, sweeper};
-use crate::grpc::blobs::Blobs;
-use crate::raft::handle::Stopped;
+use crate::grpc::blobs::ClusterBlobs;
+use crate::raft::handle::DriverStopped;
 use crate::worker_logs::WorkerLogs;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl BlobSource for ClusterBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
@@ -56,7 +56,7 @@ impl Retention for ClusterBackend {
         let deadline = Instant::now() + ARCHIVE_TIMEOUT;
         while let Some(status) = self.live_status(run)? {
             if status == RunStatus::Running {
-                return Err(not_ended(run));
+                return Err(not_ended_error(run));
             }
             if self.live.handle.quarantine().contains(run) {
                 return Ok(false);
@@ -65,7 +65,7 @@ impl Retention for ClusterBackend {
                 return Err(Error::new(Code::Busy, format!("{run} is still being archived"))
                     .with_help("try again in a moment"));
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(ARCHIVE_POLL_INTERVAL);
         }
         if self.history.contains(run)? {
             return Ok(true);
@@ -78,22 +78,22 @@ impl Retention for ClusterBackend {
         self.blobs()?.all_checkpoints(run)
     }
 
-    fn each_root(
+    fn visit_roots(
         &self,
         removed: &BTreeSet<RunId>,
         visit: &mut dyn FnMut(Digest),
     ) -> Result<(), Error> {
         for listing in self.blobs()?.current_checkpoints(|run| !removed.contains(run)) {
-            blobs::each_of_checkpoint(listing, self, visit)?;
+            blobs::visit_checkpoint(listing, self, visit)?;
         }
-        for snapshot in scheduler::projects(&self.live.handle)? {
-            blobs::each_of_project(snapshot, &|blob| self.read_blob(blob), visit)?;
+        for snapshot in scheduler::code_snapshots(&self.live.handle)? {
+            blobs::visit_snapshot(snapshot, &|blob| self.read_blob(blob), visit)?;
         }
         Ok(())
     }
 
     fn has_shared_store(&self) -> bool {
-        self.blobs.as_ref().is_some_and(Blobs::is_shared)
+        self.blobs.as_ref().is_some_and(ClusterBlobs::is_shared)
     }
 
     fn blobs_older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
@@ -102,7 +102,7 @@ impl Retention for ClusterBackend {
 
     fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
         let store = self.blobs()?;
-        let unused = store.unneeded_since(time, blobs.iter().copied());
+        let unused = store.unused_since(time, blobs.iter().copied());
         store.remove(&unused).map(|()| unused)
     }
 
@@ -117,7 +117,7 @@ impl Retention for ClusterBackend {
     fn begin_removal(
         &self,
         runs: &BTreeSet<RunId>,
-        footprint: &mut Footprint,
+        footprint: &mut RunFootprint,
     ) -> Result<(), Error> {
         for run in runs {
             if !self.await_archive(run)? {
@@ -129,8 +129,8 @@ impl Retention for ClusterBackend {
             && self.mirror.as_ref().is_some_and(|mirror| mirror.has_peers())
         {
             // The other coordinators learn from the archive what to delete, so they need it first.
-            while clock::wall().since(ended).0 < 2 * LOOK_EVERY.as_micros() as u64 {
-                std::thread::sleep(POLL_INTERVAL);
+            while clock::wall().since(ended).0 < 2 * POLL_INTERVAL.as_micros() as u64 {
+                std::thread::sleep(ARCHIVE_POLL_INTERVAL);
             }
         }
         self.backups.as_ref().map_or(Ok(()), |backups| backups.replace_all())
@@ -139,7 +139,7 @@ impl Retention for ClusterBackend {
     fn finish_removal(
         &self,
         runs: &BTreeSet<RunId>,
-        footprint: Footprint,
+        footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error> {
         self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.remove(runs))?;
@@ -151,7 +151,7 @@ impl Retention for ClusterBackend {
             return Ok(());
         }
         let (attempts, blobs) = (BTreeSet::new(), deleted.iter().copied().collect());
-        self.output()?.notices.add(&Notice { attempts, blobs, since: clock::wall() })
+        self.output()?.tombstones.add(&Tombstone { attempts, blobs, since: clock::wall() })
     }
 }
 
@@ -162,15 +162,15 @@ impl ClusterBackend {
     }
 
     /// Deletes this coordinator's copies of the runs that other coordinators have removed.
-    pub(crate) fn follow_removals(&self) -> Result<(), Error> {
+    pub(crate) fn apply_remote_removals(&self) -> Result<(), Error> {
         let Some(mirror) = &self.mirror else { return Ok(()) };
-        let runs = mirror.removed()?;
+        let runs = mirror.pending_removals()?;
         if runs.is_empty() {
             return Ok(());
         }
         // The other coordinator may have died halfway.
-        mirror.forget(&runs)?;
-        let mut footprint = Footprint::default();
+        mirror.delete_from_store(&runs)?;
+        let mut footprint = RunFootprint::default();
         runs.iter().try_for_each(|run| add_footprint(self, &self.history, run, &mut footprint))?;
         self.add_current_checkpoints(&runs, &mut footprint)?;
         let mut blobs = footprint.blobs.clone();
@@ -179,7 +179,7 @@ impl ClusterBackend {
             blobs = gc::unreferenced(self, blobs, &runs)?;
         }
         let blobs = Vec::from_iter(blobs);
-        self.blobs()?.forget_copies(&blobs)?;
+        self.blobs()?.remove_local_copies(&blobs)?;
         self.purge(&runs, footprint, &blobs)?;
         self.history.remove(&runs)
     }
@@ -188,15 +188,15 @@ impl ClusterBackend {
     /// to garbage collection.
     pub(crate) fn expire_runs(&self, horizon: WallTime) -> Result<usize, Error> {
         let live = self.live.handle.read(|state| {
-            let runs = state.runs().map(|run| (run.run_id().clone(), run.record().submitted));
+            let runs = state.runs().map(|run| (run.run_id().clone(), run.record().submitted_at));
             runs.collect::<BTreeMap<_, _>>()
         });
-        let live = live.map_err(interrupted)?;
+        let live = live.map_err(stopped_error)?;
         let expired = sweeper::expire(&self.history, self.output()?, &live, horizon)?;
         if !expired.is_empty() {
-            self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.forget(&expired))?;
-            self.blobs()?.forget_results(&expired)?;
-            self.blobs()?.forget_kept(&expired)?;
+            self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.delete_from_store(&expired))?;
+            self.blobs()?.remove_cached_results(&expired)?;
+            self.blobs()?.remove_checkpoints(&expired)?;
         }
         Ok(expired.len())
     }
@@ -208,7 +208,7 @@ impl ClusterBackend {
         if !has_all_archives || !self.live.handle.quarantine().is_empty() {
             return Ok(0);
         }
-        let old = self.blobs()?.old(now)?.into_iter().collect();
+        let old = self.blobs()?.expired(now)?.into_iter().collect();
         let garbage = Vec::from_iter(gc::unreferenced(self, old, &BTreeSet::new())?);
         self.blobs()?.remove(&garbage)?;
         self.finish_collection(&garbage).map(|()| garbage.len())
@@ -218,30 +218,31 @@ impl ClusterBackend {
     fn purge(
         &self,
         runs: &BTreeSet<RunId>,
-        footprint: Footprint,
+        footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error> {
         let (output, blobs) = (self.output()?, self.blobs()?);
         let since = clock::minus_max_skew(footprint.period.unwrap_or_default().0);
-        output.blank(&footprint.attempts, clock::system(since))?;
+        output.redact(&footprint.attempts, clock::system(since))?;
         let (attempts, deleted) = (footprint.attempts, deleted.iter().copied().collect());
-        output.notices.add(&Notice { attempts, blobs: deleted, since })?;
-        blobs.forget_results(runs)?;
-        blobs.forget_kept(runs)?;
-        self.live.handle.clean_log().map_err(interrupted)
+        output.tombstones.add(&Tombstone { attempts, blobs: deleted, since })?;
+        blobs.remove_cached_results(runs)?;
+        blobs.remove_checkpoints(runs)?;
+        self.live.handle.compact_log().map_err(stopped_error)
     }
 
     /// Takes an ended run out of the state without archiving it.
-    fn discard_quarantined(&self, run: &RunId, footprint: &mut Footprint) -> Result<(), Error> {
+    fn discard_quarantined(&self, run: &RunId, footprint: &mut RunFootprint) -> Result<(), Error> {
         let run_logs = isolated(|| Ok((self.live.run_log(run)?, self.live.run_log(run)?)));
         // Before the entries are read: if they crash this process, the run is gone all the same.
         let reply = self.live.handle.propose(Command::Archived { run: run.clone() });
-        if reply.map_err(interrupted)? == Reply::Dropped {
+        if reply.map_err(stopped_error)? == Reply::Dropped {
             return Err(Error::new(Code::Busy, "another coordinator has become the leader")
                 .with_help("try again"));
         }
-        let added = run_logs
-            .and_then(|(run_log, again)| isolated(|| footprint.add(run_log, again.entries, self)));
+        let added = run_logs.and_then(|(run_log, second_pass)| {
+            isolated(|| footprint.add(run_log, second_pass.entries, self))
+        });
         if let Err(error) = added {
             tracing::warn!(%run, "output and files of the run remain: {error}");
         }
@@ -251,10 +252,10 @@ impl ClusterBackend {
     fn add_current_checkpoints(
         &self,
         runs: &BTreeSet<RunId>,
-        footprint: &mut Footprint,
+        footprint: &mut RunFootprint,
     ) -> Result<(), Error> {
         for listing in self.blobs()?.current_checkpoints(|run| runs.contains(run)) {
-            blobs::each_of_checkpoint(listing, self, &mut |it| _ = footprint.blobs.insert(it))?;
+            blobs::visit_checkpoint(listing, self, &mut |blob| _ = footprint.blobs.insert(blob))?;
         }
         Ok(())
     }
@@ -263,22 +264,22 @@ impl ClusterBackend {
     fn live_status(&self, run: &RunId) -> Result<Option<RunStatus>, Error> {
         let run = run.clone();
         let status = self.live.handle.read(move |state| Some(state.find_run(&run)?.status()));
-        status.map_err(interrupted)
+        status.map_err(stopped_error)
     }
 
-    fn blobs(&self) -> Result<&Blobs, Error> {
-        self.blobs.as_ref().ok_or_else(no_stores)
+    fn blobs(&self) -> Result<&ClusterBlobs, Error> {
+        self.blobs.as_ref().ok_or_else(no_stores_error)
     }
 
     fn output(&self) -> Result<&WorkerLogs, Error> {
-        self.output.as_deref().ok_or_else(no_stores)
+        self.output.as_deref().ok_or_else(no_stores_error)
     }
 }
 
-fn no_stores() -> Error {
+fn no_stores_error() -> Error {
     Error::new(Code::Internal, "this coordinator stores neither blobs nor output")
 }
 
-fn interrupted(stopped: Stopped) -> Error {
+fn stopped_error(stopped: DriverStopped) -> Error {
     Error::new(Code::Interrupted, stopped.to_string())
 }

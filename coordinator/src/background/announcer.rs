@@ -12,31 +12,31 @@ use dagmar_common::ids::RunNo;
 use dagmar_common::record::RunSummary;
 use dagmar_coordinator_core::State;
 use dagmar_daemon::panics;
+use dagmar_integrations::sinks::notifier;
 use serde_json::Value as Json;
 
 use crate::background::leader_state;
 use crate::background::run_sinks::RunSinks;
 use crate::live_runs::summary;
-use crate::raft::handle::{Handle, Stopped};
-use dagmar_integrations::sinks::notifier;
+use crate::raft::handle::{DriverHandle, DriverStopped};
 
 /// Key prefix of the leader note which records that all notifiers know of a run's end. The run
 /// number follows.
-const ANNOUNCED: &str = "announced ";
+const ANNOUNCED_PREFIX: &str = "announced ";
 
 /// Returns the queue of ended runs. The thread exits when the queue is dropped.
 pub fn start(
-    driver: Handle,
+    driver: DriverHandle,
     run_sinks: RunSinks,
     archiver: Sender<RunNo>,
 ) -> io::Result<Sender<RunNo>> {
-    let (ended, runs) = unbounded();
+    let (sender, receiver) = unbounded();
     let mut announcer = Announcer { driver, run_sinks, queued: BTreeSet::new() };
     let work = move || {
-        for run in runs {
+        for run in receiver {
             match panics::isolate(|| announcer.announce(run)) {
                 Ok(Ok(())) => {}
-                Ok(Err(Stopped)) => return,
+                Ok(Err(DriverStopped)) => return,
                 Err(panicked) => tracing::error!("the end of a run was not announced: {panicked}"),
             }
             // The archiver ends only with the driver.
@@ -44,30 +44,30 @@ pub fn start(
         }
     };
     std::thread::Builder::new().name("announcer".to_owned()).spawn(work)?;
-    Ok(ended)
+    Ok(sender)
 }
 
 struct Announcer {
-    driver: Handle,
+    driver: DriverHandle,
     run_sinks: RunSinks,
     /// Runs in the state whose notifications are queued. Each new term reports them again.
     queued: BTreeSet<RunNo>,
 }
 
 impl Announcer {
-    fn announce(&mut self, run: RunNo) -> Result<(), Stopped> {
+    fn announce(&mut self, run: RunNo) -> Result<(), DriverStopped> {
         if self.queued.contains(&run) {
             return Ok(());
         }
         let quarantine = self.driver.quarantine().clone();
-        let look = move |state: &State| {
+        let read = move |state: &State| {
             let view = state.run(run).filter(|view| !quarantine.contains(view.run_id()))?;
-            let subject = subject(run);
-            let is_announced = leader_state::all(state).any(|(known, _)| known == subject);
+            let key = note_key(run);
+            let is_announced = leader_state::notes(state).any(|(existing, _)| existing == key);
             (!is_announced).then(|| (summary(&view), view.record().context))
         };
-        let Some((summary, context)) = self.driver.read(look)? else { return Ok(()) };
-        let context = if notifier::is_wanted(summary.status, &context) {
+        let Some((summary, context)) = self.driver.read(read)? else { return Ok(()) };
+        let context = if notifier::should_notify(summary.status, &context) {
             context
         } else {
             RunContext::default()
@@ -76,44 +76,45 @@ impl Announcer {
         if notifiers.is_empty() {
             return Ok(());
         }
-        let message = notifier::ended(&summary, &self.failed_steps(run, &summary)?);
+        let message = notifier::run_ended_message(&summary, &self.failed_steps(run, &summary)?);
         let driver = self.driver.clone();
-        self.run_sinks.notify(&summary.run_id, notifiers, message, move || note(&driver, run));
+        self.run_sinks
+            .notify(&summary.run_id, notifiers, message, move || mark_announced(&driver, run));
         self.queued.insert(run);
-        self.forget_archived()
+        self.prune_archived()
     }
 
-    fn failed_steps(&self, run: RunNo, summary: &RunSummary) -> Result<Vec<String>, Stopped> {
+    fn failed_steps(&self, run: RunNo, summary: &RunSummary) -> Result<Vec<String>, DriverStopped> {
         if summary.counts.failed == 0 {
             return Ok(Vec::new());
         }
-        let (state, begun) = self.driver.copy_of_run(&summary.run_id)?;
+        let (state, running_trials) = self.driver.copy_of_run(&summary.run_id)?;
         let Some(view) = state.run(run) else { return Ok(Vec::new()) };
-        let view = view.with(&begun);
+        let view = view.with_running(&running_trials);
         Ok(notifier::failed_steps(view.node_records().map(Ok)).unwrap_or_default())
     }
 
-    fn forget_archived(&mut self) -> Result<(), Stopped> {
+    fn prune_archived(&mut self) -> Result<(), DriverStopped> {
         let mut queued = std::mem::take(&mut self.queued);
-        let look = move |state: &State| {
+        let read = move |state: &State| {
             queued.retain(|run| state.run(*run).is_some());
-            (queued, leader_state::outdated(state, ANNOUNCED))
+            (queued, leader_state::cleanup_commands(state, ANNOUNCED_PREFIX))
         };
-        let (queued, outdated) = self.driver.read(look)?;
+        let (queued, outdated) = self.driver.read(read)?;
         self.queued = queued;
         self.driver.propose_all(outdated).map(drop)
     }
 }
 
 /// Keeps later leaders from announcing a run again while it waits to be archived.
-fn note(driver: &Handle, run: RunNo) {
+fn mark_announced(driver: &DriverHandle, run: RunNo) {
     if driver.read(move |state| state.run(run).is_some()).unwrap_or(false)
-        && let Err(error) = leader_state::write(driver, &subject(run), &Json::Null)
+        && let Err(error) = leader_state::write(driver, &note_key(run), &Json::Null)
     {
         tracing::debug!("the next leader may announce a run again: {error}");
     }
 }
 
-fn subject(run: RunNo) -> String {
-    format!("{ANNOUNCED}{}", run.0)
+fn note_key(run: RunNo) -> String {
+    format!("{ANNOUNCED_PREFIX}{}", run.0)
 }

@@ -5,187 +5,208 @@ use std::io;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::graph::{self, Graph};
-use dagmar_common::large;
-use dagmar_common::limits::GENERATED_SECTION_BYTES_MAX;
-use dagmar_compiler::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, compile_section};
+use dagmar_common::large_value;
+use dagmar_common::limits::DYNAMIC_SECTION_BYTES_MAX;
+use dagmar_compiler::{
+    CONDITION_THREAD_STACK_BYTES, ConditionBindings, ConditionEvaluator, compile_section,
+};
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::ask::{Asked, Question, approvals};
-use dagmar_coordinator_core::command::{Command, Payload, StagedPart, Verdict};
+use dagmar_coordinator_core::command::{Command, NodeDecision, Payload, StagedPart};
 use dagmar_coordinator_core::effect::Refusal;
+use dagmar_coordinator_core::query::{DecisionKind, DecisionRequest, pending_approvals};
 use dagmar_daemon::panics::isolate;
+use dagmar_integrations::sinks::notifier;
 use serde_json::Value as Json;
 
 use crate::background::leader_state;
 use crate::background::run_sinks::RunSinks;
 use crate::live_runs::stage;
-use crate::raft::handle::{Handle, Stopped};
-use dagmar_integrations::sinks::notifier;
+use crate::raft::handle::{DriverHandle, DriverStopped};
 
 /// Key prefix of the leader note which records that an approval notification was sent. The run and
 /// the ticket follow.
-const ASKED: &str = "asked ";
+const APPROVAL_NOTIFIED_PREFIX: &str = "asked ";
 
 /// A queue of pending evaluations. Its thread starts lazily, because few runs have any.
 pub struct Evaluator {
-    driver: Handle,
-    texts: large::Read,
+    driver: DriverHandle,
+    read_large: large_value::LargeValueReader,
     run_sinks: RunSinks,
-    open: Option<Sender<Box<Question>>>,
+    queue: Option<Sender<Box<DecisionRequest>>>,
 }
 
 impl Evaluator {
-    /// Reads large values with `texts`.
-    pub fn new(driver: Handle, texts: large::Read, run_sinks: RunSinks) -> Self {
-        Evaluator { driver, texts, run_sinks, open: None }
+    pub fn new(
+        driver: DriverHandle,
+        read_large: large_value::LargeValueReader,
+        run_sinks: RunSinks,
+    ) -> Self {
+        Evaluator { driver, read_large, run_sinks, queue: None }
     }
 
-    pub fn decide(&mut self, question: Box<Question>) -> io::Result<()> {
-        let open = match &self.open {
-            Some(open) => open,
+    pub fn enqueue(&mut self, request: Box<DecisionRequest>) -> io::Result<()> {
+        let queue = match &self.queue {
+            Some(queue) => queue,
             None => {
-                let (open, questions) = unbounded();
-                let (driver, texts) = (self.driver.clone(), self.texts.clone());
-                let (run_sinks, conditions) = (self.run_sinks.clone(), Conditions::default());
-                let mut work = Work { driver, texts, run_sinks, conditions };
-                let work = move || work.serve(&questions).unwrap_or_default();
+                let (queue, requests) = unbounded();
+                let (driver, read_large) = (self.driver.clone(), self.read_large.clone());
+                let (run_sinks, conditions) =
+                    (self.run_sinks.clone(), ConditionEvaluator::default());
+                let mut work = EvaluatorThread { driver, read_large, run_sinks, conditions };
+                let work = move || work.serve(&requests).unwrap_or_default();
                 let thread = std::thread::Builder::new().name("decider".to_owned());
                 thread.stack_size(CONDITION_THREAD_STACK_BYTES).spawn(work)?;
-                self.open.insert(open)
+                self.queue.insert(queue)
             }
         };
         // The thread ends only with the driver.
-        let _ = open.send(question);
+        let _ = queue.send(request);
         Ok(())
     }
 }
 
-struct Work {
-    driver: Handle,
-    texts: large::Read,
+struct EvaluatorThread {
+    driver: DriverHandle,
+    read_large: large_value::LargeValueReader,
     run_sinks: RunSinks,
-    conditions: Conditions,
+    conditions: ConditionEvaluator,
 }
 
-impl Work {
-    /// Evaluates all pending questions as a batch, so that their results share a log entry.
-    fn serve(&mut self, questions: &Receiver<Box<Question>>) -> Result<(), Stopped> {
-        while let Ok(first) = questions.recv() {
-            let all = std::iter::once(first).chain(questions.try_iter());
-            let mut answers = Vec::new();
-            for question in all {
-                if let Asked::Approval { message } = &question.asked {
+impl EvaluatorThread {
+    /// Evaluates all pending requests as a batch, so that their results share a log entry.
+    fn serve(&mut self, requests: &Receiver<Box<DecisionRequest>>) -> Result<(), DriverStopped> {
+        while let Ok(first) = requests.recv() {
+            let batch = std::iter::once(first).chain(requests.try_iter());
+            let mut commands = Vec::new();
+            for request in batch {
+                if let DecisionKind::Approval { message } = &request.kind {
                     let message = message.clone();
                     // The step still waits for its approval if the notification fails.
-                    isolate(|| self.notify(question, message)).unwrap_or(Ok(()))?;
+                    isolate(|| self.notify_approval(request, message)).unwrap_or(Ok(()))?;
                 } else {
-                    answers.extend(self.answer(&question)?);
+                    commands.extend(self.evaluate(&request)?);
                 }
             }
-            self.driver.propose_all(answers)?;
+            self.driver.propose_all(commands)?;
         }
         Ok(())
     }
 
     /// Notifies the run's and the coordinator's notifiers that a step is waiting for approval,
     /// unless an earlier leader has done so.
-    fn notify(&self, question: Box<Question>, message: String) -> Result<(), Stopped> {
-        let look = move |state: &State| {
-            let subject = format!("{ASKED}{} {}", question.run.0, question.ticket);
-            if leader_state::all(state).any(|(known, _)| known == subject) {
+    fn notify_approval(
+        &self,
+        request: Box<DecisionRequest>,
+        message: String,
+    ) -> Result<(), DriverStopped> {
+        let read = move |state: &State| {
+            let key = format!("{APPROVAL_NOTIFIED_PREFIX}{} {}", request.run.0, request.ticket);
+            if leader_state::notes(state).any(|(existing, _)| existing == key) {
                 return None;
             }
-            let record = state.run(question.run)?.record();
-            let open = approvals(state, question.run);
-            let path = open.into_iter().find(|one| one.is_of(&question))?.path;
-            Some((record, path, subject))
+            let record = state.run(request.run)?.record();
+            let pending = pending_approvals(state, request.run);
+            let path = pending.into_iter().find(|approval| approval.matches(&request))?.path;
+            Some((record, path, key))
         };
-        let Some((record, path, subject)) = self.driver.read(look)? else { return Ok(()) };
+        let Some((record, path, key)) = self.driver.read(read)? else { return Ok(()) };
         let notifiers = self.run_sinks.notifiers(&record.run_id, &record.context);
         if notifiers.is_empty() {
             return Ok(());
         }
-        self.driver.propose_all(self.driver.read(|state| leader_state::outdated(state, ASKED))?)?;
-        let message = notifier::approval(&record.run_id, &path, &message);
+        self.driver.propose_all(
+            self.driver
+                .read(|state| leader_state::cleanup_commands(state, APPROVAL_NOTIFIED_PREFIX))?,
+        )?;
+        let message = notifier::approval_message(&record.run_id, &path, &message);
         let driver = self.driver.clone();
         self.run_sinks.notify(&record.run_id, notifiers, message, move || {
-            if let Err(error) = leader_state::write(&driver, &subject, &Json::Null) {
+            if let Err(error) = leader_state::write(&driver, &key, &Json::Null) {
                 tracing::debug!("the next leader tells of {path} again: {error}");
             }
         });
         Ok(())
     }
 
-    /// The command that answers a question.
-    fn answer(&mut self, question: &Question) -> Result<Option<Command>, Stopped> {
-        let answer = answer(question, &mut self.conditions, &self.texts);
+    /// The command that records the result of a request.
+    fn evaluate(&mut self, request: &DecisionRequest) -> Result<Option<Command>, DriverStopped> {
+        let command = evaluate(request, &mut self.conditions, &self.read_large);
         let Some(Command::Decided {
             run,
             node,
             ticket,
-            verdict: Verdict::List(Payload::Inline(list)),
-        }) = answer
+            decision: NodeDecision::List(Payload::Inline(list)),
+        }) = command
         else {
-            return Ok(answer);
+            return Ok(command);
         };
         let verdict = loop {
             match stage(&self.driver, StagedPart::List, &list)? {
-                Ok(payload) => break Verdict::List(payload),
+                Ok(payload) => break NodeDecision::List(payload),
                 Err(Refusal::NotStaged) => {}
-                Err(refusal) => break Verdict::Fault(format!("its list: {refusal:?}").into()),
+                Err(refusal) => break NodeDecision::Error(format!("its list: {refusal:?}").into()),
             }
         };
-        Ok(Some(Command::Decided { run, node, ticket, verdict }))
+        Ok(Some(Command::Decided { run, node, ticket, decision: verdict }))
     }
 }
 
-/// Evaluates a question; `None` if it needs a human. Lists are inlined, whatever their length. A
-/// panic fails the step: an unanswered question would go to the next leader and panic there too.
-pub fn answer(
-    question: &Question,
-    conditions: &mut Conditions,
-    texts: &large::Read,
+/// Evaluates a request; `None` if it needs a human. Lists are inlined, whatever their length. A
+/// panic fails the step: an unresolved request would go to the next leader and panic there too.
+pub fn evaluate(
+    request: &DecisionRequest,
+    conditions: &mut ConditionEvaluator,
+    read_large: &large_value::LargeValueReader,
 ) -> Option<Command> {
-    let Question { run, node, ticket, asked, .. } = question;
-    let verdict = isolate(|| verdict(asked, conditions, texts)).unwrap_or_else(|panicked| {
-        *conditions = Conditions::default();
-        Some(Verdict::Fault(panicked.to_string().into()))
-    })?;
-    Some(Command::Decided { run: *run, node: *node, ticket: *ticket, verdict })
+    let DecisionRequest { run, node, ticket, kind, .. } = request;
+    let verdict =
+        isolate(|| compute_verdict(kind, conditions, read_large)).unwrap_or_else(|panicked| {
+            *conditions = ConditionEvaluator::default();
+            Some(NodeDecision::Error(panicked.to_string().into()))
+        })?;
+    Some(Command::Decided { run: *run, node: *node, ticket: *ticket, decision: verdict })
 }
 
-fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> Option<Verdict> {
-    let texts = |text| texts(text).map_err(|error| error.to_string());
-    let read = &mut |text| texts(text);
-    let verdict = match asked {
-        Asked::Approval { .. } => return None,
-        Asked::Condition { when, parameters, states, fails } => {
+fn compute_verdict(
+    kind: &DecisionKind,
+    conditions: &mut ConditionEvaluator,
+    read_large: &large_value::LargeValueReader,
+) -> Option<NodeDecision> {
+    let read_large = |text| read_large(text).map_err(|error| error.to_string());
+    let read = &mut |text| read_large(text);
+    let verdict = match kind {
+        DecisionKind::Approval { .. } => return None,
+        DecisionKind::Condition { when, parameters, states, has_failed: fails } => {
             // Load only the large values that the condition mentions.
-            let parameters = large::resolve_scope(parameters, |name| when.contains(name), read);
+            let parameters =
+                large_value::resolve_scope(parameters, |name| when.contains(name), read);
             parameters.and_then(|parameters| {
-                let bindings = Bindings { parameters: &parameters, states, fails: *fails };
-                conditions.decide(when, &bindings).map(|value| match value {
-                    true => Verdict::True,
-                    false => Verdict::False,
-                })
+                let bindings =
+                    ConditionBindings { parameters: &parameters, states, has_failure: *fails };
+                conditions
+                    .evaluate(when, &bindings)
+                    .map(|value| if value { NodeDecision::True } else { NodeDecision::False })
             })
         }
-        Asked::Section { value, secrets, data_folder, executor } => large::whole(value, read)
-            .and_then(|value| {
-                compile_section(&value, secrets.clone(), data_folder.clone(), executor.clone())
-            })
-            .and_then(|graph| section(&graph)),
-        Asked::List { text } => {
-            texts(*text).map(|list| Verdict::List(Payload::Inline(list.into_bytes())))
+        DecisionKind::Section { value, secrets, data_folder, executor } => {
+            large_value::resolve(value, read)
+                .and_then(|value| {
+                    compile_section(&value, secrets.clone(), data_folder.clone(), executor.clone())
+                })
+                .and_then(|graph| section_verdict(&graph))
+        }
+        DecisionKind::List { text } => {
+            read_large(*text).map(|list| NodeDecision::List(Payload::Inline(list.into_bytes())))
         }
     };
-    Some(verdict.unwrap_or_else(|why| Verdict::Fault(why.into())))
+    Some(verdict.unwrap_or_else(|reason| NodeDecision::Error(reason.into())))
 }
 
-fn section(graph: &Graph) -> Result<Verdict, String> {
+fn section_verdict(graph: &Graph) -> Result<NodeDecision, String> {
     let graph = graph::encode(graph);
     match graph.len() {
-        ..=GENERATED_SECTION_BYTES_MAX => Ok(Verdict::Section(graph)),
-        bytes => Err(format!("it takes {bytes} bytes; limit {GENERATED_SECTION_BYTES_MAX}")),
+        ..=DYNAMIC_SECTION_BYTES_MAX => Ok(NodeDecision::Section(graph)),
+        bytes => Err(format!("it takes {bytes} bytes; limit {DYNAMIC_SECTION_BYTES_MAX}")),
     }
 }
 
@@ -195,40 +216,40 @@ mod tests {
 
     use dagmar_common::graph::SecretSource;
     use dagmar_common::ids::{Digest, RunNo};
-    use dagmar_common::view::Scope;
+    use dagmar_common::scope::Scope;
 
     use super::*;
 
     #[test]
-    fn a_panic_fails_the_step_that_asked_and_no_other() {
-        let texts: large::Read = Arc::new(|_| panic!("a bug"));
-        let mut conditions = Conditions::default();
-        let mut ask = |asked| {
-            let question = Question { run: RunNo(1), node: 0, ticket: 1, asked };
-            match answer(&question, &mut conditions, &texts) {
-                Some(Command::Decided { verdict, .. }) => verdict,
+    fn a_panic_fails_only_the_step_being_evaluated() {
+        let read_large: large_value::LargeValueReader = Arc::new(|_| panic!("a bug"));
+        let mut conditions = ConditionEvaluator::default();
+        let mut verdict_of = |kind| {
+            let request = DecisionRequest { run: RunNo(1), node: 0, ticket: 1, kind };
+            match evaluate(&request, &mut conditions, &read_large) {
+                Some(Command::Decided { decision: verdict, .. }) => verdict,
                 other => panic!("{other:?}"),
             }
         };
         let text = Digest::of(b"a large value");
-        let value = large::reference(text, 1 << 20);
+        let value = large_value::reference(text, 1 << 20);
         let mut parameters = Scope::default();
         parameters.overlay = parameters.overlay.with(&"large".into(), 0, value.clone());
-        let condition = |when: &str| Asked::Condition {
+        let condition = |when: &str| DecisionKind::Condition {
             when: when.to_owned(),
             parameters: parameters.clone(),
             states: Vec::new(),
-            fails: false,
+            has_failed: false,
         };
-        let section = Asked::Section {
+        let section = DecisionKind::Section {
             value,
             secrets: SecretSource::default(),
             data_folder: None,
             executor: None,
         };
-        for asked in [condition("params.large == 1"), section, Asked::List { text }] {
-            assert_eq!(ask(asked), Verdict::Fault("internal error: a bug".into()));
-            assert_eq!(ask(condition("1 < 2")), Verdict::True);
+        for kind in [condition("params.large == 1"), section, DecisionKind::List { text }] {
+            assert_eq!(verdict_of(kind), NodeDecision::Error("internal error: a bug".into()));
+            assert_eq!(verdict_of(condition("1 < 2")), NodeDecision::True);
         }
     }
 }

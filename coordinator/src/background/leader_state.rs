@@ -9,46 +9,49 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use serde_json::Value as Json;
 
-use crate::grpc::schedules::keep;
-use crate::raft::handle::Handle;
+use crate::grpc::schedules::propose_durably;
+use crate::raft::handle::DriverHandle;
 
 /// The prefix of note names. Schedule names cannot contain spaces.
-const MARK: &str = "note ";
+const NOTE_PREFIX: &str = "note ";
 
 pub fn is_note(name: &str) -> bool {
-    name.starts_with(MARK)
+    name.starts_with(NOTE_PREFIX)
 }
 
-/// The subject and the text of each note.
-pub fn all(state: &State) -> impl Iterator<Item = (&str, &[u8])> {
-    state.recurring().filter_map(|(name, text)| Some((name.strip_prefix(MARK)?, &**text)))
+/// The key and the text of each note.
+pub fn notes(state: &State) -> impl Iterator<Item = (&str, &[u8])> {
+    state.schedules().filter_map(|(name, text)| Some((name.strip_prefix(NOTE_PREFIX)?, &**text)))
 }
 
-/// The note on a subject; null if there is none.
-pub fn read(driver: &Handle, subject: String) -> Result<Json, Error> {
-    let look = move |state: &State| {
-        let found = all(state).find(|(known, _)| *known == subject);
-        found.and_then(|(_, text)| serde_json::from_slice(text).ok()).unwrap_or_default()
+/// The note with this key; null if there is none.
+pub fn read(driver: &DriverHandle, key: String) -> Result<Json, Error> {
+    let lookup = move |state: &State| {
+        let note = notes(state).find(|(existing, _)| *existing == key);
+        note.and_then(|(_, text)| serde_json::from_slice(text).ok()).unwrap_or_default()
     };
-    driver.read(look).map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
+    driver.read(lookup).map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
 }
 
 /// Returns when the note is durable.
-pub fn write(driver: &Handle, subject: &str, note: &Json) -> Result<(), Error> {
-    let kept = Some(note.to_string().into_bytes());
-    keep(driver, &Command::PutSchedule { name: format!("{MARK}{subject}"), kept })
+pub fn write(driver: &DriverHandle, key: &str, note: &Json) -> Result<(), Error> {
+    let encoded = Some(note.to_string().into_bytes());
+    propose_durably(
+        driver,
+        &Command::PutSchedule { name: format!("{NOTE_PREFIX}{key}"), definition: encoded },
+    )
 }
 
-pub fn removal(subject: &str) -> Command {
-    Command::PutSchedule { name: format!("{MARK}{subject}"), kept: None }
+pub fn delete_command(key: &str) -> Command {
+    Command::PutSchedule { name: format!("{NOTE_PREFIX}{key}"), definition: None }
 }
 
-/// The commands that remove notes on runs that have left the state. Their subjects start with
-/// `prefix` and the number of the run.
-pub fn outdated(state: &State, prefix: &str) -> Vec<Command> {
-    let outdated = |(subject, _): (&str, &[u8])| {
-        let run = subject.strip_prefix(prefix)?.split(' ').next()?;
-        state.run(RunNo(run.parse().ok()?)).is_none().then(|| removal(subject))
+/// The commands that remove notes on runs that have left the state. Their keys start with `prefix`
+/// and the number of the run.
+pub fn cleanup_commands(state: &State, prefix: &str) -> Vec<Command> {
+    let delete_if_stale = |(key, _): (&str, &[u8])| {
+        let run = key.strip_prefix(prefix)?.split(' ').next()?;
+        state.run(RunNo(run.parse().ok()?)).is_none().then(|| delete_command(key))
     };
-    all(state).filter_map(outdated).collect()
+    notes(state).filter_map(delete_if_stale).collect()
 }

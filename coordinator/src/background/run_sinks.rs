@@ -11,13 +11,12 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
 use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
 use dagmar_integrations::sinks::{BlobLocator, RunSink, notifier};
-use dagmar_runs::History;
+use dagmar_runs::RunHistory;
 use dagmar_runs::archive::Archive;
+use queues::{Delivery, DeliveryQueues, QueueKey};
 use serde_json::Value as Json;
 
 use crate::quarantine::Quarantine;
-
-use queues::{Address, Delivery, Queues};
 
 /// A handle to the queues of all destinations. No method waits for a destination.
 #[derive(Clone)]
@@ -25,14 +24,14 @@ pub struct RunSinks {
     destinations: Arc<Destinations>,
     quarantine: Quarantine,
     locate_blob: Arc<BlobLocator>,
-    queues: Queues,
+    queues: DeliveryQueues,
 }
 
 impl RunSinks {
     pub fn new(destinations: Destinations, quarantine: Quarantine) -> RunSinks {
         let locate_blob =
             Arc::new(|_| Err(Error::new(Code::NotFound, "there is no store of artifacts")));
-        let (destinations, queues) = (Arc::new(destinations), Queues::default());
+        let (destinations, queues) = (Arc::new(destinations), DeliveryQueues::default());
         RunSinks { destinations, quarantine, locate_blob, queues }
     }
 
@@ -47,26 +46,27 @@ impl RunSinks {
 
     /// The notifier of a run with this context, and that of the coordinator.
     pub fn notifiers(&self, run: &RunId, context: &RunContext) -> Vec<Destination> {
-        let own = self.select(SinkKind::Notifier, run, context);
-        own.into_iter().chain(self.destinations.default_notifier()).collect()
+        let of_run = self.select(SinkKind::Notifier, run, context);
+        of_run.into_iter().chain(self.destinations.default_notifier()).collect()
     }
 
-    /// Sends a notification about a run, and calls `delivered` when all notifiers have taken it.
+    /// Sends a notification about a run, and calls `on_delivered` when all notifiers have accepted
+    /// it.
     pub fn notify(
         &self,
         run: &RunId,
         notifiers: Vec<Destination>,
         message: Json,
-        delivered: impl Fn() + Send + Sync + 'static,
+        on_delivered: impl Fn() + Send + Sync + 'static,
     ) {
-        let shared = Arc::new((message, AtomicUsize::new(notifiers.len()), delivered));
+        let shared = Arc::new((message, AtomicUsize::new(notifiers.len()), on_delivered));
         for notifier in notifiers {
             let shared = shared.clone();
             self.enqueue(Some(run), notifier, move |sink| {
-                let (message, missing, delivered) = &*shared;
+                let (message, remaining, on_delivered) = &*shared;
                 sink.notify(message)?;
-                if missing.fetch_sub(1, Ordering::AcqRel) == 1 {
-                    delivered();
+                if remaining.fetch_sub(1, Ordering::AcqRel) == 1 {
+                    on_delivered();
                 }
                 Ok(())
             });
@@ -74,14 +74,14 @@ impl RunSinks {
     }
 
     /// Notifies the coordinator's notifier of an event that belongs to no run.
-    pub fn event(&self, event: &str, text: &str) {
+    pub fn notify_event(&self, event: &str, text: &str) {
         let Some(destination) = self.destinations.default_notifier() else { return };
-        let message = notifier::event(event, text);
+        let message = notifier::event_message(event, text);
         self.enqueue(None, destination, move |sink| sink.notify(&message));
     }
 
     /// Sends an archived run to its sinks. Its notifier was served before the archive existed.
-    pub fn deliver(&self, history: &History, record: &RunRecord) {
+    pub fn deliver(&self, history: &RunHistory, record: &RunRecord) {
         let run = &record.run_id;
         let kinds = SinkKind::ALL.into_iter().filter(|kind| *kind != SinkKind::Notifier);
         for destination in kinds.filter_map(|kind| self.select(kind, run, &record.context)) {
@@ -109,7 +109,7 @@ impl RunSinks {
     ) {
         if !run.is_some_and(|run| self.quarantine.contains(run)) {
             let delivery = Delivery::new(run.cloned(), Box::new(move || attempt(&*sink)));
-            self.queues.push(Address { queue: identity, shared: shared_host }, delivery);
+            self.queues.push(QueueKey { dedicated: identity, shared: shared_host }, delivery);
         }
     }
 }

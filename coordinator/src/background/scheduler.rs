@@ -2,7 +2,7 @@
 //!
 //! A run's id contains its due time, so neither a change of leader nor a restart can duplicate it.
 
-mod past;
+mod history;
 
 use std::collections::HashMap;
 use std::io;
@@ -11,51 +11,50 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dagmar_api::RunService;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::words::format_count;
+use dagmar_common::record::display::format_count;
 use dagmar_common::schedule::{CronExpression, Schedule};
 use dagmar_common::time::{Span, WallTime};
-use dagmar_compiler::{next_time, stamp};
+use dagmar_compiler::{format_fire_time, next_fire_time};
 use dagmar_coordinator_core::State;
+use dagmar_daemon::clock;
+use dagmar_daemon::panics::isolated;
 use dagmar_proto::convert::submission;
 use dagmar_proto::v1;
+pub use history::{RECENT_MAX, ScheduleHistory};
 use prost::Message as _;
 
 use crate::background::leader_state;
 use crate::background::run_sinks::RunSinks;
-use crate::raft::handle::Handle;
-use crate::raft::peers::{Leader, Roster};
-use dagmar_api::RunService;
-use dagmar_daemon::clock;
-use dagmar_daemon::panics::isolated;
+use crate::raft::handle::DriverHandle;
+use crate::raft::peers::{LeaderLocation, Roster};
 
-pub use past::{Past, RECENT_MAX};
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A run that starts later than this is reported as late.
-pub const LATE_AFTER: Span = Span::from_secs(60);
+pub const LATE_THRESHOLD: Span = Span::from_secs(60);
 /// Older due times are skipped.
-const LATE_MAX: Span = Span::from_secs(24 * 3_600);
+const CATCH_UP_WINDOW: Span = Span::from_secs(24 * 3_600);
 /// The most missed runs that a notification counts.
 const MISSED_MAX: usize = 100;
 /// The retry delay, in microseconds, for a schedule whose run could not start.
-const AGAIN_AFTER: i64 = 5 * 60 * 1_000_000;
-/// The length of [`stamp`].
+const RETRY_DELAY_MICROS: i64 = 5 * 60 * 1_000_000;
+/// The length of [`format_fire_time`].
 const STAMP_BYTES: usize = 13;
 /// The default tag of scheduled runs.
-const TAG: &str = "scheduled";
+const DEFAULT_TAG: &str = "scheduled";
 
 /// A running scheduler. Dropping it stops its thread.
 pub struct Scheduler {
-    _working: Sender<()>,
+    _stop: Sender<()>,
 }
 
 /// The scheduler's dependencies.
-pub struct Needs {
-    pub driver: Handle,
+pub struct SchedulerContext {
+    pub driver: DriverHandle,
     pub runs: Arc<dyn RunService>,
     /// The coordinators of the cluster; None if this one is alone.
     pub roster: Option<Arc<Roster>>,
@@ -63,173 +62,181 @@ pub struct Needs {
 }
 
 impl Scheduler {
-    pub fn start(needs: Needs) -> io::Result<Scheduler> {
-        let (working, until_dropped) = bounded(0);
-        let mut work = Work { needs, agenda: Agenda::default() };
-        let serve = move || work.serve(&until_dropped);
+    pub fn start(context: SchedulerContext) -> io::Result<Scheduler> {
+        let (stop, stopped) = bounded(0);
+        let mut work = SchedulerThread { context, cache: DueTimeCache::default() };
+        let serve = move || work.serve(&stopped);
         std::thread::Builder::new().name("scheduler".to_owned()).spawn(serve)?;
-        Ok(Scheduler { _working: working })
+        Ok(Scheduler { _stop: stop })
     }
 }
 
 /// Parses and validates the schedule in a message.
-pub fn times_of(message: &v1::Schedule) -> Result<Schedule, Error> {
+pub fn parse_schedule(message: &v1::Schedule) -> Result<Schedule, Error> {
     let times = message
         .cron
         .parse::<CronExpression>()
         .map_err(|error| Error::new(Code::Usage, error.to_string()))?;
     let time_zone = Some(message.time_zone.clone()).filter(|zone| !zone.is_empty());
-    let schedule = Schedule { times, time_zone };
-    match next_time(&schedule, clock::wall()) {
+    let schedule = Schedule { cron: times, time_zone };
+    match next_fire_time(&schedule, clock::wall()) {
         Some(_) => Ok(schedule),
         None => Err(Error::new(Code::Usage, "the schedule has no next time: is its zone known?")),
     }
 }
 
 /// A schedule's name, and its encoding in the replicated state.
-pub type Kept = (Arc<str>, Arc<[u8]>);
+pub type StoredSchedule = (Arc<str>, Arc<[u8]>);
 
-pub fn all(driver: &Handle) -> Result<Vec<Kept>, Error> {
+pub fn list_schedules(driver: &DriverHandle) -> Result<Vec<StoredSchedule>, Error> {
     let list = |state: &State| {
-        let all = state.recurring().filter(|(name, _)| !leader_state::is_note(name));
-        all.map(|(name, kept)| (name.clone(), kept.clone())).collect()
+        let schedules = state.schedules().filter(|(name, _)| !leader_state::is_note(name));
+        schedules.map(|(name, encoded)| (name.clone(), encoded.clone())).collect()
     };
     driver.read(list).map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
 }
 
 /// The code snapshots that schedules refer to.
-pub fn projects(driver: &Handle) -> Result<Vec<Digest>, Error> {
-    let project = |(_, kept): Kept| {
-        let context = v1::Schedule::decode(&*kept).ok()?.submission?.context;
+pub fn code_snapshots(driver: &DriverHandle) -> Result<Vec<Digest>, Error> {
+    let snapshot = |(_, encoded): StoredSchedule| {
+        let context = v1::Schedule::decode(&*encoded).ok()?.submission?.context;
         RunContext::from_bytes(&context).ok()?.code_snapshot
     };
-    Ok(all(driver)?.into_iter().filter_map(project).collect())
+    Ok(list_schedules(driver)?.into_iter().filter_map(snapshot).collect())
 }
 
 /// The id of the run that is due at this time.
-pub fn run_at(name: &str, schedule: &Schedule, moment: WallTime) -> Option<RunId> {
-    Some(RunId::new(&format!("{name}-{}", stamp(schedule, moment)?)))
+pub fn run_id_at(name: &str, schedule: &Schedule, due_time: WallTime) -> Option<RunId> {
+    Some(RunId::new(&format!("{name}-{}", format_fire_time(schedule, due_time)?)))
 }
 
 /// An event for the notifier, and its text.
-type Notice = (&'static str, String);
+type ScheduleEvent = (&'static str, String);
 
-/// Handles all due times up to `now`. `begin` is called with the run of the latest one, unless that
-/// is too old, and returns the earlier run that blocks it, if any.
-fn decide(
+/// Handles all due times up to `now`. `start_run` is called with the run of the latest one, unless
+/// that is too old, and returns the earlier run that blocks it, if any.
+fn process_due_times(
     (message, schedule): (&v1::Schedule, &Schedule),
-    past: &mut Past,
+    history: &mut ScheduleHistory,
     now: WallTime,
-    is_there: impl Fn(&RunId) -> bool,
-    begin: impl FnOnce(&RunId) -> Result<Option<RunId>, Error>,
-) -> Result<Vec<Notice>, Error> {
-    let named = |moment| Some((moment, run_at(&message.name, schedule, moment)?));
+    run_exists: impl Fn(&RunId) -> bool,
+    start_run: impl FnOnce(&RunId) -> Result<Option<RunId>, Error>,
+) -> Result<Vec<ScheduleEvent>, Error> {
+    let with_run_id = |due_time| Some((due_time, run_id_at(&message.name, schedule, due_time)?));
     // Nothing is due before the schedule was created.
-    let now = now.max(past.created);
+    let now = now.max(history.created);
     // A smaller step back is ordinary clock skew between two leaders.
-    if past.decided.since(now) > LATE_AFTER {
-        past.decided = now;
-        let early = past.begun.iter().copied().filter(|moment| *moment > now).filter_map(named);
+    if history.handled_until.since(now) > LATE_THRESHOLD {
+        history.handled_until = now;
+        let early = history
+            .started
+            .iter()
+            .copied()
+            .filter(|due_time| *due_time > now)
+            .filter_map(with_run_id);
         let text = |run| format!("{run} began by a clock that was ahead, and does not begin again");
         return Ok(early.map(|(_, run)| ("schedule.early", text(run))).collect());
     }
-    let Some((moment, run)) = past.open(schedule, now).next().and_then(named) else {
+    let Some((due_time, run)) = history.unhandled(schedule, now).next().and_then(with_run_id)
+    else {
         return Ok(Vec::new());
     };
-    let open = past.open(schedule, now).map_while(named).take(MISSED_MAX + 1);
-    let open = open.take_while(|(moment, run)| !past.begun.contains(moment) && !is_there(run));
-    let open: Vec<RunId> = open.map(|(_, run)| run).collect();
-    let mut notices: Vec<Notice> = open.get(1..).and_then(missed).into_iter().collect();
-    let patience = if message.skip_missed { LATE_AFTER } else { LATE_MAX };
-    let left_out = if open.is_empty() {
+    let unhandled = history.unhandled(schedule, now).map_while(with_run_id).take(MISSED_MAX + 1);
+    let unhandled = unhandled
+        .take_while(|(due_time, run)| !history.started.contains(due_time) && !run_exists(run));
+    let unhandled: Vec<RunId> = unhandled.map(|(_, run)| run).collect();
+    let mut events: Vec<ScheduleEvent> =
+        unhandled.get(1..).and_then(missed_event).into_iter().collect();
+    let max_delay = if message.skip_missed { LATE_THRESHOLD } else { CATCH_UP_WINDOW };
+    let skip_reason = if unhandled.is_empty() {
         None
-    } else if now.since(moment) > patience {
+    } else if now.since(due_time) > max_delay {
         Some(format!("{run} was missed: it could not begin in time"))
-    } else if let Some(earlier) = begin(&run)? {
+    } else if let Some(earlier) = start_run(&run)? {
         Some(format!("{run} is left out: {earlier} goes on; try: dagmar why {earlier}"))
     } else {
         let late = ("schedule.late", format!("{run} begins late: it could not begin in time"));
-        notices.extend((now.since(moment) > LATE_AFTER).then_some(late));
+        events.extend((now.since(due_time) > LATE_THRESHOLD).then_some(late));
         None
     };
-    past.decided = moment;
-    match left_out {
-        Some(text) => notices.push(("schedule.missed", text)),
-        None => past.begun.push(moment),
+    history.handled_until = due_time;
+    match skip_reason {
+        Some(text) => events.push(("schedule.missed", text)),
+        None => history.started.push(due_time),
     }
-    Ok(notices)
+    Ok(events)
 }
 
 /// One notification for all missed runs, which are given latest first.
-fn missed(runs: &[RunId]) -> Option<Notice> {
-    let which = match runs {
+fn missed_event(runs: &[RunId]) -> Option<ScheduleEvent> {
+    let summary = match runs {
         [] => return None,
-        [one] => format!("{one} was missed"),
+        [run] => format!("{run} was missed"),
         [last, .., first] => {
             let more = if runs.len() == MISSED_MAX { " or more" } else { "" };
             let count = format_count(runs.len() as u64, "run");
             format!("{count}{more} were missed, {first} to {last}")
         }
     };
-    Some(("schedule.missed", format!("{which}: no coordinator led, or no run could begin")))
+    Some(("schedule.missed", format!("{summary}: no coordinator led, or no run could begin")))
 }
 
-struct Work {
-    needs: Needs,
-    agenda: Agenda,
+struct SchedulerThread {
+    context: SchedulerContext,
+    cache: DueTimeCache,
 }
 
 /// Schedules by name.
 #[derive(Default)]
-struct Agenda(HashMap<Arc<str>, IdleSchedule>);
+struct DueTimeCache(HashMap<Arc<str>, IdleSchedule>);
 
 /// An encoded schedule, and the period in which it is not due.
 type IdleSchedule = (Arc<[u8]>, Range<WallTime>);
 
-impl Agenda {
-    /// Calls `begin` if the schedule is new, changed or due, or if the clock was set back. `begin`
-    /// returns the next due time.
-    fn look(
+impl DueTimeCache {
+    /// Calls `start_run` if the schedule is new, changed or due, or if the clock was set back.
+    /// `start_run` returns the next due time.
+    fn poll(
         &mut self,
-        (name, kept): Kept,
+        (name, encoded): StoredSchedule,
         now: WallTime,
-        begin: impl FnOnce(&[u8]) -> Result<WallTime, Error>,
+        start_run: impl FnOnce(&[u8]) -> Result<WallTime, Error>,
     ) -> Result<(), Error> {
-        if self.0.get(&name).is_some_and(|(text, quiet)| *text == kept && quiet.contains(&now)) {
+        if self.0.get(&name).is_some_and(|(text, idle)| *text == encoded && idle.contains(&now)) {
             return Ok(());
         }
-        let begun = begin(&kept);
-        let next = *begun.as_ref().unwrap_or(&WallTime(now.0 + AGAIN_AFTER));
-        self.0.insert(name, (kept, now..next));
-        begun.map(|_| ())
+        let result = start_run(&encoded);
+        let next = *result.as_ref().unwrap_or(&WallTime(now.0 + RETRY_DELAY_MICROS));
+        self.0.insert(name, (encoded, now..next));
+        result.map(|_| ())
     }
 }
 
-impl Work {
-    fn serve(&mut self, until_dropped: &Receiver<()>) {
+impl SchedulerThread {
+    fn serve(&mut self, stopped: &Receiver<()>) {
         loop {
-            if let Err(error) = self.look() {
+            if let Err(error) = self.tick() {
                 tracing::debug!("schedules cannot be read now: {error}");
             }
-            if until_dropped.recv_timeout(LOOK_EVERY) != Err(RecvTimeoutError::Timeout) {
+            if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
         }
     }
 
     /// Starts all runs that are due.
-    fn look(&mut self) -> Result<(), Error> {
-        let roster = self.needs.roster.as_ref();
-        if roster.is_some_and(|roster| roster.leader() != Leader::Local) {
-            self.agenda.0.clear();
+    fn tick(&mut self) -> Result<(), Error> {
+        let roster = self.context.roster.as_ref();
+        if roster.is_some_and(|roster| roster.leader() != LeaderLocation::Local) {
+            self.cache.0.clear();
             return Ok(());
         }
-        for (name, kept) in all(&self.needs.driver)? {
-            let agreed = roster.and_then(|roster| roster.agreed_time());
-            let (now, needs) = (trusted(clock::wall(), agreed), &self.needs);
-            let begin = |kept: &[u8]| isolated(|| needs.begin_latest(kept, now));
-            if let Err(error) = self.agenda.look((name.clone(), kept), now, begin) {
-                needs.tell("schedule.failed", &format!("{name} made no run: {error}"));
+        for (name, encoded) in list_schedules(&self.context.driver)? {
+            let agreed = roster.and_then(|roster| roster.quorum_time());
+            let (now, context) = (trusted_time(clock::wall(), agreed), &self.context);
+            let start_run = |encoded: &[u8]| isolated(|| context.start_latest(encoded, now));
+            if let Err(error) = self.cache.poll((name.clone(), encoded), now, start_run) {
+                context.notify("schedule.failed", &format!("{name} made no run: {error}"));
             }
         }
         Ok(())
@@ -237,41 +244,42 @@ impl Work {
 }
 
 /// This host's time, unless it is far from the time that a majority of coordinators has reached.
-fn trusted(own: WallTime, agreed: Option<WallTime>) -> WallTime {
-    agreed.filter(|agreed| agreed.0.abs_diff(own.0) > LATE_AFTER.0).unwrap_or(own)
+fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
+    agreed.filter(|agreed| agreed.0.abs_diff(local.0) > LATE_THRESHOLD.0).unwrap_or(local)
 }
 
-impl Needs {
+impl SchedulerContext {
     /// Starts the latest due run, reports missed ones, and returns the next due time.
-    fn begin_latest(&self, kept: &[u8], now: WallTime) -> Result<WallTime, Error> {
-        let message = v1::Schedule::decode(kept)
+    fn start_latest(&self, encoded: &[u8], now: WallTime) -> Result<WallTime, Error> {
+        let message = v1::Schedule::decode(encoded)
             .map_err(|error| Error::new(Code::Damaged, format!("it cannot be read: {error}")))?;
-        let schedule = times_of(&message)?;
-        let mut past = Past::read(&self.driver, &message)?;
-        let before = past.decided;
-        let is_there = |run: &RunId| self.runs.progress(run, 0).is_ok();
-        let begin = |run: &RunId| self.begin(&message, run);
-        let notices = decide((&message, &schedule), &mut past, now, is_there, begin)?;
-        if past.decided != before
-            && let Err(error) = past.write(&self.driver, &message.name)
+        let schedule = parse_schedule(&message)?;
+        let mut history = ScheduleHistory::read(&self.driver, &message)?;
+        let previous = history.handled_until;
+        let run_exists = |run: &RunId| self.runs.progress(run, 0).is_ok();
+        let start_run = |run: &RunId| self.start_run(&message, run);
+        let events =
+            process_due_times((&message, &schedule), &mut history, now, run_exists, start_run)?;
+        if history.handled_until != previous
+            && let Err(error) = history.write(&self.driver, &message.name)
         {
             tracing::warn!("the next leader decides again about {}: {error}", message.name);
         }
-        for (event, text) in notices {
-            self.tell(event, &text);
+        for (event, text) in events {
+            self.notify(event, &text);
         }
-        Ok(next_time(&schedule, now).unwrap_or(WallTime(i64::MAX)))
+        Ok(next_fire_time(&schedule, now).unwrap_or(WallTime(i64::MAX)))
     }
 
     /// Starts a run, or returns the earlier run that blocks it.
-    fn begin(&self, message: &v1::Schedule, run: &RunId) -> Result<Option<RunId>, Error> {
+    fn start_run(&self, message: &v1::Schedule, run: &RunId) -> Result<Option<RunId>, Error> {
         if !message.allow_overlap
             && let Some(earlier) = self.still_running(&message.name)?
         {
             return Ok(Some(earlier));
         }
         let request = message.submission.clone().unwrap_or_default();
-        let tag = if request.tag.is_empty() { TAG.to_owned() } else { request.tag.clone() };
+        let tag = if request.tag.is_empty() { DEFAULT_TAG.to_owned() } else { request.tag.clone() };
         let request = v1::SubmitRunRequest {
             request_id: Digest::of(run.as_str().as_bytes()).0[..16].to_vec(),
             run_id: run.as_str().to_owned(),
@@ -280,7 +288,7 @@ impl Needs {
             ..request
         };
         let mut submission = submission(request)
-            .map_err(|fault| Error::new(Code::Damaged, format!("its run: {fault}")))?;
+            .map_err(|error| Error::new(Code::Damaged, format!("its run: {error}")))?;
         submission.context.schedule = Some(message.name.clone());
         self.runs.submit(submission.into())?;
         tracing::info!(%run, "begins by itself");
@@ -289,22 +297,22 @@ impl Needs {
 
     /// An earlier run of this schedule that is still running.
     fn still_running(&self, name: &str) -> Result<Option<RunId>, Error> {
-        let beginning = format!("{name}-");
-        let look = move |state: &State| {
+        let prefix = format!("{name}-");
+        let read = move |state: &State| {
             let found = state.runs().find(|run| {
-                let rest = run.run_id().as_str().strip_prefix(&*beginning);
+                let rest = run.run_id().as_str().strip_prefix(&*prefix);
                 rest.is_some_and(|rest| rest.len() == STAMP_BYTES)
                     && run.record().status == RunStatus::Running
             });
             found.map(|run| run.run_id().clone())
         };
-        let found = self.driver.read(look);
+        let found = self.driver.read(read);
         found.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
     }
 
-    fn tell(&self, event: &str, text: &str) {
+    fn notify(&self, event: &str, text: &str) {
         tracing::warn!("{text}");
-        self.run_sinks.event(event, text);
+        self.run_sinks.notify_event(event, text);
     }
 }
 
@@ -316,70 +324,79 @@ mod tests {
 
     /// Polls a schedule at the given hours since 1970, and returns what each poll does. Runs are
     /// removed immediately, and an earlier run is still running at the hour `busy`.
-    fn looks(cron: &str, hours: &[i64], busy: i64) -> Vec<String> {
+    fn poll_at(cron: &str, hours: &[i64], busy: i64) -> Vec<String> {
         let (name, cron, time_zone) = ("n".to_owned(), cron.to_owned(), "UTC".to_owned());
         let message = v1::Schedule { name, cron, time_zone, ..v1::Schedule::default() };
-        let (times, mut past) = (times_of(&message).unwrap(), Past::new(WallTime(0)));
-        let look = |hour: &i64| {
-            let mut done = Vec::new();
-            let begin = |run: &RunId| {
-                done.extend((*hour != busy).then(|| run.to_string()));
+        let (times, mut history) =
+            (parse_schedule(&message).unwrap(), ScheduleHistory::new(WallTime(0)));
+        let poll = |hour: &i64| {
+            let mut actions = Vec::new();
+            let start_run = |run: &RunId| {
+                actions.extend((*hour != busy).then(|| run.to_string()));
                 Ok((*hour == busy).then(|| RunId::new("earlier")))
             };
-            let told =
-                decide((&message, &times), &mut past, WallTime(hour * HOUR), |_| false, begin);
-            done.extend(told.unwrap().iter().map(|it| it.1.split(':').next().unwrap().to_owned()));
-            done.join("; ").replace("n-197001", "").replace("-0600", "")
+            let events = process_due_times(
+                (&message, &times),
+                &mut history,
+                WallTime(hour * HOUR),
+                |_| false,
+                start_run,
+            );
+            actions.extend(
+                events.unwrap().iter().map(|event| event.1.split(':').next().unwrap().to_owned()),
+            );
+            actions.join("; ").replace("n-197001", "").replace("-0600", "")
         };
-        hours.iter().map(look).collect()
+        hours.iter().map(poll).collect()
     }
 
     #[test]
     fn runs_missed_in_an_outage_are_reported_once_however_old() {
         let monday = "04; 2 runs were missed, 02 to 03; 04 begins late";
-        assert_eq!(looks("0 6 * * *", &[6, 81, 82], 0), ["01", monday, ""]);
-        assert_eq!(looks("0 6 * * FRI", &[6, 81, 82], 0), ["", "02 was missed", ""]);
+        assert_eq!(poll_at("0 6 * * *", &[6, 81, 82], 0), ["01", monday, ""]);
+        assert_eq!(poll_at("0 6 * * FRI", &[6, 81, 82], 0), ["", "02 was missed", ""]);
     }
 
     #[test]
     fn a_skipped_due_time_stays_skipped() {
-        assert_eq!(looks("0 6 * * *", &[6, 15, 30], 6), ["01 is left out", "", "02"]);
+        assert_eq!(poll_at("0 6 * * *", &[6, 15, 30], 6), ["01 is left out", "", "02"]);
     }
 
     #[test]
     fn schedules_continue_after_a_fast_clock_is_corrected() {
         let early = "02 began by a clock that was ahead, and does not begin again";
-        let done = looks("0 6 * * *", &[30, 1, 6, 30, 54], 0);
-        assert_eq!(done, ["02; 01 was missed", early, "01", "", "03"]);
+        let actions = poll_at("0 6 * * *", &[30, 1, 6, 30, 54], 0);
+        assert_eq!(actions, ["02; 01 was missed", early, "01", "", "03"]);
     }
 
     #[test]
     fn a_schedule_that_failed_to_start_a_run_is_retried_later() {
-        let mut agenda = Agenda::default();
-        let mut begun = 0;
-        let mut look = |now, kept: &[u8], answer| {
-            let begin = |_: &[u8]| {
-                begun += 1;
-                answer
+        let mut cache = DueTimeCache::default();
+        let mut starts = 0;
+        let mut poll = |now, encoded: &[u8], result| {
+            let start_run = |_: &[u8]| {
+                starts += 1;
+                result
             };
-            let told = agenda.look((Arc::from("nightly"), Arc::from(kept)), WallTime(now), begin);
-            (begun, told.is_ok())
+            let polled =
+                cache.poll((Arc::from("nightly"), Arc::from(encoded)), WallTime(now), start_run);
+            (starts, polled.is_ok())
         };
         let full = || Err(Error::new(Code::Storage, "the disk is full"));
-        let tomorrow = Ok(WallTime(AGAIN_AFTER * 100));
-        assert_eq!(look(0, b"text", full()), (1, false));
-        assert_eq!(look(1, b"text", full()), (1, true));
-        assert_eq!(look(AGAIN_AFTER, b"text", tomorrow.clone()), (2, true));
-        assert_eq!(look(AGAIN_AFTER * 2, b"text", full()), (2, true));
-        assert_eq!(look(AGAIN_AFTER * 2, b"changed", tomorrow.clone()), (3, true));
-        assert_eq!(look(AGAIN_AFTER * 100, b"changed", tomorrow.clone()), (4, true));
-        assert_eq!(look(0, b"changed", tomorrow), (5, true), "the clock was set back");
+        let tomorrow = Ok(WallTime(RETRY_DELAY_MICROS * 100));
+        assert_eq!(poll(0, b"text", full()), (1, false));
+        assert_eq!(poll(1, b"text", full()), (1, true));
+        assert_eq!(poll(RETRY_DELAY_MICROS, b"text", tomorrow.clone()), (2, true));
+        assert_eq!(poll(RETRY_DELAY_MICROS * 2, b"text", full()), (2, true));
+        assert_eq!(poll(RETRY_DELAY_MICROS * 2, b"changed", tomorrow.clone()), (3, true));
+        assert_eq!(poll(RETRY_DELAY_MICROS * 100, b"changed", tomorrow.clone()), (4, true));
+        assert_eq!(poll(0, b"changed", tomorrow), (5, true), "the clock was set back");
     }
 
     #[test]
     fn a_clock_that_is_behind_starts_no_run() {
-        assert_eq!(looks("0 23 * * *", &[-2, 1], 0), ["", ""], "before the schedule was there");
-        let time = |own| trusted(WallTime(own), Some(WallTime(HOUR))).0;
+        assert_eq!(poll_at("0 23 * * *", &[-2, 1], 0), ["", ""], "before the schedule existed");
+        let time = |local| trusted_time(WallTime(local), Some(WallTime(HOUR))).0;
         assert_eq!([0, HOUR + 5, 2 * HOUR].map(time), [HOUR, HOUR + 5, HOUR]);
     }
 }

@@ -10,17 +10,16 @@ use std::time::Duration;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::time::WallTime;
-use tokio::sync::watch;
-
 use dagmar_daemon::clock;
 use dagmar_storage::files;
+use tokio::sync::watch;
 
 /// Workers that are offline for longer miss the deletion.
-const KEPT_FOR: Duration = Duration::from_secs(400 * 24 * 3_600);
+const RETENTION: Duration = Duration::from_secs(400 * 24 * 3_600);
 
 /// The tombstone of one removal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Notice {
+pub struct Tombstone {
     /// The attempts that have written output.
     pub attempts: BTreeSet<Fence>,
     /// Blobs that no other run references.
@@ -31,65 +30,69 @@ pub struct Notice {
 
 /// One coordinator's tombstones: a file for each, named by its number.
 #[derive(Debug)]
-pub struct Notices {
+pub struct Tombstones {
     directory: PathBuf,
     /// Wakes the tasks that notify workers of new tombstones.
-    news: watch::Sender<()>,
+    subscribe: watch::Sender<()>,
 }
 
-impl Notices {
-    pub fn open(directory: &Path) -> Result<Notices, Error> {
-        let made = fs::create_dir_all(directory);
-        made.map_err(|error| Error::storage("make", directory, &error))?;
-        Ok(Notices { directory: directory.to_owned(), news: watch::Sender::new(()) })
+impl Tombstones {
+    pub fn open(directory: &Path) -> Result<Tombstones, Error> {
+        let created = fs::create_dir_all(directory);
+        created.map_err(|error| Error::storage("make", directory, &error))?;
+        Ok(Tombstones { directory: directory.to_owned(), subscribe: watch::Sender::new(()) })
     }
 
     /// Adds a tombstone. Numbers are timestamps, so they increase even across data directories.
-    pub fn add(&self, notice: &Notice) -> Result<(), Error> {
+    pub fn add(&self, tombstone: &Tombstone) -> Result<(), Error> {
         let now = u64::try_from(clock::wall().0).unwrap_or(0);
         let numbers = self.numbers()?;
-        let old = now.saturating_sub(KEPT_FOR.as_micros() as u64);
-        for number in numbers.range(..old) {
+        let cutoff = now.saturating_sub(RETENTION.as_micros() as u64);
+        for number in numbers.range(..cutoff) {
             let path = self.path(*number);
             fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
         }
         let number = now.max(numbers.last().map_or(0, |last| last + 1));
         let path = self.path(number);
-        files::replace_durably(&path, notice.encode().as_bytes())?;
-        self.announce();
+        files::replace_durably(&path, tombstone.encode().as_bytes())?;
+        self.notify_workers();
         Ok(())
     }
 
     /// Prompts all workers to fetch new tombstones.
-    pub fn announce(&self) {
-        self.news.send_replace(());
+    pub fn notify_workers(&self) {
+        self.subscribe.send_replace(());
     }
 
-    pub fn news(&self) -> watch::Receiver<()> {
-        self.news.subscribe()
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.subscribe.subscribe()
     }
 
     /// The first tombstone after `number`, with its own number.
-    pub fn after(&self, number: u64) -> Result<Option<(u64, Notice)>, Error> {
+    pub fn next_after(&self, number: u64) -> Result<Option<(u64, Tombstone)>, Error> {
         let Some(next) = self.numbers()?.range(number.saturating_add(1)..).next().copied() else {
             return Ok(None);
         };
         let path = self.path(next);
         let text = fs::read_to_string(&path);
         let text = text.map_err(|error| Error::storage("read", &path, &error))?;
-        let notice = Notice::decode(&text).ok_or_else(|| {
+        let tombstone = Tombstone::decode(&text).ok_or_else(|| {
             Error::new(Code::Damaged, "a notice for workers cannot be read")
                 .at(path.display().to_string())
         })?;
-        Ok(Some((next, notice)))
+        Ok(Some((next, tombstone)))
     }
 
     fn numbers(&self) -> Result<BTreeSet<u64>, Error> {
-        let fault = |error| Error::storage("read", &self.directory, &error);
+        let to_error = |error| Error::storage("read", &self.directory, &error);
         let mut numbers = BTreeSet::new();
-        for entry in fs::read_dir(&self.directory).map_err(fault)? {
+        for entry in fs::read_dir(&self.directory).map_err(to_error)? {
             numbers.extend(
-                entry.map_err(fault)?.file_name().to_str().and_then(|it| it.parse::<u64>().ok()),
+                entry
+                    .map_err(to_error)?
+                    .file_name()
+                    .to_str()
+                    .and_then(|name| name.parse::<u64>().ok()),
             );
         }
         Ok(numbers)
@@ -100,7 +103,7 @@ impl Notices {
     }
 }
 
-impl Notice {
+impl Tombstone {
     /// One line per item.
     fn encode(&self) -> String {
         let mut text = format!("since {}\n", self.since.0);
@@ -110,17 +113,17 @@ impl Notice {
         text
     }
 
-    fn decode(text: &str) -> Option<Notice> {
-        let mut notice = Notice::default();
+    fn decode(text: &str) -> Option<Tombstone> {
+        let mut tombstone = Tombstone::default();
         for line in text.lines() {
             match line.split_once(' ')? {
-                ("since", time) => notice.since = WallTime(time.parse().ok()?),
-                ("attempt", fence) => _ = notice.attempts.insert(Fence(fence.parse().ok()?)),
-                ("blob", blob) => _ = notice.blobs.insert(Digest::from_hex(blob)?),
+                ("since", time) => tombstone.since = WallTime(time.parse().ok()?),
+                ("attempt", fence) => _ = tombstone.attempts.insert(Fence(fence.parse().ok()?)),
+                ("blob", blob) => _ = tombstone.blobs.insert(Digest::from_hex(blob)?),
                 _ => return None,
             }
         }
-        Some(notice)
+        Some(tombstone)
     }
 }
 
@@ -132,21 +135,21 @@ mod tests {
 
     #[test]
     fn tombstones_are_ordered_and_survive_a_restart() {
-        let scratch = TempDir::new().unwrap();
-        let notice = |fence| Notice {
+        let dir = TempDir::new().unwrap();
+        let tombstone = |fence| Tombstone {
             attempts: BTreeSet::from([Fence(fence), Fence(9)]),
             blobs: BTreeSet::from([Digest([7; 32])]),
             since: WallTime(-5),
         };
-        let notices = Notices::open(scratch.path()).unwrap();
-        assert_eq!(notices.after(0), Ok(None));
-        notices.add(&notice(1)).unwrap();
-        notices.add(&notice(2)).unwrap();
-        let notices = Notices::open(scratch.path()).unwrap();
-        let (first, found) = notices.after(0).unwrap().unwrap();
-        assert_eq!(found, notice(1));
-        let (second, found) = notices.after(first).unwrap().unwrap();
-        assert_eq!(found, notice(2));
-        assert_eq!(notices.after(second), Ok(None));
+        let tombstones = Tombstones::open(dir.path()).unwrap();
+        assert_eq!(tombstones.next_after(0), Ok(None));
+        tombstones.add(&tombstone(1)).unwrap();
+        tombstones.add(&tombstone(2)).unwrap();
+        let tombstones = Tombstones::open(dir.path()).unwrap();
+        let (first, found) = tombstones.next_after(0).unwrap().unwrap();
+        assert_eq!(found, tombstone(1));
+        let (second, found) = tombstones.next_after(first).unwrap().unwrap();
+        assert_eq!(found, tombstone(2));
+        assert_eq!(tombstones.next_after(second), Ok(None));
     }
 }

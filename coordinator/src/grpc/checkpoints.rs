@@ -10,67 +10,65 @@ use std::time::SystemTime;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_storage::BlobStore;
+use dagmar_storage::{BlobStore, files};
 
-use dagmar_storage::files;
-
-fn folder(store: &BlobStore) -> PathBuf {
+fn records_dir(store: &BlobStore) -> PathBuf {
     store.root().with_file_name("progress")
 }
 
-fn folder_of_runs(store: &BlobStore) -> PathBuf {
+fn history_dir(store: &BlobStore) -> PathBuf {
     store.root().with_file_name("progress-of-runs")
 }
 
-fn file_of(store: &BlobStore, run: &str) -> PathBuf {
-    folder_of_runs(store).join(Digest::of(run.as_bytes()).to_string())
+fn history_file(store: &BlobStore, run: &str) -> PathBuf {
+    history_dir(store).join(Digest::of(run.as_bytes()).to_string())
 }
 
 /// Records a listing, unless a later lease has already recorded one.
-pub fn keep(
+pub fn save(
     store: &BlobStore,
     key: Digest,
     (run, fence): (&str, u64),
-    list: Option<Digest>,
+    listing: Option<Digest>,
 ) -> Result<(), Error> {
-    if let Some(list) = list {
-        remember(store, run, list)?;
+    if let Some(listing) = listing {
+        append_to_history(store, run, listing)?;
     }
-    if find(store, key)?.is_some_and(|(later, _)| later > fence) {
+    if find(store, key)?.is_some_and(|(recorded_fence, _)| recorded_fence > fence) {
         return Ok(());
     }
-    let (folder, path) = (folder(store), folder(store).join(key.to_string()));
-    match list {
-        Some(list) => {
-            let made = fs::create_dir_all(&folder);
-            made.map_err(|error| Error::storage("make", &folder, &error))?;
-            files::replace(&path, format!("{fence} {list} {run}").as_bytes())
+    let (dir, path) = (records_dir(store), records_dir(store).join(key.to_string()));
+    match listing {
+        Some(listing) => {
+            let created = fs::create_dir_all(&dir);
+            created.map_err(|error| Error::storage("make", &dir, &error))?;
+            files::replace(&path, format!("{fence} {listing} {run}").as_bytes())
         }
         None => remove(&path),
     }
 }
 
-fn remember(store: &BlobStore, run: &str, list: Digest) -> Result<(), Error> {
-    let path = file_of(store, run);
-    let written = fs::create_dir_all(folder_of_runs(store)).and_then(|()| {
+fn append_to_history(store: &BlobStore, run: &str, listing: Digest) -> Result<(), Error> {
+    let path = history_file(store, run);
+    let written = fs::create_dir_all(history_dir(store)).and_then(|()| {
         let mut file = fs::File::options().create(true).append(true).open(&path)?;
         // The line before may be torn.
-        file.write_all(format!("\n{list}").as_bytes())?;
+        file.write_all(format!("\n{listing}").as_bytes())?;
         file.sync_data()
     });
     written.map_err(|error| Error::storage("write", &path, &error))
 }
 
 /// All listings ever recorded for a run.
-pub fn ever_of(store: &BlobStore, run: &RunId) -> Result<Vec<Digest>, Error> {
-    let text = files::read_if_exists(&file_of(store, run.as_str()))?.unwrap_or_default();
+pub fn history(store: &BlobStore, run: &RunId) -> Result<Vec<Digest>, Error> {
+    let text = files::read_if_exists(&history_file(store, run.as_str()))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&text).lines().filter_map(Digest::from_hex).collect())
 }
 
 /// Removes all records of these runs.
-pub fn forget_runs(store: &BlobStore, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-    of(store, |run| runs.contains(run)).iter().try_for_each(|(_, path)| remove(path))?;
-    runs.iter().try_for_each(|run| remove(&file_of(store, run.as_str())))
+pub fn remove_runs(store: &BlobStore, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+    current(store, |run| runs.contains(run)).iter().try_for_each(|(_, path)| remove(path))?;
+    runs.iter().try_for_each(|run| remove(&history_file(store, run.as_str())))
 }
 
 fn remove(path: &Path) -> Result<(), Error> {
@@ -84,33 +82,35 @@ fn remove(path: &Path) -> Result<(), Error> {
 
 /// The latest listing, with the fence of its lease.
 pub fn find(store: &BlobStore, key: Digest) -> Result<Option<(u64, Digest)>, Error> {
-    let text = files::read_if_exists(&folder(store).join(key.to_string()))?.unwrap_or_default();
-    Ok(read(&String::from_utf8_lossy(&text)).map(|(fence, list, _)| (fence, list)))
+    let text =
+        files::read_if_exists(&records_dir(store).join(key.to_string()))?.unwrap_or_default();
+    Ok(parse_record(&String::from_utf8_lossy(&text)).map(|(fence, listing, _)| (fence, listing)))
 }
 
 /// Parses `FENCE LIST RUN`. Records of earlier releases have no run.
-fn read(text: &str) -> Option<(u64, Digest, &str)> {
-    let mut words = text.splitn(3, ' ');
-    let (fence, list) = (words.next()?.parse().ok()?, Digest::from_hex(words.next()?)?);
-    Some((fence, list, words.next().unwrap_or_default()))
+fn parse_record(text: &str) -> Option<(u64, Digest, &str)> {
+    let mut fields = text.splitn(3, ' ');
+    let (fence, listing) = (fields.next()?.parse().ok()?, Digest::from_hex(fields.next()?)?);
+    Some((fence, listing, fields.next().unwrap_or_default()))
 }
 
 /// The current listings of the selected runs, with the paths of their records.
-pub fn of(store: &BlobStore, is_wanted: impl Fn(&RunId) -> bool) -> Vec<(Digest, PathBuf)> {
-    let notes = fs::read_dir(folder(store)).into_iter().flatten().flatten();
-    let list = |path: PathBuf| {
+pub fn current(store: &BlobStore, is_selected: impl Fn(&RunId) -> bool) -> Vec<(Digest, PathBuf)> {
+    let records = fs::read_dir(records_dir(store)).into_iter().flatten().flatten();
+    let listing = |path: PathBuf| {
         let text = fs::read_to_string(&path).ok()?;
-        let (_, list, run) = read(&text)?;
-        is_wanted(&RunId::new(run)).then_some((list, path))
+        let (_, listing, run) = parse_record(&text)?;
+        is_selected(&RunId::new(run)).then_some((listing, path))
     };
-    notes.filter_map(|note| list(note.path())).collect()
+    records.filter_map(|record| listing(record.path())).collect()
 }
 
 /// Removes records from before this time. Their steps have ended, or restarted elsewhere.
-pub fn forget(store: &BlobStore, before: SystemTime) -> Result<(), Error> {
-    let folders = [folder(store), folder_of_runs(store)].map(fs::read_dir);
-    for entry in folders.into_iter().flatten().flatten().flatten() {
-        let is_old = entry.metadata().and_then(|it| it.modified()).is_ok_and(|at| at < before);
+pub fn expire(store: &BlobStore, cutoff: SystemTime) -> Result<(), Error> {
+    let dirs = [records_dir(store), history_dir(store)].map(fs::read_dir);
+    for entry in dirs.into_iter().flatten().flatten().flatten() {
+        let is_old =
+            entry.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|at| at < cutoff);
         if is_old {
             remove(&entry.path())?;
         }
@@ -126,16 +126,16 @@ mod tests {
 
     #[test]
     fn a_worker_that_lost_its_lease_cannot_change_a_checkpoint() {
-        let scratch = TempDir::new().unwrap();
-        let store = BlobStore::open(&scratch.path().join("blobs")).unwrap();
+        let dir = TempDir::new().unwrap();
+        let store = BlobStore::open(&dir.path().join("blobs")).unwrap();
         let [key, old, new] = [1, 2, 3].map(|byte| Digest([byte; 32]));
-        keep(&store, key, ("r", 7), Some(new)).unwrap();
-        keep(&store, key, ("r", 5), Some(old)).unwrap();
-        keep(&store, key, ("r", 5), None).unwrap();
+        save(&store, key, ("r", 7), Some(new)).unwrap();
+        save(&store, key, ("r", 5), Some(old)).unwrap();
+        save(&store, key, ("r", 5), None).unwrap();
         assert_eq!(find(&store, key), Ok(Some((7, new))));
-        let lists = |run| of(&store, |of| of.as_str() == run).len();
-        assert_eq!((lists("r"), lists("other")), (1, 0));
-        keep(&store, key, ("r", 7), None).unwrap();
+        let count_of = |run| current(&store, |owner| owner.as_str() == run).len();
+        assert_eq!((count_of("r"), count_of("other")), (1, 0));
+        save(&store, key, ("r", 7), None).unwrap();
         assert_eq!(find(&store, key), Ok(None));
     }
 }

@@ -20,42 +20,42 @@ use dagmar_replica::MembershipChange;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::streams::{FILE_PIECE_BYTES, Messages, on_demand};
+use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
 use crate::raft::backup;
-use crate::raft::handle::{DriverInput, Handle};
-use crate::raft::peers::{PeerInput, Peers, Roster, Seen};
+use crate::raft::handle::{DriverHandle, DriverInput};
+use crate::raft::peers::{MemberStatus, PeerInput, Peers, Roster};
 
 /// The longest wait for the next leader.
-const TRANSFERRED_WITHIN: Duration = Duration::from_secs(3);
-const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub struct ClusterStatus {
-    handle: Handle,
+pub struct ClusterGrpc {
+    handle: DriverHandle,
     cluster: String,
-    started: WallTime,
+    started_at: WallTime,
     /// The coordinators of the cluster; None if this one is alone.
     roster: Option<Arc<Roster>>,
     /// The data directory, where backups are staged for download.
-    data: PathBuf,
+    data_dir: PathBuf,
     /// Counts requested backups.
-    backups: AtomicU64,
+    backup_count: AtomicU64,
 }
 
-impl ClusterStatus {
+impl ClusterGrpc {
     pub fn server(
-        handle: &Handle,
-        (cluster, data): (&str, &Path),
+        handle: &DriverHandle,
+        (cluster, data_dir): (&str, &Path),
         roster: Option<Arc<Roster>>,
-    ) -> ClusterServiceServer<ClusterStatus> {
-        let (handle, cluster, started) = (handle.clone(), cluster.to_owned(), now());
-        let (data, backups) = (data.to_owned(), AtomicU64::new(0));
-        let status = ClusterStatus { handle, cluster, started, roster, data, backups };
-        ClusterServiceServer::new(status)
+    ) -> ClusterServiceServer<ClusterGrpc> {
+        let (handle, cluster, started_at) = (handle.clone(), cluster.to_owned(), now());
+        let (data_dir, backup_count) = (data_dir.to_owned(), AtomicU64::new(0));
+        let service = ClusterGrpc { handle, cluster, started_at, roster, data_dir, backup_count };
+        ClusterServiceServer::new(service)
     }
 }
 
-impl ClusterStatus {
-    fn member(&self, id: u64) -> Result<Seen, Status> {
+impl ClusterGrpc {
+    fn member(&self, id: u64) -> Result<MemberStatus, Status> {
         let members = self.roster.iter().flat_map(|roster| roster.members());
         members.into_iter().find(|member| member.replica.0 == id).ok_or_else(|| {
             let error = Error::new(Code::NotFound, "there is no such coordinator");
@@ -64,15 +64,20 @@ impl ClusterStatus {
     }
 
     /// Refuses a removal that would leave the reachable coordinators without a majority.
-    fn check_majority(&self, leaving: ReplicaId) -> Result<(), Status> {
+    fn check_quorum(&self, removed: ReplicaId) -> Result<(), Status> {
         let Some(roster) = &self.roster else { return Ok(()) };
-        let (own, members) = (roster.own(), roster.members().into_iter());
-        let left: Vec<Seen> = members.filter(|it| it.is_voter && it.replica != leaving).collect();
-        let there = left.iter().filter(|it| it.is_reachable || it.replica == own).count();
-        if there > left.len() / 2 {
+        let (local_id, members) = (roster.local_id(), roster.members().into_iter());
+        let remaining: Vec<MemberStatus> =
+            members.filter(|member| member.is_voter && member.replica != removed).collect();
+        let reachable = remaining
+            .iter()
+            .filter(|member| member.is_reachable || member.replica == local_id)
+            .count();
+        if reachable > remaining.len() / 2 {
             return Ok(());
         }
-        let message = format!("without it, {there} of {} coordinators would be left", left.len());
+        let message =
+            format!("without it, {reachable} of {} coordinators would be left", remaining.len());
         Err(to_status(
             &Error::new(Code::Busy, message)
                 .with_detail("that is no majority, and nothing would go on")
@@ -82,21 +87,21 @@ impl ClusterStatus {
 }
 
 #[tonic::async_trait]
-impl ClusterService for ClusterStatus {
+impl ClusterService for ClusterGrpc {
     async fn get_status(
         &self,
         _: Request<v1::GetStatusRequest>,
     ) -> Result<Response<v1::GetStatusResponse>, Status> {
         let handle = self.handle.clone();
-        let look = tokio::task::spawn_blocking(move || handle.read(status)).await;
-        let Ok(Ok(status)) = look else {
+        let read = tokio::task::spawn_blocking(move || handle.read(status)).await;
+        let Ok(Ok(status)) = read else {
             let error = Error::new(Code::Interrupted, "the coordinator has stopped");
             return Err(to_status(&error));
         };
         Ok(Response::new(v1::GetStatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: self.cluster.clone(),
-            start_time: Some(timestamp(self.started)),
+            start_time: Some(timestamp(self.started_at)),
             ..status
         }))
     }
@@ -107,14 +112,14 @@ impl ClusterService for ClusterStatus {
     ) -> Result<Response<v1::ListMembersResponse>, Status> {
         let members = self.roster.iter().flat_map(|roster| roster.members());
         let text = |address: Option<&Address>| address.map_or_else(String::new, Address::to_string);
-        let members = members.map(|seen| v1::Coordinator {
-            replica_id: seen.replica.0,
-            address: text(seen.report.public.as_ref().or(seen.address.as_ref())),
-            peer_address: text(seen.address.as_ref()),
-            is_leader: seen.is_leader,
-            is_voter: seen.is_voter,
-            is_reachable: seen.is_reachable,
-            store_error: seen.report.store_fault.unwrap_or_default(),
+        let members = members.map(|member| v1::Coordinator {
+            replica_id: member.replica.0,
+            address: text(member.report.advertised.as_ref().or(member.address.as_ref())),
+            peer_address: text(member.address.as_ref()),
+            is_leader: member.is_leader,
+            is_voter: member.is_voter,
+            is_reachable: member.is_reachable,
+            store_error: member.report.store_error.unwrap_or_default(),
         });
         Ok(Response::new(v1::ListMembersResponse { members: members.collect() }))
     }
@@ -135,26 +140,27 @@ impl ClusterService for ClusterStatus {
             let transfer = DriverInput::Peer(PeerInput::Transfer(member.replica));
             let _ = self.handle.send(transfer);
         }
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while !self.member(member.replica.0)?.is_leader {
-            if begun.elapsed() > TRANSFERRED_WITHIN {
+            if started_at.elapsed() > TRANSFER_TIMEOUT {
                 return refused("it did not take over; the leadership stays where it was");
             }
-            tokio::time::sleep(BETWEEN_LOOKS).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(Response::new(v1::TransferLeadershipResponse {}))
     }
 
-    type GetBackupStream = Messages<v1::GetBackupResponse>;
+    type GetBackupStream = ResponseStream<v1::GetBackupResponse>;
 
     async fn get_backup(
         &self,
         request: Request<v1::GetBackupRequest>,
     ) -> Result<Response<Self::GetBackupStream>, Status> {
-        let number = self.backups.fetch_add(1, Ordering::Relaxed);
-        let (handle, aside) = (self.handle.clone(), self.data.join(format!("backup-{number}")));
+        let number = self.backup_count.fetch_add(1, Ordering::Relaxed);
+        let (handle, staging) =
+            (self.handle.clone(), self.data_dir.join(format!("backup-{number}")));
         let (_, extensions, _) = request.into_parts();
-        Ok(Response::new(on_demand(extensions, backup_pieces(handle, aside))))
+        Ok(Response::new(stream_blocking(extensions, backup_chunks(handle, staging))))
     }
 
     async fn remove_coordinator(
@@ -162,8 +168,9 @@ impl ClusterService for ClusterStatus {
         request: Request<v1::RemoveCoordinatorRequest>,
     ) -> Result<Response<v1::RemoveCoordinatorResponse>, Status> {
         let member = self.member(request.into_inner().replica_id)?;
-        self.check_majority(member.replica)?;
-        match Peers::change(&self.handle, MembershipChange::Remove(member.replica)).await {
+        self.check_quorum(member.replica)?;
+        match Peers::change_membership(&self.handle, MembershipChange::Remove(member.replica)).await
+        {
             Some(Ok(())) => Ok(Response::new(v1::RemoveCoordinatorResponse {})),
             Some(Err(refused)) => {
                 let error = Error::new(Code::Busy, refused.to_string());
@@ -174,17 +181,17 @@ impl ClusterService for ClusterStatus {
     }
 }
 
-/// Takes a backup when its first piece is asked for, and reads it piece by piece.
-fn backup_pieces(
-    handle: Handle,
-    aside: PathBuf,
+/// Takes a backup when its first chunk is requested, and streams it.
+fn backup_chunks(
+    handle: DriverHandle,
+    staging: PathBuf,
 ) -> impl Iterator<Item = Result<v1::GetBackupResponse, Error>> {
     let mut open = None;
     let mut next = move || -> Result<_, Error> {
-        let file = open.take().map_or_else(|| open_backup(&handle, &aside), Ok)?;
+        let file = open.take().map_or_else(|| open_backup(&handle, &staging), Ok)?;
         let mut data = Vec::new();
-        let read = (&file).take(FILE_PIECE_BYTES).read_to_end(&mut data);
-        read.map_err(|error| Error::storage("read", &aside, &error))?;
+        let read = (&file).take(FILE_CHUNK_BYTES).read_to_end(&mut data);
+        read.map_err(|error| Error::storage("read", &staging, &error))?;
         open = Some(file);
         Ok((!data.is_empty()).then_some(v1::GetBackupResponse { data }))
     };
@@ -192,12 +199,12 @@ fn backup_pieces(
 }
 
 /// Writes a backup to an unlinked file, which disappears however its stream ends.
-fn open_backup(handle: &Handle, aside: &Path) -> Result<File, Error> {
-    let opened = backup::take(handle, aside).and_then(|(_, path)| {
+fn open_backup(handle: &DriverHandle, staging: &Path) -> Result<File, Error> {
+    let opened = backup::write_backup(handle, staging).and_then(|(_, path)| {
         File::open(&path).map_err(|error| Error::storage("read", &path, &error))
     });
     // A leftover file only wastes space.
-    let _ = fs::remove_dir_all(aside);
+    let _ = fs::remove_dir_all(staging);
     opened
 }
 
@@ -209,7 +216,7 @@ fn status(state: &State) -> v1::GetStatusResponse {
         ..v1::GetStatusResponse::default()
     };
     for worker in state.workers() {
-        status.ready_worker_count += u32::from(worker.ready.is_some());
+        status.ready_worker_count += u32::from(worker.ready_session.is_some());
         status.disconnected_worker_count += u32::from(worker.suspended_since.is_some());
         status.lease_count += u64::from(worker.leases);
     }

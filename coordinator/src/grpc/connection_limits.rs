@@ -14,13 +14,13 @@ use super::quotas::Permit;
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 256;
 
 #[derive(Clone, Default)]
-pub struct ConnectionLimiter(Arc<Mutex<Places>>);
+pub struct ConnectionLimiter(Arc<Mutex<Slots>>);
 
 #[derive(Debug, Default)]
-struct Places {
-    entered: u64,
+struct Slots {
+    next_number: u64,
     /// The number and socket of each unauthenticated connection, oldest first.
-    taken: HashMap<IpAddr, VecDeque<(u64, OwnedFd)>>,
+    by_address: HashMap<IpAddr, VecDeque<(u64, OwnedFd)>>,
 }
 
 /// One connection's slot, released by its first authenticated call or when it closes.
@@ -28,31 +28,31 @@ struct Places {
 pub struct ConnectionSlot {
     address: IpAddr,
     number: u64,
-    places: Arc<Mutex<Places>>,
-    is_known: AtomicBool,
+    slots: Arc<Mutex<Slots>>,
+    is_authenticated: AtomicBool,
     permit: OnceLock<Option<Permit>>,
 }
 
 impl ConnectionLimiter {
     /// Takes a slot. If the address is at its limit, its oldest connection is closed: legitimate
     /// callers authenticate immediately, so a flood from their own address does not lock them out.
-    pub fn enter(&self, address: IpAddr, socket: OwnedFd) -> ConnectionSlot {
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        places.entered += 1;
-        let number = places.entered;
-        let taken = places.taken.entry(address).or_default();
-        if taken.len() == UNAUTHENTICATED_CONNECTIONS_MAX
-            && let Some((_, oldest)) = taken.pop_front()
+    pub fn acquire(&self, address: IpAddr, socket: OwnedFd) -> ConnectionSlot {
+        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        slots.next_number += 1;
+        let number = slots.next_number;
+        let by_address = slots.by_address.entry(address).or_default();
+        if by_address.len() == UNAUTHENTICATED_CONNECTIONS_MAX
+            && let Some((_, oldest)) = by_address.pop_front()
         {
             // The connection may already be closed.
             let _ = shutdown(oldest, Shutdown::Both);
         }
-        taken.push_back((number, socket));
+        by_address.push_back((number, socket));
         ConnectionSlot {
             address,
             number,
-            places: self.0.clone(),
-            is_known: AtomicBool::new(false),
+            slots: self.0.clone(),
+            is_authenticated: AtomicBool::new(false),
             permit: OnceLock::new(),
         }
     }
@@ -60,20 +60,20 @@ impl ConnectionLimiter {
 
 impl ConnectionSlot {
     pub fn is_unauthenticated(&self) -> bool {
-        !self.is_known.load(Ordering::Relaxed)
+        !self.is_authenticated.load(Ordering::Relaxed)
     }
 
     /// Marks the connection as authenticated. From now on it counts against `permit` instead.
-    pub fn introduce(&self, permit: Option<Permit>) {
+    pub fn mark_authenticated(&self, permit: Option<Permit>) {
         self.permit.get_or_init(|| permit);
-        if self.is_known.swap(true, Ordering::Relaxed) {
+        if self.is_authenticated.swap(true, Ordering::Relaxed) {
             return;
         }
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(taken) = places.taken.get_mut(&self.address) {
-            taken.retain(|(number, _)| *number != self.number);
-            if taken.is_empty() {
-                places.taken.remove(&self.address);
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(by_address) = slots.by_address.get_mut(&self.address) {
+            by_address.retain(|(number, _)| *number != self.number);
+            if by_address.is_empty() {
+                slots.by_address.remove(&self.address);
             }
         }
     }
@@ -81,7 +81,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.introduce(None);
+        self.mark_authenticated(None);
     }
 }
 
@@ -94,30 +94,31 @@ mod tests {
 
     #[test]
     fn a_flood_closes_only_its_oldest_unauthenticated_connections() {
-        let guests = ConnectionLimiter::default();
-        let [one, other] = ["10.0.0.1", "10.0.0.2"].map(|text| text.parse().unwrap());
-        let enter = |address| {
+        let limiter = ConnectionLimiter::default();
+        let [flooder, bystander] = ["10.0.0.1", "10.0.0.2"].map(|text| text.parse().unwrap());
+        let connect = |address| {
             let (mut client, server) = UnixStream::pair().unwrap();
             client.set_nonblocking(true).unwrap();
-            let guest = guests.enter(address, server.into());
-            let has_ended = move || match client.read(&mut [0]) {
+            let slot = limiter.acquire(address, server.into());
+            let is_closed = move || match client.read(&mut [0]) {
                 Err(error) => error.kind() != ErrorKind::WouldBlock,
                 Ok(read) => read == 0,
             };
-            (guest, has_ended)
+            (slot, is_closed)
         };
-        let (known, mut known_ended) = enter(one);
-        let (_elsewhere, mut elsewhere_ended) = enter(other);
-        let (_oldest, mut oldest_ended) = enter(one);
-        let mut flood: Vec<_> = (2..UNAUTHENTICATED_CONNECTIONS_MAX).map(|_| enter(one)).collect();
-        known.introduce(None);
+        let (authenticated, mut authenticated_closed) = connect(flooder);
+        let (_unrelated, mut unrelated_closed) = connect(bystander);
+        let (_oldest, mut oldest_closed) = connect(flooder);
+        let mut flood: Vec<_> =
+            (2..UNAUTHENTICATED_CONNECTIONS_MAX).map(|_| connect(flooder)).collect();
+        authenticated.mark_authenticated(None);
         // The authenticated caller's slot is free.
-        flood.push(enter(one));
-        assert!(!oldest_ended());
-        flood.push(enter(one));
-        assert!(oldest_ended() && !elsewhere_ended() && !flood[0].1());
-        drop((known, _elsewhere, _oldest, flood));
-        assert!(guests.0.lock().unwrap().taken.is_empty());
-        assert!(known_ended(), "its socket is closed");
+        flood.push(connect(flooder));
+        assert!(!oldest_closed());
+        flood.push(connect(flooder));
+        assert!(oldest_closed() && !unrelated_closed() && !flood[0].1());
+        drop((authenticated, _unrelated, _oldest, flood));
+        assert!(limiter.0.lock().unwrap().by_address.is_empty());
+        assert!(authenticated_closed(), "its socket is closed");
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use dagmar_client::connection::{Facts, now};
+use dagmar_client::connection::{CertificateClaims, now};
 use dagmar_common::member::Role;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -23,42 +23,42 @@ use crate::auth::revocations::Revocations;
 use crate::grpc::connection_limits::{ConnectionLimiter, ConnectionSlot};
 
 /// Connections that wait for the server.
-const WAITING_MAX: usize = 64;
+const ACCEPT_BACKLOG: usize = 64;
 /// Concurrent connections, over all callers.
 const CONNECTIONS_MAX: usize = 10_000;
 /// The deadline for the first byte and the whole handshake.
-const GREETED_WITHIN: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The deadline for the first authenticated call.
-const KNOWN_WITHIN: Duration = Duration::from_secs(30);
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a connection is checked for whether it must close.
-const LOOK_EVERY: Duration = Duration::from_secs(3);
-/// The pause after a failure to accept, such as too many open files.
-const PAUSE: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// The delay after a failure to accept, such as too many open files.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The first byte of every TLS connection.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// For people who open the port with a browser or with curl.
-const PLAIN_TEXT: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\n\
+const PLAINTEXT_REJECTION: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\n\
     connection: close\r\n\r\nThis port speaks TLS: https://\n";
 
 /// What is known about a connection before its first request.
 #[derive(Clone, Debug)]
-pub struct Visitor {
+pub struct ConnectionInfo {
     pub address: SocketAddr,
     /// The local address of the connection.
-    pub here: SocketAddr,
+    pub local_address: SocketAddr,
     /// Both ends are loopback addresses.
     pub is_local: bool,
     /// The client certificate. Its signature is verified, its validity period is not.
-    pub certificate: Option<Arc<Facts>>,
+    pub certificate: Option<Arc<CertificateClaims>>,
     /// The slot that the connection occupies until it is authenticated.
-    pub guest: Arc<ConnectionSlot>,
+    pub slot: Arc<ConnectionSlot>,
     pub calls: OpenCalls,
 }
 
-impl Visitor {
+impl ConnectionInfo {
     /// Whether this is another coordinator, which may forward the calls of many members.
     pub fn is_peer(&self) -> bool {
-        let member = self.certificate.as_ref().and_then(|facts| facts.member.as_ref());
+        let member = self.certificate.as_ref().and_then(|claims| claims.member.as_ref());
         member.is_some_and(|member| member.role == Role::Peer)
     }
 }
@@ -70,21 +70,21 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 /// An accepted connection.
 pub struct Connection {
     stream: Box<dyn Stream>,
-    visitor: Visitor,
+    info: ConnectionInfo,
     revocations: Arc<Revocations>,
-    since: Instant,
-    /// The timer for the next `may_stay` check.
-    look: Pin<Box<Sleep>>,
-    _place: OwnedSemaphorePermit,
+    opened_at: Instant,
+    /// The timer for the next `may_stay_open` check.
+    check_timer: Pin<Box<Sleep>>,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Accepts new connections and performs their handshakes.
 #[derive(Clone)]
 struct ConnectionAcceptor {
     tls: TlsAcceptor,
-    guests: ConnectionLimiter,
+    limiter: ConnectionLimiter,
     revocations: Arc<Revocations>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     accepted: mpsc::Sender<io::Result<Connection>>,
 }
 
@@ -94,14 +94,14 @@ pub fn accept(
     tls: &TlsAcceptor,
     revocations: &Arc<Revocations>,
 ) -> io::Result<ReceiverStream<io::Result<Connection>>> {
-    let (accepted, connections) = mpsc::channel(WAITING_MAX);
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (tls, guests, revocations) =
+    let (accepted, connections) = mpsc::channel(ACCEPT_BACKLOG);
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let (tls, limiter, revocations) =
         (tls.clone(), ConnectionLimiter::default(), revocations.clone());
-    let door = ConnectionAcceptor { tls, guests, revocations, places, accepted };
+    let acceptor = ConnectionAcceptor { tls, limiter, revocations, permits, accepted };
     for listener in listeners {
         listener.set_nonblocking(true)?;
-        tokio::spawn(door.clone().serve(TcpListener::from_std(listener)?));
+        tokio::spawn(acceptor.clone().serve(TcpListener::from_std(listener)?));
     }
     Ok(ReceiverStream::new(connections))
 }
@@ -113,23 +113,23 @@ impl ConnectionAcceptor {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
-            let place = self.places.clone().try_acquire_owned();
-            let (Ok(place), Ok(socket)) = (place, stream.as_fd().try_clone_to_owned()) else {
+            let permit = self.permits.clone().try_acquire_owned();
+            let (Ok(permit), Ok(socket)) = (permit, stream.as_fd().try_clone_to_owned()) else {
                 // Dropping the stream closes it.
                 tracing::debug!(%address, "too many connections; this one is closed");
                 continue;
             };
-            let guest = self.guests.enter(address.ip(), socket);
-            let door = self.clone();
+            let slot = self.limiter.acquire(address.ip(), socket);
+            let acceptor = self.clone();
             tokio::spawn(async move {
-                let greeting = door.greet(stream, address, (place, guest));
-                match timeout(GREETED_WITHIN, greeting).await {
+                let handshake = acceptor.handshake(stream, address, (permit, slot));
+                match timeout(HANDSHAKE_TIMEOUT, handshake).await {
                     // The server may have stopped.
-                    Ok(Ok(connection)) => drop(door.accepted.send(Ok(connection)).await),
+                    Ok(Ok(connection)) => drop(acceptor.accepted.send(Ok(connection)).await),
                     Ok(Err(error)) => tracing::debug!(%address, %error, "a visitor was refused"),
                     Err(_) => tracing::debug!(%address, "a visitor said nothing"),
                 }
@@ -137,33 +137,37 @@ impl ConnectionAcceptor {
         }
     }
 
-    async fn greet(
+    async fn handshake(
         &self,
         mut stream: TcpStream,
         address: SocketAddr,
-        (place, guest): (OwnedSemaphorePermit, ConnectionSlot),
+        (permit, slot): (OwnedSemaphorePermit, ConnectionSlot),
     ) -> io::Result<Connection> {
         // Otherwise each small message waits for the previous one to be acknowledged.
         stream.set_nodelay(true)?;
-        let here = stream.local_addr()?;
-        let is_local =
-            address.ip().to_canonical().is_loopback() && here.ip().to_canonical().is_loopback();
+        let local_address = stream.local_addr()?;
+        let is_local = address.ip().to_canonical().is_loopback()
+            && local_address.ip().to_canonical().is_loopback();
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let (guest, calls) = (Arc::new(guest), OpenCalls::default());
-        let mut visitor = Visitor { address, here, is_local, certificate: None, guest, calls };
-        if first[0] == HANDSHAKE {
+        let (slot, calls) = (Arc::new(slot), OpenCalls::default());
+        let mut info =
+            ConnectionInfo { address, local_address, is_local, certificate: None, slot, calls };
+        if first[0] == TLS_HANDSHAKE_BYTE {
             let stream = self.tls.accept(stream).await?;
-            let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            visitor.certificate = shown.and_then(|shown| Facts::of(shown)).map(Arc::new);
-            return Ok(Connection::new(self, stream, visitor, place));
+            let certificate =
+                stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+            info.certificate = certificate
+                .and_then(|certificate| CertificateClaims::from_der(certificate))
+                .map(Arc::new);
+            return Ok(Connection::new(self, stream, info, permit));
         }
         if is_local {
-            return Ok(Connection::new(self, stream, visitor, place));
+            return Ok(Connection::new(self, stream, info, permit));
         }
-        stream.write_all(PLAIN_TEXT).await?;
+        stream.write_all(PLAINTEXT_REJECTION).await?;
         stream.shutdown().await?;
         Err(io::Error::new(io::ErrorKind::InvalidData, "plain text from another machine"))
     }
@@ -171,45 +175,53 @@ impl ConnectionAcceptor {
 
 impl Connection {
     fn new(
-        door: &ConnectionAcceptor,
+        acceptor: &ConnectionAcceptor,
         stream: impl Stream + 'static,
-        visitor: Visitor,
-        place: OwnedSemaphorePermit,
+        info: ConnectionInfo,
+        permit: OwnedSemaphorePermit,
     ) -> Self {
-        let look = Box::pin(tokio::time::sleep(LOOK_EVERY));
-        let (revocations, since) = (door.revocations.clone(), Instant::now());
-        Connection { stream: Box::new(stream), visitor, revocations, since, look, _place: place }
+        let check_timer = Box::pin(tokio::time::sleep(CHECK_INTERVAL));
+        let (revocations, opened_at) = (acceptor.revocations.clone(), Instant::now());
+        Connection {
+            stream: Box::new(stream),
+            info,
+            revocations,
+            opened_at,
+            check_timer,
+            _permit: permit,
+        }
     }
 
     /// Without this, a partial request would hold its slot forever, and an unread response its
     /// buffers.
-    fn may_stay(&self) -> bool {
-        let is_known =
-            !self.visitor.guest.is_unauthenticated() || self.since.elapsed() < KNOWN_WITHIN;
-        let certificate = self.visitor.certificate.as_deref();
-        let is_member = certificate.is_none_or(|it| it.until > now() && !self.revocations.has(it));
+    fn may_stay_open(&self) -> bool {
+        let is_authenticated_in_time = !self.info.slot.is_unauthenticated()
+            || self.opened_at.elapsed() < AUTHENTICATION_TIMEOUT;
+        let certificate = self.info.certificate.as_deref();
+        let is_certificate_valid = certificate
+            .is_none_or(|claims| claims.not_after > now() && !self.revocations.is_revoked(claims));
         // A follower resets the streams that it has forwarded, and is about to forward more.
-        let is_abandoned = self.visitor.calls.are_abandoned() && !self.visitor.is_peer();
-        is_known && is_member && !is_abandoned
+        let is_abandoned = self.info.calls.are_abandoned() && !self.info.is_peer();
+        is_authenticated_in_time && is_certificate_valid && !is_abandoned
     }
 
     /// Fails once the connection has to close. A server that cannot write may not read either.
     fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        while self.look.as_mut().poll(context).is_ready() {
-            if !self.may_stay() {
+        while self.check_timer.as_mut().poll(context).is_ready() {
+            if !self.may_stay_open() {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            self.look.as_mut().reset(Instant::now() + LOOK_EVERY);
+            self.check_timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
         }
         Ok(())
     }
 }
 
 impl Connected for Connection {
-    type ConnectInfo = Visitor;
+    type ConnectInfo = ConnectionInfo;
 
-    fn connect_info(&self) -> Visitor {
-        self.visitor.clone()
+    fn connect_info(&self) -> ConnectionInfo {
+        self.info.clone()
     }
 }
 
@@ -237,10 +249,10 @@ impl AsyncWrite for Connection {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check(context)?;
-        Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
+        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -1,14 +1,14 @@
 //! `dagmar.v1.DiagramService`: timelines and graphs of runs, for the web UI.
 
+use dagmar_api::RunService;
 use dagmar_diagram::{SvgLinks, draw};
-use dagmar_proto::convert::{timeline_question, timeline_response};
+use dagmar_proto::convert::{timeline_query, timeline_response};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramService;
 use tonic::{Request, Response, Status};
 
-use super::runs::{malformed, run_id};
+use super::runs::{malformed_status, parse_run_id};
 use crate::grpc::runs::RunGrpc;
-use dagmar_api::RunService;
 
 #[tonic::async_trait]
 impl DiagramService for RunGrpc {
@@ -17,14 +17,14 @@ impl DiagramService for RunGrpc {
         request: Request<v1::GetTimelineRequest>,
     ) -> Result<Response<v1::GetTimelineResponse>, Status> {
         let request = request.into_inner();
-        let run = run_id(&request.run_id)?;
-        let question = timeline_question(request).map_err(malformed)?;
-        let answer = self.ask(move |runs| {
+        let run = parse_run_id(&request.run_id)?;
+        let query = timeline_query(request).map_err(malformed_status)?;
+        let response = self.blocking(move |runs| {
             let summary = runs.summary(&run)?;
-            let timeline = runs.timeline(&run, &question)?;
-            Ok(timeline_response(&summary, &timeline, &question.path))
+            let timeline = runs.timeline(&run, &query)?;
+            Ok(timeline_response(&summary, &timeline, &query.path))
         });
-        Ok(Response::new(answer.await?))
+        Ok(Response::new(response.await?))
     }
 
     async fn get_diagram(
@@ -32,7 +32,7 @@ impl DiagramService for RunGrpc {
         request: Request<v1::GetDiagramRequest>,
     ) -> Result<Response<v1::GetDiagramResponse>, Status> {
         let request = request.into_inner();
-        let run = run_id(&request.run_id)?;
+        let run = parse_run_id(&request.run_id)?;
         let draw = move |runs: &dyn RunService| {
             let run_log = runs.run_log(&run)?;
             let links = match &*request.link_prefix {
@@ -41,6 +41,6 @@ impl DiagramService for RunGrpc {
             };
             draw(&run_log.decode_graph()?, run_log.entries, links)
         };
-        Ok(Response::new(v1::GetDiagramResponse { svg: self.ask(draw).await? }))
+        Ok(Response::new(v1::GetDiagramResponse { svg: self.blocking(draw).await? }))
     }
 }

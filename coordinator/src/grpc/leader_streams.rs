@@ -13,20 +13,20 @@ use http_body::Frame;
 use crate::raft::peers::Roster;
 
 /// Longer than an election takes.
-pub const ALONE_AFTER: Duration = Duration::from_secs(4);
+pub const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(4);
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// The gRPC status code `UNAVAILABLE`.
 const UNAVAILABLE: HeaderValue = HeaderValue::from_static("14");
 
 /// Ends a response if there is no leader for too long.
-pub fn end_when_leaderless(roster: Arc<Roster>, answer: Body) -> Body {
-    let alone = async move { roster.wait_until_leaderless(ALONE_AFTER).await };
-    Body::new(LeaderBoundBody { answer, alone: Box::pin(alone), has_ended: false })
+pub fn end_when_leaderless(roster: Arc<Roster>, inner: Body) -> Body {
+    let leaderless = async move { roster.wait_until_leaderless(LEADERLESS_TIMEOUT).await };
+    Body::new(LeaderBoundBody { inner, leaderless: Box::pin(leaderless), has_ended: false })
 }
 
 struct LeaderBoundBody {
-    answer: Body,
-    alone: Pin<Box<dyn Future<Output = ()> + Send>>,
+    inner: Body,
+    leaderless: Pin<Box<dyn Future<Output = ()> + Send>>,
     has_ended: bool,
 }
 
@@ -41,20 +41,20 @@ impl HttpBody for LeaderBoundBody {
         if self.has_ended {
             return Poll::Ready(None);
         }
-        if let Poll::Ready(frame) = Pin::new(&mut self.answer).poll_frame(context) {
+        if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) {
             return Poll::Ready(frame);
         }
-        ready!(self.alone.as_mut().poll(context));
+        ready!(self.leaderless.as_mut().poll(context));
         self.has_ended = true;
         let trailers = HeaderMap::from_iter([(STATUS, UNAVAILABLE)]);
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.has_ended || self.answer.is_end_stream()
+        self.has_ended || self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> http_body::SizeHint {
-        self.answer.size_hint()
+        self.inner.size_hint()
     }
 }

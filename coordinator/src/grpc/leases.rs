@@ -5,24 +5,25 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::{Session, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, PROTOCOL, Sequenced, ToWorker};
+use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker};
 use dagmar_common::time::BootTime;
-use dagmar_member::{FIRST_REMOTE_STREAM, FromStream};
+use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_proto::convert::{StartEncoder, from_worker, lease_response, to_status, worker_id};
 use dagmar_proto::v1;
-use tokio::sync::mpsc::{self, error::TryRecvError};
+use tokio::sync::mpsc::error::TryRecvError;
+use tokio::sync::mpsc::{self};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Status, Streaming};
 
 use crate::auth::caller::Caller;
-use crate::raft::handle::Handle;
-use crate::raft::worker_links::Links;
+use crate::raft::handle::DriverHandle;
+use crate::raft::worker_transport::WorkerTransport;
 
 /// Messages from all workers queued for the driver. Senders block beyond that.
-const ARRIVALS_MAX: usize = 4_096;
+const INCOMING_MAX: usize = 4_096;
 /// Messages that wait for one worker. A worker that falls behind further loses its stream, and its
 /// next hello repairs what it missed.
 const OUTGOING_MAX: usize = 4_096;
@@ -30,29 +31,29 @@ const OUTGOING_MAX: usize = 4_096;
 type Outgoing = mpsc::Sender<Sequenced<ToWorker>>;
 
 /// An event on the stream of a worker daemon.
-enum Arrival {
+enum IncomingEvent {
     Opened(StreamNo, Outgoing),
-    Stream(StreamNo, FromStream),
+    Stream(StreamNo, StreamEvent),
 }
 
 /// The driver's end of all streams, and the services' end.
-pub fn worker_streams(handle: Handle) -> (WorkerStreams, Arc<LeaseGrpc>) {
-    let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
-    let streams = AtomicU64::new(FIRST_REMOTE_STREAM);
-    let links = WorkerStreams { arrivals, outgoing: HashMap::new(), closed: Vec::new() };
-    (links, Arc::new(LeaseGrpc { arrivals: sender, streams, handle }))
+pub fn worker_streams(handle: DriverHandle) -> (WorkerStreams, Arc<LeaseGrpc>) {
+    let (sender, incoming) = mpsc::channel(INCOMING_MAX);
+    let next_stream = AtomicU64::new(FIRST_REMOTE_STREAM);
+    let links = WorkerStreams { incoming, outgoing: HashMap::new(), closed: Vec::new() };
+    (links, Arc::new(LeaseGrpc { incoming: sender, next_stream, handle }))
 }
 
 /// The streams of worker daemons, as the driver sees them.
 pub struct WorkerStreams {
-    arrivals: mpsc::Receiver<Arrival>,
+    incoming: mpsc::Receiver<IncomingEvent>,
     outgoing: HashMap<StreamNo, Outgoing>,
     /// Streams that were closed because a send failed.
     closed: Vec<StreamNo>,
 }
 
-impl Links for WorkerStreams {
-    fn born_ready(&mut self, _: StreamNo, _: Session) {
+impl WorkerTransport for WorkerStreams {
+    fn on_local_worker_ready(&mut self, _: StreamNo, _: Session) {
         unreachable!("a coordinator daemon has no worker in its own process");
     }
 
@@ -72,26 +73,26 @@ impl Links for WorkerStreams {
 
     fn close_all(&mut self) {
         // Dropping their senders also ends the streams that were opened but not yet seen.
-        while self.arrivals.try_recv().is_ok() {}
+        while self.incoming.try_recv().is_ok() {}
         self.outgoing.clear();
         self.closed.clear();
     }
 
-    fn exchange(&mut self, arrived: &mut Vec<(StreamNo, FromStream)>) -> std::io::Result<()> {
-        arrived.extend(self.closed.drain(..).map(|stream| (stream, FromStream::Closed)));
+    fn exchange(&mut self, events: &mut Vec<(StreamNo, StreamEvent)>) -> std::io::Result<()> {
+        events.extend(self.closed.drain(..).map(|stream| (stream, StreamEvent::Closed)));
         loop {
-            match self.arrivals.try_recv() {
-                Ok(Arrival::Opened(stream, outgoing)) => {
+            match self.incoming.try_recv() {
+                Ok(IncomingEvent::Opened(stream, outgoing)) => {
                     self.outgoing.insert(stream, outgoing);
-                    arrived.push((stream, FromStream::Opened));
+                    events.push((stream, StreamEvent::Opened));
                 }
-                Ok(Arrival::Stream(stream, event)) => {
+                Ok(IncomingEvent::Stream(stream, event)) => {
                     // Ignore events of a stream that was closed on this side.
                     if self.outgoing.contains_key(&stream) {
-                        if matches!(event, FromStream::Closed) {
+                        if matches!(event, StreamEvent::Closed) {
                             self.outgoing.remove(&stream);
                         }
-                        arrived.push((stream, event));
+                        events.push((stream, event));
                     }
                 }
                 Err(TryRecvError::Empty | TryRecvError::Disconnected) => return Ok(()),
@@ -99,19 +100,19 @@ impl Links for WorkerStreams {
         }
     }
 
-    fn wakes_at(&self) -> Option<BootTime> {
+    fn next_wakeup(&self) -> Option<BootTime> {
         None
     }
 }
 
 /// Carries the streams of worker daemons to the driver.
 pub struct LeaseGrpc {
-    arrivals: mpsc::Sender<Arrival>,
-    streams: AtomicU64,
-    handle: Handle,
+    incoming: mpsc::Sender<IncomingEvent>,
+    next_stream: AtomicU64,
+    handle: DriverHandle,
 }
 
-pub type Responses = Pin<Box<dyn Stream<Item = Result<v1::LeaseResponse, Status>> + Send>>;
+pub type LeaseResponses = Pin<Box<dyn Stream<Item = Result<v1::LeaseResponse, Status>> + Send>>;
 
 impl LeaseGrpc {
     /// Serves one lease stream until either end closes it. A rejected worker gets the reason as the
@@ -120,19 +121,19 @@ impl LeaseGrpc {
         self: &Arc<Self>,
         caller: Caller,
         requests: Streaming<v1::LeaseRequest>,
-    ) -> Responses {
-        let stream = StreamNo(self.streams.fetch_add(1, Ordering::Relaxed));
+    ) -> LeaseResponses {
+        let stream = StreamNo(self.next_stream.fetch_add(1, Ordering::Relaxed));
         let (sender, messages) = mpsc::channel(OUTGOING_MAX);
         let (refusal, refused) = mpsc::channel(1);
-        if self.tell(Arrival::Opened(stream, sender)).await {
-            let door = self.clone();
+        if self.send_to_driver(IncomingEvent::Opened(stream, sender)).await {
+            let this = self.clone();
             tokio::spawn(async move {
-                if let Err(error) = door.read(stream, &caller, requests).await {
+                if let Err(error) = this.read(stream, &caller, requests).await {
                     tracing::warn!(?caller, "a worker's stream is closed: {error}");
                     // Sent before the stream is closed, or the reason would be lost.
                     let _ = refusal.send(Err(to_status(&error))).await;
                 }
-                door.tell(Arrival::Stream(stream, FromStream::Closed)).await;
+                this.send_to_driver(IncomingEvent::Stream(stream, StreamEvent::Closed)).await;
             });
         }
         responses(messages, refused)
@@ -147,15 +148,18 @@ impl LeaseGrpc {
     ) -> Result<(), Error> {
         while let Ok(Some(request)) = requests.message().await {
             if let Some(v1::lease_request::Message::Hello(hello)) = &request.message {
-                check(caller, hello)?;
+                check_hello(caller, hello)?;
             }
             let mut message = from_worker(request)
                 .map_err(|malformed| Error::new(Code::Usage, malformed.to_string()))?;
             if let FromWorker::Hello(hello) = &mut message.message {
-                let Some(worker) = self.id_here(hello.worker).await else { break };
+                let Some(worker) = self.local_worker_id(hello.worker).await else { break };
                 hello.worker = worker;
             }
-            if !self.tell(Arrival::Stream(stream, FromStream::Message(message))).await {
+            if !self
+                .send_to_driver(IncomingEvent::Stream(stream, StreamEvent::Message(message)))
+                .await
+            {
                 break;
             }
         }
@@ -163,15 +167,15 @@ impl LeaseGrpc {
     }
 
     /// None once the driver has ended.
-    async fn id_here(&self, worker: WorkerId) -> Option<WorkerId> {
+    async fn local_worker_id(&self, worker: WorkerId) -> Option<WorkerId> {
         let driver = self.handle.clone();
-        let read = move || driver.read(move |state| state.id_here(worker));
+        let read = move || driver.read(move |state| state.scoped_worker_id(worker));
         tokio::task::spawn_blocking(read).await.ok()?.ok()
     }
 
     /// False once the driver has ended.
-    async fn tell(&self, arrival: Arrival) -> bool {
-        self.arrivals.send(arrival).await.is_ok() && self.handle.wake().is_ok()
+    async fn send_to_driver(&self, incoming_event: IncomingEvent) -> bool {
+        self.incoming.send(incoming_event).await.is_ok() && self.handle.wake().is_ok()
     }
 }
 
@@ -180,7 +184,7 @@ impl LeaseGrpc {
 fn responses(
     messages: mpsc::Receiver<Sequenced<ToWorker>>,
     mut refused: mpsc::Receiver<Result<v1::LeaseResponse, Status>>,
-) -> Responses {
+) -> LeaseResponses {
     let mut starts = StartEncoder::default();
     let respond = move |message| Ok(lease_response(message, &mut starts));
     let refusal = std::iter::from_fn(move || refused.try_recv().ok());
@@ -188,9 +192,9 @@ fn responses(
 }
 
 /// Rejects a worker with another protocol version, or one that claims another worker's id.
-fn check(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
-    if hello.protocol_version != PROTOCOL {
-        let (theirs, ours) = (shown(&hello.binary_version), env!("CARGO_PKG_VERSION"));
+fn check_hello(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
+    if hello.protocol_version != PROTOCOL_VERSION {
+        let (theirs, ours) = (sanitize(&hello.binary_version), env!("CARGO_PKG_VERSION"));
         let message = format!("a worker of version {theirs} cannot work for this coordinator");
         return Err(Error::new(Code::Newer, message)
             .with_detail(format!("the coordinator has version {ours}"))
@@ -214,7 +218,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stream_ends_with_its_leader_though_the_worker_still_sends() {
+    async fn a_stream_ends_on_leader_change_even_if_the_worker_keeps_sending() {
         let (driver, messages) = mpsc::channel(1);
         let (refusal, refused) = mpsc::channel(1);
         let mut stream = responses(messages, refused);
@@ -222,7 +226,7 @@ mod tests {
         let ended = std::future::poll_fn(|context| {
             std::task::Poll::Ready(stream.as_mut().poll_next(context).is_ready())
         });
-        assert!(ended.await, "the worker would wait until its lease is over");
+        assert!(ended.await, "the worker would wait until its lease expires");
         drop(refusal);
     }
 
@@ -241,7 +245,7 @@ mod tests {
     fn a_hello_needs_this_protocol_version_and_the_callers_id() {
         let name = format!("{:032x}", 7);
         let caller = Caller::Member(MemberName { cluster: "c".into(), role: Role::Worker, name });
-        let said = |worker: u128, protocol_version| {
+        let check_worker = |worker: u128, protocol_version| {
             let worker_id = worker.to_be_bytes().to_vec();
             let program_version = "0.0.9".to_owned();
             let hello = v1::Hello {
@@ -250,10 +254,16 @@ mod tests {
                 binary_version: program_version,
                 ..v1::Hello::default()
             };
-            check(&caller, &hello).map_err(|error| error.report())
+            check_hello(&caller, &hello).map_err(|error| error.report())
         };
-        assert_eq!(said(7, PROTOCOL), Ok(()));
-        assert!(said(8, PROTOCOL).is_err_and(|it| it.contains("belongs to another worker")));
-        assert!(said(7, PROTOCOL + 1).is_err_and(|it| it.contains("a worker of version 0.0.9")));
+        assert_eq!(check_worker(7, PROTOCOL_VERSION), Ok(()));
+        assert!(
+            check_worker(8, PROTOCOL_VERSION)
+                .is_err_and(|report| report.contains("belongs to another worker"))
+        );
+        assert!(
+            check_worker(7, PROTOCOL_VERSION + 1)
+                .is_err_and(|report| report.contains("a worker of version 0.0.9"))
+        );
     }
 }

@@ -18,4 +18,4 @@ pub(crate) mod streams;
 pub(crate) mod submit;
 pub(crate) mod watchdog;
 pub(crate) mod worker;
-pub(crate) mod worker_list;
+pub(crate) mod worker_admin;

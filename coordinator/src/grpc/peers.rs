@@ -6,54 +6,57 @@ use std::sync::Arc;
 use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ReplicaId;
-use dagmar_member::Check;
+use dagmar_daemon::clock;
+use dagmar_member::StateHash;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::peer_service_server::{PeerService, PeerServiceServer};
-use dagmar_replica::{ChangeError, MembershipChange};
+use dagmar_replica::{MembershipChange, MembershipChangeError};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::free_space;
-use crate::raft::handle::{DriverInput, Handle};
-use crate::raft::peers::{Greeting, PeerInput, Peers, Roster, cluster_of, receive};
-use dagmar_daemon::clock;
+use crate::raft::handle::{DriverHandle, DriverInput};
+use crate::raft::peers::{PeerHandshake, PeerInput, Peers, Roster, cluster_of, receive};
 
 /// Responses to the sender of a snapshot: which chunks exist, and that it is durable.
-const ANSWERS_MAX: usize = 2;
+const RESPONSES_MAX: usize = 2;
 /// Fits a Raft message or a snapshot chunk.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 pub struct PeerGrpc {
     roster: Arc<Roster>,
-    driver: Handle,
+    driver: DriverHandle,
     /// The directory of the log.
-    log: PathBuf,
+    log_dir: PathBuf,
     /// Where clients and workers reach this coordinator, if others use another address.
-    public: Option<Address>,
+    advertised: Option<Address>,
     /// Held while a snapshot is received, so that there is one at a time.
-    receives: Arc<Mutex<()>>,
+    snapshot_lock: Arc<Mutex<()>>,
 }
 
 impl PeerGrpc {
     pub fn server(
         roster: Arc<Roster>,
-        driver: Handle,
-        log: PathBuf,
-        public: Option<Address>,
+        driver: DriverHandle,
+        log_dir: PathBuf,
+        advertised: Option<Address>,
     ) -> PeerServiceServer<PeerGrpc> {
-        let door = PeerGrpc { roster, driver, log, public, receives: Arc::default() };
-        PeerServiceServer::new(door).max_decoding_message_size(REQUEST_BYTES_MAX)
+        let service =
+            PeerGrpc { roster, driver, log_dir, advertised, snapshot_lock: Arc::default() };
+        PeerServiceServer::new(service).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     /// Refuses what is meant for another member, such as the one that had this address before.
-    fn check(&self, head: Option<&v1::StreamHeader>) -> Result<ReplicaId, Status> {
+    fn check_recipient(&self, header: Option<&v1::StreamHeader>) -> Result<ReplicaId, Status> {
         let cluster = self.roster.cluster();
-        match head {
-            Some(head) if head.to == self.roster.own().0 && cluster == cluster_of(head) => {
-                Ok(ReplicaId(head.from))
+        match header {
+            Some(header)
+                if header.to == self.roster.local_id().0 && cluster == cluster_of(header) =>
+            {
+                Ok(ReplicaId(header.from))
             }
             _ => Err(to_status(&Error::new(Code::NotFound, "another member serves here now"))),
         }
@@ -68,26 +71,30 @@ impl PeerService for PeerGrpc {
     ) -> Result<Response<v1::HandshakeResponse>, Status> {
         let caller = request.into_inner().caller.unwrap_or_default();
         if let Ok(address) = Address::parse(&caller.address) {
-            self.roster.learn(ReplicaId(caller.replica_id), address);
+            self.roster.set_address(ReplicaId(caller.replica_id), address);
         }
-        let Greeting { process, replica, cluster, members, report } = self.roster.greeting();
-        let check = |check: Check| v1::StateChecksum { index: check.index.0, hash: check.hash };
+        let PeerHandshake { instance_id, replica, cluster, members, report } =
+            self.roster.handshake();
+        let to_checksum = |to_checksum: StateHash| v1::StateChecksum {
+            index: to_checksum.index.0,
+            hash: to_checksum.hash,
+        };
         let text = |address: Option<&Address>| address.map_or_else(String::new, Address::to_string);
         let member = |(replica, address): (ReplicaId, Option<Address>)| v1::PeerAddress {
             replica_id: replica.0,
             address: text(address.as_ref()),
         };
         Ok(Response::new(v1::HandshakeResponse {
-            instance_id: process.to_be_bytes().to_vec(),
+            instance_id: instance_id.to_be_bytes().to_vec(),
             replica_id: replica.0,
             cluster_id: cluster.map_or_else(Vec::new, |cluster| cluster.0.to_be_bytes().to_vec()),
             members: members.into_iter().map(member).collect(),
-            low_disk_space: free_space::is_short(&self.log),
-            public_address: text(self.public.as_ref()),
-            rule_level: report.level,
-            store_error: report.store_fault.unwrap_or_default(),
+            low_disk_space: free_space::is_low(&self.log_dir),
+            public_address: text(self.advertised.as_ref()),
+            rule_level: report.rule_level,
+            store_error: report.store_error.unwrap_or_default(),
             clock_micros: clock::wall().0,
-            state_checksums: report.checks.into_iter().map(check).collect(),
+            state_checksums: report.checksums.into_iter().map(to_checksum).collect(),
         }))
     }
 
@@ -96,8 +103,8 @@ impl PeerService for PeerGrpc {
         request: Request<v1::AddLearnerRequest>,
     ) -> Result<Response<v1::AddLearnerResponse>, Status> {
         let change = MembershipChange::AddLearner(ReplicaId(request.into_inner().replica_id));
-        match Peers::change(&self.driver, change).await {
-            Some(Ok(()) | Err(ChangeError::AlreadyMember(_))) => {
+        match Peers::change_membership(&self.driver, change).await {
+            Some(Ok(()) | Err(MembershipChangeError::AlreadyMember(_))) => {
                 Ok(Response::new(v1::AddLearnerResponse {}))
             }
             Some(Err(refused)) => Err(to_status(&Error::new(Code::Busy, refused.to_string()))),
@@ -111,9 +118,9 @@ impl PeerService for PeerGrpc {
     ) -> Result<Response<v1::SendRaftMessagesResponse>, Status> {
         let mut messages = request.into_inner();
         let first = messages.message().await?;
-        let from = self.check(first.and_then(|first| first.header).as_ref())?;
+        let from = self.check_recipient(first.and_then(|first| first.header).as_ref())?;
         while let Some(message) = messages.message().await? {
-            tell(&self.driver, PeerInput::Message(from, message.data))
+            send_to_driver(&self.driver, PeerInput::Message(from, message.data))
                 .map_err(|error| to_status(&error))?;
         }
         Ok(Response::new(v1::SendRaftMessagesResponse {}))
@@ -125,29 +132,31 @@ impl PeerService for PeerGrpc {
         &self,
         request: Request<Streaming<v1::InstallSnapshotRequest>>,
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
-        let mut pieces = request.into_inner();
-        let first = pieces.message().await?.unwrap_or_default();
-        self.check(first.header.as_ref())?;
-        let Ok(only) = self.receives.clone().try_lock_owned() else {
+        let mut chunks = request.into_inner();
+        let first = chunks.message().await?.unwrap_or_default();
+        self.check_recipient(first.header.as_ref())?;
+        let Ok(guard) = self.snapshot_lock.clone().try_lock_owned() else {
             let error = Error::new(Code::Busy, "another snapshot is on its way");
             return Err(to_status(&error));
         };
-        let (answers, responses) = mpsc::channel(ANSWERS_MAX);
-        let (log, driver, runtime) = (self.log.clone(), self.driver.clone(), Runtime::current());
+        let (sender, responses) = mpsc::channel(RESPONSES_MAX);
+        let (log_dir, driver, runtime) =
+            (self.log_dir.clone(), self.driver.clone(), Runtime::current());
         tokio::task::spawn_blocking(move || {
-            let _only = only;
-            let received = receive(&log, first, pieces, (&runtime, &answers));
-            let told = received
-                .and_then(|received| tell(&driver, PeerInput::Snapshot(Box::new(received))));
-            let answer = told.map(|()| v1::InstallSnapshotResponse::default());
+            let _guard = guard;
+            let received = receive(&log_dir, first, chunks, (&runtime, &sender));
+            let sent = received.and_then(|received| {
+                send_to_driver(&driver, PeerInput::Snapshot(Box::new(received)))
+            });
+            let response = sent.map(|()| v1::InstallSnapshotResponse::default());
             // The sender may have gone away.
-            let _ = answers.blocking_send(answer.map_err(|error| to_status(&error)));
+            let _ = sender.blocking_send(response.map_err(|error| to_status(&error)));
         });
         Ok(Response::new(ReceiverStream::new(responses)))
     }
 }
 
-fn tell(driver: &Handle, input: PeerInput) -> Result<(), Error> {
-    let told = driver.send(DriverInput::Peer(input));
-    told.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
+fn send_to_driver(driver: &DriverHandle, input: PeerInput) -> Result<(), Error> {
+    let sent = driver.send(DriverInput::Peer(input));
+    sent.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
 }

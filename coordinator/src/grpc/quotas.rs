@@ -13,18 +13,18 @@ const CLIENT_CALLS_MAX: usize = crate::daemon::STREAMS_MAX as usize;
 /// Connections per client; more are soon closed, like unauthenticated ones.
 const CLIENT_CONNECTIONS_MAX: usize = 512;
 /// All three limits for a worker, which has a connection for every step that transfers files.
-const WORKER_MAX: usize = 2_048;
+const WORKER_QUOTA: usize = 2_048;
 
 /// What a quota counts. Streams are counted separately, so that a member at that limit can still
 /// query and cancel runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Resource {
+pub enum QuotaKind {
     Stream,
     Call,
     Connection,
 }
 
-type Counts = Arc<Mutex<HashMap<(MemberName, Resource), usize>>>;
+type Counts = Arc<Mutex<HashMap<(MemberName, QuotaKind), usize>>>;
 
 #[derive(Default)]
 pub struct Quotas(Counts);
@@ -33,18 +33,18 @@ pub struct Quotas(Counts);
 #[derive(Debug)]
 pub struct Permit {
     counts: Counts,
-    key: (MemberName, Resource),
+    key: (MemberName, QuotaKind),
 }
 
 impl Quotas {
-    pub fn take(&self, member: &MemberName, resource: Resource) -> Result<Permit, Error> {
-        let (limit, noun) = match resource {
-            Resource::Stream => (CLIENT_STREAMS_MAX, "streams"),
-            Resource::Call => (CLIENT_CALLS_MAX, "calls"),
-            Resource::Connection => (CLIENT_CONNECTIONS_MAX, "connections"),
+    pub fn acquire(&self, member: &MemberName, kind: QuotaKind) -> Result<Permit, Error> {
+        let (limit, noun) = match kind {
+            QuotaKind::Stream => (CLIENT_STREAMS_MAX, "streams"),
+            QuotaKind::Call => (CLIENT_CALLS_MAX, "calls"),
+            QuotaKind::Connection => (CLIENT_CONNECTIONS_MAX, "connections"),
         };
-        let limit = if member.role == Role::Worker { WORKER_MAX } else { limit };
-        let key = (member.clone(), resource);
+        let limit = if member.role == Role::Worker { WORKER_QUOTA } else { limit };
+        let key = (member.clone(), kind);
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key.clone()).or_default();
         if *count >= limit {
@@ -79,17 +79,17 @@ mod tests {
     #[test]
     fn each_member_has_its_own_quota_of_each_resource() {
         let quotas = Quotas::default();
-        let all = |role, name: &str, resource| {
+        let exhaust = |role, name: &str, kind| {
             let member = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
-            std::iter::from_fn(|| quotas.take(&member, resource).ok()).collect::<Vec<_>>()
+            std::iter::from_fn(|| quotas.acquire(&member, kind).ok()).collect::<Vec<_>>()
         };
-        let mut anna = all(Role::Viewer, "anna", Resource::Stream);
+        let mut anna = exhaust(Role::Viewer, "anna", QuotaKind::Stream);
         assert_eq!(anna.len(), CLIENT_STREAMS_MAX);
-        assert_eq!(all(Role::Viewer, "anna", Resource::Call).len(), CLIENT_CALLS_MAX);
-        assert_eq!(all(Role::Viewer, "bob", Resource::Stream).len(), CLIENT_STREAMS_MAX);
-        assert_eq!(all(Role::Worker, "1", Resource::Stream).len(), WORKER_MAX);
+        assert_eq!(exhaust(Role::Viewer, "anna", QuotaKind::Call).len(), CLIENT_CALLS_MAX);
+        assert_eq!(exhaust(Role::Viewer, "bob", QuotaKind::Stream).len(), CLIENT_STREAMS_MAX);
+        assert_eq!(exhaust(Role::Worker, "1", QuotaKind::Stream).len(), WORKER_QUOTA);
         anna.pop();
-        assert_eq!(all(Role::Viewer, "anna", Resource::Stream).len(), 1);
+        assert_eq!(exhaust(Role::Viewer, "anna", QuotaKind::Stream).len(), 1);
         drop(anna);
         assert!(quotas.0.lock().unwrap().is_empty());
     }

@@ -1,42 +1,39 @@
-//! `dagmar.v1.RunService`: checks each request, asks [`RunService`], and converts the answer.
+//! `dagmar.v1.RunService`: validates each request, calls [`RunService`], and converts the result.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status};
-
+use dagmar_api::{
+    ApprovalRequest, ReproduceRequest, ResultReuse, RetryRequest, RetrySource, RunAccess, RunLog,
+    RunService, StartMode, StartedRun, SubmitRequest,
+};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
-use dagmar_common::record::RunLogEntry;
-use dagmar_common::record::Submission;
-use dagmar_common::record::follow::{Detail, LogQuery};
-use dagmar_proto::convert::{Malformed, list_question, request_id, submission, to_status};
+use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
+use dagmar_common::record::watch::{LogQuery, WatchDetail};
+use dagmar_common::record::{RunLogEntry, Submission};
+use dagmar_daemon::panics::isolated;
+use dagmar_proto::convert::{MalformedMessage, list_query, request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
 
-use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
-
-use super::streams::{Messages, on_demand, relay};
+use super::streams::{ResponseStream, relay, stream_blocking};
 use crate::auth::caller::Caller;
 use crate::grpc::submit;
-use dagmar_api::{
-    Approval, ReproduceRequest, RetryRequest, RetrySource, Reuse, RunAccess, RunLog, RunService,
-    StartMode, Started, SubmitRequest,
-};
-use dagmar_daemon::panics::isolated;
 
 /// The largest submission, graph included; the transport refuses larger ones.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
 /// Run log entries per message. Folded items count too, because a reader that needs only the graph
 /// waits for the first entries.
 const ENTRIES_PER_MESSAGE: usize = 256;
-/// The size of one piece of a graph.
-const GRAPH_PIECE_BYTES: usize = 1 << 20;
-/// The most steps in one progress answer, whatever was asked for.
+/// The size of one chunk of a graph.
+const GRAPH_CHUNK_BYTES: usize = 1 << 20;
+/// The limit on steps in one progress response, whatever was requested.
 const PROGRESS_STEPS_MAX: usize = 1_000;
 
 /// Concurrent calls that hold large parts of run logs in memory. Further ones wait.
@@ -61,19 +58,19 @@ impl RunGrpc {
     }
 
     /// The diagram service for the same runs.
-    pub fn pictures(runs: Arc<dyn RunService>) -> DiagramServiceServer<RunGrpc> {
+    pub fn diagram_server(runs: Arc<dyn RunService>) -> DiagramServiceServer<RunGrpc> {
         DiagramServiceServer::new(RunGrpc::new(runs))
     }
 
     /// Runs a query on the blocking pool.
-    pub(crate) async fn ask<T: Send + 'static>(
+    pub(crate) async fn blocking<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
+        query: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Status> {
         let runs = self.runs.clone();
-        let answer = tokio::task::spawn_blocking(move || isolated(|| question(&*runs))).await;
-        match answer {
-            Ok(Ok(answer)) => Ok(answer),
+        let result = tokio::task::spawn_blocking(move || isolated(|| query(&*runs))).await;
+        match result {
+            Ok(Ok(result)) => Ok(result),
             Ok(Err(error)) => Err(to_status(&error)),
             Err(_) => Err(to_status(&Error::new(Code::Internal, "the question ended in a panic"))),
         }
@@ -89,29 +86,29 @@ impl RunGrpc {
             let _permit = permit;
             query(runs)
         };
-        self.ask(query).await.map(Response::new)
+        self.blocking(query).await.map(Response::new)
     }
 
     /// Opens a stream of events. Dropping the returned sender ends the threads that produce them.
     async fn subscribe<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&dyn RunAccess) -> Result<Receiver<T>, Error> + Send + 'static,
+        query: impl FnOnce(&dyn RunAccess) -> Result<Receiver<T>, Error> + Send + 'static,
     ) -> Result<(Receiver<T>, Sender<()>), Status> {
-        let (open, closed) = bounded(0);
-        let ask = move |runs: &dyn RunService| match runs.for_stream(closed) {
-            Some(runs) => question(&*runs),
-            None => question(runs),
+        let (alive, closed) = bounded(0);
+        let open_stream = move |runs: &dyn RunService| match runs.for_stream(closed) {
+            Some(runs) => query(&*runs),
+            None => query(runs),
         };
-        Ok((self.ask(ask).await?, open))
+        Ok((self.blocking(open_stream).await?, alive))
     }
 }
 
 #[tonic::async_trait]
 impl run_service_server::RunService for RunGrpc {
-    type GetRunStream = Messages<v1::GetRunResponse>;
-    type GetRunLogStream = Messages<v1::GetRunLogResponse>;
-    type WatchRunStream = Messages<v1::WatchRunResponse>;
-    type ReadLogsStream = Messages<v1::ReadLogsResponse>;
+    type GetRunStream = ResponseStream<v1::GetRunResponse>;
+    type GetRunLogStream = ResponseStream<v1::GetRunLogResponse>;
+    type WatchRunStream = ResponseStream<v1::WatchRunResponse>;
+    type ReadLogsStream = ResponseStream<v1::ReadLogsResponse>;
 
     async fn submit_run(
         &self,
@@ -120,23 +117,24 @@ impl run_service_server::RunService for RunGrpc {
         let submitter = Caller::of(request.extensions()).submitter();
         let mut request = request.into_inner();
         let transferred = request.transferred.take().map(TransferredSteps::try_from);
-        let transferred = transferred.transpose().map_err(malformed)?.map(Reuse::Transferred);
-        let reuse = use_cached(&request)?.map(Reuse::ValidResults).or(transferred);
+        let transferred =
+            transferred.transpose().map_err(malformed_status)?.map(ResultReuse::Transferred);
+        let reuse = cache_source(&request)?.map(ResultReuse::ValidResults).or(transferred);
         let submit = move |runs: &dyn RunService| {
-            let submission = checked(request, submitter)?;
-            let Started { run, plan, warnings, .. } =
+            let submission = validate_submission(request, submitter)?;
+            let StartedRun { run, plan, warnings, .. } =
                 runs.submit(SubmitRequest { submission, reuse, mode: StartMode::Detached })?;
             Ok(v1::SubmitRunResponse { run_id: run.to_string(), warnings, plan })
         };
-        Ok(Response::new(self.ask(submit).await?))
+        Ok(Response::new(self.blocking(submit).await?))
     }
 
     async fn list_runs(
         &self,
         request: Request<v1::ListRunsRequest>,
     ) -> Result<Response<v1::ListRunsResponse>, Status> {
-        let question = list_question(request.into_inner()).map_err(malformed)?;
-        let page = self.ask(move |runs| runs.list(&question)).await?;
+        let query = list_query(request.into_inner()).map_err(malformed_status)?;
+        let page = self.blocking(move |runs| runs.list(&query)).await?;
         Ok(Response::new((&page).into()))
     }
 
@@ -145,7 +143,7 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ResolveRunRequest>,
     ) -> Result<Response<v1::ResolveRunResponse>, Status> {
         let reference = request.into_inner().reference;
-        let run = self.ask(move |runs| runs.resolve(&reference)).await?;
+        let run = self.blocking(move |runs| runs.resolve(&reference)).await?;
         Ok(Response::new(v1::ResolveRunResponse { run_id: run.to_string() }))
     }
 
@@ -154,9 +152,9 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ResumeRunRequest>,
     ) -> Result<Response<v1::ResumeRunResponse>, Status> {
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed)?;
-        let run = run_id(&request.run_id)?;
-        self.ask(move |runs| runs.resume(&run, id, StartMode::Detached).map(drop)).await?;
+        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let run = parse_run_id(&request.run_id)?;
+        self.blocking(move |runs| runs.resume(&run, id, StartMode::Detached).map(drop)).await?;
         Ok(Response::new(v1::ResumeRunResponse {}))
     }
 
@@ -165,9 +163,9 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::GetRunRequest>,
     ) -> Result<Response<Self::GetRunStream>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let run = run_id(&request.run_id)?;
-        let run_log = self.ask(move |runs| runs.run_log(&run)).await?;
-        Ok(Response::new(on_demand(extensions, run_log_messages(run_log))))
+        let run = parse_run_id(&request.run_id)?;
+        let run_log = self.blocking(move |runs| runs.run_log(&run)).await?;
+        Ok(Response::new(stream_blocking(extensions, run_log_messages(run_log))))
     }
 
     async fn get_progress(
@@ -175,9 +173,9 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::GetProgressRequest>,
     ) -> Result<Response<v1::GetProgressResponse>, Status> {
         let request = request.into_inner();
-        let most = (request.max_steps as usize).min(PROGRESS_STEPS_MAX);
-        let run = run_id(&request.run_id)?;
-        let progress = self.ask(move |runs| runs.progress(&run, most)).await?;
+        let max_steps = (request.max_steps as usize).min(PROGRESS_STEPS_MAX);
+        let run = parse_run_id(&request.run_id)?;
+        let progress = self.blocking(move |runs| runs.progress(&run, max_steps)).await?;
         Ok(Response::new((&progress).into()))
     }
 
@@ -186,15 +184,15 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::WatchRunRequest>,
     ) -> Result<Response<Self::WatchRunStream>, Status> {
         let request = request.into_inner();
-        let detail = if request.all_changes { Detail::Everything } else { Detail::Steps };
-        let run = run_id(&request.run_id)?;
+        let detail = if request.all_changes { WatchDetail::AllChanges } else { WatchDetail::Steps };
+        let run = parse_run_id(&request.run_id)?;
         let after = request.after_index.map(|index| LogIndex(index.saturating_sub(1)));
         let changes = self.subscribe(move |runs| match after {
             Some(after) => runs.watch_after(&run, detail, after),
             None => runs.watch(&run, detail),
         });
-        let (changes, open) = changes.await?;
-        Ok(Response::new(relay(changes, open, |change| Ok((&change).into()))?))
+        let (changes, alive) = changes.await?;
+        Ok(Response::new(relay(changes, alive, |change| Ok((&change).into()))?))
     }
 
     async fn read_logs(
@@ -202,20 +200,20 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ReadLogsRequest>,
     ) -> Result<Response<Self::ReadLogsStream>, Status> {
         let request = request.into_inner();
-        let question = LogQuery {
+        let query = LogQuery {
             path: (!request.path.is_empty()).then(|| request.path.into()),
             attempt: (request.attempt > 0).then_some(request.attempt),
             follow: request.follow,
-            ends_with_step: request.stop_at_step_end,
-            from: request.offset,
+            stop_at_step_end: request.stop_at_step_end,
+            offset: request.offset,
         };
         // Offsets are tracked here, per attempt, because the output of steps is interleaved.
         let (mut offsets, from) = (HashMap::new(), request.offset);
-        let run = run_id(&request.run_id)?;
-        let (pieces, open) = self.subscribe(move |runs| runs.logs(&run, question)).await?;
-        let message = move |piece: Result<_, Error>| {
-            let piece = piece.map_err(|error| to_status(&error))?;
-            let mut message = v1::ReadLogsResponse::from(piece);
+        let run = parse_run_id(&request.run_id)?;
+        let (fragments, alive) = self.subscribe(move |runs| runs.logs(&run, query)).await?;
+        let message = move |fragment: Result<_, Error>| {
+            let fragment = fragment.map_err(|error| to_status(&error))?;
+            let mut message = v1::ReadLogsResponse::from(fragment);
             let attempt = (message.path.clone(), message.attempt);
             let sent = offsets.entry(attempt).or_insert(from);
             *sent += message.data.len() as u64;
@@ -225,7 +223,7 @@ impl run_service_server::RunService for RunGrpc {
             }
             Ok(message)
         };
-        Ok(Response::new(relay(pieces, open, message)?))
+        Ok(Response::new(relay(fragments, alive, message)?))
     }
 
     async fn cancel_run(
@@ -233,13 +231,16 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::CancelRunRequest>,
     ) -> Result<Response<v1::CancelRunResponse>, Status> {
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed)?;
-        let run = run_id(&request.run_id)?;
-        let cancel = move |runs: &dyn RunService| match request.skip_finalizers {
-            true => runs.leave(&run, id, &request.reason),
-            false => runs.cancel(&run, id, &request.reason),
+        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let run = parse_run_id(&request.run_id)?;
+        let cancel = move |runs: &dyn RunService| {
+            if request.skip_finalizers {
+                runs.cancel_without_finalizers(&run, id, &request.reason)
+            } else {
+                runs.cancel(&run, id, &request.reason)
+            }
         };
-        self.ask(cancel).await?;
+        self.blocking(cancel).await?;
         Ok(Response::new(v1::CancelRunResponse {}))
     }
 
@@ -247,14 +248,14 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::RemoveRunsRequest>,
     ) -> Result<Response<v1::RemoveRunsResponse>, Status> {
-        self.ask(|runs| runs.remove(request.into_inner())).await.map(Response::new)
+        self.blocking(|runs| runs.remove(request.into_inner())).await.map(Response::new)
     }
 
     async fn collect_garbage(
         &self,
         request: Request<v1::CollectGarbageRequest>,
     ) -> Result<Response<v1::CollectGarbageResponse>, Status> {
-        self.ask(|runs| runs.collect_garbage(request.into_inner())).await.map(Response::new)
+        self.blocking(|runs| runs.collect_garbage(request.into_inner())).await.map(Response::new)
     }
 
     async fn get_run_log(
@@ -262,9 +263,9 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::GetRunLogRequest>,
     ) -> Result<Response<Self::GetRunLogStream>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let chunks = self.ask(|runs| runs.run_log_json(request)).await?;
+        let chunks = self.blocking(|runs| runs.run_log_json(request)).await?;
         let messages = chunks.map(|json| Ok(v1::GetRunLogResponse { json: json? }));
-        Ok(Response::new(on_demand(extensions, messages)))
+        Ok(Response::new(stream_blocking(extensions, messages)))
     }
 
     async fn diff_runs(
@@ -278,7 +279,7 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::GetMetricsRequest>,
     ) -> Result<Response<v1::GetMetricsResponse>, Status> {
-        let run = run_id(&request.get_ref().run_id)?;
+        let run = parse_run_id(&request.get_ref().run_id)?;
         self.analyze(move |runs| runs.metrics(&run)).await
     }
 
@@ -287,8 +288,8 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::GetArtifactRequest>,
     ) -> Result<Response<v1::GetArtifactResponse>, Status> {
         let request = request.into_inner();
-        let run = run_id(&request.run_id)?;
-        let artifact = self.ask(move |runs| runs.artifact(&run, &request.path)).await?;
+        let run = parse_run_id(&request.run_id)?;
+        let artifact = self.blocking(move |runs| runs.artifact(&run, &request.path)).await?;
         Ok(Response::new(v1::GetArtifactResponse { artifact: Some(artifact) }))
     }
 
@@ -304,10 +305,10 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::PauseRunRequest>,
     ) -> Result<Response<v1::PauseRunResponse>, Status> {
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed)?;
-        let run = run_id(&request.run_id)?;
+        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let run = parse_run_id(&request.run_id)?;
         let by = (!request.resume).then_some(request.user);
-        self.ask(move |runs| runs.pause(&run, id, by.as_deref())).await?;
+        self.blocking(move |runs| runs.pause(&run, id, by.as_deref())).await?;
         Ok(Response::new(v1::PauseRunResponse {}))
     }
 
@@ -329,16 +330,16 @@ impl run_service_server::RunService for RunGrpc {
             request.into_inner();
         let by = match caller {
             Caller::Member(member) => member.name,
-            Caller::Local | Caller::Nobody => local,
+            Caller::Local | Caller::Anonymous => local,
         };
         if by.len() + comment.len() > APPROVAL_BYTES_MAX {
             let error = Error::new(Code::Usage, "the comment is too long");
             return Err(to_status(&error.with_detail(format!("limit {APPROVAL_BYTES_MAX} bytes"))));
         }
-        let run = run_id(&run)?;
+        let run = parse_run_id(&run)?;
         let path = (!path.is_empty()).then_some(path);
-        let answer = Approval { path, is_approved: !refuse, by, comment };
-        let path = self.ask(move |runs| runs.approve(&run, &answer)).await?;
+        let approval = ApprovalRequest { path, is_approved: !refuse, user: by, comment };
+        let path = self.blocking(move |runs| runs.approve(&run, &approval)).await?;
         Ok(Response::new(v1::ApproveStepResponse { path: path.to_string() }))
     }
 
@@ -348,14 +349,14 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<v1::RetryRunResponse>, Status> {
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
-        let id = request_id(&request.request_id).map_err(malformed)?;
-        let run = run_id(&request.run_id)?;
+        let id = request_id(&request.request_id).map_err(malformed_status)?;
+        let run = parse_run_id(&request.run_id)?;
         let retry = move |runs: &dyn RunService| {
             let v1::RetryRunRequest { request_id, steps, current, keep_successful, .. } = request;
             let source = match current {
                 Some(current) => {
                     let current = v1::SubmitRunRequest { request_id, ..current };
-                    RetrySource::Current(Box::new(checked(current, submitter.clone())?))
+                    RetrySource::Current(Box::new(validate_submission(current, submitter.clone())?))
                 }
                 None if request.original => RetrySource::Original,
                 None => RetrySource::Recorded,
@@ -370,10 +371,10 @@ impl run_service_server::RunService for RunGrpc {
                     warnings: vec![],
                 });
             }
-            let Started { plan, warnings, .. } = runs.retry(retry, StartMode::Detached)?;
+            let StartedRun { plan, warnings, .. } = runs.retry(retry, StartMode::Detached)?;
             Ok(v1::RetryRunResponse { plan, warnings })
         };
-        self.ask(retry).await.map(Response::new)
+        self.blocking(retry).await.map(Response::new)
     }
 
     async fn plan_run(
@@ -382,11 +383,11 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<v1::PlanRunResponse>, Status> {
         let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner().submission.unwrap_or_default();
-        let use_cached = use_cached(&request)?;
+        let use_cached = cache_source(&request)?;
         self.analyze(move |runs| {
             // Nothing is stored, so the caller need not send a request id.
             let request = v1::SubmitRunRequest { request_id: vec![0; 16], ..request };
-            let plan = runs.plan_run(checked(request, submitter)?, use_cached)?;
+            let plan = runs.plan_run(validate_submission(request, submitter)?, use_cached)?;
             Ok(v1::PlanRunResponse { plan: Some(plan) })
         })
         .await
@@ -399,17 +400,17 @@ impl run_service_server::RunService for RunGrpc {
         let submitter = Some(Caller::of(request.extensions()).submitter());
         let request = request.into_inner();
         let request = ReproduceRequest {
-            request: request_id(&request.request_id).map_err(malformed)?,
-            original: run_id(&request.original_run_id)?,
-            run: run_id(&request.run_id)?,
-            generated: request.run_id_generated,
+            request: request_id(&request.request_id).map_err(malformed_status)?,
+            original: parse_run_id(&request.original_run_id)?,
+            run: parse_run_id(&request.run_id)?,
+            is_id_generated: request.run_id_generated,
             submitter,
         };
         let reproduce = move |runs: &dyn RunService| {
-            let Started { run, warnings, .. } = runs.reproduce(request, StartMode::Detached)?;
+            let StartedRun { run, warnings, .. } = runs.reproduce(request, StartMode::Detached)?;
             Ok(v1::ReproduceRunResponse { run_id: run.to_string(), warnings })
         };
-        self.ask(reproduce).await.map(Response::new)
+        self.blocking(reproduce).await.map(Response::new)
     }
 
     async fn explain_run(
@@ -417,9 +418,9 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ExplainRunRequest>,
     ) -> Result<Response<v1::ExplainRunResponse>, Status> {
         let request = request.into_inner();
-        let run = run_id(&request.run_id)?;
+        let run = parse_run_id(&request.run_id)?;
         let path = (!request.path.is_empty()).then_some(request.path);
-        let reasons = self.ask(move |runs| runs.why(&run, path.as_deref())).await?;
+        let reasons = self.blocking(move |runs| runs.explain(&run, path.as_deref())).await?;
         Ok(Response::new(v1::ExplainRunResponse {
             explanations: reasons.into_iter().map(Into::into).collect(),
         }))
@@ -429,19 +430,23 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::EstimateEndTimeRequest>,
     ) -> Result<Response<v1::EstimateEndTimeResponse>, Status> {
-        let run = run_id(&request.into_inner().run_id)?;
-        Ok(Response::new(self.ask(move |runs| runs.eta(&run)).await?.into()))
+        let run = parse_run_id(&request.into_inner().run_id)?;
+        Ok(Response::new(self.blocking(move |runs| runs.eta(&run)).await?.into()))
     }
 }
 
 /// Validates a submission, and compiles its pipeline if it has one.
-fn checked(request: v1::SubmitRunRequest, submitter: Submitter) -> Result<Submission, Error> {
-    submission(submit::compiled(request, submitter)?).map_err(|fault| unreadable(&fault))
+fn validate_submission(
+    request: v1::SubmitRunRequest,
+    submitter: Submitter,
+) -> Result<Submission, Error> {
+    submission(submit::compile_request(request, submitter)?)
+        .map_err(|error| malformed_error(&error))
 }
 
-fn use_cached(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status> {
+fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status> {
     let run = &request.use_cached_run_id;
-    (!run.is_empty()).then(|| run_id(run)).transpose()
+    (!run.is_empty()).then(|| parse_run_id(run)).transpose()
 }
 
 /// The record, the graph and the entries of a run, in this order.
@@ -450,12 +455,12 @@ fn run_log_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunRe
     let RunLog { record, mut graph, entries } = run_log;
     let record = std::iter::once(Part::Record((&record).into()));
     let graph = std::iter::from_fn(move || {
-        let piece = graph.split_to(graph.len().min(GRAPH_PIECE_BYTES));
-        (!piece.is_empty()).then(|| Part::Graph(piece.to_vec()))
+        let chunk = graph.split_to(graph.len().min(GRAPH_CHUNK_BYTES));
+        (!chunk.is_empty()).then(|| Part::Graph(chunk.to_vec()))
     });
     let mut entries = entries.fuse();
     let entries = std::iter::from_fn(move || next_entries(&mut entries).transpose());
-    let parts = record.chain(graph).map(Ok).chain(entries.map(|it| it.map(Part::Entries)));
+    let parts = record.chain(graph).map(Ok).chain(entries.map(|batch| batch.map(Part::Entries)));
     parts.map(|part| part.map(|part| v1::GetRunResponse { part: Some(part) }))
 }
 
@@ -466,19 +471,19 @@ fn next_entries(
     let (mut entries, mut labels) = (Vec::new(), 0);
     while entries.len() + labels < ENTRIES_PER_MESSAGE {
         let Some(entry) = run_log.next().transpose()? else { break };
-        if let RunLogEntry::Alike(alike) = &entry {
-            labels += alike.labels.len();
+        if let RunLogEntry::Repeated(folded) = &entry {
+            labels += folded.labels.len();
         }
         entries.push((&entry).into());
     }
     Ok((!entries.is_empty()).then_some(v1::RunLogEntries { entries }))
 }
 
-pub(crate) fn malformed(malformed: Malformed) -> Status {
-    to_status(&unreadable(&malformed))
+pub(crate) fn malformed_status(malformed: MalformedMessage) -> Status {
+    to_status(&malformed_error(&malformed))
 }
 
-fn unreadable(malformed: &Malformed) -> Error {
+fn malformed_error(malformed: &MalformedMessage) -> Error {
     let error = Error::new(Code::Usage, malformed.to_string());
     match malformed.0 {
         "request_id" => error
@@ -489,6 +494,6 @@ fn unreadable(malformed: &Malformed) -> Error {
 }
 
 /// Run ids name directories, so a request with anything else is refused.
-pub(crate) fn run_id(text: &str) -> Result<RunId, Status> {
+pub(crate) fn parse_run_id(text: &str) -> Result<RunId, Status> {
     check_run_id(text).map_err(|error| to_status(&error))
 }

@@ -5,34 +5,33 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::error::{Code, Error};
+use dagmar_daemon::spawn_thread;
 use dagmar_proto::convert::to_status;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Status};
 
-use dagmar_daemon::spawn_thread;
-
-/// The size of a piece of a file. An unread stream keeps a few of them in memory.
-pub(crate) const FILE_PIECE_BYTES: u64 = 256 << 10;
+/// The size of a chunk of a file. An unread stream keeps a few of them in memory.
+pub(crate) const FILE_CHUNK_BYTES: u64 = 256 << 10;
 /// Messages that are read from the disk ahead of the client.
 const READ_AHEAD_MAX: usize = 2;
 /// Events that wait for a slow client; beyond that their producer blocks.
 const EVENTS_MAX: usize = 64;
 /// The time in which an idle stream notices that its client has gone.
-const CLIENT_GONE_AFTER: Duration = Duration::from_millis(200);
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub type Messages<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
+pub type ResponseStream<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 
 /// Streams an iterator whose `next` may block on the disk. A thread is taken for one message at a
 /// time, and only when there is capacity for that message. The first error ends the stream.
 ///
 /// `request` holds the call's quota permit until the last read has returned, so that cancelled
 /// calls cannot pile up reads.
-pub(crate) fn on_demand<M: Send + 'static>(
+pub(crate) fn stream_blocking<M: Send + 'static>(
     request: Extensions,
     mut messages: impl Iterator<Item = Result<M, Error>> + Send + 'static,
-) -> Messages<M> {
+) -> ResponseStream<M> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD_MAX);
     tokio::spawn(async move {
         let _request = request;
@@ -54,17 +53,17 @@ pub(crate) fn on_demand<M: Send + 'static>(
 }
 
 /// Streams the events of a run, which may be hours apart, from a thread outside of the pool.
-/// `open` is dropped when the client has gone.
+/// `alive` is dropped when the client has gone.
 pub(crate) fn relay<T: Send + 'static, M: Send + 'static>(
     source: Receiver<T>,
-    open: Sender<()>,
+    alive: Sender<()>,
     mut message: impl FnMut(T) -> Result<M, Status> + Send + 'static,
-) -> Result<Messages<M>, Status> {
+) -> Result<ResponseStream<M>, Status> {
     let (sender, receiver) = mpsc::channel(EVENTS_MAX);
     let work = move || {
-        let _open = open;
+        let _alive = alive;
         loop {
-            match source.recv_timeout(CLIENT_GONE_AFTER) {
+            match source.recv_timeout(DISCONNECT_POLL_INTERVAL) {
                 Ok(event) => {
                     if sender.blocking_send(message(event)).is_err() {
                         return;

@@ -4,17 +4,19 @@ use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::Digest;
-use dagmar_compiler::{Diagnostics, Given, Severity, check_conditions, compile, initial_values};
+use dagmar_compiler::{
+    Diagnostics, ParameterSources, Severity, check_conditions, compile, initial_values,
+};
 use dagmar_proto::convert::{named_value, submitted_context};
 use dagmar_proto::v1;
 use prost::Message as _;
 
 /// The source name in diagnostics, since the text has no file here.
-const NAME: &str = "pipeline.yaml";
+const SOURCE_NAME: &str = "pipeline.yaml";
 
 /// Validates the context and records the submitter in it, and replaces a pipeline by its graph and
 /// its merged parameters.
-pub fn compiled(
+pub fn compile_request(
     mut request: v1::SubmitRunRequest,
     submitter: Submitter,
 ) -> Result<v1::SubmitRunRequest, Error> {
@@ -26,26 +28,29 @@ pub fn compiled(
         request.run_id_generated = true;
     }
     if request.pipeline.is_empty() {
-        return match request.graph.is_empty() {
-            true => Err(Error::new(Code::Usage, "the request has neither a pipeline nor a graph")
-                .with_help("`pipeline`: the text of a pipeline in YAML")),
-            false => {
-                check_graph(&request.graph)?;
-                request.context = context.to_bytes();
-                Ok(request)
-            }
+        return if request.graph.is_empty() {
+            Err(Error::new(Code::Usage, "the request has neither a pipeline nor a graph")
+                .with_help("`pipeline`: the text of a pipeline in YAML"))
+        } else {
+            check_graph(&request.graph)?;
+            request.context = context.to_bytes();
+            Ok(request)
         };
     }
     let text = std::mem::take(&mut request.pipeline);
-    let compiled = compile(NAME, &text);
-    let given = request.parameters.iter().map(|value| format!("{}={}", value.name, value.json));
-    let given = Given { arguments: &given.collect::<Vec<_>>(), ..Given::default() };
-    let initial = compiled.declarations.map(|declared| initial_values(&declared, &given));
-    let (values, faults) = initial.map(|it| (it.values, it.diagnostics)).unwrap_or_default();
-    let diagnostics = compiled.diagnostics.and(faults);
+    let compiled = compile(SOURCE_NAME, &text);
+    let overrides = request.parameters.iter().map(|value| format!("{}={}", value.name, value.json));
+    let overrides = ParameterSources {
+        arguments: &overrides.collect::<Vec<_>>(),
+        ..ParameterSources::default()
+    };
+    let initial = compiled.declarations.map(|declared| initial_values(&declared, &overrides));
+    let (values, value_diagnostics) =
+        initial.map(|initial| (initial.values, initial.diagnostics)).unwrap_or_default();
+    let diagnostics = compiled.diagnostics.merge(value_diagnostics);
     let (Some(graph), Some(values), false) = (compiled.graph, values, diagnostics.has_errors())
     else {
-        return Err(rejected(&diagnostics));
+        return Err(rejection_error(&diagnostics));
     };
     if context.pipeline().is_empty() {
         context.pipeline_file.clone_from(&graph.name);
@@ -74,21 +79,23 @@ struct GraphCondition {
 fn check_graph(graph: &[u8]) -> Result<(), Error> {
     // `apply` rejects a malformed graph with a better message.
     let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else { return Ok(()) };
-    check_conditions(conditions.iter().filter_map(|it| it.when.as_deref())).map_err(|why| {
-        Error::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")
-            .with_detail(why)
-    })
+    check_conditions(conditions.iter().filter_map(|condition| condition.when.as_deref())).map_err(
+        |reason| {
+            Error::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")
+                .with_detail(reason)
+        },
+    )
 }
 
 /// All errors at once, one line each.
-fn rejected(diagnostics: &Diagnostics) -> Error {
+fn rejection_error(diagnostics: &Diagnostics) -> Error {
     let error = Error::new(Code::BadPipeline, "the pipeline cannot run; nothing was submitted");
-    let errors = diagnostics.iter().filter(|found| found.severity == Severity::Error);
+    let errors = diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error);
     errors.fold(error, |error, diagnostic| {
-        let place = diagnostic.place.as_ref().map_or_else(String::new, |place| {
-            format!("{}:{}:{}: ", place.file, place.line, place.column)
+        let location = diagnostic.location.as_ref().map_or_else(String::new, |location| {
+            format!("{}:{}:{}: ", location.file, location.line, location.column)
         });
-        error.with_detail(format!("{place}{}: {}", diagnostic.code, diagnostic.message))
+        error.with_detail(format!("{location}{}: {}", diagnostic.code, diagnostic.message))
     })
 }
 
@@ -96,7 +103,7 @@ fn rejected(diagnostics: &Diagnostics) -> Error {
 mod tests {
     use super::*;
 
-    fn submitted(
+    fn submit_pipeline(
         pipeline: &str,
         parameters: &[(&str, &str)],
     ) -> Result<v1::SubmitRunRequest, Error> {
@@ -105,7 +112,7 @@ mod tests {
             json: (*json).to_owned(),
             ..v1::NamedValue::default()
         });
-        compiled(
+        compile_request(
             v1::SubmitRunRequest {
                 request_id: vec![7; 16],
                 pipeline: pipeline.to_owned(),
@@ -119,23 +126,32 @@ mod tests {
     #[test]
     fn a_pipeline_becomes_a_graph_with_its_parameters() {
         let pipeline = "parameters: {x: 1, y: 2}\nsteps:\n  a: {command: 'true'}\n";
-        let request = submitted(pipeline, &[("y", "3")]).unwrap();
-        let values = request.parameters.iter().map(|it| (it.name.as_str(), it.json.as_str()));
+        let request = submit_pipeline(pipeline, &[("y", "3")]).unwrap();
+        let values = request
+            .parameters
+            .iter()
+            .map(|parameter| (parameter.name.as_str(), parameter.json.as_str()));
         assert_eq!(values.collect::<Vec<_>>(), [("x", "1"), ("y", "3")]);
         assert!(!request.graph.is_empty() && request.pipeline.is_empty());
-        assert_eq!(request.run_id, submitted(pipeline, &[]).unwrap().run_id);
+        assert_eq!(request.run_id, submit_pipeline(pipeline, &[]).unwrap().run_id);
         let graph = v1::SubmitRunRequest { context: Default::default(), ..request };
         assert!(
-            dagmar_proto::convert::submission(compiled(graph, Submitter::default()).unwrap())
-                .is_ok()
+            dagmar_proto::convert::submission(
+                compile_request(graph, Submitter::default()).unwrap()
+            )
+            .is_ok()
         );
     }
 
     #[test]
     fn the_conditions_of_a_compiled_graph_are_checked() {
-        let mut graph = compile(NAME, "steps: {a: {type: stub, when: params.x}}").graph.unwrap();
+        let mut graph =
+            compile(SOURCE_NAME, "steps: {a: {type: stub, when: params.x}}").graph.unwrap();
         let submit = |graph| {
-            compiled(v1::SubmitRunRequest { graph, ..Default::default() }, Submitter::default())
+            compile_request(
+                v1::SubmitRunRequest { graph, ..Default::default() },
+                Submitter::default(),
+            )
         };
         assert!(submit(encode(&graph).into()).is_ok());
         graph.conditions[0].when = Some(format!("params.x{}", "[0]".repeat(1_300)));
@@ -146,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_rejection_lists_every_error() {
-        let error = submitted("steps:\n  a: {comand: 'true'}\n  b: {needs: [c]}\n", &[]);
+        let error = submit_pipeline("steps:\n  a: {comand: 'true'}\n  b: {needs: [c]}\n", &[]);
         let error = error.unwrap_err();
         assert_eq!(error.code, Code::BadPipeline);
         assert!(error.details.len() >= 2, "{error:?}");

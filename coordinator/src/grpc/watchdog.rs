@@ -23,7 +23,7 @@ use super::quotas::Permit;
 use crate::auth::authorize::is_grpc;
 use crate::auth::roles;
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Responses leave in chunks of this size, so that a slow client shows progress in a large message.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -34,14 +34,14 @@ pub struct OpenCalls(Arc<Counters>);
 #[derive(Debug, Default)]
 struct Counters {
     live: Arc<()>,
-    ended: Arc<()>,
+    aborted: Arc<()>,
 }
 
 impl OpenCalls {
     /// Whether calls are open, and watchdogs have ended all of them. Only closing the connection
     /// frees the data that their client does not read.
     pub fn are_abandoned(&self) -> bool {
-        Arc::strong_count(&self.0.live) == 1 && Arc::strong_count(&self.0.ended) > 1
+        Arc::strong_count(&self.0.live) == 1 && Arc::strong_count(&self.0.aborted) > 1
     }
 }
 
@@ -55,10 +55,10 @@ pub struct Watchdog {
 
 /// Lives as long as the call's handler runs or any of its data is in memory.
 struct Call {
-    request: Mutex<Half>,
-    response: Mutex<Half>,
+    request: Mutex<BodyState>,
+    response: Mutex<BodyState>,
     /// The reason why the watchdog has ended the call.
-    ended: OnceLock<Status>,
+    abort_status: OnceLock<Status>,
     /// One of the connection's [`Counters`].
     counter: Mutex<Arc<()>>,
     _permit: Option<Arc<Permit>>,
@@ -66,12 +66,12 @@ struct Call {
 
 /// One direction of a call.
 #[derive(Default)]
-struct Half {
+struct BodyState {
     body: Body,
     /// The part of a frame that has not been passed on yet.
-    rest: Bytes,
+    pending: Bytes,
     /// Set while waiting for the client.
-    waits_since: Option<Instant>,
+    waiting_since: Option<Instant>,
     waker: Option<Waker>,
 }
 
@@ -84,7 +84,7 @@ impl Watchdog {
         let call = Arc::new(Call {
             request: Mutex::default(),
             response: Mutex::default(),
-            ended: OnceLock::new(),
+            abort_status: OnceLock::new(),
             counter: Mutex::new(self.connection.0.live.clone()),
             _permit: permit,
         });
@@ -96,9 +96,9 @@ impl Watchdog {
         // Blocking work continues when a client cancels its call, so the handler keeps the permit.
         let handler = tokio::spawn(async move {
             next.run(request).await.map(|body| {
-                let waits_since = Some(Instant::now());
-                *lock(&call.response) = Half { body, waits_since, ..Half::default() };
-                Body::new(ResponseBody { call, is_grpc, is_over: false })
+                let waiting_since = Some(Instant::now());
+                *lock(&call.response) = BodyState { body, waiting_since, ..BodyState::default() };
+                Body::new(ResponseBody { call, is_grpc, is_finished: false })
             })
         });
         handler.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
@@ -106,12 +106,14 @@ impl Watchdog {
 
     async fn watch(self, call: Weak<Call>) {
         loop {
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(call) = call.upgrade() else { return };
             // Again at each check: a handler may respond after the end.
-            if let Some(status) = call.ended.get().cloned().or_else(|| self.reason_to_end(&call)) {
-                call.ended.get_or_init(|| status);
-                *lock(&call.counter) = self.connection.0.ended.clone();
+            if let Some(status) =
+                call.abort_status.get().cloned().or_else(|| self.reason_to_end(&call))
+            {
+                call.abort_status.get_or_init(|| status);
+                *lock(&call.counter) = self.connection.0.aborted.clone();
                 clear(&call.request);
                 clear(&call.response);
             }
@@ -122,8 +124,8 @@ impl Watchdog {
         if let Err(error) = (self.check_access)() {
             return Some(to_status(&error));
         }
-        let has_stalled = |half: &Mutex<Half>| {
-            lock(half).waits_since.is_some_and(|since| since.elapsed() > self.stall_timeout)
+        let has_stalled = |state: &Mutex<BodyState>| {
+            lock(state).waiting_since.is_some_and(|since| since.elapsed() > self.stall_timeout)
         };
         // Like a broken connection, so that a client that follows a run resumes by itself.
         (has_stalled(&call.request) || has_stalled(&call.response)).then(|| {
@@ -134,9 +136,9 @@ impl Watchdog {
 }
 
 /// Drops a body with all that produces it, and wakes its reader.
-fn clear(half: &Mutex<Half>) {
-    let half = std::mem::take(&mut *lock(half));
-    if let Some(waker) = half.waker {
+fn clear(state: &Mutex<BodyState>) {
+    let state = std::mem::take(&mut *lock(state));
+    if let Some(waker) = state.waker {
         waker.wake();
     }
 }
@@ -158,23 +160,23 @@ impl HttpBody for RequestBody {
     type Error = axum::Error;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
-        let mut half = lock(&self.call.request);
-        if let Some(status) = self.call.ended.get() {
+        let mut state = lock(&self.call.request);
+        if let Some(status) = self.call.abort_status.get() {
             return Poll::Ready(Some(Err(axum::Error::new(status.clone()))));
         }
-        half.waker = Some(context.waker().clone());
-        let polled = Pin::new(&mut half.body).poll_frame(context);
+        state.waker = Some(context.waker().clone());
+        let polled = Pin::new(&mut state.body).poll_frame(context);
         if polled.is_ready() {
-            half.waits_since = None;
+            state.waiting_since = None;
         } else if !self.may_idle {
-            half.waits_since.get_or_insert_with(Instant::now);
+            state.waiting_since.get_or_insert_with(Instant::now);
         }
         polled
     }
 
     fn is_end_stream(&self) -> bool {
         // A body that was taken away is not a complete one.
-        lock(&self.call.request).body.is_end_stream() && self.call.ended.get().is_none()
+        lock(&self.call.request).body.is_end_stream() && self.call.abort_status.get().is_none()
     }
 }
 
@@ -187,7 +189,7 @@ impl Drop for RequestBody {
 struct ResponseBody {
     call: Arc<Call>,
     is_grpc: bool,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl HttpBody for ResponseBody {
@@ -196,41 +198,42 @@ impl HttpBody for ResponseBody {
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
         let this = self.get_mut();
-        if this.is_over {
+        if this.is_finished {
             return Poll::Ready(None);
         }
-        let mut half = lock(&this.call.response);
-        if let Some(status) = this.call.ended.get() {
-            this.is_over = true;
+        let mut state = lock(&this.call.response);
+        if let Some(status) = this.call.abort_status.get() {
+            this.is_finished = true;
             return Poll::Ready(Some(last_frame(status, this.is_grpc)));
         }
-        if half.rest.is_empty() {
-            (half.waits_since, half.waker) = (None, Some(context.waker().clone()));
-            let frame = ready!(Pin::new(&mut half.body).poll_frame(context));
-            half.waits_since = Some(Instant::now());
+        if state.pending.is_empty() {
+            (state.waiting_since, state.waker) = (None, Some(context.waker().clone()));
+            let frame = ready!(Pin::new(&mut state.body).poll_frame(context));
+            state.waiting_since = Some(Instant::now());
             match frame.transpose()?.map(Frame::into_data) {
-                Some(Ok(data)) => half.rest = data,
+                Some(Ok(data)) => state.pending = data,
                 Some(Err(trailers)) => return Poll::Ready(Some(Ok(trailers))),
                 None => return Poll::Ready(None),
             }
         }
-        half.waits_since = Some(Instant::now());
-        let length = half.rest.len().min(CHUNK_BYTES);
-        let chunk = Chunk { data: half.rest.split_to(length), _call: this.call.clone() };
+        state.waiting_since = Some(Instant::now());
+        let length = state.pending.len().min(CHUNK_BYTES);
+        let chunk = Chunk { data: state.pending.split_to(length), _call: this.call.clone() };
         Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(chunk)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        let half = lock(&self.call.response);
-        let is_complete = half.rest.is_empty() && half.body.is_end_stream();
-        self.is_over || (is_complete && self.call.ended.get().is_none())
+        let state = lock(&self.call.response);
+        let is_complete = state.pending.is_empty() && state.body.is_end_stream();
+        self.is_finished || (is_complete && self.call.abort_status.get().is_none())
     }
 
     fn size_hint(&self) -> SizeHint {
-        let half = lock(&self.call.response);
-        let exact = half.body.size_hint().exact().filter(|_| self.call.ended.get().is_none());
+        let state = lock(&self.call.response);
+        let exact =
+            state.body.size_hint().exact().filter(|_| self.call.abort_status.get().is_none());
         exact.map_or_else(SizeHint::new, |bytes| {
-            SizeHint::with_exact(bytes + half.rest.len() as u64)
+            SizeHint::with_exact(bytes + state.pending.len() as u64)
         })
     }
 }
@@ -239,7 +242,7 @@ impl Drop for ResponseBody {
     fn drop(&mut self) {
         clear(&self.call.response);
         // The last chunks may still wait for the client.
-        lock(&self.call.response).waits_since = Some(Instant::now());
+        lock(&self.call.response).waiting_since = Some(Instant::now());
     }
 }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
-use dagmar_proto::convert::{Malformed, digest_bytes, timestamp, to_status, worker_id};
+use dagmar_daemon::clock::minus_max_skew;
+use dagmar_proto::convert::{MalformedMessage, digest_bytes, timestamp, to_status, worker_id};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_server::{WorkerService, WorkerServiceServer};
 use tokio::sync::mpsc;
@@ -13,24 +14,26 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::leases::{LeaseGrpc, Responses};
+use super::leases::{LeaseGrpc, LeaseResponses};
 use crate::auth::caller::Caller;
 use crate::worker_logs::WorkerLogs;
-use dagmar_daemon::clock::minus_max_skew;
 
-/// One message of a worker: many outcomes, or a piece of a log segment.
+/// One message of a worker: many outcomes, or part of a log segment.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Acknowledgements that wait for a worker.
 const ACKNOWLEDGEMENTS_MAX: usize = 16;
 
-pub struct Workers {
+pub struct WorkerGrpc {
     leases: Arc<LeaseGrpc>,
     logs: Arc<WorkerLogs>,
 }
 
-impl Workers {
-    pub fn server(leases: Arc<LeaseGrpc>, logs: Arc<WorkerLogs>) -> WorkerServiceServer<Workers> {
-        let workers = Workers { leases, logs };
+impl WorkerGrpc {
+    pub fn server(
+        leases: Arc<LeaseGrpc>,
+        logs: Arc<WorkerLogs>,
+    ) -> WorkerServiceServer<WorkerGrpc> {
+        let workers = WorkerGrpc { leases, logs };
         WorkerServiceServer::new(workers).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 }
@@ -38,14 +41,14 @@ impl Workers {
 type Acknowledgements = Pin<Box<dyn Stream<Item = Result<v1::StoreLogsResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl WorkerService for Workers {
-    type LeaseStream = Responses;
+impl WorkerService for WorkerGrpc {
+    type LeaseStream = LeaseResponses;
     type StoreLogsStream = Acknowledgements;
 
     async fn lease(
         &self,
         request: Request<Streaming<v1::LeaseRequest>>,
-    ) -> Result<Response<Responses>, Status> {
+    ) -> Result<Response<LeaseResponses>, Status> {
         let caller = Caller::of(request.extensions());
         Ok(Response::new(self.leases.lease(caller, request.into_inner()).await))
     }
@@ -58,7 +61,7 @@ impl WorkerService for Workers {
         let caller = Caller::of(request.extensions());
         let (logs, requests) = (self.logs.clone(), request.into_inner());
         tokio::spawn(async move {
-            if let Err(status) = store(&logs, &caller, requests, &sender).await {
+            if let Err(status) = receive_logs(&logs, &caller, requests, &sender).await {
                 // A worker that is gone needs no reason.
                 let _ = sender.send(Err(status)).await;
             }
@@ -73,41 +76,39 @@ impl WorkerService for Workers {
         let caller = Caller::of(request.extensions());
         let v1::GetNextRemovalRequest { worker_id: worker, after_sequence: after } =
             request.into_inner();
-        let worker = own(&caller, &worker)?;
-        let found = blocking(&self.logs, move |logs| logs.next_removal(worker, after)).await?;
-        let before = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
-        let removal = found.map_or_else(v1::Removal::default, |(number, notice)| v1::Removal {
+        let worker = authorized_worker_id(&caller, &worker)?;
+        let next = blocking(&self.logs, move |logs| logs.next_removal(worker, after)).await?;
+        let horizon = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
+        let removal = next.map_or_else(v1::Removal::default, |(number, tombstone)| v1::Removal {
             sequence: number,
-            fences: notice.attempts.iter().map(|fence| fence.0).collect(),
-            digests: digest_bytes(notice.blobs),
-            earliest_output_time: Some(timestamp(notice.since)),
+            fences: tombstone.attempts.iter().map(|fence| fence.0).collect(),
+            digests: digest_bytes(tombstone.blobs),
+            earliest_output_time: Some(timestamp(tombstone.since)),
             output_cutoff_time: None,
         });
-        Ok(Response::new(v1::Removal { output_cutoff_time: before, ..removal }))
+        Ok(Response::new(v1::Removal { output_cutoff_time: horizon, ..removal }))
     }
 }
 
 /// Parses the worker id in a message, and checks that it is the caller's.
-fn own(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Status> {
-    let worker = worker_id(worker).map_err(malformed)?;
-    match caller.is_worker(worker) {
-        true => Ok(worker),
-        false => Err(to_status(&Error::new(
-            Code::Forbidden,
-            "this certificate belongs to another worker",
-        ))),
+fn authorized_worker_id(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Status> {
+    let worker = worker_id(worker).map_err(malformed_status)?;
+    if caller.is_worker(worker) {
+        Ok(worker)
+    } else {
+        Err(to_status(&Error::new(Code::Forbidden, "this certificate belongs to another worker")))
     }
 }
 
 /// Stores what one worker sends, until it stops.
-async fn store(
+async fn receive_logs(
     logs: &Arc<WorkerLogs>,
     caller: &Caller,
     mut requests: Streaming<v1::StoreLogsRequest>,
     responses: &mpsc::Sender<Result<v1::StoreLogsResponse, Status>>,
 ) -> Result<(), Status> {
     let Some(first) = requests.message().await? else { return Ok(()) };
-    let worker = own(caller, &first.worker_id)?;
+    let worker = authorized_worker_id(caller, &first.worker_id)?;
     let stored = |segments: Vec<(u32, u64)>| v1::StoreLogsResponse {
         segments: segments
             .into_iter()
@@ -115,15 +116,15 @@ async fn store(
             .collect(),
         has_removals: false,
     };
-    let mut news = logs.notices.news();
-    let there = blocking(logs, move |logs| logs.stored(worker)).await?;
-    if responses.send(Ok(stored(there))).await.is_err() {
+    let mut tombstone_changes = logs.tombstones.subscribe();
+    let existing = blocking(logs, move |logs| logs.segment_lengths(worker)).await?;
+    if responses.send(Ok(stored(existing))).await.is_err() {
         return Ok(());
     }
     loop {
         let request = tokio::select! {
             request = requests.message() => request?,
-            Ok(()) = news.changed() => {
+            Ok(()) = tombstone_changes.changed() => {
                 let response = v1::StoreLogsResponse { has_removals: true, ..<_>::default() };
                 if responses.send(Ok(response)).await.is_err() {
                     return Ok(());
@@ -132,8 +133,8 @@ async fn store(
             }
         };
         let Some(request) = request else { return Ok(()) };
-        if let Some(why) = request.host_error {
-            logs.note_fault(worker, why);
+        if let Some(reason) = request.host_error {
+            logs.set_fault(worker, reason);
             continue;
         }
         let v1::StoreLogsRequest { segment, offset, data, .. } = request;
@@ -152,11 +153,11 @@ pub(crate) async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
 ) -> Result<T, Status> {
     let store = store.clone();
     match tokio::task::spawn_blocking(move || work(&store)).await {
-        Ok(done) => done.map_err(|error| to_status(&error)),
+        Ok(result) => result.map_err(|error| to_status(&error)),
         Err(_) => Err(to_status(&Error::new(Code::Internal, "access to the disk panicked"))),
     }
 }
 
-fn malformed(malformed: Malformed) -> Status {
+fn malformed_status(malformed: MalformedMessage) -> Status {
     to_status(&Error::new(Code::Usage, malformed.to_string()))
 }

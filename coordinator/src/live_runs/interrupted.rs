@@ -3,59 +3,60 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::Receiver;
+use dagmar_api::{ApprovalRequest, RunAccess, RunLog, interrupted_error};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RequestId, RunId};
 use dagmar_common::record::RunHold;
-use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
 use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::watch::{
+    Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
+};
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::ask::{self, RunView, RunningTrials};
-use dagmar_coordinator_core::effect::Applied;
+use dagmar_coordinator_core::effect::ApplyOutput;
+use dagmar_coordinator_core::query::{self, RunView, RunningTrials};
 use dagmar_replica::LogEntry;
-
-use super::why::{self, Pace};
-use crate::live_runs::{no_such_run, progress_of, story_of};
-use crate::raft::panic_context;
-use crate::raft::replay;
-use dagmar_api::{Approval, RunAccess, RunLog, interrupted};
 use dagmar_runs::logs;
-use dagmar_runs::logs::Logs;
+use dagmar_runs::logs::LogReader;
+
+use super::explain::{self, Liveness};
+use crate::live_runs::{no_such_run, progress_of, run_log_of};
+use crate::raft::{panic_context, replay};
 
 /// A replayed state that does not change.
 pub struct InterruptedRuns {
     /// The state; a mutex, because freezing needs `&mut`.
     state: Mutex<State>,
     /// The attempts that had started, according to the worker's records.
-    begun: RunningTrials,
-    logs: Arc<dyn Logs>,
+    running_trials: RunningTrials,
+    logs: Arc<dyn LogReader>,
 }
 
 impl InterruptedRuns {
     /// Replays entries onto a snapshot's state. The log has a single replica, so every durable
     /// entry counts as committed, as it will when that replica leads again. Exclusive and
-    /// non-idempotent attempts that were `asked` for may have begun, whether a record says so or
-    /// not.
+    /// non-idempotent attempts for which `was_requested` holds may have started, even without a
+    /// record.
     pub fn replay(
         mut state: State,
         log: Vec<LogEntry>,
-        mut begun: RunningTrials,
-        asked: impl Fn(Fence) -> bool,
-        logs: Arc<dyn Logs>,
+        mut running_trials: RunningTrials,
+        was_requested: impl Fn(Fence) -> bool,
+        logs: Arc<dyn LogReader>,
     ) -> Result<Self, Error> {
-        let mut applied = Applied::default();
-        for (position, batch) in replay::decoded(&log, state.last_applied()) {
+        let mut applied = ApplyOutput::default();
+        for (position, batch) in replay::decode_batches(&log, state.last_applied()) {
             let batch = batch.map_err(|error| {
                 let message =
                     format!("entry {} of the log cannot be read: {error}", position.index);
                 Error::new(Code::Damaged, message)
             })?;
-            let _mark = panic_context::applying(position.index);
+            let _guard = panic_context::applying(position.index);
             state.apply(position, batch, &mut applied);
         }
-        for fence in state.guarded_leases().into_iter().filter(|fence| asked(*fence)) {
-            begun.insert(fence, None);
+        for fence in state.guarded_leases().into_iter().filter(|fence| was_requested(*fence)) {
+            running_trials.insert(fence, None);
         }
-        Ok(InterruptedRuns { state: Mutex::new(state), begun, logs })
+        Ok(InterruptedRuns { state: Mutex::new(state), running_trials, logs })
     }
 
     /// The leases of non-idempotent and exclusive attempts.
@@ -64,62 +65,68 @@ impl InterruptedRuns {
     }
 
     pub fn contains(&self, run: &RunId) -> bool {
-        self.look(run, |_| ()).is_ok()
+        self.read_run(run, |_| ()).is_ok()
     }
 
-    fn look<T>(&self, run: &RunId, look: impl FnOnce(&RunView<'_>) -> T) -> Result<T, Error> {
+    fn read_run<T>(&self, run: &RunId, read: impl FnOnce(&RunView<'_>) -> T) -> Result<T, Error> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let view = state.find_run(run).ok_or_else(|| no_such_run(run))?;
-        Ok(look(&view.with(&self.begun)))
+        Ok(read(&view.with_running(&self.running_trials)))
     }
 }
 
 impl RunAccess for InterruptedRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
-        let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).copy_of_run(run);
-        let mut run_log = story_of(copy, self.begun.clone(), run)?;
+        let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone_run(run);
+        let mut run_log = run_log_of(copy, self.running_trials.clone(), run)?;
         run_log.record.hold = Some(RunHold::Interrupted);
         Ok(run_log)
     }
 
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
-        let mut progress = self.look(run, |view| progress_of(view, most))?;
+    fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
+        let mut progress = self.read_run(run, |view| progress_of(view, max_steps))?;
         progress.summary.hold = Some(RunHold::Interrupted);
         Ok(progress)
     }
 
-    fn watch(&self, run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Error> {
-        Err(interrupted(run))
+    fn watch(&self, run: &RunId, _detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {
+        Err(interrupted_error(run))
     }
 
     fn logs(
         &self,
         run: &RunId,
-        question: LogQuery,
+        query: LogQuery,
     ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
-        logs::stored(self.run_log(run)?.entries, self.logs.clone(), question)
+        logs::stream_stored(self.run_log(run)?.entries, self.logs.clone(), query)
     }
 
     fn cancel(&self, run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
-        Err(interrupted(run))
+        Err(interrupted_error(run))
     }
 
     fn pause(&self, run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Error> {
-        Err(interrupted(run))
+        Err(interrupted_error(run))
     }
 
-    fn approve(&self, run: &RunId, _answer: &Approval) -> Result<Arc<str>, Error> {
-        Err(interrupted(run))
+    fn approve(&self, run: &RunId, _approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
+        Err(interrupted_error(run))
     }
 
     fn retry_steps(&self, run: &RunId, _: RequestId, _: RetrySelection) -> Result<(), Error> {
-        Err(interrupted(run))
+        Err(interrupted_error(run))
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
-        let number = self.look(run, |view| view.number())?;
+    fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
+        let number = self.read_run(run, |view| view.number())?;
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let reasons = ask::why(&state, &self.begun, number, path);
-        Ok(why::sentences(path, reasons, state.log_time(), Pace::AtRest, why::Holders::NONE))
+        let reasons = query::wait_reasons(&state, &self.running_trials, number, path);
+        Ok(explain::render_reasons(
+            path,
+            reasons,
+            state.log_time(),
+            Liveness::Interrupted,
+            explain::LockHolders::NONE,
+        ))
     }
 }

@@ -3,18 +3,17 @@
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, NodeKind, SectionBuilder, encode};
 use dagmar_common::ids::{Fence, RequestId, RunId};
-use dagmar_common::lease::LogPlace;
+use dagmar_common::lease::LogRange;
 use dagmar_common::record::Submission;
-use dagmar_common::record::follow::LogText;
-
-use dagmar_runs::logs::{LiveOutput, Logs};
+use dagmar_common::record::watch::LogText;
+use dagmar_runs::logs::{LiveOutput, LogReader};
 
 /// A submission of a graph without parameters.
 pub(crate) fn submission(run: &str, request: u128, graph: Graph) -> Submission {
     Submission {
         request: RequestId(request),
         run: RunId::new(run),
-        generated: false,
+        is_id_generated: false,
         tag: String::new(),
         graph: encode(&graph.finish()).into(),
         parameters: Vec::new(),
@@ -33,8 +32,8 @@ pub(crate) fn stubs(names: &[&str]) -> Graph {
 
 pub(crate) struct NoLogs;
 
-impl Logs for NoLogs {
-    fn read(&self, _: &LogPlace, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
+impl LogReader for NoLogs {
+    fn read(&self, _: &LogRange, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
         Ok(())
     }
 

@@ -1,36 +1,36 @@
 //! Backups of the state: one snapshot file each, in the shared store.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex};
 use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_storage::{SharedStore, prerelease};
 use tokio::runtime::Handle as Runtime;
 
 use crate::raft::driver::snapshotting;
-use crate::raft::handle::Handle;
+use crate::raft::handle::DriverHandle;
 use crate::raft::store::LocalSnapshots;
-use dagmar_daemon::clock;
 
 /// The directory of backups in the store.
-const BACKUPS: &str = "backups";
+const BACKUPS_DIR: &str = "backups";
 /// The backup interval, which bounds the work lost if all disks fail.
-const EVERY: Duration = Duration::from_secs(5);
+const BACKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// A large state is written less often, so that backups take a small part of the time.
-const PAUSE_PER_WORK: u32 = 20;
-const KEPT: usize = 10;
+const IDLE_TO_WORK_RATIO: u32 = 20;
+const RETAINED_BACKUPS: usize = 10;
 
 /// Writes a copy of the state, as it is now, to a file in `directory`.
-pub fn take(driver: &Handle, directory: &Path) -> Result<(LogIndex, PathBuf), Error> {
-    let stopped =
-        |error: crate::raft::handle::Stopped| Error::new(Code::Interrupted, error.to_string());
+pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex, PathBuf), Error> {
+    let stopped = |error: crate::raft::handle::DriverStopped| {
+        Error::new(Code::Interrupted, error.to_string())
+    };
     let frozen = driver.freeze().map_err(stopped)?;
     // A restored state starts a new log, so the term and the members do not matter.
     let (index, term) = (frozen.last_applied(), BOOTSTRAP.1);
@@ -46,37 +46,38 @@ pub fn take(driver: &Handle, directory: &Path) -> Result<(LogIndex, PathBuf), Er
 /// Keeps backups of a cluster in its shared store.
 pub struct Backups {
     pub store: SharedStore,
-    pub driver: Handle,
+    pub driver: DriverHandle,
     pub runtime: Runtime,
     /// The staging directory for uploads, locked by one backup at a time.
-    pub scratch: Mutex<PathBuf>,
+    pub staging_dir: Mutex<PathBuf>,
     /// Whether this coordinator leads.
-    pub leads: Box<dyn Fn() -> bool + Send + Sync>,
+    pub is_leader: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Backups {
     /// Stores a backup whenever something has changed, for as long as the driver lives.
     pub fn start(self: Arc<Self>) -> io::Result<()> {
         let work = move || {
-            let (mut last, mut pause, mut was_well) = (LogIndex(0), EVERY, true);
+            let (mut last, mut interval, mut was_healthy) = (LogIndex(0), BACKUP_INTERVAL, true);
             loop {
-                std::thread::sleep(pause);
-                if !(self.leads)() {
+                std::thread::sleep(interval);
+                if !(self.is_leader)() {
                     continue;
                 }
-                let Ok(now) = self.driver.read(|state| state.last_applied()) else { return };
-                let began = Instant::now();
-                let stored = if now == last { Ok(now) } else { self.store_one(KEPT) };
+                let Ok(applied) = self.driver.read(|state| state.last_applied()) else { return };
+                let started_at = Instant::now();
+                let stored =
+                    if applied == last { Ok(applied) } else { self.store_one(RETAINED_BACKUPS) };
                 match stored {
-                    Ok(index) => (last, was_well) = (index, true),
+                    Ok(index) => (last, was_healthy) = (index, true),
                     Err(error) => {
-                        if was_well {
+                        if was_healthy {
                             tracing::warn!("no backup can be stored: {error}; tries again");
                         }
-                        was_well = false;
+                        was_healthy = false;
                     }
                 }
-                pause = EVERY.max(began.elapsed() * PAUSE_PER_WORK);
+                interval = BACKUP_INTERVAL.max(started_at.elapsed() * IDLE_TO_WORK_RATIO);
             }
         };
         std::thread::Builder::new().name("backup".to_owned()).spawn(work).map(|_| ())
@@ -84,36 +85,36 @@ impl Backups {
 
     /// Stores a backup in place of all earlier ones, which may hold runs that are to be removed.
     pub fn replace_all(&self) -> Result<(), Error> {
-        if !(self.leads)() {
+        if !(self.is_leader)() {
             return Err(Error::new(Code::Busy, "another coordinator has become the leader")
                 .with_help("the same again"));
         }
         self.store_one(1).map(drop)
     }
 
-    fn store_one(&self, kept: usize) -> Result<LogIndex, Error> {
-        let scratch = self.scratch.lock().unwrap_or_else(PoisonError::into_inner);
-        let (index, path) = take(&self.driver, &scratch)?;
+    fn store_one(&self, retained: usize) -> Result<LogIndex, Error> {
+        let staging_dir = self.staging_dir.lock().unwrap_or_else(PoisonError::into_inner);
+        let (index, path) = write_backup(&self.driver, &staging_dir)?;
         let now = clock::now().wall;
         let stored = self.runtime.block_on(async {
-            let last = self.store.list_after(BACKUPS, "").await?.pop();
-            let name = format!("{BACKUPS}/{}", name(last.as_deref(), index, now));
+            let last = self.store.list_after(BACKUPS_DIR, "").await?.pop();
+            let name = format!("{BACKUPS_DIR}/{}", backup_name(last.as_deref(), index, now));
             self.store.put_files(&[(name, path)]).await?;
-            let names = self.store.list_after(BACKUPS, "").await?;
-            for old in names.iter().take(names.len().saturating_sub(kept)) {
-                self.store.remove_file(&format!("{BACKUPS}/{old}")).await?;
+            let names = self.store.list_after(BACKUPS_DIR, "").await?;
+            for old in names.iter().take(names.len().saturating_sub(retained)) {
+                self.store.remove_file(&format!("{BACKUPS_DIR}/{old}")).await?;
             }
             Ok(index)
         });
         // A leftover only wastes space until the next backup overwrites it.
-        let _ = fs::remove_dir_all(&*scratch);
+        let _ = fs::remove_dir_all(&*staging_dir);
         stored
     }
 }
 
 /// The name of a backup: `ORDER-ENTRY-TIME`. The order is the time, raised if a clock went back, so
 /// that each backup sorts after the previous one.
-fn name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
+fn backup_name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
     let last = last.and_then(|name| name.split('-').next()?.parse().ok());
     let order = last.map_or(now.0, |last: i64| now.0.max(last.saturating_add(1)));
     format!("{order:020}-{index}-{}", now.0)
@@ -121,11 +122,11 @@ fn name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
 
 /// The name and the time of the newest backup in a store.
 pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Error> {
-    let newest = store.list_after(BACKUPS, "").await?.pop();
+    let newest = store.list_after(BACKUPS_DIR, "").await?.pop();
     Ok(newest.map(|name| {
         let time = name.split('-').nth(2);
         let time = time.and_then(|time| time.parse().ok()).unwrap_or_default();
-        (format!("{BACKUPS}/{name}"), WallTime(time))
+        (format!("{BACKUPS_DIR}/{name}"), WallTime(time))
     }))
 }
 
@@ -133,7 +134,7 @@ pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, E
 pub async fn check_format(store: &SharedStore) -> Result<(), Error> {
     let Some((name, _)) = newest(store).await? else { return Ok(()) };
     // The leader of a running cluster may have deleted this backup since.
-    if store.get_bytes(&name).await.is_ok_and(|bytes| prerelease::matches(&bytes)) {
+    if store.get_bytes(&name).await.is_ok_and(|bytes| prerelease::is_prerelease(&bytes)) {
         let error = prerelease::error(&format!("the store {}", store.url()));
         return Err(error.at(name).with_help("--store with an empty place    for a new cluster"));
     }
@@ -145,10 +146,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_backup_is_last_though_the_clock_went_back() {
+    fn the_newest_backup_sorts_last_even_if_the_clock_went_back() {
         let (hour, mut names) = (3_600_000_000, Vec::<String>::new());
         for (index, time) in [(1, 5 * hour), (2, 7 * hour), (3, 5 * hour + 1), (4, 5 * hour + 2)] {
-            let name = name(names.last().map(|it| &**it), LogIndex(index), WallTime(time));
+            let name =
+                backup_name(names.last().map(|last| &**last), LogIndex(index), WallTime(time));
             assert!(names.last().is_none_or(|last| *last < name), "{name}");
             assert_eq!(
                 name.split('-').skip(1).collect::<Vec<_>>(),

@@ -5,72 +5,73 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dagmar_common::ids::LogIndex;
-use dagmar_replica::Persist;
+use dagmar_replica::PersistRequest;
 use metrics::histogram;
 
-use crate::raft::handle::{DriverInput, Handle};
-use crate::raft::store::{Store, StoreError};
+use crate::raft::handle::{DriverHandle, DriverInput};
+use crate::raft::store::{RaftLogStore, StoreError};
 
-/// The capacity of the queue; the driver hands over one write and waits for its end before the
+/// The capacity of the queue; the driver sends one write and waits for it to finish before the
 /// next.
-const ORDERS_MAX: usize = 4;
+const REQUESTS_MAX: usize = 4;
 /// The histogram of durable write latency.
 pub const WRITE_SECONDS: &str = "dagmar_log_write_seconds";
 /// The longest time after a write until the watermark is fsynced too, however many writes follow.
-const WATERMARK_AFTER: Duration = Duration::from_secs(1);
+const WATERMARK_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// An open log, or the function that creates one with its first write.
-pub enum Log {
-    Open(Box<dyn Store>),
-    New(MakeLog),
+pub enum LogTarget {
+    Open(Box<dyn RaftLogStore>),
+    New(CreateLog),
 }
 
-pub type MakeLog = Box<dyn FnOnce(&Persist) -> Result<Box<dyn Store>, StoreError> + Send>;
+pub type CreateLog =
+    Box<dyn FnOnce(&PersistRequest) -> Result<Box<dyn RaftLogStore>, StoreError> + Send>;
 
-enum Order {
-    Persist(Persist),
+enum DiskRequest {
+    Persist(PersistRequest),
     TruncateBefore(LogIndex),
 }
 
-pub struct Disk {
-    orders: Option<Sender<Order>>,
+pub struct DiskThread {
+    requests: Option<Sender<DiskRequest>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Disk {
-    pub fn start(log: Log, driver: Handle) -> std::io::Result<Disk> {
-        let (orders, wanted) = bounded::<Order>(ORDERS_MAX);
+impl DiskThread {
+    pub fn start(log: LogTarget, driver: DriverHandle) -> std::io::Result<DiskThread> {
+        let (requests, receiver) = bounded::<DiskRequest>(REQUESTS_MAX);
         let work = move || {
             // Stop at the first error: the disk's contents are unknown after it.
-            if let Err(error) = serve(log, &wanted, &driver) {
+            if let Err(error) = serve(log, &receiver, &driver) {
                 // A driver that has stopped needs no report.
-                let _ = driver.send(DriverInput::Broken(error.to_string()));
+                let _ = driver.send(DriverInput::DiskFailed(error.to_string()));
             }
         };
         let thread = std::thread::Builder::new().name("disk".to_owned()).spawn(work)?;
-        Ok(Disk { orders: Some(orders), thread: Some(thread) })
+        Ok(DiskThread { requests: Some(requests), thread: Some(thread) })
     }
 
-    pub fn persist(&self, persist: Persist) {
-        self.order(Order::Persist(persist));
+    pub fn persist(&self, persist: PersistRequest) {
+        self.send(DiskRequest::Persist(persist));
     }
 
     pub fn truncate_before(&self, index: LogIndex) {
-        self.order(Order::TruncateBefore(index));
+        self.send(DiskRequest::TruncateBefore(index));
     }
 
-    fn order(&self, order: Order) {
-        if let Some(orders) = &self.orders {
+    fn send(&self, request: DiskRequest) {
+        if let Some(requests) = &self.requests {
             // A failed disk thread has reported its error, and the driver stops.
-            let _ = orders.send(order);
+            let _ = requests.send(request);
         }
     }
 }
 
-impl Drop for Disk {
+impl Drop for DiskThread {
     /// Waits for the last write, so that the store's lock is free when this returns.
     fn drop(&mut self) {
-        self.orders = None;
+        self.requests = None;
         if let Some(thread) = self.thread.take() {
             // The thread panics only if the store does, and then nothing is left to save.
             let _ = thread.join();
@@ -78,28 +79,32 @@ impl Drop for Disk {
     }
 }
 
-fn serve(log: Log, wanted: &Receiver<Order>, driver: &Handle) -> Result<(), StoreError> {
-    let (mut store, mut make) = match log {
-        Log::Open(store) => (Some(store), None),
-        Log::New(make) => (None, Some(make)),
+fn serve(
+    log: LogTarget,
+    receiver: &Receiver<DiskRequest>,
+    driver: &DriverHandle,
+) -> Result<(), StoreError> {
+    let (mut store, mut create) = match log {
+        LogTarget::Open(store) => (Some(store), None),
+        LogTarget::New(create) => (None, Some(create)),
     };
     // The time of the first write that the fsynced watermark does not cover.
-    let mut behind_since: Option<Instant> = None;
+    let mut unsynced_since: Option<Instant> = None;
     loop {
-        match wanted.recv_timeout(WATERMARK_AFTER) {
-            Ok(Order::Persist(persist)) => {
-                let began = Instant::now();
+        match receiver.recv_timeout(WATERMARK_SYNC_DELAY) {
+            Ok(DiskRequest::Persist(persist)) => {
+                let started_at = Instant::now();
                 if let Some(store) = &mut store {
                     store.persist(&persist)?;
-                } else if let Some(make) = make.take() {
-                    store = Some(make(&persist)?);
+                } else if let Some(create) = create.take() {
+                    store = Some(create(&persist)?);
                 }
-                histogram!(WRITE_SECONDS).record(began.elapsed());
+                histogram!(WRITE_SECONDS).record(started_at.elapsed());
                 tracing::debug!(token = ?persist.token, "a write is durable");
-                behind_since.get_or_insert_with(Instant::now);
-                answer(driver, persist.token);
+                unsynced_since.get_or_insert_with(Instant::now);
+                report_persisted(driver, persist.token);
             }
-            Ok(Order::TruncateBefore(index)) => {
+            Ok(DiskRequest::TruncateBefore(index)) => {
                 if let Some(store) = &mut store {
                     store.truncate_before(index)?;
                 }
@@ -107,15 +112,15 @@ fn serve(log: Log, wanted: &Receiver<Order>, driver: &Handle) -> Result<(), Stor
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
-        let is_due = behind_since.is_some_and(|since| since.elapsed() >= WATERMARK_AFTER);
+        let is_due = unsynced_since.is_some_and(|since| since.elapsed() >= WATERMARK_SYNC_DELAY);
         if let Some(store) = store.as_mut().filter(|_| is_due) {
             store.sync_watermark()?;
-            behind_since = None;
+            unsynced_since = None;
         }
     }
 }
 
-fn answer(driver: &Handle, token: dagmar_replica::Token) {
+fn report_persisted(driver: &DriverHandle, token: dagmar_replica::WriteToken) {
     // A driver that stopped meanwhile finds the write in its log at the next start.
     let _ = driver.send(DriverInput::Persisted(token));
 }

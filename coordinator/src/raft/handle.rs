@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::ask::RunningTrials;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::{Reply, RunEvent};
-use dagmar_coordinator_core::stored::Frozen;
+use dagmar_coordinator_core::query::RunningTrials;
+use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::panics::{self, Panicked};
 use dagmar_replica::SnapshotMeta;
 use thiserror::Error;
@@ -21,7 +21,7 @@ use crate::raft::peers::PeerInput;
 use crate::raft::store::SnapshotStore;
 
 /// A durable snapshot, and the store that wrote it.
-pub struct Snapshotted {
+pub struct SavedSnapshot {
     pub meta: SnapshotMeta,
     pub bytes: u64,
     pub store: Box<dyn SnapshotStore>,
@@ -30,52 +30,52 @@ pub struct Snapshotted {
 /// An input of the driver.
 pub enum DriverInput {
     Propose(Vec<Proposal>),
-    Read(Look),
-    Freeze(Box<dyn FnOnce(Frozen) + Send>),
+    Read(StateRead),
+    Freeze(Box<dyn FnOnce(FrozenState) + Send>),
     CopyRun(RunId, Box<dyn FnOnce(State) + Send>),
     /// The last field dangles once the [`Subscription`] is dropped.
-    Watch(Interest, Sender<Watched>, Weak<()>),
+    Watch(WatchFilter, Sender<WatchItem>, Weak<()>),
     /// The write with this token is durable.
-    Persisted(dagmar_replica::Token),
+    Persisted(dagmar_replica::WriteToken),
     /// A snapshot is durable, so the log before it can be truncated.
-    Snapshotted(Snapshotted),
+    SnapshotSaved(SavedSnapshot),
     /// The disk failed; the replica stops at once and reports the reason.
-    Broken(String),
+    DiskFailed(String),
     /// Something from or about another member.
     Peer(PeerInput),
     /// Compact the log as soon as a snapshot covers its old entries.
-    CleanLog,
+    CompactLog,
     /// A link has received something; the driver fetches it.
     Wake,
     Stop,
 }
 
-/// A command and the channel for its answer.
+/// A command and the channel for its reply.
 pub struct Proposal {
     pub command: Command,
-    pub answer: Answer,
+    pub reply_to: ReplySender,
 }
 
-/// The channel for an answer; None if no client waits.
-pub type Answer = Option<Sender<Reply>>;
+/// The channel for a reply; None if no client waits.
+pub type ReplySender = Option<Sender<Reply>>;
 
 /// A read of the state, run on the driver's thread.
-pub type Look = Box<dyn FnOnce(&State, &dyn Fn() -> RunningTrials) + Send>;
+pub type StateRead = Box<dyn FnOnce(&State, &dyn Fn() -> RunningTrials) + Send>;
 
-/// The events that a watcher asks for.
+/// The events that a watcher subscribes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Interest {
+pub enum WatchFilter {
     /// All events of one run; the stream ends with the run.
     Run(RunNo),
     /// The starts and ends of all runs.
-    Ends,
+    Lifecycle,
     /// All events of all runs.
     All,
 }
 
 /// An item on a watch stream.
 #[derive(Clone, Debug)]
-pub enum Watched {
+pub enum WatchItem {
     Event(RunEvent),
     /// Events were dropped because the watcher fell behind. Read the state again, then continue.
     Reset {
@@ -85,15 +85,15 @@ pub enum Watched {
 
 /// The receiving end of a watcher's events.
 pub struct Subscription {
-    events: Receiver<Watched>,
+    events: Receiver<WatchItem>,
     /// Lets the driver free the backlog of a dropped watcher, even if its run has no next event.
     _alive: Arc<()>,
 }
 
 impl Deref for Subscription {
-    type Target = Receiver<Watched>;
+    type Target = Receiver<WatchItem>;
 
-    fn deref(&self) -> &Receiver<Watched> {
+    fn deref(&self) -> &Receiver<WatchItem> {
         &self.events
     }
 }
@@ -104,11 +104,11 @@ pub const WATCHER_BACKLOG_MAX: usize = 16 << 10;
 /// The driver has stopped; the request may or may not have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the coordinator in this process has stopped")]
-pub struct Stopped;
+pub struct DriverStopped;
 
 /// A cloneable handle to the driver, for any thread.
 #[derive(Clone)]
-pub struct Handle {
+pub struct DriverHandle {
     inputs: Sender<DriverInput>,
     holds: Holds,
     quarantine: Quarantine,
@@ -118,12 +118,12 @@ pub struct Handle {
 type Holds = Arc<Mutex<BTreeMap<RunNo, usize>>>;
 
 /// A client's hold on a run, which keeps the run in the state after its end.
-pub struct Hold {
+pub struct HoldGuard {
     run: RunNo,
     holds: Holds,
 }
 
-impl Drop for Hold {
+impl Drop for HoldGuard {
     fn drop(&mut self) {
         let mut holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = holds.get_mut(&self.run) {
@@ -135,16 +135,16 @@ impl Drop for Hold {
     }
 }
 
-impl Handle {
-    pub fn new() -> (Handle, Receiver<DriverInput>) {
+impl DriverHandle {
+    pub fn new() -> (DriverHandle, Receiver<DriverInput>) {
         Self::with_quarantine(Quarantine::default())
     }
 
-    pub fn with_quarantine(quarantine: Quarantine) -> (Handle, Receiver<DriverInput>) {
-        // Unbounded, yet small: each client waits for its answer, and the disk and the links have
-        // at most one message each in flight.
-        let (inputs, outputs) = unbounded();
-        (Handle { inputs, holds: Holds::default(), quarantine }, outputs)
+    pub fn with_quarantine(quarantine: Quarantine) -> (DriverHandle, Receiver<DriverInput>) {
+        // Unbounded, yet small: each client waits for its reply, and the disk and the links have at
+        // most one message each in flight.
+        let (inputs, receiver) = unbounded();
+        (DriverHandle { inputs, holds: Holds::default(), quarantine }, receiver)
     }
 
     /// The runs that background threads must skip.
@@ -153,99 +153,100 @@ impl Handle {
     }
 
     /// Proposes a command and waits until it is durable and applied.
-    pub fn propose(&self, command: Command) -> Result<Reply, Stopped> {
-        let (answer, reply) = bounded(1);
-        self.send(DriverInput::Propose(vec![Proposal { command, answer: Some(answer) }]))?;
-        reply.recv().map_err(|_| Stopped)
+    pub fn propose(&self, command: Command) -> Result<Reply, DriverStopped> {
+        let (reply_to, reply) = bounded(1);
+        self.send(DriverInput::Propose(vec![Proposal { command, reply_to: Some(reply_to) }]))?;
+        reply.recv().map_err(|_| DriverStopped)
     }
 
     /// Proposes many commands at once, in order, so that they share entries of the log.
-    pub fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Reply>, Stopped> {
+    pub fn propose_all(&self, commands: Vec<Command>) -> Result<Vec<Reply>, DriverStopped> {
         let mut replies = Vec::with_capacity(commands.len());
         let proposals = commands.into_iter().map(|command| {
-            let (answer, reply) = bounded(1);
+            let (reply_to, reply) = bounded(1);
             replies.push(reply);
-            Proposal { command, answer: Some(answer) }
+            Proposal { command, reply_to: Some(reply_to) }
         });
         self.send(DriverInput::Propose(proposals.collect()))?;
-        replies.into_iter().map(|reply| reply.recv().map_err(|_| Stopped)).collect()
+        replies.into_iter().map(|reply| reply.recv().map_err(|_| DriverStopped)).collect()
     }
 
     /// Runs a linearizable read on the driver's thread; keep it short. If the caller is isolated,
     /// so is the read, and its panic continues in the caller.
-    pub fn read<T, F>(&self, look: F) -> Result<T, Stopped>
+    pub fn read<T, F>(&self, read: F) -> Result<T, DriverStopped>
     where
         T: Send + 'static,
         F: FnOnce(&State) -> T + Send + 'static,
     {
-        self.look(move |state, _| look(state))
+        self.run_read(move |state, _| read(state))
     }
 
     /// Like [`read`](Self::read), with the leased attempts that have started.
-    pub fn read_with_running_trials<T, F>(&self, look: F) -> Result<T, Stopped>
+    pub fn read_with_running_trials<T, F>(&self, read: F) -> Result<T, DriverStopped>
     where
         T: Send + 'static,
         F: FnOnce(&State, &RunningTrials) -> T + Send + 'static,
     {
-        self.look(move |state, begun| look(state, &begun()))
+        self.run_read(move |state, running_trials| read(state, &running_trials()))
     }
 
-    fn look<T, F>(&self, look: F) -> Result<T, Stopped>
+    fn run_read<T, F>(&self, read: F) -> Result<T, DriverStopped>
     where
         T: Send + 'static,
         F: FnOnce(&State, &dyn Fn() -> RunningTrials) -> T + Send + 'static,
     {
         // One channel type for all reads: fifty instantiations would add 0.7 MB to the binary.
-        let (answer, reply) = bounded::<Result<Box<dyn Any + Send>, Panicked>>(1);
+        let (sender, reply) = bounded::<Result<Box<dyn Any + Send>, Panicked>>(1);
         let is_isolated = panics::is_isolated();
-        let look = move |state: &State, begun: &dyn Fn() -> RunningTrials| {
-            let look = || -> Box<dyn Any + Send> { Box::new(look(state, begun)) };
+        let read = move |state: &State, running_trials: &dyn Fn() -> RunningTrials| {
+            let read = || -> Box<dyn Any + Send> { Box::new(read(state, running_trials)) };
             // A read changes nothing, so the driver can continue after its panic.
-            let found = if is_isolated { panics::isolate(look) } else { Ok(look()) };
+            let result = if is_isolated { panics::isolate(read) } else { Ok(read()) };
             // The client may have gone away meanwhile.
-            let _ = answer.send(found);
+            let _ = sender.send(result);
         };
-        self.send(DriverInput::Read(Box::new(look)))?;
-        let found = reply.recv().map_err(|_| Stopped)?;
-        let found = found.unwrap_or_else(|panicked| panicked.resume());
-        found.downcast().map(|found| *found).map_err(|_| Stopped)
+        self.send(DriverInput::Read(Box::new(read)))?;
+        let result = reply.recv().map_err(|_| DriverStopped)?;
+        let result = result.unwrap_or_else(|panicked| panicked.resume());
+        result.downcast().map(|result| *result).map_err(|_| DriverStopped)
     }
 
     /// Copies one run (copy-on-write) for slow reads, along with the attempts that have started.
-    pub fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Stopped> {
+    pub fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), DriverStopped> {
         // A read goes first, so that the copy holds everything acknowledged before.
-        let begun = self.read_with_running_trials(|_, begun| begun.clone())?;
-        let (answer, copy) = bounded(1);
+        let running_trials =
+            self.read_with_running_trials(|_, running_trials| running_trials.clone())?;
+        let (sender, copy) = bounded(1);
         // The client may have gone away meanwhile.
-        let take = move |copy: State| drop(answer.send(Box::new(copy)));
-        self.send(DriverInput::CopyRun(run.clone(), Box::new(take)))?;
-        Ok((*copy.recv().map_err(|_| Stopped)?, begun))
+        let callback = move |copy: State| drop(sender.send(Box::new(copy)));
+        self.send(DriverInput::CopyRun(run.clone(), Box::new(callback)))?;
+        Ok((*copy.recv().map_err(|_| DriverStopped)?, running_trials))
     }
 
     /// Freezes the whole state, with everything acknowledged before, to be written elsewhere.
-    pub fn freeze(&self) -> Result<Frozen, Stopped> {
+    pub fn freeze(&self) -> Result<FrozenState, DriverStopped> {
         self.read(|_| ())?;
-        let (answer, frozen) = bounded(1);
+        let (sender, frozen) = bounded(1);
         // The client may have gone away meanwhile.
-        let take = move |frozen: Frozen| drop(answer.send(frozen));
-        self.send(DriverInput::Freeze(Box::new(take)))?;
-        frozen.recv().map_err(|_| Stopped)
+        let callback = move |frozen: FrozenState| drop(sender.send(frozen));
+        self.send(DriverInput::Freeze(Box::new(callback)))?;
+        frozen.recv().map_err(|_| DriverStopped)
     }
 
     /// Subscribes to events from now on.
-    pub fn watch(&self, interest: Interest) -> Result<Subscription, Stopped> {
-        let (events, watched) = bounded(WATCHER_BACKLOG_MAX);
+    pub fn watch(&self, filter: WatchFilter) -> Result<Subscription, DriverStopped> {
+        let (events, receiver) = bounded(WATCHER_BACKLOG_MAX);
         let alive = Arc::new(());
-        self.send(DriverInput::Watch(interest, events, Arc::downgrade(&alive)))?;
-        Ok(Subscription { events: watched, _alive: alive })
+        self.send(DriverInput::Watch(filter, events, Arc::downgrade(&alive)))?;
+        Ok(Subscription { events: receiver, _alive: alive })
     }
 
     /// Keeps a run in the state until the hold is dropped, so that its last changes can be read
     /// although it has ended and is archived.
-    pub fn hold(&self, run: RunNo) -> Hold {
+    pub fn hold(&self, run: RunNo) -> HoldGuard {
         let mut holds = self.holds.lock().unwrap_or_else(PoisonError::into_inner);
         *holds.entry(run).or_default() += 1;
-        Hold { run, holds: self.holds.clone() }
+        HoldGuard { run, holds: self.holds.clone() }
     }
 
     pub fn is_held(&self, run: RunNo) -> bool {
@@ -253,11 +254,11 @@ impl Handle {
     }
 
     /// Compacts the log, dropping all entries that the state no longer needs.
-    pub fn clean_log(&self) -> Result<(), Stopped> {
-        self.send(DriverInput::CleanLog)
+    pub fn compact_log(&self) -> Result<(), DriverStopped> {
+        self.send(DriverInput::CompactLog)
     }
 
-    pub fn wake(&self) -> Result<(), Stopped> {
+    pub fn wake(&self) -> Result<(), DriverStopped> {
         self.send(DriverInput::Wake)
     }
 
@@ -266,7 +267,7 @@ impl Handle {
         let _ = self.send(DriverInput::Stop);
     }
 
-    pub(crate) fn send(&self, input: DriverInput) -> Result<(), Stopped> {
-        self.inputs.send(input).map_err(|_| Stopped)
+    pub(crate) fn send(&self, input: DriverInput) -> Result<(), DriverStopped> {
+        self.inputs.send(input).map_err(|_| DriverStopped)
     }
 }

@@ -14,30 +14,30 @@ pub enum LogOperation {
 }
 
 thread_local! {
-    static HERE: RefCell<Option<LogOperation>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<LogOperation>> = const { RefCell::new(None) };
 }
 
 /// A guard that ends the operation when dropped; an unwinding panic drops it only after the panic
 /// hook has run.
 #[derive(Debug)]
-pub struct Mark(());
+pub struct OperationGuard(());
 
-impl Drop for Mark {
+impl Drop for OperationGuard {
     fn drop(&mut self) {
-        HERE.set(None);
+        CURRENT.set(None);
     }
 }
 
-pub fn opening(directory: &Path) -> Mark {
-    HERE.set(Some(LogOperation::Opening(directory.to_owned())));
-    Mark(())
+pub fn opening(directory: &Path) -> OperationGuard {
+    CURRENT.set(Some(LogOperation::Opening(directory.to_owned())));
+    OperationGuard(())
 }
 
-pub fn applying(index: LogIndex) -> Mark {
-    HERE.set(Some(LogOperation::Applying(index)));
-    Mark(())
+pub fn applying(index: LogIndex) -> OperationGuard {
+    CURRENT.set(Some(LogOperation::Applying(index)));
+    OperationGuard(())
 }
 
-pub fn here() -> Option<LogOperation> {
-    HERE.with(|here| here.try_borrow().ok()?.clone())
+pub fn current() -> Option<LogOperation> {
+    CURRENT.with(|current| current.try_borrow().ok()?.clone())
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use crossbeam_channel::bounded;
 use dagmar_common::ids::LogIndex;
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Batch, Position};
+use dagmar_coordinator_core::command::{CommandBatch, LogPosition};
 use dagmar_coordinator_core::stored::{self, RestoreError, StoredError};
 use dagmar_replica::{EntryKind, LogEntry, SnapshotMeta};
 use thiserror::Error;
@@ -17,15 +17,15 @@ use crate::raft::store::{SnapshotStore, StoreError, read_file};
 const CHUNKS_AHEAD_MAX: usize = 4;
 
 /// Decodes the batches of `log` after `base`, skipping Raft's empty entries.
-pub fn decoded(
+pub fn decode_batches(
     log: &[LogEntry],
     base: LogIndex,
-) -> impl Iterator<Item = (Position, Result<Batch, StoredError>)> {
-    let is_wanted = move |entry: &&LogEntry| {
+) -> impl Iterator<Item = (LogPosition, Result<CommandBatch, StoredError>)> {
+    let has_batch = move |entry: &&LogEntry| {
         entry.index > base && entry.kind == EntryKind::Data && !entry.data.is_empty()
     };
-    log.iter().filter(is_wanted).map(|LogEntry { index, term, data, .. }| {
-        (Position { index: *index, term: *term }, stored::decode_batch(data))
+    log.iter().filter(has_batch).map(|LogEntry { index, term, data, .. }| {
+        (LogPosition { index: *index, term: *term }, stored::decode_batch(data))
     })
 }
 
@@ -44,18 +44,18 @@ pub fn restore(
     snapshots: &dyn SnapshotStore,
     meta: &SnapshotMeta,
 ) -> Result<State, RestoreFailure> {
-    restore_by(|each| snapshots.load(meta, each))
+    restore_with(|visit| snapshots.load(meta, visit))
 }
 
 /// Restores the state from the file of a snapshot, such as a backup.
 pub fn restore_file(path: &Path) -> Result<State, RestoreFailure> {
-    restore_by(|each| read_file(path, each))
+    restore_with(|visit| read_file(path, visit))
 }
 
-type Each<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), String>;
+type ChunkVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), String>;
 
-fn restore_by(
-    load: impl FnOnce(Each<'_>) -> Result<(), StoreError>,
+fn restore_with(
+    load: impl FnOnce(ChunkVisitor<'_>) -> Result<(), StoreError>,
 ) -> Result<State, RestoreFailure> {
     let (sender, chunks) = bounded::<Vec<u8>>(CHUNKS_AHEAD_MAX);
     std::thread::scope(|scope| {
@@ -83,10 +83,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_come_in_order_and_a_damaged_one_is_an_error_in_its_place() {
+    fn batches_are_decoded_in_order_and_a_damaged_one_yields_an_error() {
         let term = Term(1);
         let commands = vec![Command::Continue];
-        let batch = Batch { term, at: LogTime(5), wall: WallTime(0), commands };
+        let batch = CommandBatch { term, at: LogTime(5), wall: WallTime(0), commands };
         let mut data = Vec::new();
         stored::encode_batch(&batch, &mut data);
         let entry = |index: u64| {
@@ -98,9 +98,9 @@ mod tests {
             LogEntry { index: LogIndex(index), term, kind: EntryKind::Data, data }
         };
         let log: Vec<_> = (1..=50).map(entry).collect();
-        let decoded: Vec<_> = decoded(&log, LogIndex(1)).collect();
+        let decoded: Vec<_> = decode_batches(&log, LogIndex(1)).collect();
         let indices = decoded.iter().map(|(position, _)| position.index.0);
-        assert!(indices.eq((2..=50).filter(|index| *index != 3)), "what says nothing is no entry");
+        assert!(indices.eq((2..=50).filter(|index| *index != 3)), "empty entries are skipped");
         for (position, batch_read) in decoded {
             assert_eq!(batch_read.ok(), (position.index.0 != 40).then(|| batch.clone()));
         }

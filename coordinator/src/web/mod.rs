@@ -33,18 +33,18 @@ const MODULES: [(&str, &str); 16] = [
     ("ui/main", include_str!("../../../web/src/main.js")),
 ];
 const STYLE: &str = include_str!("../../../web/src/style.css");
-const PAGE: &str = include_str!("../../../web/src/index.html");
+const INDEX_HTML: &str = include_str!("../../../web/src/index.html");
 
 /// Paths of static assets, which reveal nothing about any run.
 const ROOT: &str = "/";
 const STYLE_PATH: &str = "/ui/style.css";
-const PICTURE_PATH: &str = "/ui/diagram.css";
+const DIAGRAM_STYLE_PATH: &str = "/ui/diagram.css";
 /// The OpenAPI document, which is also the same in every cluster.
 const OPENAPI_PATH: &str = "/openapi.json";
 const MODULE_PATH: &str = "/ui/";
 
 /// The methods that the web UI calls. `dagmar ui` serves no others.
-const METHODS: [&str; 21] = [
+const UI_METHODS: [&str; 21] = [
     "BlobService/GetBlobs",
     "ClusterService/GetStatus",
     "ClusterService/ListMembers",
@@ -69,45 +69,49 @@ const METHODS: [&str; 21] = [
 ];
 
 /// The HTML page with its import map, and the matching CSP header.
-static WHOLE: LazyLock<(String, HeaderValue)> = LazyLock::new(|| {
+static INDEX: LazyLock<(String, HeaderValue)> = LazyLock::new(|| {
     let path = |name: &str| format!(".{}", path_of(name)).into();
     let imports: serde_json::Map<_, _> =
         MODULES.iter().map(|(name, _)| ((*name).to_owned(), path(name))).collect();
-    let table = serde_json::json!({ "imports": imports }).to_string();
-    (PAGE.replace("{modules}", &table), csp::header(&table))
+    let import_map = serde_json::json!({ "imports": imports }).to_string();
+    (INDEX_HTML.replace("{modules}", &import_map), csp::header(&import_map))
 });
 
-static DESCRIPTION: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", json::openapi()));
+static OPENAPI_JSON: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", json::openapi()));
 
 fn path_of(module: &str) -> String {
     format!("{MODULE_PATH}{}.js", module.trim_start_matches("ui/").replace('/', "-"))
 }
 
 /// Whether a path is a static asset. These are public, since they are the same in every cluster.
-pub fn is_page(path: &str) -> bool {
-    [ROOT, STYLE_PATH, PICTURE_PATH, OPENAPI_PATH].contains(&path)
+pub fn is_static_asset(path: &str) -> bool {
+    [ROOT, STYLE_PATH, DIAGRAM_STYLE_PATH, OPENAPI_PATH].contains(&path)
         || MODULES.iter().any(|(name, _)| path_of(name) == path)
 }
 
 /// Whether the web UI calls the method at this path.
 pub fn is_ui_method(path: &str) -> bool {
-    path.strip_prefix("/dagmar.v1.").is_some_and(|method| METHODS.contains(&method))
+    path.strip_prefix("/dagmar.v1.").is_some_and(|method| UI_METHODS.contains(&method))
 }
 
 /// Adds the web UI to the methods, and makes them callable as JSON.
-pub fn serve(methods: Router) -> Router {
-    let mut pages = Router::new()
-        .route(ROOT, get(async || page()))
-        .route(STYLE_PATH, get(async || file("text/css", STYLE)))
-        .route(OPENAPI_PATH, get(async || file("application/json", &DESCRIPTION)))
-        .route(PICTURE_PATH, get(async || file("text/css", dagmar_diagram::DIAGRAM_CSS)));
+pub fn add_routes(methods: Router) -> Router {
+    let mut assets = Router::new()
+        .route(ROOT, get(async || index_response()))
+        .route(STYLE_PATH, get(async || asset_response("text/css", STYLE)))
+        .route(OPENAPI_PATH, get(async || asset_response("application/json", &OPENAPI_JSON)))
+        .route(
+            DIAGRAM_STYLE_PATH,
+            get(async || asset_response("text/css", dagmar_diagram::DIAGRAM_CSS)),
+        );
     for (name, text) in MODULES {
-        pages = pages.route(&path_of(name), get(async move || file("text/javascript", text)));
+        assets = assets
+            .route(&path_of(name), get(async move || asset_response("text/javascript", text)));
     }
-    methods.layer(from_fn(speak)).merge(pages)
+    methods.layer(from_fn(json_gateway)).merge(assets)
 }
 
-async fn speak(request: Request, next: Next) -> Response {
+async fn json_gateway(request: Request, next: Next) -> Response {
     if !json::is_call(&request) {
         return next.run(request).await;
     }
@@ -118,20 +122,20 @@ async fn speak(request: Request, next: Next) -> Response {
             Ok::<_, std::convert::Infallible>(next.run(request).await)
         }
     });
-    json::answer(request.map(Body::new), call).await.map(axum::body::Body::new)
+    json::transcode(request.map(Body::new), call).await.map(axum::body::Body::new)
 }
 
-fn page() -> Response {
-    let (text, policy) = &*WHOLE;
-    let mut response = file("text/html", text).into_response();
+fn index_response() -> Response {
+    let (text, policy) = &*INDEX;
+    let mut response = asset_response("text/html", text).into_response();
     response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy.clone());
     response
 }
 
 /// A file that browsers must revalidate, since it changes with the binary.
-fn file(kind: &'static str, text: &'static str) -> Response {
+fn asset_response(content_type: &'static str, text: &'static str) -> Response {
     let headers = [
-        (header::CONTENT_TYPE, format!("{kind}; charset=utf-8")),
+        (header::CONTENT_TYPE, format!("{content_type}; charset=utf-8")),
         (header::CACHE_CONTROL, "no-cache".to_owned()),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
         (header::REFERRER_POLICY, "no-referrer".to_owned()),
@@ -145,17 +149,18 @@ mod tests {
 
     #[test]
     fn the_listed_methods_are_those_that_the_web_ui_calls() {
-        let words = MODULES.iter().flat_map(|(_, text)| text.split('"'));
-        let mut called: Vec<&str> = words.filter(|word| word.contains("Service/")).collect();
+        let literals = MODULES.iter().flat_map(|(_, text)| text.split('"'));
+        let mut called: Vec<&str> =
+            literals.filter(|literal| literal.contains("Service/")).collect();
         called.sort_unstable();
         called.dedup();
-        assert_eq!(called, METHODS);
+        assert_eq!(called, UI_METHODS);
     }
 
     #[test]
     fn the_web_ui_is_small() {
         let modules: usize = MODULES.iter().map(|(_, text)| text.len()).sum();
-        let all = modules + STYLE.len() + PAGE.len() + dagmar_diagram::DIAGRAM_CSS.len();
-        assert!(all < 300_000, "{all} bytes, before they are compressed");
+        let total = modules + STYLE.len() + INDEX_HTML.len() + dagmar_diagram::DIAGRAM_CSS.len();
+        assert!(total < 300_000, "{total} bytes, before they are compressed");
     }
 }

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId, Term};
-use dagmar_coordinator::raft::store::{LocalSnapshots, LocalStore, Owner, Store};
-use dagmar_replica::{Persist, Recovered, Replica, ReplicaConfig, SnapshotMeta};
+use dagmar_coordinator::raft::store::{LocalLogStore, LocalSnapshots, LogOwner, RaftLogStore};
+use dagmar_replica::{PersistRequest, RecoveredLog, Replica, ReplicaConfig, SnapshotMeta};
 use tempfile::TempDir;
 
-pub const OWNER: Owner =
-    Owner { cluster: ClusterId(7), replica: ReplicaId(1), storage: StorageId(9) };
+pub const OWNER: LogOwner =
+    LogOwner { cluster: ClusterId(7), replica: ReplicaId(1), storage: StorageId(9) };
 
 /// For tests that open a store thousands of times and simulate no loss of power.
 pub fn dir_in_memory() -> TempDir {
@@ -17,9 +17,9 @@ pub fn dir_in_memory() -> TempDir {
 }
 
 /// A single replica, and the store that its writes go to.
-pub struct Pair {
+pub struct TestReplica {
     pub replica: Replica,
-    pub store: LocalStore,
+    pub store: LocalLogStore,
     pub snapshots: LocalSnapshots,
     pub applied: (LogIndex, Term),
 }
@@ -28,53 +28,53 @@ fn config() -> ReplicaConfig {
     ReplicaConfig { id: OWNER.replica, seed: 1, boot_nonce: 1 }
 }
 
-impl Pair {
+impl TestReplica {
     pub fn create(path: &Path, first: &[u8]) -> Self {
-        let recovered = Recovered::bootstrap(&[OWNER.replica]);
+        let recovered = RecoveredLog::bootstrap(&[OWNER.replica]);
         let base = recovered.base.clone();
         let mut replica = Replica::new(config(), recovered).unwrap();
         replica.campaign();
         replica.propose(first.to_vec()).unwrap();
         let persist = replica.ready().unwrap().persist.unwrap();
-        let (store, snapshots) = LocalStore::create(path, OWNER, &base, &persist).unwrap();
-        replica.persisted(persist.token);
-        let mut pair = Pair { replica, store, snapshots, applied: (base.index, base.term) };
-        pair.settle();
-        pair
+        let (store, snapshots) = LocalLogStore::create(path, OWNER, &base, &persist).unwrap();
+        replica.on_persisted(persist.token);
+        let mut node = TestReplica { replica, store, snapshots, applied: (base.index, base.term) };
+        node.process_ready();
+        node
     }
 
     pub fn open(path: &Path) -> Self {
-        let opened = LocalStore::open(path).unwrap();
+        let opened = LocalLogStore::open(path).unwrap();
         let base = &opened.recovered.base;
         let applied = (base.index, base.term);
         let mut replica = Replica::new(config(), opened.recovered).unwrap();
         replica.campaign();
         let (store, snapshots) = (opened.store, opened.snapshots);
-        let mut pair = Pair { replica, store, snapshots, applied };
-        pair.settle();
-        pair
+        let mut node = TestReplica { replica, store, snapshots, applied };
+        node.process_ready();
+        node
     }
 
     pub fn propose(&mut self, data: &[u8]) {
         self.replica.propose(data.to_vec()).unwrap();
-        self.settle();
+        self.process_ready();
     }
 
-    fn settle(&mut self) {
-        while let Some(work) = self.replica.ready() {
-            if let Some(persist) = work.persist {
+    fn process_ready(&mut self) {
+        while let Some(ready) = self.replica.ready() {
+            if let Some(persist) = ready.persist {
                 self.persist(&persist);
             }
-            if let Some(last) = work.committed.last() {
+            if let Some(last) = ready.committed.last() {
                 self.applied = (last.index, last.term);
-                self.replica.applied(last.index);
+                self.replica.on_applied(last.index);
             }
         }
     }
 
-    fn persist(&mut self, persist: &Persist) {
+    fn persist(&mut self, persist: &PersistRequest) {
         self.store.persist(persist).unwrap();
-        self.replica.persisted(persist.token);
+        self.replica.on_persisted(persist.token);
     }
 
     pub fn snapshot_meta(&self) -> SnapshotMeta {
@@ -84,16 +84,16 @@ impl Pair {
 }
 
 /// What a replica would recover, or the error.
-pub fn contents(path: &Path) -> Result<(Recovered, Vec<u8>), String> {
+pub fn contents(path: &Path) -> Result<(RecoveredLog, Vec<u8>), String> {
     use dagmar_coordinator::raft::store::SnapshotStore;
-    let opened = LocalStore::open(path).map_err(|error| error.to_string())?;
+    let opened = LocalLogStore::open(path).map_err(|error| error.to_string())?;
     let mut state = Vec::new();
     if opened.has_snapshot {
-        let mut each = |chunk: &[u8]| {
+        let mut visit = |chunk: &[u8]| {
             state.extend_from_slice(chunk);
             Ok(())
         };
-        let loaded = opened.snapshots.load(&opened.recovered.base, &mut each);
+        let loaded = opened.snapshots.load(&opened.recovered.base, &mut visit);
         loaded.map_err(|error| error.to_string())?;
     }
     assert_eq!(opened.owner, OWNER);

@@ -12,31 +12,31 @@ use crate::writer::writer;
 /// The number of kills; `DAGMAR_KILLS=500` takes longer and covers more.
 const ROUNDS: u64 = 20;
 
-/// Kills the writer a moment after it has printed this many entries; returns the last number
+/// Kills the writer `delay` after it has printed this many entries; returns the last number
 /// printed.
-fn killed(temp: &Path, entries: usize, moment: Duration) -> Option<u64> {
+fn kill_writer(temp: &Path, entries: usize, delay: Duration) -> Option<u64> {
     let mut child = writer(temp).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     let mut durable = lines.filter_map(|line| {
         let (_, number) = line.split_once("durable ")?;
         number.trim().parse().ok()
     });
-    let before = durable.by_ref().take(entries).last();
-    std::thread::sleep(moment);
+    let last_before_kill = durable.by_ref().take(entries).last();
+    std::thread::sleep(delay);
     child.kill().unwrap();
     child.wait().unwrap();
-    durable.last().or(before)
+    durable.last().or(last_before_kill)
 }
 
 #[test]
 fn acknowledged_writes_survive_a_kill() {
     let temp = TempDir::new().unwrap();
-    let asked = std::env::var("DAGMAR_KILLS").ok();
-    let rounds = asked.map_or(ROUNDS, |rounds| rounds.parse().unwrap());
+    let configured = std::env::var("DAGMAR_KILLS").ok();
+    let rounds = configured.map_or(ROUNDS, |rounds| rounds.parse().unwrap());
     let (mut acknowledged, mut snapshots) = (0, 0);
     for round in 0..rounds {
-        let (entries, moment) = (round * 7 % 50, Duration::from_micros(round * 7_919 % 4_001));
-        let last = killed(temp.path(), entries as usize, moment);
+        let (entries, delay) = (round * 7 % 50, Duration::from_micros(round * 7_919 % 4_001));
+        let last = kill_writer(temp.path(), entries as usize, delay);
         acknowledged = last.unwrap_or(0).max(acknowledged);
         if !temp.path().join("log.redb").exists() {
             assert_eq!(acknowledged, 0, "round {round}");
@@ -55,5 +55,5 @@ fn acknowledged_writes_survive_a_kill() {
         }
     }
     assert!(acknowledged > 100, "only {acknowledged} entries in all rounds");
-    assert!(snapshots > 0, "no round ended behind a snapshot");
+    assert!(snapshots > 0, "no round ended after a snapshot");
 }

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod builders;
-mod damage;
-mod keeps;
+mod corruption;
+mod durability;
 mod kills;
 mod writer;

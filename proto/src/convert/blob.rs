@@ -1,18 +1,18 @@
-//! Splits blobs into pieces for the wire, and decodes those pieces.
+//! Splits blobs into chunks for the wire, and decodes those chunks.
 
 use std::io::{self, Read};
 
 use dagmar_common::ids::Digest;
 
-use super::Malformed;
-use super::basics::digest;
+use super::MalformedMessage;
+use super::scalars::digest;
 use crate::v1;
 
-/// The size of a piece. Only the last one of a blob is smaller.
-const PIECE_BYTES: u64 = 1 << 20;
+/// The size of a chunk. Only the last one of a blob is smaller.
+const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Reads the content of a blob piece by piece; ends after an error.
-pub fn blob_pieces(
+/// Reads the content of a blob in chunks; ends after an error.
+pub fn blob_chunks(
     blob: Digest,
     mut content: impl Read,
 ) -> impl Iterator<Item = io::Result<v1::BlobChunk>> {
@@ -22,18 +22,20 @@ pub fn blob_pieces(
             return None;
         }
         let mut data = Vec::new();
-        let read = content.by_ref().take(PIECE_BYTES).read_to_end(&mut data);
-        is_last = !matches!(read, Ok(read) if read as u64 == PIECE_BYTES);
+        let read = content.by_ref().take(CHUNK_BYTES).read_to_end(&mut data);
+        is_last = !matches!(read, Ok(read) if read as u64 == CHUNK_BYTES);
         Some(read.map(|_| v1::BlobChunk { digest: blob.0.to_vec(), data, is_last }))
     })
 }
 
 /// The blob of a piece, its bytes, and whether it is the last one.
-pub fn blob_piece(piece: v1::BlobChunk) -> Result<(Digest, Vec<u8>, bool), Malformed> {
-    Ok((digest(&piece.digest)?, piece.data, piece.is_last))
+pub fn blob_chunk_from_wire(
+    chunk: v1::BlobChunk,
+) -> Result<(Digest, Vec<u8>, bool), MalformedMessage> {
+    Ok((digest(&chunk.digest)?, chunk.data, chunk.is_last))
 }
 
-pub fn digests(digests: &[Vec<u8>]) -> Result<Vec<Digest>, Malformed> {
+pub fn digests(digests: &[Vec<u8>]) -> Result<Vec<Digest>, MalformedMessage> {
     digests.iter().map(|bytes| digest(bytes)).collect()
 }
 
@@ -46,16 +48,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_piece_of_a_blob_is_marked_whatever_its_size() {
+    fn the_last_chunk_of_a_blob_is_marked_at_any_size() {
         let blob = Digest::of(b"");
-        for (size, pieces) in [(0, 1), (5, 1), (PIECE_BYTES, 2), (PIECE_BYTES + 1, 2)] {
+        for (size, expected_chunks) in [(0, 1), (5, 1), (CHUNK_BYTES, 2), (CHUNK_BYTES + 1, 2)] {
             let content = vec![7; size as usize];
-            let cut = blob_pieces(blob, &*content)
-                .map(|piece| blob_piece(piece.expect("it is in memory")));
-            let cut: Vec<_> = cut.collect::<Result<_, _>>().expect("the digest is whole");
-            assert_eq!(cut.len(), pieces, "{size} bytes");
-            assert_eq!(cut.iter().filter(|(.., is_last)| *is_last).count(), 1);
-            let bytes: Vec<u8> = cut.into_iter().flat_map(|(_, data, _)| data).collect();
+            let chunks = blob_chunks(blob, &*content)
+                .map(|chunk| blob_chunk_from_wire(chunk.expect("read from memory")));
+            let chunks: Vec<_> = chunks.collect::<Result<_, _>>().expect("a valid digest");
+            assert_eq!(chunks.len(), expected_chunks, "{size} bytes");
+            assert_eq!(chunks.iter().filter(|(.., is_last)| *is_last).count(), 1);
+            let bytes: Vec<u8> = chunks.into_iter().flat_map(|(_, data, _)| data).collect();
             assert_eq!(bytes, content);
         }
     }

@@ -11,9 +11,9 @@ pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
         return Err(InvalidContext::TooLarge(bytes.len()));
     }
     let context = RunContext::from_bytes(bytes)?;
-    let descriptor = crate::POOL.as_ref().and_then(|it| it.get_message_by_name(MESSAGE));
+    let descriptor = crate::POOL.as_ref().and_then(|pool| pool.get_message_by_name(MESSAGE));
     if let Some(descriptor) = descriptor {
-        refuse_unknown_fields(&Value::Message(DynamicMessage::decode(descriptor, bytes)?))?;
+        reject_unknown_fields(&Value::Message(DynamicMessage::decode(descriptor, bytes)?))?;
     }
     context.validate()?;
     Ok(context)
@@ -21,17 +21,17 @@ pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
 
 const MESSAGE: &str = "dagmar.v1.RunContext";
 
-fn refuse_unknown_fields(value: &Value) -> Result<(), InvalidContext> {
+fn reject_unknown_fields(value: &Value) -> Result<(), InvalidContext> {
     match value {
         Value::Message(message) => match message.unknown_fields().next() {
             Some(field) => Err(InvalidContext::UnknownField {
                 message: message.descriptor().name().to_owned(),
                 number: field.number(),
             }),
-            None => message.fields().try_for_each(|(_, value)| refuse_unknown_fields(value)),
+            None => message.fields().try_for_each(|(_, value)| reject_unknown_fields(value)),
         },
-        Value::List(values) => values.iter().try_for_each(refuse_unknown_fields),
-        Value::Map(values) => values.values().try_for_each(refuse_unknown_fields),
+        Value::List(values) => values.iter().try_for_each(reject_unknown_fields),
+        Value::Map(values) => values.values().try_for_each(reject_unknown_fields),
         _ => Ok(()),
     }
 }
@@ -50,7 +50,7 @@ mod tests {
             since: WallTime(1_500_000),
             url: "url".to_owned(),
             message: "message".to_owned(),
-            ..CodeIdentity::found("git", "commit")
+            ..CodeIdentity::from_worker("git", "commit")
         };
         let context = RunContext {
             code_snapshot: Some(Digest([0; 32])),
@@ -71,9 +71,9 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_refused_at_any_depth() {
-        let refusal = |bytes: &[u8]| submitted_context(bytes).unwrap_err().to_string();
-        assert_eq!(refusal(b"\x98\x06\x01"), "RunContext has no field number 99");
-        assert_eq!(refusal(b"\x0a\x02\x48\x01"), "Submitter has no field number 9");
+    fn unknown_fields_are_rejected_at_any_depth() {
+        let error_for = |bytes: &[u8]| submitted_context(bytes).unwrap_err().to_string();
+        assert_eq!(error_for(b"\x98\x06\x01"), "RunContext has no field number 99");
+        assert_eq!(error_for(b"\x0a\x02\x48\x01"), "Submitter has no field number 9");
     }
 }

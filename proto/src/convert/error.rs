@@ -26,7 +26,7 @@ impl From<&Error> for v1::Error {
             code: error.code.number().into(),
             reason: error.code.reason().to_owned(),
             message: error.message.clone(),
-            location: error.place.clone(),
+            location: error.location.clone(),
             details: error.details.clone(),
             help: error.help.clone(),
         }
@@ -45,21 +45,21 @@ pub fn to_status(error: &Error) -> Status {
 }
 
 /// Whether the connection broke. An error from the server always has details.
-pub fn is_broken(status: &Status) -> bool {
+pub fn is_transport_error(status: &Status) -> bool {
     use tonic::Code::{Cancelled, Internal, Unavailable, Unknown};
-    let is_broken = matches!(status.code(), Cancelled | Internal | Unavailable | Unknown);
-    is_broken && status.details().is_empty()
+    let has_transport_code = matches!(status.code(), Cancelled | Internal | Unavailable | Unknown);
+    has_transport_code && status.details().is_empty()
 }
 
 /// Extracts the error from a status, or builds one from its code and message.
 pub fn from_status(status: &Status) -> Error {
-    let carried = RichStatus::decode(status.details()).ok().and_then(|rich| {
+    let embedded = RichStatus::decode(status.details()).ok().and_then(|rich| {
         let detail = rich.details.into_iter().find(|detail| detail.type_url == ERROR_URL)?;
         v1::Error::decode(&*detail.value).ok()
     });
-    let Some(message) = carried else {
+    let Some(message) = embedded else {
         let code = match status.code() {
-            _ if is_broken(status) => Code::Unreachable,
+            _ if is_transport_error(status) => Code::Unreachable,
             tonic::Code::PermissionDenied | tonic::Code::Unauthenticated => Code::Forbidden,
             tonic::Code::NotFound => Code::NotFound,
             tonic::Code::Unimplemented => Code::Newer,
@@ -77,7 +77,7 @@ impl From<v1::Error> for Error {
         Error {
             code: code.unwrap_or(Code::Internal),
             message: message.message,
-            place: message.location,
+            location: message.location,
             details: message.details,
             help: message.help,
         }
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_survives_the_wire() {
+    fn every_error_round_trips() {
         for code in Code::ALL {
             let error = Error::new(code, "no run \"etl-20\"")
                 .at("etl-20")

@@ -1,32 +1,31 @@
 //! Conversion between wire messages and our types; input from outside is checked here.
 
 mod access;
-mod basics;
 mod blob;
 mod context;
 mod error;
-mod follow;
 mod list;
 mod queue;
 mod run;
-mod starts;
+mod scalars;
+mod start_trials;
 mod timeline;
+mod watch;
 mod worker;
 
-use thiserror::Error;
-
-pub use access::{role, role_number};
-pub use basics::{
-    duration, id_bytes, named_value, request_id, run_status, span, system_time, timestamp,
+pub use access::{role_from_wire, role_to_wire};
+pub use blob::{blob_chunk_from_wire, blob_chunks, digest_bytes, digests};
+pub use context::submitted_context;
+pub use error::{from_status, is_transport_error, to_status};
+pub use list::{list_query, list_request};
+pub use run::{submission, submit_request};
+pub use scalars::{
+    duration, named_value, request_id, request_id_bytes, run_status, span, system_time, timestamp,
     wall_time,
 };
-pub use blob::{blob_piece, blob_pieces, digest_bytes, digests};
-pub use context::submitted_context;
-pub use error::{from_status, is_broken, to_status};
-pub use list::{list_question, list_request};
-pub use run::{submission, submit_request};
-pub use starts::{StartDecoder, StartEncoder};
-pub use timeline::{timeline_back, timeline_question, timeline_request, timeline_response};
+pub use start_trials::{StartDecoder, StartEncoder};
+use thiserror::Error;
+pub use timeline::{timeline_from_wire, timeline_query, timeline_request, timeline_response};
 pub use worker::{
     from_worker, lease_request, lease_response, to_worker, worker_id, worker_id_bytes,
 };
@@ -34,4 +33,4 @@ pub use worker::{
 /// A message with a missing or invalid field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the message has no valid {0}")]
-pub struct Malformed(pub &'static str);
+pub struct MalformedMessage(pub &'static str);

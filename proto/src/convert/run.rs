@@ -4,26 +4,27 @@ use dagmar_common::context::RunContext;
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::{
-    Alike, ApprovalDecision, AttemptRecord, FrameRecord, NodeRecord, RunLogEntry, RunRecord,
-    RunSummary, Submission,
+    ApprovalDecision, AttemptRecord, FrameRecord, NodeRecord, RepeatedFrames, RunLogEntry,
+    RunRecord, RunSummary, Submission,
 };
 
-use super::Malformed;
-use super::basics::{
-    attempt_status, attempt_status_back, digest, duration, exit, exit_back, id_bytes, named_value,
-    needed, node_status, node_status_back, output_key, request_id, run_state, run_state_back,
-    run_status, run_status_back, span, timestamp, values, values_back, wall_time,
+use super::MalformedMessage;
+use super::scalars::{
+    attempt_status, attempt_status_back, digest, duration, exit_reason_from_wire,
+    exit_reason_to_wire, named_value, node_status, node_status_back, output_key, request_id,
+    request_id_bytes, required, run_state, run_state_back, run_status, run_status_back, span,
+    timestamp, values_from_wire, values_to_wire, wall_time,
 };
 use crate::v1;
 
 pub fn submit_request(submission: Submission) -> v1::SubmitRunRequest {
     v1::SubmitRunRequest {
-        request_id: id_bytes(submission.request),
+        request_id: request_id_bytes(submission.request),
         run_id: submission.run.as_str().to_owned(),
-        run_id_generated: submission.generated,
+        run_id_generated: submission.is_id_generated,
         tag: submission.tag,
         graph: submission.graph,
-        parameters: values(&submission.parameters),
+        parameters: values_to_wire(&submission.parameters),
         context: submission.context.to_bytes(),
         pipeline: String::new(),
         use_cached_run_id: String::new(),
@@ -39,9 +40,9 @@ impl From<&TransferredSteps> for v1::TransferredSteps {
 }
 
 impl TryFrom<v1::TransferredSteps> for TransferredSteps {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(message: v1::TransferredSteps) -> Result<Self, Malformed> {
+    fn try_from(message: v1::TransferredSteps) -> Result<Self, MalformedMessage> {
         let steps =
             message.steps.into_iter().map(NodeRecord::try_from).collect::<Result<_, _>>()?;
         Ok(TransferredSteps { generation: message.generation, steps })
@@ -49,20 +50,21 @@ impl TryFrom<v1::TransferredSteps> for TransferredSteps {
 }
 
 /// Checks the fields only; decoding the graph validates it.
-pub fn submission(message: v1::SubmitRunRequest) -> Result<Submission, Malformed> {
-    let mut parameters = values_back(message.parameters)?;
+pub fn submission(message: v1::SubmitRunRequest) -> Result<Submission, MalformedMessage> {
+    let mut parameters = values_from_wire(message.parameters)?;
     parameters.sort_by(|(a, _), (b, _)| a.cmp(b));
     if parameters.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-        return Err(Malformed("parameters (a name stands twice)"));
+        return Err(MalformedMessage("parameters (a name stands twice)"));
     }
     Ok(Submission {
         request: request_id(&message.request_id)?,
         run: RunId::new(&message.run_id),
-        generated: message.run_id_generated,
+        is_id_generated: message.run_id_generated,
         tag: message.tag,
         graph: message.graph,
         parameters,
-        context: RunContext::from_bytes(&message.context).map_err(|_| Malformed("context"))?,
+        context: RunContext::from_bytes(&message.context)
+            .map_err(|_| MalformedMessage("context"))?,
     })
 }
 
@@ -77,18 +79,18 @@ impl From<&RunSummary> for v1::RunSummary {
             status: run_status(summary.status),
             state: run_state(summary.state()),
             reason: summary.reason.clone(),
-            submit_time: Some(timestamp(summary.submitted)),
-            end_time: summary.ended.map(timestamp),
+            submit_time: Some(timestamp(summary.submitted_at)),
+            end_time: summary.ended_at.map(timestamp),
             counts: Some(summary.counts.into()),
-            first_submit_time: summary.first.map(timestamp),
+            first_submit_time: summary.first_submitted_at.map(timestamp),
         }
     }
 }
 
 impl TryFrom<v1::RunSummary> for RunSummary {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(message: v1::RunSummary) -> Result<Self, Malformed> {
+    fn try_from(message: v1::RunSummary) -> Result<Self, MalformedMessage> {
         Ok(RunSummary {
             run_id: RunId::new(&message.run_id),
             tag: message.tag,
@@ -98,10 +100,10 @@ impl TryFrom<v1::RunSummary> for RunSummary {
             status: run_status_back(message.status)?,
             hold: run_state_back(message.state)?.hold(),
             reason: message.reason,
-            submitted: wall_time(&needed(message.submit_time, "submit_time")?),
-            ended: message.end_time.as_ref().map(wall_time),
-            counts: needed(message.counts, "counts")?.into(),
-            first: message.first_submit_time.as_ref().map(wall_time),
+            submitted_at: wall_time(&required(message.submit_time, "submit_time")?),
+            ended_at: message.end_time.as_ref().map(wall_time),
+            counts: required(message.counts, "counts")?.into(),
+            first_submitted_at: message.first_submit_time.as_ref().map(wall_time),
         })
     }
 }
@@ -110,8 +112,8 @@ impl From<&RunRecord> for v1::RunRecord {
     fn from(record: &RunRecord) -> Self {
         v1::RunRecord {
             summary: Some((&RunSummary::of(record, "")).into()),
-            initial_parameters: values(&record.parameters_at_start),
-            final_parameters: values(&record.parameters_at_end),
+            initial_parameters: values_to_wire(&record.initial_parameters),
+            final_parameters: values_to_wire(&record.final_parameters),
             context: Some(record.context.clone()),
             first_index: record.first_index.0,
             last_index: record.last_index.0,
@@ -120,10 +122,10 @@ impl From<&RunRecord> for v1::RunRecord {
 }
 
 impl TryFrom<v1::RunRecord> for RunRecord {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(message: v1::RunRecord) -> Result<Self, Malformed> {
-        let summary = RunSummary::try_from(needed(message.summary, "summary")?)?;
+    fn try_from(message: v1::RunRecord) -> Result<Self, MalformedMessage> {
+        let summary = RunSummary::try_from(required(message.summary, "summary")?)?;
         Ok(RunRecord {
             run_id: summary.run_id,
             tag: summary.tag,
@@ -132,10 +134,10 @@ impl TryFrom<v1::RunRecord> for RunRecord {
             status: summary.status,
             hold: summary.hold,
             reason: summary.reason,
-            submitted: summary.submitted,
-            ended: summary.ended,
-            parameters_at_start: values_back(message.initial_parameters)?,
-            parameters_at_end: values_back(message.final_parameters)?,
+            submitted_at: summary.submitted_at,
+            ended_at: summary.ended_at,
+            initial_parameters: values_from_wire(message.initial_parameters)?,
+            final_parameters: values_from_wire(message.final_parameters)?,
             context: message.context.unwrap_or_default(),
             counts: summary.counts,
             first_index: LogIndex(message.first_index),
@@ -154,13 +156,13 @@ impl From<&RunLogEntry> for v1::RunLogEntry {
                 label: frame.label.to_string(),
                 status: node_status(frame.status),
             }),
-            RunLogEntry::Alike(alike) => Wire::RepeatedFrames(v1::RepeatedFrames {
-                composite: alike.composite.to_string(),
-                first_index: alike.first,
-                count: alike.count,
-                labels: alike.labels.iter().map(ToString::to_string).collect(),
-                status: node_status(alike.status),
-                nodes: alike.nodes.iter().map(Into::into).collect(),
+            RunLogEntry::Repeated(repeated) => Wire::RepeatedFrames(v1::RepeatedFrames {
+                composite: repeated.composite.to_string(),
+                first_index: repeated.first_index,
+                count: repeated.count,
+                labels: repeated.labels.iter().map(ToString::to_string).collect(),
+                status: node_status(repeated.status),
+                nodes: repeated.nodes.iter().map(Into::into).collect(),
             }),
         };
         v1::RunLogEntry { entry: Some(entry) }
@@ -168,32 +170,36 @@ impl From<&RunLogEntry> for v1::RunLogEntry {
 }
 
 impl TryFrom<v1::RunLogEntry> for RunLogEntry {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(message: v1::RunLogEntry) -> Result<Self, Malformed> {
+    fn try_from(message: v1::RunLogEntry) -> Result<Self, MalformedMessage> {
         use v1::run_log_entry::Entry as Wire;
-        Ok(match needed(message.entry, "entry")? {
+        Ok(match required(message.entry, "entry")? {
             Wire::Node(node) => RunLogEntry::Node(node.try_into()?),
             Wire::Frame(frame) => RunLogEntry::Frame(FrameRecord {
                 path: frame.path.into(),
                 label: frame.label.into(),
                 status: node_status_back(frame.status)?,
             }),
-            Wire::RepeatedFrames(alike) => RunLogEntry::Alike(alike_back(alike)?),
+            Wire::RepeatedFrames(repeated) => {
+                RunLogEntry::Repeated(repeated_frames_from_wire(repeated)?)
+            }
         })
     }
 }
 
-fn alike_back(message: v1::RepeatedFrames) -> Result<Alike, Malformed> {
-    let alike = Alike {
+fn repeated_frames_from_wire(
+    message: v1::RepeatedFrames,
+) -> Result<RepeatedFrames, MalformedMessage> {
+    let repeated = RepeatedFrames {
         composite: message.composite.into(),
-        first: message.first_index,
+        first_index: message.first_index,
         count: message.count,
         labels: message.labels.into_iter().map(Into::into).collect(),
         status: node_status_back(message.status)?,
         nodes: message.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
     };
-    if alike.is_sound() { Ok(alike) } else { Err(Malformed("count of equal items")) }
+    if repeated.is_valid() { Ok(repeated) } else { Err(MalformedMessage("count of equal items")) }
 }
 
 impl From<&NodeRecord> for v1::NodeRecord {
@@ -203,7 +209,7 @@ impl From<&NodeRecord> for v1::NodeRecord {
             status: node_status(node.status),
             reason: node.reason.to_string(),
             attempts: node.attempts.iter().map(Into::into).collect(),
-            end_index: node.ended.map(|index| index.0),
+            end_index: node.end_index.map(|index| index.0),
             outputs: node
                 .outputs
                 .iter()
@@ -212,39 +218,42 @@ impl From<&NodeRecord> for v1::NodeRecord {
                     ..named_value(key, value)
                 })
                 .collect(),
-            frame_count: node.frames,
+            frame_count: node.frame_count,
             approval: node.approval.as_deref().map(Into::into),
         }
     }
 }
 
 impl TryFrom<v1::NodeRecord> for NodeRecord {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(message: v1::NodeRecord) -> Result<Self, Malformed> {
+    fn try_from(message: v1::NodeRecord) -> Result<Self, MalformedMessage> {
         let attempts = message.attempts.into_iter().map(TryInto::try_into);
         Ok(NodeRecord {
             path: message.path.into(),
             status: node_status_back(message.status)?,
             reason: message.reason.into(),
             attempts: attempts.collect::<Result<_, _>>()?,
-            ended: message.end_index.map(LogIndex),
+            end_index: message.end_index.map(LogIndex),
             exported: message
                 .outputs
                 .iter()
                 .filter(|output| output.exported)
                 .map(|output| output_key(output.kind, &output.name))
                 .collect::<Result<_, _>>()?,
-            outputs: values_back(message.outputs)?,
-            frames: message.frame_count,
-            approval: message.approval.map(|it| it.try_into().map(Box::new)).transpose()?,
+            outputs: values_from_wire(message.outputs)?,
+            frame_count: message.frame_count,
+            approval: message
+                .approval
+                .map(|decision| decision.try_into().map(Box::new))
+                .transpose()?,
         })
     }
 }
 
 impl From<&ApprovalDecision> for v1::ApprovalDecision {
     fn from(decision: &ApprovalDecision) -> Self {
-        let ApprovalDecision { is_approved, by, comment, at } = decision.clone();
+        let ApprovalDecision { is_approved, user: by, comment, decided_at: at } = decision.clone();
         v1::ApprovalDecision {
             approved: is_approved,
             user: by,
@@ -255,12 +264,12 @@ impl From<&ApprovalDecision> for v1::ApprovalDecision {
 }
 
 impl TryFrom<v1::ApprovalDecision> for ApprovalDecision {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(message: v1::ApprovalDecision) -> Result<Self, Malformed> {
+    fn try_from(message: v1::ApprovalDecision) -> Result<Self, MalformedMessage> {
         let v1::ApprovalDecision { approved, user: by, comment, decide_time } = message;
-        let at = wall_time(&needed(decide_time, "decide_time")?);
-        Ok(ApprovalDecision { is_approved: approved, by, comment, at })
+        let at = wall_time(&required(decide_time, "decide_time")?);
+        Ok(ApprovalDecision { is_approved: approved, user: by, comment, decided_at: at })
     }
 }
 
@@ -269,35 +278,35 @@ impl From<&AttemptRecord> for v1::AttemptRecord {
         v1::AttemptRecord {
             number: attempt.number,
             status: attempt_status(attempt.status),
-            exit_reason: attempt.reason.map(exit),
-            start_time: Some(timestamp(attempt.began)),
-            duration: Some(duration(attempt.took)),
+            exit_reason: attempt.reason.map(exit_reason_to_wire),
+            start_time: Some(timestamp(attempt.started_at)),
+            duration: Some(duration(attempt.duration)),
             worker: attempt.worker.to_string(),
             log: attempt.log.map(Into::into),
             last_lines: attempt.last_lines.to_string(),
-            parameters: values(&attempt.parameters),
-            grant_index: attempt.granted.0,
-            record_index: attempt.recorded.0,
+            parameters: values_to_wire(&attempt.parameters),
+            grant_index: attempt.grant_index.0,
+            record_index: attempt.record_index.0,
         }
     }
 }
 
 impl TryFrom<v1::AttemptRecord> for AttemptRecord {
-    type Error = Malformed;
+    type Error = MalformedMessage;
 
-    fn try_from(message: v1::AttemptRecord) -> Result<Self, Malformed> {
+    fn try_from(message: v1::AttemptRecord) -> Result<Self, MalformedMessage> {
         Ok(AttemptRecord {
             number: message.number,
             status: attempt_status_back(message.status)?,
-            reason: message.exit_reason.map(exit_back).transpose()?,
-            began: wall_time(&needed(message.start_time, "start_time")?),
-            took: span(&needed(message.duration, "duration")?),
+            reason: message.exit_reason.map(exit_reason_from_wire).transpose()?,
+            started_at: wall_time(&required(message.start_time, "start_time")?),
+            duration: span(&required(message.duration, "duration")?),
             worker: message.worker.into(),
             log: message.log.map(Into::into),
             last_lines: message.last_lines.into(),
-            parameters: values_back(message.parameters)?,
-            granted: LogIndex(message.grant_index),
-            recorded: LogIndex(message.record_index),
+            parameters: values_from_wire(message.parameters)?,
+            grant_index: LogIndex(message.grant_index),
+            record_index: LogIndex(message.record_index),
         })
     }
 }

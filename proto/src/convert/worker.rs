@@ -4,31 +4,32 @@ use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId};
 use dagmar_common::lease::{
-    Begun, Ending, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, Outcome,
-    OutputValue, OutputWay, PROTOCOL, Returned, Sequenced, ToWorker, Verdict, bounded_reason,
+    FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, Outcome,
+    OutputSource, OutputValue, PROTOCOL_VERSION, ReturnedLease, Sequenced, StartedTrial, ToWorker,
+    TrialStatus, truncate_reason,
 };
 use dagmar_common::value::Value;
 
-use super::Malformed;
-use super::basics::{
-    duration, exit, exit_back, named_value, needed, output_key, span, timestamp, wall_time,
+use super::MalformedMessage;
+use super::scalars::{
+    duration, exit_reason_from_wire, exit_reason_to_wire, named_value, output_key, required, span,
+    timestamp, wall_time,
 };
-use super::starts::{StartDecoder, StartEncoder};
+use super::start_trials::{StartDecoder, StartEncoder};
 use crate::v1;
 
 pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
     use v1::lease_request::Message;
-    let Sequenced { number, message } = message;
+    let Sequenced { sequence: number, message } = message;
     let message = match message {
         FromWorker::Hello(hello) => Message::Hello(hello_to_wire(*hello)),
         FromWorker::Heartbeat(heartbeat) => {
-            let Heartbeat { received, sent, begun_sum } = heartbeat;
-            Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum: begun_sum })
+            let Heartbeat { received, sent, started_checksum } = heartbeat;
+            Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum })
         }
-        FromWorker::Begun(begun) => {
-            let trials = begun.iter().map(|Begun { fence, at }| v1::StartedTrial {
-                fence: fence.0,
-                start_time: Some(timestamp(*at)),
+        FromWorker::Started(started) => {
+            let trials = started.iter().map(|StartedTrial { fence, started_at: at }| {
+                v1::StartedTrial { fence: fence.0, start_time: Some(timestamp(*at)) }
             });
             Message::Started(v1::StartedTrials { trials: trials.collect() })
         }
@@ -48,33 +49,35 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
     v1::LeaseRequest { sequence: number, message: Some(message) }
 }
 
-pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, Malformed> {
+pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, MalformedMessage> {
     use v1::lease_request::Message;
-    let message = match needed(request.message, "lease request")? {
-        Message::Hello(hello) => FromWorker::Hello(Box::new(hello_back(hello)?)),
-        Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum: begun_sum }) => {
-            FromWorker::Heartbeat(Heartbeat { received, sent, begun_sum })
+    let message = match required(request.message, "lease request")? {
+        Message::Hello(hello) => FromWorker::Hello(Box::new(hello_from_wire(hello)?)),
+        Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum }) => {
+            FromWorker::Heartbeat(Heartbeat { received, sent, started_checksum })
         }
-        Message::Started(begun) => {
-            let begun = begun.trials.into_iter().map(|trial| {
-                let at = wall_time(&needed(trial.start_time, "start_time")?);
-                Ok(Begun { fence: Fence(trial.fence), at })
+        Message::Started(started) => {
+            let started = started.trials.into_iter().map(|trial| {
+                let at = wall_time(&required(trial.start_time, "start_time")?);
+                Ok(StartedTrial { fence: Fence(trial.fence), started_at: at })
             });
-            FromWorker::Begun(begun.collect::<Result<_, _>>()?)
+            FromWorker::Started(started.collect::<Result<_, _>>()?)
         }
         Message::Outcomes(outcomes) => {
-            let outcomes = outcomes.outcomes.into_iter().map(outcome_back);
+            let outcomes = outcomes.outcomes.into_iter().map(outcome_from_wire);
             FromWorker::Outcomes(outcomes.collect::<Result<_, _>>()?)
         }
         Message::Returned(returned) => {
             let returned = returned.leases.into_iter().map(|lease| match lease.staging_failure {
-                Some(reason) if !lease.started => Returned::not_staged(Fence(lease.fence), &reason),
-                _ => Returned::new(Fence(lease.fence), lease.started),
+                Some(reason) if !lease.started => {
+                    ReturnedLease::not_staged(Fence(lease.fence), &reason)
+                }
+                _ => ReturnedLease::new(Fence(lease.fence), lease.started),
             });
             FromWorker::Returned(returned.collect())
         }
     };
-    Ok(Sequenced { number: request.sequence, message })
+    Ok(Sequenced { sequence: request.sequence, message })
 }
 
 /// `starts` remembers what this stream has defined already.
@@ -83,16 +86,16 @@ pub fn lease_response(
     starts: &mut StartEncoder,
 ) -> v1::LeaseResponse {
     use v1::lease_response::Message;
-    let Sequenced { number, message } = message;
+    let Sequenced { sequence: number, message } = message;
     let message = match message {
-        ToWorker::HelloAnswer(answer) => Message::HelloResponse(v1::HelloResponse {
-            session: answer.session.0,
-            verdicts: answer.verdicts.into_iter().map(verdict_to_wire).collect(),
+        ToWorker::HelloResponse(hello_response) => Message::HelloResponse(v1::HelloResponse {
+            session: hello_response.session.0,
+            verdicts: hello_response.verdicts.into_iter().map(verdict_to_wire).collect(),
         }),
-        ToWorker::HeartbeatAcknowledged { number } => Message::HeartbeatAck(number),
+        ToWorker::HeartbeatAck { number } => Message::HeartbeatAck(number),
         ToWorker::Start(trials) => Message::Start(starts.encode(&trials)),
         ToWorker::Recorded(fences) => Message::Recorded(fences_to_wire(&fences)),
-        ToWorker::Refused(fences) => Message::Rejected(fences_to_wire(&fences)),
+        ToWorker::Rejected(fences) => Message::Rejected(fences_to_wire(&fences)),
         ToWorker::Cancel(fences) => Message::Cancel(fences_to_wire(&fences)),
         ToWorker::Kill(fences) => Message::Kill(fences_to_wire(&fences)),
         ToWorker::Recall(fences) => Message::Recall(fences_to_wire(&fences)),
@@ -105,26 +108,26 @@ pub fn lease_response(
 pub fn to_worker(
     response: v1::LeaseResponse,
     starts: &mut StartDecoder,
-) -> Result<Sequenced<ToWorker>, Malformed> {
+) -> Result<Sequenced<ToWorker>, MalformedMessage> {
     use v1::lease_response::Message;
-    let message = match needed(response.message, "lease response")? {
-        Message::HelloResponse(answer) => {
-            let verdicts = answer.verdicts.into_iter().map(verdict_back);
-            ToWorker::HelloAnswer(HelloAnswer {
-                session: Session(answer.session),
+    let message = match required(response.message, "lease response")? {
+        Message::HelloResponse(hello_response) => {
+            let verdicts = hello_response.verdicts.into_iter().map(verdict_from_wire);
+            ToWorker::HelloResponse(HelloResponse {
+                session: Session(hello_response.session),
                 verdicts: verdicts.collect::<Result<_, _>>()?,
             })
         }
-        Message::HeartbeatAck(number) => ToWorker::HeartbeatAcknowledged { number },
+        Message::HeartbeatAck(number) => ToWorker::HeartbeatAck { number },
         Message::Start(trials) => ToWorker::Start(starts.decode(trials)?),
-        Message::Recorded(fences) => ToWorker::Recorded(fences_back(fences)),
-        Message::Rejected(fences) => ToWorker::Refused(fences_back(fences)),
-        Message::Cancel(fences) => ToWorker::Cancel(fences_back(fences)),
-        Message::Kill(fences) => ToWorker::Kill(fences_back(fences)),
-        Message::Recall(fences) => ToWorker::Recall(fences_back(fences)),
+        Message::Recorded(fences) => ToWorker::Recorded(fences_from_wire(fences)),
+        Message::Rejected(fences) => ToWorker::Rejected(fences_from_wire(fences)),
+        Message::Cancel(fences) => ToWorker::Cancel(fences_from_wire(fences)),
+        Message::Kill(fences) => ToWorker::Kill(fences_from_wire(fences)),
+        Message::Recall(fences) => ToWorker::Recall(fences_from_wire(fences)),
         Message::Stale(v1::Stale {}) => ToWorker::Stale,
     };
-    Ok(Sequenced { number: response.sequence, message })
+    Ok(Sequenced { sequence: response.sequence, message })
 }
 
 pub fn worker_id_bytes(worker: WorkerId) -> Vec<u8> {
@@ -132,8 +135,8 @@ pub fn worker_id_bytes(worker: WorkerId) -> Vec<u8> {
 }
 
 /// Any length other than 16 bytes is malformed.
-pub fn worker_id(bytes: &[u8]) -> Result<WorkerId, Malformed> {
-    let bytes = bytes.try_into().map_err(|_| Malformed("worker_id"))?;
+pub fn worker_id(bytes: &[u8]) -> Result<WorkerId, MalformedMessage> {
+    let bytes = bytes.try_into().map_err(|_| MalformedMessage("worker_id"))?;
     Ok(WorkerId(u128::from_be_bytes(bytes)))
 }
 
@@ -144,10 +147,10 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
     let held = hello.held.iter().map(|held| v1::HeldLease {
         fence: held.fence.0,
         state: match held.state {
-            HeldAs::Queued => v1::LeaseState::Queued,
-            HeldAs::Running => v1::LeaseState::Running,
-            HeldAs::Finished => v1::LeaseState::Finished,
-            HeldAs::Gone => v1::LeaseState::Gone,
+            LeaseState::Queued => v1::LeaseState::Queued,
+            LeaseState::Running => v1::LeaseState::Running,
+            LeaseState::Finished => v1::LeaseState::Finished,
+            LeaseState::Gone => v1::LeaseState::Gone,
         }
         .into(),
     });
@@ -160,24 +163,24 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
         labels: labels.collect(),
         held: held.collect(),
         resources: resources.collect(),
-        binary_version: hello.program,
-        protocol_version: hello.protocol,
+        binary_version: hello.binary_version,
+        protocol_version: hello.protocol_version,
         lost_after: hello.lost_after.map(duration),
-        unhealthy_reason: hello.unhealthy,
+        unhealthy_reason: hello.unhealthy_reason,
     }
 }
 
-fn hello_back(hello: v1::Hello) -> Result<Hello, Malformed> {
-    if hello.protocol_version != PROTOCOL {
-        return Err(Malformed("protocol version that this coordinator speaks"));
+fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
+    if hello.protocol_version != PROTOCOL_VERSION {
+        return Err(MalformedMessage("protocol version that this coordinator speaks"));
     }
     let held = hello.held.into_iter().map(|held| {
         let state = match v1::LeaseState::try_from(held.state) {
-            Ok(v1::LeaseState::Queued) => HeldAs::Queued,
-            Ok(v1::LeaseState::Running) => HeldAs::Running,
-            Ok(v1::LeaseState::Finished) => HeldAs::Finished,
-            Ok(v1::LeaseState::Gone) => HeldAs::Gone,
-            Ok(v1::LeaseState::Unspecified) | Err(_) => return Err(Malformed("held state")),
+            Ok(v1::LeaseState::Queued) => LeaseState::Queued,
+            Ok(v1::LeaseState::Running) => LeaseState::Running,
+            Ok(v1::LeaseState::Finished) => LeaseState::Finished,
+            Ok(v1::LeaseState::Gone) => LeaseState::Gone,
+            Ok(v1::LeaseState::Unspecified) | Err(_) => return Err(MalformedMessage("held state")),
         };
         Ok(HeldFence { fence: Fence(held.fence), state })
     });
@@ -185,7 +188,7 @@ fn hello_back(hello: v1::Hello) -> Result<Hello, Malformed> {
         hello.labels.into_iter().map(|label| (label.key, label.value)).collect();
     labels.sort();
     let mut resources: Vec<_> =
-        hello.resources.into_iter().map(|one| (one.name, one.amount)).collect();
+        hello.resources.into_iter().map(|resource| (resource.name, resource.amount)).collect();
     resources.sort();
     Ok(Hello {
         worker: worker_id(&hello.worker_id)?,
@@ -193,32 +196,32 @@ fn hello_back(hello: v1::Hello) -> Result<Hello, Malformed> {
         name: hello.name,
         cpu_millis: hello.cpu_millis,
         labels,
-        program: hello.binary_version,
-        protocol: hello.protocol_version,
+        binary_version: hello.binary_version,
+        protocol_version: hello.protocol_version,
         resources,
         lost_after: hello.lost_after.as_ref().map(span),
-        unhealthy: hello.unhealthy_reason.map(|reason| bounded_reason(&reason).to_owned()),
+        unhealthy_reason: hello.unhealthy_reason.map(|reason| truncate_reason(&reason).to_owned()),
         held: held.collect::<Result<_, _>>()?,
     })
 }
 
-fn verdict_to_wire((fence, verdict): (Fence, Verdict)) -> v1::LeaseVerdict {
+fn verdict_to_wire((fence, verdict): (Fence, LeaseVerdict)) -> v1::LeaseVerdict {
     let verdict = match verdict {
-        Verdict::Keep => v1::Verdict::Keep,
-        Verdict::Kill => v1::Verdict::Kill,
-        Verdict::Cancel => v1::Verdict::Cancel,
-        Verdict::Report => v1::Verdict::Report,
+        LeaseVerdict::Keep => v1::Verdict::Keep,
+        LeaseVerdict::Kill => v1::Verdict::Kill,
+        LeaseVerdict::Cancel => v1::Verdict::Cancel,
+        LeaseVerdict::Report => v1::Verdict::Report,
     };
     v1::LeaseVerdict { fence: fence.0, verdict: verdict.into() }
 }
 
-fn verdict_back(message: v1::LeaseVerdict) -> Result<(Fence, Verdict), Malformed> {
+fn verdict_from_wire(message: v1::LeaseVerdict) -> Result<(Fence, LeaseVerdict), MalformedMessage> {
     let verdict = match v1::Verdict::try_from(message.verdict) {
-        Ok(v1::Verdict::Keep) => Verdict::Keep,
-        Ok(v1::Verdict::Kill) => Verdict::Kill,
-        Ok(v1::Verdict::Cancel) => Verdict::Cancel,
-        Ok(v1::Verdict::Report) => Verdict::Report,
-        Ok(v1::Verdict::Unspecified) | Err(_) => return Err(Malformed("verdict")),
+        Ok(v1::Verdict::Keep) => LeaseVerdict::Keep,
+        Ok(v1::Verdict::Kill) => LeaseVerdict::Kill,
+        Ok(v1::Verdict::Cancel) => LeaseVerdict::Cancel,
+        Ok(v1::Verdict::Report) => LeaseVerdict::Report,
+        Ok(v1::Verdict::Unspecified) | Err(_) => return Err(MalformedMessage("verdict")),
     };
     Ok((Fence(message.fence), verdict))
 }
@@ -227,67 +230,72 @@ fn fences_to_wire(fences: &[Fence]) -> v1::Fences {
     v1::Fences { fences: fences.iter().map(|fence| fence.0).collect() }
 }
 
-fn fences_back(message: v1::Fences) -> Vec<Fence> {
+fn fences_from_wire(message: v1::Fences) -> Vec<Fence> {
     message.fences.into_iter().map(Fence).collect()
 }
 
 fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
-    let (status, reason) = match outcome.ending {
-        Ending::Succeeded => (v1::AttemptStatus::Succeeded, None),
-        Ending::Failed(reason) => (v1::AttemptStatus::Failed, Some(exit(reason))),
-        Ending::Cancelled => (v1::AttemptStatus::Cancelled, None),
+    let (status, reason) = match outcome.status {
+        TrialStatus::Succeeded => (v1::AttemptStatus::Succeeded, None),
+        TrialStatus::Failed(reason) => {
+            (v1::AttemptStatus::Failed, Some(exit_reason_to_wire(reason)))
+        }
+        TrialStatus::Cancelled => (v1::AttemptStatus::Cancelled, None),
     };
     let outputs = outcome.outputs.iter().map(|output| {
         let v1::NamedValue { name, json, kind, .. } = named_value(&output.name, &output.value);
-        let way = match output.way {
-            OutputWay::File => v1::OutputSource::File,
-            OutputWay::Variable => v1::OutputSource::Variable,
+        let source = match output.source {
+            OutputSource::File => v1::OutputSource::File,
+            OutputSource::Variable => v1::OutputSource::Variable,
         };
-        v1::TrialOutput { name, json, kind, source: way.into() }
+        v1::TrialOutput { name, json, kind, source: source.into() }
     });
     v1::Outcome {
         fence: outcome.fence.0,
         status: status.into(),
         exit_reason: reason,
-        start_time: Some(timestamp(outcome.began)),
-        duration: Some(duration(outcome.took)),
+        start_time: Some(timestamp(outcome.started_at)),
+        duration: Some(duration(outcome.duration)),
         outputs: outputs.collect(),
         log: outcome.log.map(Into::into),
         last_lines: outcome.last_lines.to_string(),
     }
 }
 
-fn outcome_back(message: v1::Outcome) -> Result<Outcome, Malformed> {
-    let ending = match v1::AttemptStatus::try_from(message.status) {
-        Ok(v1::AttemptStatus::Succeeded) => Ending::Succeeded,
-        Ok(v1::AttemptStatus::Cancelled) => Ending::Cancelled,
-        Ok(v1::AttemptStatus::Failed) => {
-            Ending::Failed(exit_back(needed(message.exit_reason, "exit_reason")?)?)
-        }
-        _ => return Err(Malformed("outcome status")),
+fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> {
+    let status = match v1::AttemptStatus::try_from(message.status) {
+        Ok(v1::AttemptStatus::Succeeded) => TrialStatus::Succeeded,
+        Ok(v1::AttemptStatus::Cancelled) => TrialStatus::Cancelled,
+        Ok(v1::AttemptStatus::Failed) => TrialStatus::Failed(exit_reason_from_wire(required(
+            message.exit_reason,
+            "exit_reason",
+        )?)?),
+        _ => return Err(MalformedMessage("outcome status")),
     };
     let mut outputs = Vec::with_capacity(message.outputs.len());
     for output in message.outputs {
-        let way = match v1::OutputSource::try_from(output.source) {
-            Ok(v1::OutputSource::File) => OutputWay::File,
-            Ok(v1::OutputSource::Variable) => OutputWay::Variable,
-            Ok(v1::OutputSource::Unspecified) | Err(_) => return Err(Malformed("output way")),
+        let source = match v1::OutputSource::try_from(output.source) {
+            Ok(v1::OutputSource::File) => OutputSource::File,
+            Ok(v1::OutputSource::Variable) => OutputSource::Variable,
+            Ok(v1::OutputSource::Unspecified) | Err(_) => {
+                return Err(MalformedMessage("output way"));
+            }
         };
         outputs.push(OutputValue {
             name: output_key(output.kind, &output.name)?,
-            value: checked_value(&output.json)?,
-            way,
+            value: parse_canonical_json(&output.json)?,
+            source,
         });
     }
     outputs.sort_by(|a, b| a.name.cmp(&b.name));
     if outputs.windows(2).any(|pair| pair[0].name == pair[1].name) {
-        return Err(Malformed("outputs (a name stands twice)"));
+        return Err(MalformedMessage("outputs (a name stands twice)"));
     }
     Ok(Outcome {
         fence: Fence(message.fence),
-        ending,
-        began: wall_time(&needed(message.start_time, "start_time")?),
-        took: span(&needed(message.duration, "duration")?),
+        status,
+        started_at: wall_time(&required(message.start_time, "start_time")?),
+        duration: span(&required(message.duration, "duration")?),
         outputs,
         log: message.log.map(Into::into),
         last_lines: Arc::from(message.last_lines),
@@ -295,7 +303,7 @@ fn outcome_back(message: v1::Outcome) -> Result<Outcome, Malformed> {
 }
 
 /// Rejects non-canonical JSON, because outcomes are compared by their digests.
-pub(super) fn checked_value(text: &str) -> Result<Value, Malformed> {
-    let value = super::basics::json(text)?;
-    if value.spelled() == text { Ok(value) } else { Err(Malformed("json (canonical)")) }
+pub(super) fn parse_canonical_json(text: &str) -> Result<Value, MalformedMessage> {
+    let value = super::scalars::parse_json(text)?;
+    if value.raw_json() == text { Ok(value) } else { Err(MalformedMessage("json (canonical)")) }
 }

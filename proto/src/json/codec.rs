@@ -6,27 +6,27 @@ use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// Sends any message, and receives messages of one type.
-pub struct Messages(pub MessageDescriptor);
+pub struct DynamicCodec(pub MessageDescriptor);
 
-pub struct Sent;
-pub struct Received(MessageDescriptor);
+pub struct DynamicEncoder;
+pub struct DynamicDecoder(MessageDescriptor);
 
-impl Codec for Messages {
+impl Codec for DynamicCodec {
     type Encode = DynamicMessage;
     type Decode = DynamicMessage;
-    type Encoder = Sent;
-    type Decoder = Received;
+    type Encoder = DynamicEncoder;
+    type Decoder = DynamicDecoder;
 
-    fn encoder(&mut self) -> Sent {
-        Sent
+    fn encoder(&mut self) -> DynamicEncoder {
+        DynamicEncoder
     }
 
-    fn decoder(&mut self) -> Received {
-        Received(self.0.clone())
+    fn decoder(&mut self) -> DynamicDecoder {
+        DynamicDecoder(self.0.clone())
     }
 }
 
-impl Encoder for Sent {
+impl Encoder for DynamicEncoder {
     type Item = DynamicMessage;
     type Error = Status;
 
@@ -35,7 +35,7 @@ impl Encoder for Sent {
     }
 }
 
-impl Decoder for Received {
+impl Decoder for DynamicDecoder {
     type Item = DynamicMessage;
     type Error = Status;
 

@@ -5,7 +5,8 @@ mod openapi;
 mod value;
 
 use bytes::Bytes;
-use dagmar_common::error::{Code, Error, shown};
+use codec::DynamicCodec;
+use dagmar_common::error::{Code, Error, sanitize};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
@@ -17,15 +18,14 @@ use tonic::client::{Grpc, GrpcService};
 
 use crate::POOL;
 use crate::convert::{from_status, to_status};
-use codec::Messages;
 
 const JSON: &str = "application/json";
 const GRPC: &str = "application/grpc";
 /// The content type of streamed responses, with one message per line.
-const LINES: &str = "application/x-ndjson";
+const NDJSON: &str = "application/x-ndjson";
 /// The largest request. Larger graphs must be sent over gRPC.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// The OpenAPI document, for client generators.
 pub fn openapi() -> serde_json::Value {
@@ -34,27 +34,27 @@ pub fn openapi() -> serde_json::Value {
 
 /// Whether a request is a JSON call: any POST that is not gRPC.
 pub fn is_call<B>(request: &Request<B>) -> bool {
-    request.method() == Method::POST && !is_of_type(request.headers(), GRPC)
+    request.method() == Method::POST && !has_content_type(request.headers(), GRPC)
 }
 
-fn is_of_type(headers: &HeaderMap, kind: &str) -> bool {
-    let given = headers.get(CONTENT_TYPE);
-    given.is_some_and(|given| given.as_bytes().starts_with(kind.as_bytes()))
+fn has_content_type(headers: &HeaderMap, content_type: &str) -> bool {
+    let actual = headers.get(CONTENT_TYPE);
+    actual.is_some_and(|actual| actual.as_bytes().starts_with(content_type.as_bytes()))
 }
 
 /// Makes the call that a request describes, and responds in JSON. The service sees the request's
 /// extensions, but none of its headers.
-pub async fn answer<S>(request: Request<Body>, service: S) -> Response<Body>
+pub async fn transcode<S>(request: Request<Body>, service: S) -> Response<Body>
 where
     S: GrpcService<Body>,
     S::ResponseBody: http_body::Body<Data = Bytes> + Send + 'static,
     <S::ResponseBody as http_body::Body>::Error: Into<tonic::codegen::StdError>,
 {
-    call(request, service).await.unwrap_or_else(|status| refusal(&from_status(&status)))
+    call(request, service).await.unwrap_or_else(|status| error_response(&from_status(&status)))
 }
 
 /// An error response.
-pub fn refusal(error: &Error) -> Response<Body> {
+pub fn error_response(error: &Error) -> Response<Body> {
     let status = match to_status(error).code() {
         tonic::Code::InvalidArgument => StatusCode::BAD_REQUEST,
         tonic::Code::PermissionDenied => StatusCode::FORBIDDEN,
@@ -69,9 +69,9 @@ pub fn refusal(error: &Error) -> Response<Body> {
     response
 }
 
-fn respond(kind: &'static str, body: Body) -> Response<Body> {
+fn respond(content_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
@@ -83,44 +83,47 @@ where
 {
     let (head, body) = request.into_parts();
     let path = head.uri.path();
-    let method = find(path).ok_or_else(|| {
-        to_status(&Error::new(Code::Newer, format!("there is no method {}", shown(path))))
+    let method = find_method(path).ok_or_else(|| {
+        to_status(&Error::new(Code::Newer, format!("there is no method {}", sanitize(path))))
     })?;
     // Prevents CSRF: browsers send other content types cross-origin without a preflight.
-    if !is_of_type(&head.headers, JSON) {
+    if !has_content_type(&head.headers, JSON) {
         let error = Error::new(Code::Usage, format!("the request is not said to be {JSON}"));
         return Err(to_status(&error.with_help(format!("curl -H 'content-type: {JSON}'"))));
     }
-    let wrong = |message: String| to_status(&Error::new(Code::Usage, message));
+    let usage_error = |message: String| to_status(&Error::new(Code::Usage, message));
     let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| wrong(format!("the request cannot be read: {error}")))?;
-    let message = value::read(method.input(), &body.to_bytes());
+    let body = body.map_err(|error| usage_error(format!("the request cannot be read: {error}")))?;
+    let message = value::parse_message(method.input(), &body.to_bytes());
     let message = message.map_err(|error| {
-        wrong(format!("the request is no {} in JSON: {error}", method.input().name()))
+        usage_error(format!("the request is no {} in JSON: {error}", method.input().name()))
     })?;
     let mut request = tonic::Request::new(message);
     *request.extensions_mut() = head.extensions;
-    let mut client = Grpc::new(service).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = Grpc::new(service).max_decoding_message_size(RESPONSE_BYTES_MAX);
     client.ready().await.map_err(|error| Status::unavailable(error.into().to_string()))?;
-    let place = head.uri.path_and_query().cloned();
-    let place = place.unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
-    let answer = client.server_streaming(request, place, Messages(method.output())).await?;
-    let mut messages = answer.into_inner();
+    let path_and_query = head.uri.path_and_query().cloned();
+    let path_and_query =
+        path_and_query.unwrap_or_else(|| http::uri::PathAndQuery::from_static("/"));
+    let response =
+        client.server_streaming(request, path_and_query, DynamicCodec(method.output())).await?;
+    let mut messages = response.into_inner();
     if method.is_server_streaming() {
         let lines = messages.map(|message| {
-            let line = message.map_or_else(|status| failure(&status), |message| text(&message));
+            let line =
+                message.map_or_else(|status| error_line(&status), |message| json_line(&message));
             Ok::<_, Status>(http_body::Frame::data(Bytes::from(line)))
         });
-        return Ok(respond(LINES, Body::new(StreamBody::new(lines))));
+        return Ok(respond(NDJSON, Body::new(StreamBody::new(lines))));
     }
     match messages.message().await? {
-        Some(message) => Ok(respond(JSON, Body::new(Full::from(text(&message))))),
+        Some(message) => Ok(respond(JSON, Body::new(Full::from(json_line(&message))))),
         None => Err(Status::internal("the method gave no answer")),
     }
 }
 
 /// Finds the method at a path such as `/dagmar.v1.RunService/ListRuns`.
-fn find(path: &str) -> Option<MethodDescriptor> {
+fn find_method(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     let service = POOL.as_ref()?.get_service_by_name(service)?;
     // Browsers and scripts cannot send a stream.
@@ -128,13 +131,13 @@ fn find(path: &str) -> Option<MethodDescriptor> {
 }
 
 /// One line of JSON. 64-bit integers stay numbers, since ours fit in those of JavaScript.
-fn text(message: &DynamicMessage) -> Vec<u8> {
+fn json_line(message: &DynamicMessage) -> Vec<u8> {
     let options = SerializeOptions::new().stringify_64_bit_integers(false);
     let mut line = Vec::new();
     let written =
         message.serialize_with_options(&mut serde_json::Serializer::new(&mut line), &options);
     if let Err(error) = written {
-        line = failure(&Status::internal(error.to_string()));
+        line = error_line(&Status::internal(error.to_string()));
     } else {
         line.push(b'\n');
     }
@@ -142,7 +145,7 @@ fn text(message: &DynamicMessage) -> Vec<u8> {
 }
 
 /// The last line of a stream that fails.
-fn failure(status: &Status) -> Vec<u8> {
+fn error_line(status: &Status) -> Vec<u8> {
     let error = from_status(status).to_json();
     format!("{}\n", serde_json::json!({ "error": error })).into_bytes()
 }

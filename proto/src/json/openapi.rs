@@ -2,17 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use prost_reflect::{DescriptorPool, EnumDescriptor, FileDescriptor, Kind, MessageDescriptor};
-use prost_reflect::{FieldDescriptor, MethodDescriptor};
+use prost_reflect::{
+    DescriptorPool, EnumDescriptor, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
+    MethodDescriptor,
+};
 use serde_json::{Map, Value, json};
 
 const VERSION: &str = "3.1.0";
 
-/// Describes every method that [`super::answer`] can call.
-pub fn describe(methods: &DescriptorPool) -> Value {
+/// Describes every method that [`super::transcode`] can call.
+pub fn describe(pool: &DescriptorPool) -> Value {
     let mut schemas = Schemas::default();
     let mut paths = Map::new();
-    for service in methods.services().filter(|it| it.package_name().starts_with("dagmar.")) {
+    for service in
+        pool.services().filter(|candidate| candidate.package_name().starts_with("dagmar."))
+    {
         for method in service.methods().filter(|method| !method.is_client_streaming()) {
             let path = format!("/{}/{}", service.full_name(), method.name());
             paths.insert(path, json!({ "post": operation(&mut schemas, &method) }));
@@ -25,35 +29,36 @@ pub fn describe(methods: &DescriptorPool) -> Value {
         "paths": paths,
         "components": {
             "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
-            "schemas": schemas.known,
+            "schemas": schemas.by_name,
         },
     })
 }
 
 fn operation(schemas: &mut Schemas, method: &MethodDescriptor) -> Value {
     let service = method.parent_service();
-    let (kind, note) = match method.is_server_streaming() {
-        true => ("application/x-ndjson", "One message on each line."),
-        false => ("application/json", "The answer."),
+    let (content_type, note) = if method.is_server_streaming() {
+        ("application/x-ndjson", "One message on each line.")
+    } else {
+        ("application/json", "The answer.")
     };
     let request = schemas.reference(&method.input());
-    let answer = schemas.reference(&method.output());
+    let response = schemas.reference(&method.output());
     json!({
         "operationId": format!("{}_{}", service.name(), method.name()),
         "tags": [service.name()],
         "description": comment(&method.parent_file(), method.path()),
         "requestBody": { "content": { "application/json": { "schema": request } } },
         "responses": {
-            "200": { "description": note, "content": { kind: { "schema": answer } } },
+            "200": { "description": note, "content": { content_type: { "schema": response } } },
             "default": {
                 "description": "A problem: its code, its message, and what to do.",
-                "content": { "application/json": { "schema": error() } },
+                "content": { "application/json": { "schema": error_schema() } },
             },
         },
     })
 }
 
-fn error() -> Value {
+fn error_schema() -> Value {
     let (text, texts) =
         (json!({ "type": "string" }), json!({ "type": "array", "items": { "type": "string" } }));
     json!({
@@ -67,7 +72,7 @@ fn error() -> Value {
 
 #[derive(Default)]
 struct Schemas {
-    known: BTreeMap<String, Value>,
+    by_name: BTreeMap<String, Value>,
 }
 
 impl Schemas {
@@ -81,9 +86,9 @@ impl Schemas {
             "google.protobuf.Duration" => return json!({ "type": "string", "examples": ["1.5s"] }),
             _ => {}
         }
-        if !self.known.contains_key(name) {
+        if !self.by_name.contains_key(name) {
             // Messages can contain themselves.
-            self.known.insert(name.to_owned(), Value::Null);
+            self.by_name.insert(name.to_owned(), Value::Null);
             let field = |field: FieldDescriptor| {
                 (field.json_name().to_owned(), self.field(message, &field))
             };
@@ -93,7 +98,7 @@ impl Schemas {
                 "description": comment(&message.parent_file(), message.path()),
                 "properties": properties,
             });
-            self.known.insert(name.to_owned(), schema);
+            self.by_name.insert(name.to_owned(), schema);
         }
         json!({ "$ref": format!("#/components/schemas/{name}") })
     }
@@ -101,7 +106,7 @@ impl Schemas {
     fn field(&mut self, message: &MessageDescriptor, field: &FieldDescriptor) -> Value {
         let mut schema = match field.kind() {
             Kind::Message(inner) => self.reference(&inner),
-            Kind::Enum(inner) => words(&inner),
+            Kind::Enum(inner) => enum_schema(&inner),
             Kind::Bool => json!({ "type": "boolean" }),
             Kind::String => json!({ "type": "string" }),
             Kind::Bytes => json!({ "type": "string", "contentEncoding": "base64" }),
@@ -119,7 +124,7 @@ impl Schemas {
     }
 }
 
-fn words(kind: &EnumDescriptor) -> Value {
+fn enum_schema(kind: &EnumDescriptor) -> Value {
     let names: Vec<String> = kind.values().map(|value| value.name().to_owned()).collect();
     json!({ "type": "string", "enum": names })
 }
@@ -127,7 +132,8 @@ fn words(kind: &EnumDescriptor) -> Value {
 /// The leading comment of a definition. `path` is its `SourceCodeInfo` location path.
 fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let source = file.file_descriptor_proto().source_code_info.as_ref();
-    let found = source.and_then(|source| source.location.iter().find(|it| it.path == path));
-    let text = found.map(|found| found.leading_comments()).unwrap_or_default();
+    let location =
+        source.and_then(|source| source.location.iter().find(|candidate| candidate.path == path));
+    let text = location.map(|location| location.leading_comments()).unwrap_or_default();
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }

@@ -5,25 +5,25 @@ use std::convert::Infallible;
 use super::*;
 use crate::v1;
 
-/// Calls a method whose service answers with `frames`, and returns status and text.
-async fn call(path: &str, request: &str, answer: Vec<u8>) -> (u16, String) {
+/// Calls a method whose service responds with `frames`, and returns status and text.
+async fn call(path: &str, request: &str, frames: Vec<u8>) -> (u16, String) {
     let request = Request::post(path).header(CONTENT_TYPE, JSON).body(request.to_owned());
-    send(request.unwrap(), answer).await
+    send(request.unwrap(), frames).await
 }
 
-async fn send(request: Request<String>, answer: Vec<u8>) -> (u16, String) {
+async fn send(request: Request<String>, frames: Vec<u8>) -> (u16, String) {
     let service = tower::service_fn(move |_: Request<Body>| {
-        let answer = answer.clone();
+        let frames = frames.clone();
         async move {
             let mut trailers = http::HeaderMap::new();
             trailers.insert("grpc-status", HeaderValue::from_static("0"));
-            let body = Full::new(Bytes::from(answer));
+            let body = Full::new(Bytes::from(frames));
             let body = body.with_trailers(async move { Some(Ok::<_, Infallible>(trailers)) });
             Ok::<_, Infallible>(respond("application/grpc", Body::new(body)))
         }
     });
     let request = request.map(|text| Body::new(Full::from(text)));
-    let response = super::answer(request, service).await;
+    let response = super::transcode(request, service).await;
     let status = response.status().as_u16();
     let text = response.into_body().collect().await.unwrap().to_bytes();
     (status, String::from_utf8(text.to_vec()).unwrap())
@@ -36,8 +36,8 @@ fn frame(message: &impl prost::Message) -> Vec<u8> {
 
 #[test]
 fn requests_are_parsed_with_numbers_enums_and_lists() {
-    let kind = find("/dagmar.v1.RunService/ListRuns").unwrap().input();
-    let read = |text: &str| value::read(kind.clone(), text.as_bytes());
+    let kind = find_method("/dagmar.v1.RunService/ListRuns").unwrap().input();
+    let read = |text: &str| value::parse_message(kind.clone(), text.as_bytes());
     let text = r#"{"pageSize": 7, "statuses": ["RUN_STATUS_FAILED", 2], "tag": null}"#;
     let request: v1::ListRunsRequest = read(text).unwrap().transcode_to().unwrap();
     let statuses = vec![v1::RunStatus::Failed.into(), v1::RunStatus::Succeeded.into()];
@@ -50,20 +50,23 @@ fn requests_are_parsed_with_numbers_enums_and_lists() {
 
 #[test]
 fn every_method_without_a_request_stream_is_described() {
-    let all = openapi();
-    let paths = all["paths"].as_object().unwrap();
-    assert!(paths.len() > 15 && !paths.contains_key("/dagmar.v1.BlobService/PutBlobs"), "{all:#}");
+    let document = openapi();
+    let paths = document["paths"].as_object().unwrap();
+    assert!(
+        paths.len() > 15 && !paths.contains_key("/dagmar.v1.BlobService/PutBlobs"),
+        "{document:#}"
+    );
     let list = &paths["/dagmar.v1.RunService/ListRuns"]["post"];
     assert!(
         list["description"].as_str().unwrap().starts_with("Lists runs, live and ended"),
         "{list}"
     );
-    let schemas = &all["components"]["schemas"];
+    let schemas = &document["components"]["schemas"];
     let run = &schemas["dagmar.v1.RunSummary"]["properties"];
     assert_eq!(run["submitTime"]["format"], "date-time");
     assert_eq!(run["status"]["enum"][3], "RUN_STATUS_FAILED");
     // Every reference resolves.
-    let text = all.to_string();
+    let text = document.to_string();
     for part in text.split("#/components/schemas/").skip(1) {
         let name = part.split('"').next().unwrap();
         assert!(schemas[name].is_object(), "{name}");

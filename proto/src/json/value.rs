@@ -7,18 +7,18 @@ use serde::forward_to_deserialize_any;
 use serde_json::{Error, Value};
 
 /// Parses a message in the protobuf JSON mapping. Empty input is an empty message.
-pub fn read(kind: MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Error> {
+pub fn parse_message(descriptor: MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Error> {
     if text.is_empty() {
-        return Ok(DynamicMessage::new(kind));
+        return Ok(DynamicMessage::new(descriptor));
     }
-    DynamicMessage::deserialize(kind, Plain(serde_json::from_slice(text)?))
+    DynamicMessage::deserialize(descriptor, NativeNumbers(serde_json::from_slice(text)?))
 }
 
 /// A value that presents numbers as numbers. With `arbitrary_precision`, serde_json presents them
 /// as maps to `deserialize_any`.
-struct Plain(Value);
+struct NativeNumbers(Value);
 
-impl<'de> Deserializer<'de> for Plain {
+impl<'de> Deserializer<'de> for NativeNumbers {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -32,10 +32,10 @@ impl<'de> Deserializer<'de> for Plain {
             },
             Value::String(text) => visitor.visit_string(text),
             Value::Array(values) => {
-                visitor.visit_seq(SeqDeserializer::new(values.into_iter().map(Plain)))
+                visitor.visit_seq(SeqDeserializer::new(values.into_iter().map(NativeNumbers)))
             }
             Value::Object(fields) => {
-                let fields = fields.into_iter().map(|(name, value)| (name, Plain(value)));
+                let fields = fields.into_iter().map(|(name, value)| (name, NativeNumbers(value)));
                 visitor.visit_map(MapDeserializer::new(fields))
             }
         }
@@ -54,10 +54,10 @@ impl<'de> Deserializer<'de> for Plain {
     }
 }
 
-impl<'de> IntoDeserializer<'de, Error> for Plain {
-    type Deserializer = Plain;
+impl<'de> IntoDeserializer<'de, Error> for NativeNumbers {
+    type Deserializer = NativeNumbers;
 
-    fn into_deserializer(self) -> Plain {
+    fn into_deserializer(self) -> NativeNumbers {
         self
     }
 }

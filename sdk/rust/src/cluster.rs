@@ -2,11 +2,11 @@
 
 use std::io::{self, Write};
 
-use dagmar_api::{NoticeLevel, Notices, RunAccess, RunService, bracketed, check_has_ended};
+use dagmar_api::{NoticeLevel, Notices, RunAccess, RunService, check_has_ended, format_step_path};
 use dagmar_client::{Client, connection, contexts};
-use dagmar_common::error::{Code, visible};
+use dagmar_common::error::{Code, escape_invisible};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::follow::{Change, Detail, StepChange};
+use dagmar_common::record::watch::{RunChange, StepChange, WatchDetail};
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_proto::v1::GetRunLogRequest;
 use dagmar_submission::{ProjectDir, SubmissionBuilder};
@@ -24,14 +24,14 @@ impl Cluster {
     pub fn connect(target: &str) -> Result<Cluster, Error> {
         connection::install_crypto_provider();
         let (addresses, credentials) = contexts::find(target, None)?;
-        Ok(Cluster { client: Client::join(&addresses, &credentials)?.notifying(stderr()) })
+        Ok(Cluster { client: Client::connect(&addresses, &credentials)?.with_notices(stderr()) })
     }
 
     /// Waits for the end of a run, and reports the steps that fail.
     fn wait(&self, run: &RunId, notices: &Notices) -> Result<(), ServiceError> {
-        for change in self.client.watch(run, Detail::Steps)? {
+        for change in self.client.watch(run, WatchDetail::Steps)? {
             match change {
-                Change::Step(StepChange {
+                RunChange::Step(StepChange {
                     status: NodeStatus::Failed,
                     path,
                     ended,
@@ -40,9 +40,12 @@ impl Cluster {
                 }) => {
                     let cause = ended.map_or(reason, |attempt| attempt.last_line);
                     let separator = if cause.is_empty() { "" } else { ": " };
-                    notices.info(format!("{run}/{} failed{separator}{cause}", bracketed(&path)));
+                    notices.info(format!(
+                        "{run}/{} failed{separator}{cause}",
+                        format_step_path(&path)
+                    ));
                 }
-                Change::Ended { .. } => return Ok(()),
+                RunChange::Ended { .. } => return Ok(()),
                 _ => {}
             }
         }
@@ -81,7 +84,7 @@ impl Pipeline {
 pub(crate) fn stderr() -> Notices {
     Notices::new(|level, text| {
         let prefix = if level == NoticeLevel::Warning { "warning: " } else { "" };
-        let lines: Vec<String> = text.lines().map(visible).collect();
+        let lines: Vec<String> = text.lines().map(escape_invisible).collect();
         if !lines.is_empty() {
             // A closed stderr must not stop a run.
             let _ = writeln!(io::stderr(), "{prefix}{}", lines.join("\n"));

@@ -18,7 +18,7 @@ pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 type Function = Box<dyn Fn(Json) -> Result<Json, Failure>>;
 
 /// The first argument of a process that calls a function for a step.
-const CALL: &str = "dagmar-call";
+const CALL_ARGUMENT: &str = "dagmar-call";
 
 /// Functions that steps can call.
 #[derive(Default)]
@@ -36,7 +36,8 @@ impl Functions {
         let call = move |parameters: Json| {
             let input = serde_json::from_value(parameters);
             // serde deserializes `()` from null, but not from a map.
-            let input = input.or_else(|why| serde_json::from_value(Json::Null).map_err(|_| why))?;
+            let input =
+                input.or_else(|error| serde_json::from_value(Json::Null).map_err(|_| error))?;
             Ok(serde_json::to_value(function(input)?)?)
         };
         self.0.insert(name.to_owned(), Box::new(call));
@@ -49,19 +50,22 @@ impl Functions {
             return Err(Error::NoFunction(name.to_owned()));
         }
         let program = env::current_exe().map_err(Error::Program)?;
-        Ok(Step::program([&*program.to_string_lossy(), CALL, name]))
+        Ok(Step::program([&*program.to_string_lossy(), CALL_ARGUMENT, name]))
     }
 
     /// If this process was started for a step, calls its function and returns the code to exit
     /// with. Call it first in `main`.
-    pub fn answer(&self) -> Option<ExitCode> {
+    pub fn dispatch(&self) -> Option<ExitCode> {
         let mut arguments = env::args().skip(1);
-        let name = arguments.next().filter(|first| first == CALL).and_then(|_| arguments.next())?;
-        let done = match self.0.get(&name) {
+        let name = arguments
+            .next()
+            .filter(|first| first == CALL_ARGUMENT)
+            .and_then(|_| arguments.next())?;
+        let result = match self.0.get(&name) {
             Some(function) => call(function),
             None => Err(format!("this program has no function `{name}`").into()),
         };
-        Some(match done {
+        Some(match result {
             Ok(()) => ExitCode::SUCCESS,
             Err(failure) => {
                 eprintln!("{name}: {failure}");

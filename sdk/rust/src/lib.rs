@@ -9,10 +9,9 @@ mod functions;
 mod pipeline;
 mod run;
 
+pub use cluster::Cluster;
 pub use dagmar_common::error::Error as ServiceError;
 pub use dagmar_compiler::{Diagnostic, Diagnostics, Severity};
-
-pub use cluster::Cluster;
 pub use error::Error;
 pub use functions::{Failure, Functions};
 pub use pipeline::{Pipeline, Step, Steps};

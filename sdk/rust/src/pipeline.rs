@@ -23,12 +23,12 @@ struct Keys(Vec<(String, String)>);
 
 impl Keys {
     fn set(mut self, name: &str, value: String) -> Self {
-        self.0.retain(|(known, _)| known != name);
+        self.0.retain(|(other, _)| other != name);
         self.0.push((name.to_owned(), value));
         self
     }
 
-    fn text(&self) -> String {
+    fn to_json(&self) -> String {
         let entry = |(name, value): &(String, String)| format!("{}:{value}", json!(name));
         format!("{{{}}}", self.0.iter().map(entry).collect::<Vec<_>>().join(","))
     }
@@ -37,7 +37,7 @@ impl Keys {
 impl Pipeline {
     pub fn new(name: &str, steps: Steps) -> Self {
         let keys = Keys::default().set("name", json!(name).to_string());
-        Pipeline { keys: keys.set("steps", steps.0.text()), parameters: Keys::default() }
+        Pipeline { keys: keys.set("steps", steps.0.to_json()), parameters: Keys::default() }
     }
 
     #[must_use]
@@ -55,7 +55,7 @@ impl Pipeline {
 
     /// The pipeline file as JSON, which is also valid YAML.
     pub fn to_json(&self) -> String {
-        self.keys.clone().set("parameters", self.parameters.text()).text()
+        self.keys.clone().set("parameters", self.parameters.to_json()).to_json()
     }
 }
 
@@ -63,11 +63,11 @@ impl Steps {
     /// Adds a step. It starts immediately unless it has dependencies.
     #[must_use]
     pub fn add(self, name: &str, step: Step) -> Self {
-        Steps(self.0.set(name, step.0.text()))
+        Steps(self.0.set(name, step.0.to_json()))
     }
 
     fn branch(&self) -> String {
-        Keys::default().set("steps", self.0.text()).text()
+        Keys::default().set("steps", self.0.to_json()).to_json()
     }
 }
 
@@ -78,21 +78,22 @@ impl Step {
     }
 
     /// A program with its arguments.
-    pub fn program<'a>(words: impl IntoIterator<Item = &'a str>) -> Self {
-        Step(Keys::default()).with("command", words.into_iter().collect::<Vec<_>>())
+    pub fn program<'a>(argv: impl IntoIterator<Item = &'a str>) -> Self {
+        Step(Keys::default()).with("command", argv.into_iter().collect::<Vec<_>>())
     }
 
     /// Runs these steps once for each item of a list, which they receive as the parameter `item`.
     pub fn map(list: &str, item: &str, steps: Steps) -> Self {
         let step = Step(Keys::default()).with("type", "map").with("iterate_on", list);
-        step.with("iterate_as", item).holds("branch", steps.branch())
+        step.with("iterate_as", item).with_raw("branch", steps.branch())
     }
 
     /// Runs groups of steps concurrently.
     pub fn parallel<'a>(branches: impl IntoIterator<Item = (&'a str, Steps)>) -> Self {
         let branches = branches.into_iter();
-        let all = branches.fold(Keys::default(), |all, (name, it)| all.set(name, it.branch()));
-        Step(Keys::default()).with("type", "parallel").holds("branches", all.text())
+        let keys =
+            branches.fold(Keys::default(), |keys, (name, steps)| keys.set(name, steps.branch()));
+        Step(Keys::default()).with("type", "parallel").with_raw("branches", keys.to_json())
     }
 
     /// Starts the step when all of these have succeeded.
@@ -104,10 +105,10 @@ impl Step {
     /// Sets any other key of a step: `retry`, `timeout`, `resources`, `when` and so on.
     #[must_use]
     pub fn with(self, key: &str, value: impl Into<Json>) -> Self {
-        self.holds(key, value.into().to_string())
+        self.with_raw(key, value.into().to_string())
     }
 
-    fn holds(self, key: &str, text: String) -> Self {
+    fn with_raw(self, key: &str, text: String) -> Self {
         Step(self.0.set(key, text))
     }
 }

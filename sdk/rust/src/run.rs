@@ -5,14 +5,13 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use serde::de::DeserializeOwned;
-use serde_json::Value as Json;
-
 use dagmar_client::contexts;
 use dagmar_compiler::{PipelineSource, graph_file};
 use dagmar_storage::files;
 use dagmar_submission::ProjectDir;
 use dagmar_submission::source::{self, Overrides, PipelineFile};
+use serde::de::DeserializeOwned;
+use serde_json::Value as Json;
 
 use crate::{Cluster, Error, Pipeline, cluster};
 

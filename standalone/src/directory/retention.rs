@@ -10,18 +10,18 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
-use dagmar_runs::remove::not_ended;
-use dagmar_runs::{Backend, BlobSource, Footprint, Retention, blobs, index};
+use dagmar_runs::remove::not_ended_error;
+use dagmar_runs::{BlobSource, Retention, RunBackend, RunFootprint, blobs, index};
 use dagmar_storage::{BLOB_RETENTION, BlobStore, ResultCache};
 
-use super::{Directory, not_found};
+use super::{StandaloneBackend, not_found};
 use crate::archiving;
-use crate::live::{self, Standing};
+use crate::live::{self, RunPresence};
 
 /// File times lag behind the clock by up to one tick of the kernel.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 
-impl Directory {
+impl StandaloneBackend {
     /// Opens the catalog, and creates it if necessary.
     pub fn catalog(&self) -> Result<&BlobStore, Error> {
         if let Some(store) = self.catalog.get() {
@@ -37,7 +37,7 @@ impl Directory {
     }
 }
 
-impl BlobSource for Directory {
+impl BlobSource for StandaloneBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
         self.catalog()?.read(blob)
     }
@@ -47,12 +47,12 @@ impl BlobSource for Directory {
     }
 }
 
-impl Retention for Directory {
+impl Retention for StandaloneBackend {
     fn prepare_deletion(&self) -> Result<(), Error> {
         // A run that has just ended is listed as live until its process has archived it.
-        for (run, standing) in live::list(&self.project)? {
-            if matches!(standing, Ok(Standing::Owned(_))) {
-                self.settled(&run)?;
+        for (run, presence) in live::list(&self.project)? {
+            if matches!(presence, Ok(RunPresence::Owned(_))) {
+                self.settled_presence(&run)?;
             }
         }
         archiving::clean_up(&self.project)
@@ -69,10 +69,10 @@ impl Retention for Directory {
     }
 
     fn await_archive(&self, run: &RunId) -> Result<bool, Error> {
-        match self.settled(run)? {
-            Some(Standing::Ended) => Ok(true),
+        match self.settled_presence(run)? {
+            Some(RunPresence::Ended) => Ok(true),
             Some(_) if self.is_archived(run) => Ok(true),
-            Some(_) => Err(not_ended(run)),
+            Some(_) => Err(not_ended_error(run)),
             // Its archive may have been deleted by hand.
             None => {
                 let indexed = index::read(&self.project.history())?.runs;
@@ -89,15 +89,15 @@ impl Retention for Directory {
             .collect())
     }
 
-    fn each_root(
+    fn visit_roots(
         &self,
         removed: &BTreeSet<RunId>,
         visit: &mut dyn FnMut(Digest),
     ) -> Result<(), Error> {
-        let runs = live::with_checkpoints(&self.project);
+        let runs = live::runs_with_checkpoints(&self.project);
         for run in runs.iter().filter(|run| !removed.contains(run)) {
             for listing in self.checkpoints_of(run)? {
-                blobs::each_of_checkpoint(listing, self, visit)?;
+                blobs::visit_checkpoint(listing, self, visit)?;
             }
         }
         Ok(())
@@ -114,7 +114,7 @@ impl Retention for Directory {
     fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
         let Some(store) = self.existing_catalog()? else { return Ok(Vec::new()) };
         let is_unused =
-            |blob: &Digest| store.used(*blob).is_some_and(|at| at < clock::system(time));
+            |blob: &Digest| store.last_used(*blob).is_some_and(|at| at < clock::system(time));
         let unused: Vec<Digest> = blobs.iter().copied().filter(is_unused).collect();
         store.remove(&unused).map(|()| unused)
     }
@@ -126,12 +126,16 @@ impl Retention for Directory {
         work(0)
     }
 
-    fn begin_removal(&self, _: &BTreeSet<RunId>, footprint: &mut Footprint) -> Result<(), Error> {
+    fn begin_removal(
+        &self,
+        _: &BTreeSet<RunId>,
+        footprint: &mut RunFootprint,
+    ) -> Result<(), Error> {
         let Some(store) = self.existing_catalog()? else {
             footprint.blobs.clear();
             return Ok(());
         };
-        footprint.blobs.retain(|blob| store.has(*blob));
+        footprint.blobs.retain(|blob| store.contains(*blob));
         // A directory has no background thread for garbage collection.
         footprint.blobs.extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);
         // Failed attempts have stored files that no run log references.
@@ -147,13 +151,13 @@ impl Retention for Directory {
     fn finish_removal(
         &self,
         runs: &BTreeSet<RunId>,
-        _footprint: Footprint,
+        _footprint: RunFootprint,
         _deleted: &[Digest],
     ) -> Result<(), Error> {
-        runs.iter().for_each(|run| live::forget_kept(&self.project, run));
-        let cache = ResultCache::beside(&self.project.catalog());
-        let forgotten = cache.forget(|run| runs.contains(run)).map(drop);
-        forgotten.map_err(|error| Error::storage("clean up", &cache.path(""), &error))
+        runs.iter().for_each(|run| live::remove_checkpoints(&self.project, run));
+        let cache = ResultCache::next_to(&self.project.catalog());
+        let removed = cache.remove_runs(|run| runs.contains(run)).map(drop);
+        removed.map_err(|error| Error::storage("clean up", &cache.path(""), &error))
     }
 
     fn finish_collection(&self, _deleted: &[Digest]) -> Result<(), Error> {

@@ -4,12 +4,12 @@
 //! decide what its step sees and whether it runs. It then stores the record of its own step. The
 //! last process imports all records and writes the archive.
 
-mod depot;
-mod part;
 mod plan;
+mod process;
 mod records;
 mod run;
+mod store;
 
-pub use depot::ExportStore;
-pub use plan::Plan;
+pub use plan::ExportPlan;
 pub use run::{ExportedRun, Invocation};
+pub use store::ExportStore;

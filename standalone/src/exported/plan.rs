@@ -12,7 +12,7 @@ use super::ExportStore;
 use crate::code_identities;
 
 /// Everything that the processes of an exported run share, except its name.
-pub struct Plan {
+pub struct ExportPlan {
     /// A graph as `dagmar compile` writes it.
     pub graph: Digest,
     /// The configuration that the run log shows, with the hash of the project's files.
@@ -20,33 +20,34 @@ pub struct Plan {
     pub code: CodeIdentity,
 }
 
-impl Plan {
+impl ExportPlan {
     /// Stores the plan and returns the hash by which the exported steps refer to it.
-    pub fn send(&self, depot: &ExportStore) -> Result<Digest, Error> {
+    pub fn upload(&self, export_store: &ExportStore) -> Result<Digest, Error> {
         let graph = self.graph.to_string();
         let code = code_identities::to_json(&self.code);
         let plan =
             json!({ "graph": graph, "context": self.context.to_bytes().to_vec(), "code": code });
-        depot.keep(plan.to_string().as_bytes())
+        export_store.put(plan.to_string().as_bytes())
     }
 
     /// Downloads the graph, and returns its file.
     pub fn download_graph(&self, store: &ExportStore) -> Result<PathBuf, Error> {
-        store.bring(vec![self.graph])?;
-        Ok(store.here.path(self.graph))
+        store.download(vec![self.graph])?;
+        Ok(store.cache.path(self.graph))
     }
 
-    pub fn fetch(depot: &ExportStore, name: &str) -> Result<Plan, Error> {
-        let bad = || {
+    pub fn fetch(export_store: &ExportStore, name: &str) -> Result<ExportPlan, Error> {
+        let invalid = || {
             Error::new(Code::Usage, format!("{name} is no plan of an exported run"))
                 .with_help("dagmar compile FILE --to argo    writes a workflow with a new plan")
         };
-        let digest = Digest::from_hex(name).ok_or_else(bad)?;
-        let plan: Json = serde_json::from_slice(&depot.content(digest)?).map_err(|_| bad())?;
-        let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(bad)?;
-        let code = code_identities::from_json(&plan["code"]).ok_or_else(bad)?;
+        let digest = Digest::from_hex(name).ok_or_else(invalid)?;
+        let plan: Json =
+            serde_json::from_slice(&export_store.content(digest)?).map_err(|_| invalid())?;
+        let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(invalid)?;
+        let code = code_identities::from_json(&plan["code"]).ok_or_else(invalid)?;
         let context: Vec<u8> =
-            serde_json::from_value(plan["context"].clone()).map_err(|_| bad())?;
-        Ok(Plan { graph, context: RunContext::from_bytes(&context)?, code })
+            serde_json::from_value(plan["context"].clone()).map_err(|_| invalid())?;
+        Ok(ExportPlan { graph, context: RunContext::from_bytes(&context)?, code })
     }
 }

@@ -9,13 +9,15 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::data::DataFile;
+use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::segment::{SegmentName, SegmentWriter, Unreadable, read_segment};
+use dagmar_common::record::segment::{
+    ArchiveDecodeError, SegmentInfo, SegmentWriter, read_segment,
+};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::retry::gathered;
+use dagmar_coordinator_core::retry::encode_step_records;
 use dagmar_storage::segments::segment_path;
 
 use super::ExportStore;
@@ -29,83 +31,90 @@ pub struct StepRecord {
 
 /// The ended steps of a run, by dot path.
 #[derive(Clone, Debug, Default)]
-pub struct Records {
+pub struct StepRecords {
     steps: BTreeMap<Arc<str>, StepRecord>,
 }
 
 const NO_LOG: &str = "none";
 
-fn place(run: &RunId) -> String {
+fn steps_prefix(run: &RunId) -> String {
     format!("steps/{run}")
 }
 
 /// Binds a run name to a plan. Rejects any other plan, whose steps would mistake this run's records
 /// for their own.
-pub fn claim_name(depot: &ExportStore, run: &RunId, plan: &str) -> Result<(), Error> {
-    let place = format!("plans/{run}");
-    let mut plans = depot.wait(depot.shared.list_after(&place, ""))?;
+pub fn claim_name(export_store: &ExportStore, run: &RunId, plan: &str) -> Result<(), Error> {
+    let prefix = format!("plans/{run}");
+    let mut plans = export_store.block_on(export_store.shared.list_after(&prefix, ""))?;
     if plans.is_empty() {
-        depot.wait(depot.shared.put_marker(&format!("{place}/{plan}")))?;
+        export_store.block_on(export_store.shared.put_marker(&format!("{prefix}/{plan}")))?;
         // Another plan may have claimed the name concurrently.
-        plans = depot.wait(depot.shared.list_after(&place, ""))?;
+        plans = export_store.block_on(export_store.shared.list_after(&prefix, ""))?;
     }
-    if plans.iter().all(|known| known == plan) {
+    if plans.iter().all(|other| other == plan) {
         return Ok(());
     }
-    Err(Error::new(Code::RunIdTaken, format!("{} has a run {run} already", depot.shared.url()))
-        .with_detail(
-            "that run comes from another `dagmar compile`, and its results are not for this one",
-        )
-        .with_help("start this run with another name")
-        .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
+    Err(Error::new(
+        Code::RunIdTaken,
+        format!("{} has a run {run} already", export_store.shared.url()),
+    )
+    .with_detail(
+        "that run comes from another `dagmar compile`, and its results are not for this one",
+    )
+    .with_help("start this run with another name")
+    .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
 }
 
 /// Marks a step as started, to distinguish a lost process from a step that never started.
-pub fn mark_step_started(depot: &ExportStore, run: &RunId, path: &str) -> Result<(), Error> {
+pub fn mark_step_started(export_store: &ExportStore, run: &RunId, path: &str) -> Result<(), Error> {
     let name = Digest::of(path.as_bytes());
-    depot.wait(depot.shared.put_marker(&format!("begun/{run}/{name}")))
+    export_store.block_on(export_store.shared.put_marker(&format!("begun/{run}/{name}")))
 }
 
-pub fn has_begun(depot: &ExportStore, run: &RunId, path: &str) -> Result<bool, Error> {
+pub fn has_started(export_store: &ExportStore, run: &RunId, path: &str) -> Result<bool, Error> {
     let name = Digest::of(path.as_bytes()).to_string();
-    let names = depot.wait(depot.shared.list_after(&format!("begun/{run}"), ""))?;
+    let names =
+        export_store.block_on(export_store.shared.list_after(&format!("begun/{run}"), ""))?;
     Ok(names.contains(&name))
 }
 
 impl StepRecord {
     /// Stores the record, which makes it visible to steps that start later.
-    pub fn send(&self, depot: &ExportStore, run: &RunId) -> Result<(), Error> {
+    pub fn upload(&self, export_store: &ExportStore, run: &RunId) -> Result<(), Error> {
         let mut segment = SegmentWriter::default();
         let entry = RunLogEntry::Node(self.node.clone());
         // One record is far smaller than a segment.
         segment.push(&entry);
         let Some((_, bytes)) = segment.finish() else { return Ok(()) };
-        let record = depot.keep(&bytes)?;
+        let record = export_store.put(&bytes)?;
         let log = self.log.map_or_else(|| NO_LOG.to_owned(), |log| log.to_string());
-        depot.wait(depot.shared.put_marker(&format!("{}/{record}-{log}", place(run))))
+        export_store.block_on(
+            export_store.shared.put_marker(&format!("{}/{record}-{log}", steps_prefix(run))),
+        )
     }
 }
 
-impl Records {
-    pub fn fetch(depot: &ExportStore, run: &RunId) -> Result<Records, Error> {
-        let names = depot.wait(depot.shared.list_after(&place(run), ""))?;
-        let marks = names.iter().filter_map(|name| {
+impl StepRecords {
+    pub fn fetch(export_store: &ExportStore, run: &RunId) -> Result<StepRecords, Error> {
+        let names =
+            export_store.block_on(export_store.shared.list_after(&steps_prefix(run), ""))?;
+        let markers = names.iter().filter_map(|name| {
             let (record, log) = name.split_once('-')?;
             Some((Digest::from_hex(record)?, Digest::from_hex(log)))
         });
-        let marks: Vec<_> = marks.collect();
-        depot.bring(marks.iter().map(|(record, _)| *record).collect())?;
-        let mut records = Records::default();
-        for (digest, log) in marks {
-            let bytes = depot.here.content(digest)?;
-            let name = SegmentName { digest, bytes: bytes.len() as u64, entries: 1 };
+        let markers: Vec<_> = markers.collect();
+        export_store.download(markers.iter().map(|(record, _)| *record).collect())?;
+        let mut records = StepRecords::default();
+        for (digest, log) in markers {
+            let bytes = export_store.cache.content(digest)?;
+            let name = SegmentInfo { digest, bytes: bytes.len() as u64, entries: 1 };
             let read = read_segment(&name, &bytes, &mut |entry| {
                 if let RunLogEntry::Node(node) = entry
                     && (node.status.has_ended() || !records.steps.contains_key(&node.path))
                 {
                     records.steps.insert(node.path.clone(), StepRecord { node, log });
                 }
-                Ok::<(), Unreadable>(())
+                Ok::<(), ArchiveDecodeError>(())
             });
             read.map_err(|error| unreadable(&error))?;
         }
@@ -122,14 +131,19 @@ impl Records {
     }
 
     /// The start time of the first step.
-    pub fn began(&self) -> Option<WallTime> {
+    pub fn started_at(&self) -> Option<WallTime> {
         let attempts = self.steps.values().flat_map(|step| &step.node.attempts);
-        attempts.map(|attempt| attempt.began).min()
+        attempts.map(|attempt| attempt.started_at).min()
     }
 
     /// Marks a step as lost: its process was killed before it stored a record. Every process that
     /// detects this stores the same bytes.
-    pub fn lose(&mut self, depot: &ExportStore, run: &RunId, path: Arc<str>) -> Result<(), Error> {
+    pub fn mark_lost(
+        &mut self,
+        export_store: &ExportStore,
+        run: &RunId,
+        path: Arc<str>,
+    ) -> Result<(), Error> {
         let stopped = self.steps.remove(&path).map(|step| (step.node.attempts, step.log));
         let (attempts, log) = stopped.unwrap_or_default();
         let node = NodeRecord {
@@ -137,14 +151,14 @@ impl Records {
             status: NodeStatus::Failed,
             reason: "its process was killed before it could store a result".into(),
             attempts,
-            ended: None,
+            end_index: None,
             outputs: Vec::new(),
             exported: Vec::new(),
-            frames: 0,
+            frame_count: 0,
             approval: None,
         };
         let record = StepRecord { node, log };
-        record.send(depot, run)?;
+        record.upload(export_store, run)?;
         self.steps.insert(path, record);
         Ok(())
     }
@@ -152,32 +166,36 @@ impl Records {
     /// Encodes the records as steps for a run to import.
     pub fn to_import(&self) -> Result<Vec<u8>, Error> {
         let nodes = self.steps.values().map(|step| step.node.clone());
-        Ok(gathered(nodes))
+        Ok(encode_step_records(nodes))
     }
 
     /// Downloads the artifacts of all steps.
-    pub fn download_artifacts(&self, depot: &ExportStore) -> Result<(), Error> {
+    pub fn download_artifacts(&self, export_store: &ExportStore) -> Result<(), Error> {
         let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
-        let files = outputs.filter_map(|(name, value)| DataFile::read(name, value));
-        depot.bring(files.filter(|file| file.is_stored).map(|file| file.blob).collect())
+        let files = outputs.filter_map(|(name, value)| ArtifactFile::from_output(name, value));
+        export_store.download(files.filter(|file| file.is_stored).map(|file| file.blob).collect())
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and updates the records
     /// to point there.
-    pub fn place_logs(&mut self, depot: &ExportStore, directory: &Path) -> Result<(), Error> {
-        let made = fs::create_dir_all(directory);
-        made.map_err(|error| Error::storage("make", directory, &error))?;
-        depot.bring(self.steps.values().filter_map(|step| step.log).collect())?;
+    pub fn download_logs(
+        &mut self,
+        export_store: &ExportStore,
+        directory: &Path,
+    ) -> Result<(), Error> {
+        let created = fs::create_dir_all(directory);
+        created.map_err(|error| Error::storage("make", directory, &error))?;
+        export_store.download(self.steps.values().filter_map(|step| step.log).collect())?;
         for (number, step) in (1..).zip(self.steps.values_mut()) {
             let Some(log) = step.log else { continue };
-            depot.here.copy(log, &segment_path(directory, number))?;
-            let places = step.node.attempts.iter_mut().filter_map(|it| it.log.as_mut());
-            places.for_each(|place| place.segment = number);
+            export_store.cache.copy(log, &segment_path(directory, number))?;
+            let locations = step.node.attempts.iter_mut().filter_map(|it| it.log.as_mut());
+            locations.for_each(|location| location.segment = number);
         }
         Ok(())
     }
 }
 
-fn unreadable(error: &Unreadable) -> Error {
+fn unreadable(error: &ArchiveDecodeError) -> Error {
     Error::new(Code::Damaged, format!("the record of a step {error}"))
 }

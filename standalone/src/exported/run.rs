@@ -6,25 +6,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
-use dagmar_api::{Completion, RunAccess, new_request_id};
+use dagmar_api::{CompletedRun, RunAccess, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, CompositeMode, Graph};
 use dagmar_common::ids::RunId;
 use dagmar_common::lease::TrialName;
-use dagmar_common::record::follow::{Change, LogFragment, LogQuery};
-use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, Submission, spread};
+use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, Submission, unfold};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
-use dagmar_coordinator::background::mirror::Mirror;
+use dagmar_coordinator::background::mirror::ArchiveMirror;
 use dagmar_daemon::clock;
 use dagmar_storage::segments::segment_path;
+use dagmar_submission::git::CodeLookup;
 
-use super::part::Part;
-use super::records::{Records, StepRecord, claim_name, has_begun, mark_step_started};
-use super::{ExportStore, Plan};
+use super::process::ExportedProcess;
+use super::records::{StepRecord, StepRecords, claim_name, has_started, mark_step_started};
+use super::{ExportPlan, ExportStore};
 use crate::embedded::SecretVariables;
 use crate::{Project, archiving, logs, signals};
-use dagmar_submission::git::CodeLookup;
 
 /// Timeout for the remaining output of a step.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ pub struct Invocation<'a> {
 pub struct ExportedRun {
     project: Project,
     store: ExportStore,
-    plan: Plan,
+    plan: ExportPlan,
     submission: Submission,
     graph: Graph,
     secrets: SecretVariables,
@@ -74,13 +74,13 @@ impl ExportedRun {
     pub fn open(
         project: &Project,
         store: ExportStore,
-        plan: Plan,
+        plan: ExportPlan,
         invocation: Invocation<'_>,
     ) -> Result<Self, Error> {
         let Invocation { run, step, masked_variables, start_time, .. } = invocation;
         let mut graph = graph::decode(&invocation.graph)
             .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
-        if let Some(path) = step.filter(|path| graph.way_to(path).is_none()) {
+        if let Some(path) = step.filter(|path| graph.resolve_path(path).is_none()) {
             return Err(no_such_step(path));
         }
         claim_name(&store, &run, invocation.plan_hash)?;
@@ -94,7 +94,7 @@ impl ExportedRun {
         let submission = Submission {
             request: new_request_id()?,
             run,
-            generated: false,
+            is_id_generated: false,
             tag: String::new(),
             context: plan.context.clone(),
             graph: graph::encode(&graph).into(),
@@ -122,7 +122,7 @@ impl ExportedRun {
         on_output: &dyn Fn(&LogFragment),
     ) -> Result<NodeRecord, Error> {
         let run = &self.submission.run;
-        let mut records = Records::fetch(&self.store, run)?;
+        let mut records = StepRecords::fetch(&self.store, run)?;
         // A process may be restarted after it has stored its record.
         if let Some(node) = records.take_result(path) {
             return Ok(node);
@@ -133,7 +133,7 @@ impl ExportedRun {
             self.wait_for_step(part, path, signals.clone(), on_output)
         })?;
         if !record.node.attempts.is_empty() || !record.node.status.has_ended() {
-            record.send(&self.store, run)?;
+            record.upload(&self.store, run)?;
         }
         Ok(record.node)
     }
@@ -141,7 +141,7 @@ impl ExportedRun {
     /// Writes a JSON list of the frames of a composite that run now: all items, one branch, or one
     /// iteration.
     pub fn write_frames(&self, path: &str, file: &Path) -> Result<(), Error> {
-        let records = Records::fetch(&self.store, &self.submission.run)?;
+        let records = StepRecords::fetch(&self.store, &self.submission.run)?;
         let frames = if self.is_past_deadline() {
             Vec::new()
         } else {
@@ -153,17 +153,17 @@ impl ExportedRun {
 
     /// Like [`Self::write_frames`], to a new object in the shared store.
     pub fn upload_frames(&self, path: &str, name: &str) -> Result<(), Error> {
-        let file = self.project.dagmar().join("frames");
+        let file = self.project.state_dir().join("frames");
         self.write_frames(path, &file)?;
-        self.store.wait(self.store.shared.put_files(&[(format!("frames/{name}"), file)]))?;
+        self.store.block_on(self.store.shared.put_files(&[(format!("frames/{name}"), file)]))?;
         Ok(())
     }
 
     /// Executes the run's closing steps in this process, and writes its archive.
-    pub fn finalize(&self) -> Result<Completion, Error> {
+    pub fn finalize(&self) -> Result<CompletedRun, Error> {
         let run = &self.submission.run;
-        let mut records = Records::fetch(&self.store, run)?;
-        let mirror = Mirror::new(
+        let mut records = StepRecords::fetch(&self.store, run)?;
+        let mirror = ArchiveMirror::new(
             self.store.shared.clone(),
             self.project.history(),
             (self.store.handle(), None),
@@ -171,13 +171,14 @@ impl ExportedRun {
         let mut is_stopped = false;
         let completion = loop {
             let graph = self.graph.clone();
-            let is_closing = move |trial: &TrialName| graph.closes(&trial.path);
+            let is_closing = move |trial: &TrialName| graph.is_in_finalizer(&trial.path);
             // Unlike a cancellation, a timeout fails the run and triggers its failure handlers.
             let timed_out =
                 (is_stopped && self.is_past_deadline()).then(|| self.timed_out_submission());
             let submission = timed_out.as_ref().unwrap_or(&self.submission);
             let context = (&self.project, &self.store, &self.secrets);
-            let part = Part::begin(context, submission, (&mut records, true), is_closing)?;
+            let part =
+                ExportedProcess::start(context, submission, (&mut records, true), is_closing)?;
             if is_stopped && timed_out.is_none() {
                 let limit = self.graph.time_limit.map_or("", |_| "its time limit is over, ");
                 part.engine.runs().cancel(
@@ -188,17 +189,17 @@ impl ExportedRun {
             }
             let Replay::MissingRecord(step) = wait_for_end(&part, is_stopped)? else {
                 let completion = self.archive(&part, &records)?;
-                part.end()?;
+                part.shut_down()?;
                 break completion;
             };
-            part.end()?;
-            if has_begun(&self.store, run, &step)? && !records.was_stopped(&step) {
-                records.lose(&self.store, run, step)?;
+            part.shut_down()?;
+            if has_started(&self.store, run, &step)? && !records.was_stopped(&step) {
+                records.mark_lost(&self.store, run, step)?;
             } else {
                 is_stopped = true;
             }
         };
-        mirror.send(&completion.summary)?;
+        mirror.upload(&completion.summary)?;
         Ok(completion)
     }
 
@@ -206,49 +207,54 @@ impl ExportedRun {
     /// Each step whose record is missing is marked as lost, and the replay starts over.
     fn replay<T>(
         &self,
-        mut records: Records,
+        mut records: StepRecords,
         own_step: Option<&str>,
-        wait: impl Fn(&Part) -> Result<Replay<T>, Error>,
+        wait: impl Fn(&ExportedProcess) -> Result<Replay<T>, Error>,
     ) -> Result<T, Error> {
         loop {
             let own_step = own_step.map(str::to_owned);
             let is_own = move |trial: &TrialName| own_step.as_deref() == Some(&*trial.path);
             let context = (&self.project, &self.store, &self.secrets);
-            let part = Part::begin(context, &self.submission, (&mut records, false), is_own)?;
+            let part =
+                ExportedProcess::start(context, &self.submission, (&mut records, false), is_own)?;
             let result = wait(&part);
-            part.end()?;
+            part.shut_down()?;
             match result? {
                 Replay::Done(value) => return Ok(value),
                 Replay::MissingRecord(step) => {
-                    records.lose(&self.store, &self.submission.run, step)?
+                    records.mark_lost(&self.store, &self.submission.run, step)?
                 }
             }
         }
     }
 
     /// Waits until a step in one of the frames is ready, or the composite has ended.
-    fn wait_for_frames(&self, part: &Part, path: &str) -> Result<Replay<Vec<u32>>, Error> {
+    fn wait_for_frames(
+        &self,
+        part: &ExportedProcess,
+        path: &str,
+    ) -> Result<Replay<Vec<u32>>, Error> {
         loop {
             select! {
                 recv(part.changes) -> change => match change.map_err(|_| engine_stopped())? {
-                    Change::Step(step) if step.status.has_ended() && contains(&step.path, path) => {
+                    RunChange::Step(step) if step.status.has_ended() && contains(&step.path, path) => {
                         return Ok(Replay::Done(Vec::new()));
                     }
-                    Change::Ended { .. } => return Err(no_such_step(path)),
+                    RunChange::Ended { .. } => return Err(no_such_step(path)),
                     _ => {}
                 },
-                recv(part.others) -> step => {
+                recv(part.foreign_steps) -> step => {
                     let Ok(step) = step else { continue };
                     if self.graph.precedes(&step, path) {
                         return Ok(Replay::MissingRecord(step));
                     }
                     let Some(frame) = self.graph.frame_in(path, &step) else { continue };
                     if self.graph.is_map(path) {
-                        let items = self.step_record(part, path)?.node.frames;
+                        let items = self.step_record(part, path)?.node.frame_count;
                         return Ok(Replay::Done((0..items).collect()));
                     }
                     // A loop is expanded again after each iteration, which must not be repeated.
-                    if has_begun(&self.store, &self.submission.run, &step)? {
+                    if has_started(&self.store, &self.submission.run, &step)? {
                         return Ok(Replay::MissingRecord(step));
                     }
                     return Ok(Replay::Done(vec![frame]));
@@ -260,7 +266,7 @@ impl ExportedRun {
     /// Waits for a step to end while forwarding its output. A signal or the deadline stops it.
     fn wait_for_step(
         &self,
-        part: &Part,
+        part: &ExportedProcess,
         path: &str,
         mut signals: Receiver<()>,
         on_output: &dyn Fn(&LogFragment),
@@ -277,7 +283,7 @@ impl ExportedRun {
         loop {
             select! {
                 recv(part.changes) -> change => match change.map_err(|_| engine_stopped())? {
-                    Change::Step(step) if *step.path == *path && step.status.has_ended() => {
+                    RunChange::Step(step) if *step.path == *path && step.status.has_ended() => {
                         let mut record = self.step_record(part, path)?;
                         // Argo may signal all processes of a pod, and the step may end first.
                         if matches!(step.status, NodeStatus::Cancelled | NodeStatus::Failed)
@@ -289,13 +295,13 @@ impl ExportedRun {
                         return Ok(Replay::Done(record));
                     }
                     // The other engine also starts the steps of a skipped composite.
-                    Change::Step(step) if step.status.has_ended() && contains(&step.path, path) => {
+                    RunChange::Step(step) if step.status.has_ended() && contains(&step.path, path) => {
                         return Ok(Replay::Done(skipped_record(path, &step.path)));
                     }
-                    Change::Ended { .. } => return Err(no_such_step(path)),
+                    RunChange::Ended { .. } => return Err(no_such_step(path)),
                     _ => {}
                 },
-                recv(part.others) -> step => {
+                recv(part.foreign_steps) -> step => {
                     if let Some(step) = step.ok().filter(|it| self.graph.precedes(it, path)) {
                         return Ok(Replay::MissingRecord(step));
                     }
@@ -317,11 +323,11 @@ impl ExportedRun {
     }
 
     /// The record of a step, with its output in the shared store.
-    fn step_record(&self, part: &Part, path: &str) -> Result<StepRecord, Error> {
+    fn step_record(&self, part: &ExportedProcess, path: &str) -> Result<StepRecord, Error> {
         let run_log = part.engine.runs().run_log(&self.submission.run)?;
         let (directory, mut found) = (part.live.logs(), None);
-        for entry in logs::located(run_log.entries, directory.clone(), Arc::default()) {
-            spread(entry?, &mut |entry| {
+        for entry in logs::with_locations(run_log.entries, directory.clone(), Arc::default()) {
+            unfold(entry?, &mut |entry| {
                 if let RunLogEntry::Node(node) = entry
                     && *node.path == *path
                 {
@@ -332,7 +338,7 @@ impl ExportedRun {
         }
         let node = found.ok_or_else(|| no_such_step(path))?;
         let log = node.attempts.iter().find_map(|attempt| attempt.log);
-        let log = log.map(|log| self.store.keep_file(&segment_path(&directory, log.segment)));
+        let log = log.map(|log| self.store.put_file(&segment_path(&directory, log.segment)));
         Ok(StepRecord { node, log: log.transpose()? })
     }
 
@@ -348,9 +354,13 @@ impl ExportedRun {
     }
 
     /// Archives the run with its original start time and graph instead of those of the replay.
-    fn archive(&self, part: &Part, records: &Records) -> Result<Completion, Error> {
+    fn archive(
+        &self,
+        part: &ExportedProcess,
+        records: &StepRecords,
+    ) -> Result<CompletedRun, Error> {
         let mut run_log = part.engine.runs().run_log(&self.submission.run)?;
-        run_log.record.submitted = records.began().unwrap_or(run_log.record.submitted);
+        run_log.record.submitted_at = records.started_at().unwrap_or(run_log.record.submitted_at);
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
         if run_log.record.context.catalog_address().is_some() {
@@ -388,12 +398,12 @@ impl OutputForwarder<'_> {
 }
 
 /// Waits for the end of the run. A stopped run needs no further records.
-fn wait_for_end(part: &Part, is_stopped: bool) -> Result<Replay<()>, Error> {
-    let others = if is_stopped { &never() } else { &part.others };
+fn wait_for_end(part: &ExportedProcess, is_stopped: bool) -> Result<Replay<()>, Error> {
+    let others = if is_stopped { &never() } else { &part.foreign_steps };
     loop {
         select! {
             recv(part.changes) -> change => {
-                if let Change::Ended { .. } = change.map_err(|_| engine_stopped())? {
+                if let RunChange::Ended { .. } = change.map_err(|_| engine_stopped())? {
                     return Ok(Replay::Done(()));
                 }
             },
@@ -431,10 +441,10 @@ fn skipped_record(path: &str, composite: &str) -> StepRecord {
         status: NodeStatus::Skipped,
         reason: format!("{composite} has ended without it").into(),
         attempts: Vec::new(),
-        ended: None,
+        end_index: None,
         outputs: Vec::new(),
         exported: Vec::new(),
-        frames: 0,
+        frame_count: 0,
         approval: None,
     };
     StepRecord { node, log: None }

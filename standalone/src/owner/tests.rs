@@ -1,47 +1,49 @@
 //! An owner and its clients over a real socket.
 
 use dagmar_api::RunAccess;
+use dagmar_client::Client;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::follow::{Change, Detail, LogQuery};
+use dagmar_common::record::watch::{LogQuery, RunChange, WatchDetail};
+use dagmar_fixtures::FixedRuns;
 use tempfile::TempDir;
 
 use super::*;
 use crate::Project;
-use crate::live::{Standing, look};
-use dagmar_client::Client;
-use dagmar_fixtures::FixedRuns;
+use crate::live::{RunPresence, presence_of};
 
-struct Scene {
-    _scratch: TempDir,
+struct Fixture {
+    _temp: TempDir,
     runs: Arc<FixedRuns>,
     socket: Option<OwnerSocket>,
     project: Project,
-    live: Live,
+    live: LiveRun,
 }
 
 fn service(project: &Project, runs: Arc<FixedRuns>) -> Arc<dyn RunService> {
-    let directory = crate::Directory::new(project.clone(), Default::default());
+    let directory = crate::StandaloneBackend::new(project.clone(), Default::default());
     directory.owned().insert(dagmar_fixtures::record().run_id, runs.clone());
     directory.owned().insert(RunId::new("other"), runs);
     directory.service()
 }
 
-fn scene() -> (Scene, Client) {
-    let scratch = TempDir::new().unwrap();
-    let project = Project::at(scratch.path());
-    let live = Live::claim(&project, &RunId::new("greedy-yonath-1608")).unwrap().unwrap();
+fn fixture() -> (Fixture, Client) {
+    let temp = TempDir::new().unwrap();
+    let project = Project::at(temp.path());
+    let live = LiveRun::claim(&project, &RunId::new("greedy-yonath-1608")).unwrap().unwrap();
     let runs = Arc::new(FixedRuns::default());
     let socket = Some(OwnerSocket::open(&live, service(&project, runs.clone())).unwrap());
-    let Some(Standing::Owned(owner)) = look(&project, live.run()).unwrap() else { panic!() };
+    let Some(RunPresence::Owned(owner)) = presence_of(&project, live.run()).unwrap() else {
+        panic!()
+    };
     let client = owner.connect(live.run()).unwrap();
-    (Scene { _scratch: scratch, runs, socket, project, live }, client)
+    (Fixture { _temp: temp, runs, socket, project, live }, client)
 }
 
 #[test]
 fn a_client_reads_everything_the_owner_has() {
-    let (scene, client) = scene();
-    let run = scene.live.run();
+    let (fixture, client) = fixture();
+    let run = fixture.live.run();
     let run_log = client.run_log(run).unwrap();
     assert_eq!(
         (run_log.record, run_log.graph),
@@ -49,60 +51,65 @@ fn a_client_reads_everything_the_owner_has() {
     );
     let entries: Vec<_> = run_log.entries.map(Result::unwrap).collect();
     assert_eq!(entries, dagmar_fixtures::entries());
-    assert_eq!(client.summary(run).unwrap(), scene.runs.summary(run).unwrap());
-    assert_eq!(client.progress(run, 2).unwrap(), scene.runs.progress(run, 2).unwrap());
+    assert_eq!(client.summary(run).unwrap(), fixture.runs.summary(run).unwrap());
+    assert_eq!(client.progress(run, 2).unwrap(), fixture.runs.progress(run, 2).unwrap());
     assert_eq!(
-        client.why(run, Some("total")).unwrap(),
-        scene.runs.why(run, Some("total")).unwrap()
+        client.explain(run, Some("total")).unwrap(),
+        fixture.runs.explain(run, Some("total")).unwrap()
     );
-    let question = LogQuery { path: Some("extract".into()), ..LogQuery::default() };
-    let pieces: Vec<_> = client.logs(run, question.clone()).unwrap().iter().collect();
-    let expected: Vec<_> = scene.runs.logs(run, question).unwrap().iter().collect();
-    assert_eq!(pieces, expected);
+    let query = LogQuery { path: Some("extract".into()), ..LogQuery::default() };
+    let fragments: Vec<_> = client.logs(run, query.clone()).unwrap().iter().collect();
+    let expected: Vec<_> = fixture.runs.logs(run, query).unwrap().iter().collect();
+    assert_eq!(fragments, expected);
 }
 
 #[test]
 fn errors_cross_the_socket_unchanged() {
-    let (_scene, client) = scene();
+    let (_fixture, client) = fixture();
     let error = client.run_log(&RunId::new("other")).map(|_| ()).unwrap_err();
     assert_eq!(error, dagmar_fixtures::no_such_run("other"));
 }
 
 #[test]
 fn a_watcher_receives_the_end_before_the_socket_closes() {
-    let (mut scene, client) = scene();
-    let changes = client.watch(scene.live.run(), Detail::Steps).unwrap();
-    scene.runs.end(RunStatus::Failed);
-    scene.socket = None;
-    let heard: Vec<Change> = changes.iter().collect();
-    assert!(matches!(heard.last(), Some(Change::Ended { status: RunStatus::Failed, .. })));
-    assert!(!scene.live.socket().exists());
-    assert!(matches!(look(&scene.project, scene.live.run()), Ok(Some(Standing::Owned(_)))));
+    let (mut fixture, client) = fixture();
+    let changes = client.watch(fixture.live.run(), WatchDetail::Steps).unwrap();
+    fixture.runs.end(RunStatus::Failed);
+    fixture.socket = None;
+    let received: Vec<RunChange> = changes.iter().collect();
+    assert!(matches!(received.last(), Some(RunChange::Ended { status: RunStatus::Failed, .. })));
+    assert!(!fixture.live.socket().exists());
+    assert!(matches!(
+        presence_of(&fixture.project, fixture.live.run()),
+        Ok(Some(RunPresence::Owned(_)))
+    ));
 }
 
 #[test]
 fn a_cancel_reaches_the_owner_with_its_reason() {
-    let (scene, client) = scene();
-    client.cancel(scene.live.run(), RequestId(7), "cancelled by anna").unwrap();
-    assert_eq!(scene.runs.cancelled(), ["cancelled by anna"]);
+    let (fixture, client) = fixture();
+    client.cancel(fixture.live.run(), RequestId(7), "cancelled by anna").unwrap();
+    assert_eq!(fixture.runs.cancelled(), ["cancelled by anna"]);
 }
 
 #[test]
 fn a_socket_is_reached_however_long_its_path_is() {
-    let scratch = TempDir::new().unwrap();
-    let root = scratch.path().join("x".repeat(200));
+    let temp = TempDir::new().unwrap();
+    let root = temp.path().join("x".repeat(200));
     std::fs::create_dir(&root).unwrap();
     let project = Project::at(root);
-    let live = Live::claim(&project, &dagmar_fixtures::record().run_id).unwrap().unwrap();
+    let live = LiveRun::claim(&project, &dagmar_fixtures::record().run_id).unwrap().unwrap();
     let _socket = OwnerSocket::open(&live, service(&project, Arc::default())).unwrap();
-    let Some(Standing::Owned(owner)) = look(&project, live.run()).unwrap() else { panic!() };
+    let Some(RunPresence::Owned(owner)) = presence_of(&project, live.run()).unwrap() else {
+        panic!()
+    };
     owner.connect(live.run()).unwrap().summary(live.run()).unwrap();
 }
 
 #[test]
 fn the_owner_survives_immediate_deletion_of_its_socket() {
-    let scratch = TempDir::new().unwrap();
-    let path = scratch.path().join("socket");
+    let temp = TempDir::new().unwrap();
+    let path = temp.path().join("socket");
     std::thread::scope(|threads| {
         let (stop, stopped) = std::sync::mpsc::channel::<()>();
         let name = &path;

@@ -4,11 +4,10 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
-
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::schedule::Schedule;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 
 use super::capture_output;
 
@@ -37,11 +36,11 @@ fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
     let program = shell_quote(&program.display().to_string()).replace('%', "\\%");
     match &schedule.time_zone {
         Some(zone) => {
-            let minutes = schedule.times.as_str().split(' ').next();
+            let minutes = schedule.cron.as_str().split(' ').next();
             let minutes = minutes.filter(|_| has_whole_hour_offset(zone)).unwrap_or("*");
             format!("{minutes} * * * * {program} schedule start {name} --if-due")
         }
-        None => format!("{} {program} schedule start {name}", schedule.times.as_str()),
+        None => format!("{} {program} schedule start {name}", schedule.cron.as_str()),
     }
 }
 
@@ -102,7 +101,7 @@ mod tests {
         let times = "0 6 * * MON-FRI".parse::<CronExpression>().unwrap();
         let line = |time_zone: Option<&str>| {
             let schedule =
-                Schedule { times: times.clone(), time_zone: time_zone.map(str::to_owned) };
+                Schedule { cron: times.clone(), time_zone: time_zone.map(str::to_owned) };
             line("etl-3f9c1e", &schedule, Path::new("/opt/a b/100%/dagmar"))
         };
         let expected = r"0 6 * * 1-5 '/opt/a b/100\%/dagmar' schedule start etl-3f9c1e";

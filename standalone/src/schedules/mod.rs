@@ -20,7 +20,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::record::RunSummary;
 use dagmar_common::schedule::{CronExpression, Schedule};
 use dagmar_common::time::WallTime;
-use dagmar_compiler::next_moment;
+use dagmar_compiler::next_fire_time_zoned;
 use dagmar_proto::convert::timestamp;
 use dagmar_proto::v1;
 use dagmar_runs::index;
@@ -28,7 +28,7 @@ use dagmar_storage::files;
 use jiff::{RoundMode, ToSpan, Unit, Zoned, ZonedRound};
 use serde::{Deserialize, Serialize};
 
-use crate::{Directory, Project};
+use crate::{Project, StandaloneBackend};
 
 /// The tag of scheduled runs.
 const TAG: &str = "scheduled";
@@ -50,7 +50,7 @@ pub struct LocalSchedule {
     environment: BTreeMap<String, String>,
 }
 
-impl ScheduleService for Directory {
+impl ScheduleService for StandaloneBackend {
     /// Installs the schedule in systemd, or in cron if systemd is unavailable.
     fn set_schedule(&self, request: ScheduleRequest) -> Result<ScheduleResponse, Error> {
         let ScheduleRequest { name, schedule, submission, run_arguments, .. } = request;
@@ -61,7 +61,7 @@ impl ScheduleService for Directory {
         let local = LocalSchedule {
             directory: self.project.root().to_owned(),
             file: submission.context.pipeline_file.into(),
-            cron: schedule.times.as_str().to_owned(),
+            cron: schedule.cron.as_str().to_owned(),
             time_zone: schedule.time_zone.clone(),
             arguments: run_arguments,
             environment: environment.collect(),
@@ -164,7 +164,7 @@ impl LocalSchedule {
 
     fn next_after(&self, now: &Zoned) -> Option<Zoned> {
         let times = self.cron.parse::<CronExpression>().ok()?;
-        next_moment(&Schedule { times, time_zone: self.time_zone.clone() }, now)
+        next_fire_time_zoned(&Schedule { cron: times, time_zone: self.time_zone.clone() }, now)
     }
 
     fn next_time(&self) -> Option<WallTime> {
@@ -182,7 +182,7 @@ impl LocalSchedule {
 
     fn into_summary(self, name: String) -> v1::ScheduleSummary {
         let last = self.last_run().map(|run| v1::ScheduleTick {
-            time: Some(timestamp(run.submitted)),
+            time: Some(timestamp(run.submitted_at)),
             run: Some((&run).into()),
             is_removed: false,
         });

@@ -89,7 +89,7 @@ fn service_text(name: &str, local: &LocalSchedule, program: &Path) -> String {
 /// A run that was missed while the machine slept starts when it wakes.
 fn timer_text(local: &LocalSchedule, schedule: &Schedule) -> String {
     let zone = schedule.time_zone.as_ref().map_or_else(String::new, |zone| format!(" {zone}"));
-    let times = schedule.times.systemd_calendars();
+    let times = schedule.cron.systemd_calendars();
     let times: String = times.iter().map(|time| format!("OnCalendar={time}{zone}\n")).collect();
     let head = description(local);
     format!(

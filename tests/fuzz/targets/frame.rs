@@ -1,31 +1,33 @@
-//! Frames between worker and supervisor: one message is one run of bytes, wherever it is cut.
+//! Frames between worker and supervisor: framing does not depend on how reads are split.
 
 use std::io::Write;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 
-use dagmar_supervisor::packed::Packed;
+use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{
-    Cause, Event, EventBatch, Exit, Exited, Frames, ListedTask, OnClose, OutputHead, Request,
-    RequestBatch, Spawn, StartStep, Started, Stream, VERSION,
+    Event, EventBatch, Exit, ExitCause, Exited, FrameReader, ListedTask, OnClose, OutputHeader,
+    Request, RequestBatch, Spawn, SpawnStage, Started, Stream, VERSION,
 };
 
 /// The capacity of a socket.
 const STREAM_BYTES_MAX: usize = 64 << 10;
-/// The length of a message stands before it.
+/// The size of a message's length prefix.
 const LENGTH_BYTES: usize = 4;
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let mut entries = Packed::new();
+    let mut entries = PackedStrings::new();
     ["A=1", "B="].iter().for_each(|entry| assert!(entries.push(entry.as_bytes())));
-    let mut words = Packed::new();
-    ["/bin/echo", "", "two words"].iter().for_each(|word| assert!(words.push(word.as_bytes())));
+    let mut argv = PackedStrings::new();
+    ["/bin/echo", "", "two words"]
+        .iter()
+        .for_each(|argument| assert!(argv.push(argument.as_bytes())));
     let spawn = Spawn {
         fence: 7,
         environment: 3,
         additions: entries.view(),
         directory: entries.view(),
-        words: words.view(),
+        argv: argv.view(),
         time_limit_us: Some(0),
         grace_us: 10_000_000,
         output_max: 64 << 20,
@@ -34,23 +36,28 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let mut requests = RequestBatch::default();
     requests.push(&Request::Hello { on_close: OnClose::Kill, cpu_millis: 2_000, mark: b"mark" });
-    requests.push(&Request::Environment { number: 3, over: Some(1), entries: entries.view() });
+    requests.push(&Request::DefineEnvironment { id: 3, base_id: Some(1), entries: entries.view() });
     requests.push(&Request::Spawn(spawn));
     requests.push(&Request::Stop { fence: 7, grace_us: 1 });
     requests.push(&Request::List);
-    let exited =
-        Exited { fence: 9, exit: Exit::Code(255), cause: Cause::Itself, took_us: 12, dropped: 1 };
+    let exited = Exited {
+        fence: 9,
+        exit: Exit::Code(255),
+        cause: ExitCause::Natural,
+        duration_us: 12,
+        omitted: 1,
+    };
     let mut events = EventBatch::default();
     events.push(&Event::Welcome { pid: 77 });
     events.push(&Event::Started(Started { fence: 9, pid: 1, wall_us: -5, boot_us: 6 }));
-    let head = OutputHead { fence: 9, stream: Stream::Stderr, at_us: 6, omitted: 1, position: 4 };
-    events.push(&Event::Output { head, bytes: b"\0\xff\n" });
+    let head = OutputHeader { fence: 9, stream: Stream::Stderr, at_us: 6, omitted: 1, position: 4 };
+    events.push(&Event::Output { header: head, bytes: b"\0\xff\n" });
     events.push(&Event::Exited(exited));
-    events.push(&Event::NotStarted { fence: 9, step: StartStep::Program, errno: 2 });
-    let began = Some(Started { fence: 2, pid: 0, wall_us: 1, boot_us: 2 });
-    events.push(&Event::Listed(vec![
-        ListedTask { fence: 1, began: None, cause: Cause::Itself },
-        ListedTask { fence: 2, began, cause: Cause::Itself },
+    events.push(&Event::SpawnFailed { fence: 9, stage: SpawnStage::Program, errno: 2 });
+    let started = Some(Started { fence: 2, pid: 0, wall_us: 1, boot_us: 2 });
+    events.push(&Event::TaskList(vec![
+        ListedTask { fence: 1, started: None, cause: ExitCause::Natural },
+        ListedTask { fence: 2, started, cause: ExitCause::Natural },
     ]));
     vec![requests.bytes().to_vec(), events.bytes().to_vec()]
 }
@@ -61,13 +68,13 @@ pub fn check(bytes: &[u8]) {
     if daemon.write_all(bytes).and_then(|()| daemon.shutdown(Shutdown::Both)).is_err() {
         return;
     }
-    let (mut frames, mut taken) = (Frames::default(), 0);
+    let (mut frames, mut consumed) = (FrameReader::default(), 0);
     loop {
         let read = frames.read_from(&supervisor);
         while let Ok(Some(body)) = frames.next_body() {
             let frame = [&(body.len() as u32).to_le_bytes()[..], body].concat();
-            assert_eq!(frame, bytes[taken..taken + frame.len()], "not what was sent");
-            taken += frame.len();
+            assert_eq!(frame, bytes[consumed..consumed + frame.len()], "not what was sent");
+            consumed += frame.len();
             check_body(body);
         }
         if !matches!(read, Ok(1..)) {
@@ -80,12 +87,12 @@ pub fn check(bytes: &[u8]) {
 /// only output had another form in an older one.
 fn check_body(body: &[u8]) {
     let is_older = body.first().is_some_and(|version| *version != VERSION);
-    if let Ok(request) = Request::read(body) {
+    if let Ok(request) = Request::decode(body) {
         let mut batch = RequestBatch::default();
         batch.push(&request);
         assert_eq!(batch.bytes()[LENGTH_BYTES + 1..], body[1..], "{request:?}");
     }
-    if let Ok(event) = Event::read(body) {
+    if let Ok(event) = Event::decode(body) {
         let mut batch = EventBatch::default();
         batch.push(&event);
         let has_old_form = is_older && matches!(event, Event::Output { .. });

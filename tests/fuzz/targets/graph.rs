@@ -7,17 +7,23 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn check(bytes: &[u8]) {
-    let whole = decode(bytes);
-    if let Ok(graph) = &whole {
-        assert_eq!(encode(graph), bytes, "read, and written otherwise");
+    let decoded = decode(bytes);
+    if let Ok(graph) = &decoded {
+        assert_eq!(encode(graph), bytes, "the encoding is not canonical");
     }
-    let cut = bytes.len() / 2;
-    let mut assembly = GraphAssembler::default();
-    let pieces = [&bytes[..cut], &bytes[cut..]];
-    let pushed = pieces.into_iter().try_for_each(|piece| assembly.push(piece));
-    let pieces = pushed.and_then(|()| {
-        while assembly.work(1)? == 0 {}
-        assembly.finish()
+    let middle = bytes.len() / 2;
+    let mut assembler = GraphAssembler::default();
+    let chunks = [&bytes[..middle], &bytes[middle..]];
+    let pushed = chunks.into_iter().try_for_each(|chunk| assembler.push(chunk));
+    let chunks = pushed.and_then(|()| {
+        while assembler.advance(1)? == 0 {}
+        assembler.finish()
     });
-    assert_eq!(pieces.is_ok(), whole.is_ok(), "{:?}, in pieces {:?}", whole.err(), pieces.err());
+    assert_eq!(
+        chunks.is_ok(),
+        decoded.is_ok(),
+        "{:?}, in chunks {:?}",
+        decoded.err(),
+        chunks.err()
+    );
 }

@@ -1,7 +1,7 @@
 //! Messages of the run service: a decoded message survives another round trip.
 
 use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::record::follow::{Change, Progress};
+use dagmar_common::record::watch::{RunChange, RunProgress};
 use dagmar_common::record::{RunLogEntry, RunRecord, RunSummary, Submission};
 use dagmar_common::value::Value;
 use dagmar_proto::convert::{submission, submit_request};
@@ -12,7 +12,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let submission = Submission {
         request: RequestId(3),
         run: RunId::new("greedy-yonath-1608"),
-        generated: true,
+        is_id_generated: true,
         tag: "weekly".into(),
         graph: vec![1, 2, 3].into(),
         parameters: vec![("n".into(), Value::infer("[1, \"two\", 1e400, {\"k\": null}]"))],
@@ -25,24 +25,24 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn check(bytes: &[u8]) {
-    if let Ok(Ok(ours)) = v1::SubmitRunRequest::decode(bytes).map(submission) {
-        assert_eq!(submission(submit_request(ours.clone())), Ok(ours));
+    if let Ok(Ok(native)) = v1::SubmitRunRequest::decode(bytes).map(submission) {
+        assert_eq!(submission(submit_request(native.clone())), Ok(native));
     }
-    both_ways::<v1::RunLogEntry, RunLogEntry>(bytes);
-    both_ways::<v1::RunRecord, RunRecord>(bytes);
-    both_ways::<v1::RunSummary, RunSummary>(bytes);
-    both_ways::<v1::WatchRunResponse, Change>(bytes);
-    both_ways::<v1::GetProgressResponse, Progress>(bytes);
+    check_round_trip::<v1::RunLogEntry, RunLogEntry>(bytes);
+    check_round_trip::<v1::RunRecord, RunRecord>(bytes);
+    check_round_trip::<v1::RunSummary, RunSummary>(bytes);
+    check_round_trip::<v1::WatchRunResponse, RunChange>(bytes);
+    check_round_trip::<v1::GetProgressResponse, RunProgress>(bytes);
 }
 
-fn both_ways<Wire, Ours>(bytes: &[u8])
+fn check_round_trip<Wire, Ours>(bytes: &[u8])
 where
     Wire: Message + Default + for<'a> From<&'a Ours>,
     Ours: TryFrom<Wire> + PartialEq + std::fmt::Debug,
     Ours::Error: std::fmt::Debug,
 {
     let Ok(wire) = Wire::decode(bytes) else { return };
-    let Ok(ours) = Ours::try_from(wire) else { return };
-    let again = Ours::try_from(Wire::from(&ours)).expect("what was taken in goes out");
-    assert_eq!(again, ours);
+    let Ok(native) = Ours::try_from(wire) else { return };
+    let decoded = Ours::try_from(Wire::from(&native)).expect("a decoded message round-trips");
+    assert_eq!(decoded, native);
 }

@@ -1,4 +1,4 @@
-//! Pipelines: any text becomes a graph that survives a round trip, or mistakes with positions.
+//! Pipelines: any text becomes a graph that survives a round trip, or errors with positions.
 
 use dagmar_common::graph;
 
@@ -11,7 +11,7 @@ const EXAMPLES: [&str; 6] = [
     include_str!("../../../examples/retry.yaml"),
 ];
 /// Rare features of YAML, and texts that grow when they are read.
-const CORNERS: [&str; 4] = [
+const EDGE_CASES: [&str; 4] = [
     "a: &a [x, x, x, x]\nb: &b [*a, *a, *a, *a]\nc: &c [*b, *b, *b, *b]\nsteps: *c\n",
     "steps:\n  one: &one\n    command: ['it''s', \"\\x41\\n\"]\n  two: {<<: *one, needs: one}\n",
     "parameters: {n: 0x1f, f: -.inf, t: 2001-12-14t21:59:43.10-05:00, s: !!str 1}\nsteps: {a: ~}\n",
@@ -19,7 +19,7 @@ const CORNERS: [&str; 4] = [
 ];
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    EXAMPLES.iter().chain(&CORNERS).map(|text| text.as_bytes().to_vec()).collect()
+    EXAMPLES.iter().chain(&EDGE_CASES).map(|text| text.as_bytes().to_vec()).collect()
 }
 
 /// The examples, compiled.
@@ -30,12 +30,15 @@ pub fn graphs() -> Vec<graph::Graph> {
 pub fn check(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let compiled = dagmar_compiler::compile("fuzzed.yaml", text);
-    let found = &compiled.diagnostics;
-    assert!(found.iter().count() <= dagmar_compiler::DIAGNOSTICS_MAX + 1, "too many faults");
+    let diagnostics = &compiled.diagnostics;
+    assert!(
+        diagnostics.iter().count() <= dagmar_compiler::DIAGNOSTICS_MAX + 1,
+        "too many diagnostics"
+    );
     let Some(graph) = compiled.graph else {
-        return assert!(found.has_errors(), "no graph, and nobody says why");
+        return assert!(diagnostics.has_errors(), "neither a graph nor an error");
     };
-    assert!(!found.has_errors(), "a graph, and faults");
+    assert!(!diagnostics.has_errors(), "both a graph and errors");
     assert_eq!(graph.verify(), Ok(()));
     assert_eq!(graph::decode(&graph::encode(&graph)), Ok(graph));
 }

@@ -1,6 +1,6 @@
-//! A worker's records: if a file can be read, every beginning of it can, with no more in it.
+//! A worker's records: if a file can be read, so can every prefix, with no extra records.
 
-use dagmar_common::envelope::{Kind, seal_into};
+use dagmar_common::envelope::{EnvelopeKind, seal_into};
 use dagmar_worker::records::Leftovers;
 
 const BOOT: &str = "01234567-89ab-cdef-0123-456789abcdef";
@@ -9,29 +9,30 @@ const BOOT: &str = "01234567-89ab-cdef-0123-456789abcdef";
 pub fn seeds() -> Vec<Vec<u8>> {
     let fence = 7_u64.to_le_bytes();
     let opened = [b"\x01", BOOT.as_bytes(), BOOT.as_bytes()].concat();
-    let began = [&[3], &fence[..], &[9, 0, 0, 0], &fence[..]].concat();
+    let started = [&[3], &fence[..], &[9, 0, 0, 0], &fence[..]].concat();
     let bodies =
-        [opened, [&[2], &fence[..], &[0; 12]].concat(), began, [&[4], &fence[..]].concat()];
-    let each = bodies.iter().map(|body| [&[body.len() as u8], &body[..]].concat());
-    vec![each.collect::<Vec<_>>().concat()]
+        [opened, [&[2], &fence[..], &[0; 12]].concat(), started, [&[4], &fence[..]].concat()];
+    let framed = bodies.iter().map(|body| [&[body.len() as u8], &body[..]].concat());
+    vec![framed.collect::<Vec<_>>().concat()]
 }
 
 pub fn check(bytes: &[u8]) {
     let _ = Leftovers::replay(bytes, BOOT);
     let (mut sealed, mut rest) = (Vec::new(), bytes);
     let mut ends = vec![0];
-    while let Some((length, behind)) = rest.split_first() {
-        let (body, behind) = behind.split_at(behind.len().min(usize::from(*length)));
-        seal_into(Kind::WorkerRecord, 1, body, &mut sealed);
+    while let Some((length, tail)) = rest.split_first() {
+        let (body, tail) = tail.split_at(tail.len().min(usize::from(*length)));
+        seal_into(EnvelopeKind::WorkerRecord, 1, body, &mut sealed);
         ends.push(sealed.len());
-        rest = behind;
+        rest = tail;
     }
-    let Ok(whole) = Leftovers::replay(&sealed, BOOT) else { return };
-    assert!(whole.open.len() < ends.len());
+    let Ok(replayed) = Leftovers::replay(&sealed, BOOT) else { return };
+    assert!(replayed.open.len() < ends.len());
     for end in ends.windows(2).rev().take(4) {
-        let before = Leftovers::replay(&sealed[..end[0]], BOOT).expect("less of what can be read");
+        let before = Leftovers::replay(&sealed[..end[0]], BOOT).expect("a prefix is readable");
         for cut in end[0]..end[1] {
-            let cut = Leftovers::replay(&sealed[..cut], BOOT).expect("a torn end is no damage");
+            let cut =
+                Leftovers::replay(&sealed[..cut], BOOT).expect("a torn tail is not corruption");
             assert_eq!(cut, before);
         }
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use rustix::process::Signal;
 
-use crate::support::project::{RunningCommand, TestProject, until};
+use crate::support::project::{RunningCommand, TestProject, wait_until};
 
 const STEPS: &str = "
 steps:
@@ -23,15 +23,15 @@ fn an_imported_run_can_be_continued() {
     let refused = other.dagmar(&["import", "r.tar", "--on", "127.0.0.1:1"]);
     assert_eq!(refused.code, Some(2), "{refused:?}");
     assert!(refused.err.contains("not into 127.0.0.1:1"), "{refused:?}");
-    for times in ["once", "twice is once"] {
+    for round in ["once", "twice"] {
         let imported = other.dagmar(&["import", "r.tar"]);
-        assert_eq!((imported.code, &*imported.out), (Some(0), "r\n"), "{times}: {}", imported.err);
-        assert_eq!(other.dagmar(&["ls", "-q"]).out, "r\n", "{times}");
+        assert_eq!((imported.code, &*imported.out), (Some(0), "r\n"), "{round}: {}", imported.err);
+        assert_eq!(other.dagmar(&["ls", "-q"]).out, "r\n", "{round}");
     }
     assert_eq!(other.dagmar(&["logs", "r/load"]).out, "said\n");
     other.write("ok", "");
-    let again = other.dagmar(&["retry", "r"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
+    let rerun = other.dagmar(&["retry", "r"]);
+    assert_eq!(rerun.code, Some(0), "{rerun:?}");
     assert_eq!(other.dagmar(&["logs", "r/tell:2"]).out, "a\n", "its file came along");
 
     assert_eq!(project.dagmar(&["rm", "r"]).code, Some(0));
@@ -39,7 +39,7 @@ fn an_imported_run_can_be_continued() {
     let refused = project.dagmar(&["import", &file]);
     assert!(refused.err.contains("there is another run r here"), "{refused:?}");
     assert!(other.dagmar(&["import", "pipeline.yaml"]).err.contains("holds no run"));
-    assert_eq!((project.live(), other.live()), (Vec::new(), Vec::new()));
+    assert_eq!((project.live_runs(), other.live_runs()), (Vec::new(), Vec::new()));
 }
 
 #[test]
@@ -56,14 +56,14 @@ steps:
 ",
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
-    let told = project.dagmar(&["catalog", "lineage", "clean.csv"]).out;
-    let (head, lines) = told.split_once('\n').expect("several lines");
+    let stdout = project.dagmar(&["catalog", "lineage", "clean.csv"]).out;
+    let (head, lines) = stdout.split_once('\n').expect("several lines");
     let hash = head.strip_prefix("clean.csv  ").expect("the name and the hash");
-    let (made, used) = lines.split_once('\n').expect("two more lines");
-    assert!(made.starts_with("  made by r/clean  from raw.csv "), "{told}");
-    assert_eq!(used, "  used by r/fit\n");
+    let (producer, consumer) = lines.split_once('\n').expect("two more lines");
+    assert!(producer.starts_with("  made by r/clean  from raw.csv "), "{stdout}");
+    assert_eq!(consumer, "  used by r/fit\n");
     for name in ["r:clean.csv", &hash[..8]] {
-        assert_eq!(project.dagmar(&["catalog", "lineage", name]).out, told, "{name}");
+        assert_eq!(project.dagmar(&["catalog", "lineage", name]).out, stdout, "{name}");
     }
     assert_eq!(project.dagmar(&["catalog", "lineage", "pipeline.yaml"]).code, Some(7));
 }
@@ -83,12 +83,12 @@ fn a_bundle_is_shown_without_an_import() {
 
     let mut command = other.command(&["ui", "r.tar"]);
     command.env("TMPDIR", other.path("")).env_remove("DISPLAY").env_remove("WAYLAND_DISPLAY");
-    command.stdout(File::create(other.path("address")).expect("the room can be written"));
-    let page = RunningCommand::start(command);
-    until("the page is there", || other.read("address").ends_with("/run/r\n").then_some(()));
-    page.signal(Signal::INT);
-    assert_eq!(page.end().code, Some(0));
-    assert_eq!(other.names(""), ["address", "r.tar"], "nothing is left behind");
+    command.stdout(File::create(other.path("address")).expect("the directory is writable"));
+    let ui = RunningCommand::start(command);
+    wait_until("the web UI starts", || other.read("address").ends_with("/run/r\n").then_some(()));
+    ui.signal(Signal::INT);
+    assert_eq!(ui.wait().code, Some(0));
+    assert_eq!(other.list(""), ["address", "r.tar"], "nothing is left behind");
     assert!(!other.path(".dagmar").exists());
 }
 
@@ -112,9 +112,10 @@ steps:
     other.write("ok", "");
     let refused = other.dagmar(&["retry", "r"]);
     assert_eq!(refused.code, Some(1), "{refused:?}");
-    for told in ["words of count", "out.txt of load", "dagmar export r", "--step count --step load"]
+    for expected in
+        ["words of count", "out.txt of load", "dagmar export r", "--step count --step load"]
     {
-        assert!(refused.err.contains(told), "{told}: {refused:?}");
+        assert!(refused.err.contains(expected), "{expected}: {refused:?}");
     }
     let plan = other.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
     for name in ["words", "out.txt"] {
@@ -125,8 +126,8 @@ steps:
     assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
     let refused = other.dagmar(&["reproduce", "copied"]);
     assert!(refused.err.contains("the files of the project of copied"), "{refused:?}");
-    assert_eq!(other.live(), Vec::<String>::new());
-    assert_eq!(other.dagmar(&["ls", "-q"]).out, "copied\nr\n", "nothing began");
+    assert_eq!(other.live_runs(), Vec::<String>::new());
+    assert_eq!(other.dagmar(&["ls", "-q"]).out, "copied\nr\n", "no run was started");
     assert_eq!(project.dagmar(&["export", "r", "-o", &full]).code, Some(0));
     assert_eq!(other.dagmar(&["import", &full]).code, Some(0));
     assert_eq!(other.dagmar(&["retry", "r"]).code, Some(0));
@@ -141,7 +142,7 @@ fn a_bundle_includes_the_project_files() {
     assert_eq!(failed.expect("it starts").status.code(), Some(1));
     assert_eq!(project.dagmar(&["run", "--run-id", "good"]).code, Some(0));
     let other = TestProject::new();
-    let take = |run: &str| {
+    let transfer = |run: &str| {
         let file = other.path("r.tar").display().to_string();
         let exported = project.dagmar(&["export", run, "-o", &file]);
         let imported = other.dagmar(&["import", "r.tar"]);
@@ -149,20 +150,20 @@ fn a_bundle_includes_the_project_files() {
         assert_eq!(project.dagmar(&["import", &file]).code, Some(0), "it is here already");
         exported.err
     };
-    assert_eq!(take("r"), "");
-    let again = other.dagmar(&["retry", "r"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
-    assert!(again.err.contains("with its recorded pipeline and code"), "{again:?}");
+    assert_eq!(transfer("r"), "");
+    let rerun = other.dagmar(&["retry", "r"]);
+    assert_eq!(rerun.code, Some(0), "{rerun:?}");
+    assert!(rerun.err.contains("with its recorded pipeline and code"), "{rerun:?}");
     assert_eq!(other.dagmar(&["logs", "r/a:2"]).out, "said by the job\n");
-    assert_eq!(take("good"), "");
+    assert_eq!(transfer("good"), "");
     let same = other.dagmar(&["reproduce", "good"]);
     assert_eq!(same.code, Some(0), "{same:?}");
     assert_eq!(other.dagmar(&["rm", "good"]).code, Some(0));
 
     project.write("job.sh", "echo another job\n");
-    let told = take("good");
-    assert!(told.contains("changed since: file job.sh"), "{told}");
+    let output = transfer("good");
+    assert!(output.contains("changed since: file job.sh"), "{output}");
     let refused = other.dagmar(&["reproduce", "good"]);
     assert!(refused.err.contains("file job.sh is not as good found it"), "{refused:?}");
-    assert_eq!(other.names(""), ["r.tar"], "all of it lies in the state directory");
+    assert_eq!(other.list(""), ["r.tar"], "everything is in the state directory");
 }

@@ -2,23 +2,23 @@
 
 use std::fs;
 
-use dagmar_common::envelope::{Kind, open_first, seal};
+use dagmar_common::envelope::{EnvelopeKind, open_first, seal};
 
 use crate::support::project::{TWO_STEPS, TestProject};
 
 /// A version far above every known one.
-const LATER: u16 = 900;
+const NEWER_VERSION: u16 = 900;
 
 /// The same file with a later version in every envelope, with valid checksums.
-fn raised(bytes: &[u8], kind: Kind) -> Vec<u8> {
+fn with_newer_version(bytes: &[u8], kind: EnvelopeKind) -> Vec<u8> {
     let (mut at, mut out) = (0, bytes.to_vec());
     while at < out.len() {
-        let Ok((_, body, behind)) = open_first(kind, LATER, &bytes[at..]) else {
+        let Ok((_, body, rest)) = open_first(kind, NEWER_VERSION, &bytes[at..]) else {
             at += 1;
             continue;
         };
-        let end = bytes.len() - behind.len();
-        out[at..end].copy_from_slice(&seal(kind, LATER, body));
+        let end = bytes.len() - rest.len();
+        out[at..end].copy_from_slice(&seal(kind, NEWER_VERSION, body));
         at = end;
     }
     assert_ne!(out, bytes, "it holds nothing of this kind");
@@ -26,29 +26,29 @@ fn raised(bytes: &[u8], kind: Kind) -> Vec<u8> {
 }
 
 /// Raises the version of one file, runs the commands, and checks that the file is unchanged.
-fn check(project: &TestProject, file: &str, kind: Kind, commands: &[&[&str]]) {
+fn check(project: &TestProject, file: &str, kind: EnvelopeKind, commands: &[&[&str]]) {
     let path = project.path(file);
-    let before = fs::read(&path).expect("the file is there");
-    let later = raised(&before, kind);
-    let put = |bytes: &[u8]| {
+    let before = fs::read(&path).expect("the file exists");
+    let newer = with_newer_version(&before, kind);
+    let replace = |bytes: &[u8]| {
         // The file is replaced and not rewritten, since it may have other hard links.
         fs::remove_file(&path).expect("it can be removed");
         fs::write(&path, bytes).expect("it can be written");
     };
-    put(&later);
+    replace(&newer);
     for arguments in commands {
-        let said = project.dagmar(arguments);
-        let what = format!("{arguments:?} with a newer {file}: {said:?}");
-        assert_eq!(said.code, Some(1), "{what}");
-        assert!(said.err.contains("E0903"), "{what}");
-        assert!(said.err.contains("a newer one"), "what to type: {what}");
-        assert!(said.err.contains("version 900"), "{what}");
-        assert!(said.err.contains(".dagmar/"), "which file: {what}");
-        assert!(fs::read(&path).is_ok_and(|now| now == later), "it is touched: {what}");
+        let output = project.dagmar(arguments);
+        let context = format!("{arguments:?} with a newer {file}: {output:?}");
+        assert_eq!(output.code, Some(1), "{context}");
+        assert!(output.err.contains("E0903"), "{context}");
+        assert!(output.err.contains("a newer one"), "what to type: {context}");
+        assert!(output.err.contains("version 900"), "{context}");
+        assert!(output.err.contains(".dagmar/"), "which file: {context}");
+        assert!(fs::read(&path).is_ok_and(|current| current == newer), "it is touched: {context}");
     }
     let ls = project.dagmar(&["ls"]);
     assert!(ls.code == Some(0) && ls.out.contains("other  "), "{ls:?}");
-    put(&before);
+    replace(&before);
 }
 
 #[test]
@@ -58,25 +58,25 @@ fn a_newer_archive_is_reported_and_unchanged() {
     for run in ["other", "r"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
-    let truth = project.dagmar(&["show", "r", "-o", "json"]).out;
-    let home = ".dagmar/runs/r/0";
+    let expected = project.dagmar(&["show", "r", "-o", "json"]).out;
+    let dir = ".dagmar/runs/r/0";
     let show: &[&str] = &["show", "r", "-o", "json"];
-    check(&project, &format!("{home}/manifest"), Kind::Manifest, &[show, &["logs", "r"]]);
-    check(&project, &format!("{home}/graph"), Kind::Graph, &[show]);
+    check(&project, &format!("{dir}/manifest"), EnvelopeKind::Manifest, &[show, &["logs", "r"]]);
+    check(&project, &format!("{dir}/graph"), EnvelopeKind::Graph, &[show]);
     // Segments are named by their digest, so a newer segment needs a newer manifest.
-    for log in project.names(&format!("{home}/logs")) {
-        check(&project, &format!("{home}/logs/{log}"), Kind::LogChunk, &[&["logs", "r"]]);
+    for log in project.list(&format!("{dir}/logs")) {
+        check(&project, &format!("{dir}/logs/{log}"), EnvelopeKind::LogChunk, &[&["logs", "r"]]);
     }
-    assert_eq!(project.dagmar(show).out, truth);
+    assert_eq!(project.dagmar(show).out, expected);
 }
 
 #[test]
 fn a_newer_interrupted_run_is_reported_and_unchanged() {
     let project = TestProject::interrupted(TWO_STEPS);
-    let home = ".dagmar/live/r";
-    let all: &[&[&str]] = &[&["resume", "r"], &["show", "r"], &["logs", "r"]];
-    check(&project, &format!("{home}/records"), Kind::WorkerRecord, all);
-    check(&project, &format!("{home}/log/highest_durable"), Kind::Watermark, all);
+    let dir = ".dagmar/live/r";
+    let commands: &[&[&str]] = &[&["resume", "r"], &["show", "r"], &["logs", "r"]];
+    check(&project, &format!("{dir}/records"), EnvelopeKind::WorkerRecord, commands);
+    check(&project, &format!("{dir}/log/highest_durable"), EnvelopeKind::Watermark, commands);
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::envelope::{Kind, MAGIC, PRERELEASE_MAGIC};
+use dagmar_common::envelope::{EnvelopeKind, MAGIC, PRERELEASE_MAGIC};
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{TWO_STEPS, TestProject};
@@ -24,7 +24,7 @@ fn check(project: &TestProject, path: &str, commands: &[&[&str]]) {
     let path = project.path(path);
     for (file, mut bytes) in contents(&path) {
         // A code snapshot is named by its hash, so a changed one would count as damaged.
-        let snapshot = [&MAGIC[..], &(Kind::CodeSnapshot as u16).to_le_bytes()].concat();
+        let snapshot = [&MAGIC[..], &(EnvelopeKind::CodeSnapshot as u16).to_le_bytes()].concat();
         let is_envelope = |rest: &[u8]| rest.starts_with(&MAGIC) && !rest.starts_with(&snapshot);
         let starts = (0..bytes.len()).filter(|at| is_envelope(&bytes[*at..]));
         for at in starts.collect::<Vec<_>>() {
@@ -51,7 +51,7 @@ fn an_interrupted_run_is_refused() {
 #[test]
 fn archives_bundles_and_compiled_graphs_are_refused() {
     let (project, other) = (TestProject::with(ONE_STEP), TestProject::new());
-    let bundle = project.beside("r.tar");
+    let bundle = project.sibling_path("r.tar");
     for arguments in [
         &["run", "--run-id", "r"][..],
         &["export", "r", "-o", &bundle],

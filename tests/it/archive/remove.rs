@@ -8,8 +8,8 @@ use walkdir::WalkDir;
 
 use crate::support::cluster::Cluster;
 use crate::support::dev_cluster::DevCluster;
-use crate::support::project::{CommandOutput, TestProject, until};
-use crate::support::secrets::search;
+use crate::support::project::{CommandOutput, TestProject, wait_until};
+use crate::support::secrets::assert_not_stored;
 
 /// The step stores one artifact that is the same in every run, and one that is specific to the run.
 const FILES: &str = "
@@ -24,18 +24,18 @@ steps:
 fn removing_a_run_deletes_its_data_and_keeps_shared_files() {
     let project = TestProject::with(FILES);
     for (run, text) in [("one", "first canary"), ("two", "second canary")] {
-        let ran = project.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
-        assert_eq!(ran.code, Some(0), "{ran:?}");
+        let output = project.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
+        assert_eq!(output.code, Some(0), "{output:?}");
     }
     assert_eq!(project.dagmar(&["rm", "--keep", "1", "--dry-run"]).out, "one\n");
     let removed = project.dagmar(&["rm", "one"]);
     assert_eq!((removed.code, removed.out.as_str()), (Some(0), "removed 1 run and 1 file\n"));
-    search(&project.path(".dagmar"), &["first canary"]);
+    assert_not_stored(&project.path(".dagmar"), &["first canary"]);
     assert_eq!(project.dagmar(&["ls", "-q"]).out, "two\n");
-    assert_eq!(project.names(".dagmar/catalog").len(), 2, "the files of the other run stay");
+    assert_eq!(project.list(".dagmar/catalog").len(), 2, "the files of the other run stay");
     let removed = project.dagmar(&["rm", "--pipeline", "pipeline"]);
     assert_eq!(removed.out, "removed 1 run and 2 files\n", "{}", removed.err);
-    assert_eq!(project.names(".dagmar/catalog"), Vec::<String>::new());
+    assert_eq!(project.list(".dagmar/catalog"), Vec::<String>::new());
     let refused = project.dagmar(&["rm"]);
     assert!(refused.code == Some(2) && refused.err.contains("--before 30d"), "{refused:?}");
 }
@@ -59,8 +59,8 @@ steps:
 fn a_removed_run_leaves_nothing_of_any_of_its_generations() {
     let project = TestProject::with(PERSON);
     project.write("note", "note of PERSON-BERTA");
-    let ran = project.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"]);
-    assert_eq!(ran.code, Some(1), "{ran:?}");
+    let output = project.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"]);
+    assert_eq!(output.code, Some(1), "{output:?}");
     project.write("note", "another note");
     assert_eq!(project.dagmar(&["retry", "one"]).code, Some(1));
     project.write("good", "");
@@ -70,7 +70,7 @@ fn a_removed_run_leaves_nothing_of_any_of_its_generations() {
     assert_eq!(other.code, Some(0), "{other:?}");
     let removed = project.dagmar(&["rm", "one"]);
     assert_eq!((removed.code, removed.err.as_str()), (Some(0), ""), "{removed:?}");
-    search(&project.path(".dagmar"), &["PERSON", "ANNA", "BERTA"]);
+    assert_not_stored(&project.path(".dagmar"), &["PERSON", "ANNA", "BERTA"]);
     let reproduced = project.dagmar(&["reproduce", "two"]);
     assert_eq!(reproduced.code, Some(0), "the other run has all that it needs: {reproduced:?}");
 }
@@ -90,7 +90,7 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
     };
     let project = TestProject::with(steps);
     check(&|arguments| project.dagmar(arguments));
-    assert_eq!(project.names(".dagmar/catalog").len(), 2);
+    assert_eq!(project.list(".dagmar/catalog").len(), 2);
     let cluster = Cluster::with(steps);
     check(&|arguments| cluster.dagmar(arguments));
 }
@@ -99,16 +99,16 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
 fn unreferenced_files_are_deleted_after_a_grace_period() {
     let project = TestProject::with(FILES);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
-    let left = project.path(".dagmar/catalog").join("a".repeat(64));
-    fs::write(&left, "of an import that was killed").expect("the room is ours");
+    let orphan = project.path(".dagmar/catalog").join("a".repeat(64));
+    fs::write(&orphan, "of an import that was killed").expect("the directory is writable");
     let gc = |arguments: &[&str]| project.dagmar(&[&["catalog", "gc"], arguments].concat()).out;
     assert_eq!(gc(&[]), "removed 0 files, 0 bytes\n");
     let days = project.dagmar(&["catalog", "gc", "--older-than", "8"]);
     assert!(days.code == Some(2) && days.err.contains("2h or 8d"), "{days:?}");
     assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 28 bytes\n");
-    make_old(&left);
+    make_old(&orphan);
     assert_eq!(gc(&[]), "removed 1 file, 28 bytes\n");
-    assert_eq!(project.names(".dagmar/catalog").len(), 2, "the run names them");
+    assert_eq!(project.list(".dagmar/catalog").len(), 2, "the run names them");
 }
 
 #[test]
@@ -123,8 +123,8 @@ steps:
         assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", run]).code, Some(1));
     }
     assert_eq!(project.dagmar(&["rm", "other"]).code, Some(0));
-    let gone = project.dagmar(&["catalog", "gc", "--older-than", "0s"]);
-    assert_eq!(gone.code, Some(0), "{gone:?}");
+    let output = project.dagmar(&["catalog", "gc", "--older-than", "0s"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0), "the folder is there");
 }
 
@@ -143,20 +143,20 @@ steps:
     project.remove("go");
     project.remove("ran");
     let owner = project.start(&["run", "--run-id", "live"]);
-    until("the second step runs", || project.path("ran").exists().then_some(()));
+    wait_until("the second step runs", || project.path("ran").exists().then_some(()));
     let refused = project.dagmar(&["rm", "live"]);
     assert!(refused.err.contains("dagmar cancel live"), "{refused:?}");
     assert_eq!(project.dagmar(&["rm", "done"]).out, "removed 1 run and 0 files\n");
     project.write("go", "");
-    assert_eq!(owner.end().code, Some(0));
+    assert_eq!(owner.wait().code, Some(0));
 }
 
 #[test]
 fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
     let mut cluster = Cluster::with(FILES);
     for (run, text) in [("one", "first canary"), ("two", "second canary")] {
-        let ran = cluster.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
-        assert_eq!(ran.code, Some(0), "{ran:?}");
+        let output = cluster.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
+        assert_eq!(output.code, Some(0), "{output:?}");
         assert_eq!(
             cluster.dagmar(&["logs", &format!("{run}/write")]).out,
             format!("said {text}\n")
@@ -165,34 +165,35 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
     let removed = cluster.dagmar(&["rm", "one"]);
     assert_eq!((removed.code, removed.out.as_str()), (Some(0), "removed 1 run and 1 file\n"));
     assert_eq!(cluster.dagmar(&["ls", "-q"]).out, "two\n");
-    until("its entries have left the log", || {
+    wait_until("its entries have left the log", || {
         let log =
             fs::read(cluster.project.path("c/log/log.redb")).expect("a coordinator has a log");
         let canary = b"first canary";
         (!log.windows(canary.len()).any(|part| part == canary)).then_some(())
     });
-    search(&cluster.project.path("c"), &["first canary"]);
-    let worker_has = |text: &str| holds(&cluster.project.path("w"), text.as_bytes());
+    assert_not_stored(&cluster.project.path("c"), &["first canary"]);
+    let worker_has = |text: &str| contains_text(&cluster.project.path("w"), text.as_bytes());
     assert!(worker_has("second canary"), "output and files of the other run");
-    until("the worker has followed", || (!worker_has("first canary")).then_some(()));
+    wait_until("the worker has deleted it", || (!worker_has("first canary")).then_some(()));
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     assert_eq!(cluster.dagmar(&["logs", "two/write"]).out, "said second canary\n");
-    let gone = cluster.dagmar(&["rm", "one"]);
-    assert_eq!(gone.code, Some(7), "{gone:?}");
+    let output = cluster.dagmar(&["rm", "one"]);
+    assert_eq!(output.code, Some(7), "{output:?}");
     Cluster::kill(&mut cluster.worker);
     assert_eq!(cluster.dagmar(&["rm", "two"]).code, Some(0));
-    let worker_has = |project: &TestProject, text: &str| holds(&project.path("w"), text.as_bytes());
+    let worker_has =
+        |project: &TestProject, text: &str| contains_text(&project.path("w"), text.as_bytes());
     assert!(worker_has(&cluster.project, "second canary"), "it was away");
     cluster.start_worker();
-    until("it follows when it is back", || {
+    wait_until("the restarted worker deletes it", || {
         (!worker_has(&cluster.project, "second canary")).then_some(())
     });
 }
 
 #[test]
 fn a_removed_run_is_deleted_from_all_hosts_of_a_cluster() {
-    let three = DevCluster::with(
+    let cluster = DevCluster::with(
         "
 steps:
   a: {command: 'echo said $who; echo $who > f', catalog: {put: [f]}}
@@ -203,29 +204,31 @@ steps:
     catalog: {put: [o]}
 ",
     );
-    let (on, _) = three.coordinator("coordinator-2");
-    let ran = three.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"], &on);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    assert_eq!(three.dagmar(&["logs", "one/a"], &on).out, "said PERSON-ANNA\n");
-    let stored = three.project.path("d/store/output");
-    until("the store has the output", || {
-        (stored.exists() && holds(&stored, b"PERSON-ANNA")).then_some(())
+    let (on, _) = cluster.coordinator("coordinator-2");
+    let output = cluster.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"], &on);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!(cluster.dagmar(&["logs", "one/a"], &on).out, "said PERSON-ANNA\n");
+    let stored = cluster.project.path("d/store/output");
+    wait_until("the store has the output", || {
+        (stored.exists() && contains_text(&stored, b"PERSON-ANNA")).then_some(())
     });
-    let unnamed = three.project.path("d/store/blobs/aa");
-    fs::create_dir_all(&unnamed).expect("the room is ours");
-    let upload = File::create(unnamed.join("a".repeat(64))).expect("the room is ours");
-    upload.set_modified(SystemTime::now() - Duration::from_secs(7200)).expect("it is our file");
-    let gc = |grace| three.dagmar(&["catalog", "gc", "--older-than", grace], &on).out;
+    let orphan_dir = cluster.project.path("d/store/blobs/aa");
+    fs::create_dir_all(&orphan_dir).expect("the directory is writable");
+    let upload = File::create(orphan_dir.join("a".repeat(64))).expect("the directory is writable");
+    upload
+        .set_modified(SystemTime::now() - Duration::from_secs(7200))
+        .expect("the file is writable");
+    let gc = |grace| cluster.dagmar(&["catalog", "gc", "--older-than", grace], &on).out;
     assert_eq!(gc("1h"), "removed 0 files, 0 bytes\n", "a client may just have asked for it");
     assert_eq!(gc("0s"), "removed 1 file, 0 bytes\n");
     // A real backup has this short run only by chance.
-    fs::create_dir_all(three.project.path("d/store/backups")).expect("the room is ours");
-    three.project.write("d/store/backups/00000000000000000001-1-1", "PERSON-ANNA");
-    let removed = three.dagmar(&["rm", "one"], &on);
+    fs::create_dir_all(cluster.project.path("d/store/backups")).expect("the directory is writable");
+    cluster.project.write("d/store/backups/00000000000000000001-1-1", "PERSON-ANNA");
+    let removed = cluster.dagmar(&["rm", "one"], &on);
     assert_eq!(removed.code, Some(0), "{removed:?}");
-    let all = three.project.path("d");
-    until("no coordinator, no worker and no store has it", || {
-        (!holds(&all, b"PERSON-ANNA")).then_some(())
+    let all = cluster.project.path("d");
+    wait_until("no coordinator, no worker and no store has it", || {
+        (!contains_text(&all, b"PERSON-ANNA")).then_some(())
     });
 }
 
@@ -239,12 +242,12 @@ steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1',
     for run in ["one", "two"] {
         assert_eq!(cluster.dagmar(&["run", "--run-id", run]).code, Some(1));
     }
-    let has = |host: &str, text: &str| holds(&cluster.project.path(host), text.as_bytes());
+    let has = |host: &str, text: &str| contains_text(&cluster.project.path(host), text.as_bytes());
     assert!(has("c", "kept by one") && has("w", "kept by one"));
     let removed = cluster.dagmar(&["rm", "one"]);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     assert!(!has("c/blobs", "kept by one") && has("c/blobs", "kept by two"));
-    until("the worker has followed", || (!has("w", "kept by one")).then_some(()));
+    wait_until("the worker has deleted it", || (!has("w", "kept by one")).then_some(()));
 }
 
 #[test]
@@ -255,11 +258,11 @@ fn neither_a_later_use_nor_a_refused_put_leaves_files_behind() {
     for (run, files, code) in [("one", "n=1", 0), ("two", "n=1", 0), ("many", "n=700", 1)] {
         assert_eq!(cluster.dagmar(&["run", "--run-id", run, "-p", files]).code, Some(code));
     }
-    assert!(!holds(&cluster.project.path("w/blobs"), b"PERSON700"));
+    assert!(!contains_text(&cluster.project.path("w/blobs"), b"PERSON700"));
     for run in ["many", "two", "one"] {
         assert_eq!(cluster.dagmar(&["rm", run]).code, Some(0));
     }
-    assert_eq!(cluster.project.names("c/blobs"), Vec::<String>::new());
+    assert_eq!(cluster.project.list("c/blobs"), Vec::<String>::new());
 }
 
 #[test]
@@ -268,28 +271,28 @@ fn a_coordinator_removes_old_unreferenced_files() {
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
     let blobs = cluster.project.path("c/blobs");
-    let before = cluster.project.names("c/blobs");
+    let before = cluster.project.list("c/blobs");
     assert!(before.len() >= 2, "files and project of the run: {before:?}");
-    let [old, young] = ["a", "b"].map(|digit| blobs.join(digit.repeat(64)));
-    for path in [&old, &young] {
-        fs::write(path, "of a run that never began").expect("the room is ours");
+    let [old, recent] = ["a", "b"].map(|digit| blobs.join(digit.repeat(64)));
+    for path in [&old, &recent] {
+        fs::write(path, "of a run that never began").expect("the directory is writable");
     }
     for path in before.iter().map(|name| blobs.join(name)).chain([old.clone()]) {
         make_old(&path);
     }
     cluster.start_coordinator();
-    until("the old file is gone", || (!old.exists()).then_some(()));
-    assert!(young.exists() && before.iter().all(|name| blobs.join(name).exists()));
+    wait_until("the old file is gone", || (!old.exists()).then_some(()));
+    assert!(recent.exists() && before.iter().all(|name| blobs.join(name).exists()));
     let gc = |arguments: &[&str]| cluster.dagmar(&[&["catalog", "gc"], arguments].concat()).out;
     assert_eq!(gc(&["--older-than", "1h"]), "removed 0 files, 0 bytes\n");
     assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 25 bytes\n");
     assert_eq!(gc(&["--older-than", "0s"]), "removed 1 file, 25 bytes\n");
-    assert_eq!(cluster.project.names("c/blobs"), before);
+    assert_eq!(cluster.project.list("c/blobs"), before);
 
     cluster.project.write("pipeline.yaml", "steps: {a: {command: 'sleep 600'}}");
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "live"]).code, Some(0));
-    let upload = File::create(&young).expect("the room is ours");
-    upload.set_modified(SystemTime::now()).expect("it is our file");
+    let upload = File::create(&recent).expect("the directory is writable");
+    upload.set_modified(SystemTime::now()).expect("the file is writable");
     assert_eq!(gc(&["--older-than", "0s"]), "removed 0 files, 0 bytes\n", "a step may name it");
     assert_eq!(cluster.dagmar(&["cancel", "live"]).code, Some(0));
 }
@@ -300,24 +303,24 @@ fn output_of_expired_runs_is_deleted_from_workers() {
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/write"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
-    let segments = cluster.project.names("w/logs");
+    let segments = cluster.project.list("w/logs");
     assert_eq!(segments.len(), 1);
     make_old(&cluster.project.path("w/logs").join(&segments[0]));
     cluster.settings.keep_runs = Some("0s".to_owned());
     cluster.start_coordinator();
-    until("the output is gone", || cluster.project.names("w/logs").is_empty().then_some(()));
+    wait_until("the output is gone", || cluster.project.list("w/logs").is_empty().then_some(()));
     assert_eq!(cluster.dagmar(&["ls", "-q"]).out, "");
 }
 
 fn make_old(path: &Path) {
     let long_ago = SystemTime::now() - Duration::from_secs(20 * 24 * 3600);
-    let file = File::options().write(true).open(path).expect("the room is ours");
-    file.set_modified(long_ago).expect("it is our file");
+    let file = File::options().write(true).open(path).expect("the directory is writable");
+    file.set_modified(long_ago).expect("the file is writable");
 }
 
 /// Whether any file in a directory contains `text`. Tolerates concurrent changes.
-fn holds(folder: &Path, text: &[u8]) -> bool {
-    let entries = WalkDir::new(folder).follow_links(true).into_iter().flatten();
+fn contains_text(dir: &Path, text: &[u8]) -> bool {
+    let entries = WalkDir::new(dir).follow_links(true).into_iter().flatten();
     let mut contents = entries.filter_map(|entry| fs::read(entry.path()).ok());
     contents.any(|bytes| bytes.windows(text.len()).any(|part| part == text))
 }

@@ -1,8 +1,7 @@
 //! Runs that start locally, continue on a cluster, and are downloaded again.
 
 use crate::support::cluster::Cluster;
-use crate::support::project::typed;
-use crate::support::project::{CommandOutput, TestProject};
+use crate::support::project::{CommandOutput, TestProject, run_with_input};
 
 /// The second step needs a file, a value and a long value of the first one.
 const STEPS: &str = r#"
@@ -28,7 +27,7 @@ steps:
 
 #[test]
 fn a_failed_local_run_continues_on_a_cluster() {
-    let (project, cluster) = (TestProject::with(STEPS), Cluster::within(TestProject::new()));
+    let (project, cluster) = (TestProject::with(STEPS), Cluster::in_project(TestProject::new()));
     let on = &*cluster.address;
     // No file of the project has what the first step wrote.
     project.write(".gitignore", "out.txt\n");
@@ -43,15 +42,19 @@ fn a_failed_local_run_continues_on_a_cluster() {
     assert_eq!(logs("r/each"), "each[1].ask:2 | Bergen\n", "the other item keeps its result");
     assert_eq!(logs("r/tell"), "raw 7 20000\n");
     let shown = cluster.dagmar(&["show", "r/each[1].ask"]).out;
-    assert!(shown.contains("exit 1"), "the attempt on the laptop is told, too: {shown}");
+    assert!(shown.contains("exit 1"), "the local attempt is shown too: {shown}");
 
-    let again = project.dagmar(&["send", "r", on]);
-    assert_eq!(again.code, Some(1));
-    assert!(again.err.contains("that is not this one"), "{again:?}");
+    let rerun = project.dagmar(&["send", "r", on]);
+    assert_eq!(rerun.code, Some(1));
+    assert!(rerun.err.contains("that is not this one"), "{rerun:?}");
 
-    for times in ["once", "twice is once"] {
-        let back = project.dagmar(&["import", "r", "--on", on]);
-        assert_eq!((back.code, &*back.out, &*back.err), (Some(0), "r\n", ""), "{times}");
+    for round in ["once", "twice"] {
+        let imported = project.dagmar(&["import", "r", "--on", on]);
+        assert_eq!(
+            (imported.code, &*imported.out, &*imported.err),
+            (Some(0), "r\n", ""),
+            "{round}"
+        );
     }
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
     assert_eq!(project.dagmar(&["logs", "r/each[0].ask"]).out, "Oslo\n", "from before it was sent");
@@ -69,8 +72,8 @@ fn a_cluster_run_is_inspected_and_continued_elsewhere() {
     let cluster = Cluster::with(STEPS);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let project = TestProject::with(STEPS);
-    let back = project.dagmar(&["import", "r", "--on", &cluster.address]);
-    assert_eq!((back.code, &*back.err), (Some(0), ""));
+    let imported = project.dagmar(&["import", "r", "--on", &cluster.address]);
+    assert_eq!((imported.code, &*imported.err), (Some(0), ""));
     let file = cluster.dagmar(&["export", "r"]);
     assert_eq!((file.code, &*file.out), (Some(0), "r.tar\n"), "{file:?}");
     let file = cluster.project.path("r.tar").display().to_string();
@@ -88,7 +91,7 @@ fn a_cluster_run_is_inspected_and_continued_elsewhere() {
 fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
     let steps =
         "steps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
-    let (project, cluster) = (TestProject::with(steps), Cluster::within(TestProject::new()));
+    let (project, cluster) = (TestProject::with(steps), Cluster::in_project(TestProject::new()));
     project.write("a.txt", "old");
     project.write("b.txt", "same");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
@@ -97,8 +100,8 @@ fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
     assert_eq!(project.dagmar(&["send", "r", &cluster.address]).code, Some(0));
     let plan =
         project.dagmar(&["run", "--dry-run", "--use-cached", "r", "--on", &cluster.address]).out;
-    for fate in ["a  runs: file a.txt", "b  keeps its result", "c  keeps its result"] {
-        assert!(plan.contains(fate), "{plan}");
+    for verdict in ["a  runs: file a.txt", "b  keeps its result", "c  keeps its result"] {
+        assert!(plan.contains(verdict), "{plan}");
     }
 }
 
@@ -106,10 +109,10 @@ fn a_result_is_not_reused_if_its_input_was_edited_before_send() {
 fn checkpoints_are_sent_with_their_run() {
     let steps =
         "steps: {t: {keep: [ck/], command: 'mkdir -p ck; echo >>ck/n; wc -l <ck/n; false'}}";
-    let (project, cluster) = (TestProject::with(steps), Cluster::within(TestProject::new()));
+    let (project, cluster) = (TestProject::with(steps), Cluster::in_project(TestProject::new()));
     project.write(".gitignore", "ck\n");
-    for (run, more) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
-        let failed = project.dagmar(&[&["run", "--run-id", run], more].concat());
+    for (run, flags) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
+        let failed = project.dagmar(&[&["run", "--run-id", run], flags].concat());
         assert!(!failed.err.contains("not kept"), "{failed:?}");
         let sent = project.dagmar(&["send", run, &cluster.address]);
         project.dagmar(&["retry", run, "--on", &cluster.address]);
@@ -120,29 +123,29 @@ fn checkpoints_are_sent_with_their_run() {
 #[test]
 fn each_step_of_a_fixed_run_keeps_its_code_snapshot_across_transfers() {
     let steps = "steps: {a: {command: sh w.sh a}, b: {needs: [a], command: sh w.sh b}}";
-    let mended = "echo v=two >>$DAGMAR_OUTPUT";
-    let mend = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
+    let fixed = "echo v=two >>$DAGMAR_OUTPUT";
+    let fix = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
         project.write("w.sh", "echo v=one >>$DAGMAR_OUTPUT; [ $1 = a ]");
         assert_eq!(dagmar(&["run", "--run-id", "r"]).code, Some(1));
-        project.write("w.sh", mended);
+        project.write("w.sh", fixed);
         assert_eq!(dagmar(&["retry", "r", "--keep-successful"]).code, Some(0));
         assert_eq!(dagmar(&["run", "--run-id", "fresh"]).code, Some(0));
         let diff = dagmar(&["diff", "r", "fresh"]);
         assert!(diff.out.contains("file w.sh"), "{diff:?}");
     };
     let (laptop, cluster) = (TestProject::with(steps), Cluster::with(steps));
-    mend(&laptop, &|arguments| laptop.dagmar(arguments));
-    mend(&cluster.project, &|arguments| cluster.dagmar(arguments));
+    fix(&laptop, &|arguments| laptop.dagmar(arguments));
+    fix(&cluster.project, &|arguments| cluster.dagmar(arguments));
 
     let project = TestProject::with(steps);
-    project.write("w.sh", mended);
+    project.write("w.sh", fixed);
     assert_eq!(project.dagmar(&["import", "r", "--on", &cluster.address]).code, Some(0));
     let plan = project.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
     assert!(plan.out.contains("a  runs: file w.sh"), "{plan:?}");
-    let again = project.dagmar(&["reproduce", "r"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
+    let rerun = project.dagmar(&["reproduce", "r"]);
+    assert_eq!(rerun.code, Some(0), "{rerun:?}");
     for (step, script) in [("r/a", "v=one"), ("r/b:1", "v=one"), ("r/b", "v=two")] {
-        let shell = typed(project.command(&["shell", step]), "cat w.sh\n");
+        let shell = run_with_input(project.command(&["shell", step]), "cat w.sh\n");
         assert!(shell.out.contains(script), "{step}: {shell:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! Step caching with `cache: true`.
 
-use crate::support::cluster::{Cluster, Settings};
+use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::TestProject;
 
 const STEPS: &str = "
@@ -17,8 +17,8 @@ steps:
 ";
 
 /// Runs the pipeline, and returns how often the first step has run by now.
-fn run(project: &TestProject, name: &str, more: &[&str]) -> usize {
-    let run = project.dagmar(&[&["run", "--run-id", name][..], more].concat());
+fn run(project: &TestProject, name: &str, flags: &[&str]) -> usize {
+    let run = project.dagmar(&[&["run", "--run-id", name][..], flags].concat());
     assert_eq!(run.code, Some(0), "{}", run.err);
     project.read("ran").lines().count()
 }
@@ -38,7 +38,7 @@ fn a_step_runs_again_only_after_a_change() {
     assert_eq!(project.dagmar(&["run", "--dry-run"]).out, "clean  keeps its result\ncount  runs\n");
     assert_eq!(run(&project, "r2", &[]), 1);
     assert_eq!(why("r2"), "r2/clean  took the result of r1/clean\n");
-    assert_eq!(project.dagmar(&["logs", "r2/count"]).out, "a\nb\n2\n", "its file is there again");
+    assert_eq!(project.dagmar(&["logs", "r2/count"]).out, "a\nb\n2\n", "its file is restored");
 
     project.write("raw.txt", "c\n");
     assert_eq!(
@@ -77,8 +77,9 @@ fn a_plan_follows_cache_hits_down_the_graph() {
 #[test]
 fn files_outside_of_the_project_and_the_executable_bit_count() {
     let other = TestProject::new();
-    let (near, far) = (other.beside("a.txt"), other.path("b.txt"));
-    let command = format!("echo ran >> ran; cat {near} {}; [ -x tool ] || echo no", far.display());
+    let (relative, absolute) = (other.sibling_path("a.txt"), other.path("b.txt"));
+    let command =
+        format!("echo ran >> ran; cat {relative} {}; [ -x tool ] || echo no", absolute.display());
     let project =
         TestProject::with(&format!("steps: {{one: {{cache: true, command: '{command}'}}}}"));
     ["a.txt", "b.txt"].iter().for_each(|name| other.write(name, "1"));
@@ -88,8 +89,8 @@ fn files_outside_of_the_project_and_the_executable_bit_count() {
     assert_eq!((run(&project, "r3", &[]), run(&project, "r4", &[])), (2, 2));
     other.write("b.txt", "2");
     assert_eq!((run(&project, "r5", &[]), run(&project, "r6", &[])), (3, 3));
-    let program = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(project.path("tool"), program).expect("the file is there");
+    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(project.path("tool"), mode).expect("the file exists");
     assert_eq!((run(&project, "r7", &[]), run(&project, "r8", &[])), (4, 4));
 }
 
@@ -113,7 +114,7 @@ steps:
     project.write("steps.py", &format!("{make}def take(all): return list(all)[0]\n"));
     let values = |name: &str| {
         run(&project, name, &[]);
-        project.record(name).expect("the run has a log")["parameters"].clone()
+        project.run_log(name).expect("the run has a log")["parameters"].clone()
     };
     let first = values("r1");
     assert_eq!(first["at"], serde_json::json!([0, 1]));
@@ -135,13 +136,15 @@ fn a_retry_bypasses_the_cache() {
 fn a_cluster_caches_results_and_detects_changes_on_workers() {
     let project = TestProject::new();
     let store = Some(format!("file://{}", project.path("").display()));
-    for settings in [Settings::default(), Settings { store, ..Settings::default() }] {
+    for settings in
+        [ClusterSettings::default(), ClusterSettings { store, ..ClusterSettings::default() }]
+    {
         check_cluster(settings);
     }
     assert!(project.path("results").is_dir(), "other coordinators find them, too");
 }
 
-fn check_cluster(settings: Settings) {
+fn check_cluster(settings: ClusterSettings) {
     let project = TestProject::with(
         "
 steps:
@@ -183,10 +186,10 @@ steps:
   s: {cache: true, secrets: [TOKEN], command: 'test -n \"$TOKEN\"; echo x >> ran'}
 ",
     );
-    for (token, times) in [("one", 1), ("one", 1), ("two", 2)] {
+    for (token, expected_runs) in [("one", 1), ("one", 1), ("two", 2)] {
         let run = project.command(&["run", "-q"]).env("TOKEN", token).output().expect("it runs");
         assert!(run.status.success(), "{run:?}");
-        assert_eq!(project.read("ran").lines().count(), times, "{token}");
+        assert_eq!(project.read("ran").lines().count(), expected_runs, "{token}");
     }
 }
 
@@ -202,34 +205,34 @@ steps:
     project.write("steps.py", "import tiny\ndef f(): return tiny.V\n");
     project.write("g.py", "import tiny\nprint(tiny.V)\n");
     // Each folder is an environment with one package.
-    let install = |folder: &str, version: u32| {
-        let packages = project.path(&format!("{folder}/lib/site-packages"));
+    let install = |dir: &str, version: u32| {
+        let packages = project.path(&format!("{dir}/lib/site-packages"));
         let _ = std::fs::remove_dir_all(&packages);
         let info = packages.join(format!("tiny-{version}.0.dist-info"));
-        std::fs::create_dir_all(info).expect("the room can be written");
-        std::fs::write(packages.join("tiny.py"), format!("V = {version}")).expect("it is there");
-        let bin = project.path(&format!("{folder}/bin"));
-        std::fs::create_dir_all(&bin).expect("the room can be written");
+        std::fs::create_dir_all(info).expect("the directory is writable");
+        std::fs::write(packages.join("tiny.py"), format!("V = {version}")).expect("it exists");
+        let bin = project.path(&format!("{dir}/bin"));
+        std::fs::create_dir_all(&bin).expect("the directory is writable");
         let text = format!(
             "#!/bin/sh\nPATH=${{PATH#*:}} PYTHONPATH={}:$PYTHONPATH exec python3 \"$@\"\n",
             packages.display()
         );
-        std::fs::write(bin.join("python3"), text).expect("it is there");
-        let program = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(bin.join("python3"), program).expect("it is there");
-        std::fs::write(project.path(&format!("{folder}/.gitignore")), "*").expect("it is there");
+        std::fs::write(bin.join("python3"), text).expect("it exists");
+        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+        std::fs::set_permissions(bin.join("python3"), mode).expect("it exists");
+        std::fs::write(project.path(&format!("{dir}/.gitignore")), "*").expect("it exists");
     };
-    let dagmar = |folder: &str, arguments: &[&str]| {
+    let dagmar = |dir: &str, arguments: &[&str]| {
         let mut command = project.command(arguments);
         let path = std::env::var("PATH").expect("there are programs");
-        let bin = project.path(&format!("{folder}/bin"));
+        let bin = project.path(&format!("{dir}/bin"));
         command.env("PATH", format!("{}:{path}", bin.display())).env_remove("VIRTUAL_ENV");
-        crate::support::project::RunningCommand::start(command).end()
+        crate::support::project::RunningCommand::start(command).wait()
     };
-    let run = |folder: &str, name: &str| {
-        let run = dagmar(folder, &["run", "--run-id", name]);
+    let run = |dir: &str, name: &str| {
+        let run = dagmar(dir, &["run", "--run-id", name]);
         assert_eq!(run.code, Some(0), "{run:?}");
-        let record = project.record(name).expect("the run has a log");
+        let record = project.run_log(name).expect("the run has a log");
         (record["parameters"]["x"].clone(), record["parameters"]["y"].clone())
     };
     let why = |step: &str| project.dagmar(&["why", "--cache", step]).out;
@@ -244,8 +247,8 @@ steps:
     assert_eq!(plan, format!("f  {named}\ng  {named}\n"));
     assert_eq!(run("one", "r3"), (2.into(), 2.into()));
     assert!(why("r3/f").ends_with("since r1/f\n  package tiny of python3\n"), "{}", why("r3/f"));
-    let told = project.dagmar(&["diff", "r2", "r3"]).out;
-    assert!(told.contains("\n  package tiny of python3  one value → another\n"), "{told}");
+    let stdout = project.dagmar(&["diff", "r2", "r3"]).out;
+    assert!(stdout.contains("\n  package tiny of python3  one value → another\n"), "{stdout}");
 
     install("two", 3);
     let other =
@@ -253,8 +256,8 @@ steps:
     project.write("two/bin/python3", &other);
     assert_eq!(run("two", "r4").0, 3);
     assert!(why("r4/f").ends_with("since r3/f\n  version of python3\n"), "{}", why("r4/f"));
-    let told = project.dagmar(&["diff", "r3", "r4"]).out;
-    assert!(told.contains("\nbefore any step ran\n  version of python3  "), "{told}");
+    let stdout = project.dagmar(&["diff", "r3", "r4"]).out;
+    assert!(stdout.contains("\nbefore any step ran\n  version of python3  "), "{stdout}");
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use std::fs::{self, File};
 
-use crate::support::cluster::{Cluster, Settings};
-use crate::support::project::{CommandOutput, TestProject, until};
+use crate::support::cluster::{Cluster, ClusterSettings};
+use crate::support::project::{CommandOutput, TestProject, wait_until};
 
 const SORT: &str = "sort data/raw.csv > data/clean.csv";
 const PATTERN: &str = "put: ['data/*.csv']";
@@ -61,10 +61,10 @@ fn an_input_that_is_edited_while_the_step_runs_is_a_miss() {
     let project = cached_project(&format!("{SORT}; sh wait"), PATTERN);
     project.write("wait", "touch sorted; until [ -e go ]; do sleep 0.01; done");
     let first = project.start(&["run"]);
-    until("the step has read its input", || project.path("sorted").exists().then_some(()));
+    wait_until("the step has read its input", || project.path("sorted").exists().then_some(()));
     project.write("data/raw.csv", "d\nc\n");
     project.write("go", "");
-    assert_eq!(first.end().code, Some(0));
+    assert_eq!(first.wait().code, Some(0));
     assert!(executes(&project, &[]) && !executes(&project, &[]));
     assert_eq!(project.read("data/clean.csv"), "c\nd\n");
 }
@@ -77,7 +77,7 @@ fn an_added_or_deleted_input_is_a_miss() {
     assert!(executes(&project, &[]));
     project.remove("data/raw.csv");
     assert!(executes(&project, &[]));
-    assert_eq!(project.names("data"), ["all.txt", "more.csv"]);
+    assert_eq!(project.list("data"), ["all.txt", "more.csv"]);
     project.remove("data/all.txt");
     assert!(!executes(&project, &[]));
     assert_eq!(project.read("data/all.txt"), "c\n");
@@ -126,7 +126,8 @@ fn an_output_that_was_rewritten_with_the_same_bytes_is_restored() {
 #[test]
 fn an_edited_input_is_a_miss_in_a_copy_of_the_project() {
     for command in [SORT, "sort -o data/raw.csv data/raw.csv"] {
-        let cluster = Cluster::with_settings(cached_project(command, PATTERN), Settings::default());
+        let cluster =
+            Cluster::with_settings(cached_project(command, PATTERN), ClusterSettings::default());
         let isolated = |arguments: &[&str]| {
             let flags: &[&str] = if arguments[0] == "run" { &["--isolated"] } else { &[] };
             cluster.project.dagmar(&[arguments, flags].concat())

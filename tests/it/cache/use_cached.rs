@@ -18,18 +18,18 @@ parameters: {cities: [Oslo, Bergen]}
 ";
 
 /// The steps that a dry run lists, each with the first word of its verdict.
-fn plan(project: &TestProject, more: &[&str]) -> String {
-    let said = project.dagmar(&[&["run", "--dry-run", "--use-cached", "r1"][..], more].concat());
-    assert_eq!(said.code, Some(0), "{}", said.err);
-    let lines = said.out.lines().map(|line| {
-        let (step, fate) = line.split_once("  ").expect("a step and its fate");
-        format!("{step}: {}", fate.trim())
+fn plan(project: &TestProject, flags: &[&str]) -> String {
+    let output = project.dagmar(&[&["run", "--dry-run", "--use-cached", "r1"][..], flags].concat());
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    let lines = output.out.lines().map(|line| {
+        let (step, verdict) = line.split_once("  ").expect("a step and its verdict");
+        format!("{step}: {}", verdict.trim())
     });
     lines.collect::<Vec<_>>().join("; ")
 }
 
 #[test]
-fn only_what_has_changed_runs_again() {
+fn only_changed_steps_run_again() {
     let project = TestProject::with(STEPS);
     project.write("raw.txt", "b\na\n");
     std::fs::create_dir(project.path("Oslo")).expect("it is new");
@@ -43,12 +43,12 @@ fn only_what_has_changed_runs_again() {
     let second = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
     assert_eq!(second.code, Some(0), "{}", second.err);
     assert!(second.err.contains("r2  takes 3 results of r1"), "{}", second.err);
-    assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is there again");
+    assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is restored");
     assert_eq!(project.dagmar(&["logs", "r2"]).out, "each[1].ask | Bergen\n");
     let why = project.dagmar(&["why", "--cache", "r2/load"]).out;
     assert_eq!(why, "r2/load  took the result of r1/load\n");
-    assert_eq!(project.record("r2").expect("a run log")["original_run_id"], "r1");
-    assert_eq!(project.record("r2").expect("a run log")["use_cached"], true);
+    assert_eq!(project.run_log("r2").expect("a run log")["original_run_id"], "r1");
+    assert_eq!(project.run_log("r2").expect("a run log")["use_cached"], true);
 
     project.write("pipeline.yaml", &STEPS.replace("echo $lines", "echo there are $lines"));
     assert!(plan(&project, &[]).ends_with("tell: runs: command"));
@@ -63,12 +63,12 @@ fn only_what_has_changed_runs_again() {
     assert!(fourth.err.contains("r4  takes 4 results of r3"), "{}", fourth.err);
     assert_eq!(project.dagmar(&["wait", "r4"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r4"]).out, "");
-    assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is there again");
+    assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is restored");
 
     project.write("raw.txt", "c\n");
-    let said = plan(&project, &["-p", "cities=[\"Oslo\"]"]);
-    assert!(said.starts_with("load: runs: parameter cities, file raw.txt; "), "{said}");
-    assert!(said.contains("tell: runs: command, parameter cities"), "{said}");
+    let output = plan(&project, &["-p", "cities=[\"Oslo\"]"]);
+    assert!(output.starts_with("load: runs: parameter cities, file raw.txt; "), "{output}");
+    assert!(output.contains("tell: runs: command, parameter cities"), "{output}");
 }
 
 #[test]
@@ -81,17 +81,17 @@ steps:
     );
     project.write("script", "as it was");
     let run = project.start(&["run", "--run-id", "r1"]);
-    crate::support::project::until("the step has read the script", || {
+    crate::support::project::wait_until("the step has read the script", || {
         project.path("began").exists().then_some(())
     });
-    crate::support::project::until("the files are noted", || {
+    crate::support::project::wait_until("the files are noted", || {
         project.path(".dagmar/live/r1/sources").exists().then_some(())
     });
     project.write("script", "as it is now");
     project.write("go", "");
-    assert_eq!(run.end().code, Some(0));
-    let said = plan(&project, &[]);
-    assert!(said.contains("file script, which was written while that run went on"), "{said}");
+    assert_eq!(run.wait().code, Some(0));
+    let output = plan(&project, &[]);
+    assert!(output.contains("file script, which was written while that run went on"), "{output}");
 }
 
 /// Each step reads something that is not a separate word of its command.
@@ -118,7 +118,7 @@ steps:
 ";
 
 #[test]
-fn whatever_a_step_reads_counts() {
+fn every_input_of_a_step_invalidates_its_result() {
     let project = TestProject::with(READERS);
     project.write("main.sh", "#!/bin/sh\n. ./lib.sh\n");
     project.write("main.py", "print(open('a' + '.csv').read())");
@@ -129,14 +129,16 @@ fn whatever_a_step_reads_counts() {
     let dagmar = |arguments: &[&str], stage: &str| {
         let mut command = project.command(arguments);
         command.env("STAGE", stage);
-        RunningCommand::start(command).end()
+        RunningCommand::start(command).wait()
     };
     let run = dagmar(&["run", "--run-id", "r1"], "test");
     assert_eq!(run.code, Some(0), "{}", run.err);
     let plan = |stage: &str| {
-        let said = dagmar(&["run", "--dry-run", "--use-cached", "r1"], stage).out;
-        let again = said.lines().filter(|line| !line.ends_with("keeps its result"));
-        again.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>()
+        let stdout = dagmar(&["run", "--dry-run", "--use-cached", "r1"], stage).out;
+        let rerun_steps = stdout.lines().filter(|line| !line.ends_with("keeps its result"));
+        rerun_steps
+            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect::<Vec<_>>()
     };
     assert_eq!(plan("test"), Vec::<String>::new());
     assert_eq!(plan("prod"), ["inherited runs: variable STAGE"]);
@@ -153,7 +155,7 @@ fn whatever_a_step_reads_counts() {
 }
 
 /// File names that need quoting or escaping in a shell, and files above the step's directory.
-const SPELLED: &str = r#"
+const UNUSUAL_PATHS: &str = r#"
 parameters: {name: my file.txt}
 steps:
   quoted: {command: "echo x=$(cat 'my file.txt') >> $DAGMAR_OUTPUT"}
@@ -168,10 +170,10 @@ steps:
 "#;
 
 #[test]
-fn a_changed_file_is_noticed_whatever_its_name_and_place() {
+fn a_changed_file_is_detected_under_any_name_and_path() {
     let other = TestProject::new();
-    let outside = other.beside("out.txt");
-    let steps = SPELLED.replace("OUTSIDE", &outside);
+    let outside = other.sibling_path("out.txt");
+    let steps = UNUSUAL_PATHS.replace("OUTSIDE", &outside);
     let project = TestProject::with(&steps);
     std::fs::create_dir(project.path("sub")).expect("it is new");
     let files = [(&project, "my file.txt"), (&project, "a(1).txt"), (&other, "out.txt")];
@@ -180,13 +182,13 @@ fn a_changed_file_is_noticed_whatever_its_name_and_place() {
     let same = "quoted: keeps its result; escaped: keeps its result;";
     assert!(plan(&project, &[]).starts_with(same), "{}", plan(&project, &[]));
     files.iter().for_each(|(project, name)| project.write(name, "new"));
-    let said = plan(&project, &[]);
+    let output = plan(&project, &[]);
     let readers = ["quoted", "escaped", "parameter", "words", "variable"];
     let mut expected = readers.map(|step| format!("{step}: runs: file my file.txt")).to_vec();
     expected.extend(["bracket", "above"].map(|step| format!("{step}: runs: file a(1).txt")));
     expected.push(format!("outside: runs: file {outside}"));
     for line in expected {
-        assert!(said.contains(&line), "{line}, not: {said}");
+        assert!(output.contains(&line), "{line}, not: {output}");
     }
     let refused = project.dagmar(&["reproduce", "r1"]);
     assert!(refused.err.contains("is not as r1 found it"), "{refused:?}");
@@ -220,9 +222,9 @@ steps:
 #[test]
 fn only_ended_runs_have_results() {
     let project = TestProject::with("steps: {one: {command: 'true'}}");
-    let said = project.dagmar(&["run", "--use-cached", "@latest"]);
-    assert_eq!(said.code, Some(7), "{}", said.err);
-    assert_eq!(project.live(), Vec::<String>::new());
+    let output = project.dagmar(&["run", "--use-cached", "@latest"]);
+    assert_eq!(output.code, Some(7), "{}", output.err);
+    assert_eq!(project.live_runs(), Vec::<String>::new());
 }
 
 const TYPO: &str = "
@@ -265,7 +267,7 @@ steps:
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert!(retried.err.contains("a  runs: file s.txt"), "{}", retried.err);
-    assert_eq!(project.record("r").expect("it is there")["parameters"]["x"], 2);
+    assert_eq!(project.run_log("r").expect("it exists")["parameters"]["x"], 2);
 }
 
 #[test]
@@ -279,7 +281,7 @@ fn fixing_a_pipeline_error_reruns_one_step() {
     assert!(retried.err.contains("tell  runs: command"), "{}", retried.err);
     assert_eq!(project.read("ran"), "load\ntell\ntell\n");
     assert_eq!(project.dagmar(&["logs", "r/tell:2"]).out, "us-3\n");
-    let record = project.record("r").expect("a run log");
+    let record = project.run_log("r").expect("a run log");
     assert_eq!(record["steps"]["tell"]["attempts"].as_array().map(Vec::len), Some(2));
 
     let refused = project.dagmar(&["retry", "r"]);
@@ -289,13 +291,13 @@ fn fixing_a_pipeline_error_reruns_one_step() {
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert_eq!(project.dagmar(&["logs", "r/tell:3"]).out, "us-4\n");
-    assert_eq!(project.names(".dagmar/runs/r"), ["0", "1", "2"], "each generation has an archive");
+    assert_eq!(project.list(".dagmar/runs/r"), ["0", "1", "2"], "each generation has an archive");
     // A deleted step does not appear in the result.
     let alone = TYPO.replace("rows: 3", "rows: 4");
     project.write("pipeline.yaml", alone.split("  tell:").next().expect("it has a beginning"));
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
-    let steps = project.record("r").expect("a run log")["steps"].clone();
+    let steps = project.run_log("r").expect("a run log")["steps"].clone();
     assert!(steps["load"].is_object() && steps["tell"].is_null(), "{steps}");
 }
 
@@ -307,8 +309,8 @@ steps: {one: {command: 'echo n=$n; false'}}
 ";
     let project = TestProject::with(steps);
     assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "n=1"]).code, Some(1));
-    let mended = steps.replace("n: 1", "n: 9");
-    for (attempt, steps) in [(2, mended.clone()), (3, mended.replace("false", "true"))] {
+    let fixed = steps.replace("n: 1", "n: 9");
+    for (attempt, steps) in [(2, fixed.clone()), (3, fixed.replace("false", "true"))] {
         project.write("pipeline.yaml", &steps);
         project.dagmar(&["retry", "r"]);
         assert_eq!(project.dagmar(&["logs", &format!("r/one:{attempt}")]).out, "n=1\n");
@@ -324,8 +326,8 @@ steps:
   other: {command: 'echo $STAGE'}
 ",
     );
-    let run = |name: &str, [token, stage]: [&str; 2], more: &[&str]| {
-        let mut run = project.command(&[&["run", "--isolated", "--run-id", name], more].concat());
+    let run = |name: &str, [token, stage]: [&str; 2], flags: &[&str]| {
+        let mut run = project.command(&[&["run", "--isolated", "--run-id", name], flags].concat());
         let run = run.env("TOKEN", token).env("STAGE", stage).output().expect("it runs");
         String::from_utf8_lossy(&run.stderr).into_owned()
     };
@@ -338,28 +340,28 @@ steps:
 }
 
 /// The lines of a plan without the workers, whose names differ from host to host.
-fn fates(plan: &CommandOutput) -> Vec<&str> {
-    let fate = |line| str::split_once(line, "  (on ").map_or(line, |(fate, _)| fate);
-    plan.out.lines().map(fate).collect()
+fn verdicts(plan: &CommandOutput) -> Vec<&str> {
+    let verdict = |line| str::split_once(line, "  (on ").map_or(line, |(verdict, _)| verdict);
+    plan.out.lines().map(verdict).collect()
 }
 
 #[test]
 fn use_cached_works_on_a_cluster() {
     let steps = "
-parameters: {room: }
+parameters: {dir: }
 steps:
-  load: {command: 'sh load.sh; echo load >> $room/ran', catalog: {put: [out.txt]}}
+  load: {command: 'sh load.sh; echo load >> $dir/ran', catalog: {put: [out.txt]}}
   tell: {needs: [load], command: 'cat out.txt; false', catalog: {get: [out.txt]}}
 ";
     let cluster = Cluster::with(steps);
     let project = &cluster.project;
     project.write("load.sh", "echo one > out.txt");
-    let given = format!("room={}", project.path("").display());
-    assert_eq!(cluster.dagmar(&["run", "-p", &given, "--run-id", "r"]).code, Some(1));
+    let dir_param = format!("dir={}", project.path("").display());
+    assert_eq!(cluster.dagmar(&["run", "-p", &dir_param, "--run-id", "r"]).code, Some(1));
     let steps = steps.replace("; false", "");
     project.write("pipeline.yaml", &steps);
-    let plan = cluster.dagmar(&["run", "--dry-run", "-p", &given, "--use-cached", "r"]);
-    assert_eq!(fates(&plan), ["load  keeps its result", "tell  runs: command"], "{plan:?}");
+    let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "r"]);
+    assert_eq!(verdicts(&plan), ["load  keeps its result", "tell  runs: command"], "{plan:?}");
     let retried = cluster.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
     assert!(retried.err.contains("1 step keeps its result"), "{retried:?}");
@@ -368,20 +370,20 @@ steps:
     assert!(refused.err.contains("nothing has changed since"), "{refused:?}");
 
     project.write("pipeline.yaml", &steps.replace("cat out", "cat -n out"));
-    let run = ["run", "-p", &given, "--run-id", "s", "--use-cached", "r"];
+    let run = ["run", "-p", &dir_param, "--run-id", "s", "--use-cached", "r"];
     let next = cluster.dagmar(&run);
     assert_eq!(next.code, Some(0), "{next:?}");
     assert!(next.err.contains("s  takes 1 result of r"), "{next:?}");
-    let detached = ["run", "-p", &given, "--run-id", "t", "--use-cached", "s", "--detach"];
+    let detached = ["run", "-p", &dir_param, "--run-id", "t", "--use-cached", "s", "--detach"];
     assert_eq!(cluster.dagmar(&detached).out, "t\n");
     assert_eq!(cluster.dagmar(&["wait", "t"]).code, Some(0));
     assert_eq!(project.read("ran"), "load\n");
     project.remove(&format!("c/blobs/{}", dagmar_common::ids::Digest::of(b"one\n")));
-    let again = cluster.dagmar(&["run", "-p", &given, "--use-cached", "s"]);
-    assert!(again.err.contains("runs: its result out.txt is not in the catalog"), "{again:?}");
-    assert_eq!((again.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{again:?}");
+    let rerun = cluster.dagmar(&["run", "-p", &dir_param, "--use-cached", "s"]);
+    assert!(rerun.err.contains("runs: its result out.txt is not in the catalog"), "{rerun:?}");
+    assert_eq!((rerun.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{rerun:?}");
     project.write("load.sh", "echo two > out.txt");
-    let plan = cluster.dagmar(&["run", "--dry-run", "-p", &given, "--use-cached", "s"]);
+    let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "s"]);
     let expected = ["load  runs: file load.sh", "tell  runs: it comes after load"];
-    assert_eq!(fates(&plan), expected, "{plan:?}");
+    assert_eq!(verdicts(&plan), expected, "{plan:?}");
 }

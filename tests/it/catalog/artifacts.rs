@@ -4,30 +4,30 @@ use std::fs::File;
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::artifacts::{PIPELINE, check_sum};
+use crate::support::artifacts::{PIPELINE, check_artifact_flow};
 use crate::support::cluster::Cluster;
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
 #[test]
 fn artifacts_pass_between_steps_in_place() {
     let project = TestProject::with(PIPELINE);
-    check_sum(&|arguments| project.dagmar(arguments));
+    check_artifact_flow(&|arguments| project.dagmar(arguments));
 }
 
 #[test]
 fn artifacts_pass_between_steps_on_a_cluster() {
     let cluster = Cluster::with(PIPELINE);
-    check_sum(&|arguments| cluster.dagmar(arguments));
+    check_artifact_flow(&|arguments| cluster.dagmar(arguments));
     assert!(!cluster.project.path("data").exists(), "steps write into workspaces alone");
-    until("no workspace is left", || {
-        cluster.project.names("w/workspaces").is_empty().then_some(())
+    wait_until("no workspace is left", || {
+        cluster.project.list("w/workspaces").is_empty().then_some(())
     });
 }
 
 #[test]
 fn artifacts_pass_between_isolated_steps() {
     let project = TestProject::with(PIPELINE);
-    check_sum(&|arguments| match arguments {
+    check_artifact_flow(&|arguments| match arguments {
         ["run", rest @ ..] => project.dagmar(&[&["run", "--isolated"], rest].concat()),
         other => project.dagmar(other),
     });
@@ -39,19 +39,19 @@ fn a_project_is_sent_while_one_of_its_files_grows() {
     let cluster = Cluster::with("steps: {a: {command: '[ -s log ]'}}");
     cluster.project.write("log", "begun\n");
     let log = cluster.project.path("log");
-    let is_over = AtomicBool::new(false);
-    let ran = std::thread::scope(|scope| {
+    let is_done = AtomicBool::new(false);
+    let output = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut log = File::options().append(true).open(log).expect("it was written");
-            while !is_over.load(Ordering::Relaxed) {
-                log.write_all(b"more\n").expect("the disk has room");
+            while !is_done.load(Ordering::Relaxed) {
+                log.write_all(b"more\n").expect("the file is writable");
             }
         });
-        let ran = cluster.dagmar(&["run"]);
-        is_over.store(true, Ordering::Relaxed);
-        ran
+        let output = cluster.dagmar(&["run"]);
+        is_done.store(true, Ordering::Relaxed);
+        output
     });
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    assert_eq!(output.code, Some(0), "{output:?}");
 }
 
 #[test]
@@ -65,12 +65,12 @@ steps:
     let project = TestProject::with(steps);
     cluster.project.write("words", "first\n");
     project.write("words", "first\n");
-    for ran in [
+    for output in [
         project.dagmar(&["run", "--run-id", "r", "--isolated"]),
         cluster.dagmar(&["run", "--run-id", "r"]),
     ] {
-        assert_eq!(ran.code, Some(0), "{ran:?}");
-        assert!(ran.err.contains("not kept: make wrote gone (12 bytes)\n"), "{ran:?}");
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!(output.err.contains("not kept: make wrote gone (12 bytes)\n"), "{output:?}");
     }
     let shown = project.dagmar(&["show", "r"]);
     assert!(shown.out.contains("make  kept (6 bytes)  gone (12 bytes)"), "{shown:?}");
@@ -79,8 +79,8 @@ steps:
 #[test]
 fn an_isolated_run_is_retried_with_the_current_files() {
     let project = TestProject::with("steps: {one: {command: cat words}}");
-    let ran = project.dagmar(&["run", "--run-id", "r", "--isolated"]);
-    assert_eq!(ran.code, Some(1), "{ran:?}");
+    let output = project.dagmar(&["run", "--run-id", "r", "--isolated"]);
+    assert_eq!(output.code, Some(1), "{output:?}");
     project.write("words", "there\n");
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r/one:2"]).out, "there\n");
@@ -98,8 +98,8 @@ steps:
     let cluster = Cluster::with(steps);
     let project = TestProject::with(steps);
     let run = ["run", "--run-id", "r"];
-    for ran in [project.dagmar(&run), cluster.dagmar(&run)] {
-        assert_eq!(ran.code, Some(1), "{ran:?}");
+    for output in [project.dagmar(&run), cluster.dagmar(&run)] {
+        assert_eq!(output.code, Some(1), "{output:?}");
         let texts = [
             "no earlier step has put `b`",
             "there are: a",
@@ -107,7 +107,7 @@ steps:
             "`d` is no file",
         ];
         for text in texts {
-            assert!(ran.err.contains(text), "{text}: {ran:?}");
+            assert!(output.err.contains(text), "{text}: {output:?}");
         }
     }
 }
@@ -126,8 +126,8 @@ steps:
   tell: {command: 'cat report; echo ${value-unset}', catalog: {get: [report]}, next: success}
 ",
     );
-    let ran = project.dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let output = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "half\nunset\n");
 }
 
@@ -154,9 +154,9 @@ steps:
 ",
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "first"]).code, Some(0));
-    for (run, more) in [("here", &[][..]), ("apart", &["--isolated"])] {
+    for (run, flags) in [("here", &[][..]), ("apart", &["--isolated"])] {
         project.write("out/a", "a mon\n");
-        let run = [&["run", "--run-id", run, "-p", "day=tue"], more].concat();
+        let run = [&["run", "--run-id", run, "-p", "day=tue"], flags].concat();
         assert_eq!(project.dagmar(&run).code, Some(0));
         let read = project.dagmar(&["logs", &format!("{}/r", run[2])]).out;
         assert_eq!(read, "a tue\nx tue\ny tue\n", "{run:?}");
@@ -167,12 +167,12 @@ steps:
 const DAEMON: &str = r#"
 parameters: {xs: [1, 2, 3]}
 steps:
-  other: {command: 'until test -e ROOM/.looked; do sleep 0.01; done'}
+  other: {command: 'until test -e DIR/.looked; do sleep 0.01; done'}
   starts:
     command: |
-      env -i setsid sh -c 'echo >ROOM/.began; until test -e ROOM/.go; do sleep 0.01; done
-        echo >stray; echo >ROOM/.written' >/dev/null 2>&1 &
-      until test -e ROOM/.began; do sleep 0.01; done
+      env -i setsid sh -c 'echo >DIR/.began; until test -e DIR/.go; do sleep 0.01; done
+        echo >stray; echo >DIR/.written' >/dev/null 2>&1 &
+      until test -e DIR/.began; do sleep 0.01; done
   each:
     needs: [starts]
     type: map
@@ -182,16 +182,16 @@ steps:
       steps:
         look:
           command: |
-            touch ROOM/.go; until test -e ROOM/.written; do sleep 0.01; done
+            touch DIR/.go; until test -e DIR/.written; do sleep 0.01; done
             test ! -e stray
-  end: {command: touch ROOM/.looked, needs: [each]}
+  end: {command: touch DIR/.looked, needs: [each]}
 fail_fast: true
 "#;
 
 #[test]
 fn a_daemon_that_outlives_its_step_cannot_write_to_another_workspace() {
     let project = TestProject::new();
-    project.write("pipeline.yaml", &DAEMON.replace("ROOM", &project.path("").to_string_lossy()));
+    project.write("pipeline.yaml", &DAEMON.replace("DIR", &project.path("").to_string_lossy()));
     let run = project.dagmar(&["run", "--isolated", "--jobs", "4"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
 }

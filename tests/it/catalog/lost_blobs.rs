@@ -2,8 +2,8 @@
 
 use dagmar_common::ids::Digest;
 
-use crate::support::assertions::check;
-use crate::support::cluster::{Cluster, Settings};
+use crate::support::assertions::assert_exit;
+use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::TestProject;
 
 const PIPELINE: &str = "
@@ -17,26 +17,29 @@ steps:
 fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
     let shared = TestProject::new();
     let store = Some(format!("file://{}", shared.path("").display()));
-    let settings = Settings { store, ..Settings::default() };
+    let settings = ClusterSettings { store, ..ClusterSettings::default() };
     let cluster = Cluster::with_settings(TestProject::with(PIPELINE), settings);
-    check(cluster.dagmar(&["run", "--run-id", "r", "-p", "code=1"]), 1, &[]);
+    assert_exit(cluster.dagmar(&["run", "--run-id", "r", "-p", "code=1"]), 1, &[]);
     let blob = Digest::of(b"plain\n").to_string();
     let object = format!("blobs/{}/{blob}", &blob[..2]);
     shared.write(&object, "plaiN\n");
-    for words in ["the damaged object is removed", "has no blob"] {
-        let said = cluster.dagmar(&["export", "r"]);
-        assert!(said.err.contains(words) && said.err.contains("its result own"), "{said:?}");
+    for message in ["the damaged object is removed", "has no blob"] {
+        let output = cluster.dagmar(&["export", "r"]);
+        assert!(
+            output.err.contains(message) && output.err.contains("its result own"),
+            "{output:?}"
+        );
     }
     let refused = cluster.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar retry r --step a"), "{refused:?}");
-    check(cluster.dagmar(&["retry", "r", "--step", "a"]), 1, &[]);
+    assert_exit(cluster.dagmar(&["retry", "r", "--step", "a"]), 1, &[]);
     assert_eq!(shared.read(&object), "plain\n");
 }
 
 #[test]
 fn an_export_names_the_files_that_are_lost() {
     let project = TestProject::with(PIPELINE);
-    check(project.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
+    assert_exit(project.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
     project.remove(&format!(".dagmar/catalog/{}", Digest::of(b"plain\n")));
-    check(project.dagmar(&["export", "r"]), 0, &["lacks 1 file", "step a: its result own"]);
+    assert_exit(project.dagmar(&["export", "r"]), 0, &["lacks 1 file", "step a: its result own"]);
 }

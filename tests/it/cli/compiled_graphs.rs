@@ -1,6 +1,6 @@
 //! Compiled graphs in files, and runs that are watched from another terminal.
 
-use crate::support::project::{TWO_STEPS, TestProject, until};
+use crate::support::project::{TWO_STEPS, TestProject, wait_until};
 
 const PIPELINE: &str = "
 parameters: {name: {type: text}}
@@ -10,19 +10,20 @@ steps:
 
 #[test]
 fn a_compiled_graph_runs_without_its_pipeline_file() {
-    let (here, there) = (TestProject::with(PIPELINE), TestProject::new());
-    let compiled = here.dagmar(&["compile", "--to", "graph", "-o", "greet.graph"]);
+    let (source, destination) = (TestProject::with(PIPELINE), TestProject::new());
+    let compiled = source.dagmar(&["compile", "--to", "graph", "-o", "greet.graph"]);
     assert_eq!((compiled.code, &*compiled.out), (Some(0), "greet.graph: 1 step\n"));
-    let graph = std::fs::read(here.path("greet.graph")).expect("it is written");
-    std::fs::write(there.path("greet.graph"), &graph).expect("the room can be written");
-    let ran = there.dagmar(&["run", "greet.graph", "-p", "name=1.10", "--run-id", "r"]);
-    assert_eq!(ran.code, Some(0), "{}", ran.err);
-    assert_eq!(there.dagmar(&["logs", "r/greet"]).out, "hello 1.10\n");
-    let missing = there.dagmar(&["run", "greet.graph"]);
+    let graph = std::fs::read(source.path("greet.graph")).expect("it is written");
+    std::fs::write(destination.path("greet.graph"), &graph).expect("the directory is writable");
+    let output = destination.dagmar(&["run", "greet.graph", "-p", "name=1.10", "--run-id", "r"]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    assert_eq!(destination.dagmar(&["logs", "r/greet"]).out, "hello 1.10\n");
+    let missing = destination.dagmar(&["run", "greet.graph"]);
     assert_eq!(missing.code, Some(2));
     assert!(missing.err.contains("parameter name has no value"), "{}", missing.err);
-    std::fs::write(there.path("greet.graph"), &graph[..40]).expect("the room can be written");
-    let torn = there.dagmar(&["run", "greet.graph"]);
+    std::fs::write(destination.path("greet.graph"), &graph[..40])
+        .expect("the directory is writable");
+    let torn = destination.dagmar(&["run", "greet.graph"]);
     assert!(torn.err.contains("greet.graph is no graph that this program can run"), "{}", torn.err);
 }
 
@@ -32,28 +33,28 @@ fn a_pipeline_on_stdin_is_checked_like_a_file() {
     project.write("p.json", r#"{"steps": {"a": {"x-written-at": "p.py:2", "comand": "ls"}}}"#);
     project.write("p.py", "import json\n    print('a')\n");
     let mut command = project.command(&["run", "-", "-o", "json"]);
-    let input = std::fs::File::open(project.path("p.json")).expect("it is there");
+    let input = std::fs::File::open(project.path("p.json")).expect("it exists");
     let refused = command.stdin(input).output().expect("the program starts");
-    let answer: serde_json::Value = serde_json::from_slice(&refused.stdout).expect("it is JSON");
-    assert_eq!((refused.status.code(), &answer["code"]), (Some(2), &"E0100".into()));
-    assert_eq!(answer["details"][0]["place"], "p.py:2:5");
+    let response: serde_json::Value = serde_json::from_slice(&refused.stdout).expect("it is JSON");
+    assert_eq!((refused.status.code(), &response["code"]), (Some(2), &"E0100".into()));
+    assert_eq!(response["details"][0]["place"], "p.py:2:5");
 }
 
 #[test]
 fn a_run_is_watched_from_another_terminal_until_it_ends() {
     let project = TestProject::with(TWO_STEPS);
-    let owner = project.begin("r");
-    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    let owner = project.start_run("r");
+    wait_until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
     let watching = project.start(&["wait", "r", "-o", "json"]);
     project.write("go", "");
-    let watched = watching.end();
+    let watched = watching.wait();
     assert_eq!(watched.code, Some(0), "{}", watched.err);
     let log: serde_json::Value = serde_json::from_str(&watched.out).expect("it is the run log");
     assert_eq!((&log["run_id"], &log["status"]), (&"r".into(), &"SUCCESS".into()));
-    assert_eq!(owner.end().code, Some(0));
+    assert_eq!(owner.wait().code, Some(0));
     // An ended run is reported immediately.
-    let told = project.dagmar(&["wait", "r"]);
-    assert!(told.out.contains("r done"), "{}", told.out);
+    let output = project.dagmar(&["wait", "r"]);
+    assert!(output.out.contains("r done"), "{}", output.out);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use serde_json::Value as Json;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{TWO_STEPS, TestProject, until};
+use crate::support::project::{TWO_STEPS, TestProject, wait_until};
 
 #[test]
 fn logs_of_a_live_run_are_ordered_by_time() {
@@ -16,7 +16,7 @@ steps:
 ",
     );
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
-    until("the last step has written", || {
+    wait_until("the last step has written", || {
         cluster.dagmar(&["logs", "r"]).out.contains("third").then_some(())
     });
     let logs = cluster.dagmar(&["logs", "r"]).out;
@@ -33,11 +33,11 @@ steps:
 ",
     );
     Cluster::kill(&mut cluster.worker);
-    cluster.worker = Some(cluster.worker(&["--data", "w", "--cpus", "2"]));
+    cluster.worker = Some(cluster.spawn_worker(&["--data", "w", "--cpus", "2"]));
     let dir = format!("dir={}", cluster.project.path("").display());
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir]).code, Some(0));
     for (line, next) in [("| 1", "2"), ("| 2", "3"), ("| 3", "end")] {
-        until(line, || cluster.dagmar(&["logs", "r"]).out.contains(line).then_some(()));
+        wait_until(line, || cluster.dagmar(&["logs", "r"]).out.contains(line).then_some(()));
         cluster.project.write(next, "");
     }
     assert_eq!(cluster.dagmar(&["logs", "r"]).out, "z | 1\na | 2\nz | 3\n");
@@ -73,8 +73,8 @@ steps:
 fn live_runs_are_listed_however_many_runs_have_finished_since() {
     let project = TestProject::with(TWO_STEPS);
     project.write("quick.yaml", "steps:\n  a: {type: stub}\n");
-    let _owner = project.begin("long");
-    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    let _owner = project.start_run("long");
+    wait_until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
     for _ in 0..21 {
         assert_eq!(project.dagmar(&["run", "quick.yaml"]).code, Some(0));
     }

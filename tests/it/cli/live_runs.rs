@@ -4,9 +4,9 @@ use std::os::unix::process::CommandExt;
 
 use rustix::process::Signal;
 
-use crate::support::project::{RunningCommand, TWO_STEPS, TestProject, until};
+use crate::support::project::{RunningCommand, TWO_STEPS, TestProject, wait_until};
 
-const TALKER: &str = "
+const PIPELINE: &str = "
 steps:
   talk:
     command: |
@@ -18,8 +18,8 @@ steps:
 
 #[test]
 fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
-    let project = TestProject::with(TALKER);
-    let (one, other) = (project.begin("one"), project.begin("other"));
+    let project = TestProject::with(PIPELINE);
+    let (one, other) = (project.start_run("one"), project.start_run("other"));
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{}", ls.err);
     assert_eq!(ls.out.matches("● running").count(), 2, "{}", ls.out);
@@ -27,12 +27,12 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
     let rows: serde_json::Value = serde_json::from_str(&rows.out).expect("stdout is JSON");
     assert!(rows.to_string().contains("\"other\""), "{rows:#}");
 
-    until("the step runs", || {
+    wait_until("the step runs", || {
         let show = project.dagmar(&["show", "one"]);
         assert_eq!(show.code, Some(0), "{}", show.err);
         show.out.contains("talk   ● running").then_some(())
     });
-    let record = project.record("one").expect("its owner answers");
+    let record = project.run_log("one").expect("its owner answers");
     assert_eq!(record["status"], "PROCESSING");
     let why = project.dagmar(&["why", "one/after"]);
     assert_eq!(why.code, Some(0), "{}", why.err);
@@ -40,50 +40,50 @@ fn two_runs_in_one_directory_are_shown_and_cancelled_independently() {
 
     let follower = project.start(&["logs", "-f", "one/talk"]);
     let cancelled = project.dagmar(&["cancel", "other"]);
-    assert_eq!((cancelled.code, other.end().code), (Some(0), Some(3)), "{}", cancelled.err);
+    assert_eq!((cancelled.code, other.wait().code), (Some(0), Some(3)), "{}", cancelled.err);
     let show = project.dagmar(&["show", "other"]);
     assert!(show.out.contains("cancelled"), "{}", show.out);
 
     project.write("go", "");
-    let (followed, done) = (follower.end(), one.end());
+    let (followed, output) = (follower.wait(), one.wait());
     assert_eq!((followed.code, followed.out.as_str()), (Some(0), "first line\nlast line\n"));
-    assert_eq!(done.code, Some(0), "{}", done.err);
-    project.until_nothing_runs();
-    assert_eq!(project.live(), [""; 0]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    project.wait_until_idle();
+    assert_eq!(project.live_runs(), [""; 0]);
 }
 
 #[test]
 fn a_detached_run_continues_and_its_host_ends_with_it() {
-    let project = TestProject::with(TALKER);
-    let begun = project.dagmar(&["run", "--detach", "--run-id", "d"]);
-    assert_eq!((begun.code, begun.out.as_str()), (Some(0), "d\n"), "{}", begun.err);
+    let project = TestProject::with(PIPELINE);
+    let started = project.dagmar(&["run", "--detach", "--run-id", "d"]);
+    assert_eq!((started.code, started.out.as_str()), (Some(0), "d\n"), "{}", started.err);
     assert_eq!(project.processes_of("__detached").len(), 1);
     let follower = project.start(&["logs", "-f", "d"]);
 
     for arguments in [&["run", "--run-id", "d"][..], &["run", "--detach", "--run-id", "d"]] {
-        let again = project.dagmar(arguments);
-        assert_eq!((again.code, again.out.as_str()), (Some(1), ""), "{}", again.err);
-        assert_eq!(again.err.matches("error[").count(), 1, "{}", again.err);
-        assert!(again.err.contains("E0301"), "{}", again.err);
+        let rerun = project.dagmar(arguments);
+        assert_eq!((rerun.code, rerun.out.as_str()), (Some(1), ""), "{}", rerun.err);
+        assert_eq!(rerun.err.matches("error[").count(), 1, "{}", rerun.err);
+        assert!(rerun.err.contains("E0301"), "{}", rerun.err);
     }
     project.write("go", "");
-    let followed = follower.end();
+    let followed = follower.wait();
     assert_eq!(followed.code, Some(0), "{}", followed.err);
     assert_eq!(followed.out, "talk | first line\ntalk | last line\nafter | done\n");
-    project.until_nothing_runs();
-    assert_eq!(project.record("d").map(|record| record["status"].clone()), Some("SUCCESS".into()));
-    let again = project.dagmar(&["run", "--run-id", "d"]);
-    assert_eq!(again.code, Some(1), "an archive keeps its name: {}", again.err);
+    project.wait_until_idle();
+    assert_eq!(project.run_log("d").map(|record| record["status"].clone()), Some("SUCCESS".into()));
+    let rerun = project.dagmar(&["run", "--run-id", "d"]);
+    assert_eq!(rerun.code, Some(1), "an archive keeps its name: {}", rerun.err);
 }
 
 #[test]
 fn a_run_whose_host_was_killed_can_be_resumed() {
-    let project = TestProject::with(TALKER);
+    let project = TestProject::with(PIPELINE);
     assert_eq!(project.dagmar(&["run", "--detach", "--run-id", "d"]).code, Some(0));
     let host = project.processes_of("__detached");
     assert_eq!(host.len(), 1);
     crate::support::project::signal(host[0], Signal::KILL);
-    project.until_nothing_runs();
+    project.wait_until_idle();
     let ls = project.dagmar(&["ls"]);
     assert!(ls.out.contains("interrupted"), "{}", ls.out);
     project.write("go", "");
@@ -93,7 +93,7 @@ fn a_run_whose_host_was_killed_can_be_resumed() {
 
 #[test]
 fn errors_have_a_code_and_stdout_stays_empty() {
-    let project = TestProject::with(TALKER);
+    let project = TestProject::with(PIPELINE);
     let missing = [
         &["show", "nothing"][..],
         &["show", "nothing", "-o", "json"],
@@ -103,9 +103,14 @@ fn errors_have_a_code_and_stdout_stays_empty() {
         &["resume", "nothing"],
     ];
     for arguments in missing {
-        let said = project.dagmar(arguments);
-        assert_eq!((said.code, said.out.as_str()), (Some(7), ""), "{arguments:?}: {}", said.err);
-        assert!(said.err.contains("nothing"), "{arguments:?}: {}", said.err);
+        let output = project.dagmar(arguments);
+        assert_eq!(
+            (output.code, output.out.as_str()),
+            (Some(7), ""),
+            "{arguments:?}: {}",
+            output.err
+        );
+        assert!(output.err.contains("nothing"), "{arguments:?}: {}", output.err);
     }
     let usage = project.dagmar(&["run", "--run-id", "a/b"]);
     assert_eq!(usage.code, Some(2), "{}", usage.err);
@@ -115,7 +120,7 @@ fn errors_have_a_code_and_stdout_stays_empty() {
 
 #[test]
 fn an_interrupted_run_is_reported_with_a_resume_hint() {
-    let project = TestProject::with(TALKER);
+    let project = TestProject::with(PIPELINE);
     let mut command = project.command(&["run", "--run-id", "i"]);
     // Under `nohup` this process ignores SIGHUP, and its children would inherit that.
     // SAFETY: `signal` is async-signal-safe.
@@ -126,18 +131,18 @@ fn an_interrupted_run_is_reported_with_a_resume_hint() {
         })
     };
     let owner = RunningCommand::start(command);
-    until("the step has spoken", || {
+    wait_until("the step has printed", || {
         let log = project.path(".dagmar/live/i/logs/00000001.log");
         std::fs::metadata(log).is_ok_and(|found| found.len() > 0).then_some(())
     });
     // A closed terminal sends SIGHUP.
     owner.signal(Signal::HUP);
-    owner.end();
-    project.until_nothing_runs();
+    owner.wait();
+    project.wait_until_idle();
     let check = |arguments: &[&str], code: i32, parts: &[&str]| {
-        let said = project.dagmar(arguments);
-        let all = said.out.clone() + &said.err;
-        assert_eq!(said.code, Some(code), "{arguments:?}: {all}");
+        let output = project.dagmar(arguments);
+        let all = output.out.clone() + &output.err;
+        assert_eq!(output.code, Some(code), "{arguments:?}: {all}");
         for part in parts {
             assert!(all.contains(part), "{arguments:?}: no {part:?} in {all}");
         }
@@ -174,13 +179,13 @@ fn a_log_without_a_run_is_reported_and_removed() {
         std::fs::create_dir_all(project.path(".dagmar/live/r")).expect("it can be made");
         let log = project.path(".dagmar/live/r/log");
         dagmar_coordinator::raft::store::time_commits(&log, 0, 0).expect("a log can be written");
-        let said = project.dagmar(&[verb, "r"]);
-        assert_eq!((said.code, said.out.as_str()), (Some(7), ""), "{verb}: {}", said.err);
+        let output = project.dagmar(&[verb, "r"]);
+        assert_eq!((output.code, output.out.as_str()), (Some(7), ""), "{verb}: {}", output.err);
         for part in ["E0702", "r was never accepted", "try: dagmar run FILE --run-id r"] {
-            assert!(said.err.contains(part), "{verb}: no {part:?} in {}", said.err);
+            assert!(output.err.contains(part), "{verb}: no {part:?} in {}", output.err);
         }
-        assert_eq!(project.live(), [""; 0], "{verb}");
-        project.until_nothing_runs();
+        assert_eq!(project.live_runs(), [""; 0], "{verb}");
+        project.wait_until_idle();
     }
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
@@ -188,9 +193,11 @@ fn a_log_without_a_run_is_reported_and_removed() {
 
 #[test]
 fn a_suspended_owner_blocks_no_other_command() {
-    let project = TestProject::with(TALKER);
-    let owner = project.begin("s");
-    until("it is signed", || project.path(".dagmar/live/s/owner.json").exists().then_some(()));
+    let project = TestProject::with(PIPELINE);
+    let owner = project.start_run("s");
+    wait_until("the owner file exists", || {
+        project.path(".dagmar/live/s/owner.json").exists().then_some(())
+    });
     owner.signal(Signal::STOP);
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{}", ls.err);
@@ -200,8 +207,8 @@ fn a_suspended_owner_blocks_no_other_command() {
     assert!(show.err.contains("kill -CONT"), "{}", show.err);
     owner.signal(Signal::CONT);
     project.write("go", "");
-    let done = owner.end();
-    assert_eq!(done.code, Some(0), "{}", done.err);
+    let output = owner.wait();
+    assert_eq!(output.code, Some(0), "{}", output.err);
 }
 
 #[test]
@@ -210,8 +217,8 @@ fn an_interrupted_run_is_cancelled_and_none_of_its_steps_runs_again() {
     let cancelled = project.dagmar(&["cancel", "r", "--reason", "wrong data"]);
     assert_eq!(cancelled.code, Some(0), "{}", cancelled.err);
     assert!(cancelled.out.contains("r cancelled"), "{}", cancelled.out);
-    assert_eq!((project.read("ran").as_str(), project.live()), ("two\n", Vec::new()));
-    let record = project.record("r").expect("it is archived");
+    assert_eq!((project.read("ran").as_str(), project.live_runs()), ("two\n", Vec::new()));
+    let record = project.run_log("r").expect("it is archived");
     assert_eq!(record["status"], "CANCELLED");
     assert!(record.to_string().contains("wrong data"), "{record:#}");
 }
@@ -220,9 +227,9 @@ fn an_interrupted_run_is_cancelled_and_none_of_its_steps_runs_again() {
 fn a_run_is_not_detached_from_a_step_that_would_kill_it() {
     let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
     let mut command = project.command(&["run", "--detach"]);
-    let said = command.env("DAGMAR_TRIAL", "outer/step:1").output().expect("the program starts");
-    let error = String::from_utf8_lossy(&said.stderr);
-    assert_eq!(said.status.code(), Some(2), "{error}");
+    let output = command.env("DAGMAR_TRIAL", "outer/step:1").output().expect("the program starts");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{error}");
     assert!(error.contains("outer/step:1") && error.contains("are killed"), "{error}");
 }
 
@@ -254,18 +261,18 @@ fn a_run_inside_a_step_does_not_wait_for_the_mutex_of_that_step() {
 }
 
 #[test]
-fn a_run_whose_socket_was_deleted_is_reached_again() {
+fn a_deleted_socket_is_recreated() {
     let project =
         TestProject::with("steps: {a: {command: 'until [ -e go ]; do sleep 0.1; done'}}\n");
-    let run = project.begin("r");
+    let run = project.start_run("r");
     let socket = ".dagmar/live/r/socket";
-    until("the run can be reached", || project.path(socket).exists().then_some(()));
+    wait_until("the run can be reached", || project.path(socket).exists().then_some(()));
     project.remove(socket);
-    until("its socket is back", || project.path(socket).exists().then_some(()));
+    wait_until("its socket is back", || project.path(socket).exists().then_some(()));
     // The socket file appears shortly before it accepts connections.
-    until("it answers", || project.dagmar(&["why", "r"]).out.contains("r/a").then_some(()));
+    wait_until("it answers", || project.dagmar(&["why", "r"]).out.contains("r/a").then_some(()));
     project.write("go", "");
-    assert_eq!(run.end().code, Some(0));
+    assert_eq!(run.wait().code, Some(0));
 }
 
 #[test]
@@ -278,11 +285,11 @@ fn a_step_cannot_change_the_parameters_of_others() {
 #[test]
 fn the_binary_embeds_its_documentation() {
     let project = TestProject::new();
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
     let listed = project.dagmar(&["help", "guides"]).out;
-    for page in std::fs::read_dir(folder).expect("there are pages") {
+    for page in std::fs::read_dir(dir).expect("there are pages") {
         let path = page.expect("it can be read").path();
-        if path.extension().is_some_and(|ending| ending == "md") {
+        if path.extension().is_some_and(|extension| extension == "md") {
             let name = path.file_stem().expect("it has a name").to_string_lossy().into_owned();
             assert!(listed.contains(&format!("{name} ")), "no {name} in {listed}");
             let text = std::fs::read_to_string(&path).expect("it is text");

@@ -10,7 +10,7 @@ use crate::support::project::{TestProject, example};
 const FAILURE_LINES_MAX: usize = 15;
 
 #[test]
-fn every_example_runs_to_its_end() {
+fn every_example_succeeds() {
     let examples = [
         ("branches.yaml", "choose.small.tell", "small, 1 and 2\n"),
         ("finalizers.yaml", "clean", "cleaned up after 3 rows\n"),
@@ -24,19 +24,19 @@ fn every_example_runs_to_its_end() {
         ("generated-steps.yaml", "letters.dag.team 3", "letter 3\n"),
     ];
     let entries = std::fs::read_dir(example("")).expect("there are examples").flatten();
-    let there = entries.filter(|entry| entry.path().is_file()).count();
-    assert_eq!(there, examples.len(), "each example has its row here");
+    let count = entries.filter(|entry| entry.path().is_file()).count();
+    assert_eq!(count, examples.len(), "each example has its row here");
     let project = TestProject::new();
-    for (number, (file, step, said)) in examples.into_iter().enumerate() {
+    for (number, (file, step, expected)) in examples.into_iter().enumerate() {
         let run = format!("example-{number}");
-        let done = project.dagmar(&["run", &example(file), "--run-id", &run]);
-        assert_eq!(done.code, Some(0), "{file}: {}", done.err);
-        assert!(done.out.starts_with(&format!("✓ {run} done in ")), "{file}: {}", done.out);
+        let output = project.dagmar(&["run", &example(file), "--run-id", &run]);
+        assert_eq!(output.code, Some(0), "{file}: {}", output.err);
+        assert!(output.out.starts_with(&format!("✓ {run} done in ")), "{file}: {}", output.out);
         let logs = project.dagmar(&["logs", &format!("{run}/{step}")]);
-        assert_eq!((logs.out.as_str(), logs.code), (said, Some(0)), "{file}");
+        assert_eq!((logs.out.as_str(), logs.code), (expected, Some(0)), "{file}");
     }
-    assert_eq!(project.live(), [""; 0]);
-    project.until_nothing_runs();
+    assert_eq!(project.live_runs(), [""; 0]);
+    project.wait_until_idle();
 }
 
 #[test]
@@ -51,22 +51,23 @@ steps:
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     assert_eq!(project.dagmar(&["logs", "r/clean"]).out, "clean: failed\n");
-    let told: Json =
+    let failures: Json =
         serde_json::from_str(&project.dagmar(&["logs", "r/tell"]).out).expect("is JSON");
     let expected = json!([{
         "step": "work", "item": null, "attempt": 1, "reason": "exit 3", "last_lines": "oh no"
     }]);
-    assert_eq!(told, expected);
+    assert_eq!(failures, expected);
 }
 
 #[test]
 fn one_job_runs_one_step_at_a_time() {
-    let alone = "mkdir here && sleep 0.1 && rmdir here";
-    let steps: String =
-        ["a", "b", "c"].map(|name| format!("  {name}: {{command: {alone}}}\n")).concat();
+    let exclusive_command = "mkdir here && sleep 0.1 && rmdir here";
+    let steps: String = ["a", "b", "c"]
+        .map(|name| format!("  {name}: {{command: {exclusive_command}}}\n"))
+        .concat();
     let project = TestProject::with(&format!("steps:\n{steps}"));
-    let done = project.dagmar(&["run", "-j", "1"]);
-    assert_eq!(done.code, Some(0), "{}", done.err);
+    let output = project.dagmar(&["run", "-j", "1"]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
 }
 
 #[test]
@@ -105,47 +106,47 @@ dag:
       command: echo "$rows, $note, $last"
 "#,
     );
-    let done = project.dagmar(&["run", "pipeline.yaml", "--run-id", "a", "--tag", "t"]);
-    assert_eq!(done.code, Some(0), "{}", done.err);
-    for (step, said) in [
+    let output = project.dagmar(&["run", "pipeline.yaml", "--run-id", "a", "--tag", "t"]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    for (step, expected) in [
         ("each.0.one", "{\"chunk\": \"a.b\"} t 1\n"),
         ("each.1.one", "{\"chunk\": \"x/y\"} t 1\n"),
         ("each.3.one", "{\"chunk\": {\"k\": 2}} t 1\n"),
         ("tell", "42, a b, {\"k\": 2}\n"),
     ] {
         let logs = project.dagmar(&["logs", &format!("a/{step}")]);
-        assert_eq!((logs.out.as_str(), logs.code), (said, Some(0)), "{step}");
+        assert_eq!((logs.out.as_str(), logs.code), (expected, Some(0)), "{step}");
     }
-    let record = project.record("a").expect("it has ended");
+    let record = project.run_log("a").expect("it has ended");
     assert_eq!(record["steps"]["make"]["outputs"], json!({"note": "a b", "rows": 42}));
     let branches = record["steps"]["each"]["branches"].as_object().expect("a map has items");
     let labels = branches.iter().map(|(name, branch)| (name.as_str(), &branch["label"]));
     let labels: Vec<_> = labels.map(|(name, label)| format!("{name} {label}")).collect();
     let expected = ["each.0 \"a.b\"", "each.1 \"x/y\"", "each.2 \"a.b\""];
-    assert_eq!(labels[..3], expected, "the row of odd items");
+    assert_eq!(labels[..3], expected, "labels of unusual items");
     assert!(labels[3].starts_with("each.3 "), "{labels:?}");
 }
 
 #[test]
 fn a_short_run_reports_each_step_once() {
     let project = TestProject::new();
-    let done = project.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]);
-    let events = done.err.lines().filter(|line| !line.starts_with(' '));
-    let told = events.map(|line| {
+    let output = project.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]);
+    let events = output.err.lines().filter(|line| !line.starts_with(' '));
+    let reported = events.map(|line| {
         let words: Vec<&str> = line.split(' ').skip(2).collect();
         words.into_iter().take(2).filter(|word| !word.starts_with("dur")).collect::<Vec<_>>()
     });
-    let told: Vec<String> = told.map(|words| words.join(" ")).collect();
+    let reported: Vec<String> = reported.map(|words| words.join(" ")).collect();
     let expected =
         ["STARTED", "prepare:1 SUCCEEDED", "greet SUCCEEDED", "report:1 SUCCEEDED", "SUCCEEDED"];
-    assert_eq!(told, expected, "{}", done.err);
+    assert_eq!(reported, expected, "{}", output.err);
 }
 
 #[test]
 fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
     let project = TestProject::new();
     assert_eq!(project.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]).code, Some(0));
-    let record = project.record("h").expect("it has ended");
+    let record = project.run_log("h").expect("it has ended");
     let people = json!(["Ada", "Grace", "Edsger"]);
     let start = json!({"greeting": "Hello", "people": people});
     let opening = json!({"opening": "Hello and welcome"});
@@ -157,7 +158,7 @@ fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
             "opening": "Hello and welcome", "letters": [3, 5, 6]})
     );
     let steps = &record["steps"];
-    assert_eq!(*seen(&steps["prepare"]), start);
+    assert_eq!(*attempt_parameters(&steps["prepare"]), start);
     assert_eq!(steps["prepare"]["outputs"], opening);
     let greet = &steps["greet"];
     assert_eq!(greet["outputs"], json!({"letters": [3, 5, 6]}));
@@ -166,9 +167,9 @@ fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
         assert_eq!(branch["label"], *person);
         let say = &branch["steps"][format!("greet.{item}.say")];
         assert_eq!(say["outputs"], json!({"letters": letters}));
-        assert_eq!(seen(say)["opening"], "Hello and welcome", "{say:#}");
+        assert_eq!(attempt_parameters(say)["opening"], "Hello and welcome", "{say:#}");
     }
-    assert_eq!(*seen(&steps["report"]), record["parameters"]);
+    assert_eq!(*attempt_parameters(&steps["report"]), record["parameters"]);
     for key in ["run_id", "dag_hash", "use_cached", "tag", "original_run_id", "run_config"] {
         assert!(record.get(key).is_some(), "no {key}");
     }
@@ -178,7 +179,7 @@ fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
 }
 
 /// The parameters that the only attempt of a step saw.
-fn seen(step: &Json) -> &Json {
+fn attempt_parameters(step: &Json) -> &Json {
     assert_eq!(step["attempts"].as_array().map(Vec::len), Some(1), "{step:#}");
     &step["attempts"][0]["parameters"]
 }
@@ -198,30 +199,30 @@ steps:
   after: {needs: [work], command: echo never}
 ",
     );
-    let done = project.dagmar(&["run", "--run-id", "f"]);
-    assert_eq!(done.code, Some(1));
-    let report = done.err.split_once("\n\n").expect("events, then what failed").1;
+    let output = project.dagmar(&["run", "--run-id", "f"]);
+    assert_eq!(output.code, Some(1));
+    let report = output.err.split_once("\n\n").expect("events, then what failed").1;
     assert!(report.lines().count() <= FAILURE_LINES_MAX, "{report}");
     for part in ["work  exit 7", "| line 200", "| cannot parse row 2", "dagmar logs f/work"] {
         assert!(report.contains(part), "no {part:?} in {report}");
     }
-    let record = project.record("f").expect("it has ended");
+    let record = project.run_log("f").expect("it has ended");
     assert_eq!(record["status"], "FAIL");
     assert_eq!(record["steps"]["after"]["status"], "SKIPPED");
     assert_eq!(record["steps"]["after"]["message"], "upstream failed: work");
-    assert_eq!(project.live(), [""; 0]);
+    assert_eq!(project.live_runs(), [""; 0]);
 }
 
 #[test]
 fn an_invalid_pipeline_reports_all_errors_and_leaves_no_files() {
     let project = TestProject::with("steps:\n  a: {comand: x}\n  b: {needs: [c], command: x}\n");
-    let done = project.dagmar(&["run", "--run-id", "bad"]);
-    assert_eq!((done.code, done.out.as_str()), (Some(2), ""));
+    let output = project.dagmar(&["run", "--run-id", "bad"]);
+    assert_eq!((output.code, output.out.as_str()), (Some(2), ""));
     for part in ["pipeline.yaml:2:7", "did you mean `command`", "pipeline.yaml:3:"] {
-        assert!(done.err.contains(part), "no {part:?} in {}", done.err);
+        assert!(output.err.contains(part), "no {part:?} in {}", output.err);
     }
-    assert_eq!(project.live(), [""; 0]);
-    assert_eq!(project.names(".dagmar/runs"), [""; 0]);
+    assert_eq!(project.live_runs(), [""; 0]);
+    assert_eq!(project.list(".dagmar/runs"), [""; 0]);
     assert_eq!(project.dagmar(&["show", "bad"]).code, Some(7));
 }
 
@@ -233,8 +234,8 @@ fn a_reader_that_closes_stdout_causes_no_error() {
         let (reader, writer) = std::io::pipe().expect("there are pipes");
         drop(reader);
         let mut command = project.command(arguments);
-        let done = command.stdout(Stdio::from(writer)).output().expect("the program starts");
-        let said = String::from_utf8_lossy(&done.stderr);
-        assert_eq!((done.status.code(), &*said), (Some(0), ""), "{arguments:?}");
+        let output = command.stdout(Stdio::from(writer)).output().expect("the program starts");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((output.status.code(), &*stderr), (Some(0), ""), "{arguments:?}");
     }
 }

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 
 use rustix::process::Signal;
 
-use crate::support::project::{TestProject, signal, until};
+use crate::support::project::{TestProject, signal, wait_until};
 
 /// Two parallel steps; each prints a line, waits, and prints another one.
-const TWO: &str = "
+const PARALLEL_STEPS: &str = "
 steps:
   a: {command: 'echo a begins; until [ -e go ]; do sleep 0.01; done; echo a ends'}
   b: {command: 'echo b begins; until [ -e go ]; do sleep 0.01; done; echo b ends'}
@@ -22,7 +22,7 @@ struct Follower {
 }
 
 impl Follower {
-    fn of(project: &TestProject, arguments: &[&str]) -> Follower {
+    fn start(project: &TestProject, arguments: &[&str]) -> Follower {
         let mut command = project.command(arguments);
         let mut child = command.stdout(Stdio::piped()).spawn().expect("the program starts");
         let out = child.stdout.take().expect("its stdout is ours");
@@ -30,53 +30,53 @@ impl Follower {
         let seen = lines.clone();
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
-                seen.lock().expect("nobody panics with it").push(line);
+                seen.lock().expect("not poisoned").push(line);
             }
         });
         Follower { child, lines }
     }
 
     fn lines(&self) -> Vec<String> {
-        self.lines.lock().expect("nobody panics with it").clone()
+        self.lines.lock().expect("not poisoned").clone()
     }
 
     #[track_caller]
-    fn until(&self, line: &str) {
-        until(line, || self.lines().iter().any(|seen| seen == line).then_some(()));
+    fn wait_for(&self, line: &str) {
+        wait_until(line, || self.lines().iter().any(|seen| seen == line).then_some(()));
     }
 
-    fn end(mut self) -> Vec<String> {
+    fn wait(mut self) -> Vec<String> {
         let status = self.child.wait().expect("it is ours");
         assert!(status.success(), "{status}");
-        let done = || (Arc::strong_count(&self.lines) == 1).then_some(());
-        until("its last line is read", done);
+        let is_drained = || (Arc::strong_count(&self.lines) == 1).then_some(());
+        wait_until("its last line is read", is_drained);
         self.lines()
     }
 }
 
 #[test]
 fn parallel_steps_are_followed_in_parallel() {
-    let project = TestProject::with(TWO);
-    let owner = project.begin("r");
-    let follower = Follower::of(&project, &["logs", "-f", "r"]);
-    follower.until("a | a begins");
-    follower.until("b | b begins");
-    for (what, said) in [("r", "a | a begins\nb | b begins\n"), ("r/b", "b begins\n")] {
-        let logs = project.dagmar(&["logs", what]);
+    let project = TestProject::with(PARALLEL_STEPS);
+    let owner = project.start_run("r");
+    let follower = Follower::start(&project, &["logs", "-f", "r"]);
+    follower.wait_for("a | a begins");
+    follower.wait_for("b | b begins");
+    for (target, expected) in [("r", "a | a begins\nb | b begins\n"), ("r/b", "b begins\n")] {
+        let logs = project.dagmar(&["logs", target]);
         // Either step may have written first.
         let mut lines: Vec<&str> = logs.out.split_inclusive('\n').collect();
         lines.sort_unstable();
-        assert_eq!((lines.concat().as_str(), logs.code), (said, Some(0)), "so far");
+        assert_eq!((lines.concat().as_str(), logs.code), (expected, Some(0)), "so far");
     }
     project.write("go", "");
-    assert_eq!(owner.end().code, Some(0));
-    let mut lines = follower.end();
+    assert_eq!(owner.wait().code, Some(0));
+    let mut lines = follower.wait();
     lines.sort();
     assert_eq!(lines, ["a | a begins", "a | a ends", "b | b begins", "b | b ends"]);
 }
 
 /// Keeps printing until it is allowed to end, in every attempt.
-const TALKS: &str = "
+const ENDLESS_OUTPUT: &str = "
 steps:
   talks:
     command: |
@@ -86,28 +86,30 @@ steps:
 
 #[test]
 fn output_of_a_lost_attempt_and_the_next_one_comes_in_order_and_once() {
-    let project = TestProject::with(TALKS);
-    let owner = project.begin("r");
-    let follower = Follower::of(&project, &["logs", "-f", "r"]);
-    let says = |at_least| {
-        until("it talks", || (follower.lines().len() >= at_least).then_some(()));
+    let project = TestProject::with(ENDLESS_OUTPUT);
+    let owner = project.start_run("r");
+    let follower = Follower::start(&project, &["logs", "-f", "r"]);
+    let wait_for_lines = |at_least| {
+        wait_until("the step prints", || (follower.lines().len() >= at_least).then_some(()));
     };
-    says(10);
+    wait_for_lines(10);
     let supervisors = project.processes_of("__supervisor");
     supervisors.into_iter().for_each(|pid| signal(pid, Signal::KILL));
-    until("the loss is told", || {
+    wait_until("the loss is reported", || {
         follower.lines().iter().any(|line| line.starts_with("talks ! cut off")).then_some(())
     });
-    says(follower.lines().len() + 10);
+    wait_for_lines(follower.lines().len() + 10);
     project.write("go", "");
-    assert_eq!(owner.end().code, Some(0));
-    check_once(&follower.end());
-    check_once(&project.dagmar(&["logs", "r"]).out.lines().map(str::to_owned).collect::<Vec<_>>());
+    assert_eq!(owner.wait().code, Some(0));
+    assert_complete_and_ordered(&follower.wait());
+    assert_complete_and_ordered(
+        &project.dagmar(&["logs", "r"]).out.lines().map(str::to_owned).collect::<Vec<_>>(),
+    );
 }
 
 /// Asserts that each attempt is complete from its first line on, and only the first one is cut off.
 #[track_caller]
-fn check_once(lines: &[String]) {
+fn assert_complete_and_ordered(lines: &[String]) {
     let (mut fences, mut cuts, mut next) = (Vec::new(), 0, 1);
     for line in lines {
         if line.starts_with("talks ! ") {
@@ -128,29 +130,32 @@ fn check_once(lines: &[String]) {
 
 #[test]
 fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
-    let project = TestProject::with(TWO);
-    let owner = project.begin("r");
-    let follower = Follower::of(&project, &["logs", "-f", "r/a"]);
-    follower.until("a begins");
+    let project = TestProject::with(PARALLEL_STEPS);
+    let owner = project.start_run("r");
+    let follower = Follower::start(&project, &["logs", "-f", "r/a"]);
+    follower.wait_for("a begins");
     // The segments are saved once a second.
-    let segments = || project.names(".dagmar/live/r/logs");
-    let kept =
-        || segments().iter().any(|one| !project.read_bytes(".dagmar/live/r/logs", one).is_empty());
-    until("its words are kept", || kept().then_some(()));
+    let segments = || project.list(".dagmar/live/r/logs");
+    let is_saved = || {
+        segments()
+            .iter()
+            .any(|segment| !project.read_bytes(".dagmar/live/r/logs", segment).is_empty())
+    };
+    wait_until("its output is saved", || is_saved().then_some(()));
     owner.signal(Signal::KILL);
-    owner.end();
-    project.until_nothing_runs();
+    owner.wait();
+    project.wait_until_idle();
     let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!((logs.out.as_str(), logs.code), ("a begins\n", Some(0)));
     assert!(logs.err.contains("warning: a: cut off"), "{}", logs.err);
     let length = |record: &serde_json::Value| {
         record["steps"]["a"]["attempts"][0]["log"]["length"].as_u64().unwrap_or(0)
     };
-    let so_far = project.record("r").expect("it is interrupted");
-    assert!(length(&so_far) > 0, "{so_far:#}");
+    let partial = project.run_log("r").expect("it is interrupted");
+    assert!(length(&partial) > 0, "{partial:#}");
     project.write("go", "");
     assert_eq!(project.dagmar(&["resume", "r"]).code, Some(0));
-    let record = project.record("r").expect("it has ended");
+    let record = project.run_log("r").expect("it has ended");
     let attempts = &record["steps"]["a"]["attempts"];
     assert_eq!(
         (&attempts[0]["status"], &attempts[1]["status"]),
@@ -183,8 +188,8 @@ fn a_run_prints_the_output_of_its_steps_or_says_how_to_see_it() {
 fn lines_have_the_times_at_which_they_were_written() {
     let project = TestProject::with("steps:\n  one: {command: 'echo hello'}\n");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
-    for (what, end) in [("r", " one | hello\n"), ("r/one", " | hello\n")] {
-        let logs = project.dagmar(&["logs", "-t", what]);
+    for (target, end) in [("r", " one | hello\n"), ("r/one", " | hello\n")] {
+        let logs = project.dagmar(&["logs", "-t", target]);
         let time = logs.out.strip_suffix(end).unwrap_or_else(|| panic!("{}", logs.out));
         assert_eq!((time.len(), &time[..2], &time[10..11]), (24, "20", "T"), "{time}");
     }
@@ -201,11 +206,13 @@ while not os.path.exists('go'): time.sleep(0.01)
     project.write("talk.py", script);
     let mut run = project.command(&["run", "--run-id", "r"]);
     let run = run.env_remove("PYTHONUNBUFFERED").spawn().expect("the program starts");
-    until("the run is there", || (project.dagmar(&["show", "r"]).code == Some(0)).then_some(()));
-    let follower = Follower::of(&project, &["logs", "-f", "r"]);
-    follower.until("one | begun");
+    wait_until("the run is there", || {
+        (project.dagmar(&["show", "r"]).code == Some(0)).then_some(())
+    });
+    let follower = Follower::start(&project, &["logs", "-f", "r"]);
+    follower.wait_for("one | begun");
     project.write("go", "");
-    assert_eq!(follower.end(), ["one | begun"]);
+    assert_eq!(follower.wait(), ["one | begun"]);
     let output = run.wait_with_output().expect("it is our child");
     assert!(output.status.success());
 }
@@ -223,13 +230,15 @@ steps:
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
     let mut follower = project.start(&["logs", "-f", "r/p"]);
-    until("the step runs", || project.dagmar(&["logs", "r"]).out.contains("one").then_some(()));
-    assert!(!follower.has_ended());
+    wait_until("the step runs", || {
+        project.dagmar(&["logs", "r"]).out.contains("one").then_some(())
+    });
+    assert!(!follower.has_exited());
     project.write("go", "");
-    assert!(follower.end().out.ends_with("one\n"));
+    assert!(follower.wait().out.ends_with("one\n"));
     assert_eq!(project.dagmar(&["logs", "-f", "r/p.x.a"]).out, "one\n");
     assert_eq!(project.dagmar(&["approve", "r"]).code, Some(0));
-    project.until_nothing_runs();
+    project.wait_until_idle();
 }
 
 #[test]
@@ -248,14 +257,14 @@ steps:
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
     let [item, attempt] =
-        ["r/each[1]", "r/each[1].a:1"].map(|part| Follower::of(&project, &["logs", "-f", part]));
+        ["r/each[1]", "r/each[1].a:1"].map(|part| Follower::start(&project, &["logs", "-f", part]));
     assert_eq!(project.dagmar(&["logs", "-f", "r/each[1].typo"]).code, Some(7));
     project.write("x", "");
-    until("the item speaks", || item.lines().pop());
+    wait_until("the item prints", || item.lines().pop());
     project.write("y", "");
-    assert_eq!(attempt.end(), ["y"]);
-    until("the follower has ended", || (Arc::strong_count(&item.lines) == 1).then_some(()));
-    assert_eq!(item.end().len(), 1);
+    assert_eq!(attempt.wait(), ["y"]);
+    wait_until("the follower has ended", || (Arc::strong_count(&item.lines) == 1).then_some(()));
+    assert_eq!(item.wait().len(), 1);
     project.write("z", "");
-    project.until_nothing_runs();
+    project.wait_until_idle();
 }

@@ -3,23 +3,23 @@
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{CommandOutput, TestProject, until};
+use crate::support::project::{CommandOutput, TestProject, wait_until};
 
 /// The first step ends when there is a file `go`.
 const STEPS: &str = "
-parameters: {room: .}
+parameters: {dir: .}
 steps:
-  one: {command: 'echo one >> $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
-  two: {needs: [one], command: 'echo two >> $room/ran'}
+  one: {command: 'echo one >> $dir/ran; until [ -e $dir/go ]; do sleep 0.01; done'}
+  two: {needs: [one], command: 'echo two >> $dir/ran'}
 ";
 
 /// Pauses the run during its first step, and returns when that has ended.
 fn pause(project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
-    until("the first step runs", || project.path("ran").exists().then_some(()));
+    wait_until("the first step runs", || project.path("ran").exists().then_some(()));
     let paused = dagmar(&["pause", "r"]);
     assert_eq!(paused.code, Some(0), "{paused:?}");
     project.write("go", "");
-    until("the first step has ended", || {
+    wait_until("the first step has ended", || {
         dagmar(&["show", "r/one"]).out.contains("✓ done").then_some(())
     });
     let why = dagmar(&["why", "r"]).out;
@@ -36,7 +36,7 @@ fn a_paused_run_continues_on_resume() {
     pause(&project, &|arguments| project.dagmar(arguments));
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!((resumed.code, &*resumed.out), (Some(0), "r is resumed\n"), "{resumed:?}");
-    assert_eq!(run.end().code, Some(0));
+    assert_eq!(run.wait().code, Some(0));
     assert_eq!(project.read("ran"), "one\ntwo\n");
     let ended = project.dagmar(&["pause", "r"]);
     assert!(ended.err.contains("r has ended"), "{ended:?}");
@@ -48,7 +48,7 @@ fn a_run_that_was_killed_in_a_pause_is_resumed_once() {
     let run = project.start(&["run", "--run-id", "r"]);
     pause(&project, &|arguments| project.dagmar(arguments));
     run.signal(Signal::KILL);
-    run.end();
+    run.wait();
     assert_eq!(project.dagmar(&["resume", "r"]).code, Some(0));
     assert_eq!(project.read("ran"), "one\ntwo\n");
 }
@@ -63,13 +63,13 @@ fn a_paused_run_continues_with_a_changed_pipeline() {
     project.write("pipeline.yaml", &STEPS.replace("echo two", "echo changed"));
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
-    assert_eq!(run.end().code, Some(3), "its first process tells of the cancel");
+    assert_eq!(run.wait().code, Some(3), "its first process reports the cancellation");
     assert_eq!(project.read("ran"), "one\nchanged\n");
 }
 
 #[test]
 fn closing_steps_wait_for_the_end_of_the_retried_run() {
-    let steps = format!("{STEPS}  close: {{when: always(), command: 'echo close >> $room/ran'}}\n");
+    let steps = format!("{STEPS}  close: {{when: always(), command: 'echo close >> $dir/ran'}}\n");
     let changed = steps.replace("echo two", "echo changed");
     let retry = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
         pause(project, dagmar);
@@ -89,21 +89,21 @@ fn closing_steps_wait_for_the_end_of_the_retried_run() {
     let project = TestProject::with(&steps);
     let run = project.start(&["run", "--run-id", "r"]);
     retry(&project, &|arguments| project.dagmar(arguments));
-    run.end();
+    run.wait();
 
     let cluster = Cluster::with(&steps);
-    let here = format!("room={}", cluster.project.path("").display());
-    let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
-    assert_eq!(begun.code, Some(0), "{begun:?}");
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let started = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
+    assert_eq!(started.code, Some(0), "{started:?}");
     retry(&cluster.project, &|arguments| cluster.dagmar(arguments));
 }
 
 #[test]
 fn a_run_on_a_cluster_is_paused_too() {
     let cluster = Cluster::with(STEPS);
-    let here = format!("room={}", cluster.project.path("").display());
-    let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
-    assert_eq!(begun.code, Some(0), "{begun:?}");
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let started = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
+    assert_eq!(started.code, Some(0), "{started:?}");
     pause(&cluster.project, &|arguments| cluster.dagmar(arguments));
     assert_eq!(cluster.dagmar(&["resume", "r"]).out, "r is resumed\n");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
@@ -114,9 +114,9 @@ fn a_run_on_a_cluster_is_paused_too() {
 
 #[test]
 fn a_paused_run_that_is_sent_continues_in_only_one_place() {
-    let (project, cluster) = (TestProject::with(STEPS), Cluster::within(TestProject::new()));
-    let here = format!("room={}", project.path("").display());
-    let run = project.start(&["run", "--run-id", "r", "-p", &here]);
+    let (project, cluster) = (TestProject::with(STEPS), Cluster::in_project(TestProject::new()));
+    let dir_param = format!("dir={}", project.path("").display());
+    let run = project.start(&["run", "--run-id", "r", "-p", &dir_param]);
     pause(&project, &|arguments| project.dagmar(arguments));
     std::fs::File::create(project.path("large")).unwrap().set_len(1 << 30).unwrap();
     let refused = project.dagmar(&["send", "r", &cluster.address]);
@@ -125,10 +125,10 @@ fn a_paused_run_that_is_sent_continues_in_only_one_place() {
     project.remove("large");
     let sent = project.dagmar(&["send", "r", &cluster.address]);
     assert_eq!(sent.code, Some(0), "{sent:?}");
-    run.end();
-    let place = format!("sent to {}", cluster.address);
-    assert!(project.dagmar(&["ls"]).out.contains(&place));
+    run.wait();
+    let sent_to = format!("sent to {}", cluster.address);
+    assert!(project.dagmar(&["ls"]).out.contains(&sent_to));
     let refused = project.dagmar(&["retry", "r"]);
-    assert!(refused.err.contains(&place), "{refused:?}");
+    assert!(refused.err.contains(&sent_to), "{refused:?}");
     assert_eq!(project.read("ran"), "one\ntwo\n");
 }

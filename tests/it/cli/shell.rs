@@ -1,7 +1,7 @@
 //! Shells in steps of earlier runs, both local and from a cluster.
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{TestProject, typed};
+use crate::support::project::{TestProject, run_with_input};
 
 /// The second step needs a value, a file and a script, and fails.
 const FAILS: &str = "
@@ -14,16 +14,16 @@ steps:
 const SCRIPT: &str = "echo \"it is $n\"; exit 7";
 
 /// Prints everything that the step had, and runs its command.
-const LOOK: &str = "echo $city $n $LEVEL; cat notes.txt; step; echo code $?\n";
+const SHELL_INPUT: &str = "echo $city $n $LEVEL; cat notes.txt; step; echo code $?\n";
 
-const SEEN: &str = "Oslo 4 3\nmade\nit is 4\ncode 7\n";
+const EXPECTED_OUTPUT: &str = "Oslo 4 3\nmade\nit is 4\ncode 7\n";
 
 #[track_caller]
 fn check(project: &TestProject, arguments: &[&str], expected: &str) {
-    let said = typed(project.command(&[&["shell"], arguments].concat()), LOOK);
-    assert_eq!(said.code, Some(0), "{said:?}");
+    let output = run_with_input(project.command(&[&["shell"], arguments].concat()), SHELL_INPUT);
+    assert_eq!(output.code, Some(0), "{output:?}");
     // The name of the session follows.
-    assert!(said.out.starts_with(expected), "{said:?}");
+    assert!(output.out.starts_with(expected), "{output:?}");
 }
 
 #[test]
@@ -32,9 +32,9 @@ fn a_shell_has_the_inputs_of_a_failed_step_and_preserves_user_files() {
     project.write("s.sh", SCRIPT);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     project.write("notes.txt", "my own notes\n");
-    check(&project, &["r/last"], SEEN);
+    check(&project, &["r/last"], EXPECTED_OUTPUT);
     assert_eq!(project.read("notes.txt"), "my own notes\n");
-    check(&project, &["r/last", "--in-place"], &SEEN.replace("made", "my own notes"));
+    check(&project, &["r/last", "--in-place"], &EXPECTED_OUTPUT.replace("made", "my own notes"));
     assert_eq!(project.read("notes.txt"), "my own notes\n");
 }
 
@@ -45,18 +45,18 @@ fn a_shell_uses_the_code_snapshot_of_its_run() {
     assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
     project.write("s.sh", "echo mended");
     project.remove("pipeline.yaml");
-    check(&project, &["r/last"], SEEN);
+    check(&project, &["r/last"], EXPECTED_OUTPUT);
 }
 
 #[test]
-fn a_step_that_failed_on_a_cluster_is_recreated_here() {
+fn a_step_that_failed_on_a_cluster_is_recreated_locally() {
     let cluster = Cluster::with(FAILS);
     cluster.project.write("s.sh", SCRIPT);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let (elsewhere, on) = (TestProject::new(), cluster.address.as_str());
-    check(&elsewhere, &["r/last", "--on", on], SEEN);
-    let fetched = elsewhere.dagmar(&["import", "r", "--on", on]);
+    let (other, on) = (TestProject::new(), cluster.address.as_str());
+    check(&other, &["r/last", "--on", on], EXPECTED_OUTPUT);
+    let fetched = other.dagmar(&["import", "r", "--on", on]);
     assert_eq!(fetched.code, Some(0), "{fetched:?}");
     drop(cluster);
-    check(&elsewhere, &["r/last"], SEEN);
+    check(&other, &["r/last"], EXPECTED_OUTPUT);
 }

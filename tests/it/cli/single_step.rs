@@ -28,28 +28,28 @@ fn a_step_runs_alone_with_its_inputs_from_an_earlier_run() {
     let project = TestProject::with(PIPELINE);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     project.remove("city.txt");
-    let alone = |arguments: &[&str]| {
+    let run_step = |arguments: &[&str]| {
         let run = [&["run", "--run-id", "x", "--step"], arguments].concat();
-        let said = project.dagmar(&run);
-        assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.err);
+        let output = project.dagmar(&run);
+        assert_eq!(output.code, Some(0), "{arguments:?}: {}", output.err);
         let logs = project.dagmar(&["logs", "x"]).out;
         std::fs::remove_dir_all(project.path(".dagmar/runs/x")).expect("it is archived");
         // Each line begins with the name of its step.
         logs.split_once(" | ").map_or(String::new(), |(_, text)| text.to_owned())
     };
-    assert_eq!(alone(&["read", "--from", "r"]), "3 Oslo\n");
-    assert_eq!(alone(&["read", "--from", "r", "-p", "many=4"]), "4 Oslo\n");
-    assert_eq!(alone(&["each[1].say", "--from", "r"]), "tue 3\n");
-    assert_eq!(alone(&["each[1].say", "--from", "r", "-p", "day=sun"]), "sun 3\n");
-    assert_eq!(alone(&["each[0].say", "-p", "many=0"]), "mon 0\n");
-    assert_eq!(alone(&["make", "-p", "city=Rome"]), "");
+    assert_eq!(run_step(&["read", "--from", "r"]), "3 Oslo\n");
+    assert_eq!(run_step(&["read", "--from", "r", "-p", "many=4"]), "4 Oslo\n");
+    assert_eq!(run_step(&["each[1].say", "--from", "r"]), "tue 3\n");
+    assert_eq!(run_step(&["each[1].say", "--from", "r", "-p", "day=sun"]), "sun 3\n");
+    assert_eq!(run_step(&["each[0].say", "-p", "many=0"]), "mon 0\n");
+    assert_eq!(run_step(&["make", "-p", "city=Rome"]), "");
     assert_eq!(project.read("city.txt"), "Rome\n");
     project.write("other.yaml", "steps: {a: {type: stub}, b: {type: stub}}\n");
     assert_eq!(project.dagmar(&["run", "other.yaml"]).code, Some(0));
     assert_eq!(project.dagmar(&["run", "--step", "read", "-p", "many=5"]).code, Some(0));
-    assert_eq!(alone(&["each[1].say", "--from", "@latest"]), "tue 3\n");
+    assert_eq!(run_step(&["each[1].say", "--from", "@latest"]), "tue 3\n");
     // No run is named, so the step uses the file in the working tree.
-    assert_eq!(alone(&["read", "-p", "many=5"]), "5 Rome\n");
+    assert_eq!(run_step(&["read", "-p", "many=5"]), "5 Rome\n");
     assert_eq!(project.read("ran"), "make\nmake\n");
 }
 
@@ -70,9 +70,9 @@ steps:
         let run = ["run", "-q", "--run-id", step, "--step", step, "--from", "r"];
         assert_eq!(project.dagmar(&run).code, Some(0));
         let logs = |run: &str| project.dagmar(&["logs", &format!("{run}/{step}")]).out;
-        let then = logs("r");
-        assert!(then.ends_with("failed\n"), "{then}");
-        assert_eq!(logs(step), then);
+        let original = logs("r");
+        assert!(original.ends_with("failed\n"), "{original}");
+        assert_eq!(logs(step), original);
     }
 }
 
@@ -85,8 +85,8 @@ fn a_step_of_another_run_overwrites_no_unsaved_file() {
     let refused = project.dagmar(&read);
     assert_eq!(refused.code, Some(2), "{refused:?}");
     assert!(refused.err.contains("city.txt would be replaced"), "{}", refused.err);
-    let apart = project.dagmar(&[&read[..], &["--isolated"]].concat());
-    assert!(apart.code == Some(0) && apart.out.contains("3 Oslo"), "{apart:?}");
+    let isolated = project.dagmar(&[&read[..], &["--isolated"]].concat());
+    assert!(isolated.code == Some(0) && isolated.out.contains("3 Oslo"), "{isolated:?}");
     assert_eq!(project.read("city.txt"), "written by hand\n");
     // A later run has stored this content.
     assert_eq!(project.dagmar(&["run", "-p", "city=Rome"]).code, Some(0));
@@ -98,15 +98,15 @@ fn a_step_of_another_run_overwrites_no_unsaved_file() {
 fn a_step_that_cannot_run_alone_is_named() {
     let project = TestProject::with(PIPELINE);
     let check = |arguments: &[&str], code, expected: &str| {
-        let said = project.dagmar(&[&["run", "--step"], arguments].concat());
-        assert_eq!((said.code, said.out.as_str()), (Some(code), ""), "{}", said.err);
-        assert!(said.err.contains(expected), "{arguments:?}: {}", said.err);
+        let output = project.dagmar(&[&["run", "--step"], arguments].concat());
+        assert_eq!((output.code, output.out.as_str()), (Some(code), ""), "{}", output.err);
+        assert!(output.err.contains(expected), "{arguments:?}: {}", output.err);
     };
     check(&["maker"], 7, "its steps are: make, read, each");
     check(&["each"], 2, "--step 'each[0].say'");
     check(&["read", "--from", "r"], 7, "no run");
     check(&["read", "--debug"], 2, "--debug needs a terminal");
-    assert_eq!(project.live(), [""; 0]);
+    assert_eq!(project.live_runs(), [""; 0]);
 }
 
 /// Runs a program in a pseudo-terminal that reads from our stdin.
@@ -125,8 +125,8 @@ fn a_debugger_in_a_step_has_the_terminal() {
     let mut child = command.spawn().expect("python3 starts");
     let mut input = child.stdin.take().expect("it is piped");
     input.write_all(b"p rate * 2 + 2\ncontinue\n").expect("it reads");
-    let said = RunningCommand::of(child).end();
+    let output = RunningCommand::from_child(child).wait();
     drop(input);
-    assert_eq!(said.code, Some(0), "{}{}", said.out, said.err);
-    assert!(said.out.contains("42") && said.out.contains("went on"), "{}", said.out);
+    assert_eq!(output.code, Some(0), "{}{}", output.out, output.err);
+    assert!(output.out.contains("42") && output.out.contains("went on"), "{}", output.out);
 }

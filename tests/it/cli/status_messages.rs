@@ -4,13 +4,13 @@ use std::thread::available_parallelism;
 
 use serde_json::Value as Json;
 
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
 /// Finishing this many quick items leaves more items granted than can run at once.
-const QUICK: usize = 48;
+const ITEMS: usize = 48;
 
-fn many() -> String {
-    let items: Vec<usize> = (0..QUICK).collect();
+fn pipeline() -> String {
+    let items: Vec<usize> = (0..ITEMS).collect();
     format!(
         "parameters: {{items: {items:?}}}
 steps:
@@ -30,31 +30,31 @@ steps:
 }
 
 /// The number of active items of `slow`, and of those whose attempt has started.
-fn at_work(record: &Json) -> (usize, usize) {
+fn active_items(record: &Json) -> (usize, usize) {
     let none = serde_json::Map::new();
     let branches = record["steps"]["slow"]["branches"].as_object().unwrap_or(&none);
     let steps = branches.iter().map(|(name, branch)| &branch["steps"][format!("{name}.w")]);
     let running: Vec<&Json> = steps.filter(|step| step["status"] == "PROCESSING").collect();
-    let begun = running.iter().filter(|step| !step["attempts"][0]["start_time"].is_null());
-    (running.len(), begun.count())
+    let started = running.iter().filter(|step| !step["attempts"][0]["start_time"].is_null());
+    (running.len(), started.count())
 }
 
 #[test]
 fn only_started_steps_are_shown_as_running() {
-    let project = TestProject::with(&many());
-    let cpus = available_parallelism().map_or(1, usize::from).min(QUICK);
-    let owner = project.begin("r");
-    let record = until("every cpu is at work", || {
-        let record = project.record("r").expect("its owner answers");
-        (at_work(&record).0 >= cpus).then_some(record)
+    let project = TestProject::with(&pipeline());
+    let cpus = available_parallelism().map_or(1, usize::from).min(ITEMS);
+    let owner = project.start_run("r");
+    let record = wait_until("every CPU is busy", || {
+        let record = project.run_log("r").expect("its owner answers");
+        (active_items(&record).0 >= cpus).then_some(record)
     });
-    assert_eq!(at_work(&record), (cpus, cpus), "{record:#}");
+    assert_eq!(active_items(&record), (cpus, cpus), "{record:#}");
     assert_eq!(record["counts"]["active"], cpus + 1, "and the map itself: {record:#}");
     let show = project.dagmar(&["show", "r"]);
     assert_eq!(show.out.matches("● running").count(), cpus + 2, "with the run: {}", show.out);
     assert!(show.out.contains(&format!("{} running", cpus + 1)), "{}", show.out);
     project.write("go", "");
-    assert_eq!(owner.end().code, Some(0));
+    assert_eq!(owner.wait().code, Some(0));
 }
 
 #[test]
@@ -78,18 +78,18 @@ fn a_step_that_no_worker_can_run_is_reported_at_once() {
 #[test]
 fn debug_output_is_printed_on_request() {
     let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
-    let said = |asked: bool, run: &str| {
+    let run_quietly = |is_debug: bool, run: &str| {
         let mut command = project.command(&["run", "-q", "--run-id", run]);
-        let command = if asked { command.env("DAGMAR_LOG", "debug") } else { &mut command };
+        let command = if is_debug { command.env("DAGMAR_LOG", "debug") } else { &mut command };
         let output = command.output().expect("the program starts");
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("it is text");
         (text(output.stdout), text(output.stderr))
     };
-    assert_eq!(said(false, "quiet"), ("quiet\n".to_owned(), String::new()));
-    let (out, err) = said(true, "open");
+    assert_eq!(run_quietly(false, "quiet"), ("quiet\n".to_owned(), String::new()));
+    let (out, err) = run_quietly(true, "open");
     assert_eq!(out, "open\n");
     assert!(!err.contains('\u{1b}'), "no colours in a pipe: {err}");
-    let told = [
+    let expected = [
         "this process owns it",
         "a supervisor is started",
         "a write is durable",
@@ -99,7 +99,7 @@ fn debug_output_is_printed_on_request() {
         "a process ended",
         "its archive is durable",
     ];
-    for part in told {
+    for part in expected {
         assert!(err.contains(part), "no {part:?} in {err}");
     }
 }

@@ -4,8 +4,8 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use crate::pipelines::mutexes::HOLDER;
-use crate::support::cluster::{Cluster, WAITS};
-use crate::support::project::{TWO_STEPS, TestProject, until};
+use crate::support::cluster::{Cluster, WAITING_PIPELINE};
+use crate::support::project::{TWO_STEPS, TestProject, wait_until};
 
 #[test]
 fn a_cluster_run_looks_like_a_local_run() {
@@ -23,20 +23,20 @@ steps:
   sum: {needs: [each], command: 'echo squares $square; exit 3'}
 ",
     );
-    let ran = cluster.dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(ran.code, Some(1), "{ran:?}");
-    assert!(ran.out.contains("✗ r failed"), "{ran:?}");
-    assert!(ran.err.contains("squares [1, 4, 9]"), "{ran:?}");
+    let output = cluster.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(output.code, Some(1), "{output:?}");
+    assert!(output.out.contains("✗ r failed"), "{output:?}");
+    assert!(output.err.contains("squares [1, 4, 9]"), "{output:?}");
     assert!(cluster.dagmar(&["ls"]).out.contains("✗ failed"));
     assert!(cluster.dagmar(&["show", "r"]).out.contains("each[1].square"));
     // The output outlives its worker, once it has arrived: `logs` waits for that.
     let outputs = |cluster: &Cluster| {
         ["r/each[1].square", "r/sum"].map(|step| cluster.dagmar(&["logs", step]).out)
     };
-    let there = ["item 2\n", "squares [1, 4, 9]\n"];
-    assert_eq!(outputs(&cluster), there);
+    let expected = ["item 2\n", "squares [1, 4, 9]\n"];
+    assert_eq!(outputs(&cluster), expected);
     Cluster::kill(&mut cluster.worker);
-    assert_eq!(outputs(&cluster), there);
+    assert_eq!(outputs(&cluster), expected);
 }
 
 #[test]
@@ -46,24 +46,23 @@ fn output_lost_with_a_worker_is_reported_as_missing() {
     assert_eq!(cluster.dagmar(&["logs", "r/one"]).out, "said\n");
     Cluster::kill(&mut cluster.worker);
     // As if the worker had died before the upload.
-    for worker in cluster.project.names("c/output") {
-        std::fs::remove_dir_all(cluster.project.path("c/output").join(worker))
-            .expect("it is there");
+    for worker in cluster.project.list("c/output") {
+        std::fs::remove_dir_all(cluster.project.path("c/output").join(worker)).expect("it exists");
     }
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
-    let said = cluster.dagmar(&["logs", "r/one"]);
-    assert_eq!((said.code, said.out.as_str()), (Some(5), ""), "{said:?}");
-    assert!(said.err.contains("their worker left before it had sent them"), "{said:?}");
+    let output = cluster.dagmar(&["logs", "r/one"]);
+    assert_eq!((output.code, output.out.as_str()), (Some(5), ""), "{output:?}");
+    assert!(output.err.contains("their worker left before it had sent them"), "{output:?}");
 }
 
 #[test]
 fn a_run_continues_after_its_coordinator_was_killed() {
-    let mut cluster = Cluster::with(WAITS);
-    let project = format!("room={}", cluster.project.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
-    assert_eq!((ran.code, ran.out.as_str()), (Some(0), "r\n"), "{ran:?}");
-    until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
+    let mut cluster = Cluster::with(WAITING_PIPELINE);
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
+    assert_eq!((output.code, output.out.as_str()), (Some(0), "r\n"), "{output:?}");
+    wait_until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
     Cluster::kill(&mut cluster.coordinator);
     cluster.project.write("go", "");
     cluster.start_coordinator();
@@ -74,20 +73,20 @@ fn a_run_continues_after_its_coordinator_was_killed() {
 }
 
 #[test]
-fn a_terminal_waits_for_a_coordinator_that_was_killed() {
-    let mut cluster = Cluster::with(WAITS);
-    let project = format!("room={}", cluster.project.path("").display());
+fn a_client_waits_for_a_killed_coordinator() {
+    let mut cluster = Cluster::with(WAITING_PIPELINE);
+    let dir_param = format!("dir={}", cluster.project.path("").display());
     let on = cluster.address.clone();
-    let run = ["run", "--run-id", "r", "--logs", "-p", &project, "--on", &on];
-    let terminal = cluster.project.start(&run);
-    until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
+    let run = ["run", "--run-id", "r", "--logs", "-p", &dir_param, "--on", &on];
+    let client = cluster.project.start(&run);
+    wait_until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
     Cluster::kill(&mut cluster.coordinator);
     cluster.project.write("go", "");
     cluster.start_coordinator();
-    let said = terminal.end();
-    assert_eq!(said.code, Some(0), "{said:?}");
-    assert_eq!(said.out.matches("said by one").count(), 1, "{said:?}");
-    assert!(said.err.contains("the coordinator is away; the run goes on"), "{said:?}");
+    let output = client.wait();
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!(output.out.matches("said by one").count(), 1, "{output:?}");
+    assert!(output.err.contains("the coordinator is away; the run goes on"), "{output:?}");
 }
 
 #[test]
@@ -101,19 +100,19 @@ steps:
 ",
     );
     let project = &cluster.project;
-    fs::create_dir(project.path("data")).expect("the room can be written");
+    fs::create_dir(project.path("data")).expect("the directory is writable");
     project.write("data/words", "first\n");
     project.write("script.sh", "#!/bin/sh\ncat latest\n");
     fs::set_permissions(project.path("script.sh"), Permissions::from_mode(0o755))
         .expect("it is ours");
-    symlink("data/words", project.path("latest")).expect("the room can be written");
-    let ran = cluster.dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    symlink("data/words", project.path("latest")).expect("the directory is writable");
+    let outcome = cluster.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(outcome.code, Some(0), "{outcome:?}");
     // The daemons' directories are not part of the enclosing project.
-    assert!(ran.err.contains("without c, w\n"), "{ran:?}");
+    assert!(outcome.err.contains("without c, w\n"), "{outcome:?}");
     let check = |step: &str, output: &str| {
-        let said = cluster.dagmar(&["logs", step]);
-        assert_eq!(said.out, output, "{said:?}");
+        let result = cluster.dagmar(&["logs", step]);
+        assert_eq!(result.out, output, "{result:?}");
     };
     check("r/read", "first\n");
     check("r/one", "one\n");
@@ -122,7 +121,7 @@ steps:
         (project.read("data/words"), project.path("same").exists()),
         ("first\n".into(), false)
     );
-    until("no workspace is left", || project.names("w/workspaces").is_empty().then_some(()));
+    wait_until("no workspace is left", || project.list("w/workspaces").is_empty().then_some(()));
     // Only the changed file is new to the coordinator, and the next run has it.
     project.write("data/words", "second\n");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "s"]).code, Some(0));
@@ -132,14 +131,14 @@ steps:
 #[test]
 fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
     let cluster = Cluster::with(HOLDER);
-    let told = || cluster.project.read("told");
-    let project = format!("room={}", cluster.project.path("").display());
+    let events = || cluster.project.read("told");
+    let dir_param = format!("dir={}", cluster.project.path("").display());
     for run in ["one", "two"] {
-        let ran = cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &project]);
-        assert_eq!(ran.code, Some(0), "{ran:?}");
-        until("the first step runs", || (told() == "one begins\n").then_some(()));
+        let output = cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &dir_param]);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        wait_until("the first step runs", || (events() == "one begins\n").then_some(()));
     }
-    until("the second step waits", || {
+    wait_until("the second step waits", || {
         let why = cluster.dagmar(&["why", "two/load"]);
         why.out.contains("one/load holds it").then_some(())
     });
@@ -147,7 +146,7 @@ fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
     cluster.project.write("go-one", "");
     let followed = cluster.dagmar(&["logs", "-f", "two"]);
     assert_eq!(followed.code, Some(0), "{followed:?}");
-    assert_eq!(told(), "one begins\none ends\ntwo begins\ntwo ends\n");
+    assert_eq!(events(), "one begins\none ends\ntwo begins\ntwo ends\n");
 }
 
 #[test]
@@ -164,9 +163,9 @@ fn a_call_without_the_token_is_refused() {
 fn dev_cluster_processes_can_be_killed_and_restarted() {
     let project = TestProject::with(TWO_STEPS);
     let dev = |arguments: &[&str]| {
-        let said = project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
-        assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
-        said.out
+        let output = project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
+        assert_eq!(output.code, Some(0), "{arguments:?}: {output:?}");
+        output.out
     };
     assert!(dev(&["--workers", "2", "--detach"]).contains("1 coordinator, 2 workers"));
     let environment = dev(&["env"]);
@@ -175,7 +174,7 @@ fn dev_cluster_processes_can_be_killed_and_restarted() {
     for name in ["worker-1", "leader"] {
         dev(&["kill", name]);
     }
-    until("the coordinator is gone", || {
+    wait_until("the coordinator is gone", || {
         std::net::TcpStream::connect(address).is_err().then_some(())
     });
     dev(&["start", "coordinator-1"]);
@@ -183,11 +182,11 @@ fn dev_cluster_processes_can_be_killed_and_restarted() {
     let listed = project.dagmar(&["ls", "--on", address, "--token-file", "d/coordinator-1/token"]);
     assert!(listed.out.contains("ready-"), "the first run is still there: {listed:?}");
     dev(&["stop"]);
-    project.until_nothing_runs();
+    project.wait_until_idle();
 }
 
 #[test]
-fn a_time_limited_worker_takes_no_step_too_late_and_exits() {
+fn a_worker_stops_accepting_steps_and_exits_at_its_max_lifetime() {
     let project = TestProject::new();
     let go = project.path("go").display().to_string();
     let first = format!("until [ -e {go} ]; do sleep 0.01; done");
@@ -195,26 +194,26 @@ fn a_time_limited_worker_takes_no_step_too_late_and_exits() {
         "pipeline.yaml",
         &format!("steps: {{a: {{command: '{first}'}}, b: {{needs: [a], command: 'true'}}}}"),
     );
-    let mut cluster = Cluster::within(project);
+    let mut cluster = Cluster::in_project(project);
     Cluster::kill(&mut cluster.worker);
-    let old = cluster.worker(&["--data", "old", "--name", "old", "--max-lifetime", "5s"]);
+    let old = cluster.spawn_worker(&["--data", "old", "--name", "old", "--max-lifetime", "5s"]);
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    until("the old worker offers nothing more", || {
+    wait_until("the old worker offers nothing more", || {
         let workers = cluster.dagmar(&["worker", "ls"]).out;
         let old = workers.lines().find(|line| line.starts_with("old"))?.to_owned();
         old.split_whitespace().any(|word| word == "1/0").then_some(())
     });
     cluster.project.write("go", "");
-    let ended = old.end();
+    let ended = old.wait();
     assert_eq!(ended.code, Some(0), "{}", ended.err);
-    let young = cluster.worker(&["--data", "y", "--name", "young", "--exit-when-idle", "2s"]);
+    let young = cluster.spawn_worker(&["--data", "y", "--name", "young", "--exit-when-idle", "2s"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
     let log: serde_json::Value = serde_json::from_str(&log).expect("it is JSON");
     let worker = |step: &str| log["steps"][step]["attempts"][0]["worker"].clone();
     assert_eq!((worker("a"), worker("b")), ("old".into(), "young".into()));
-    let ended = young.end();
+    let ended = young.wait();
     assert_eq!(ended.code, Some(0), "{}", ended.err);
 }
 
@@ -234,12 +233,14 @@ steps:
 fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
     // A scheduler signals the first process of a job, or all of them.
     for (others, finisher) in [("", "old"), ("$PPID $$", "young")] {
-        let mut cluster = Cluster::within(TestProject::with(&EVICTED.replace("OTHERS", others)));
+        let mut cluster =
+            Cluster::in_project(TestProject::with(&EVICTED.replace("OTHERS", others)));
         Cluster::kill(&mut cluster.worker);
-        let old = cluster.worker(&["--data", "old", "--name", "old", "--exit-when-idle", "1h"]);
+        let old =
+            cluster.spawn_worker(&["--data", "old", "--name", "old", "--exit-when-idle", "1h"]);
         assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-        assert_eq!(old.end().code, Some(0));
-        cluster.worker = Some(cluster.worker(&["--data", "y", "--name", "young"]));
+        assert_eq!(old.wait().code, Some(0));
+        cluster.worker = Some(cluster.spawn_worker(&["--data", "y", "--name", "young"]));
         assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
         assert!(cluster.dagmar(&["logs", "r/train"]).out.ends_with("whole\n"), "{others}");
         let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
@@ -251,9 +252,9 @@ fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
 
 #[test]
 fn signalling_only_the_supervisor_loses_no_result() {
-    let mut cluster = Cluster::within(TestProject::with("steps: {a: {command: 'kill $PPID'}}"));
+    let mut cluster = Cluster::in_project(TestProject::with("steps: {a: {command: 'kill $PPID'}}"));
     Cluster::kill(&mut cluster.worker);
-    cluster.worker = Some(cluster.worker(&["--data", "job", "--exit-when-idle", "1h"]));
+    cluster.worker = Some(cluster.spawn_worker(&["--data", "job", "--exit-when-idle", "1h"]));
     let run = cluster.dagmar(&["run"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
 }

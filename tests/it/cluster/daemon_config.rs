@@ -1,12 +1,12 @@
 //! `--config FILE` of the coordinator and the worker.
 
-use crate::support::cluster::{Cluster, Settings};
+use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::docs::block;
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
 #[test]
 fn a_file_sets_the_flags_of_a_worker_and_the_command_line_wins() {
-    let (address, settings) = ("127.0.0.1:0".to_owned(), Settings::default());
+    let (address, settings) = ("127.0.0.1:0".to_owned(), ClusterSettings::default());
     let project = TestProject::new();
     let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
     cluster.start_coordinator();
@@ -15,7 +15,7 @@ fn a_file_sets_the_flags_of_a_worker_and_the_command_line_wins() {
     let user = rustix::process::geteuid().as_raw().to_string();
     let flags = ["worker", "--name", "given", "--config", "worker.toml", "--task-user", &user];
     let _worker = cluster.project.start(&flags);
-    let listed = until("the worker has joined", || {
+    let listed = wait_until("the worker has joined", || {
         Some(cluster.dagmar(&["worker", "ls", "-o", "json"]).out).filter(|it| it.contains("given"))
     });
     assert!(listed.contains("a100") && !listed.contains("gpu-1"), "{listed}");
@@ -25,13 +25,13 @@ fn a_file_sets_the_flags_of_a_worker_and_the_command_line_wins() {
 fn a_file_also_applies_to_the_actions_of_a_coordinator() {
     let project = TestProject::new();
     project.write("c.toml", "data = 'from-file'\nlog_format = 'json'\nallow-any-url = false");
-    for (words, data) in [
+    for (arguments, data) in [
         (&["coordinator", "init", "--config=c.toml"][..], "from-file"),
         (&["coordinator", "--config", "c.toml", "init", "--data", "given"], "given"),
     ] {
-        let said = project.dagmar(words);
-        assert!(said.code == Some(0) && said.err.starts_with('{'), "{said:?}");
-        assert!(project.path(data).join("authority.pem").exists(), "{words:?}");
+        let output = project.dagmar(arguments);
+        assert!(output.code == Some(0) && output.err.starts_with('{'), "{output:?}");
+        assert!(project.path(data).join("authority.pem").exists(), "{arguments:?}");
     }
 }
 
@@ -53,10 +53,13 @@ fn errors_name_the_file_and_the_key() {
         ("worker", "cpus = 1", "--join"),
     ] {
         project.write("d.toml", text);
-        let said = project.dagmar(&[daemon, "--config", "d.toml"]);
-        assert!(said.code == Some(2) && said.err.contains(error), "{text}: {said:?}");
-        assert!(!said.err.contains("secret"), "{said:?}");
+        let output = project.dagmar(&[daemon, "--config", "d.toml"]);
+        assert!(output.code == Some(2) && output.err.contains(error), "{text}: {output:?}");
+        assert!(!output.err.contains("secret"), "{output:?}");
     }
-    let said = project.dagmar(&["coordinator", "--config", "absent.toml"]);
-    assert!(said.code == Some(2) && said.err.contains("absent.toml: No such file"), "{said:?}");
+    let output = project.dagmar(&["coordinator", "--config", "absent.toml"]);
+    assert!(
+        output.code == Some(2) && output.err.contains("absent.toml: No such file"),
+        "{output:?}"
+    );
 }

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{RunningCommand, TestProject, until};
+use crate::support::project::{RunningCommand, TestProject, wait_until};
 
 const PIPELINE: &str = "
 steps:
@@ -16,19 +16,21 @@ steps:
 fn restart(cluster: &mut Cluster, runs: &[&str]) -> String {
     let before = cluster.coordinator.take().expect("it runs");
     before.signal(Signal::KILL);
-    let log = before.end().err;
+    let log = before.wait().err;
     let arguments = ["coordinator", "--data", "c", "--listen", &cluster.address];
     let mut command = cluster.project.command(&arguments);
     command.args(runs.iter().flat_map(|run| ["--quarantine", run]));
     cluster.coordinator = Some(RunningCommand::start(command));
-    until("the coordinator listens", || std::net::TcpStream::connect(&cluster.address).ok());
+    wait_until("the coordinator listens", || std::net::TcpStream::connect(&cluster.address).ok());
     log
 }
 
 /// Submits a run, and waits until its first step has ended: `apply` works in quarantine.
-fn begin(cluster: &Cluster, run: &str) {
+fn start_run(cluster: &Cluster, run: &str) {
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", run]).code, Some(0));
-    until("the first step has ended", || (status(cluster, run, "a") == "SUCCESS").then_some(()));
+    wait_until("the first step has ended", || {
+        (status(cluster, run, "a") == "SUCCESS").then_some(())
+    });
 }
 
 fn status(cluster: &Cluster, run: &str, step: &str) -> serde_json::Value {
@@ -44,15 +46,15 @@ fn is_archived(project: &TestProject, run: &str) -> bool {
 /// Lets another run pass all queues of the coordinator, behind the work for earlier runs.
 fn run_another(cluster: &Cluster, run: &str) {
     assert_eq!(cluster.dagmar(&["run", "--run-id", run]).code, Some(0));
-    until("the other run is archived", || is_archived(&cluster.project, run).then_some(()));
+    wait_until("the other run is archived", || is_archived(&cluster.project, run).then_some(()));
 }
 
 #[test]
 fn a_quarantined_run_waits_and_continues_when_the_quarantine_is_lifted() {
     let mut cluster = Cluster::with(PIPELINE);
     restart(&mut cluster, &["waits", "ends"]);
-    begin(&cluster, "waits");
-    begin(&cluster, "ends");
+    start_run(&cluster, "waits");
+    start_run(&cluster, "ends");
     // One cancel is enough, although the closing step has a condition.
     assert_eq!(cluster.dagmar(&["cancel", "ends"]).code, Some(0));
     let log = restart(&mut cluster, &["waits", "ends"]);
@@ -60,8 +62,8 @@ fn a_quarantined_run_waits_and_continues_when_the_quarantine_is_lifted() {
     run_another(&cluster, "other");
     assert_ne!(status(&cluster, "waits", "b"), "SUCCESS");
     assert!(!is_archived(&cluster.project, "ends"));
-    for asked in ["waits", "waits/b", "ends"] {
-        let why = cluster.dagmar(&["why", asked]);
+    for target in ["waits", "waits/b", "ends"] {
+        let why = cluster.dagmar(&["why", target]);
         assert!(why.out.contains("the run is quarantined"), "{why:?}");
     }
     assert!(!cluster.dagmar(&["why", "other"]).out.contains("quarantined"));
@@ -71,18 +73,18 @@ fn a_quarantined_run_waits_and_continues_when_the_quarantine_is_lifted() {
     restart(&mut cluster, &[]);
     assert_eq!(cluster.dagmar(&["wait", "waits"]).code, Some(0));
     let archived = || ["waits", "ends"].iter().all(|run| is_archived(&cluster.project, run));
-    until("both runs are archived", || archived().then_some(()));
+    wait_until("both runs are archived", || archived().then_some(()));
 }
 
 #[test]
 fn a_quarantined_run_can_be_removed_with_its_output() {
     let mut cluster = Cluster::with(PIPELINE);
     restart(&mut cluster, &["bad"]);
-    begin(&cluster, "bad");
+    start_run(&cluster, "bad");
     assert_eq!(cluster.dagmar(&["logs", "bad/a"]).out, "a secret of this run\n");
     let has_output = |project: &TestProject| {
-        project.names("c/output").iter().map(|worker| format!("c/output/{worker}")).any(|folder| {
-            let files = std::fs::read_dir(project.path(&folder)).into_iter().flatten().flatten();
+        project.list("c/output").iter().map(|worker| format!("c/output/{worker}")).any(|dir| {
+            let files = std::fs::read_dir(project.path(&dir)).into_iter().flatten().flatten();
             let mut texts = files.filter_map(|file| std::fs::read(file.path()).ok());
             texts.any(|text| String::from_utf8_lossy(&text).contains("a secret of this run"))
         })
@@ -101,16 +103,16 @@ fn a_quarantined_run_can_be_removed_with_its_output() {
 }
 
 #[test]
-fn a_run_that_cannot_be_archived_stays_in_the_state_and_holds_up_no_other() {
+fn a_run_that_cannot_be_archived_stays_in_the_state_and_blocks_no_other() {
     let cluster = Cluster::with(PIPELINE);
     run_another(&cluster, "first");
     // A file where the directory of the new archive belongs.
-    std::fs::create_dir(cluster.project.path("c/runs/bad")).expect("the room can be written");
+    std::fs::create_dir(cluster.project.path("c/runs/bad")).expect("the directory is writable");
     cluster.project.write("c/runs/bad/.0.new", "");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "bad"]).code, Some(0));
     run_another(&cluster, "second");
     assert!(!is_archived(&cluster.project, "bad"));
     assert_eq!(status(&cluster, "bad", "b"), "SUCCESS");
     cluster.project.remove("c/runs/bad/.0.new");
-    until("the run is archived", || is_archived(&cluster.project, "bad").then_some(()));
+    wait_until("the run is archived", || is_archived(&cluster.project, "bad").then_some(()));
 }

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use dagmar_client::connection::{Connection, Token, authorized};
+use dagmar_client::connection::{Connection, LocalToken, authorized};
 use dagmar_common::ids::Digest;
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
@@ -16,10 +16,10 @@ use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::support::assertions::succeeds;
-use crate::support::cluster::{Cluster, IDLE, Settings};
+use crate::support::assertions::assert_success;
+use crate::support::cluster::{Cluster, ClusterSettings, IDLE_PIPELINE};
 use crate::support::dev_cluster::DevCluster;
-use crate::support::project::{CommandOutput, TestProject, until};
+use crate::support::project::{CommandOutput, TestProject, wait_until};
 
 /// More than the default number of Tokio's blocking threads.
 const FLOOD: usize = 600;
@@ -30,14 +30,14 @@ const STREAMS_MAX: usize = 200;
 static BLOB: [u8; 64 << 10] = [7; 64 << 10];
 
 /// A gRPC client that chooses the token of each call.
-pub struct Grpc {
+pub struct GrpcClient {
     runtime: Runtime,
     address: String,
 }
 
-impl Grpc {
-    pub fn at(address: &str) -> Grpc {
-        Grpc { runtime: Runtime::new().expect("threads start"), address: address.to_owned() }
+impl GrpcClient {
+    pub fn new(address: &str) -> GrpcClient {
+        GrpcClient { runtime: Runtime::new().expect("threads start"), address: address.to_owned() }
     }
 
     /// Opens a connection on which an unread stream blocks no other.
@@ -45,60 +45,61 @@ impl Grpc {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).expect("a URL");
         let endpoint =
             endpoint.initial_stream_window_size(64 << 10).initial_connection_window_size(1 << 30);
-        self.wait(endpoint.connect()).expect("the coordinator listens")
+        self.block_on(endpoint.connect()).expect("the coordinator listens")
     }
 
     #[track_caller]
-    pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let bounded = async { tokio::time::timeout(Duration::from_secs(60), future).await };
         self.runtime.block_on(bounded).expect("the coordinator answers")
     }
 
     pub fn watch(&self, connection: Connection) -> Streaming<v1::WatchRunResponse> {
         let request = v1::WatchRunRequest { run_id: "r".to_owned(), ..<_>::default() };
-        let opened = self.wait(RunServiceClient::new(connection).watch_run(request));
+        let opened = self.block_on(RunServiceClient::new(connection).watch_run(request));
         opened.expect("the run can be watched").into_inner()
     }
 
     fn logs(&self, connection: Connection) -> Streaming<v1::ReadLogsResponse> {
         let request = v1::ReadLogsRequest { run_id: "r".into(), follow: true, ..<_>::default() };
-        let opened = self.wait(RunServiceClient::new(connection).read_logs(request));
+        let opened = self.block_on(RunServiceClient::new(connection).read_logs(request));
         opened.expect("the run can be followed").into_inner()
     }
 
     /// Reads a stream to its end.
     pub fn drain<M>(&self, mut stream: Streaming<M>) -> Result<(), Status> {
-        while self.wait(stream.message())?.is_some() {}
+        while self.block_on(stream.message())?.is_some() {}
         Ok(())
     }
 
     fn put_blob(&self, connection: Connection) {
-        let pieces = tokio_stream::iter([piece(true)]);
-        self.wait(BlobServiceClient::new(connection).put_blobs(pieces)).expect("it is stored");
+        let chunks = tokio_stream::iter([chunk(true)]);
+        self.block_on(BlobServiceClient::new(connection).put_blobs(chunks)).expect("it is stored");
     }
 
     /// Asks for far more than all buffers hold.
     fn download(&self, connection: Connection) -> Result<Streaming<v1::BlobChunk>, Status> {
-        let request = v1::GetBlobsRequest { digests: vec![piece(true).digest; 200] };
-        self.wait(BlobServiceClient::new(connection).get_blobs(request)).map(Response::into_inner)
+        let request = v1::GetBlobsRequest { digests: vec![chunk(true).digest; 200] };
+        self.block_on(BlobServiceClient::new(connection).get_blobs(request))
+            .map(Response::into_inner)
     }
 }
 
 pub fn with_token(channel: &Channel, token: &str) -> Connection {
-    authorized(channel.clone(), Token::new(token))
+    authorized(channel.clone(), LocalToken::new(token))
 }
 
-pub fn viewer(dagmar: impl Fn(&[&str]) -> CommandOutput, name: &str) -> String {
-    let made = dagmar(&["token", "create", "viewer", "--for", name, "--quiet"]);
-    assert_eq!(made.code, Some(0), "{made:?}");
-    made.out.trim().to_owned()
+pub fn create_viewer_token(dagmar: impl Fn(&[&str]) -> CommandOutput, name: &str) -> String {
+    let output = dagmar(&["token", "create", "viewer", "--for", name, "--quiet"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    output.out.trim().to_owned()
 }
 
 /// The address of a coordinator with this role.
-pub fn address_of(three: &DevCluster, role: &str) -> String {
-    let (first, _) = three.coordinator("coordinator-1");
-    until("a coordinator has the role", || {
-        let listed = three.dagmar(&["cluster", "members"], &first).out;
+pub fn address_of(cluster: &DevCluster, role: &str) -> String {
+    let (first, _) = cluster.coordinator("coordinator-1");
+    wait_until("a coordinator has the role", || {
+        let listed = cluster.dagmar(&["cluster", "members"], &first).out;
         let line = listed.lines().find(|line| line.contains(role))?;
         line.split_whitespace().next().map(str::to_owned)
     })
@@ -118,36 +119,37 @@ pub fn post(address: &str, token: &str, method: &str, body: &str) -> TcpStream {
     stream
 }
 
-fn piece(is_last: bool) -> v1::BlobChunk {
+fn chunk(is_last: bool) -> v1::BlobChunk {
     v1::BlobChunk { digest: Digest::of(&BLOB).0.to_vec(), data: BLOB.to_vec(), is_last }
 }
 
 async fn stalled_upload(connection: Connection) -> Result<(), Status> {
-    let pieces = tokio_stream::iter([piece(false)]).chain(tokio_stream::pending());
-    BlobServiceClient::new(connection).put_blobs(pieces).await.map(drop)
+    let chunks = tokio_stream::iter([chunk(false)]).chain(tokio_stream::pending());
+    BlobServiceClient::new(connection).put_blobs(chunks).await.map(drop)
 }
 
 /// The entries of a directory of the coordinator's process in `/proc`.
-fn of_coordinator(project: &TestProject, directory: &str) -> Vec<std::path::PathBuf> {
+fn coordinator_proc_entries(project: &TestProject, directory: &str) -> Vec<std::path::PathBuf> {
     let entries =
         fs::read_dir(format!("/proc/{}/{directory}", project.processes_of("coordinator")[0]));
     entries.expect("it runs").flatten().map(|entry| entry.path()).collect()
 }
 
 fn uploads(project: &TestProject) -> usize {
-    project.names("c/blobs").iter().filter(|name| name.starts_with("new-")).count()
+    project.list("c/blobs").iter().filter(|name| name.starts_with("new-")).count()
 }
 
 #[test]
-fn unread_downloads_of_a_viewer_hold_up_nobody_else() {
+fn unread_downloads_of_a_viewer_block_no_other_client() {
     let cluster = Cluster::with("steps: {a: {command: cat pipeline.yaml}}");
-    let [eve, anna] = ["eve", "anna"].map(|name| viewer(|line| cluster.dagmar(line), name));
-    let grpc = Grpc::at(&cluster.address);
+    let [eve, anna] =
+        ["eve", "anna"].map(|name| create_viewer_token(|line| cluster.dagmar(line), name));
+    let grpc = GrpcClient::new(&cluster.address);
     let channels = [(); 4].map(|()| grpc.connect());
     grpc.put_blob(with_token(&channels[0], &cluster.project.read("c/token")));
     let flood = (0..FLOOD).map(|number| grpc.download(with_token(&channels[number % 4], &eve)));
     let flood: Vec<_> = flood.collect();
-    succeeds(cluster.dagmar(&["run"]));
+    assert_success(cluster.dagmar(&["run"]));
     let refused = flood.iter().filter_map(|opened| opened.as_ref().err());
     let refused = refused.filter(|status| status.code() == Code::ResourceExhausted);
     assert_eq!(refused.count(), FLOOD - STREAMS_MAX);
@@ -157,71 +159,72 @@ fn unread_downloads_of_a_viewer_hold_up_nobody_else() {
     assert!(json("BlobService/GetBlobs").expect("an answer").starts_with("HTTP/1.1 429"));
     assert!(json("RunService/ListRuns").expect("an answer").starts_with("HTTP/1.1 200"));
     drop(flood);
-    until("the quota is free again", || download(&eve).ok());
+    wait_until("the quota is free again", || download(&eve).ok());
 }
 
 #[test]
-fn stalled_uploads_and_idle_followers_take_no_thread_from_others_and_leave_none() {
-    let cluster = Cluster::with(IDLE);
-    succeeds(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
-    let (grpc, token) = (Grpc::at(&cluster.address), cluster.project.read("c/token"));
+fn stalled_uploads_and_idle_followers_neither_exhaust_nor_leak_threads() {
+    let cluster = Cluster::with(IDLE_PIPELINE);
+    assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
+    let (grpc, token) = (GrpcClient::new(&cluster.address), cluster.project.read("c/token"));
     let connections = [(); 4].map(|()| with_token(&grpc.connect(), &token));
     let threads = |name: &str| {
-        let tasks = of_coordinator(&cluster.project, "task").into_iter();
+        let tasks = coordinator_proc_entries(&cluster.project, "task").into_iter();
         let names = tasks.filter_map(|task| fs::read_to_string(task.join("comm")).ok());
         names.filter(|it| it.trim() == name).count()
     };
     let followers = (grpc.watch(connections[0].clone()), grpc.logs(connections[0].clone()));
-    until("they have threads", || (threads("watch") + threads("logs") == 2).then_some(()));
+    wait_until("they have threads", || (threads("watch") + threads("logs") == 2).then_some(()));
     drop(followers);
-    let left = || threads("watch") + threads("logs") + threads("relay");
-    until("their threads end, although the run is idle", || (left() == 0).then_some(()));
+    let remaining = || threads("watch") + threads("logs") + threads("relay");
+    wait_until("their threads end, although the run is idle", || (remaining() == 0).then_some(()));
     for number in 0..FLOOD {
         grpc.runtime.spawn(stalled_upload(connections[number % 4].clone()));
     }
-    until("all uploads have begun", || (uploads(&cluster.project) == FLOOD).then_some(()));
-    succeeds(cluster.dagmar(&["approve", "r/ask"]));
-    succeeds(cluster.dagmar(&["wait", "r"]));
+    wait_until("all uploads have started", || (uploads(&cluster.project) == FLOOD).then_some(()));
+    assert_success(cluster.dagmar(&["approve", "r/ask"]));
+    assert_success(cluster.dagmar(&["wait", "r"]));
 }
 
 #[test]
-fn stalled_streams_end_and_idle_ones_stay() {
+fn stalled_streams_time_out_and_idle_ones_do_not() {
     let variables = vec![("DAGMAR_STALL_TIMEOUT".to_owned(), "3s".to_owned())];
-    let settings = Settings { variables, ..Settings::default() };
-    let cluster = Cluster::with_settings(TestProject::with(IDLE), settings);
-    succeeds(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
-    let (grpc, token) = (Grpc::at(&cluster.address), cluster.project.read("c/token"));
+    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
+    let cluster = Cluster::with_settings(TestProject::with(IDLE_PIPELINE), settings);
+    assert_success(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
+    let (grpc, token) = (GrpcClient::new(&cluster.address), cluster.project.read("c/token"));
     let connection = with_token(&grpc.connect(), &token);
     grpc.put_blob(connection.clone());
     let (changes, logs) = (grpc.watch(connection.clone()), grpc.logs(connection.clone()));
-    let download = grpc.download(connection.clone()).expect("it begins");
+    let download = grpc.download(connection.clone()).expect("it starts");
     // The hash of the blob in base64.
     let digests = json!({ "digests": vec!["B9y20RoDYkgxUTZy/9uE1rFzD1TpCqrORE/jqOqbIWM="; 2_000] })
         .to_string();
     let mut over_http = post(&cluster.address, token.trim(), "BlobService/GetBlobs", &digests);
     let mut status = [0; 12];
-    over_http.read_exact(&mut status).expect("it begins");
+    over_http.read_exact(&mut status).expect("it starts");
     assert_eq!(&status, b"HTTP/1.1 200");
-    let refused = grpc.wait(stalled_upload(connection)).expect_err("the upload is ended");
+    let refused = grpc.block_on(stalled_upload(connection)).expect_err("the upload is ended");
     assert!(refused.message().contains("neither sent nor read"), "{refused:?}");
     assert_eq!(uploads(&cluster.project), 0);
     // A write fails once the coordinator has closed the connection.
-    until("the unread connection is closed", || over_http.write_all(b"\r\n").err());
+    wait_until("the unread connection is closed", || over_http.write_all(b"\r\n").err());
     let ended = grpc.drain(download).expect_err("the download is ended");
     assert_eq!(ended.code(), Code::Unavailable, "{ended:?}");
-    succeeds(cluster.dagmar(&["approve", "r/ask"]));
+    assert_success(cluster.dagmar(&["approve", "r/ask"]));
     grpc.drain(changes).expect("the stream has waited for the run");
     grpc.drain(logs).expect("the stream has waited for the run");
 }
 
 #[test]
-fn unread_streams_through_a_follower_hold_up_no_other_forwarded_call() {
-    let three = DevCluster::with("steps: {a: {command: 'yes $(printf %01000d 0) | head -n 4000'}}");
-    let follower = address_of(&three, "follower");
-    let dagmar = |line: &[&str]| three.dagmar(line, &follower);
-    succeeds(dagmar(&["run", "--run-id", "r"]));
-    let [eve, anna] = ["eve", "anna"].map(|name| viewer(dagmar, name));
-    let grpc = Grpc::at(&follower);
+fn unread_streams_through_a_follower_block_no_other_forwarded_call() {
+    let cluster =
+        DevCluster::with("steps: {a: {command: 'yes $(printf %01000d 0) | head -n 4000'}}");
+    let follower = address_of(&cluster, "follower");
+    let dagmar = |line: &[&str]| cluster.dagmar(line, &follower);
+    assert_success(dagmar(&["run", "--run-id", "r"]));
+    let [eve, anna] = ["eve", "anna"].map(|name| create_viewer_token(dagmar, name));
+    let grpc = GrpcClient::new(&follower);
     let channel = grpc.connect();
     // Four on each connection to the leader, which is more than its default window.
     let _unread: Vec<_> = (0..64).map(|_| grpc.logs(with_token(&channel, &eve))).collect();

@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::{Value as Json, json};
 
 use crate::integrations::destinations::{assert_refused, call};
-use crate::support::assertions::said;
+use crate::support::assertions::stdout_of;
 use crate::support::cluster::{Cluster, join};
 
 const PIPELINE: &str = "
@@ -16,14 +16,14 @@ steps:
 #[test]
 fn an_invalid_run_context_is_refused() {
     let cluster = Cluster::with(PIPELINE);
-    for (context, why) in [
+    for (context, expected) in [
         (json!({"pipelineFlie": "a.yaml"}), "pipelineFlie"),
         (json!({"codeSnapshot": {"sha256": "AAAA"}}), "a digest must have 32 bytes"),
         (json!({"notifier": {"failuresOnly": true}}), "`notifier.target` is missing"),
         (json!({"pipelineName": "x".repeat(5_000)}), "`pipeline_name` is longer"),
         (json!({"explicitParameters": ["x".repeat(1 << 20)]}), "the limit is 1048576"),
     ] {
-        assert_refused(&cluster, &context, why);
+        assert_refused(&cluster, &context, expected);
     }
 }
 
@@ -40,10 +40,10 @@ fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
         "pipeline": "steps: {a: {command: 'false'}}",
         "context": {"submitter": {"name": "mallory", "role": "admin"}},
     });
-    let answer = call(&cluster, "RunService/SubmitRun", &request);
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = call(&cluster, "RunService/SubmitRun", &request);
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     cluster.dagmar(&["wait", "r"]);
-    let user = said(&Command::new("id").arg("-un").output().unwrap());
+    let user = stdout_of(&Command::new("id").arg("-un").output().unwrap());
     assert_eq!(submitter(), json!({"name": user.trim(), "role": null}));
 
     join(&cluster, "operator");

@@ -4,26 +4,26 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
-/// Collects messages until one of them contains `wanted`.
-fn heard(manager: &UnixDatagram, wanted: &str) -> String {
-    let mut all = String::new();
+/// Collects messages until one of them contains `expected`.
+fn wait_for_notification(manager: &UnixDatagram, expected: &str) -> String {
+    let mut received = String::new();
     let mut message = [0; 4096];
-    until(&format!("systemd is told {wanted}"), || {
+    wait_until(&format!("systemd receives {expected}"), || {
         if let Ok(length) = manager.recv(&mut message) {
-            all.push_str(&String::from_utf8_lossy(&message[..length]));
+            received.push_str(&String::from_utf8_lossy(&message[..length]));
         }
-        all.contains(wanted).then_some(())
+        received.contains(expected).then_some(())
     });
-    all
+    received
 }
 
 #[test]
 fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
     let project = TestProject::new();
     let socket = |name: &str| {
-        let socket = UnixDatagram::bind(project.path(name)).expect("the room takes sockets");
+        let socket = UnixDatagram::bind(project.path(name)).expect("the socket binds");
         socket.set_nonblocking(true).expect("any socket can do that");
         socket
     };
@@ -32,18 +32,20 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
         command.env("NOTIFY_SOCKET", project.path(name));
         command.spawn().expect("the program starts")
     };
-    let (over, under) = (socket("over"), socket("under"));
+    let (coordinator_socket, worker_socket) = (socket("over"), socket("under"));
     let mut coordinator = start("over", &["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
-    heard(&over, "READY=1");
+    wait_for_notification(&coordinator_socket, "READY=1");
     let address = project.read("c/address");
     assert!(std::net::TcpStream::connect(address.trim()).is_ok(), "ready means that it listens");
     let token = ["--token-file", "c/token"];
     let join = ["worker", "--data", "w", "--join", address.trim()];
     let mut worker = start("under", &[&join[..], &token].concat());
-    heard(&under, &format!("STATUS=works for {}", address.trim()));
-    for (daemon, manager) in [(&mut worker, &under), (&mut coordinator, &over)] {
+    wait_for_notification(&worker_socket, &format!("STATUS=works for {}", address.trim()));
+    for (daemon, manager) in
+        [(&mut worker, &worker_socket), (&mut coordinator, &coordinator_socket)]
+    {
         crate::support::project::signal(daemon.id(), rustix::process::Signal::TERM);
-        heard(manager, "STOPPING=1");
+        wait_for_notification(manager, "STOPPING=1");
         assert!(daemon.wait().is_ok_and(|status| status.success()));
     }
 }
@@ -52,7 +54,7 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
 #[test]
 fn shipped_workers_run_steps_as_a_separate_user() {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
-    let read = |name: &str| std::fs::read_to_string(deploy.join(name)).expect("the file is there");
+    let read = |name: &str| std::fs::read_to_string(deploy.join(name)).expect("the file exists");
     let unit = read("systemd/dagmar-worker.service");
     assert!(unit.contains(" --task-user dagmar-task ") && !unit.contains("\nUser="), "{unit}");
     assert!(read("systemd/dagmar.sysusers").contains("\nu dagmar-task "));
@@ -67,9 +69,9 @@ fn get(address: &str, path: &str, token: &str) -> (String, String) {
     let authorization = format!("Authorization: Bearer {token}\r\n");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n{authorization}\r\n")
         .expect("the coordinator reads");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("the coordinator answers");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("an answer has a head");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("the coordinator answers");
+    let (head, body) = response.split_once("\r\n\r\n").expect("an answer has a head");
     (head.lines().next().unwrap_or_default().to_owned(), body.to_owned())
 }
 
@@ -84,7 +86,7 @@ fn monitoring_endpoints_reflect_cluster_activity() {
     }
     assert!(get("/metrics", "none").0.contains("403"));
     assert_eq!(cluster.dagmar(&["run"]).code, Some(1));
-    let (_, figures) = get("/metrics", token.trim());
+    let (_, metrics) = get("/metrics", token.trim());
     for line in [
         "dagmar_ready 1",
         "dagmar_runs 0",
@@ -95,6 +97,9 @@ fn monitoring_endpoints_reflect_cluster_activity() {
         "dagmar_steps_ended_total{state=\"failed\"} 1",
         "dagmar_log_write_seconds_bucket{le=\"+Inf\"}",
     ] {
-        assert!(figures.lines().any(|one| one.starts_with(line)), "no `{line}` in:\n{figures}");
+        assert!(
+            metrics.lines().any(|metric| metric.starts_with(line)),
+            "no `{line}` in:\n{metrics}"
+        );
     }
 }

@@ -4,10 +4,10 @@ use crate::support::docs::{Block, blocks, pages, read};
 use crate::support::project::TestProject;
 
 /// The first keys of files that Prometheus and Ansible read.
-const OTHERS: [&str; 2] = ["scrape_configs:", "dagmar_environment:"];
+const FOREIGN_KEYS: [&str; 2] = ["scrape_configs:", "dagmar_environment:"];
 
 pub fn is_compiled(block: &Block) -> bool {
-    block.language == "yaml" && !OTHERS.iter().any(|first| block.text.starts_with(first))
+    block.language == "yaml" && !FOREIGN_KEYS.iter().any(|first| block.text.starts_with(first))
 }
 
 #[test]
@@ -15,19 +15,22 @@ fn pipelines_and_configurations_in_the_docs_are_valid() {
     let mut checked = 0;
     for page in pages() {
         for block in blocks(&read(&page)).into_iter().filter(is_compiled) {
-            let place = format!("{page}, {}, block {}", block.section, block.number);
+            let location = format!("{page}, {}, block {}", block.section, block.number);
             let block = block.text;
             let has = |key: &str| block.lines().any(|line| line.starts_with(key));
             checked += 1;
             if ["steps:", "dag:", "start_at:"].iter().any(|key| has(key)) {
-                let found = dagmar_compiler::lint(&place, &block);
-                assert!(found.iter().next().is_none(), "{}", found.render(false));
+                let diagnostics = dagmar_compiler::lint(&location, &block);
+                assert!(diagnostics.iter().next().is_none(), "{}", diagnostics.render(false));
                 continue;
             }
             let project = TestProject::new();
             project.write("config.yaml", &block);
-            let said = project.dagmar(&["lint", "-c", "config.yaml"]);
-            assert!(said.code == Some(0) && !said.err.contains("warning"), "{place}: {said:?}");
+            let output = project.dagmar(&["lint", "-c", "config.yaml"]);
+            assert!(
+                output.code == Some(0) && !output.err.contains("warning"),
+                "{location}: {output:?}"
+            );
         }
     }
     assert!(checked > 30, "{checked} blocks");

@@ -3,45 +3,45 @@
 mod limits;
 mod steps;
 
-use crate::support::argo_controller::{Controller, Phase};
+use crate::support::argo_controller::{FakeArgoController, Phase};
 use crate::support::export::{
-    COMPOSITES, HANDLED_FAILURE, UNHANDLED_FAILURE, UNUSUAL_NAMES, VALUES_AND_FILES, check_logs,
-    export, project, run_here,
+    COMPOSITES, HANDLED_FAILURE, UNHANDLED_FAILURE, UNUSUAL_NAMES, VALUES_AND_FILES, argo_project,
+    compare_run_logs, export, run_locally,
 };
 use crate::support::project::TestProject;
 
 /// Runs a pipeline locally and as an Argo workflow, and compares the run logs.
-fn check_same(pipeline: &str, given: &[(&str, &str)]) -> Phase {
-    let project = project(pipeline);
+fn assert_same_as_local(pipeline: &str, parameters: &[(&str, &str)]) -> Phase {
+    let project = argo_project(pipeline);
     export(&project);
-    let local = run_here(&project, given);
-    let mut controller = Controller::submit(&project, "workflow.yaml", "there", given);
+    let local = run_locally(&project, parameters);
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "there", parameters);
     let phase = controller.run();
     let pods = &controller.pods;
     assert_eq!(phase == Phase::Succeeded, local.code == Some(0), "{pods:#?}\n{}", local.err);
-    check_logs(&project, pods.len() - 1, &format!("{pods:#?}"));
+    compare_run_logs(&project, pods.len() - 1, &format!("{pods:#?}"));
     phase
 }
 
 #[test]
 fn argo_steps_pass_values_and_files() {
-    assert_eq!(check_same(VALUES_AND_FILES, &[("day", "friday")]), Phase::Succeeded);
+    assert_eq!(assert_same_as_local(VALUES_AND_FILES, &[("day", "friday")]), Phase::Succeeded);
 }
 
 #[test]
 fn composites_run_the_frames_that_a_local_run_has() {
-    assert_eq!(check_same(COMPOSITES, &[]), Phase::Succeeded);
+    assert_eq!(assert_same_as_local(COMPOSITES, &[]), Phase::Succeeded);
 }
 
 #[test]
 fn failures_lead_to_handlers_and_closing_steps() {
-    assert_eq!(check_same(HANDLED_FAILURE, &[]), Phase::Succeeded);
-    assert_eq!(check_same(UNHANDLED_FAILURE, &[]), Phase::Failed);
+    assert_eq!(assert_same_as_local(HANDLED_FAILURE, &[]), Phase::Succeeded);
+    assert_eq!(assert_same_as_local(UNHANDLED_FAILURE, &[]), Phase::Failed);
 }
 
 #[test]
 fn a_pod_that_is_killed_is_started_again() {
-    let project = project(
+    let project = argo_project(
         "
 parameters: {mark: ''}
 steps:
@@ -55,7 +55,8 @@ steps:
     );
     export(&project);
     let mark = project.path("mark").display().to_string();
-    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[("mark", &mark)]);
+    let mut controller =
+        FakeArgoController::submit(&project, "workflow.yaml", "r", &[("mark", &mark)]);
     assert_eq!(controller.run(), Phase::Succeeded, "{:#?}", controller.pods);
     let names: Vec<&str> = controller.pods.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names[..3], ["a", "a", "b"]);
@@ -63,7 +64,7 @@ steps:
 
 #[test]
 fn steps_whose_pods_never_started_are_cancelled() {
-    let project = project(
+    let project = argo_project(
         "
 steps:
   a: {command: 'true'}
@@ -72,8 +73,8 @@ steps:
 ",
     );
     export(&project);
-    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
-    controller.unlucky.push("b".to_owned());
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
+    controller.failing_pods.push("b".to_owned());
     assert_eq!(controller.run(), Phase::Failed);
     let (_, end) = controller.pods.last().expect("the end has run");
     assert_eq!(end.code, Some(3), "{end:?}");
@@ -88,8 +89,8 @@ steps:
 }
 
 #[test]
-fn runs_of_argo_are_fetched_and_retried_here() {
-    let project = project(
+fn argo_runs_are_imported_and_retried_locally() {
+    let project = argo_project(
         "
 steps:
   a: {command: 'echo one > file; echo value=1 >> $DAGMAR_OUTPUT', catalog: {put: [file]}}
@@ -101,7 +102,7 @@ steps:
     );
     project.write("broken", "");
     export(&project);
-    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
     let fetched = project.dagmar(&["import", "-c", "argo.yaml"]);
     assert_eq!((fetched.code, fetched.out.as_str()), (Some(0), "r\n"), "{}", fetched.err);
@@ -114,7 +115,7 @@ steps:
 
 #[test]
 fn secrets_of_kubernetes_are_masked_and_braces_in_values_stay() {
-    let project = project(
+    let project = argo_project(
         "
 parameters: {prompt: 'Hello {{workflow.name}}'}
 steps:
@@ -128,29 +129,29 @@ steps:
         &project.read("argo.yaml").replace("image: x", &format!("image: x, {secret}")),
     );
     export(&project);
-    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/k".to_owned(), "canary-12345".to_owned())].into();
     assert_eq!(controller.run(), Phase::Succeeded);
     assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "r\n");
-    let told = "dagmar: `x` holds a secret; later steps get *** in its place\n";
+    let warning = "dagmar: `x` holds a secret; later steps get *** in its place\n";
     let greeting = "Hello {{workflow.name}} with ***\n";
-    assert_eq!(project.dagmar(&["logs", "r/a"]).out, [greeting, told].concat());
-    assert_eq!(project.record("r").expect("it is there")["parameters"]["x"], "***");
+    assert_eq!(project.dagmar(&["logs", "r/a"]).out, [greeting, warning].concat());
+    assert_eq!(project.run_log("r").expect("it exists")["parameters"]["x"], "***");
 }
 
 #[test]
-fn a_fetched_run_is_retried_on_a_machine_without_its_project() {
-    let project = project(
+fn an_imported_run_is_retried_on_a_machine_without_its_project() {
+    let project = argo_project(
         "
 steps:
   a: {command: 'echo value=1 >> $DAGMAR_OUTPUT'}
   b: {needs: [a], command: sh work/check.sh}
 ",
     );
-    std::fs::create_dir(project.path("work")).expect("the room can be written");
+    std::fs::create_dir(project.path("work")).expect("the directory is writable");
     project.write("work/check.sh", "echo \"$value on $PLACE\"\ntest \"$PLACE\" = laptop\n");
     export(&project);
-    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
     let (laptop, store) =
         (TestProject::new(), format!("file://{}", project.path(".store").display()));
@@ -158,15 +159,15 @@ steps:
     drop(project);
     let mut retry = laptop.command(&["retry", "r"]);
     let retried = retry.env("PLACE", "laptop").output().expect("the program starts");
-    let said = String::from_utf8_lossy(&retried.stderr);
-    assert!(retried.status.success(), "{said}");
-    assert!(said.contains("this is not the project of r"), "{said}");
+    let stderr = String::from_utf8_lossy(&retried.stderr);
+    assert!(retried.status.success(), "{stderr}");
+    assert!(stderr.contains("this is not the project of r"), "{stderr}");
     assert_eq!(laptop.dagmar(&["logs", "r/b:2"]).out, "1 on laptop\n");
 }
 
 #[test]
 fn parameters_and_names_arrive_as_they_were_written() {
-    assert_eq!(check_same(UNUSUAL_NAMES, &[("my-p", "2")]), Phase::Succeeded);
+    assert_eq!(assert_same_as_local(UNUSUAL_NAMES, &[("my-p", "2")]), Phase::Succeeded);
 }
 
 #[test]
@@ -183,7 +184,7 @@ steps:
     command: echo began; kill $(cut -d' ' -f4 /proc/$PPID/stat) OTHERS; sleep 60
   tell: {command: 'echo ${#KEY}', secrets: [KEY], container: mail, when: always()}
 ";
-    let project = project(&pipeline.replace("OTHERS", others));
+    let project = argo_project(&pipeline.replace("OTHERS", others));
     let secret = "secrets_from_k8s: [{environment_variable: KEY, secret_name: s, secret_key: k}]";
     project.write(
         "argo.yaml",
@@ -191,18 +192,18 @@ steps:
     );
     export(&project);
     assert!(project.read("workflow.yaml").contains("image: mail"));
-    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/k".to_owned(), "canary".to_owned())].into();
     assert_eq!(controller.run(), Phase::Failed);
     project.dagmar(&["import", "-c", "argo.yaml"]);
     let output = ["r/a", "r/tell"].map(|step| project.dagmar(&["logs", step]).out);
     assert_eq!(output, ["began\n", "6\n"], "{:#?}", controller.pods);
-    assert_eq!(project.record("r").expect("it is there")["status"], "CANCELLED");
+    assert_eq!(project.run_log("r").expect("it exists")["status"], "CANCELLED");
 }
 
 #[test]
 fn an_iteration_whose_pod_is_lost_is_not_repeated() {
-    let project = project(
+    let project = argo_project(
         "
 parameters: {done: false}
 steps:
@@ -216,14 +217,14 @@ steps:
 ",
     );
     export(&project);
-    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
     assert_eq!(controller.pods.iter().filter(|(step, _)| step == "rounds.0.a").count(), 1);
 }
 
 #[test]
 fn a_secret_of_one_step_is_masked_in_the_others_which_share_its_trace() {
-    let project = project(
+    let project = argo_project(
         "
 steps:
   a: {command: 'echo $KEY >f; echo ${TRACEPARENT%-*-*}', secrets: [KEY], catalog: {put: [f]}}
@@ -239,7 +240,7 @@ steps:
     let options = format!("secrets_from_k8s: [{}], image", secrets.join(", "));
     project.write("argo.yaml", &project.read("argo.yaml").replace("image", &options));
     export(&project);
-    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
+    let mut controller = FakeArgoController::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/K".into(), "canary-12345".into()), ("s/O".into(), "".into())].into();
     assert_eq!(controller.run(), Phase::Failed);
     project.dagmar(&["import", "-c", "argo.yaml"]);

@@ -3,14 +3,13 @@
 use std::fs;
 use std::net::TcpListener;
 
-use crate::integrations::destinations::{Recorder, SUCCEEDS, submit};
-use crate::support::cluster::Cluster;
-use crate::support::cluster::configured;
+use crate::integrations::destinations::{RecordingServer, SUCCEEDS, submit};
+use crate::support::cluster::{Cluster, cluster_with_config};
 use crate::support::dev_cluster::DevCluster;
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
 /// A server that accepts connections and never answers, with its address.
-fn silent() -> (TcpListener, String) {
+fn silent_server() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let address = listener.local_addr().expect("it is bound").to_string();
     (listener, address)
@@ -18,75 +17,80 @@ fn silent() -> (TcpListener, String) {
 
 #[test]
 fn silent_destinations_delay_no_other() {
-    let (server, (_listener, silent)) = (Recorder::start(), silent());
+    let (server, (_listener, silent)) = (RecordingServer::start(), silent_server());
     let config = format!(
         "allow-url = ['http://{silent}', 'postgres://{silent}']\nnotify = '{}'",
         server.url
     );
-    let cluster = configured(TestProject::with(SUCCEEDS), &config, &[]);
+    let cluster = cluster_with_config(TestProject::with(SUCCEEDS), &config, &[]);
     let services = format!(
         "run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}\n\
          notifier: {{type: webhook, url: 'http://{silent}/hook'}}"
     );
     // In one queue, the deadlines of these would add up to more than a test waits.
     for run in ["a", "b", "c", "d", "e"] {
-        let said = submit(&cluster, run, &services);
-        assert_eq!(said.code, Some(0), "{said:?}");
+        let output = submit(&cluster, run, &services);
+        assert_eq!(output.code, Some(0), "{output:?}");
     }
-    until("all runs are announced", || server.with(&["run.ended"]).get(4).cloned());
+    wait_until("all runs are announced", || server.matching(&["run.ended"]).get(4).cloned());
 }
 
 #[test]
 fn a_write_to_a_silent_postgres_has_a_deadline() {
-    let ((_listener, silent), project) = (silent(), TestProject::with(SUCCEEDS));
+    let ((_listener, silent), project) = (silent_server(), TestProject::with(SUCCEEDS));
     let services = format!("run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}");
     project.write("services.yaml", &services);
-    let said = project.dagmar(&["run", "-c", "services.yaml"]);
-    assert!(said.code == Some(0) && said.err.contains("no answer within 20 s"), "{said:?}");
+    let output = project.dagmar(&["run", "-c", "services.yaml"]);
+    assert!(output.code == Some(0) && output.err.contains("no answer within 20 s"), "{output:?}");
 }
 
 #[test]
 fn a_failure_is_announced_while_the_store_is_down() {
-    let (server, three) = (Recorder::start(), DevCluster::with("steps: {gate: {type: approval}}"));
-    let (on, _) = three.coordinator("coordinator-1");
+    let (server, cluster) =
+        (RecordingServer::start(), DevCluster::with("steps: {gate: {type: approval}}"));
+    let (on, _) = cluster.coordinator("coordinator-1");
     let services = format!("notifier: {{type: webhook, url: '{}', when: failure}}", server.url);
-    three.project.write("services.yaml", &services);
+    cluster.project.write("services.yaml", &services);
     // Uploads of archives fail, and everything else works.
     let obstacles = ["d/store/runs/first", "d/store/runs/second"];
-    fs::create_dir_all(three.project.path("d/store/runs")).expect("the store is ours");
-    obstacles.iter().for_each(|path| three.project.write(path, "no directory"));
+    fs::create_dir_all(cluster.project.path("d/store/runs")).expect("the store is writable");
+    obstacles.iter().for_each(|path| cluster.project.write(path, "no directory"));
     for run in ["first", "second"] {
-        let said = three.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);
-        assert_eq!(said.code, Some(0), "{said:?}");
-        server.until(&["run.asks", run]);
-        three.dagmar(&["approve", run, "--refuse"], &on);
-        server.until(&[&format!("{run} failed"), r#""failed":["gate"]"#]);
+        let output =
+            cluster.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        server.wait_for(&["run.asks", run]);
+        cluster.dagmar(&["approve", run, "--refuse"], &on);
+        server.wait_for(&[&format!("{run} failed"), r#""failed":["gate"]"#]);
     }
     let uploaded = || {
-        let marks = three.project.names("d/store/ended").into_iter();
+        let marks = cluster.project.list("d/store/ended").into_iter();
         marks.filter(|mark| mark.ends_with("-first") || mark.ends_with("-second")).count()
     };
     assert_eq!(uploaded(), 0);
-    obstacles.iter().for_each(|path| three.project.remove(path));
-    until("both are uploaded", || (uploaded() == 2).then_some(()));
-    assert_eq!(server.with(&["run.ended"]).len(), 2, "each run is announced once");
+    obstacles.iter().for_each(|path| cluster.project.remove(path));
+    wait_until("both are uploaded", || (uploaded() == 2).then_some(()));
+    assert_eq!(server.matching(&["run.ended"]).len(), 2, "each run is announced once");
 }
 
 #[test]
 fn a_run_that_cannot_be_archived_is_announced_once_also_after_a_restart() {
-    let server = Recorder::start();
-    let mut cluster =
-        configured(TestProject::with(SUCCEEDS), &format!("notify = '{}'", server.url), &[]);
-    fs::create_dir_all(cluster.project.path("c/runs/first")).expect("the directory is ours");
+    let server = RecordingServer::start();
+    let mut cluster = cluster_with_config(
+        TestProject::with(SUCCEEDS),
+        &format!("notify = '{}'", server.url),
+        &[],
+    );
+    fs::create_dir_all(cluster.project.path("c/runs/first")).expect("the directory is writable");
     cluster.project.write("c/runs/first/.0.new", "no directory");
     assert_eq!(submit(&cluster, "first", "").code, Some(0));
-    server.until(&["first done"]);
+    server.wait_for(&["first done"]);
     // One queue delivers in order, and records a delivery before it starts the next.
     assert_eq!(submit(&cluster, "second", "").code, Some(0));
-    server.until(&["second done"]);
+    server.wait_for(&["second done"]);
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     assert_eq!(submit(&cluster, "third", "").code, Some(0));
-    server.until(&["third done"]);
-    assert_eq!(server.with(&["first done"]).len(), 1);
+    server.wait_for(&["third done"]);
+    assert_eq!(server.matching(&["first done"]).len(), 1);
 }

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value as Json, json};
 
-use crate::support::cluster::{Cluster, configured};
-use crate::support::project::{CommandOutput, TestProject, until};
+use crate::support::cluster::{Cluster, cluster_with_config};
+use crate::support::project::{CommandOutput, TestProject, wait_until};
 
 pub const SUCCEEDS: &str = "steps: {a: {command: 'true'}}";
 
@@ -22,13 +22,13 @@ pub fn submit(cluster: &Cluster, run: &str, services: &str) -> CommandOutput {
 }
 
 /// An HTTP server that records requests and answers like MLflow. `/moved` redirects to `/target`.
-pub struct Recorder {
+pub struct RecordingServer {
     pub url: String,
     requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl Recorder {
-    pub fn start() -> Recorder {
+impl RecordingServer {
+    pub fn start() -> RecordingServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let url = format!("http://{}", listener.local_addr().expect("it is bound"));
         let requests = Arc::<Mutex<Vec<String>>>::default();
@@ -36,26 +36,26 @@ impl Recorder {
         std::thread::spawn(move || {
             for connection in listener.incoming().flatten() {
                 // A client may be killed during its request.
-                let _ = answer(connection, &recorded);
+                let _ = serve(connection, &recorded);
             }
         });
-        Recorder { url, requests }
+        RecordingServer { url, requests }
     }
 
     /// The requests that contain all of these texts.
-    pub fn with(&self, texts: &[&str]) -> Vec<String> {
-        let mut all = self.requests.lock().expect("no panic").clone();
+    pub fn matching(&self, texts: &[&str]) -> Vec<String> {
+        let mut all = self.requests.lock().expect("not poisoned").clone();
         all.retain(|request| texts.iter().all(|text| request.contains(text)));
         all
     }
 
     #[track_caller]
-    pub fn until(&self, texts: &[&str]) -> String {
-        until(&format!("a request has {texts:?}"), || self.with(texts).pop())
+    pub fn wait_for(&self, texts: &[&str]) -> String {
+        wait_until(&format!("a request has {texts:?}"), || self.matching(texts).pop())
     }
 }
 
-fn answer(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Result<()> {
+fn serve(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Result<()> {
     let (mut connection, mut head) = (BufReader::new(connection), String::new());
     while !head.ends_with("\r\n\r\n") && connection.read_line(&mut head)? > 0 {}
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
@@ -63,7 +63,7 @@ fn answer(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Resu
     connection.read_exact(&mut body)?;
     let is_moved = head.starts_with("POST /moved ");
     let status = if is_moved { "307 Moved\r\nlocation: /target" } else { "200 OK" };
-    recorded.lock().expect("no panic").push(head + &String::from_utf8_lossy(&body));
+    recorded.lock().expect("not poisoned").push(head + &String::from_utf8_lossy(&body));
     let body = r#"{"experiment_id": "1", "run": {"info": {"run_id": "new"}}}"#;
     let head = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}", body.len());
     write!(connection.get_mut(), "{head}\r\n\r\n{body}")
@@ -81,9 +81,9 @@ pub fn call(cluster: &Cluster, method: &str, request: &Json) -> String {
         body.len()
     );
     connection.write_all(request.as_bytes()).expect("the coordinator reads");
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).expect("the coordinator answers");
-    answer
+    let mut response = String::new();
+    connection.read_to_string(&mut response).expect("the coordinator answers");
+    response
 }
 
 fn raw_submission(context: &Json) -> Json {
@@ -97,15 +97,18 @@ fn raw_submission(context: &Json) -> Json {
 
 /// Asserts that neither a run nor a schedule can have this context.
 #[track_caller]
-pub fn assert_refused(cluster: &Cluster, context: &Json, why: &str) {
+pub fn assert_refused(cluster: &Cluster, context: &Json, expected: &str) {
     let submission = raw_submission(context);
     let schedule =
         json!({"schedule": {"name": "s", "cron": "0 6 * * *", "submission": submission}});
     for (method, request) in
         [("RunService/SubmitRun", &submission), ("ScheduleService/SetSchedule", &schedule)]
     {
-        let answer = call(cluster, method, request);
-        assert!(answer.starts_with("HTTP/1.1 4") && answer.contains(why), "{context}: {answer}");
+        let response = call(cluster, method, request);
+        assert!(
+            response.starts_with("HTTP/1.1 4") && response.contains(expected),
+            "{context}: {response}"
+        );
     }
 }
 
@@ -119,8 +122,8 @@ fn an_invalid_url_fails_lint() {
         "catalog: {type: minio, bucket: b, endpoint_url: 'http://127.0.0.1:80800'}",
     ] {
         project.write("services.yaml", services);
-        let said = project.dagmar(&["lint", "-c", "services.yaml"]);
-        assert!(said.code != Some(0) && said.err.contains("is no address of"), "{said:?}");
+        let output = project.dagmar(&["lint", "-c", "services.yaml"]);
+        assert!(output.code != Some(0) && output.err.contains("is no address of"), "{output:?}");
     }
 }
 
@@ -143,11 +146,11 @@ fn invalid_urls_and_headers_in_variables_fail_only_their_delivery() {
     project.write("services.yaml", &format!("{notifier}\n{tracker}"));
     let mut run = project.command(&["run", "-c", "services.yaml"]);
     run.envs(["HOOK", "OTEL_EXPORTER_OTLP_ENDPOINT"].map(|name| (name, "http://127.0.0.1:80800")));
-    let said = run.env(TOKEN.0, "two\nlines").output().expect("the program starts");
-    let err = String::from_utf8_lossy(&said.stderr);
-    assert!(said.status.success() && err.contains("invalid port number"), "{said:?}");
-    let said = project.dagmar(&["coordinator", "--notify", "http://127.0.0.1:80800"]);
-    assert!(said.code == Some(2) && said.err.contains("invalid port number"), "{said:?}");
+    let output = run.env(TOKEN.0, "two\nlines").output().expect("the program starts");
+    let err = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && err.contains("invalid port number"), "{output:?}");
+    let output = project.dagmar(&["coordinator", "--notify", "http://127.0.0.1:80800"]);
+    assert!(output.code == Some(2) && output.err.contains("invalid port number"), "{output:?}");
 }
 
 #[test]
@@ -174,8 +177,11 @@ fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
         &json!({"notifier": {"target": {"name": "team"}}}),
         "no notifier named `team`",
     );
-    let said = submit(&cluster, "r", "run_log_store: {type: database, url: 'sqlite:stolen.db'}");
-    assert!(said.code == Some(4) && said.err.contains("--run-log-store NAME=TARGET"), "{said:?}");
+    let output = submit(&cluster, "r", "run_log_store: {type: database, url: 'sqlite:stolen.db'}");
+    assert!(
+        output.code == Some(4) && output.err.contains("--run-log-store NAME=TARGET"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -188,44 +194,45 @@ fn a_local_run_that_is_sent_to_a_cluster_is_checked_too() {
         cluster.project.dagmar(&["run", "--run-id", "r", "-c", "services.yaml"]).code,
         Some(1)
     );
-    let said = cluster.project.dagmar(&["send", "r", &cluster.address]);
-    assert!(said.code == Some(4) && said.err.contains("does not allow"), "{said:?}");
+    let output = cluster.project.dagmar(&["send", "r", &cluster.address]);
+    assert!(output.code == Some(4) && output.err.contains("does not allow"), "{output:?}");
 }
 
 #[test]
 fn a_run_selects_what_the_operator_has_defined() {
-    let (server, project) = (Recorder::start(), TestProject::with(SUCCEEDS));
+    let (server, project) = (RecordingServer::start(), TestProject::with(SUCCEEDS));
     project.write("dagmar-mail", "#!/bin/sh\ncat > mail\necho '{\"protocol\": 1, \"result\": {}}'");
-    fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
+    fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755))
+        .expect("writable");
     let path =
         format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());
     let block =
         crate::support::docs::block("docs/cluster.md", "Notifiers, trackers and databases", 1);
     let config = block.replace("https://", &format!("{}/", server.url));
     let config = config.replace("/var/lib/dagmar/", "");
-    let cluster = configured(project, &config, &[TOKEN, ("PATH", &path)]);
+    let cluster = cluster_with_config(project, &config, &[TOKEN, ("PATH", &path)]);
     let services =
         crate::support::docs::block("docs/cluster.md", "Notifiers, trackers and databases", 2);
-    let said = submit(&cluster, "r", &services.replace(", when: failure", ""));
-    assert_eq!(said.code, Some(0), "{said:?}");
-    assert!(!server.until(&["POST /chat.example.com/", "r done"]).contains(TOKEN.1));
-    server.until(&["/mlflow.example.com/api/2.0/mlflow/runs/update", "Bearer daemon-secret"]);
+    let output = submit(&cluster, "r", &services.replace(", when: failure", ""));
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert!(!server.wait_for(&["POST /chat.example.com/", "r done"]).contains(TOKEN.1));
+    server.wait_for(&["/mlflow.example.com/api/2.0/mlflow/runs/update", "Bearer daemon-secret"]);
     let rows = || cluster.project.read_bytes("", "runs.db");
-    until("the database has the run", || rows().windows(7).position(|it| it == b"SUCCESS"));
+    wait_until("the database has the run", || rows().windows(7).position(|it| it == b"SUCCESS"));
     let record = cluster.dagmar(&["show", "r", "-o", "json"]).out;
     assert!(record.contains("team") && !record.contains(&server.url), "{record}");
     assert_eq!(submit(&cluster, "s", "notifier: {name: mail}").code, Some(0));
-    until("the program was notified", || cluster.project.read("mail").find("s done"));
-    let said = submit(&cluster, "t", "notifier: {name: tema}");
-    assert!(said.code == Some(2) && said.err.contains("one of: mail, team"), "{said:?}");
+    wait_until("the program was notified", || cluster.project.read("mail").find("s done"));
+    let output = submit(&cluster, "t", "notifier: {name: tema}");
+    assert!(output.code == Some(2) && output.err.contains("one of: mail, team"), "{output:?}");
 }
 
 #[test]
 fn an_allowed_url_gets_no_credentials_and_no_redirects() {
-    let server = Recorder::start();
+    let server = RecordingServer::start();
     let url = &server.url;
     let config = format!("allow-url = ['{url}/lab', '{url}/moved']\ntracker.lab = '{url}/lab'");
-    let cluster = configured(TestProject::with(SUCCEEDS), &config, &[TOKEN]);
+    let cluster = cluster_with_config(TestProject::with(SUCCEEDS), &config, &[TOKEN]);
     for path in ["/labs", "/lab/../admin", "/lab/..%2Fadmin", ".evil.example/lab", "@evil/lab"] {
         let context = json!({"notifier": {"target": {"url": format!("{url}{path}")}}});
         assert_refused(&cluster, &context, "the run's notifier");
@@ -233,30 +240,33 @@ fn an_allowed_url_gets_no_credentials_and_no_redirects() {
     let tracker = format!("experiment_tracker: {{type: mlflow, server_url: '{url}/lab'}}");
     let notifier = format!("notifier: {{type: webhook, url: '{url}/moved'}}");
     assert_eq!(submit(&cluster, "r", &format!("{tracker}\n{notifier}")).code, Some(0));
-    server.until(&["runs/update"]);
-    until("the webhook is tried again", || server.with(&["POST /moved"]).get(1).cloned());
-    assert_eq!([server.with(&["authorization"]), server.with(&["/target"])].concat(), [""; 0]);
+    server.wait_for(&["runs/update"]);
+    wait_until("the webhook is tried again", || server.matching(&["POST /moved"]).get(1).cloned());
+    assert_eq!(
+        [server.matching(&["authorization"]), server.matching(&["/target"])].concat(),
+        [""; 0]
+    );
 }
 
 #[test]
 fn deliveries_and_retries_use_the_current_rules() {
-    let server = Recorder::start();
+    let server = RecordingServer::start();
     let url = &server.url;
     let notify = format!("notify = '{url}/operator'");
     let project = TestProject::with("steps: {a: {type: approval}}");
-    let mut cluster = configured(project, &format!("{notify}\nallow-any-url = true"), &[]);
+    let mut cluster = cluster_with_config(project, &format!("{notify}\nallow-any-url = true"), &[]);
     let database = "run_log_store: {type: database, url: 'sqlite:runs.db'}";
     let services = format!("{database}\nnotifier: {{type: webhook, url: '{url}/run'}}");
     assert_eq!(submit(&cluster, "r", &services).code, Some(0));
-    server.until(&["POST /run", "run.asks"]);
+    server.wait_for(&["POST /run", "run.asks"]);
     Cluster::kill(&mut cluster.coordinator);
     cluster.project.write("coordinator.toml", &notify);
     cluster.start_coordinator();
     cluster.dagmar(&["cancel", "r"]);
-    server.until(&["POST /operator", "run.ended"]);
+    server.wait_for(&["POST /operator", "run.ended"]);
     // A retry waits for the archive, so the deliveries have been decided when it returns.
-    let said = cluster.dagmar(&["retry", "r"]);
-    assert!(said.code == Some(4) && said.err.contains("does not allow"), "{said:?}");
-    assert_eq!(server.with(&["POST /run", "run.ended"]), [""; 0]);
+    let output = cluster.dagmar(&["retry", "r"]);
+    assert!(output.code == Some(4) && output.err.contains("does not allow"), "{output:?}");
+    assert_eq!(server.matching(&["POST /run", "run.ended"]), [""; 0]);
     assert!(!cluster.project.path("runs.db").exists());
 }

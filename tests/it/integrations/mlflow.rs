@@ -10,9 +10,9 @@ fn a_run_continues_without_its_tracker() {
         "tracked.yaml",
         "experiment_tracker: {type: mlflow, server_url: 'http://127.0.0.1:1'}",
     );
-    let ran = project.dagmar(&["run", "--run-id", "r", "-c", "tracked.yaml"]);
-    assert_eq!(ran.code, Some(0), "{}", ran.err);
-    let told = "MLflow does not take the metrics: http://127.0.0.1:1: Connection refused";
-    assert!(ran.err.contains(told), "{}", ran.err);
+    let output = project.dagmar(&["run", "--run-id", "r", "-c", "tracked.yaml"]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    let expected = "MLflow does not take the metrics: http://127.0.0.1:1: Connection refused";
+    assert!(output.err.contains(expected), "{}", output.err);
     assert!(project.dagmar(&["show", "r"]).out.contains("loss"));
 }

@@ -9,8 +9,8 @@ use std::sync::mpsc::{Receiver, channel};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use crate::support::cluster::{Cluster, Settings};
-use crate::support::project::{TestProject, until};
+use crate::support::cluster::{Cluster, ClusterSettings};
+use crate::support::project::{TestProject, wait_until};
 
 const FAILS: &str = "steps: {fine: {command: 'true'}, load: {command: 'exit 3'}}";
 
@@ -19,9 +19,9 @@ const FAILS: &str = "steps: {fine: {command: 'true'}, load: {command: 'exit 3'}}
 fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let url = format!("http://{}/hook", listener.local_addr().expect("it is bound"));
-    let (told, bodies) = channel();
+    let (sender, bodies) = channel();
     std::thread::spawn(move || {
-        for (place, connection) in listener.incoming().flatten().enumerate() {
+        for (index, connection) in listener.incoming().flatten().enumerate() {
             let mut connection = BufReader::new(connection);
             let (mut line, mut length) = (String::new(), 0);
             while connection.read_line(&mut line).is_ok_and(|_| line != "\r\n") {
@@ -32,10 +32,10 @@ fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
             }
             let mut body = vec![0; length];
             connection.read_exact(&mut body).expect("the body comes");
-            let _ = told.send(serde_json::from_slice(&body).expect("it is JSON"));
-            let status = statuses.get(place).or(statuses.last()).expect("there is one");
-            let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\nok");
-            connection.get_mut().write_all(answer.as_bytes()).expect("the client waits");
+            let _ = sender.send(serde_json::from_slice(&body).expect("it is JSON"));
+            let status = statuses.get(index).or(statuses.last()).expect("there is one");
+            let response = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\nok");
+            connection.get_mut().write_all(response.as_bytes()).expect("the client waits");
         }
     });
     (url, bodies)
@@ -53,12 +53,12 @@ fn a_webhook_is_notified_of_a_failed_run() {
     project.write("fine.yaml", "steps: {fine: {command: 'true'}}");
     assert!(run("well", &["fine.yaml"]).status.success());
     assert_eq!(run("r", &[]).status.code(), Some(1));
-    let told = bodies.try_recv().expect("it was told before the command ended");
-    assert_eq!((&told["event"], &told["run"]["run_id"]), (&"run.ended".into(), &"r".into()));
-    assert_eq!((&told["run"]["status"], &told["failed"][0]), (&"FAIL".into(), &"load".into()));
-    let text = told["text"].as_str().expect("there is a text");
+    let body = bodies.try_recv().expect("delivered before the command exits");
+    assert_eq!((&body["event"], &body["run"]["run_id"]), (&"run.ended".into(), &"r".into()));
+    assert_eq!((&body["run"]["status"], &body["failed"][0]), (&"FAIL".into(), &"load".into()));
+    let text = body["text"].as_str().expect("there is a text");
     assert!(text.starts_with("r failed after ") && text.ends_with(": load"), "{text}");
-    assert!(!project.record("r").expect("it is archived").to_string().contains(&url));
+    assert!(!project.run_log("r").expect("it is archived").to_string().contains(&url));
     assert!(bodies.try_recv().is_err(), "the other run has succeeded");
 }
 
@@ -66,15 +66,15 @@ fn a_webhook_is_notified_of_a_failed_run() {
 fn a_webhook_is_notified_of_a_pending_approval() {
     let (url, bodies) = webhook(&["200 OK"]);
     let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
-    let settings = Settings { variables, ..Settings::default() };
+    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
     let project = TestProject::with("steps: {sure: {type: approval, message: 'Ship it?'}}");
     let mut cluster = Cluster::with_settings(project, settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
-    let told = bodies.recv().expect("the coordinator works");
-    assert_eq!((&told["event"], &told["step"]), (&"run.asks".into(), &"sure".into()));
-    assert_eq!(told["text"], "r asks: Ship it? (dagmar approve r/sure)");
+    let body = bodies.recv().expect("a notification arrives");
+    assert_eq!((&body["event"], &body["step"]), (&"run.asks".into(), &"sure".into()));
+    assert_eq!(body["text"], "r asks: Ship it? (dagmar approve r/sure)");
     // A restarted coordinator does not send the notification again.
-    until("the log has the note", || {
+    wait_until("the log has the note", || {
         let mut grep = std::process::Command::new("grep");
         grep.args(["-rqa", "note asked"]).arg(cluster.project.path("c"));
         grep.status().expect("there is a grep").success().then_some(())
@@ -85,7 +85,7 @@ fn a_webhook_is_notified_of_a_pending_approval() {
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     assert_eq!(cluster.dagmar(&["approve", "r"]).code, Some(0));
-    assert_eq!(bodies.recv().expect("the coordinator works")["event"], "run.ended");
+    assert_eq!(bodies.recv().expect("a notification arrives")["event"], "run.ended");
 }
 
 #[test]
@@ -99,11 +99,11 @@ fn a_collector_gets_the_trace_of_a_run() {
     command.env("OTEL_EXPORTER_OTLP_ENDPOINT", url.trim_end_matches("/hook"));
     command.env("OTEL_RESOURCE_ATTRIBUTES", "team=a%20b");
     assert_eq!(command.output().expect("the program starts").status.code(), Some(1));
-    let told = bodies.try_recv().expect("it was told before the command ended");
-    let told = &told["resourceSpans"][0];
-    let team = told["resource"]["attributes"][1].to_string();
+    let body = bodies.try_recv().expect("delivered before the command exits");
+    let body = &body["resourceSpans"][0];
+    let team = body["resource"]["attributes"][1].to_string();
     assert!(team.contains("team") && team.contains("a b"), "{team}");
-    let spans = told["scopeSpans"][0]["spans"].as_array().expect("there are spans");
+    let spans = body["scopeSpans"][0]["spans"].as_array().expect("there are spans");
     let named = |name: &str| {
         let found = spans.iter().find(|span| span["name"] == name);
         found.unwrap_or_else(|| panic!("no {name} in {spans:?}"))
@@ -120,7 +120,7 @@ fn a_collector_gets_the_trace_of_a_run() {
     assert_eq!(project.dagmar(&["logs", "r/say"]).out, expected);
     assert_eq!(project.dagmar(&["rm", "r"]).code, Some(0));
     assert_eq!(command.output().expect("the program starts").status.code(), Some(1));
-    let other = bodies.try_recv().expect("the second run was told, too");
+    let other = bodies.try_recv().expect("the second trace is delivered");
     assert_ne!(other["resourceSpans"][0]["scopeSpans"][0]["spans"][0]["traceId"], say["traceId"]);
 }
 
@@ -130,11 +130,14 @@ fn each_attempt_on_a_cluster_has_one_span_within_its_run() {
     let variables = vec![("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT".to_owned(), url)];
     let project =
         TestProject::with("steps: {a: {command: 'echo $TRACEPARENT; test $DAGMAR_ATTEMPT = 2'}}");
-    let cluster = Cluster::with_settings(project, Settings { variables, ..Settings::default() });
+    let cluster = Cluster::with_settings(
+        project,
+        ClusterSettings { variables, ..ClusterSettings::default() },
+    );
     for (words, attempt) in [(&["run", "--run-id", "r"][..], "r/a:1"), (&["retry", "r"], "r/a:2")] {
-        let said = cluster.dagmar(words);
+        let output = cluster.dagmar(words);
         let spans = next_spans(&bodies);
-        assert_eq!(spans.len(), 2, "{said:?} {spans:?}");
+        assert_eq!(spans.len(), 2, "{output:?} {spans:?}");
         let [trace, span] = ["traceId", "spanId"].map(|id| spans[0][id].as_str().unwrap_or(""));
         assert_eq!(cluster.dagmar(&["logs", attempt]).out, format!("00-{trace}-{span}-01\n"));
     }
@@ -145,11 +148,11 @@ fn a_lost_attempt_and_its_rerun_have_separate_spans() {
     let (url, bodies) = webhook(&["200 OK"]);
     let project =
         TestProject::with("steps: {a: {command: '[ -e mark ] || { echo x >mark; sleep 600; }'}}");
-    let owner = project.begin("r");
-    until("the step runs", || project.read("mark").pop());
+    let owner = project.start_run("r");
+    wait_until("the step runs", || project.read("mark").pop());
     owner.signal(Signal::KILL);
-    owner.end();
-    project.until_nothing_runs();
+    owner.wait();
+    project.wait_until_idle();
     let mut resume = project.command(&["resume", "r"]);
     resume.env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url).output().expect("the program starts");
     let spans = next_spans(&bodies);
@@ -159,35 +162,36 @@ fn a_lost_attempt_and_its_rerun_have_separate_spans() {
 }
 
 fn next_spans(bodies: &Receiver<Json>) -> Vec<Json> {
-    let told = until("a trace comes", || bodies.try_recv().ok());
-    told["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().cloned().unwrap_or_default()
+    let body = wait_until("a trace comes", || bodies.try_recv().ok());
+    body["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().cloned().unwrap_or_default()
 }
 
 #[test]
 fn a_program_is_notified_of_every_run_even_if_the_tracker_is_down() {
     let project = TestProject::with(FAILS);
-    let program = "#!/bin/sh\ncat > \"$ROOM/notice\"\necho '{\"protocol\": 1, \"result\": {}}'";
+    let program = "#!/bin/sh\ncat > \"$DIR/notice\"\necho '{\"protocol\": 1, \"result\": {}}'";
     project.write("dagmar-mail", program);
-    fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
+    fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755))
+        .expect("writable");
     let tracker = "experiment_tracker: {type: mlflow, server_url: 'http://127.0.0.1:1'}";
     project.write("mail.yaml", &format!("notifier: {{type: 'exec:mail'}}\n{tracker}"));
     let path =
         format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());
     let mut command = project.command(&["run", "--run-id", "r", "-c", "mail.yaml"]);
-    let said = command.env("PATH", path).env("ROOM", project.path("")).output();
-    assert_eq!(said.expect("the program starts").status.code(), Some(1));
-    let told: Json = serde_json::from_str(&project.read("notice")).expect("it is JSON");
-    assert_eq!(told["params"]["run"]["run_id"], "r");
+    let output = command.env("PATH", path).env("DIR", project.path("")).output();
+    assert_eq!(output.expect("the program starts").status.code(), Some(1));
+    let body: Json = serde_json::from_str(&project.read("notice")).expect("it is JSON");
+    assert_eq!(body["params"]["run"]["run_id"], "r");
 }
 
 #[test]
 fn a_coordinator_notifies_of_all_runs_and_retries_deliveries() {
     let (url, bodies) = webhook(&["503 Service Unavailable", "200 OK"]);
     let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
-    let settings = Settings { variables, ..Settings::default() };
+    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
     let cluster = Cluster::with_settings(TestProject::with(FAILS), settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let first = bodies.recv().expect("the coordinator works");
-    let second = bodies.recv().expect("the coordinator works");
+    let first = bodies.recv().expect("a notification arrives");
+    let second = bodies.recv().expect("a notification arrives");
     assert_eq!((&first, &first["run"]["run_id"]), (&second, &"r".into()));
 }

@@ -9,9 +9,9 @@ use std::process::Command;
 use serde_json::{Value as Json, json};
 
 use super::destinations::submit;
-use crate::support::cluster::configured;
+use crate::support::cluster::cluster_with_config;
 use crate::support::docs::block;
-use crate::support::project::{CommandOutput, RunningCommand, TestProject, example, until};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, example, wait_until};
 
 /// A copy of the example project, without the programs.
 fn example_project() -> TestProject {
@@ -34,7 +34,7 @@ pub fn search_path(project: &TestProject) -> String {
 
 fn install(project: &TestProject, name: &str, text: &str) {
     project.write(name, text);
-    fs::set_permissions(project.path(name), Permissions::from_mode(0o755)).expect("it is ours");
+    fs::set_permissions(project.path(name), Permissions::from_mode(0o755)).expect("chmod");
 }
 
 fn start(project: &TestProject) -> RunningCommand {
@@ -44,7 +44,7 @@ fn start(project: &TestProject) -> RunningCommand {
 }
 
 fn run(project: &TestProject) -> CommandOutput {
-    start(project).end()
+    start(project).wait()
 }
 
 /// Runs another program in the project, and returns its stdout.
@@ -73,11 +73,12 @@ fn the_guide_starts_with_a_working_plugin() {
     let project = TestProject::new();
     let plugin = block("docs/extending.md", "Write a plugin", 1);
     assert_eq!(plugin, example_file("dagmar-logfile"));
-    fs::create_dir(project.path("bin")).expect("the project is ours");
+    fs::create_dir(project.path("bin")).expect("the project is writable");
     project.write("bin/dagmar-logfile", &plugin);
     project.write("services.yaml", &block("docs/extending.md", "Write a plugin", 2));
     let dagmar = project.command(&[]).get_program().to_owned();
-    std::os::unix::fs::symlink(dagmar, project.path("bin/dagmar")).expect("the project is ours");
+    std::os::unix::fs::symlink(dagmar, project.path("bin/dagmar"))
+        .expect("the project is writable");
     let script = block("docs/extending.md", "Write a plugin", 3)
         + &block("docs/extending.md", "Write a plugin", 4);
     let output = output_of(&project, Command::new("sh").args(["-ec", &script]));
@@ -125,7 +126,7 @@ fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
     let project = example_project();
     let (path, definitions) =
         (search_path(&project), block("docs/extending.md", "Where plugins run", 1));
-    let cluster = configured(project, &definitions, &[("PATH", &path)]);
+    let cluster = cluster_with_config(project, &definitions, &[("PATH", &path)]);
     let services = example_file("services.yaml");
     let services: Vec<&str> = services.lines().collect();
     let (on_workers, on_coordinators) = services.split_at(2);
@@ -137,10 +138,10 @@ fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
     let submitted = submit(&cluster, "r", &(named + &on_workers.join("\n")));
     assert_eq!(submitted.code, Some(0), "{submitted:?}");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
-    until("the output has arrived", || {
+    wait_until("the output has arrived", || {
         (cluster.dagmar(&["logs", "r/report"]).out == "niceness 19, token ***\n").then_some(())
     });
-    until("all sinks have the run", || {
+    wait_until("all sinks have the run", || {
         let exists = |name| cluster.project.path(name).exists();
         let is_notified = !cluster.project.read("notifications.log").is_empty();
         (is_notified && exists("run-logs/r.json.gz") && exists("artifacts/r.zip")).then_some(())
@@ -197,7 +198,7 @@ fn the_time_limit_of_a_step_ends_its_command_and_a_hanging_executor() {
         project.write("services.yaml", &format!("executor: {{type: 'exec:{executor}'}}"));
         let output = run(&project);
         assert!(output.code == Some(1) && output.err.contains("time limit"), "{output:?}");
-        project.until_nothing_runs();
+        project.wait_until_idle();
     }
 }
 

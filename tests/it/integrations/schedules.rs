@@ -17,22 +17,26 @@ esac
 #[test]
 fn cron_runs_a_pipeline_if_systemd_is_unavailable() {
     let helper = ("helper", "#!/bin/sh\necho helped\n");
-    let none = ("systemctl", "#!/bin/sh\nexit 1\n");
+    let no_systemd = ("systemctl", "#!/bin/sh\nexit 1\n");
     let pipeline = NIGHTLY.replace(", time_zone: Europe/Oslo", "");
-    let project = project(&pipeline, &[("crontab", CRONTAB), none, helper]);
+    let project = project(&pipeline, &[("crontab", CRONTAB), no_systemd, helper]);
     let missing = dagmar(&project, &["schedule", "install"]);
     assert!(missing.code == Some(2) && missing.err.contains("city"), "{}", missing.err);
     project.write("tab", "5 5 * * * other\n");
     for city in ["city=Rome", "city=Oslo"] {
-        let said = dagmar(&project, &["schedule", "install", "pipeline.yaml", "-p", city]);
-        assert_eq!(said.code, Some(0), "{}", said.err);
-        assert!(said.out.contains("next on ") && said.out.contains(" 06:00 "), "{}", said.out);
+        let output = dagmar(&project, &["schedule", "install", "pipeline.yaml", "-p", city]);
+        assert_eq!(output.code, Some(0), "{}", output.err);
+        assert!(
+            output.out.contains("next on ") && output.out.contains(" 06:00 "),
+            "{}",
+            output.out
+        );
     }
     let table = project.read("tab");
     let [other, line] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
     assert_eq!(other, "5 5 * * * other");
     let command = line.strip_prefix("0 6 * * 1-5 ").expect("these are the times");
-    cron_runs(&project, command);
+    run_like_cron(&project, command);
     assert_eq!(project.read("told"), "Oslo\nhelped\n");
     let ls = dagmar(&project, &["schedule", "ls"]);
     assert!(ls.out.contains("pipeline-") && ls.out.contains("✓ done"), "{}{}", ls.out, ls.err);
@@ -46,14 +50,14 @@ fn cron_runs_a_pipeline_if_systemd_is_unavailable() {
 
 /// Runs a command as cron does: in a shell, in the home directory, with a minimal environment.
 #[track_caller]
-fn cron_runs(project: &TestProject, command: &str) {
+fn run_like_cron(project: &TestProject, command: &str) {
     let mut cron = Command::new("/bin/sh");
     cron.args(["-c", command])
         .env_clear()
         .env("HOME", project.path(""))
         .env("PATH", "/usr/bin:/bin");
     cron.current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let run = RunningCommand::start(cron).end();
+    let run = RunningCommand::start(cron).wait();
     assert_eq!(run.code, Some(0), "{}", run.err);
 }
 
@@ -62,14 +66,14 @@ fn with_a_time_zone_the_command_checks_whether_it_is_due() {
     // This pipeline is due in every minute.
     let pipeline = "schedule: {cron: '* * * * *', time_zone: Europe/Oslo}\n\
                     steps: {tell: {command: 'echo ran >> told'}}\n";
-    let none = ("systemctl", "#!/bin/sh\nexit 1\n");
-    let project = project(pipeline, &[("crontab", CRONTAB), none]);
-    let said = dagmar(&project, &["schedule", "install"]);
-    assert_eq!(said.code, Some(0), "{}", said.err);
+    let no_systemd = ("systemctl", "#!/bin/sh\nexit 1\n");
+    let project = project(pipeline, &[("crontab", CRONTAB), no_systemd]);
+    let output = dagmar(&project, &["schedule", "install"]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
     let table = project.read("tab");
     let command = table.trim_end().strip_prefix("* * * * * ").expect("cron asks in each minute");
     assert!(command.ends_with(" --if-due"), "{command}");
-    cron_runs(&project, command);
+    run_like_cron(&project, command);
     assert_eq!(project.read("told"), "ran\n");
 }
 
@@ -83,8 +87,12 @@ fn an_invalid_schedule_is_a_pipeline_error() {
         lint.err
     );
     project.write("pipeline.yaml", "steps: {a: {type: stub}}\n");
-    let said = dagmar(&project, &["schedule", "install"]);
-    assert!(said.code == Some(2) && said.err.contains("schedule: 0 6 * * MON-FRI"), "{}", said.err);
+    let output = dagmar(&project, &["schedule", "install"]);
+    assert!(
+        output.code == Some(2) && output.err.contains("schedule: 0 6 * * MON-FRI"),
+        "{}",
+        output.err
+    );
 }
 
 #[test]
@@ -95,10 +103,10 @@ fn a_cluster_runs_a_scheduled_pipeline() {
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     // This takes at most a minute.
-    let begins = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let listed = loop {
         let listed = cluster.dagmar(&["schedule", "ls"]).out;
-        if listed.contains("✓ done") || begins.elapsed().as_secs() > 120 {
+        if listed.contains("✓ done") || started_at.elapsed().as_secs() > 120 {
             break listed;
         }
         std::thread::sleep(std::time::Duration::from_millis(200));
@@ -109,7 +117,7 @@ fn a_cluster_runs_a_scheduled_pipeline() {
     let retried = cluster.dagmar(&["retry", run, "--step", "say", "--dry-run"]);
     assert!(retried.err.contains("belongs to the schedule often"), "{retried:?}");
     // The schedule's history survives removing the run, updating the pipeline and a restart.
-    crate::support::project::until("the run is removed", || {
+    crate::support::project::wait_until("the run is removed", || {
         (cluster.dagmar(&["rm", run]).code == Some(0)).then_some(())
     });
     assert!(cluster.dagmar(&["schedule", "add", "--name", "often"]).out.contains("replaces"));
@@ -125,7 +133,7 @@ fn a_cluster_runs_a_scheduled_pipeline() {
     let other = TestProject::with("schedule: 0 6 * * *\nsteps: {a: {type: stub}}");
     let mut add = cluster.project.command(&["schedule", "add", "--on", &cluster.address]);
     add.current_dir(other.path(""));
-    let refused = crate::support::project::RunningCommand::start(add).end();
+    let refused = crate::support::project::RunningCommand::start(add).wait();
     assert!(refused.err.contains("another pipeline: pipeline.yaml of "), "{refused:?}");
     cluster
         .project
@@ -145,16 +153,16 @@ fn a_cluster_runs_a_scheduled_pipeline() {
 fn a_schedule_belongs_to_all_clones_of_its_project_and_to_no_other() {
     let pipeline = "name: nightly\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}";
     let (cluster, clone) = (Cluster::with(pipeline), TestProject::with(pipeline));
-    for folder in [".git/objects", ".git/refs"] {
-        std::fs::create_dir_all(clone.path(folder)).expect("the room can be written");
+    for dir in [".git/objects", ".git/refs"] {
+        std::fs::create_dir_all(clone.path(dir)).expect("the directory is writable");
     }
     clone.write(".git/HEAD", "ref: refs/heads/main\n");
-    let check = |url: &str, words: &[&str], expected: &str| {
+    let check = |url: &str, arguments: &[&str], expected: &str| {
         clone.write(".git/config", &format!("[remote \"origin\"]\nurl = {url}\n"));
         let mut command = cluster.project.command(&["schedule"]);
-        command.args(words).args(["--on", &cluster.address]).current_dir(clone.path(""));
-        let said = crate::support::project::RunningCommand::start(command).end();
-        assert!(said.out.contains(expected) || said.err.contains(expected), "{said:?}");
+        command.args(arguments).args(["--on", &cluster.address]).current_dir(clone.path(""));
+        let output = crate::support::project::RunningCommand::start(command).wait();
+        assert!(output.out.contains(expected) || output.err.contains(expected), "{output:?}");
     };
     let (ours, other) = ("https://example.org/o/a.git", "https://example.org/o/b.git");
     check(ours, &["add"], "runs by itself");

@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::support::project::TestProject;
 use crate::support::python::python;
-use crate::support::sql::{ANSWERS, STEPS};
+use crate::support::sql::{QUERIES, STEPS};
 
 #[test]
 fn sqlite_gets_the_tables_of_each_run() {
@@ -13,19 +13,19 @@ fn sqlite_gets_the_tables_of_each_run() {
     let run = project.dagmar(&["run", "-c", "config.yaml", "--run-id", "r"]);
     assert_eq!(run.code, Some(1));
     assert!(!run.err.contains("warning"), "{}", run.err);
-    let ask = |question: &str| {
+    let query = |sql: &str| {
         let script = "
 import sqlite3, sys
 for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')";
-        let said = python(&project, &["-c", script, question]).output().expect("there is Python");
-        String::from_utf8_lossy(&said.stdout).trim_end().to_owned()
+        let output = python(&project, &["-c", script, sql]).output().expect("there is Python");
+        String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
     };
-    for times in 1..=2 {
-        for (question, answer) in ANSWERS {
-            let answer =
-                if times == 2 { answer.replace("last|2", "last|4") } else { answer.to_owned() };
-            if !question.contains("FROM attempts") || times == 1 {
-                assert_eq!(ask(question), answer, "{question}");
+    for round in 1..=2 {
+        for (sql, expected) in QUERIES {
+            let expected =
+                if round == 2 { expected.replace("last|2", "last|4") } else { expected.to_owned() };
+            if !sql.contains("FROM attempts") || round == 1 {
+                assert_eq!(query(sql), expected, "{sql}");
             }
         }
         assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "it replaces its rows");
@@ -38,17 +38,17 @@ fn a_run_missed_during_a_database_outage_is_added_with_the_next_one() {
     project.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:away/runs.db'}\n");
     let run = |name: &str| project.dagmar(&["run", "-c", "config.yaml", "--run-id", name]);
     for name in ["first", "second"] {
-        let told = run(name);
-        assert_eq!(told.code, Some(0));
-        assert!(told.err.contains("the database does not take the run"), "{}", told.err);
+        let result = run(name);
+        assert_eq!(result.code, Some(0));
+        assert!(result.err.contains("the database does not take the run"), "{}", result.err);
     }
-    fs::create_dir(project.path("away")).expect("the room can be written");
+    fs::create_dir(project.path("away")).expect("the directory is writable");
     assert!(!run("third").err.contains("warning"));
     let script = "
 import sqlite3
 rows = sqlite3.connect('away/runs.db').execute('SELECT run FROM runs ORDER BY 1')
 print(*[run for run, in rows])";
-    let said = python(&project, &["-c", script]).output().expect("there is Python");
-    assert_eq!(String::from_utf8_lossy(&said.stdout), "first second third\n");
-    assert_eq!(project.names(".dagmar/undelivered"), [""; 0]);
+    let output = python(&project, &["-c", script]).output().expect("there is Python");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "first second third\n");
+    assert_eq!(project.list(".dagmar/undelivered"), [""; 0]);
 }

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{RunningCommand, TestProject, until};
+use crate::support::project::{RunningCommand, TestProject, wait_until};
 
 const DEPLOY: &str = "
 parameters: {place: test}
@@ -16,23 +16,23 @@ steps:
 ";
 
 /// Starts a run in the background, and waits until its step requests approval.
-fn begin(project: &TestProject, run: &str) -> RunningCommand {
+fn start_run(project: &TestProject, run: &str) -> RunningCommand {
     let mut command = project.command(&["run", "--run-id", run]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let working = RunningCommand::start(command);
-    until("the run waits", || {
+    let process = RunningCommand::start(command);
+    wait_until("the run waits", || {
         let why = project.dagmar(&["why", run]).out;
         why.contains("waits for `dagmar approve r/sure`: Deploy to production?").then_some(())
     });
-    working
+    process
 }
 
 #[test]
 fn a_run_continues_when_its_step_is_approved() {
     let project = TestProject::with(DEPLOY);
-    let run = begin(&project, "r");
+    let run = start_run(&project, "r");
     assert!(project.dagmar(&["show", "r"]).out.contains("dagmar approve r/sure"));
-    until("the list tells it", || {
+    wait_until("`ls` shows it", || {
         project.dagmar(&["ls"]).out.contains("waits for approval: sure").then_some(())
     });
     let wrong = project.dagmar(&["approve", "r/build"]);
@@ -40,7 +40,7 @@ fn a_run_continues_when_its_step_is_approved() {
     assert!(wrong.err.contains("dagmar approve r/sure"), "{wrong:?}");
     let approved = project.dagmar(&["approve", "r", "-m", "looks good"]);
     assert_eq!(approved.out, "r/sure is approved\n", "{approved:?}");
-    let ended = run.end();
+    let ended = run.wait();
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.err.contains("WAITING"), "{ended:?}");
     let shown = project.dagmar(&["show", "r"]).out;
@@ -52,10 +52,10 @@ fn a_run_continues_when_its_step_is_approved() {
 #[test]
 fn a_refused_step_fails() {
     let project = TestProject::with(DEPLOY);
-    let run = begin(&project, "r");
+    let run = start_run(&project, "r");
     let refused = project.dagmar(&["approve", "r/sure", "--refuse"]);
     assert_eq!(refused.out, "r/sure is refused\n", "{refused:?}");
-    assert_eq!(run.end().code, Some(1));
+    assert_eq!(run.wait().code, Some(1));
     assert_eq!(project.dagmar(&["logs", "r/back"]).out, "rolled back\n");
     assert!(project.dagmar(&["show", "r"]).out.contains("refused by "));
     let timeline = project.dagmar(&["graph", "--timeline", "r"]).out;
@@ -66,15 +66,15 @@ fn a_refused_step_fails() {
 fn an_approval_outlives_the_coordinator_of_a_cluster() {
     let mut cluster = Cluster::with(DEPLOY);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
-    let waits = |cluster: &Cluster| {
-        until("the run waits", || {
+    let wait_for_approval_request = |cluster: &Cluster| {
+        wait_until("the run waits", || {
             cluster.dagmar(&["why", "r"]).out.contains("Deploy to production?").then_some(())
         });
     };
-    waits(&cluster);
+    wait_for_approval_request(&cluster);
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
-    waits(&cluster);
+    wait_for_approval_request(&cluster);
     let approved = cluster.dagmar(&["approve", "r"]);
     assert_eq!(approved.code, Some(0), "{approved:?}");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
 /// Each attempt adds a line to a file that it keeps.
 const COUNTS: &str = "
@@ -30,7 +30,7 @@ fn a_retry_starts_from_the_checkpoint_of_its_run() {
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r/count:3"]).out, "x\nx\nx\n");
-    assert_eq!(project.names(".dagmar/kept"), Vec::<String>::new(), "it has succeeded");
+    assert_eq!(project.list(".dagmar/kept"), Vec::<String>::new(), "it has succeeded");
 }
 
 #[test]
@@ -48,7 +48,7 @@ steps:
     project.write("data.txt", "old\n");
     assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
     project.write("data.txt", "new\n");
-    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "the step begins anew");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "the step starts afresh");
     project.write("unread.txt", "");
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r/a:3"]).out, "new\n");
@@ -58,32 +58,32 @@ steps:
 fn a_step_resumes_after_its_worker_and_its_directory_are_lost() {
     let mut cluster = Cluster::with(
         "
-parameters: {room: }
+parameters: {dir: }
 steps:
   train:
     command: |
       cat ckpt/n 2> /dev/null || true
-      mkdir -p ckpt; echo x >> ckpt/n; touch $room/began
-      until [ -e $room/go ]; do sleep 0.01; done
+      mkdir -p ckpt; echo x >> ckpt/n; touch $dir/began
+      until [ -e $dir/go ]; do sleep 0.01; done
     keep: [ckpt/]
 ",
     );
-    let here = format!("room={}", cluster.project.path("").display());
-    let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
-    assert_eq!(begun.code, Some(0), "{begun:?}");
-    until("its folder is stored", || {
-        (cluster.project.names("c/progress").len() == 1).then_some(())
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let started = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
+    assert_eq!(started.code, Some(0), "{started:?}");
+    wait_until("its folder is stored", || {
+        (cluster.project.list("c/progress").len() == 1).then_some(())
     });
     let listed = cluster.dagmar(&["worker", "ls", "-o", "json"]).out;
     let workers: serde_json::Value = serde_json::from_str(&listed).expect("stdout is JSON");
-    let other = cluster.worker(&["--data", "o", "--name", "other"]);
+    let other = cluster.spawn_worker(&["--data", "o", "--name", "other"]);
     let first = workers[0]["name"].as_str().expect("a worker has a name");
     assert_eq!(cluster.dagmar(&["worker", "remove", first]).code, Some(0));
     Cluster::kill(&mut cluster.worker);
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/train"]).out, "x\n");
-    assert_eq!(cluster.project.names("c/progress"), Vec::<String>::new(), "it has succeeded");
+    assert_eq!(cluster.project.list("c/progress"), Vec::<String>::new(), "it has succeeded");
     other.signal(Signal::KILL);
-    other.end();
+    other.wait();
 }

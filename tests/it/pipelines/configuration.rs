@@ -21,7 +21,7 @@ fn with_variables(
 ) -> CommandOutput {
     let mut command = project.command(arguments);
     command.envs(variables.iter().copied());
-    crate::support::project::RunningCommand::start(command).end()
+    crate::support::project::RunningCommand::start(command).wait()
 }
 
 #[test]
@@ -32,8 +32,8 @@ fn run_logs_and_artifacts_are_copied_to_where_scripts_expect_them() {
         "run_log_store: {type: file-system}\n\
          catalog: {type: file-system, config: {catalog_location: $place/files}}\n",
     );
-    let place = [("MAGNUS_VAR_place", "kept")];
-    let run = with_variables(&project, &place, &["run", "--run-id", "r", "-c", "prod.yaml"]);
+    let variables = [("MAGNUS_VAR_place", "kept")];
+    let run = with_variables(&project, &variables, &["run", "--run-id", "r", "-c", "prod.yaml"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.read("kept/files/r/city.txt"), "Oslo\n");
     assert_eq!(project.read("kept/files/r/tell.execution.log"), "told\n");
@@ -46,7 +46,7 @@ fn run_logs_and_artifacts_are_copied_to_where_scripts_expect_them() {
     assert_eq!((&log["run_id"], &log["status"]), (&"r".into(), &"SUCCESS".into()));
     assert_eq!(log["run_config"]["catalog_handler"]["catalog_location"], "kept/files");
 
-    let check = with_variables(&project, &place, &["lint", "-c", "prod.yaml"]);
+    let check = with_variables(&project, &variables, &["lint", "-c", "prod.yaml"]);
     let lines =
         ["files     prod.yaml", "and a copy in kept/files/RUN/PATH", ".run_log_store/RUN.json"];
     for line in lines {
@@ -55,7 +55,7 @@ fn run_logs_and_artifacts_are_copied_to_where_scripts_expect_them() {
     let nowhere = project.dagmar(&["run", "-c", "prod.yaml"]);
     assert_eq!((nowhere.code, nowhere.out.as_str()), (Some(2), ""), "{}", nowhere.err);
     assert!(nowhere.err.contains("export DAGMAR_VAR_place="), "{}", nowhere.err);
-    assert_eq!(project.live(), [""; 0]);
+    assert_eq!(project.live_runs(), [""; 0]);
 }
 
 #[test]
@@ -89,14 +89,14 @@ fn magnus_and_runnable_variables_select_the_files_and_the_run_id() {
     ];
     let run = with_variables(&project, &variables, &["run"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(project.names("logs"), ["nightly.json"]);
+    assert_eq!(project.list("logs"), ["nightly.json"]);
     assert_eq!(project.read("city.txt"), "Bergen\n");
     // The command line takes precedence.
     let arguments = ["run", "--run-id", "mine", "-p", "city=Rome", "-c", "other.yaml"];
     project.write("other.yaml", "run_log_store: {type: buffered}\n");
     let run = with_variables(&project, &variables, &arguments);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(project.names("logs"), ["nightly.json"]);
+    assert_eq!(project.list("logs"), ["nightly.json"]);
     assert_eq!(project.read("city.txt"), "Rome\n");
 }
 
@@ -112,7 +112,7 @@ fn mocked_steps_do_nothing_and_patched_ones_something_else() {
         (project.read("city.txt"), project.read("ran")),
         (String::new(), "read\n".to_owned())
     );
-    let record = project.record("r").expect("it is archived");
+    let record = project.run_log("r").expect("it is archived");
     let is_mock = |step: &str| record["steps"][step]["mock"].clone();
     assert_eq!((is_mock("make"), is_mock("read")), (true.into(), false.into()));
 }
@@ -132,18 +132,18 @@ fn init_writes_a_working_pipeline_and_an_editor_schema() {
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
 
-    let again = project.dagmar(&["init"]);
-    assert_eq!((again.code, again.out.as_str()), (Some(2), ""), "{}", again.err);
+    let rerun = project.dagmar(&["init"]);
+    assert_eq!((rerun.code, rerun.out.as_str()), (Some(2), ""), "{}", rerun.err);
     assert_eq!(project.read("pipeline.yaml"), text);
 }
 
 #[test]
 fn codes_and_keys_are_explained() {
     let project = TestProject::new();
-    let said = project.dagmar(&["help", "E0102"]);
-    assert!(said.out.starts_with("E0102 (") && said.out.contains("key"), "{}", said.out);
-    let said = project.dagmar(&["help", "retry"]);
-    assert!(said.out.contains("max_attempts"), "{}", said.out);
-    let said = project.dagmar(&["help", "nonsense"]);
-    assert_eq!((said.code, said.out.as_str()), (Some(7), ""), "{}", said.err);
+    let output = project.dagmar(&["help", "E0102"]);
+    assert!(output.out.starts_with("E0102 (") && output.out.contains("key"), "{}", output.out);
+    let output = project.dagmar(&["help", "retry"]);
+    assert!(output.out.contains("max_attempts"), "{}", output.out);
+    let output = project.dagmar(&["help", "nonsense"]);
+    assert_eq!((output.code, output.out.as_str()), (Some(7), ""), "{}", output.err);
 }

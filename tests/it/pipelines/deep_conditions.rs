@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use dagmar_common::envelope::{self, Kind};
+use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::graph::encode;
 use serde_json::json;
 
@@ -56,17 +56,20 @@ fn lint_refuses_a_deep_condition_in_a_pipeline_and_in_a_compiled_graph() {
     let project = TestProject::new();
     for when in deep_conditions() {
         project.write("pipeline.yaml", &pipeline(&when));
-        let sealed = envelope::seal(Kind::Graph, 1, &graph(&when));
-        std::fs::write(project.path("compiled"), sealed).expect("the room can be written");
+        let sealed = envelope::seal(EnvelopeKind::Graph, 1, &graph(&when));
+        std::fs::write(project.path("compiled"), sealed).expect("the directory is writable");
         for command in [["lint", "pipeline.yaml"], ["lint", "compiled"], ["run", "compiled"]] {
-            let said = project.dagmar(&command);
+            let output = project.dagmar(&command);
             // Long messages are wrapped.
-            let words: Vec<&str> = [&said.out, &said.err]
+            let words: Vec<&str> = [&output.out, &output.err]
                 .into_iter()
                 .flat_map(|text| text.split_whitespace())
                 .collect();
             let is_refused = words.join(" ").contains(REFUSAL);
-            assert!(is_refused && said.code.is_some_and(|code| code > 0), "{command:?}: {said:?}");
+            assert!(
+                is_refused && output.code.is_some_and(|code| code > 0),
+                "{command:?}: {output:?}"
+            );
         }
     }
 }

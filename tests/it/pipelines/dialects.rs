@@ -65,22 +65,26 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
 fn converted_files_keep_their_directory_layout() {
     let project = TestProject::new();
     for name in ["a", "b"] {
-        std::fs::create_dir(project.path(name)).expect("the room can be written");
+        std::fs::create_dir(project.path(name)).expect("the directory is writable");
         project.write(&format!("{name}/p.yaml"), &format!("steps: {{{name}: {{type: as-is}}}}\n"));
     }
     project.write("broken.yaml", "not: yaml: [");
     let convert = |files: &[&str]| project.dagmar(&[&["convert", "-o", "new"], files].concat());
-    let said = convert(&["a/p.yaml", "b/p.yaml"]);
-    assert_eq!(said.code, Some(0), "{said:?}");
+    let output = convert(&["a/p.yaml", "b/p.yaml"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(project.read("new/b/p.yaml"), "steps: {b: {type: stub}}\n");
     // If one output file exists, none is written.
     project.remove("new/a/p.yaml");
-    let said = convert(&["a/p.yaml", "b/p.yaml"]);
-    assert!(said.err.contains("new/b/p.yaml is there already"), "{said:?}");
+    let output = convert(&["a/p.yaml", "b/p.yaml"]);
+    assert!(output.err.contains("new/b/p.yaml is there already"), "{output:?}");
     assert_eq!(project.read("new/a/p.yaml"), "");
-    let said = convert(&["broken.yaml"]);
-    assert_eq!((said.code, project.read("new/broken.yaml").as_str()), (Some(2), ""), "{said:?}");
-    assert!(said.out.contains("  ! line 1: "), "{said:?}");
+    let output = convert(&["broken.yaml"]);
+    assert_eq!(
+        (output.code, project.read("new/broken.yaml").as_str()),
+        (Some(2), ""),
+        "{output:?}"
+    );
+    assert!(output.out.contains("  ! line 1: "), "{output:?}");
 }
 
 #[test]
@@ -100,10 +104,11 @@ import os, dagmar as runnable, dagmar as m; import sys
 ";
     let same = "m.Stub(runnable.defaults.X, 'm.é')  # m.b\nfrom extensions.nodes import Node\n";
     project.write("p.py", &[old, same].concat());
-    let said = project.dagmar(&["convert", "-o", "new", "p.py"]).out;
+    let stdout = project.dagmar(&["convert", "-o", "new", "p.py"]).out;
     assert_eq!(project.read("new/p.py"), [new, same].concat());
-    let left = said.lines().filter_map(|line| line.strip_prefix("  ! line ")?.split(':').next());
-    assert_eq!(left.collect::<Vec<_>>(), ["1", "7", "8"], "{said}");
+    let unconverted =
+        stdout.lines().filter_map(|line| line.strip_prefix("  ! line ")?.split(':').next());
+    assert_eq!(unconverted.collect::<Vec<_>>(), ["1", "7", "8"], "{stdout}");
 }
 
 #[test]
@@ -130,13 +135,13 @@ executor:
 ";
     let project = TestProject::with("steps: {a: {command: x, overrides: {argo: slow}}}");
     project.write("c.yaml", old);
-    let said = project.dagmar(&["convert", "-o", "new", "c.yaml"]);
-    assert!(said.out.contains("line 9: `parallelism` is no option here"), "{said:?}");
+    let output = project.dagmar(&["convert", "-o", "new", "c.yaml"]);
+    assert!(output.out.contains("line 9: `parallelism` is no option here"), "{output:?}");
     assert!(
-        said.out.contains("write `retry`") && said.out.contains("DAGMAR_VAR_store"),
-        "{said:?}"
+        output.out.contains("write `retry`") && output.out.contains("DAGMAR_VAR_store"),
+        "{output:?}"
     );
-    assert!(said.out.contains("line 16: `retryStrategy` is no option here"), "{said:?}");
+    assert!(output.out.contains("line 16: `retryStrategy` is no option here"), "{output:?}");
     let end = "\"ours\"\n    # defaults:\n    #   retryStrategy: {limit: 3}\n    \
                name: \"x-\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
     assert!(project.read("new/c.yaml").ends_with(end), "{}", project.read("new/c.yaml"));

@@ -23,7 +23,7 @@ steps:
 #[test]
 fn a_step_runs_in_its_declared_environment() {
     let project = TestProject::with(STEPS);
-    std::fs::create_dir_all(project.path("data/in")).expect("the room can be written");
+    std::fs::create_dir_all(project.path("data/in")).expect("the directory is writable");
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     for (step, expected) in [

@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
 /// The step logs its start and its end, and ends when there is a file `go-RUN`.
 pub const HOLDER: &str = r#"
@@ -10,7 +10,7 @@ steps:
   load:
     mutex: db
     command: |
-      cd "${room:-.}"
+      cd "${dir:-.}"
       echo "$DAGMAR_RUN begins" >> told
       until [ -e "go-$DAGMAR_RUN" ]; do sleep 0.01; done
       echo "$DAGMAR_RUN ends" >> told
@@ -19,10 +19,10 @@ steps:
 /// A project in which run `one` holds the mutex and run `two` waits for it.
 fn contended() -> (TestProject, [crate::support::project::RunningCommand; 2]) {
     let project = TestProject::with(HOLDER);
-    let one = project.begin("one");
-    until("the first step runs", || (project.read("told") == "one begins\n").then_some(()));
-    let two = project.begin("two");
-    until("the second step waits", || {
+    let one = project.start_run("one");
+    wait_until("the first step runs", || (project.read("told") == "one begins\n").then_some(()));
+    let two = project.start_run("two");
+    wait_until("the second step waits", || {
         let why = project.dagmar(&["why", "two/load"]);
         assert_eq!(why.code, Some(0), "{}", why.err);
         let expected = "two/load  attempt 1 waits for the mutex `db`\n  one/load holds it\n";
@@ -36,7 +36,7 @@ fn a_mutex_excludes_steps_of_other_runs() {
     let (project, [one, two]) = contended();
     project.write("go-two", "");
     project.write("go-one", "");
-    assert_eq!((one.end().code, two.end().code), (Some(0), Some(0)));
+    assert_eq!((one.wait().code, two.wait().code), (Some(0), Some(0)));
     assert_eq!(project.read("told"), "one begins\none ends\ntwo begins\ntwo ends\n");
 }
 
@@ -44,9 +44,9 @@ fn a_mutex_excludes_steps_of_other_runs() {
 fn a_cancel_ends_the_wait_for_a_mutex() {
     let (project, [one, two]) = contended();
     let cancel = project.dagmar(&["cancel", "two"]);
-    assert_eq!((cancel.code, two.end().code), (Some(0), Some(3)), "{}", cancel.err);
+    assert_eq!((cancel.code, two.wait().code), (Some(0), Some(3)), "{}", cancel.err);
     project.write("go-one", "");
-    assert_eq!(one.end().code, Some(0));
+    assert_eq!(one.wait().code, Some(0));
     assert_eq!(project.read("told"), "one begins\none ends\n");
 }
 
@@ -55,8 +55,8 @@ fn a_killed_run_releases_its_mutexes() {
     let (project, [one, two]) = contended();
     project.write("go-two", "");
     one.signal(Signal::KILL);
-    one.end();
-    assert_eq!(two.end().code, Some(0));
+    one.wait();
+    assert_eq!(two.wait().code, Some(0));
     assert_eq!(project.read("told"), "one begins\ntwo begins\ntwo ends\n");
 }
 

@@ -2,9 +2,9 @@
 
 use rustix::process::Signal;
 
-use crate::support::project::{RunningCommand, TestProject, until};
+use crate::support::project::{RunningCommand, TestProject, wait_until};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_test-dagmar");
+const BINARY: &str = env!("CARGO_BIN_EXE_test-dagmar");
 /// Logs the start of the step in `log`, and waits for a file `go-RUN`.
 const WAIT: &str = "echo $DAGMAR_RUN >> log; until [ -e go-$DAGMAR_RUN ]; do sleep 0.01; done";
 const MODEL: &str = "catalog: {put: [model]}";
@@ -25,18 +25,20 @@ fn start(project: &TestProject, run: &str, pipeline: &str) -> RunningCommand {
 }
 
 #[track_caller]
-fn until_started(project: &TestProject, run: &str) {
-    until("the step starts", || project.read("log").lines().any(|line| line == run).then_some(()));
+fn wait_for_start(project: &TestProject, run: &str) {
+    wait_until("the step starts", || {
+        project.read("log").lines().any(|line| line == run).then_some(())
+    });
 }
 
 /// Waits until `why` has this text. The step of the run must not start meanwhile.
 #[track_caller]
-fn until_why(project: &TestProject, run: &str, text: &str) {
-    until("the step waits", || {
+fn wait_for_reason(project: &TestProject, run: &str, text: &str) {
+    wait_until("the step waits", || {
         let why = project.dagmar(&["why", run]);
         assert!(!project.read("log").lines().any(|line| line == run), "{run} did not wait");
         assert!(
-            project.live().iter().any(|it| it == run) || why.code != Some(0),
+            project.live_runs().iter().any(|it| it == run) || why.code != Some(0),
             "{run} has ended"
         );
         why.out.contains(text).then_some(())
@@ -44,9 +46,9 @@ fn until_why(project: &TestProject, run: &str, text: &str) {
 }
 
 #[track_caller]
-fn finish(project: &TestProject, run: &str, working: RunningCommand) {
+fn finish(project: &TestProject, run: &str, process: RunningCommand) {
     project.write(&format!("go-{run}"), "");
-    let ended = working.end();
+    let ended = process.wait();
     assert_eq!(ended.code, Some(0), "{}", ended.err);
 }
 
@@ -54,9 +56,13 @@ fn finish(project: &TestProject, run: &str, working: RunningCommand) {
 fn contended(second: &str) -> (TestProject, RunningCommand, RunningCommand) {
     let project = TestProject::new();
     let one = start(&project, "one", &train(MODEL));
-    until_started(&project, "one");
+    wait_for_start(&project, "one");
     let two = start(&project, "two", second);
-    until_why(&project, "two", "waits for files that another run uses\n  one/s holds `model`\n");
+    wait_for_reason(
+        &project,
+        "two",
+        "waits for files that another run uses\n  one/s holds `model`\n",
+    );
     (project, one, two)
 }
 
@@ -65,16 +71,16 @@ fn each_run_records_its_own_file() {
     let test = "  t: {needs: [s], command: cat model, catalog: {get: [model]}}\n";
     let project = TestProject::new();
     let one = start(&project, "one", &(train(MODEL) + test));
-    until_started(&project, "one");
+    wait_for_start(&project, "one");
     let two = start(&project, "two", &(train("catalog: {put: ['mod*']}") + test));
-    until_why(&project, "two", "one/s holds `model`");
+    wait_for_reason(&project, "two", "one/s holds `model`");
     assert!(project.dagmar(&["why", "two/s"]).out.contains("one/s holds `model`"));
     project.write("go-two", "");
     finish(&project, "one", one);
     finish(&project, "two", two);
     assert_eq!(project.dagmar(&["logs", "one/t"]).out, "one\n");
     assert_eq!(project.dagmar(&["logs", "two/t"]).out, "two\n");
-    assert_eq!(project.names(".dagmar/path-locks"), ["guard"]);
+    assert_eq!(project.list(".dagmar/path-locks"), ["guard"]);
 }
 
 #[test]
@@ -86,16 +92,16 @@ fn a_get_and_a_cache_hit_wait_for_the_holder() {
         + "  w: {needs: [s], command: 'touch ready; until [ -e get ]; do sleep 0.01; done'}\n  \
            t: {needs: [w], command: 'cat model; echo getter >> log', catalog: {get: [model]}}\n";
     let getter = start(&project, "getter", &getter);
-    until("the file is put", || project.path("ready").exists().then_some(()));
+    wait_until("the file is put", || project.path("ready").exists().then_some(()));
     let one = start(&project, "one", &train(MODEL));
-    until_started(&project, "one");
+    wait_for_start(&project, "one");
     project.write("get", "");
-    until_why(&project, "getter", "one/s holds");
+    wait_for_reason(&project, "getter", "one/s holds");
     let hit = start(&project, "hit", &cached);
-    until_why(&project, "hit", "one/s holds");
+    wait_for_reason(&project, "hit", "one/s holds");
     assert_eq!(project.read("model"), "one\n");
-    for (run, working) in [("one", one), ("getter", getter), ("hit", hit)] {
-        finish(&project, run, working);
+    for (run, process) in [("one", one), ("getter", getter), ("hit", hit)] {
+        finish(&project, run, process);
     }
     assert_eq!(project.dagmar(&["logs", "getter/t"]).out, "own\n");
     assert!(project.dagmar(&["why", "--cache", "hit/s"]).out.contains("took the result"));
@@ -106,14 +112,14 @@ fn use_cached_restores_files_only_after_the_holder() {
     let project = TestProject::new();
     finish(&project, "first", start(&project, "first", &step("echo first > model", MODEL)));
     let one = start(&project, "one", &step(&format!("rm model; {WAIT}; echo one > model"), MODEL));
-    until_started(&project, "one");
+    wait_for_start(&project, "one");
     let two = project.start(&["run", "first.yaml", "--use-cached", "first"]);
-    until("both runs have a claim", || {
+    wait_until("both runs have a claim", || {
         assert!(!project.path("model").exists());
-        (project.names(".dagmar/path-locks").len() == 3).then_some(())
+        (project.list(".dagmar/path-locks").len() == 3).then_some(())
     });
     finish(&project, "one", one);
-    assert!(two.end().err.contains("waits for one/s, which holds `model`"));
+    assert!(two.wait().err.contains("waits for one/s, which holds `model`"));
     assert_eq!(project.read("model"), "first\n");
 }
 
@@ -123,12 +129,12 @@ fn disjoint_and_undeclared_paths_do_not_wait() {
     let put =
         |pattern: &str| step(WAIT, &format!("catalog: {{put: ['{pattern}'], optional: true}}"));
     let plain = start(&project, "plain", &step(WAIT, "retry: 1"));
-    until_started(&project, "plain");
+    wait_for_start(&project, "plain");
     assert!(!project.path(".dagmar/path-locks").exists(), "such a step pays nothing");
     let (a, b) = (start(&project, "a", &put("a/*.csv")), start(&project, "b", &put("b/*.csv")));
-    ["a", "b"].iter().for_each(|run| until_started(&project, run));
-    for (run, working) in [("plain", plain), ("a", a), ("b", b)] {
-        finish(&project, run, working);
+    ["a", "b"].iter().for_each(|run| wait_for_start(&project, run));
+    for (run, process) in [("plain", plain), ("a", a), ("b", b)] {
+        finish(&project, run, process);
     }
 }
 
@@ -138,7 +144,7 @@ fn items_of_one_run_share_their_paths() {
                iterate_as: item\n    branch:\n      steps:\n        s: {catalog: {put: ['mod*']}, ";
     let (project, one, two) = contended(&format!("{map}command: '{WAIT}'}}\n"));
     finish(&project, "one", one);
-    until("both items run", || (project.read("log") == "one\ntwo\ntwo\n").then_some(()));
+    wait_until("both items run", || (project.read("log") == "one\ntwo\ntwo\n").then_some(()));
     finish(&project, "two", two);
 }
 
@@ -146,11 +152,11 @@ fn items_of_one_run_share_their_paths() {
 fn a_killed_or_cancelled_holder_releases_its_paths() {
     let (project, one, two) = contended(&train(MODEL));
     one.signal(Signal::KILL);
-    one.end();
-    until_started(&project, "two");
+    one.wait();
+    wait_for_start(&project, "two");
     let three = start(&project, "three", &train(MODEL));
-    until_why(&project, "three", "two/s holds");
-    assert_eq!((project.dagmar(&["cancel", "two"]).code, two.end().code), (Some(0), Some(3)));
+    wait_for_reason(&project, "three", "two/s holds");
+    assert_eq!((project.dagmar(&["cancel", "two"]).code, two.wait().code), (Some(0), Some(3)));
     finish(&project, "three", three);
 }
 
@@ -164,16 +170,16 @@ fn a_step_that_fails_or_cannot_start_releases_its_paths() {
          w: {{command: '{WAIT}'}}\n"
     );
     let one = start(&project, "one", &steps);
-    until_started(&project, "one");
+    wait_for_start(&project, "one");
     finish(&project, "two", start(&project, "two", &train(MODEL)));
     project.write("go-one", "");
-    one.end();
+    one.wait();
 }
 
 #[test]
 fn a_cancel_ends_the_wait() {
     let (project, one, two) = contended(&train(MODEL));
-    assert_eq!((project.dagmar(&["cancel", "two"]).code, two.end().code), (Some(0), Some(3)));
+    assert_eq!((project.dagmar(&["cancel", "two"]).code, two.wait().code), (Some(0), Some(3)));
     finish(&project, "one", one);
     assert_eq!(project.read("log") + &project.read("model"), "one\none\n");
 }
@@ -185,9 +191,9 @@ fn the_wait_does_not_count_against_the_timeout() {
                  late: {command: touch late}\n";
     let (project, one, two) =
         contended(&(step("echo two > model", &format!("timeout: 2s, {MODEL}")) + clock));
-    until("the limit has passed", || project.path("late").exists().then_some(()));
+    wait_until("the limit has passed", || project.path("late").exists().then_some(()));
     finish(&project, "one", one);
-    two.end();
+    two.wait();
     assert_eq!(project.read("model"), "two\n");
 }
 
@@ -196,15 +202,15 @@ fn a_step_holds_no_paths_while_it_waits_for_others_or_for_a_mutex() {
     let project = TestProject::new();
     project.write("other", "");
     let one = start(&project, "one", &train(&format!("mutex: db, {MODEL}")));
-    until_started(&project, "one");
+    wait_for_start(&project, "one");
     let two = start(&project, "two", &train("catalog: {put: [other, model]}"));
     let three = start(&project, "three", &step(WAIT, "mutex: db, catalog: {put: [other]}"));
-    until_why(&project, "two", "one/s holds `model`");
-    until_why(&project, "three", "waits for the mutex `db`\n  one/s holds it");
+    wait_for_reason(&project, "two", "one/s holds `model`");
+    wait_for_reason(&project, "three", "waits for the mutex `db`\n  one/s holds it");
     finish(&project, "four", start(&project, "four", &step("true", "catalog: {put: [other]}")));
     project.write("go-three", "");
-    for (run, working) in [("one", one), ("two", two), ("three", three)] {
-        finish(&project, run, working);
+    for (run, process) in [("one", one), ("two", two), ("three", three)] {
+        finish(&project, run, process);
     }
 }
 
@@ -212,12 +218,12 @@ fn a_step_holds_no_paths_while_it_waits_for_others_or_for_a_mutex() {
 fn nested_runs_share_path_locks_at_any_depth() {
     let project = TestProject::new();
     project.write("inner.yaml", &train(MODEL));
-    let inner = format!("env -i PATH=\"$PATH\" {PROGRAM} run inner.yaml --run-id inner");
+    let inner = format!("env -i PATH=\"$PATH\" {BINARY} run inner.yaml --run-id inner");
     project.write("middle.yaml", &step(&inner, "retry: 1"));
-    let outer = start(&project, "outer", &step(&format!("{PROGRAM} run middle.yaml"), MODEL));
-    until_started(&project, "inner");
+    let outer = start(&project, "outer", &step(&format!("{BINARY} run middle.yaml"), MODEL));
+    wait_for_start(&project, "inner");
     let other = start(&project, "other", &train(MODEL));
-    until_why(&project, "other", "/s holds `model`");
+    wait_for_reason(&project, "other", "/s holds `model`");
     project.write("go-inner", "");
     finish(&project, "outer", outer);
     finish(&project, "other", other);
@@ -229,13 +235,13 @@ fn of_two_nested_runs_that_wait_for_each_other_one_fails() {
     let runs = [("a", "b"), ("b", "a")].map(|(own, other)| {
         let put = |name: &str| format!("catalog: {{put: [{name}], optional: true}}");
         project.write(&format!("in-{own}.yaml"), &step("true", &put(other)));
-        let working =
-            start(&project, own, &step(&format!("{WAIT}; {PROGRAM} run in-{own}.yaml"), &put(own)));
-        until_started(&project, own);
-        working
+        let process =
+            start(&project, own, &step(&format!("{WAIT}; {BINARY} run in-{own}.yaml"), &put(own)));
+        wait_for_start(&project, own);
+        process
     });
     ["go-a", "go-b"].iter().for_each(|name| project.write(name, ""));
-    let mut ended = runs.map(RunningCommand::end);
+    let mut ended = runs.map(RunningCommand::wait);
     ended.sort_by_key(|it| it.code);
     assert_eq!((ended[0].code, ended[1].code), (Some(0), Some(1)), "{ended:?}");
     let logs = ["a/s", "b/s"].map(|step| project.dagmar(&["logs", step]));

@@ -18,7 +18,7 @@ steps:
 #[test]
 fn a_step_that_only_an_unreachable_step_leads_to_never_runs() {
     let project = TestProject::with(PIPELINE);
-    let ran = project.dagmar(&["run"]);
-    assert_eq!(project.read("ran"), "first\nhead\n", "{ran:?}");
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let output = project.dagmar(&["run"]);
+    assert_eq!(project.read("ran"), "first\nhead\n", "{output:?}");
+    assert_eq!(output.code, Some(0), "{output:?}");
 }

@@ -4,7 +4,7 @@ use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
 
 /// Steps that each receive a value from a different source and print it as a shell sees it.
-const WAYS: &str = r#"
+const VALUE_SOURCES: &str = r#"
 parameters:
   version: {type: text}
   rate: 0.90
@@ -33,7 +33,7 @@ fn check(project: &TestProject, step: &str, expected: &str) {
 
 #[test]
 fn values_are_passed_unmodified() {
-    let project = TestProject::with(WAYS);
+    let project = TestProject::with(VALUE_SOURCES);
     project.write("values.yaml", "version: 1.10\nlist: [1.10, 12e4567]\n");
     let arguments = ["run", "--run-id", "r", "-p", "values.yaml", "-p", "sha=12e4567"];
     let run = project.dagmar(&arguments);
@@ -143,6 +143,6 @@ steps:
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.dagmar(&["logs", "r/b"]).out, "42 {\"x\": 1.50} same none none\n");
-    let record = project.record("r").expect("the run is there");
+    let record = project.run_log("r").expect("the run is there");
     assert_eq!(record["parameters"]["rows"], 42, "{}", record["parameters"]);
 }

@@ -13,7 +13,7 @@ const SEED: u64 = 20_261_121;
 /// Number of offsets for each kind of damage in each file.
 const FLIPS: usize = 2;
 /// The size of a sector.
-const ZEROED: usize = 512;
+const SECTOR: usize = 512;
 /// The page size of redb, which may panic if two pages are swapped.
 const PAGE: usize = 4_096;
 /// The log of a short run fits in this many pages; the rest of the file is empty.
@@ -29,10 +29,10 @@ enum FileCorruption {
     Zeroed {
         at: usize,
     },
-    Cut {
+    Truncated {
         to: usize,
     },
-    Longer {
+    Extended {
         by: usize,
     },
     /// Two whole pages are swapped.
@@ -40,7 +40,7 @@ enum FileCorruption {
         one: usize,
         other: usize,
     },
-    Gone,
+    Deleted,
 }
 
 impl FileCorruption {
@@ -50,27 +50,28 @@ impl FileCorruption {
             *random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (*random >> 33) as usize % bound.max(1)
         };
-        let mut harms: Vec<FileCorruption> = (0..FLIPS)
+        let mut corruptions: Vec<FileCorruption> = (0..FLIPS)
             .map(|part| (part * length + below(length)) / FLIPS)
             .map(|at| FileCorruption::Flipped { at, by: 1 << (at % 8) })
             .collect();
-        harms.push(FileCorruption::Zeroed { at: below(length) / ZEROED * ZEROED });
-        harms.push(FileCorruption::Cut { to: below(length) });
-        harms.push(FileCorruption::Longer { by: 1 + below(ZEROED) });
-        harms.push(FileCorruption::Gone);
+        corruptions.push(FileCorruption::Zeroed { at: below(length) / SECTOR * SECTOR });
+        corruptions.push(FileCorruption::Truncated { to: below(length) });
+        corruptions.push(FileCorruption::Extended { by: 1 + below(SECTOR) });
+        corruptions.push(FileCorruption::Deleted);
         let pages = (length / PAGE).min(PAGES_IN_USE);
-        harms.extend((0..pages).map(|one| FileCorruption::Swapped { one, other: below(pages) }));
-        harms
+        corruptions
+            .extend((0..pages).map(|one| FileCorruption::Swapped { one, other: below(pages) }));
+        corruptions
     }
 
-    fn inflict(self, file: &Path) {
-        let mut bytes = fs::read(file).expect("the file is there");
+    fn apply(self, file: &Path) {
+        let mut bytes = fs::read(file).expect("the file exists");
         let length = bytes.len();
         match self {
             FileCorruption::Flipped { at, by } => bytes[at.min(length - 1)] ^= by,
-            FileCorruption::Zeroed { at } => bytes[at..(at + ZEROED).min(length)].fill(0),
-            FileCorruption::Cut { to } => bytes.truncate(to),
-            FileCorruption::Longer { by } => bytes.resize(length + by, b'x'),
+            FileCorruption::Zeroed { at } => bytes[at..(at + SECTOR).min(length)].fill(0),
+            FileCorruption::Truncated { to } => bytes.truncate(to),
+            FileCorruption::Extended { by } => bytes.resize(length + by, b'x'),
             FileCorruption::Swapped { one, other } => {
                 let (low, high) = (one.min(other), one.max(other) * PAGE);
                 let (front, back) = bytes.split_at_mut(high);
@@ -78,7 +79,9 @@ impl FileCorruption {
                     front[low * PAGE..][..PAGE].swap_with_slice(&mut back[..PAGE]);
                 }
             }
-            FileCorruption::Gone => return fs::remove_file(file).expect("the file can be removed"),
+            FileCorruption::Deleted => {
+                return fs::remove_file(file).expect("the file can be removed");
+            }
         }
         // A new file is needed, since files of an archive can be hard links to files of another
         // run.
@@ -93,8 +96,8 @@ fn corrupt_each_file(
     dir: &str,
     check: impl Fn(FileCorruption, &str, &Path),
 ) {
-    let (dagmar, kept) = (project.path(".dagmar"), project.path("kept"));
-    copy(&dagmar, &kept);
+    let (dagmar, backup) = (project.path(".dagmar"), project.path("kept"));
+    copy(&dagmar, &backup);
     let mut random = SEED;
     for file in files(&project.path(dir)) {
         let length = fs::metadata(&file).map_or(0, |found| found.len() as usize);
@@ -104,40 +107,40 @@ fn corrupt_each_file(
         if length == 0 || !is_read {
             continue;
         }
-        for harm in FileCorruption::sample(&mut random, length) {
-            harm.inflict(&file);
-            check(harm, &format!("{harm:?} in {}, seed {SEED}", file.display()), &file);
-            project.until_nothing_runs();
+        for corruption in FileCorruption::sample(&mut random, length) {
+            corruption.apply(&file);
+            check(corruption, &format!("{corruption:?} in {}, seed {SEED}", file.display()), &file);
+            project.wait_until_idle();
             fs::remove_dir_all(&dagmar).expect("it can be removed");
-            copy(&kept, &dagmar);
+            copy(&backup, &dagmar);
         }
     }
 }
 
 /// True if the command produced a result; otherwise it must have reported the damage.
-fn is_answer(said: &CommandOutput, what: &str) -> bool {
-    assert!(!said.err.contains("panicked"), "{what}: {}", said.err);
-    let Some(code) = said.code else { panic!("{what}: a signal: {said:?}") };
+fn has_succeeded(output: &CommandOutput, context: &str) -> bool {
+    assert!(!output.err.contains("panicked"), "{context}: {}", output.err);
+    let Some(code) = output.code else { panic!("{context}: a signal: {output:?}") };
     if code != 0 {
-        assert_eq!(code, 1, "{what}: {said:?}");
-        let is_told = said.err.contains("E0901") || said.err.contains("E0902");
-        assert!(is_told || said.err.contains("E0903"), "{what}: {said:?}");
-        let is_placed = said.err.contains(".dagmar/");
-        assert!(is_placed, "{what}: which file? {said:?}");
+        assert_eq!(code, 1, "{context}: {output:?}");
+        let is_reported = output.err.contains("E0901") || output.err.contains("E0902");
+        assert!(is_reported || output.err.contains("E0903"), "{context}: {output:?}");
+        let names_file = output.err.contains(".dagmar/");
+        assert!(names_file, "{context}: which file? {output:?}");
     }
     code == 0
 }
 
 /// Damage to one run leaves all others visible.
-fn check_others(project: &TestProject, what: &str) {
+fn check_others(project: &TestProject, context: &str) {
     let ls = project.dagmar(&["ls"]);
-    assert_eq!(ls.code, Some(0), "{what}: {ls:?}");
-    assert!(ls.out.contains("\nother "), "{what}: {ls:?}");
-    assert!((ls.out.clone() + &ls.err).contains("\nr "), "{what}: {ls:?}");
+    assert_eq!(ls.code, Some(0), "{context}: {ls:?}");
+    assert!(ls.out.contains("\nother "), "{context}: {ls:?}");
+    assert!((ls.out.clone() + &ls.err).contains("\nr "), "{context}: {ls:?}");
 }
 
-fn outputs(said: &CommandOutput, what: &str) -> Json {
-    let record: Json = serde_json::from_str(&said.out).expect(what);
+fn outputs(output: &CommandOutput, context: &str) -> Json {
+    let record: Json = serde_json::from_str(&output.out).expect(context);
     record["steps"]["one"]["outputs"].clone()
 }
 
@@ -145,28 +148,28 @@ fn outputs(said: &CommandOutput, what: &str) -> Json {
 fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
     let project = TestProject::interrupted(TWO_STEPS);
     let expected = json!({"value": "first"});
-    corrupt_each_file(&project, ".dagmar/live/r", |harm, what, file| {
+    corrupt_each_file(&project, ".dagmar/live/r", |corruption, context, file| {
         let show = project.dagmar(&["show", "r", "-o", "json"]);
-        let is_shown = is_answer(&show, what);
+        let is_shown = has_succeeded(&show, context);
         if is_shown {
-            assert_eq!(outputs(&show, what), expected, "{what}");
+            assert_eq!(outputs(&show, context), expected, "{context}");
         }
-        if matches!(harm, FileCorruption::Swapped { .. }) {
+        if matches!(corruption, FileCorruption::Swapped { .. }) {
             return;
         }
-        check_others(&project, what);
+        check_others(&project, context);
         let logs = project.dagmar(&["logs", "r/one"]);
-        if is_answer(&logs, what) {
-            assert_eq!(logs.out, "said by one\n", "{what}");
+        if has_succeeded(&logs, context) {
+            assert_eq!(logs.out, "said by one\n", "{context}");
         }
         let resume = project.dagmar(&["resume", "r"]);
-        if is_answer(&resume, what) {
-            assert!(is_shown, "{what}: {show:?}");
+        if has_succeeded(&resume, context) {
+            assert!(is_shown, "{context}: {show:?}");
             let end = project.dagmar(&["show", "r", "-o", "json"]);
-            assert_eq!(outputs(&end, what), expected, "{what}");
-            assert_eq!(project.live(), [""; 0], "{what}");
+            assert_eq!(outputs(&end, context), expected, "{context}");
+            assert_eq!(project.live_runs(), [""; 0], "{context}");
         } else {
-            assert!(file.exists() || project.live() == ["r"], "{what}: it is lost");
+            assert!(file.exists() || project.live_runs() == ["r"], "{context}: it is lost");
         }
     });
     // After the repair, the run can be resumed.
@@ -178,39 +181,41 @@ fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
 fn damaged_records_are_reported_by_every_command() {
     let project =
         TestProject::interrupted(&TWO_STEPS.replace("two: {", "two: {idempotent: false, "));
-    let (dagmar, kept) = (project.path(".dagmar"), project.path("kept"));
-    copy(&dagmar, &kept);
+    let (dagmar, backup) = (project.path(".dagmar"), project.path("kept"));
+    copy(&dagmar, &backup);
     let file = project.path(".dagmar/live/r/records");
-    let cuts = [0, 100, 150].map(|to| FileCorruption::Cut { to });
-    for harm in
-        [FileCorruption::Flipped { at: 100, by: 1 }, FileCorruption::Gone].into_iter().chain(cuts)
+    let truncations = [0, 100, 150].map(|to| FileCorruption::Truncated { to });
+    for corruption in [FileCorruption::Flipped { at: 100, by: 1 }, FileCorruption::Deleted]
+        .into_iter()
+        .chain(truncations)
     {
-        harm.inflict(&file);
+        corruption.apply(&file);
         for command in [&["show", "r"][..], &["why", "r/two"], &["logs", "r"], &["resume", "r"]] {
-            let said = project.dagmar(command);
-            assert!(!is_answer(&said, "damage"), "{harm:?} {command:?}: {said:?}");
-            assert!(said.err.contains("E0901"), "{harm:?} {command:?}: {said:?}");
-            assert!(said.err.contains(".dagmar/live/r/records"), "{command:?}: {said:?}");
+            let output = project.dagmar(command);
+            assert!(!has_succeeded(&output, "damage"), "{corruption:?} {command:?}: {output:?}");
+            assert!(output.err.contains("E0901"), "{corruption:?} {command:?}: {output:?}");
+            assert!(output.err.contains(".dagmar/live/r/records"), "{command:?}: {output:?}");
         }
-        assert_eq!(project.read("ran"), "two\n", "{harm:?}");
+        assert_eq!(project.read("ran"), "two\n", "{corruption:?}");
         // Removing the file, as the help says, lets the run continue.
-        match file.exists() {
-            true => fs::rename(&file, file.with_extension("damaged")).expect("it can be moved"),
-            false => fs::write(file.with_extension("damaged"), "").expect("it can be made"),
+        if file.exists() {
+            fs::rename(&file, file.with_extension("damaged")).expect("it can be moved")
+        } else {
+            fs::write(file.with_extension("damaged"), "").expect("it can be made")
         }
         // The step may have started, so it must not start again.
-        let said = project.dagmar(&["resume", "r"]);
-        assert_eq!(said.code, Some(1), "{harm:?}: {said:?}");
-        assert!(said.err.contains("may not be started twice"), "{harm:?}: {said:?}");
-        assert_eq!(project.read("ran"), "two\n", "{harm:?}");
+        let output = project.dagmar(&["resume", "r"]);
+        assert_eq!(output.code, Some(1), "{corruption:?}: {output:?}");
+        assert!(output.err.contains("may not be started twice"), "{corruption:?}: {output:?}");
+        assert_eq!(project.read("ran"), "two\n", "{corruption:?}");
         fs::remove_dir_all(&dagmar).expect("it can be removed");
-        copy(&kept, &dagmar);
+        copy(&backup, &dagmar);
     }
     // Without a readable note, the run continues.
     let note = project.path(".dagmar/live/r/records.synced");
-    FileCorruption::Flipped { at: 30, by: 1 }.inflict(&note);
-    let said = project.dagmar(&["resume", "r"]);
-    assert!(said.err.contains("E0901") && said.err.contains("records.synced"), "{said:?}");
+    FileCorruption::Flipped { at: 30, by: 1 }.apply(&note);
+    let output = project.dagmar(&["resume", "r"]);
+    assert!(output.err.contains("E0901") && output.err.contains("records.synced"), "{output:?}");
     fs::remove_file(&note).expect("as the help says");
     let why = project.dagmar(&["why", "r/two"]);
     assert!(why.out.contains("may not be started twice"), "{why:?}");
@@ -226,21 +231,21 @@ fn damage_to_an_archive_is_reported_and_affects_no_other() {
     for run in ["other", "r"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
-    let truth = project.dagmar(&["show", "r", "-o", "json"]);
-    corrupt_each_file(&project, ".dagmar/runs/r/0", |_, what, _| {
-        check_others(&project, what);
+    let expected = project.dagmar(&["show", "r", "-o", "json"]);
+    corrupt_each_file(&project, ".dagmar/runs/r/0", |_, context, _| {
+        check_others(&project, context);
         let show = project.dagmar(&["show", "r", "-o", "json"]);
-        if is_answer(&show, what) {
-            assert_eq!(show.out, truth.out, "{what}");
+        if has_succeeded(&show, context) {
+            assert_eq!(show.out, expected.out, "{context}");
         }
         let logs = project.dagmar(&["logs", "r/one"]);
-        if is_answer(&logs, what) {
-            assert_eq!(logs.out, "said by one\n", "{what}");
+        if has_succeeded(&logs, context) {
+            assert_eq!(logs.out, "said by one\n", "{context}");
         }
-        let again = project.dagmar(&["run", "--run-id", "r"]);
-        assert!(again.err.contains("E0301"), "{what}: its name is free: {again:?}");
+        let rerun = project.dagmar(&["run", "--run-id", "r"]);
+        assert!(rerun.err.contains("E0301"), "{context}: its name is free: {rerun:?}");
     });
-    assert_eq!(project.dagmar(&["show", "r", "-o", "json"]).out, truth.out);
+    assert_eq!(project.dagmar(&["show", "r", "-o", "json"]).out, expected.out);
 }
 
 #[test]
@@ -250,12 +255,12 @@ fn damage_to_the_index_loses_nothing() {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
     let index = project.path(".dagmar/index");
-    let whole = fs::read(&index).expect("there is an index");
+    let original = fs::read(&index).expect("there is an index");
     let mut random = SEED;
-    for harm in FileCorruption::sample(&mut random, whole.len()) {
-        harm.inflict(&index);
-        check_others(&project, &format!("{harm:?}, seed {SEED}"));
-        fs::write(&index, &whole).expect("the index can be written");
+    for corruption in FileCorruption::sample(&mut random, original.len()) {
+        corruption.apply(&index);
+        check_others(&project, &format!("{corruption:?}, seed {SEED}"));
+        fs::write(&index, &original).expect("the index can be written");
     }
 }
 
@@ -268,7 +273,7 @@ fn a_damaged_archive_is_written_again_while_its_log_exists() {
     project.write(".dagmar/runs/r/0/manifest", "this is no manifest");
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
-    let record = project.record("r").expect("there is an archive");
+    let record = project.run_log("r").expect("there is an archive");
     assert_eq!(record["status"], "SUCCESS");
     let aside = project.read(".dagmar/runs/r/0.damaged-0/manifest");
     assert_eq!(aside, "this is no manifest", "nothing is thrown away");
@@ -281,8 +286,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 
 fn copy(from: &Path, to: &Path) {
     for file in files(from) {
-        let target = to.join(file.strip_prefix(from).expect("it lies in it"));
-        fs::create_dir_all(target.parent().expect("it lies in something")).expect("can be made");
+        let target = to.join(file.strip_prefix(from).expect("the file is below the source"));
+        fs::create_dir_all(target.parent().expect("a parent directory")).expect("can be made");
         fs::copy(&file, &target).expect("it can be copied");
     }
 }
@@ -300,7 +305,7 @@ steps:
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let texts = files(&project.path(".dagmar/catalog"));
     let text = texts.iter().find(|file| fs::metadata(file).is_ok_and(|it| it.len() > 20_000));
-    FileCorruption::Flipped { at: 9, by: 1 }.inflict(text.expect("the value has a file"));
+    FileCorruption::Flipped { at: 9, by: 1 }.apply(text.expect("the value has a file"));
     project.write("ok", "");
     let failed = project.dagmar(&["retry", "r"]);
     assert_eq!(failed.code, Some(1), "{failed:?}");

@@ -4,7 +4,7 @@ use crate::support::project::TestProject;
 
 /// `victim` names the process that the step kills. Each start is logged, and then the step waits to
 /// be killed.
-fn killer(victim: &str) -> String {
+fn killer_pipeline(victim: &str) -> String {
     format!(
         "
 steps:
@@ -20,14 +20,14 @@ steps:
     )
 }
 
-fn deaths(project: &TestProject) -> usize {
+fn crash_count(project: &TestProject) -> usize {
     project.read("ran").lines().filter(|line| *line == "kills").count()
 }
 
 #[track_caller]
-fn check_blame(project: &TestProject) {
-    assert_eq!(deaths(project), 5);
-    let record = project.record("r").expect("the run has ended");
+fn assert_only_killer_failed(project: &TestProject) {
+    assert_eq!(crash_count(project), 5);
+    let record = project.run_log("r").expect("the run has ended");
     assert_eq!(record["steps"]["beside"]["status"], "SUCCESS", "{record}");
     assert_eq!(record["steps"]["kills"]["status"], "FAIL", "{record}");
     let shown = project.dagmar(&["show", "r"]).out;
@@ -35,26 +35,27 @@ fn check_blame(project: &TestProject) {
 }
 
 #[test]
-fn a_step_that_kills_its_supervisor_fails_at_the_fifth_death() {
-    let project = TestProject::with(&killer("$PPID"));
-    let done = project.dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(done.code, Some(1), "{}", done.err);
-    check_blame(&project);
+fn a_step_that_kills_its_supervisor_fails_after_five_crashes() {
+    let project = TestProject::with(&killer_pipeline("$PPID"));
+    let output = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(output.code, Some(1), "{}", output.err);
+    assert_only_killer_failed(&project);
 }
 
 #[test]
-fn a_step_that_kills_its_owner_fails_at_the_fifth_death() {
+fn a_step_that_kills_its_owner_fails_after_five_crashes() {
     // The owner is the parent of the supervisor, which is the parent of the step.
-    let project =
-        TestProject::with(&killer("$(sed 's/.*) . \\([0-9]*\\) .*/\\1/' /proc/$PPID/stat)"));
-    let mut done = project.dagmar(&["run", "--run-id", "r"]);
-    for life in 1..=5 {
-        assert_eq!((done.code, deaths(&project)), (None, life), "{}", done.err);
-        project.until_nothing_runs();
-        done = project.dagmar(&["resume", "r"]);
+    let project = TestProject::with(&killer_pipeline(
+        "$(sed 's/.*) . \\([0-9]*\\) .*/\\1/' /proc/$PPID/stat)",
+    ));
+    let mut output = project.dagmar(&["run", "--run-id", "r"]);
+    for crashes in 1..=5 {
+        assert_eq!((output.code, crash_count(&project)), (None, crashes), "{}", output.err);
+        project.wait_until_idle();
+        output = project.dagmar(&["resume", "r"]);
     }
-    assert_eq!(done.code, Some(1), "{}", done.err);
-    check_blame(&project);
+    assert_eq!(output.code, Some(1), "{}", output.err);
+    assert_only_killer_failed(&project);
 }
 
 /// The supervisor may open no more files for two seconds.
@@ -74,10 +75,10 @@ steps:
   after: {command: 'echo after >> ran', needs: [gate]}
 ",
     );
-    let done = project.dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(done.code, Some(0), "{}", done.err);
+    let output = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(project.read("ran"), "after\n");
-    let record = project.record("r").expect("the run has ended");
+    let record = project.run_log("r").expect("the run has ended");
     let attempts = record["steps"]["after"]["attempts"].as_array().map(Vec::len);
     assert_eq!(attempts, Some(1), "no attempt was spent: {record}");
 }

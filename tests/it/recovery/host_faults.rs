@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
 /// Each step waits for a file of its own name.
 const WAITING: &str = "
@@ -22,45 +22,45 @@ fn block(project: &TestProject, directory: &str) {
 
 fn unblock(project: &TestProject, directory: &str) {
     project.remove(directory);
-    fs::rename(project.path("aside"), project.path(directory)).expect("the room can be written");
+    fs::rename(project.path("aside"), project.path(directory)).expect("the directory is writable");
 }
 
 #[test]
 fn a_step_waits_while_its_host_cannot_start_it_and_why_says_so() {
     let project = TestProject::with(WAITING);
-    let owner = project.begin("r");
-    until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
+    let owner = project.start_run("r");
+    wait_until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
     // Only new parameters are blocked: the first step's outputs are stored next to them.
     let tasks = ".dagmar/live/r/tasks";
-    let parameters = format!("{tasks}/{}/parameters", project.names(tasks)[0]);
+    let parameters = format!("{tasks}/{}/parameters", project.list(tasks)[0]);
     block(&project, &parameters);
     project.write("one", "");
-    until("`why` names the fault", || {
+    wait_until("`why` names the fault", || {
         let why = project.dagmar(&["why", "r"]).out;
         why.contains("no step can start on this host: cannot write the parameters").then_some(())
     });
     unblock(&project, &parameters);
     project.write("two", "");
-    let done = owner.end();
-    assert_eq!(done.code, Some(0), "{}", done.err);
+    let output = owner.wait();
+    assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(project.read("ran"), "one\ntwo\n");
-    assert!(done.err.contains("no step can start now: cannot write"), "{}", done.err);
-    assert!(done.err.contains("steps can start again"), "{}", done.err);
+    assert!(output.err.contains("no step can start now: cannot write"), "{}", output.err);
+    assert!(output.err.contains("steps can start again"), "{}", output.err);
 }
 
 #[test]
 fn output_that_cannot_be_written_is_reported_at_the_end() {
     let project = TestProject::with(WAITING);
-    let owner = project.begin("r");
-    until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
+    let owner = project.start_run("r");
+    wait_until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
     let logs = ".dagmar/live/r/logs";
     block(&project, logs);
     project.write("one", "");
-    until("the second step runs", || (project.read("ran") == "one\ntwo\n").then_some(()));
+    wait_until("the second step runs", || (project.read("ran") == "one\ntwo\n").then_some(()));
     unblock(&project, logs);
     project.write("two", "");
-    let done = owner.end();
-    assert_eq!(done.code, Some(0), "{}", done.err);
+    let output = owner.wait();
+    assert_eq!(output.code, Some(0), "{}", output.err);
     let warning = "warning: some output of its steps is lost: cannot write to";
-    assert!(done.err.contains(warning), "{}", done.err);
+    assert!(output.err.contains(warning), "{}", output.err);
 }

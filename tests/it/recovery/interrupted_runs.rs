@@ -5,10 +5,10 @@ use std::process::{Child, Stdio};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use crate::support::project::{TestProject, until};
+use crate::support::project::{TestProject, wait_until};
 
 /// More output than a pipe and its reader hold.
-const LOUD: &str = "
+const LARGE_OUTPUT: &str = "
 steps:
   loud: {command: 'seq 100000'}
   last: {needs: [loud], command: 'echo begun >> ran; until [ -e go ]; do sleep 0.01; done'}
@@ -16,12 +16,12 @@ steps:
 const READERS: usize = 6;
 
 /// A run whose owner was killed during its last step.
-fn interrupted(project: &TestProject) {
-    let owner = project.begin("r");
-    until("its last step begins", || (!project.read("ran").is_empty()).then_some(()));
+fn interrupt(project: &TestProject) {
+    let owner = project.start_run("r");
+    wait_until("its last step starts", || (!project.read("ran").is_empty()).then_some(()));
     owner.signal(Signal::KILL);
-    owner.end();
-    project.until_nothing_runs();
+    owner.wait();
+    project.wait_until_idle();
 }
 
 /// A reader of the run's output that blocks, since nobody reads what it prints.
@@ -30,24 +30,24 @@ fn slow_reader(project: &TestProject) -> Child {
     let mut reader = reader.stdout(Stdio::piped()).spawn().expect("the program starts");
     let mut first = [0; 16];
     let out = reader.stdout.as_mut().expect("its stdout is ours");
-    std::io::Read::read_exact(out, &mut first).expect("it prints what was said");
+    std::io::Read::read_exact(out, &mut first).expect("it prints the output");
     assert!(first.starts_with(b"loud | 1\n"), "{first:?}");
     reader
 }
 
 #[test]
 fn readers_of_an_interrupted_run_block_neither_each_other_nor_resume() {
-    let project = TestProject::with(LOUD);
-    interrupted(&project);
+    let project = TestProject::with(LARGE_OUTPUT);
+    interrupt(&project);
     let mut slow = slow_reader(&project);
     let ls = project.dagmar(&["ls", "-o", "json"]);
     let listed: Json = serde_json::from_str(&ls.out).expect("stdout is JSON");
     assert_eq!(listed[0]["status"], "INTERRUPTED", "{listed}");
     let others: Vec<_> = (0..READERS).map(|_| project.start(&["show", "r"])).collect();
     for other in others {
-        let said = other.end();
-        assert_eq!((said.code, &*said.err), (Some(0), ""), "{}", said.out);
-        assert!(said.out.contains("interrupted"), "{}", said.out);
+        let output = other.wait();
+        assert_eq!((output.code, &*output.err), (Some(0), ""), "{}", output.out);
+        assert!(output.out.contains("interrupted"), "{}", output.out);
     }
     project.write("go", "");
     let resumed = project.dagmar(&["resume", "r"]);

@@ -5,7 +5,7 @@ use std::process::Command;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use crate::support::project::{RunningCommand, TestProject, signal, until};
+use crate::support::project::{RunningCommand, TestProject, signal, wait_until};
 
 /// Number of rounds, each of which kills the owner at a different time.
 const ROUNDS: u64 = 12;
@@ -28,7 +28,7 @@ steps:
   three: {needs: [two, many], command: 'echo three >> ran; sleep 0.03'}
   four: {needs: [three], command: 'echo four >> ran'}
 ";
-const ALL: [&str; 7] = ["one", "two", "many.a", "many.b", "many.c", "three", "four"];
+const STEP_NAMES: [&str; 7] = ["one", "two", "many.a", "many.b", "many.c", "three", "four"];
 
 #[test]
 fn an_owner_killed_at_any_moment_loses_nothing() {
@@ -36,74 +36,82 @@ fn an_owner_killed_at_any_moment_loses_nothing() {
         let project = TestProject::with(STEPS);
         let mut owner = project.start(&["run", "--run-id", "r"]);
         // The first kill hits the run, the second one its `resume`.
-        for moment in [round * 20 + 5, round * 13 % 100 + 10] {
-            std::thread::sleep(std::time::Duration::from_millis(moment));
+        for kill_at in [round * 20 + 5, round * 13 % 100 + 10] {
+            std::thread::sleep(std::time::Duration::from_millis(kill_at));
             owner.signal(Signal::KILL);
-            owner.end();
-            project.until_nothing_runs();
-            check_finished(&project, round);
+            owner.wait();
+            project.wait_until_idle();
+            record_finished(&project, round);
             owner = project.start(&["resume", "r"]);
         }
-        let resumed = owner.end();
+        let resumed = owner.wait();
         check_end(&project, round, resumed.code, &resumed.err);
     }
 }
 
 /// Records how often each finished step had started. The end of the test checks that the number has
 /// not grown.
-fn check_finished(project: &TestProject, round: u64) {
+fn record_finished(project: &TestProject, round: u64) {
     let mut finished = Vec::new();
-    if let Some(record) = project.record("r") {
+    if let Some(record) = project.run_log("r") {
         for (name, step) in steps(&record) {
             if step["status"] == "SUCCESS" {
                 finished.push(name);
             }
         }
     }
-    let ran = project.read("ran");
+    let starts_log = project.read("ran");
     let mut known = project.read("finished");
     for name in &finished {
-        let begun = times(&ran, name);
-        assert!(begun >= 1, "round {round}: {name} is recorded; ran:\n{ran}");
-        known.push_str(&format!("{name} {begun}\n"));
+        let starts = count_starts(&starts_log, name);
+        assert!(starts >= 1, "round {round}: {name} is recorded; ran:\n{starts_log}");
+        known.push_str(&format!("{name} {starts}\n"));
     }
     project.write("finished", &known);
 }
 
 fn check_end(project: &TestProject, round: u64, code: Option<i32>, err: &str) {
-    if project.record("r").is_none() {
+    if project.run_log("r").is_none() {
         // The kill came before any acknowledgement: the run does not exist, and its name is free.
         assert_eq!(code, Some(7), "round {round}: {err}");
         assert_eq!(project.read("ran"), "", "round {round}");
-        let again = project.dagmar(&["run", "--run-id", "r"]);
-        assert_eq!(again.code, Some(0), "round {round}: {}", again.err);
+        let rerun = project.dagmar(&["run", "--run-id", "r"]);
+        assert_eq!(rerun.code, Some(0), "round {round}: {}", rerun.err);
     } else if code != Some(0) {
         // The run had ended before the last kill, and its archive exists.
         assert!(err.contains("E0302"), "round {round}: {code:?} {err}");
     }
-    let record = project.record("r").expect("it has ended");
+    let record = project.run_log("r").expect("it has ended");
     assert_eq!(record["status"], "SUCCESS", "round {round}: {err}");
-    let (ran, finished) = (project.read("ran"), project.read("finished"));
-    for name in ALL {
-        let begun = times(&ran, name);
-        assert!(begun >= 1, "round {round}: {name} never ran");
-        let noted = finished.lines().filter_map(|line| line.rsplit_once(' '));
-        for (_, before) in noted.filter(|(noted, _)| *noted == name) {
-            assert_eq!(before, begun.to_string(), "round {round}: {name} ran again:\n{ran}");
+    let (starts_log, finished) = (project.read("ran"), project.read("finished"));
+    for name in STEP_NAMES {
+        let starts = count_starts(&starts_log, name);
+        assert!(starts >= 1, "round {round}: {name} never ran");
+        let recorded = finished.lines().filter_map(|line| line.rsplit_once(' '));
+        for (_, before) in recorded.filter(|(recorded, _)| *recorded == name) {
+            assert_eq!(
+                before,
+                starts.to_string(),
+                "round {round}: {name} ran again:\n{starts_log}"
+            );
         }
     }
     for (name, step) in steps(&record) {
         let attempts = step["attempts"].as_array().expect("it was tried");
-        let told = attempts.iter().filter(|one| one["status"] != "CANCELLED").count();
-        let begun = times(&ran, &name);
-        assert!(told >= begun, "round {round}: {name} began {begun} times: {attempts:?}\n{ran}");
+        let recorded_attempts =
+            attempts.iter().filter(|attempt| attempt["status"] != "CANCELLED").count();
+        let starts = count_starts(&starts_log, &name);
+        assert!(
+            recorded_attempts >= starts,
+            "round {round}: {name} began {starts} times: {attempts:?}\n{starts_log}"
+        );
     }
-    assert_eq!(project.live(), [""; 0], "round {round}");
-    project.until_nothing_runs();
+    assert_eq!(project.live_runs(), [""; 0], "round {round}");
+    project.wait_until_idle();
 }
 
-fn times(ran: &str, name: &str) -> usize {
-    ran.lines().filter(|line| *line == name).count()
+fn count_starts(starts_log: &str, name: &str) -> usize {
+    starts_log.lines().filter(|line| *line == name).count()
 }
 
 /// The steps of a run log that run commands, under the names that they write.
@@ -124,13 +132,13 @@ fn steps(record: &Json) -> Vec<(String, &Json)> {
 
 /// Steps that are shorter than a log write, so that many outcomes are in flight when the owner
 /// dies. Each writes its number when it runs.
-const SHORT: u32 = 400;
+const SHORT_STEPS: u32 = 400;
 /// Steps that may run at the moment of a kill, or whose exit the owner has not yet read.
 const RUNNING_MAX: usize = 8;
 
 #[test]
 fn finished_short_steps_do_not_run_again() {
-    check_short_steps(&["run", "--run-id", "r"], RUNNING_MAX, TestProject::until_nothing_runs);
+    check_short_steps(&["run", "--run-id", "r"], RUNNING_MAX, TestProject::wait_until_idle);
 }
 
 /// The supervisor may still be reaping the killed owner's steps when the next owner starts.
@@ -140,8 +148,8 @@ fn a_resume_right_after_a_kill_repeats_only_the_step_that_ran() {
 }
 
 /// Kills a run of many steps three times. Each kill may repeat some steps, and loses none.
-fn check_short_steps(run: &[&str], again_max: usize, before_resume: fn(&TestProject)) {
-    let items: Vec<String> = (0..SHORT).map(|item| item.to_string()).collect();
+fn check_short_steps(run: &[&str], repeats_max: usize, before_resume: fn(&TestProject)) {
+    let items: Vec<String> = (0..SHORT_STEPS).map(|item| item.to_string()).collect();
     let project = TestProject::with(&format!(
         "
 parameters:
@@ -163,21 +171,26 @@ steps:
     ));
     let mut owner = project.start(run);
     let mut kills = 0;
-    for moment in [60, 170, 300] {
-        let has_run = || project.read("ran").lines().count() >= moment;
-        until("enough steps ran", || has_run().then_some(()));
+    for kill_at in [60, 170, 300] {
+        let has_run = || project.read("ran").lines().count() >= kill_at;
+        wait_until("enough steps ran", || has_run().then_some(()));
         owner.signal(Signal::KILL);
-        owner.end();
+        owner.wait();
         before_resume(&project);
         kills += 1;
         owner = project.start(&["resume", "r"]);
     }
-    let resumed = owner.end();
+    let resumed = owner.wait();
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
-    let ran = project.read("ran");
-    let again: Vec<&String> = items.iter().filter(|item| times(&ran, item) != 1).collect();
-    assert!(items.iter().all(|item| times(&ran, item) >= 1));
-    assert!(again.len() <= kills * again_max, "{} steps ran again: {again:?}", again.len());
+    let starts_log = project.read("ran");
+    let repeated: Vec<&String> =
+        items.iter().filter(|item| count_starts(&starts_log, item) != 1).collect();
+    assert!(items.iter().all(|item| count_starts(&starts_log, item) >= 1));
+    assert!(
+        repeated.len() <= kills * repeats_max,
+        "{} steps ran again: {repeated:?}",
+        repeated.len()
+    );
 }
 
 const HELD: &str = "
@@ -190,33 +203,33 @@ steps:
   after: {needs: [hold], command: 'echo after >> ran'}
 ";
 
-fn begin_held(project: &TestProject) -> RunningCommand {
-    let owner = project.begin("r");
-    until("the step runs", || (project.read("ran") == "hold\n").then_some(()));
+fn start_held(project: &TestProject) -> RunningCommand {
+    let owner = project.start_run("r");
+    wait_until("the step runs", || (project.read("ran") == "hold\n").then_some(()));
     owner
 }
 
 #[test]
 fn a_step_whose_supervisor_is_killed_runs_again() {
     let project = TestProject::with(HELD);
-    let owner = begin_held(&project);
+    let owner = start_held(&project);
     let supervisors = project.processes_of("__supervisor");
     assert_eq!(supervisors.len(), 1);
     signal(supervisors[0], Signal::KILL);
-    until("it runs again", || (project.read("ran") == "hold\nhold\n").then_some(()));
+    wait_until("it runs again", || (project.read("ran") == "hold\nhold\n").then_some(()));
     project.write("go", "");
-    let done = owner.end();
-    assert_eq!(done.code, Some(0), "{}", done.err);
+    let output = owner.wait();
+    assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(project.read("ran"), "hold\nhold\nafter\n");
-    let record = project.record("r").expect("it has ended");
+    let record = project.run_log("r").expect("it has ended");
     check_attempts(&record, "hold", &[("LOST", 1), ("SUCCESS", 1)]);
-    let told = project.dagmar(&["logs", "r/hold"]);
-    assert_eq!(told.out, "held\n", "{}", told.err);
+    let logs = project.dagmar(&["logs", "r/hold"]);
+    assert_eq!(logs.out, "held\n", "{}", logs.err);
     let shown = project.dagmar(&["show", "r"]);
     assert!(shown.out.contains("lost once"), "{}", shown.out);
-    project.until_nothing_runs();
-    let notices = done.err.matches("the supervisor process died").count();
-    assert_eq!(notices, 1, "{}", done.err);
+    project.wait_until_idle();
+    let warnings = output.err.matches("the supervisor process died").count();
+    assert_eq!(warnings, 1, "{}", output.err);
 }
 
 #[test]
@@ -225,32 +238,32 @@ fn a_failure_before_a_lost_attempt_is_recorded_once() {
         .replace("  hold:\n", "  hold:\n    max_attempts: 3\n")
         .replace("hold >> ran\n", "hold >> ran; [ -e failed ] || { touch failed; exit 4; }\n");
     let project = TestProject::with(&failing);
-    let owner = project.begin("r");
-    until("it is tried again", || (project.read("ran") == "hold\nhold\n").then_some(()));
+    let owner = project.start_run("r");
+    wait_until("it is tried again", || (project.read("ran") == "hold\nhold\n").then_some(()));
     signal(project.processes_of("__supervisor")[0], Signal::KILL);
-    until("it runs again", || (project.read("ran") == "hold\n".repeat(3)).then_some(()));
+    wait_until("it runs again", || (project.read("ran") == "hold\n".repeat(3)).then_some(()));
     project.write("go", "");
-    let done = owner.end();
-    assert_eq!(done.code, Some(0), "{}", done.err);
-    assert_eq!(done.err.matches(" hold:1 FAILED ").count(), 1, "{}", done.err);
+    let output = owner.wait();
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    assert_eq!(output.err.matches(" hold:1 FAILED ").count(), 1, "{}", output.err);
 }
 
 #[test]
 fn steps_of_a_killed_owner_are_recorded_as_lost() {
     let project = TestProject::with(HELD);
-    let mut owner = begin_held(&project);
-    for life in 2..4 {
+    let mut owner = start_held(&project);
+    for starts in 2..4 {
         owner.signal(Signal::KILL);
-        owner.end();
-        project.until_nothing_runs();
+        owner.wait();
+        project.wait_until_idle();
         owner = project.start(&["resume", "r"]);
-        let lines = "hold\n".repeat(life);
-        until("it runs again", || (project.read("ran") == lines).then_some(()));
+        let lines = "hold\n".repeat(starts);
+        wait_until("it runs again", || (project.read("ran") == lines).then_some(()));
     }
     project.write("go", "");
-    let done = owner.end();
-    assert_eq!(done.code, Some(0), "{}", done.err);
-    let record = project.record("r").expect("it has ended");
+    let output = owner.wait();
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    let record = project.run_log("r").expect("it has ended");
     check_attempts(&record, "hold", &[("LOST", 1), ("LOST", 1), ("SUCCESS", 1)]);
     check_attempts(&record, "after", &[("SUCCESS", 1)]);
     assert!(project.dagmar(&["show", "r"]).out.contains("lost 2 times"));
@@ -261,19 +274,22 @@ fn check_attempts(record: &Json, step: &str, expected: &[(&str, u64)]) {
     let attempts = record["steps"][step]["attempts"].as_array().expect("it was tried");
     let found: Vec<_> = attempts
         .iter()
-        .map(|one| (one["status"].as_str().unwrap_or(""), one["attempt_number"].as_u64()))
+        .map(|attempt| {
+            (attempt["status"].as_str().unwrap_or(""), attempt["attempt_number"].as_u64())
+        })
         .collect();
-    let expected: Vec<_> = expected.iter().map(|(word, number)| (*word, Some(*number))).collect();
+    let expected: Vec<_> =
+        expected.iter().map(|(status, number)| (*status, Some(*number))).collect();
     assert_eq!(found, expected, "{step}: {attempts:?}");
 }
 
 #[test]
 fn the_first_interrupt_cancels_and_leaves_an_archive() {
     let project = TestProject::with(HELD);
-    let owner = begin_held(&project);
+    let owner = start_held(&project);
     owner.signal(Signal::INT);
-    let done = owner.end();
-    assert_eq!(done.code, Some(3), "{}", done.err);
+    let output = owner.wait();
+    assert_eq!(output.code, Some(3), "{}", output.err);
     check_cancelled(&project);
 }
 
@@ -282,18 +298,18 @@ fn the_second_interrupt_kills_and_resume_records_the_end() {
     // This step ignores TERM, so a graceful end would take its whole grace period.
     let stubborn = HELD.replace("echo hold >>", "trap '' TERM; echo hold >>");
     let project = TestProject::with(&stubborn);
-    let mut owner = begin_held(&project);
+    let mut owner = start_held(&project);
     owner.signal(Signal::INT);
-    until("the cancel is durable", || {
+    wait_until("the cancel is durable", || {
         project.dagmar(&["show", "r"]).out.contains("cancel").then_some(())
     });
-    assert!(!owner.has_ended(), "the step gave way");
+    assert!(!owner.has_exited(), "the step exited on TERM");
     owner.signal(Signal::INT);
-    let done = owner.end();
-    assert!(done.code.is_some_and(|code| code != 0), "{done:?}");
-    assert!(done.err.contains("dagmar resume r"), "{}", done.err);
-    project.until_nothing_runs();
-    assert_eq!(project.live(), ["r"]);
+    let output = owner.wait();
+    assert!(output.code.is_some_and(|code| code != 0), "{output:?}");
+    assert!(output.err.contains("dagmar resume r"), "{}", output.err);
+    project.wait_until_idle();
+    assert_eq!(project.live_runs(), ["r"]);
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(3), "{}", resumed.err);
     check_cancelled(&project);
@@ -301,9 +317,9 @@ fn the_second_interrupt_kills_and_resume_records_the_end() {
 
 fn check_cancelled(project: &TestProject) {
     assert_eq!(project.read("ran"), "hold\n");
-    assert_eq!(project.live(), [""; 0]);
-    project.until_nothing_runs();
-    let record = project.record("r").expect("there is an archive");
+    assert_eq!(project.live_runs(), [""; 0]);
+    project.wait_until_idle();
+    let record = project.run_log("r").expect("there is an archive");
     assert_eq!(record["status"], "CANCELLED");
     assert_eq!(record["steps"]["hold"]["status"], "CANCELLED");
     assert_eq!(record["steps"]["after"]["message"], "upstream cancelled: hold");
@@ -323,26 +339,26 @@ steps:
     branch: {steps: {pay: {idempotent: false, command: 'echo $item >> ran; sleep 0.05'}}}
 ",
     );
-    for most in (26..38).step_by(2) {
+    for limit in (26..38).step_by(2) {
         project.write("ran", "");
-        let run = format!("ulimit -n {most}; exec \"$0\" run -q -j 16");
+        let run = format!("ulimit -n {limit}; exec \"$0\" run -q -j 16");
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &run]).arg(env!("CARGO_BIN_EXE_test-dagmar"));
-        let said = shell.current_dir(project.path("")).output().expect("there is a shell");
-        let ran = project.read("ran");
-        let mut items: Vec<&str> = ran.lines().collect();
+        let output = shell.current_dir(project.path("")).output().expect("there is a shell");
+        let starts_log = project.read("ran");
+        let mut items: Vec<&str> = starts_log.lines().collect();
         let all = items.len();
         items.sort_unstable();
         items.dedup();
-        assert_eq!(items.len(), all, "{most} files: {}", String::from_utf8_lossy(&said.stderr));
+        assert_eq!(items.len(), all, "{limit} files: {}", String::from_utf8_lossy(&output.stderr));
     }
 }
 
 #[test]
 fn a_cancel_reaches_the_steps_of_a_stopped_supervisor() {
     let project = TestProject::with(HELD);
-    let owner = begin_held(&project);
+    let owner = start_held(&project);
     signal(project.processes_of("__supervisor")[0], Signal::STOP);
     assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
-    assert_eq!(owner.end().code, Some(3), "the run is cancelled");
+    assert_eq!(owner.wait().code, Some(3), "the run is cancelled");
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::Signal;
 use walkdir::WalkDir;
 
-use crate::support::project::{TWO_STEPS, TestProject, until};
+use crate::support::project::{TWO_STEPS, TestProject, wait_until};
 
 const PIPELINE: &str = "
 steps:
@@ -23,54 +23,55 @@ const KILLS: usize = 3;
 
 /// Asserts that the result of run `r` stays, that nothing runs again, and that leftovers go away.
 #[track_caller]
-fn check(project: &TestProject, what: &str) {
+fn check(project: &TestProject, context: &str) {
     let has_archive = project.path(".dagmar/runs/r/0").exists();
-    let shown = project.record("r").unwrap_or_else(|| panic!("{what}: it is lost"));
+    let shown = project.run_log("r").unwrap_or_else(|| panic!("{context}: it is lost"));
     // The result is not reported before the archive exists.
     let is_known = shown["status"] == "SUCCESS" || !has_archive;
-    assert!(is_known, "{what}: {}", shown["status"]);
+    assert!(is_known, "{context}: {}", shown["status"]);
     let resumed = project.dagmar(&["resume", "r"]);
     let has_ended = resumed.code == Some(0) || resumed.err.contains("E0302");
-    assert!(has_ended, "{what}: {resumed:?}");
-    assert_eq!(project.live(), [""; 0], "{what}");
-    assert_eq!(project.read("ran"), "one\ntwo\n", "{what}: a step ran again");
-    let record = project.record("r").unwrap_or_else(|| panic!("{what}: its end is lost"));
-    assert_eq!(record["status"], "SUCCESS", "{what}");
-    assert_eq!(record["steps"]["one"]["outputs"]["value"], "first", "{what}");
-    assert!(!has_archive || record == shown, "{what}: it is told otherwise");
+    assert!(has_ended, "{context}: {resumed:?}");
+    assert_eq!(project.live_runs(), [""; 0], "{context}");
+    assert_eq!(project.read("ran"), "one\ntwo\n", "{context}: a step ran again");
+    let record = project.run_log("r").unwrap_or_else(|| panic!("{context}: its end is lost"));
+    assert_eq!(record["status"], "SUCCESS", "{context}");
+    assert_eq!(record["steps"]["one"]["outputs"]["value"], "first", "{context}");
+    assert!(!has_archive || record == shown, "{context}: the run log changed");
     let ls = project.dagmar(&["ls"]);
-    assert_eq!(ls.code, Some(0), "{what}: {ls:?}");
+    assert_eq!(ls.code, Some(0), "{context}: {ls:?}");
     let lines = ls.out.lines().filter(|line| line.starts_with("r ")).count();
-    assert_eq!(lines, 1, "{what}: {ls:?}");
-    assert_eq!(project.dagmar(&["logs", "r/two"]).out, "said by two\n", "{what}");
-    project.until_nothing_runs();
+    assert_eq!(lines, 1, "{context}: {ls:?}");
+    assert_eq!(project.dagmar(&["logs", "r/two"]).out, "said by two\n", "{context}");
+    project.wait_until_idle();
 }
 
 /// Builds every intermediate state of finalization from a run that could not be archived at first.
 #[test]
 fn interrupted_finalization_is_completed_from_every_step() {
     let project = TestProject::with(PIPELINE);
-    let owner = project.begin("r");
+    let owner = project.start_run("r");
     let dagmar = project.path(".dagmar");
     fs::create_dir_all(dagmar.join("runs")).expect("it can be made");
     fs::write(dagmar.join("runs/r"), "in the way").expect("it can be written");
     project.write("go", "");
-    let refused = owner.end();
+    let refused = owner.wait();
     assert_eq!(refused.code, Some(1), "it could not be archived: {refused:?}");
-    project.until_nothing_runs();
-    fs::remove_file(dagmar.join("runs/r")).expect("it is there");
-    let (ended, done) = (project.path("ended"), project.path("done"));
+    project.wait_until_idle();
+    fs::remove_file(dagmar.join("runs/r")).expect("it exists");
+    let (ended, finalized) = (project.path("ended"), project.path("done"));
     copy(&dagmar, &ended);
     check(&project, "nothing was in the way any more");
-    copy(&dagmar, &done);
+    copy(&dagmar, &finalized);
 
     let live = |name: &str| copy(&ended.join("live/r"), &dagmar.join("live").join(name));
     let archive = |part: &str, name: &str| {
-        copy(&done.join("runs/r/0").join(part), &dagmar.join("runs/r").join(name).join(part));
+        copy(&finalized.join("runs/r/0").join(part), &dagmar.join("runs/r").join(name).join(part));
     };
-    let index = |share: usize| {
-        let whole = fs::read(done.join("index")).expect("there is an index");
-        fs::write(dagmar.join("index"), &whole[..whole.len() * share / 4]).expect("it is written");
+    let index = |quarters: usize| {
+        let content = fs::read(finalized.join("index")).expect("there is an index");
+        fs::write(dagmar.join("index"), &content[..content.len() * quarters / 4])
+            .expect("it is written");
     };
     let states: [(&str, &dyn Fn()); 7] = [
         ("nothing of the archive is there", &|| live("r")),
@@ -99,22 +100,22 @@ fn interrupted_finalization_is_completed_from_every_step() {
         ("half of the live directory is gone", &|| {
             live(".ended-r");
             let log = dagmar.join("live/.ended-r/log/log.redb");
-            fs::remove_file(log).expect("it is there");
+            fs::remove_file(log).expect("it exists");
             archive("", "0");
             index(4);
         }),
     ];
-    for (what, make) in states {
+    for (context, set_up) in states {
         fs::remove_dir_all(&dagmar).expect("it can be removed");
         fs::create_dir_all(dagmar.join("live")).expect("it can be made");
-        make();
-        check(&project, what);
+        set_up();
+        check(&project, context);
     }
 }
 
 /// A condition on the directory that becomes true at one step of finalization.
-type Seen = fn(&TestProject) -> bool;
-const END: [(&str, Seen); 4] = [
+type Condition = fn(&TestProject) -> bool;
+const FINALIZATION_STEPS: [(&str, Condition); 4] = [
     ("its archive is being written", |project| project.path(".dagmar/runs/r").exists()),
     ("its archive is there", |project| project.path(".dagmar/runs/r/0").exists()),
     ("the index has a line", |project| !project.read(".dagmar/index").is_empty()),
@@ -124,16 +125,16 @@ const END: [(&str, Seen); 4] = [
 #[test]
 fn an_owner_killed_at_any_step_of_finalization_loses_nothing() {
     for round in 0..KILLS {
-        for (what, is_seen) in END {
+        for (context, is_reached) in FINALIZATION_STEPS {
             let project = TestProject::with(PIPELINE);
-            let mut owner = project.begin("r");
+            let mut owner = project.start_run("r");
             project.write("go", "");
             // No pause here: some steps take only as long as an fsync.
-            while !is_seen(&project) && !owner.has_ended() {}
+            while !is_reached(&project) && !owner.has_exited() {}
             owner.signal(Signal::KILL);
-            owner.end();
-            project.until_nothing_runs();
-            check(&project, &format!("round {round}, killed when {what}"));
+            owner.wait();
+            project.wait_until_idle();
+            check(&project, &format!("round {round}, killed when {context}"));
         }
     }
 }
@@ -142,16 +143,19 @@ fn an_owner_killed_at_any_step_of_finalization_loses_nothing() {
 #[test]
 fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
     let project = TestProject::with(TWO_STEPS);
-    let owner = project.begin("r");
-    until("the second step runs", || project.path("ran").exists().then_some(()));
+    let owner = project.start_run("r");
+    wait_until("the second step runs", || project.path("ran").exists().then_some(()));
     // The removal fails if the run creates a file concurrently.
-    until("its directory is gone", || fs::remove_dir_all(project.path(".dagmar")).ok());
+    wait_until("its directory is gone", || fs::remove_dir_all(project.path(".dagmar")).ok());
     project.write("go", "");
-    let said = owner.end();
-    assert_eq!(said.code, Some(1), "{said:?}");
-    assert!(said.err.contains("r SUCCEEDED"), "{said:?}");
-    assert!(said.err.contains("somebody removed that directory while r was running"), "{said:?}");
-    assert!(!said.err.contains("dagmar resume"), "{said:?}");
+    let output = owner.wait();
+    assert_eq!(output.code, Some(1), "{output:?}");
+    assert!(output.err.contains("r SUCCEEDED"), "{output:?}");
+    assert!(
+        output.err.contains("somebody removed that directory while r was running"),
+        "{output:?}"
+    );
+    assert!(!output.err.contains("dagmar resume"), "{output:?}");
 }
 
 fn copy(from: &Path, to: &Path) {

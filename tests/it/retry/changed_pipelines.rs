@@ -10,10 +10,10 @@ use crate::support::project::{CommandOutput, TestProject};
 
 /// Runs a command and asserts its exit code.
 #[track_caller]
-fn typed(project: &TestProject, command: &str, code: i32) -> CommandOutput {
-    let said = project.dagmar(&command.split_whitespace().collect::<Vec<_>>());
-    assert_eq!(said.code, Some(code), "{command}: {said:?}");
-    said
+fn run_expecting(project: &TestProject, command: &str, code: i32) -> CommandOutput {
+    let output = project.dagmar(&command.split_whitespace().collect::<Vec<_>>());
+    assert_eq!(output.code, Some(code), "{command}: {output:?}");
+    output
 }
 
 const ITEMS: &str = "
@@ -31,16 +31,19 @@ steps:
 #[test]
 fn fixing_a_typo_in_one_list_item_reruns_one_item() {
     let project = TestProject::with(ITEMS);
-    typed(&project, r#"run --run-id r -p numbers=[1,"x",3]"#, 1);
+    run_expecting(&project, r#"run --run-id r -p numbers=[1,"x",3]"#, 1);
     let edits = [
         ("[1,2,3]", "keeps 2 results, runs 1 time: its item is new", json!([2, 3, 4])),
         ("[7,2,3,4]", "keeps 2 results, runs 2 times", json!([8, 3, 4, 5])),
         ("[7,2]", "2 steps keep their results", json!([8, 3])),
     ];
-    for (list, told, sums) in edits {
-        let said = typed(&project, &format!("retry r -p numbers={list}"), 0).err;
-        assert!(said.contains(told) && said.contains("look  runs: parameter numbers"), "{said}");
-        assert_eq!(project.record("r").expect("a run log")["parameters"]["sum"], sums);
+    for (list, expected, sums) in edits {
+        let stderr = run_expecting(&project, &format!("retry r -p numbers={list}"), 0).err;
+        assert!(
+            stderr.contains(expected) && stderr.contains("look  runs: parameter numbers"),
+            "{stderr}"
+        );
+        assert_eq!(project.run_log("r").expect("a run log")["parameters"]["sum"], sums);
     }
 }
 
@@ -50,11 +53,11 @@ fn a_retried_run_keeps_its_configuration_and_its_values() {
     let project = TestProject::with(steps);
     project.write("c.yaml", "secrets: {type: dotenv}");
     project.write(".env", "KEY=abcdef");
-    typed(&project, "run --run-id r -c c.yaml -p x=5", 1);
+    run_expecting(&project, "run --run-id r -c c.yaml -p x=5", 1);
     project.write("pipeline.yaml", &steps.replace("false", "true"));
     project.write("values.yaml", "y: 7");
-    typed(&project, "retry r --params values.yaml", 0);
-    assert_eq!(typed(&project, "logs r/a:2", 0).out, "5 7 6\n");
+    run_expecting(&project, "retry r --params values.yaml", 0);
+    assert_eq!(run_expecting(&project, "logs r/a:2", 0).out, "5 7 6\n");
 }
 
 #[test]
@@ -62,32 +65,32 @@ fn a_reused_result_overwrites_no_edited_file() {
     let project = TestProject::with(
         "steps: {a: {command: echo draft > r.md, catalog: {put: [r.md]}}, b: {command: 'false'}}",
     );
-    typed(&project, "run --run-id r", 1);
+    run_expecting(&project, "run --run-id r", 1);
     project.write("r.md", "mine");
     // An edit within a few milliseconds would count as the work of a step.
     let later = SystemTime::now() + Duration::from_secs(60);
     File::open(project.path("r.md"))
         .and_then(|it| it.set_modified(later))
-        .expect("the file is ours");
+        .expect("the file is writable");
     for command in ["retry r", "run --use-cached r", "run --use-cached r --detach"] {
-        assert!(typed(&project, command, 2).err.contains("r.md was edited"));
-        assert_eq!((project.read("r.md"), project.live()), ("mine".to_owned(), Vec::new()));
+        assert!(run_expecting(&project, command, 2).err.contains("r.md was edited"));
+        assert_eq!((project.read("r.md"), project.live_runs()), ("mine".to_owned(), Vec::new()));
     }
 }
 
 #[test]
 fn a_retargeted_link_is_a_change() {
-    for place in ["", "--isolated"] {
+    for flags in ["", "--isolated"] {
         let project = TestProject::with("steps: {a: {command: cat latest/n}}");
         for day in ["1", "2"] {
             std::fs::create_dir(project.path(day)).expect("the folder is new");
             project.write(&format!("{day}/n"), &day.repeat(2));
         }
         symlink("1", project.path("latest")).expect("the link is new");
-        typed(&project, &format!("run --run-id r {place}"), 0);
+        run_expecting(&project, &format!("run --run-id r {flags}"), 0);
         project.remove("latest");
         symlink("2", project.path("latest")).expect("the link is new");
-        assert!(typed(&project, "retry r", 0).err.contains("runs: file latest/n"));
+        assert!(run_expecting(&project, "retry r", 0).err.contains("runs: file latest/n"));
     }
 }
 
@@ -95,11 +98,11 @@ fn a_retargeted_link_is_a_change() {
 fn a_metric_is_compared_like_a_value() {
     let steps = "steps: {a: {command: export DAGMAR_TRACK_loss=$$}}";
     let project = TestProject::with(steps);
-    typed(&project, "run --run-id r", 0);
-    assert!(typed(&project, "reproduce r", 1).out.contains("a  metric loss  different"));
+    run_expecting(&project, "run --run-id r", 0);
+    assert!(run_expecting(&project, "reproduce r", 1).out.contains("a  metric loss  different"));
     project.write("pipeline.yaml", &steps.replace("{command", "{varies: [loss], command"));
-    typed(&project, "run --run-id s", 0);
-    typed(&project, "reproduce s", 0);
+    run_expecting(&project, "run --run-id s", 0);
+    run_expecting(&project, "reproduce s", 0);
 }
 
 #[test]
@@ -110,34 +113,34 @@ fn secret_files_and_earlier_exports_are_not_exported() {
     project.write("real.env", "KEY=canary-1234");
     symlink("real.env", project.path("prod.env")).expect("the link is new");
     project.write("n", "7\n");
-    for (run, place) in [("first", ""), ("second", "--isolated")] {
-        typed(&project, &format!("run --run-id {run} {place}"), 0);
-        typed(&project, &format!("export {run}"), 0);
+    for (run, flags) in [("first", ""), ("second", "--isolated")] {
+        run_expecting(&project, &format!("run --run-id {run} {flags}"), 0);
+        run_expecting(&project, &format!("export {run}"), 0);
         let bytes = project.read_bytes(".", &format!("{run}.tar"));
         let text = String::from_utf8_lossy(&bytes);
         assert!(!text.contains("canary-1234") && !text.contains("first.tar"), "{run}");
     }
-    let elsewhere = TestProject::new();
-    elsewhere.write("prod.env", "KEY=another-one");
-    typed(&elsewhere, &format!("import {}", project.path("first.tar").display()), 0);
-    typed(&elsewhere, "reproduce first --run-id again", 0);
-    assert_eq!(typed(&elsewhere, "logs again/a", 0).out, "7\n");
+    let other = TestProject::new();
+    other.write("prod.env", "KEY=another-one");
+    run_expecting(&other, &format!("import {}", project.path("first.tar").display()), 0);
+    run_expecting(&other, "reproduce first --run-id again", 0);
+    assert_eq!(run_expecting(&other, "logs again/a", 0).out, "7\n");
 }
 
 #[test]
 fn a_shell_leaves_no_run_behind() {
     let project = TestProject::with("steps: {a: {command: 'false'}}");
-    typed(&project, "run --run-id r", 1);
-    typed(&project, "shell r/a", 0);
-    assert_eq!(project.names(".dagmar/runs"), ["r"]);
+    run_expecting(&project, "run --run-id r", 1);
+    run_expecting(&project, "shell r/a", 0);
+    assert_eq!(project.list(".dagmar/runs"), ["r"]);
 }
 
 #[test]
 fn a_shorter_list_is_a_change_though_no_step_runs() {
     let project = TestProject::with(&ITEMS.replace("cat $DAGMAR_LISTS", "true"));
-    typed(&project, "run --run-id r -p numbers=[1,2]", 0);
-    typed(&project, "retry r -p numbers=[1]", 0);
-    assert_eq!(project.record("r").expect("a run log")["parameters"]["sum"], json!([2]));
+    run_expecting(&project, "run --run-id r -p numbers=[1,2]", 0);
+    run_expecting(&project, "retry r -p numbers=[1]", 0);
+    assert_eq!(project.run_log("r").expect("a run log")["parameters"]["sum"], json!([2]));
 }
 
 const SORTED: &str = "
@@ -151,7 +154,7 @@ fn a_file_that_a_later_run_has_written_is_not_edited() {
     let project = TestProject::with(SORTED);
     project.write("t", "a\n");
     for command in ["run --run-id r", "run --use-cached r", "run --use-cached r"] {
-        typed(&project, command, 1);
+        run_expecting(&project, command, 1);
     }
 }
 
@@ -159,7 +162,7 @@ fn a_file_that_a_later_run_has_written_is_not_edited() {
 fn a_file_of_the_project_counts_for_the_step_that_puts_its_copy() {
     let project = TestProject::with(SORTED);
     project.write("t", "a\n");
-    typed(&project, "run --run-id r --isolated", 1);
+    run_expecting(&project, "run --run-id r --isolated", 1);
     project.write("t", "mine\n");
-    assert!(typed(&project, "retry r", 1).err.contains("a  runs: file t"));
+    assert!(run_expecting(&project, "retry r", 1).err.contains("a  runs: file t"));
 }

@@ -15,24 +15,24 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
     project.write("rows-eu", "120");
     project.write("rows-us", "80");
     assert_eq!(project.dagmar(&["run", "--run-id", "one"]).code, Some(0));
-    let again = project.dagmar(&["run", "--from", "one", "--run-id", "two"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
+    let rerun = project.dagmar(&["run", "--from", "one", "--run-id", "two"]);
+    assert_eq!(rerun.code, Some(0), "{rerun:?}");
     let same = project.dagmar(&["diff", "one", "two"]);
     assert_eq!((same.code, same.out.as_str()), (Some(0), "one and two have the same results\n"));
 
     project.write("rows-eu", "130");
-    let again = project.dagmar(&["run", "--from", "one", "--run-id", "three"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
-    let told = project.dagmar(&["diff", "one", "three"]).out;
-    assert!(told.starts_with("one and three first differ in load\n"), "{told}");
-    assert!(told.contains("\nbefore any step ran\n  file rows-eu  "), "{told}");
-    assert!(told.contains("value rows  120 → 130"), "{told}");
+    let rerun = project.dagmar(&["run", "--from", "one", "--run-id", "three"]);
+    assert_eq!(rerun.code, Some(0), "{rerun:?}");
+    let diff = project.dagmar(&["diff", "one", "three"]).out;
+    assert!(diff.starts_with("one and three first differ in load\n"), "{diff}");
+    assert!(diff.contains("\nbefore any step ran\n  file rows-eu  "), "{diff}");
+    assert!(diff.contains("value rows  120 → 130"), "{diff}");
 
     project.write("pipeline.yaml", &COUNTS.replace("-gt 100", "-gt 200"));
     let other = project.dagmar(&["run", "--run-id", "four", "-p", "about=x", "-p", "region=us"]);
     assert_eq!(other.code, Some(1), "{other:?}");
-    let told = project.dagmar(&["diff", "one", "four"]);
-    assert_eq!(told.code, Some(1));
+    let diff = project.dagmar(&["diff", "one", "four"]);
+    assert_eq!(diff.code, Some(1));
     for part in [
         "first differ in load",
         "  parameter region  \"eu\" → \"us\"",
@@ -40,11 +40,11 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
         "  value rows  120 → 80",
         "\ncheck\n  state  SUCCESS → FAIL",
     ] {
-        assert!(told.out.contains(part), "no {part:?} in {}", told.out);
+        assert!(diff.out.contains(part), "no {part:?} in {}", diff.out);
     }
     // No step uses this parameter, so it is listed after the cause.
-    let place = |text| told.out.find(text).expect("it is told");
-    assert!(place("parameter region") < place("parameter about"), "{}", told.out);
+    let position = |text| diff.out.find(text).expect("it is listed");
+    assert!(position("parameter region") < position("parameter about"), "{}", diff.out);
 }
 
 #[test]
@@ -58,8 +58,8 @@ steps:
 ",
     );
     for (run, rate) in [("one", "0.5"), ("two", "0.25")] {
-        let given = format!("rate={rate}");
-        let run = project.dagmar(&["run", "--run-id", run, "--tag", "sweep", "-p", &given]);
+        let parameter = format!("rate={rate}");
+        let run = project.dagmar(&["run", "--run-id", run, "--tag", "sweep", "-p", &parameter]);
         assert_eq!(run.code, Some(0), "{run:?}");
     }
     let table = "\
@@ -69,8 +69,8 @@ two  0.25  0.25 (of 2)  0.25
 ";
     assert_eq!(project.dagmar(&["metrics", "--tag", "sweep"]).out, table);
     assert_eq!(project.dagmar(&["metrics", "two", "one"]).out.lines().count(), 3);
-    let drawn = project.dagmar(&["metrics", "-o", "svg"]).out;
-    assert!(drawn.contains("<title>two: 0.25 at 2</title>"), "{drawn}");
+    let svg = project.dagmar(&["metrics", "-o", "svg"]).out;
+    assert!(svg.contains("<title>two: 0.25 at 2</title>"), "{svg}");
     let refused = project.dagmar(&["metrics", "--tag", "other"]);
     assert_eq!(refused.code, Some(7), "{refused:?}");
 }

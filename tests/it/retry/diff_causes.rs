@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::support::cluster::{Cluster, Settings};
+use crate::support::cluster::{Cluster, ClusterSettings};
 use crate::support::project::{RunningCommand, TestProject};
 
 /// A pipeline that runs twice, and the change between the two runs.
@@ -16,7 +16,7 @@ struct DiffCase {
     cause: &'static str,
 }
 
-const fn planted(
+const fn case(
     steps: &'static str,
     files: &'static [(&'static str, &'static str)],
     change: (&'static str, &'static str, &'static str),
@@ -28,7 +28,7 @@ const fn planted(
 const SCRIPT: &str = "a: {command: 'echo x=$(sh s.sh) >> $DAGMAR_OUTPUT'}";
 const SQL: &str = "a: {command: 'echo x=$(cat sql/*.sql) >> $DAGMAR_OUTPUT'}";
 const PYTHON: &str = "a: {command_type: python, command: steps.f, returns: [x]}";
-const HANDS_ON: &str = "a: {command: 'echo x=1 >> $DAGMAR_OUTPUT'}
+const CHAIN: &str = "a: {command: 'echo x=1 >> $DAGMAR_OUTPUT'}
   b: {needs: [a], command: 'echo x=2 >> $DAGMAR_OUTPUT'}
   c: {needs: [b], command: 'echo y=${x:-0} >> $DAGMAR_OUTPUT'}";
 const ORDER: &str = "a: {command: 'echo x=1 >> $DAGMAR_OUTPUT'}
@@ -41,90 +41,90 @@ const LOOP: &str =
     "a: {type: loop, max_iterations: 2, break_on: good, index_as: i, branch: {steps: {
     w: {command: 'echo x=$i >> $DAGMAR_OUTPUT'}}}}";
 
-const ALL: &[DiffCase] = &[
-    planted(
+const CASES: &[DiffCase] = &[
+    case(
         SCRIPT,
         &[("s.sh", "# one\necho 1")],
         ("s.sh", "", "# one\necho 2"),
         "file s.sh, line 2  echo 1 → echo 2",
     ),
-    planted(
+    case(
         "a: {command: 'echo x=$(wc -c < d.csv) >> $DAGMAR_OUTPUT'}",
         &[("d.csv", "1,2")],
         ("d.csv", "", "1,234"),
         "file d.csv, line 1  1,2 → 1,234",
     ),
-    planted(
+    case(
         PYTHON,
         &[("steps.py", "import lib\ndef f(): return lib.V"), ("lib.py", "V = 1")],
         ("lib.py", "", "V = 2"),
         "file lib.py, line 1  V = 1 → V = 2",
     ),
-    planted(SQL, &[("sql/a.sql", "1")], ("sql/a.sql", "", "2"), "file sql/a.sql, line 1  1 → 2"),
-    planted(SQL, &[("sql/a.sql", "1")], ("sql/b.sql", "", "2"), "file sql/b.sql  none → "),
-    planted(HANDS_ON, &[], ("pipeline.yaml", "needs: [b]", "needs: []"), "needs of c  b → none"),
-    planted(ORDER, &[], ("pipeline.yaml", ORDER, SWAPPED), "order of steps  a, b, c → b, a, c"),
-    planted(
+    case(SQL, &[("sql/a.sql", "1")], ("sql/a.sql", "", "2"), "file sql/a.sql, line 1  1 → 2"),
+    case(SQL, &[("sql/a.sql", "1")], ("sql/b.sql", "", "2"), "file sql/b.sql  none → "),
+    case(CHAIN, &[], ("pipeline.yaml", "needs: [b]", "needs: []"), "needs of c  b → none"),
+    case(ORDER, &[], ("pipeline.yaml", ORDER, SWAPPED), "order of steps  a, b, c → b, a, c"),
+    case(
         "a: {working_dir: p, command: 'echo x=$(cat f) >> $DAGMAR_OUTPUT'}",
         &[("p/f", "1"), ("q/f", "2")],
         ("pipeline.yaml", "working_dir: p", "working_dir: q"),
         "working_dir of a  p → q",
     ),
-    planted(
+    case(
         "a: {shell: sh, command: 'false | true'}",
         &[],
         ("pipeline.yaml", "shell: sh", "shell: bash"),
         "shell of a  sh → bash",
     ),
-    planted(
+    case(
         "a: {command: 'true', when: 1 < 2}",
         &[],
         ("pipeline.yaml", "1 < 2", "1 > 2"),
         "when of a  1 < 2 → 1 > 2",
     ),
-    planted(
+    case(
         "a: {command: 'true', enabled: true}",
         &[],
         ("pipeline.yaml", "enabled: true", "enabled: false"),
         "enabled of a  none → false",
     ),
-    planted(
+    case(
         "a: {command: 'sleep 0.3', timeout: 20s}",
         &[],
         ("pipeline.yaml", "20s", "100ms"),
         "timeout of a  20s → 100ms",
     ),
-    planted(
+    case(
         "a: {command: '[ $DAGMAR_ATTEMPT = 2 ]', retry: 2}",
         &[],
         ("pipeline.yaml", "retry: 2", "retry: 1"),
         "retry of a  2 attempts → 1 attempt",
     ),
-    planted(
+    case(
         "a: {command: 'x=1; y=2', returns: [x]}",
         &[],
         ("pipeline.yaml", "returns: [x]", "returns: [x, y]"),
         "returns of a  x (json, any) → x (json, any), y (json, any)",
     ),
-    planted(
+    case(
         LOOP,
         &[],
         ("pipeline.yaml", "max_iterations: 2", "max_iterations: 3"),
         "max_iterations of a  2 → 3",
     ),
-    planted(
+    case(
         "a: {command: 'echo x=$STAGE >> $DAGMAR_OUTPUT'}",
         &[],
         ("$STAGE", "", "prod"),
         "variable STAGE  ",
     ),
-    planted(
+    case(
         "a: {secrets: [KEY], command: 'echo x=${#KEY} >> $DAGMAR_OUTPUT'}",
         &[(".env", "KEY=secret")],
         (".env", "", "KEY=longer-secret"),
         "secret KEY  one value → another",
     ),
-    planted(
+    case(
         "a: {command_type: python, command: steps.f, returns: [x], python: env}",
         &[
             ("steps.py", "import tiny\ndef f(): return tiny.V"),
@@ -142,19 +142,19 @@ const ALL: &[DiffCase] = &[
 ];
 
 #[test]
-fn the_first_cause_of_each_planted_difference_is_named() {
-    let mut faults = Vec::new();
-    for DiffCase { steps, files, change: (name, part, new), cause } in ALL {
+fn the_first_cause_of_each_difference_is_named() {
+    let mut failures = Vec::new();
+    for DiffCase { steps, files, change: (name, part, new), cause } in CASES {
         // Copies of the project have neither secrets nor virtual environments.
         let is_isolated = !steps.contains("python: env") && !steps.contains("secrets");
         let project = TestProject::with(&format!("secrets: {{type: dotenv}}\nsteps:\n  {steps}\n"));
         let write = |name: &str, text: &str| {
             let path = project.path(name);
-            fs::create_dir_all(path.parent().expect("it lies in the room")).expect("it is ours");
+            fs::create_dir_all(path.parent().expect("a parent directory")).expect("it is ours");
             project.write(name, text);
             if text.starts_with("#!") {
-                let program = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-                fs::set_permissions(path, program).expect("it is ours");
+                let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+                fs::set_permissions(path, mode).expect("it is ours");
             }
         };
         files.iter().for_each(|(name, text)| write(name, text));
@@ -162,7 +162,7 @@ fn the_first_cause_of_each_planted_difference_is_named() {
             let isolated: &[&str] = if is_isolated { &["--isolated"] } else { &[] };
             let mut command = project.command(&[&["run", "--run-id", name], isolated].concat());
             command.env("STAGE", stage);
-            RunningCommand::start(command).end()
+            RunningCommand::start(command).wait()
         };
         let first = run("one", "test");
         let stage = match name.strip_prefix('$') {
@@ -179,13 +179,13 @@ fn the_first_cause_of_each_planted_difference_is_named() {
             }
         };
         let second = run("two", stage);
-        let told = project.dagmar(&["diff", "one", "two"]);
+        let diff = project.dagmar(&["diff", "one", "two"]);
         let expected = format!("\nbefore any step ran\n  {cause}");
-        if told.code != Some(1) || !told.out.contains(&expected) {
-            faults.push(format!("{cause}: {told:?}\n{first:?}\n{second:?}\n"));
+        if diff.code != Some(1) || !diff.out.contains(&expected) {
+            failures.push(format!("{cause}: {diff:?}\n{first:?}\n{second:?}\n"));
         }
     }
-    assert!(faults.is_empty(), "{}", faults.concat());
+    assert!(failures.is_empty(), "{}", failures.concat());
 }
 
 #[test]
@@ -200,52 +200,55 @@ steps:
     for run in ["one", "two"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
-    let told = project.dagmar(&["diff", "one", "two"]).out;
-    assert!(told.starts_with("one and two first differ in b\n\nno difference is known"), "{told}");
-    assert!(!told.contains("value now"), "{told}");
+    let diff = project.dagmar(&["diff", "one", "two"]).out;
+    assert!(diff.starts_with("one and two first differ in b\n\nno difference is known"), "{diff}");
+    assert!(!diff.contains("value now"), "{diff}");
 }
 
 #[test]
 fn in_place_runs_and_cluster_runs_record_their_files_too() {
     let project = TestProject::with(&format!("steps:\n  {SCRIPT}\n"));
     project.write("s.sh", "echo 1");
-    let cluster = Cluster::with_settings(project, Settings::default());
-    let here = |arguments: &[&str]| cluster.project.dagmar(arguments);
-    let there = |arguments: &[&str]| cluster.dagmar(arguments);
+    let cluster = Cluster::with_settings(project, ClusterSettings::default());
+    let local = |arguments: &[&str]| cluster.project.dagmar(arguments);
+    let remote = |arguments: &[&str]| cluster.dagmar(arguments);
     for (run, text) in [("one", "echo 1"), ("two", "echo 2")] {
         cluster.project.write("s.sh", text);
-        for done in [here(&["run", "--run-id", run]), there(&["run", "--run-id", run])] {
-            assert_eq!(done.code, Some(0), "{done:?}");
+        for output in [local(&["run", "--run-id", run]), remote(&["run", "--run-id", run])] {
+            assert_eq!(output.code, Some(0), "{output:?}");
         }
     }
-    let told = here(&["diff", "one", "two"]).out;
-    assert!(told.contains("\nbefore any step ran\n  file s.sh  "), "{told}");
-    let told = there(&["diff", "one", "two"]).out;
-    assert!(told.contains("\n  file s.sh, line 1  echo 1 → echo 2\n"), "{told}");
+    let diff = local(&["diff", "one", "two"]).out;
+    assert!(diff.contains("\nbefore any step ran\n  file s.sh  "), "{diff}");
+    let diff = remote(&["diff", "one", "two"]).out;
+    assert!(diff.contains("\n  file s.sh, line 1  echo 1 → echo 2\n"), "{diff}");
 }
 
 #[test]
-fn a_retry_names_changed_files_and_uses_them_here_and_on_a_cluster() {
+fn a_retry_names_and_uses_changed_files_locally_and_on_a_cluster() {
     let project = TestProject::with("steps: {a: {command: sh s.sh}}");
-    let cluster = Cluster::with_settings(project, Settings::default());
+    let cluster = Cluster::with_settings(project, ClusterSettings::default());
     let project = &cluster.project;
-    let here = |arguments: &[&str]| project.dagmar(arguments);
-    let there = |arguments: &[&str]| cluster.dagmar(arguments);
+    let local = |arguments: &[&str]| project.dagmar(arguments);
+    let remote = |arguments: &[&str]| cluster.dagmar(arguments);
     let run = ["run", "--run-id", "r"];
-    let apart = ["run", "--isolated", "--run-id", "apart"];
+    let isolated = ["run", "--isolated", "--run-id", "apart"];
     project.write("s.sh", "exit 1");
-    assert_eq!([here(&run), here(&apart), there(&run)].map(|said| said.code), [Some(1); 3]);
-    let same = there(&["retry", "r"]);
+    assert_eq!(
+        [local(&run), local(&isolated), remote(&run)].map(|output| output.code),
+        [Some(1); 3]
+    );
+    let same = remote(&["retry", "r"]);
     assert_eq!(same.code, Some(1));
     assert!(!same.err.contains("changed since"), "{same:?}");
 
     project.write("s.sh", "exit 0");
-    for retried in [here(&["retry", "apart"]), there(&["retry", "r"])] {
+    for retried in [local(&["retry", "apart"]), remote(&["retry", "r"])] {
         assert_eq!(retried.code, Some(0), "{retried:?}");
         let named = "  changed since: file s.sh, line 1  exit 1 → exit 0\n";
         assert!(retried.err.contains(named), "{retried:?}");
     }
-    let retried = here(&["retry", "r"]);
+    let retried = local(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
     assert!(retried.err.contains("  changed since: file s.sh"), "{retried:?}");
 }

@@ -27,10 +27,10 @@ fn a_run_is_reproduced_from_its_log_and_its_store_alone() {
     let (from, to) = (project.path(".dagmar"), other.path(""));
     let copied = Command::new("cp").arg("-r").arg(from).arg(to).status();
     assert!(copied.expect("cp is there").success());
-    let again = other.dagmar(&["reproduce", "r", "--run-id", "s"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
+    let reproduced = other.dagmar(&["reproduce", "r", "--run-id", "s"]);
+    assert_eq!(reproduced.code, Some(0), "{reproduced:?}");
     let expected = "r and s have the same results; 1 output not compared\n";
-    assert!(again.out.ends_with(expected), "{}", again.out);
+    assert!(reproduced.out.ends_with(expected), "{}", reproduced.out);
 }
 
 #[test]
@@ -39,10 +39,10 @@ fn the_first_step_with_a_different_result_is_reported() {
     project.write("load.sh", "date +%N; echo b");
     project.write("told", "yes");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
-    let again = project.dagmar(&["reproduce", "r", "--run-id", "s"]);
-    assert_eq!(again.code, Some(1), "{again:?}");
-    assert!(again.out.contains("load  file out.txt  different: "), "{}", again.out);
-    assert!(again.out.contains("r and s first differ in load; "), "{}", again.out);
+    let reproduced = project.dagmar(&["reproduce", "r", "--run-id", "s"]);
+    assert_eq!(reproduced.code, Some(1), "{reproduced:?}");
+    assert!(reproduced.out.contains("load  file out.txt  different: "), "{}", reproduced.out);
+    assert!(reproduced.out.contains("r and s first differ in load; "), "{}", reproduced.out);
 
     project.write("load.sh", "echo c");
     let refused = project.dagmar(&["reproduce", "r"]);
@@ -56,9 +56,9 @@ fn a_run_fixed_by_a_retry_is_reproduced() {
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     project.write("f.sh", "exit 0");
     assert_eq!(project.dagmar(&["retry", "r", "--keep-successful"]).code, Some(0));
-    let again = project.dagmar(&["reproduce", "r"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
-    assert!(again.err.contains("taken as it is now: file f.sh"), "{again:?}");
+    let reproduced = project.dagmar(&["reproduce", "r"]);
+    assert_eq!(reproduced.code, Some(0), "{reproduced:?}");
+    assert!(reproduced.err.contains("taken as it is now: file f.sh"), "{reproduced:?}");
 }
 
 #[test]
@@ -76,12 +76,12 @@ steps:
     assert_eq!(project.dagmar(&["run", "--run-id", "d2", "-p", "day=2"]).code, Some(0));
     let planned = project.dagmar(&["run", "--dry-run", "--use-cached", "d1"]);
     assert!(!planned.out.contains("runs"), "{planned:?}");
-    let again = project.dagmar(&["reproduce", "d1"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
+    let reproduced = project.dagmar(&["reproduce", "d1"]);
+    assert_eq!(reproduced.code, Some(0), "{reproduced:?}");
     project.remove("out.txt");
     project.remove("left.txt");
-    let again = project.dagmar(&["reproduce", "d2"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
+    let reproduced = project.dagmar(&["reproduce", "d2"]);
+    assert_eq!(reproduced.code, Some(0), "{reproduced:?}");
 }
 
 #[test]
@@ -91,19 +91,23 @@ fn a_run_on_a_cluster_is_reproduced_with_its_own_files() {
     cluster.project.write("told", "yes");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     cluster.project.write("load.sh", "echo b");
-    let again = cluster.dagmar(&["reproduce", "r", "--run-id", "s"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
-    assert!(again.out.contains("r and s have the same results"), "{}", again.out);
-    check_mended(&cluster.project, &[], &|arguments| cluster.dagmar(arguments));
+    let reproduced = cluster.dagmar(&["reproduce", "r", "--run-id", "s"]);
+    assert_eq!(reproduced.code, Some(0), "{reproduced:?}");
+    assert!(reproduced.out.contains("r and s have the same results"), "{}", reproduced.out);
+    check_fixed_run(&cluster.project, &[], &|arguments| cluster.dagmar(arguments));
 }
 
 #[test]
 fn items_that_a_retry_has_kept_are_reproduced_with_their_own_files() {
     let project = TestProject::new();
-    check_mended(&project, &["--isolated"], &|arguments| project.dagmar(arguments));
+    check_fixed_run(&project, &["--isolated"], &|arguments| project.dagmar(arguments));
 }
 
-fn check_mended(project: &TestProject, more: &[&str], dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
+fn check_fixed_run(
+    project: &TestProject,
+    flags: &[&str],
+    dagmar: &dyn Fn(&[&str]) -> CommandOutput,
+) {
     let steps = "
 parameters: {all: [1, 2, 3]}
 steps:
@@ -112,11 +116,11 @@ steps:
     let old = "echo v=old >> $DAGMAR_OUTPUT; [ $1 != 3 ]";
     project.write("pipeline.yaml", steps);
     project.write("f.sh", old);
-    assert_eq!(dagmar(&[&["run", "--run-id", "m"], more].concat()).code, Some(1));
+    assert_eq!(dagmar(&[&["run", "--run-id", "m"], flags].concat()).code, Some(1));
     project.write("f.sh", "echo v=new >> $DAGMAR_OUTPUT");
     assert_eq!(dagmar(&["retry", "m", "--keep-successful"]).code, Some(0));
-    let again = dagmar(&["reproduce", "m", "--run-id", "n"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
+    let reproduced = dagmar(&["reproduce", "m", "--run-id", "n"]);
+    assert_eq!(reproduced.code, Some(0), "{reproduced:?}");
     project.write("f.sh", old);
     let plan = dagmar(&["run", "--dry-run", "--use-cached", "n"]);
     assert!(plan.out.contains("runs: file f.sh"), "one item had another file: {plan:?}");

@@ -3,9 +3,9 @@
 use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{CommandOutput, TestProject, until};
+use crate::support::project::{CommandOutput, TestProject, wait_until};
 
-/// Each step writes its name to `ran`, prints it, and succeeds if a file of that name exists.
+/// Each step writes its name to `run_and_list_steps`, prints it, and succeeds if a file of that name exists.
 const CITIES: &str = "
 parameters:
   cities: [Oslo, Bergen, Bodo]
@@ -28,20 +28,24 @@ steps:
 ";
 
 /// Runs a command, and returns its exit code with the steps that ran.
-fn ran(project: &TestProject, arguments: &[&str]) -> (Option<i32>, String) {
+fn run_and_list_steps(project: &TestProject, arguments: &[&str]) -> (Option<i32>, String) {
     project.write("ran", "");
-    let said = project.dagmar(arguments);
-    let ran = project.read("ran");
-    let mut ran: Vec<&str> = ran.lines().collect();
-    ran.sort_unstable();
-    (said.code, ran.join(", "))
+    let output = project.dagmar(arguments);
+    let executed = project.read("ran");
+    let mut executed: Vec<&str> = executed.lines().collect();
+    executed.sort_unstable();
+    (output.code, executed.join(", "))
 }
 
 #[test]
 fn a_run_is_retried_until_it_succeeds() {
     let project = TestProject::with(CITIES);
     let check = |arguments: &[&str], code, expected: &str| {
-        assert_eq!(ran(&project, arguments), (Some(code), expected.to_owned()), "{arguments:?}");
+        assert_eq!(
+            run_and_list_steps(&project, arguments),
+            (Some(code), expected.to_owned()),
+            "{arguments:?}"
+        );
     };
     // The files that let steps succeed are inputs of all items.
     let retry = ["retry", "r", "--keep-successful"];
@@ -59,7 +63,7 @@ fn a_run_is_retried_until_it_succeeds() {
     project.write("tell", "");
     check(&retry, 0, "tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
 
-    let record = project.record("r").expect("a run log");
+    let record = project.run_log("r").expect("a run log");
     let attempts = record["steps"]["tell"]["attempts"].as_array().map(Vec::len);
     assert_eq!(attempts, Some(3), "earlier attempts stay visible: {record:#}");
     let shown = project.dagmar(&["show", "r/tell"]).out;
@@ -68,14 +72,14 @@ fn a_run_is_retried_until_it_succeeds() {
     });
     assert!(attempts.as_deref().is_some_and(|all| all.starts_with("123")), "{shown}");
     let logs = project.dagmar(&["logs", "r"]).out;
-    let said = logs.lines().filter(|line| line.ends_with("asked in Bodo")).count();
-    assert_eq!(said, 3, "output of earlier attempts stays readable: {logs}");
-    assert_eq!(project.live(), Vec::<String>::new());
+    let count = logs.lines().filter(|line| line.ends_with("asked in Bodo")).count();
+    assert_eq!(count, 3, "output of earlier attempts stays readable: {logs}");
+    assert_eq!(project.live_runs(), Vec::<String>::new());
 
     let refused = |arguments: &[&str], code: &str| {
-        let said = project.dagmar(arguments);
-        assert_eq!(said.code, Some(1), "{arguments:?}: {}", said.err);
-        assert!(said.err.contains(code), "{arguments:?}: {}", said.err);
+        let count = project.dagmar(arguments);
+        assert_eq!(count.code, Some(1), "{arguments:?}: {}", count.err);
+        assert!(count.err.contains(code), "{arguments:?}: {}", count.err);
     };
     refused(&retry, "E0307");
     check(
@@ -102,29 +106,32 @@ fn a_killed_retry_is_resumed() {
     let project = TestProject::with(WAITS);
     project.write("go", "");
     project.write("fail", "");
-    assert_eq!(ran(&project, &["run", "--run-id", "r"]), (Some(1), "one, two".to_owned()));
+    assert_eq!(
+        run_and_list_steps(&project, &["run", "--run-id", "r"]),
+        (Some(1), "one, two".to_owned())
+    );
     project.remove("fail");
     project.remove("go");
     project.remove("ran");
     let owner = project.start(&["retry", "r"]);
-    until("the second step runs again", || (project.read("ran") == "two\n").then_some(()));
+    wait_until("the second step runs again", || (project.read("ran") == "two\n").then_some(()));
     let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("E0304"), "{}", refused.err);
     let list = project.dagmar(&["ls"]).out;
     assert!(list.contains("running"), "{list}");
     owner.signal(Signal::KILL);
-    owner.end();
-    project.until_nothing_runs();
+    owner.wait();
+    project.wait_until_idle();
     let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar resume r"), "{}", refused.err);
     project.write("go", "");
-    assert_eq!(ran(&project, &["resume", "r"]), (Some(0), "two".to_owned()));
-    assert_eq!(project.names(".dagmar/runs/r"), ["0", "1"], "each generation has an archive");
+    assert_eq!(run_and_list_steps(&project, &["resume", "r"]), (Some(0), "two".to_owned()));
+    assert_eq!(project.list(".dagmar/runs/r"), ["0", "1"], "each generation has an archive");
 }
 
 /// Item 1 fails without a file `ok`; item 2 waits for a file `go`.
-const BESIDE: &str = "
-parameters: {room: ., names: [a, b, c]}
+const LIVE_RETRY: &str = "
+parameters: {dir: ., names: [a, b, c]}
 steps:
   each:
     type: map
@@ -135,17 +142,17 @@ steps:
         work:
           command: |
             echo made=$name >> $DAGMAR_OUTPUT
-            echo work $name >> $room/ran
-            if [ $name = b ]; then [ -e $room/ok ]; fi
-            if [ $name = c ]; then until [ -e $room/go ]; do sleep 0.01; done; fi
-  tell: {needs: [each], command: 'echo \"tell $made\" >> $room/ran'}
+            echo work $name >> $dir/ran
+            if [ $name = b ]; then [ -e $dir/ok ]; fi
+            if [ $name = c ]; then until [ -e $dir/go ]; do sleep 0.01; done; fi
+  tell: {needs: [each], command: 'echo \"tell $made\" >> $dir/ran'}
 ";
 
 /// Retries an item of a live run. The run then ends as if nothing had failed.
-fn retry_beside(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
-    let failed = || dagmar(&["show", "r/each[1].work"]).out.contains("✗ failed").then_some(());
-    until("an item has failed", failed);
-    until("another one runs", || project.read("ran").contains("work c").then_some(()));
+fn retry_live_item(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
+    let has_failed = || dagmar(&["show", "r/each[1].work"]).out.contains("✗ failed").then_some(());
+    wait_until("an item has failed", has_failed);
+    wait_until("another one runs", || project.read("ran").contains("work c").then_some(()));
     let refused = dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar retry r --step NAME"), "{refused:?}");
     let refused = dagmar(&["retry", "r", "--item", "2"]);
@@ -154,48 +161,48 @@ fn retry_beside(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) -> 
     let retried = dagmar(&["retry", "r", "--item", "1"]);
     let expected = format!("r/each[1] runs again{files}\n");
     assert_eq!((retried.code, retried.out), (Some(0), expected), "{}", retried.err);
-    let done = || dagmar(&["show", "r/each[1].work"]).out.contains("✓ done").then_some(());
-    until("the item has succeeded", done);
+    let has_succeeded = || dagmar(&["show", "r/each[1].work"]).out.contains("✓ done").then_some(());
+    wait_until("the item has succeeded", has_succeeded);
     project.write("go", "");
 }
 
 /// The steps that have run, each as often as it ran.
-const BESIDE_RAN: &str = r#"tell ["a","b","c"], work a, work b, work b, work c"#;
+const LIVE_RETRY_STEPS: &str = r#"tell ["a","b","c"], work a, work b, work b, work c"#;
 
-fn all_ran(project: &TestProject) -> String {
-    let ran = project.read("ran").replace(", ", ",");
-    let mut ran: Vec<&str> = ran.lines().collect();
-    ran.sort_unstable();
-    ran.join(", ")
+fn executed_steps(project: &TestProject) -> String {
+    let executed = project.read("ran").replace(", ", ",");
+    let mut executed: Vec<&str> = executed.lines().collect();
+    executed.sort_unstable();
+    executed.join(", ")
 }
 
 #[test]
 fn an_item_runs_again_while_others_still_run() {
-    let project = TestProject::with(BESIDE);
+    let project = TestProject::with(LIVE_RETRY);
     let run = project.start(&["run", "--run-id", "r"]);
-    retry_beside(&project, "", &|arguments| project.dagmar(arguments));
-    let ended = run.end();
+    retry_live_item(&project, "", &|arguments| project.dagmar(arguments));
+    let ended = run.wait();
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    assert_eq!(all_ran(&project), BESIDE_RAN);
+    assert_eq!(executed_steps(&project), LIVE_RETRY_STEPS);
     let logs = project.dagmar(&["show", "r/each[1].work"]).out;
     assert!(logs.contains("ATTEMPT"), "both attempts are there: {logs}");
 }
 
 #[test]
 fn an_item_on_a_cluster_runs_again_while_others_still_run() {
-    let cluster = Cluster::with(BESIDE);
-    let here = format!("room={}", cluster.project.path("").display());
-    let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
-    assert_eq!(begun.code, Some(0), "{begun:?}");
-    retry_beside(&cluster.project, " with the files that r began with", &|arguments| {
+    let cluster = Cluster::with(LIVE_RETRY);
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let started = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
+    assert_eq!(started.code, Some(0), "{started:?}");
+    retry_live_item(&cluster.project, " with the files that r began with", &|arguments| {
         cluster.dagmar(arguments)
     });
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
-    assert_eq!(all_ran(&cluster.project), BESIDE_RAN);
+    assert_eq!(executed_steps(&cluster.project), LIVE_RETRY_STEPS);
 }
 
 /// The last step fails without a file `ok`.
-const HANDED: &str = "
+const USES_ARTIFACT: &str = "
 steps:
   make: {command: 'echo made > data.txt', catalog: {put: [data.txt]}}
   use: {needs: [make], catalog: {get: [data.txt]}, command: 'cat data.txt; [ -e ok ]'}
@@ -203,7 +210,7 @@ steps:
 
 #[test]
 fn a_retry_replaces_no_file_that_was_edited_since() {
-    let project = TestProject::with(HANDED);
+    let project = TestProject::with(USES_ARTIFACT);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
     project.write("ok", "");
@@ -213,13 +220,13 @@ fn a_retry_replaces_no_file_that_was_edited_since() {
     assert!(refused.err.contains("data.txt was edited"), "{}", refused.err);
     assert_eq!(project.read("data.txt"), "by hand\n");
     let moved = std::fs::rename(project.path("data.txt"), project.path("data.txt.mine"));
-    moved.expect("the file is there");
+    moved.expect("the file exists");
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
     assert_eq!(project.read("data.txt"), "made\n");
 }
 
-/// The first step fails; the closing step waits for a file `go`.
-const LISTED: &str = "
+/// The items come from the file `list`, and the item `b` fails.
+const DYNAMIC_LIST: &str = "
 steps:
   plan: {command: 'echo \"names=$(cat list)\" >> $DAGMAR_OUTPUT'}
   each:
@@ -232,14 +239,14 @@ steps:
 
 #[test]
 fn an_item_keeps_attempts_of_a_generation_before_the_last() {
-    let project = TestProject::with(LISTED);
+    let project = TestProject::with(DYNAMIC_LIST);
     project.write("list", r#"["a","b"]"#);
     let first = project.dagmar(&["run", "--run-id", "r"]).err;
     assert!(first.contains("work:1 FAILED exit=1") && first.contains(" item=b "), "{first}");
     project.write("list", r#"["a"]"#);
-    assert_eq!(ran(&project, &["retry", "r", "--step", "plan"]).0, Some(0));
+    assert_eq!(run_and_list_steps(&project, &["retry", "r", "--step", "plan"]).0, Some(0));
     project.write("list", r#"["a","b"]"#);
-    assert_eq!(ran(&project, &["retry", "r", "--step", "plan"]).0, Some(1));
+    assert_eq!(run_and_list_steps(&project, &["retry", "r", "--step", "plan"]).0, Some(1));
     let logs = project.dagmar(&["logs", "r/each[1].work:1"]);
     assert_eq!(logs.out, "b of [\"a\",\"b\"]\n", "{logs:?}");
     let item = project.dagmar(&["show", "r/each[1].work"]).out;
@@ -255,14 +262,15 @@ steps:
   handler: {command: 'true'}
 ",
     );
-    assert_eq!(ran(&project, &["run", "--run-id", "r"]).0, Some(0));
+    assert_eq!(run_and_list_steps(&project, &["run", "--run-id", "r"]).0, Some(0));
     project.write("right", "");
-    assert_eq!(ran(&project, &["retry", "r", "--step", "one"]).0, Some(0));
+    assert_eq!(run_and_list_steps(&project, &["retry", "r", "--step", "one"]).0, Some(0));
     let shown = project.dagmar(&["show", "r"]).out;
     assert!(shown.contains("– skipped  -        -     not reached"), "{shown}");
 }
 
-const CLOSES: &str = "
+/// The first step fails; the closing step waits for a file `go`.
+const CLOSING_STEP: &str = "
 steps:
   one: {command: 'echo one >> ran; exit 1'}
   two: {needs: [one], command: 'echo two >> ran'}
@@ -277,9 +285,10 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let expected = [("show", "✗ failed"), ("logs", "hello\n"), ("why", "exit 1")];
     for (generation, has_log) in [("1", false), ("2", true)] {
-        let leave = || {
+        let leave_partial_retry = || {
             let _ = std::fs::remove_dir_all(project.path(".dagmar/live/r"));
-            std::fs::create_dir_all(project.path(".dagmar/live/r/log")).expect("the room is ours");
+            std::fs::create_dir_all(project.path(".dagmar/live/r/log"))
+                .expect("the directory is writable");
             project.write(".dagmar/live/r/generation", generation);
             if has_log {
                 let log = project.path(".dagmar/live/r/log");
@@ -288,34 +297,34 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
             }
         };
         for (verb, part) in expected {
-            leave();
-            let said = project.dagmar(&[verb, "r"]);
-            assert_eq!(said.code, Some(0), "{verb}, {has_log}: {}", said.err);
-            assert!(said.out.contains(part), "{verb}, {has_log}: no {part:?} in {}", said.out);
+            leave_partial_retry();
+            let output = project.dagmar(&[verb, "r"]);
+            assert_eq!(output.code, Some(0), "{verb}, {has_log}: {}", output.err);
+            assert!(output.out.contains(part), "{verb}, {has_log}: no {part:?} in {}", output.out);
         }
-        leave();
-        let said = project.dagmar(&["resume", "r"]);
-        assert_ne!(said.code, Some(0));
-        assert_eq!(said.err.contains("try: dagmar retry r"), has_log, "{}", said.err);
-        leave();
+        leave_partial_retry();
+        let output = project.dagmar(&["resume", "r"]);
+        assert_ne!(output.code, Some(0));
+        assert_eq!(output.err.contains("try: dagmar retry r"), has_log, "{}", output.err);
+        leave_partial_retry();
         assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "{has_log}");
     }
     project.write("fixed", "");
     project.remove("pipeline.yaml");
-    let said = project.dagmar(&["retry", "r"]);
-    assert_eq!(said.code, Some(0), "{}", said.err);
+    let output = project.dagmar(&["retry", "r"]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
     let expected = "pipeline.yaml is gone; r continues with the submitted version";
-    assert!(said.err.contains(expected), "{}", said.err);
+    assert!(output.err.contains(expected), "{}", output.err);
 }
 
 #[test]
 fn a_run_that_was_killed_in_its_closing_step_runs_that_step_again() {
-    let project = TestProject::with(CLOSES);
-    let owner = project.begin("r");
-    until("the closing step runs", || (project.read("ran") == "one\nclean\n").then_some(()));
+    let project = TestProject::with(CLOSING_STEP);
+    let owner = project.start_run("r");
+    wait_until("the closing step runs", || (project.read("ran") == "one\nclean\n").then_some(()));
     owner.signal(Signal::KILL);
-    owner.end();
-    project.until_nothing_runs();
+    owner.wait();
+    project.wait_until_idle();
     project.write("pipeline.yaml", "steps: {other: {command: 'echo other >> ran'}}");
     project.write("go", "");
     project.write("ran", "");
@@ -328,19 +337,19 @@ fn a_run_that_was_killed_in_its_closing_step_runs_that_step_again() {
 fn a_retry_uses_a_changed_nested_file() {
     let project = TestProject::with("steps: {d: {type: dag, dag_definition: inner.yaml}}\n");
     project.write("inner.yaml", "steps: {s: {command: 'test -e ok'}}\n");
-    assert_eq!(ran(&project, &["run", "--run-id", "r"]).0, Some(1));
+    assert_eq!(run_and_list_steps(&project, &["run", "--run-id", "r"]).0, Some(1));
     project.write("inner.yaml", "steps: {s: {command: 'true'}}\n");
-    let said = project.dagmar(&["retry", "r"]);
-    assert!(said.code == Some(0) && said.err.contains("inner.yaml has changed"), "{said:?}");
+    let output = project.dagmar(&["retry", "r"]);
+    assert!(output.code == Some(0) && output.err.contains("inner.yaml has changed"), "{output:?}");
 }
 
 #[test]
 fn a_retry_keeps_the_number_of_jobs() {
     let step = "command: 'echo in >> t; sleep 0.2; echo out >> t; test -e ok'";
     let project = TestProject::with(&format!("steps: {{a: {{{step}}}, b: {{{step}}}}}\n"));
-    assert_eq!(ran(&project, &["run", "--run-id", "r", "-j", "1"]).0, Some(1));
+    assert_eq!(run_and_list_steps(&project, &["run", "--run-id", "r", "-j", "1"]).0, Some(1));
     project.write("ok", "");
-    assert_eq!(ran(&project, &["retry", "r"]).0, Some(0));
+    assert_eq!(run_and_list_steps(&project, &["retry", "r"]).0, Some(0));
     assert_eq!(project.read("t"), "in\nout\n".repeat(4));
 }
 
@@ -348,36 +357,36 @@ fn a_retry_keeps_the_number_of_jobs() {
 fn the_hint_after_a_step_with_unknown_outcome_names_that_step() {
     let project =
         TestProject::with("steps: {a: {idempotent: false, command: 'touch ran; sleep 60'}}\n");
-    let run = project.begin("r");
-    until("the step runs", || project.path("ran").exists().then_some(()));
+    let run = project.start_run("r");
+    wait_until("the step runs", || project.path("ran").exists().then_some(()));
     run.signal(Signal::KILL);
-    run.end();
-    let said = project.dagmar(&["resume", "r"]);
-    assert!(said.err.contains("dagmar retry r --step a "), "{said:?}");
+    run.wait();
+    let output = project.dagmar(&["resume", "r"]);
+    assert!(output.err.contains("dagmar retry r --step a "), "{output:?}");
 }
 
 #[test]
 fn a_retry_on_a_cluster_keeps_results_and_output() {
     let cluster = Cluster::with(
         "
-parameters: {room: }
+parameters: {dir: }
 steps:
-  one: {command: 'echo one >> $room/ran; echo said by one; echo n=7 >> $DAGMAR_OUTPUT'}
-  two: {needs: [one], command: 'echo two $n >> $room/ran; test -e $room/ok'}
-  three: {needs: [two], command: 'echo three >> $room/ran'}
+  one: {command: 'echo one >> $dir/ran; echo said by one; echo n=7 >> $DAGMAR_OUTPUT'}
+  two: {needs: [one], command: 'echo two $n >> $dir/ran; test -e $dir/ok'}
+  three: {needs: [two], command: 'echo three >> $dir/ran'}
 ",
     );
-    let project = format!("room={}", cluster.project.path("").display());
-    let run = cluster.dagmar(&["run", "-p", &project, "--run-id", "r"]);
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let run = cluster.dagmar(&["run", "-p", &dir_param, "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     assert!(run.err.contains("dagmar retry r"), "{run:?}");
-    let again = cluster.dagmar(&["retry", "r"]);
-    assert_eq!(again.code, Some(1), "it fails for the same reason: {again:?}");
-    assert!(again.err.contains("1 step keeps its result"), "{again:?}");
+    let retried = cluster.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(1), "it fails for the same reason: {retried:?}");
+    assert!(retried.err.contains("1 step keeps its result"), "{retried:?}");
     cluster.project.write("ok", "");
-    let again = cluster.dagmar(&["retry", "r"]);
-    assert_eq!(again.code, Some(0), "{again:?}");
-    assert!(!again.err.contains("r one:1") && again.err.contains("r three:1"), "{again:?}");
+    let retried = cluster.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(0), "{retried:?}");
+    assert!(!retried.err.contains("r one:1") && retried.err.contains("r three:1"), "{retried:?}");
     assert_eq!(cluster.project.read("ran"), "one\ntwo 7\ntwo 7\ntwo 7\nthree\n");
     let logs = cluster.dagmar(&["logs", "r/one"]);
     assert_eq!((logs.code, logs.out.as_str()), (Some(0), "said by one\n"), "{logs:?}");
@@ -396,8 +405,8 @@ fn a_run_can_be_retried_as_soon_as_it_was_watched_to_its_end() {
     for run in ["a", "b", "c", "d"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run, "--detach"]).code, Some(0));
         project.dagmar(&["wait", run]);
-        let again = project.dagmar(&["retry", run]);
-        assert_eq!(again.code, Some(1), "{again:?}");
+        let retried = project.dagmar(&["retry", run]);
+        assert_eq!(retried.code, Some(1), "{retried:?}");
     }
 }
 

@@ -18,9 +18,9 @@ fn cold_and_warm_functions_pass_values_and_objects() {
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
     assert_eq!(project.dagmar(&["logs", "r/report"]).out, "Model(weight=14) r True\n");
-    let log = project.record("r").expect("the run exists");
+    let log = project.run_log("r").expect("the run exists");
     assert_eq!(log["steps"]["train"]["user_defined_metrics"]["loss"], 0.5);
-    project.until_nothing_runs();
+    project.wait_until_idle();
 }
 
 #[test]
@@ -46,6 +46,6 @@ fn a_program_runs_its_pipeline_and_reads_the_results() {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let result = RunningCommand::start(command).end();
+    let result = RunningCommand::start(command).wait();
     assert_eq!(result.out, "SUCCESS 49 49\n", "{result:?}");
 }

@@ -18,14 +18,14 @@ fn squares(project: &TestProject, numbers: &str, address: Option<&str>) -> Comma
     };
     command.current_dir(project.path("")).env("DAGMAR_PRM_numbers", numbers);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    RunningCommand::start(command).end()
+    RunningCommand::start(command).wait()
 }
 
 #[test]
 fn steps_call_functions_of_the_program() {
     let project = TestProject::new();
-    let said = squares(&project, "[1, 2, 3, 4]", None);
-    assert!(said.out.ends_with(" in all: 30\n"), "{said:?}");
+    let output = squares(&project, "[1, 2, 3, 4]", None);
+    assert!(output.out.ends_with(" in all: 30\n"), "{output:?}");
     assert_eq!(project.dagmar(&["logs", "@latest/tell"]).out, "30\n");
     let failed = squares(&project, "[99999999999]", None);
     assert_eq!(failed.code, Some(1), "{failed:?}");
@@ -36,7 +36,7 @@ fn steps_call_functions_of_the_program() {
 
 #[test]
 fn a_run_on_a_cluster_needs_no_binary() {
-    let cluster = Cluster::within(TestProject::new());
+    let cluster = Cluster::in_project(TestProject::new());
     let output = squares(&cluster.project, "[1, 2, 3]", Some(&cluster.address));
     assert!(output.out.ends_with(" in all: 14\n"), "{output:?}");
     assert_eq!(cluster.dagmar(&["logs", "@latest/tell"]).out, "14\n");

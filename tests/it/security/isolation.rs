@@ -6,13 +6,13 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::support::isolation::{cluster, expand, install, run, succeeds};
-use crate::support::project::{TestProject, until};
+use crate::support::isolation::{assert_succeeds, cluster, expand, install, run};
+use crate::support::project::{TestProject, wait_until};
 
 #[test]
 fn a_secret_command_gets_no_credentials_of_a_worker_without_a_task_user() {
     let cluster = cluster(&["--secret", "SHARED"], &[("PRIVATE", "private"), ("SHARED", "shared")]);
-    succeeds(
+    assert_succeeds(
         &cluster,
         "secrets: {type: command, command: 'echo ${PRIVATE-none} $SHARED | tee HOST/saw'}\n\
          steps: {a: {secrets: [KEY], command: 'true'}}",
@@ -23,9 +23,9 @@ fn a_secret_command_gets_no_credentials_of_a_worker_without_a_task_user() {
 #[test]
 fn kept_links_do_not_make_the_worker_write_outside_of_a_workspace() {
     let cluster = cluster(&[], &[]);
-    symlink(".", cluster.project.path("a")).expect("the directory is ours");
+    symlink(".", cluster.project.path("a")).expect("the directory is writable");
     // In the second attempt `a/a/up` is `up`, and would lead to the worker's data directory.
-    succeeds(
+    assert_succeeds(
         &cluster,
         "
 steps:
@@ -55,9 +55,12 @@ fn a_crafted_region_cannot_leak_worker_credentials() {
     for region in [format!("x@{host}/"), format!("eu-west-1@{host}#"), "s3".to_owned()] {
         let source = format!("secrets: {{type: aws-secrets-manager, region: '{region}'}}");
         let pipeline = format!("{source}\nsteps: {{a: {{secrets: [KEY], command: 'true'}}}}");
-        let ran = run(&cluster, &pipeline, &[]);
+        let output = run(&cluster, &pipeline, &[]);
         assert!(listener.accept().is_err(), "the worker has connected to {region}");
-        assert!(ran.code == Some(1) && ran.err.contains("is not an AWS region"), "{ran:?}");
+        assert!(
+            output.code == Some(1) && output.err.contains("is not an AWS region"),
+            "{output:?}"
+        );
     }
 }
 
@@ -73,8 +76,8 @@ fn each_project_gets_its_own_secrets() {
         for key in ["first-canary", "second-canary"] {
             let project = TestProject::with(&pipeline);
             project.write("key", key);
-            let ran = project.dagmar(&["run", "--on", &cluster.address]);
-            assert_eq!(ran.code, Some(0), "{source}, {key}: {ran:?}");
+            let output = project.dagmar(&["run", "--on", &cluster.address]);
+            assert_eq!(output.code, Some(0), "{source}, {key}: {output:?}");
         }
     }
     assert_eq!(cluster.project.read("host/asked"), "\n\n");
@@ -91,8 +94,8 @@ steps:
   b: {needs: [a], secrets: [KEY], command: 'test $KEY = $(cat key)', catalog: {get: [key]}}
 ";
     for text in ["text=first", "text=second"] {
-        let ran = run(&cluster, pipeline, &["-p", text]);
-        assert_eq!(ran.code, Some(0), "{text}: {ran:?}");
+        let output = run(&cluster, pipeline, &["-p", text]);
+        assert_eq!(output.code, Some(0), "{text}: {output:?}");
     }
 }
 
@@ -115,7 +118,7 @@ fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
     ];
     for (number, damage) in damages.iter().enumerate() {
         cluster.project.write("requirements.txt", &format!("# environment {number}\n"));
-        succeeds(
+        assert_succeeds(
             &cluster,
             &format!(
                 "python: {{requirements: requirements.txt}}\nsteps:\n  \
@@ -125,14 +128,17 @@ fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
     }
     cluster.project.write("requirements.txt", &"-r requirements.txt\n".repeat(100));
     let pipeline = "python: {requirements: requirements.txt}\nsteps: {a: {command: 'true'}}";
-    let ran = run(&cluster, pipeline, &[]);
-    assert!(ran.code == Some(1) && ran.err.contains("does it include itself?"), "{ran:?}");
+    let output = run(&cluster, pipeline, &[]);
+    assert!(output.code == Some(1) && output.err.contains("does it include itself?"), "{output:?}");
 }
 
 #[test]
 fn a_pipe_that_the_cache_comes_across_blocks_no_worker() {
     let cluster = cluster(&[], &[]);
-    succeeds(&cluster, "steps: {a: {cache: true, command: 'mkdir d; mkfifo d/.gitignore; ls d'}}");
+    assert_succeeds(
+        &cluster,
+        "steps: {a: {cache: true, command: 'mkdir d; mkfifo d/.gitignore; ls d'}}",
+    );
 }
 
 /// Removes a tree on drop that would overflow the stack of the test's own cleanup.
@@ -150,12 +156,12 @@ fn deeply_nested_directories_are_removed_and_abort_no_worker() {
     let _tree = DeepTree(cluster.project.path("w/workspaces"));
     let nest = "import os\nfor _ in range(19000): os.mkdir('d'); os.chdir('d')\n";
     cluster.project.write("nest.py", nest);
-    succeeds(&cluster, "steps: {a: {command: 'python3 nest.py'}}");
+    assert_succeeds(&cluster, "steps: {a: {command: 'python3 nest.py'}}");
     let is_nested =
         |name: &String| cluster.project.path(&format!("w/workspaces/{name}/d")).exists();
-    let is_clean = || !cluster.project.names("w/workspaces").iter().any(is_nested);
-    until("the directories are removed", || is_clean().then_some(()));
-    succeeds(&cluster, "steps: {a: {command: 'true'}}");
+    let is_clean = || !cluster.project.list("w/workspaces").iter().any(is_nested);
+    wait_until("the directories are removed", || is_clean().then_some(()));
+    assert_succeeds(&cluster, "steps: {a: {command: 'true'}}");
 }
 
 #[test]
@@ -166,7 +172,10 @@ fn deeply_nested_directories_are_searched_and_abort_no_worker() {
         .project
         .write("nest.py", "import os\nfor _ in range(1950): os.mkdir('d'); os.chdir('d')");
     let catalog = "{put: ['**/*.x'], optional: true}";
-    succeeds(&cluster, &format!("steps: {{a: {{command: python3 nest.py, catalog: {catalog}}}}}"));
+    assert_succeeds(
+        &cluster,
+        &format!("steps: {{a: {{command: python3 nest.py, catalog: {catalog}}}}}"),
+    );
 }
 
 #[test]
@@ -174,8 +183,8 @@ fn a_dotenv_file_cannot_expand_without_limit() {
     let project =
         TestProject::with("secrets: {type: dotenv}\nsteps: {a: {secrets: [A], command: 'true'}}");
     project.write(".env", &format!("A=0123456789\n{}", "A=${A}${A}\n".repeat(22)));
-    let ran = project.dagmar(&["run"]);
-    assert!(ran.code == Some(1) && ran.err.contains("too much text"), "{ran:?}");
+    let output = project.dagmar(&["run"]);
+    assert!(output.code == Some(1) && output.err.contains("too much text"), "{output:?}");
 }
 
 #[test]
@@ -190,8 +199,10 @@ steps: {a: {secrets: [KEY], command: 'true'}}
     for id in ["one", "two"] {
         assert_eq!(run(&cluster, slow, &["--detach", "--run-id", id]).code, Some(0));
     }
-    until("both commands run", || (cluster.project.read("host/asked") == "\n\n").then_some(()));
-    succeeds(&cluster, "steps: {a: {command: 'true'}}");
+    wait_until("both commands run", || {
+        (cluster.project.read("host/asked") == "\n\n").then_some(())
+    });
+    assert_succeeds(&cluster, "steps: {a: {command: 'true'}}");
     // Had this run waited for a command, that one would have missed its deadline.
     cluster.project.write("host/go", "");
     assert_eq!(cluster.dagmar(&["wait", "one", "two"]).code, Some(0));

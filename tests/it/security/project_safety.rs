@@ -26,7 +26,7 @@ fn links_in_the_state_directory_are_not_followed() {
     let source = TestProject::with(ONE_STEP);
     assert_eq!(source.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(source.dagmar(&["export", "r"]).code, Some(0));
-    let export = source.beside("r.tar");
+    let export = source.sibling_path("r.tar");
     let links = ["live", "runs", "catalog", "removed", "live/r/logs", "runs/r", "catalog/new-1"];
     for link in links {
         let (project, neighbour) = (TestProject::with(ONE_STEP), TestProject::new());
@@ -37,7 +37,7 @@ fn links_in_the_state_directory_are_not_followed() {
         assert_refused(&project.dagmar(&["import", &export]), "is a symbolic link");
         assert_ne!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0), "{link:?}");
         assert_eq!(neighbour.read("thesis/chapter.tex"), "precious", "{link:?}");
-        assert_eq!(neighbour.names(""), ["thesis"], "{link:?}");
+        assert_eq!(neighbour.list(""), ["thesis"], "{link:?}");
     }
 }
 
@@ -60,11 +60,11 @@ fn the_state_directory_itself_may_link_to_an_empty_directory() {
     for run in ["first", "second"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
-    assert_eq!(disk.names("runs"), ["first", "second"]);
+    assert_eq!(disk.list("runs"), ["first", "second"]);
 }
 
 #[test]
-fn a_run_inside_a_cluster_step_must_say_where_it_runs() {
+fn a_run_inside_a_cluster_step_needs_an_explicit_target() {
     let cluster = Cluster::with(
         "
 steps:

@@ -3,9 +3,11 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use crate::support::cluster::{Cluster, Settings};
-use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
-use crate::support::secrets::{KEY, check_given, search, wants};
+use crate::support::cluster::{Cluster, ClusterSettings};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, wait_until};
+use crate::support::secrets::{
+    KEY, assert_not_stored, assert_secret_is_passed, pipeline_with_secret,
+};
 
 /// Values that must not appear in any file or output.
 const TOKEN: &str = "canary-7f3a9c/\u{e9}+x";
@@ -44,7 +46,7 @@ fn a_secret_reaches_its_step_and_nothing_else() {
             assert!(!out.contains(form) && !err.contains(form), "{form}: {out}{err}");
         }
     }
-    search(&project.path(".dagmar"), &forms);
+    assert_not_stored(&project.path(".dagmar"), &forms);
 }
 
 /// A nested pipeline file has a different source, and the environment has a third value.
@@ -70,11 +72,11 @@ steps:
     project.write("prod.env", "K=canary of production\n");
     let mut run = project.command(&["run", "--run-id", "r"]);
     run.env("K", "canary of this shell");
-    let run = RunningCommand::start(run).end();
+    let run = RunningCommand::start(run).wait();
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.dagmar(&["logs", "r/made.dag.a"]).out, "prod.env:K=***\n");
     assert_eq!(project.dagmar(&["logs", "r/after"]).out, "K=***\nK=***\n");
-    search(&project.path(".dagmar"), &["canary"]);
+    assert_not_stored(&project.path(".dagmar"), &["canary"]);
 }
 
 /// Names appear in the run log, just as values do.
@@ -108,38 +110,41 @@ steps:
     let show = project.dagmar(&["show", "r", "-o", "json"]);
     assert!(show.out.contains("of-***"), "{}", show.out);
     assert!(!show.out.contains("canary_o'"), "{}", show.out);
-    search(&project.path(".dagmar"), &["canary_o'", "canary_o\\'"]);
+    assert_not_stored(&project.path(".dagmar"), &["canary_o'", "canary_o\\'"]);
 }
 
 #[test]
 fn a_secret_that_was_replaced_stays_masked_in_the_step_that_has_it() {
-    let settings = Settings {
+    let settings = ClusterSettings {
         variables: vec![("API_TOKEN".to_owned(), KEY.to_owned())],
-        ..Settings::default()
+        ..ClusterSettings::default()
     };
-    let waits = "
+    let pipeline = "
 steps:
   a:
     secrets: [API_TOKEN]
     command: |
-      touch $room/began; until [ -e $room/go ]; do sleep 0.01; done
+      touch $dir/began; until [ -e $dir/go ]; do sleep 0.01; done
       echo \"leak=$API_TOKEN\" >> $DAGMAR_OUTPUT
 ";
-    let mut cluster = Cluster::with_settings(TestProject::with(waits), settings);
+    let mut cluster = Cluster::with_settings(TestProject::with(pipeline), settings);
     let start = ["--data", "v", "--name", "second", "--secret", "API_TOKEN"];
-    let mut second = Some(cluster.worker(&start));
-    let project = format!("room={}", cluster.project.path("").display());
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]).code, Some(0));
-    until("the step runs", || cluster.project.path("began").exists().then_some(()));
+    let mut second = Some(cluster.spawn_worker(&start));
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    assert_eq!(
+        cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]).code,
+        Some(0)
+    );
+    wait_until("the step runs", || cluster.project.path("began").exists().then_some(()));
     let is_ready = |cluster: &Cluster| {
         let listed = cluster.dagmar(&["worker", "ls"]).out;
         listed.lines().any(|line| line.contains("second") && line.contains("ready"))
     };
     Cluster::kill(&mut second);
-    until("the worker is missed", || (!is_ready(&cluster)).then_some(()));
+    wait_until("the worker is disconnected", || (!is_ready(&cluster)).then_some(()));
     cluster.settings.variables[0].1 = "another value".to_owned();
-    let _second = cluster.worker(&start);
-    until("the worker is back", || is_ready(&cluster).then_some(()));
+    let _second = cluster.spawn_worker(&start);
+    wait_until("the worker is back", || is_ready(&cluster).then_some(()));
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     let show = cluster.dagmar(&["show", "r", "-o", "json"]).out;
@@ -148,12 +153,13 @@ steps:
 
 #[test]
 fn steps_do_not_see_the_variables_of_their_worker() {
-    let settings = Settings {
+    let settings = ClusterSettings {
         variables: vec![("STORE_KEY".to_owned(), KEY.to_owned())],
-        ..Settings::default()
+        ..ClusterSettings::default()
     };
-    let looks = "steps: {a: {command: \"tr '\\\\0' '\\\\n' < /proc/$PPID/environ; echo seen\"}}\n";
-    let cluster = Cluster::with_settings(TestProject::with(looks), settings);
+    let pipeline =
+        "steps: {a: {command: \"tr '\\\\0' '\\\\n' < /proc/$PPID/environ; echo seen\"}}\n";
+    let cluster = Cluster::with_settings(TestProject::with(pipeline), settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "seen\n");
 }
@@ -172,17 +178,17 @@ fn a_step_without_its_secret_does_not_start() {
 #[test]
 fn secrets_can_come_from_a_program() {
     let command = "{type: command, command: 'cat of-$DAGMAR_SECRET'}";
-    let project = TestProject::with(&wants(command, "KEY"));
+    let project = TestProject::with(&pipeline_with_secret(command, "KEY"));
     project.write("of-KEY", "a canary\n");
-    check_given(&project, &[]);
-    let project = TestProject::with(&wants("{type: 'exec:test'}", "KEY"));
-    let answer = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
-    project.write("dagmar-test", &format!("#!/bin/sh\nread question\n{answer}\n"));
+    assert_secret_is_passed(&project, &[]);
+    let project = TestProject::with(&pipeline_with_secret("{type: 'exec:test'}", "KEY"));
+    let response = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
+    project.write("dagmar-test", &format!("#!/bin/sh\nread question\n{response}\n"));
     fs::set_permissions(project.path("dagmar-test"), fs::Permissions::from_mode(0o755))
         .expect("it is ours");
     let path =
         format!("{}:{}", project.path("").display(), std::env::var("PATH").expect("it is set"));
-    check_given(&project, &[("PATH", &path)]);
+    assert_secret_is_passed(&project, &[("PATH", &path)]);
 }
 
 const QUOTED: &str = r#"
@@ -197,7 +203,7 @@ OPEN="never closed
 "#;
 
 #[test]
-fn quoted_secrets_arrive_whole_and_leave_no_parts() {
+fn quoted_secrets_are_passed_intact_and_fully_masked() {
     let project = TestProject::with(
         r#"
 secrets: {type: dotenv}
@@ -213,9 +219,9 @@ steps:
     project.write(".env", QUOTED);
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert!(run.err.contains("the value in `.env` begins with a quote"), "{}", run.err);
-    let got = "ab\"cd\nef|-----BEGIN\nA=inside\n-----END|canary/81x=Kp77|${PART}\\n|";
-    assert_eq!(project.read("got"), got);
+    let expected = "ab\"cd\nef|-----BEGIN\nA=inside\n-----END|canary/81x=Kp77|${PART}\\n|";
+    assert_eq!(project.read("got"), expected);
     let logs = project.dagmar(&["logs", "r/a"]);
     assert!(logs.out.contains("dagmar: `url` holds a secret"), "{logs:?}");
-    search(&project.path(".dagmar"), &["canary/81x", "Kp77"]);
+    assert_not_stored(&project.path(".dagmar"), &["canary/81x", "Kp77"]);
 }

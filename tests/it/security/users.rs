@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::project::{TWO_STEPS, TestProject, until};
+use crate::support::project::{TWO_STEPS, TestProject, wait_until};
 
 fn mode(path: &Path) -> u32 {
     fs::symlink_metadata(path).map_or(0, |found| found.mode() & 0o777)
@@ -19,8 +19,8 @@ fn a_live_run_is_closed_to_others_whatever_the_umask() {
     shell.args(["-c", run, env!("CARGO_BIN_EXE_test-dagmar")]).current_dir(project.path(""));
     let mut owner = shell.spawn().expect("there is a shell");
     let socket = project.path(".dagmar/live/r/socket");
-    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
-    until("the owner listens", || (mode(&socket) == 0o600).then_some(()));
+    wait_until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    wait_until("the owner listens", || (mode(&socket) == 0o600).then_some(()));
     assert_eq!(mode(&project.path(".dagmar")), 0o700);
     for lock in [".dagmar/live/.claims", ".dagmar/live/r/lock"] {
         assert_eq!(mode(&project.path(lock)), 0o600, "{lock}");

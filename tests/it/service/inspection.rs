@@ -6,7 +6,7 @@ use dagmar_proto::v1;
 use dagmar_storage::BlobStore;
 use serde_json::{Value as Json, json};
 
-use super::{Target, both};
+use super::{Target, on_each_backend};
 
 const PIPELINE: &str = "
 name: training
@@ -34,18 +34,18 @@ fn json_of(target: &Target<'_>, arguments: &[&str]) -> Json {
 
 #[test]
 fn the_run_log_is_streamed_as_json() {
-    both(PIPELINE, |target| {
+    on_each_backend(PIPELINE, |target| {
         run(target, "r", 1);
         let run_log = |run: &str, path: &str, attempt| -> Result<Json, Error> {
             let request = v1::GetRunLogRequest { run_id: run.into(), path: path.into(), attempt };
             let text: String = target.service.run_log_json(request)?.collect::<Result<_, _>>()?;
             Ok(serde_json::from_str(&text).unwrap())
         };
-        let whole = run_log("r", "", 0).unwrap();
-        assert_eq!((&whole["run_id"], &whole["status"]), (&json!("r"), &json!("SUCCESS")));
-        assert_eq!(whole, json_of(target, &["show", "r"]));
+        let full = run_log("r", "", 0).unwrap();
+        assert_eq!((&full["run_id"], &full["status"]), (&json!("r"), &json!("SUCCESS")));
+        assert_eq!(full, json_of(target, &["show", "r"]));
         let steps = run_log("r", "fit", 1).unwrap()["steps"].clone();
-        assert_eq!(steps, json!({ "fit": whole["steps"]["fit"] }));
+        assert_eq!(steps, json!({ "fit": full["steps"]["fit"] }));
         for (run, path, attempt, code) in [
             ("r", "typo", 0, Code::NotFound),
             ("r", "fit", 2, Code::NotFound),
@@ -59,7 +59,7 @@ fn the_run_log_is_streamed_as_json() {
 
 #[test]
 fn runs_are_compared_and_their_metrics_collected() {
-    both(PIPELINE, |target| {
+    on_each_backend(PIPELINE, |target| {
         let [first, _, _] = [("a", 1), ("b", 1), ("c", 2)].map(|(id, rate)| run(target, id, rate));
         let diff = |right: &str, max_steps| {
             let (left_run_id, right_run_id) = ("a".into(), right.into());
@@ -88,7 +88,7 @@ fn runs_are_compared_and_their_metrics_collected() {
 
 #[test]
 fn artifacts_are_traced_and_downloaded() {
-    both(PIPELINE, |target| {
+    on_each_backend(PIPELINE, |target| {
         let service = &*target.service;
         let [first, _, _] = [("a", 1), ("b", 1), ("c", 2)].map(|(id, rate)| run(target, id, rate));
         let (raw, blob) = (service.artifact(&first, "raw.csv").unwrap(), Digest::of(b"raw 1\n"));
@@ -120,7 +120,7 @@ fn artifacts_are_traced_and_downloaded() {
 
 #[test]
 fn an_exported_run_can_be_read_without_its_source() {
-    both(PIPELINE, |target| {
+    on_each_backend(PIPELINE, |target| {
         run(target, "r", 1);
         assert_eq!(target.dagmar(&["export", "r"]).out, "r.tar\n");
         let parameters_of = |arguments: &[&str]| json_of(target, arguments)["parameters"].clone();

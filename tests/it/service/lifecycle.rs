@@ -1,32 +1,37 @@
 //! Submitting, finding, following, pausing, approving and cancelling runs.
 
-use dagmar_api::{Approval, StartMode, list_runs, new_request_id};
+use dagmar_api::{ApprovalRequest, StartMode, list_runs, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::follow::{Change, Detail, LogQuery};
 use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::watch::{LogQuery, RunChange, WatchDetail};
 
-use super::{Target, both};
-use crate::support::project::until;
+use super::{Target, on_each_backend};
+use crate::support::project::wait_until;
 
 const EXITS: &str = "parameters: {code: 0}\nsteps:\n  a: {command: 'echo hello; exit $code'}";
-const GATED: &str = "steps:\n  gate: {type: approval}\n  a: {needs: [gate], command: echo hello}";
+const NEEDS_APPROVAL: &str =
+    "steps:\n  gate: {type: approval}\n  a: {needs: [gate], command: echo hello}";
 
 fn code<T>(result: Result<T, Error>) -> Option<Code> {
     result.err().map(|error| error.code)
 }
 
 fn approve(target: &Target<'_>, run: &RunId) {
-    let answer =
-        Approval { path: None, is_approved: true, by: "anna".into(), comment: String::new() };
-    let path = until("the step asks", || target.service.approve(run, &answer).ok());
+    let approval = ApprovalRequest {
+        path: None,
+        is_approved: true,
+        user: "anna".into(),
+        comment: String::new(),
+    };
+    let path = wait_until("the step asks", || target.service.approve(run, &approval).ok());
     assert_eq!(&*path, "gate");
 }
 
 #[test]
 fn runs_are_resolved_and_listed() {
-    both(EXITS, |target| {
+    on_each_backend(EXITS, |target| {
         let service = &*target.service;
         assert_eq!(code(service.resolve("@latest")), Some(Code::NotFound));
         for (run, exit) in [("etl-1", "code=1"), ("etl-2", "code=0"), ("train", "code=0")] {
@@ -59,16 +64,17 @@ fn runs_are_resolved_and_listed() {
 
 #[test]
 fn a_watcher_sees_the_end_and_the_output_stays_readable() {
-    both(GATED, |target| {
+    on_each_backend(NEEDS_APPROVAL, |target| {
         let (service, run) = (&target.service, target.start("r", &[]));
-        let changes = service.watch(&run, Detail::Steps).unwrap();
+        let changes = service.watch(&run, WatchDetail::Steps).unwrap();
         approve(target, &run);
-        for changes in [changes, service.watch(&run, Detail::Steps).unwrap()] {
+        for changes in [changes, service.watch(&run, WatchDetail::Steps).unwrap()] {
             let last = changes.iter().last();
-            assert!(matches!(last, Some(Change::Ended { status: RunStatus::Succeeded, .. })));
+            assert!(matches!(last, Some(RunChange::Ended { status: RunStatus::Succeeded, .. })));
         }
-        let pieces = service.logs(&run, LogQuery::default()).unwrap();
-        let output: Vec<u8> = pieces.iter().flat_map(|piece| piece.unwrap().bytes).collect();
+        let fragments = service.logs(&run, LogQuery::default()).unwrap();
+        let output: Vec<u8> =
+            fragments.iter().flat_map(|fragment| fragment.unwrap().bytes).collect();
         assert_eq!(output, b"hello\n");
         assert_eq!(service.eta(&run), Ok(None));
     });
@@ -76,7 +82,7 @@ fn a_watcher_sees_the_end_and_the_output_stays_readable() {
 
 #[test]
 fn only_a_paused_run_resumes() {
-    both(GATED, |target| {
+    on_each_backend(NEEDS_APPROVAL, |target| {
         let (service, run) = (&target.service, target.start("r", &[]));
         let resume = || service.resume(&run, new_request_id().unwrap(), StartMode::Detached);
         assert_eq!(code(resume()), Some(Code::StillRunning));
@@ -90,7 +96,7 @@ fn only_a_paused_run_resumes() {
 
 #[test]
 fn a_cancellation_keeps_its_reason_and_is_refused_after_the_end() {
-    both(GATED, |target| {
+    on_each_backend(NEEDS_APPROVAL, |target| {
         let (service, run) = (&target.service, target.start("r", &[]));
         let cancel = || service.cancel(&run, new_request_id().unwrap(), "not needed");
         cancel().unwrap();

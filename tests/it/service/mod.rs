@@ -11,10 +11,10 @@ use dagmar_api::{Notices, RunService};
 use dagmar_client::{Client, contexts};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{RunStatus, RunSummary};
-use dagmar_standalone::{Directory, Project};
+use dagmar_standalone::{Project, StandaloneBackend};
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{CommandOutput, TestProject, until};
+use crate::support::project::{CommandOutput, TestProject, wait_until};
 
 /// A project, and the service that has its runs.
 pub struct Target<'a> {
@@ -24,17 +24,18 @@ pub struct Target<'a> {
 }
 
 /// Runs a test twice, each time in a new project with this `pipeline.yaml`.
-pub fn both(pipeline: &str, test: impl Fn(&Target<'_>)) {
+pub fn on_each_backend(pipeline: &str, test: impl Fn(&Target<'_>)) {
     println!("in a directory:");
     let project = TestProject::with(pipeline);
-    let service = Directory::new(Project::at(project.path("")), Notices::default()).service();
+    let service =
+        StandaloneBackend::new(Project::at(project.path("")), Notices::default()).service();
     test(&Target { project: &project, service, address: None });
 
     println!("on a cluster:");
     let cluster = Cluster::with(pipeline);
     dagmar_client::connection::install_crypto_provider();
     let (addresses, credentials) = contexts::find(&cluster.address, None).unwrap();
-    let service = Arc::new(Client::join(&addresses, &credentials).unwrap());
+    let service = Arc::new(Client::connect(&addresses, &credentials).unwrap());
     test(&Target { project: &cluster.project, service, address: Some(&cluster.address) });
 }
 
@@ -53,7 +54,7 @@ impl Target<'_> {
     }
 
     pub fn wait(&self, run: &RunId) -> RunSummary {
-        until("the run ends", || {
+        wait_until("the run ends", || {
             self.service.summary(run).ok().filter(|summary| summary.status != RunStatus::Running)
         })
     }

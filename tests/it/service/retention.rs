@@ -6,7 +6,7 @@ use dagmar_common::time::Span;
 use dagmar_proto::convert::duration;
 use dagmar_proto::v1::{CollectGarbageRequest, RemoveRunsRequest, RetentionPolicy, RunStatus};
 
-use super::{Target, both};
+use super::{Target, on_each_backend};
 
 const PIPELINE: &str = "
 parameters: {code: 0, pause: 0}
@@ -27,7 +27,7 @@ fn by_id(runs: &[&str]) -> RemoveRunsRequest {
 
 #[test]
 fn a_policy_selects_the_runs_to_remove() {
-    both(PIPELINE, |target| {
+    on_each_backend(PIPELINE, |target| {
         for (run, code) in [("a", "code=1"), ("b", "code=0"), ("c", "code=1")] {
             target.wait(&target.start(run, &["-p", code]));
         }
@@ -55,7 +55,7 @@ fn a_policy_selects_the_runs_to_remove() {
 
 #[test]
 fn nothing_is_removed_if_one_run_cannot_be() {
-    both(PIPELINE, |target| {
+    on_each_backend(PIPELINE, |target| {
         target.wait(&target.start("ended", &[]));
         let live = target.start("live", &["-p", "pause=600"]);
         for (other, code) in
@@ -72,7 +72,7 @@ fn nothing_is_removed_if_one_run_cannot_be() {
 
 #[test]
 fn garbage_collection_deletes_only_unreferenced_blobs() {
-    both(PIPELINE, |target| {
+    on_each_backend(PIPELINE, |target| {
         target.wait(&target.start("r", &[]));
         let collect = |grace: Option<Span>, dry_run| {
             let request = CollectGarbageRequest { grace_period: grace.map(duration), dry_run };
@@ -83,7 +83,7 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
         let manifest = dagmar_storage::CodeManifest::new(Vec::new()).unwrap();
         target.service.upload_snapshot(&target.project.path(""), &manifest).unwrap();
         assert_eq!(collect(Some(Span::from_secs(3600)), false), Ok(0));
-        crate::support::project::until("the blob is old enough", || {
+        crate::support::project::wait_until("the blob is old enough", || {
             (collect(Some(Span(0)), true) == Ok(1)).then_some(())
         });
         assert_eq!(collect(Some(Span(0)), false), Ok(1));

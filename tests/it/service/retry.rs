@@ -6,7 +6,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_proto::v1::StepAction;
 
-use super::{Target, both};
+use super::{Target, on_each_backend};
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
 
@@ -26,7 +26,7 @@ fn dagmar(target: &Target<'_>, command: &str, code: i32) -> CommandOutput {
 }
 
 #[track_caller]
-fn assert_has(text: &str, parts: &[&str]) {
+fn assert_contains(text: &str, parts: &[&str]) {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     parts.iter().for_each(|part| assert!(text.contains(part), "no {part:?} in {text}"));
 }
@@ -44,31 +44,34 @@ fn output_of(target: &Target<'_>, step: &str) -> String {
 
 #[test]
 fn a_retry_runs_failed_and_changed_steps_and_says_why() {
-    both(SCRIPTS, |target| {
+    on_each_backend(SCRIPTS, |target| {
         fail(target, "-p n=7");
         target.project.write("a.sh", "echo a2");
         target.project.write("b.sh", "echo b2");
         let plan = dagmar(target, "retry r --dry-run", 0).out;
         let reasons = ["changed since: file a.sh", "a runs: file a.sh", "b runs: file b.sh"];
-        assert_has(&plan, &[&reasons[..], &["other keeps its result"]].concat());
+        assert_contains(&plan, &[&reasons[..], &["other keeps its result"]].concat());
         assert_eq!(target.service.summary(&RunId::new("r")).unwrap().generation, 0);
 
         let retried = dagmar(target, "retry r", 0).err;
-        assert_has(&retried, &[&reasons[..], &["r retry 1: 1 step keeps its result"]].concat());
+        assert_contains(
+            &retried,
+            &[&reasons[..], &["r retry 1: 1 step keeps its result"]].concat(),
+        );
         let outputs = ["a", "b", "other"].map(|step| output_of(target, step));
         assert_eq!(outputs, ["a1\na2\n", "b1\nb2\n", "7\n"]);
-        assert_has(&dagmar(target, "retry r", 1).err, &["nothing has changed since"]);
+        assert_contains(&dagmar(target, "retry r", 1).err, &["nothing has changed since"]);
 
         target.project.write("pipeline.yaml", &SCRIPTS.replace("echo $n", "echo n is $n"));
         let retried = dagmar(target, "retry r", 0).err;
-        assert_has(&retried, &["pipeline.yaml has changed", "other runs: command"]);
+        assert_contains(&retried, &["pipeline.yaml has changed", "other runs: command"]);
         assert_eq!(output_of(target, "other:2"), "n is 7\n");
     });
 }
 
 #[test]
 fn results_that_were_kept_on_request_are_refreshed_by_the_next_retry() {
-    both(SCRIPTS, |target| {
+    on_each_backend(SCRIPTS, |target| {
         fail(target, "");
         target.project.write("a.sh", "echo a2");
         dagmar(target, "retry r --step b", 1);
@@ -82,11 +85,11 @@ fn results_that_were_kept_on_request_are_refreshed_by_the_next_retry() {
 
 #[test]
 fn the_original_code_runs_without_touching_the_working_tree() {
-    both(SCRIPTS, |target| {
+    on_each_backend(SCRIPTS, |target| {
         fail(target, "--isolated");
         target.project.write("b.sh", "echo b2");
         target.project.write("pipeline.yaml", "not a pipeline");
-        assert_has(&dagmar(target, "retry r", 2).err, &["dagmar retry r --original"]);
+        assert_contains(&dagmar(target, "retry r", 2).err, &["dagmar retry r --original"]);
         dagmar(target, "retry r --original", 1);
         assert_eq!(output_of(target, "b"), "b1\nb1\n");
         assert_eq!(target.project.read("b.sh"), "echo b2");
@@ -98,10 +101,10 @@ fn without_a_snapshot_the_original_code_must_still_be_there() {
     let project = TestProject::with("steps: {a: {command: sh a.sh}}");
     project.write("a.sh", "exit 1");
     project.dagmar(&["run", "--run-id", "r"]);
-    assert_has(&project.dagmar(&["retry", "r", "--original"]).err, &["retry 1:"]);
+    assert_contains(&project.dagmar(&["retry", "r", "--original"]).err, &["retry 1:"]);
     project.write("a.sh", "exit 0");
     let refused = project.dagmar(&["retry", "r", "--original"]).err;
-    assert_has(&refused, &["r has no code snapshot", "changed: file a.sh"]);
+    assert_contains(&refused, &["r has no code snapshot", "changed: file a.sh"]);
 }
 
 #[test]
@@ -112,7 +115,7 @@ fn another_project_with_the_same_file_name_is_not_used() {
     let other = TestProject::with("steps: {a: {command: 'cat f'}}");
     other.write("f", "second\n");
     let retried = other.dagmar(&["retry", "r", "--on", &cluster.address]);
-    assert_has(&retried.err, &["this is not the project of r"]);
+    assert_contains(&retried.err, &["this is not the project of r"]);
     let named = other.dagmar(&["retry", "r", "pipeline.yaml", "--on", &cluster.address]);
     assert_eq!(named.code, Some(0), "{named:?}");
     assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "first\nfirst\nsecond\n");
@@ -126,12 +129,12 @@ steps:
   pay: {needs: [order], command: 'echo paid', idempotent: false}
   notify: {needs: [pay], command: 'false'}
 ";
-    both(pipeline, |target| {
+    on_each_backend(pipeline, |target| {
         dagmar(target, "run --run-id r", 1);
         let fixed = pipeline.replace("echo 1", "echo 2").replace("'false'", "'true'");
         target.project.write("pipeline.yaml", &fixed);
         let retried = dagmar(target, "retry r", 0).err;
-        assert_has(&retried, &["pay keeps its result: it is not idempotent"]);
+        assert_contains(&retried, &["pay keeps its result: it is not idempotent"]);
         assert_eq!(output_of(target, "pay"), "paid\n");
         dagmar(target, "retry r --step pay", 0);
         assert_eq!(output_of(target, "pay"), "paid\npaid\n");
@@ -146,21 +149,21 @@ steps:
   made: {type: section, from: section, needs: [write]}
   last: {needs: [made], command: sh last.sh}
 "#;
-    both(pipeline, |target| {
+    on_each_backend(pipeline, |target| {
         let section = r#"{"steps": {"pay": {"command": "echo paid", "idempotent": false}}}"#;
         target.project.write("write.sh", &format!("echo 'section={section}' >> $DAGMAR_OUTPUT"));
         target.project.write("last.sh", "exit 1");
         dagmar(target, "run --run-id r", 1);
-        assert_has(&dagmar(target, "retry r", 1).err, &["2 steps keep their results"]);
+        assert_contains(&dagmar(target, "retry r", 1).err, &["2 steps keep their results"]);
         target.project.write("pipeline.yaml", &pipeline.replace("sh last.sh", "'true'"));
-        assert_has(&dagmar(target, "retry r", 1).err, &["would run made.dag.pay again"]);
+        assert_contains(&dagmar(target, "retry r", 1).err, &["would run made.dag.pay again"]);
         assert_eq!(output_of(target, "made.dag.pay"), "paid\n");
     });
 }
 
 #[test]
 fn the_service_plans_a_retry_with_the_recorded_code() {
-    both(SCRIPTS, |target| {
+    on_each_backend(SCRIPTS, |target| {
         fail(target, "");
         let plan = |run: &str, steps: &[&str]| {
             let steps = steps.iter().map(|step| step.to_string()).collect();
@@ -181,12 +184,12 @@ fn the_service_plans_a_retry_with_the_recorded_code() {
 
 #[test]
 fn a_run_from_another_has_its_parameters_and_the_current_pipeline() {
-    both("parameters: {n: 1, m: 1, k: 1}\nsteps: {a: {command: echo $n}}", |target| {
+    on_each_backend("parameters: {n: 1, m: 1, k: 1}\nsteps: {a: {command: echo $n}}", |target| {
         dagmar(target, "run --run-id first -p n=7", 0);
         let changed = "parameters: {n: 2, m: 2, k: 2}\nsteps: {a: {command: echo $n $m $k}}";
         target.project.write("pipeline.yaml", changed);
         dagmar(target, "run --from first --run-id r -p k=3", 0);
         assert_eq!(output_of(target, "a"), "7 1 3\n");
-        assert_has(&dagmar(target, "reproduce r", 0).out, &["have the same results"]);
+        assert_contains(&dagmar(target, "reproduce r", 0).out, &["have the same results"]);
     });
 }

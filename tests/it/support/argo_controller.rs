@@ -22,7 +22,7 @@ pub enum Phase {
 }
 
 /// One workflow and its execution history.
-pub struct Controller<'a> {
+pub struct FakeArgoController<'a> {
     project: &'a TestProject,
     workflow: Json,
     run: String,
@@ -30,37 +30,50 @@ pub struct Controller<'a> {
     /// The last argument and the result of each pod, in order.
     pub pods: Vec<(String, CommandOutput)>,
     /// Pods that are killed before they start, identified by their last argument.
-    pub unlucky: Vec<String>,
+    pub failing_pods: Vec<String>,
     /// The Secrets of Kubernetes, as `NAME/KEY`.
     pub secrets: Values,
 }
 
-impl<'a> Controller<'a> {
+impl<'a> FakeArgoController<'a> {
     /// Submits the workflow in a file, with values for its parameters.
-    pub fn submit(project: &'a TestProject, file: &str, run: &str, given: &[(&str, &str)]) -> Self {
+    pub fn submit(
+        project: &'a TestProject,
+        file: &str,
+        run: &str,
+        inputs: &[(&str, &str)],
+    ) -> Self {
         let workflow: Json = serde_saphyr::from_str(&project.read(file)).expect("it is YAML");
         let mut parameters = Values::new();
         for parameter in list(&workflow["spec"]["arguments"]["parameters"]) {
-            let value = given.iter().find(|(name, _)| parameter["name"] == *name);
+            let value = inputs.iter().find(|(name, _)| parameter["name"] == *name);
             let value =
                 value.map_or_else(|| parameter["value"].as_str(), |(_, value)| Some(*value));
             let value = value.expect("each parameter has a value").to_owned();
             parameters.insert(text(&parameter["name"]), value);
         }
         let run = run.to_owned();
-        let (pods, unlucky) = (Vec::new(), Vec::new());
-        Controller { project, workflow, run, parameters, pods, unlucky, secrets: Values::new() }
+        let (pods, failing_pods) = (Vec::new(), Vec::new());
+        FakeArgoController {
+            project,
+            workflow,
+            run,
+            parameters,
+            pods,
+            failing_pods,
+            secrets: Values::new(),
+        }
     }
 
     /// Runs the workflow and its exit handler, and returns the workflow's phase.
     pub fn run(&mut self) -> Phase {
         let spec = self.workflow["spec"].clone();
-        let (phase, _) = self.template(&text(&spec["entrypoint"]), &Values::new());
-        let (end, _) = self.template(&text(&spec["onExit"]), &Values::new());
+        let (phase, _) = self.run_template(&text(&spec["entrypoint"]), &Values::new());
+        let (end, _) = self.run_template(&text(&spec["onExit"]), &Values::new());
         if phase == Phase::Succeeded { end } else { phase }
     }
 
-    fn template(&mut self, name: &str, inputs: &Values) -> (Phase, Values) {
+    fn run_template(&mut self, name: &str, inputs: &Values) -> (Phase, Values) {
         let templates = list(&self.workflow["spec"]["templates"]);
         let found = templates.iter().find(|template| template["name"] == name);
         let template = found.unwrap_or_else(|| panic!("there is no template {name}")).clone();
@@ -71,26 +84,26 @@ impl<'a> Controller<'a> {
                 .as_str()
                 .map_or(0, |it| it.parse().expect("a number"));
             for _ in 0..tries {
-                let ended = self.pod(&template, inputs);
-                let code = self.pods.last().and_then(|(_, said)| said.code);
+                let ended = self.run_pod(&template, inputs);
+                let code = self.pods.last().and_then(|(_, output)| output.code);
                 if matches!(code, Some(0 | 1)) || ended.0 == Phase::Errored {
                     return ended;
                 }
             }
-            return self.pod(&template, inputs);
+            return self.run_pod(&template, inputs);
         }
         let phase = match template["dag"]["tasks"].as_array() {
-            Some(tasks) => self.dag(tasks, inputs),
-            None => self.steps(&list(&template["steps"]), inputs),
+            Some(tasks) => self.run_dag(tasks, inputs),
+            None => self.run_steps(&list(&template["steps"]), inputs),
         };
         (phase, Values::new())
     }
 
-    fn steps(&mut self, groups: &[Json], inputs: &Values) -> Phase {
+    fn run_steps(&mut self, groups: &[Json], inputs: &Values) -> Phase {
         for step in groups.iter().flat_map(list) {
-            let (phase, _) = self.task(&step, &self.scope(inputs));
-            let goes_on = step["continueOn"]["failed"] == true;
-            if phase == Phase::Failed && !goes_on {
+            let (phase, _) = self.run_task(&step, &self.scope(inputs));
+            let continues_on_failure = step["continueOn"]["failed"] == true;
+            if phase == Phase::Failed && !continues_on_failure {
                 return Phase::Failed;
             }
         }
@@ -98,24 +111,25 @@ impl<'a> Controller<'a> {
     }
 
     /// Runs each task when all tasks that its `depends` names have ended.
-    fn dag(&mut self, tasks: &[Json], inputs: &Values) -> Phase {
+    fn run_dag(&mut self, tasks: &[Json], inputs: &Values) -> Phase {
         let mut scope = self.scope(inputs);
         let mut ended: BTreeMap<String, Phase> = BTreeMap::new();
-        let mut open: Vec<&Json> = tasks.iter().collect();
-        while !open.is_empty() {
+        let mut pending: Vec<&Json> = tasks.iter().collect();
+        while !pending.is_empty() {
             let is_due = |task: &&Json| {
-                words(task["depends"].as_str().unwrap_or_default())
+                tokenize(task["depends"].as_str().unwrap_or_default())
                     .iter()
                     .filter_map(|word| word.split_once('.'))
                     .all(|(name, _)| ended.contains_key(name))
             };
-            let place = open.iter().position(is_due).expect("the tasks have an order");
-            let task = open.remove(place);
+            let index = pending.iter().position(is_due).expect("the tasks have an order");
+            let task = pending.remove(index);
             let (name, depends) = (text(&task["name"]), task["depends"].as_str());
-            let is_wanted = depends.is_none_or(|depends| holds(depends, &ended));
-            let (phase, outputs) = match is_wanted {
-                true => self.task(task, &scope),
-                false => (Phase::Omitted, Values::new()),
+            let should_run = depends.is_none_or(|depends| eval_depends(depends, &ended));
+            let (phase, outputs) = if should_run {
+                self.run_task(task, &scope)
+            } else {
+                (Phase::Omitted, Values::new())
             };
             for (output, value) in outputs {
                 scope.insert(format!("tasks.{name}.outputs.parameters.{output}"), value);
@@ -128,56 +142,56 @@ impl<'a> Controller<'a> {
     }
 
     /// Runs one task or step: once, or for each item of its list.
-    fn task(&mut self, task: &Json, scope: &Values) -> (Phase, Values) {
+    fn run_task(&mut self, task: &Json, scope: &Values) -> (Phase, Values) {
         if let Some(when) = task["when"].as_str()
-            && !is_true(&filled(when, scope))
+            && !eval_when(&substitute(when, scope))
         {
             return (Phase::Skipped, Values::new());
         }
         let items = task["withParam"].as_str().map(|items| {
-            let items = filled(items, scope);
+            let items = substitute(items, scope);
             serde_json::from_str::<Vec<Json>>(&items).expect("`withParam` is a list")
         });
-        let Some(items) = items else { return self.one(task, scope) };
+        let Some(items) = items else { return self.invoke(task, scope) };
         let mut phase = if items.is_empty() { Phase::Skipped } else { Phase::Succeeded };
         for item in items {
             let mut scope = scope.clone();
             scope.insert("item".to_owned(), item.to_string());
-            if self.one(task, &scope).0 == Phase::Failed {
+            if self.invoke(task, &scope).0 == Phase::Failed {
                 phase = Phase::Failed;
             }
         }
         (phase, Values::new())
     }
 
-    fn one(&mut self, task: &Json, scope: &Values) -> (Phase, Values) {
+    fn invoke(&mut self, task: &Json, scope: &Values) -> (Phase, Values) {
         let arguments = list(&task["arguments"]["parameters"]);
-        let inputs = arguments
-            .iter()
-            .map(|argument| (text(&argument["name"]), filled(&text(&argument["value"]), scope)));
-        self.template(&text(&task["template"]), &inputs.collect())
+        let inputs = arguments.iter().map(|argument| {
+            (text(&argument["name"]), substitute(&text(&argument["value"]), scope))
+        });
+        self.run_template(&text(&task["template"]), &inputs.collect())
     }
 
     /// Runs a container's command, with the binary that its init container would provide.
-    fn pod(&mut self, template: &Json, inputs: &Values) -> (Phase, Values) {
-        let brings = json!(["cp", "/usr/bin/dagmar", "/dagmar/dagmar"]);
-        assert_eq!(template["initContainers"][0]["command"], brings);
+    fn run_pod(&mut self, template: &Json, inputs: &Values) -> (Phase, Values) {
+        let copy_binary = json!(["cp", "/usr/bin/dagmar", "/dagmar/dagmar"]);
+        assert_eq!(template["initContainers"][0]["command"], copy_binary);
         let (container, scope) = (&template["container"], self.scope(inputs));
-        let words = list(&container["command"]).into_iter().chain(list(&container["args"]));
+        let argv = list(&container["command"]).into_iter().chain(list(&container["args"]));
         // Kubernetes unescapes `$$` to `$`.
-        let words = words.map(|word| filled(&text(&word), &scope).replace("$$", "$"));
-        let words: Vec<String> = words.collect();
-        assert_eq!(words[0], "/dagmar/dagmar");
-        let last = words.last().cloned().unwrap_or_default();
-        if self.unlucky.contains(&last) {
+        let argv = argv.map(|word| substitute(&text(&word), &scope).replace("$$", "$"));
+        let argv: Vec<String> = argv.collect();
+        assert_eq!(argv[0], "/dagmar/dagmar");
+        let last = argv.last().cloned().unwrap_or_default();
+        if self.failing_pods.contains(&last) {
             return (Phase::Errored, Values::new());
         }
         let directory = format!("pod-{}", self.pods.len());
-        let home = self.project.path(&directory);
-        std::fs::create_dir(&home).expect("the room can be written");
-        let words: Vec<&str> = words[1..].iter().map(String::as_str).collect();
-        let mut command = self.project.command(&words);
-        command.env_clear().current_dir(&home).stdin(Stdio::null());
+        let pod_dir = self.project.path(&directory);
+        std::fs::create_dir(&pod_dir).expect("the directory is writable");
+        let argv: Vec<&str> = argv[1..].iter().map(String::as_str).collect();
+        let mut command = self.project.command(&argv);
+        command.env_clear().current_dir(&pod_dir).stdin(Stdio::null());
         command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
         for variable in list(&container["env"]) {
             let secret = &variable["valueFrom"]["secretKeyRef"];
@@ -186,20 +200,20 @@ impl<'a> Controller<'a> {
                 None => {
                     let field = text(&variable["valueFrom"]["fieldRef"]["fieldPath"]);
                     let name = field.split('\'').nth(1).expect("the field is an annotation");
-                    filled(&text(&template["metadata"]["annotations"][name]), &scope)
+                    substitute(&text(&template["metadata"]["annotations"][name]), &scope)
                 }
             };
             command.env(text(&variable["name"]), value);
         }
-        let said = RunningCommand::start(command).end();
-        let phase = if said.code == Some(0) { Phase::Succeeded } else { Phase::Failed };
+        let result = RunningCommand::start(command).wait();
+        let phase = if result.code == Some(0) { Phase::Succeeded } else { Phase::Failed };
         let outputs = list(&template["outputs"]["parameters"]).into_iter().map(|output| {
             let path = text(&output["valueFrom"]["path"]);
             let name = path.strip_prefix("/dagmar/").expect("a file of the step");
             (text(&output["name"]), self.project.read(&format!("{directory}/{name}")))
         });
         let outputs = outputs.collect();
-        self.pods.push((last, said));
+        self.pods.push((last, result));
         (phase, outputs)
     }
 
@@ -208,10 +222,10 @@ impl<'a> Controller<'a> {
         // Every time limit is over when the exit handler runs.
         scope.insert("workflow.creationTimestamp".to_owned(), "2020-01-01T00:00:00Z".to_owned());
         let named = |kind: &str, values: &Values| {
-            let one = |(name, value): (&String, &String)| {
+            let qualify = |(name, value): (&String, &String)| {
                 (format!("{kind}.parameters.{name}"), value.clone())
             };
-            values.iter().map(one).collect::<Values>()
+            values.iter().map(qualify).collect::<Values>()
         };
         scope.extend(named("workflow", &self.parameters));
         scope.extend(named("inputs", inputs));
@@ -228,10 +242,10 @@ fn text(json: &Json) -> String {
 }
 
 /// Replaces each `{{name}}` by its value.
-fn filled(text: &str, scope: &Values) -> String {
+fn substitute(text: &str, scope: &Values) -> String {
     let (mut out, mut rest) = (String::new(), text);
-    while let Some((before, behind)) = rest.split_once("{{") {
-        let (name, after) = behind.split_once("}}").expect("the name ends");
+    while let Some((before, tail)) = rest.split_once("{{") {
+        let (name, after) = tail.split_once("}}").expect("the name ends");
         out += before;
         out += scope.get(name).unwrap_or_else(|| panic!("{name} has no value in {text}"));
         rest = after;
@@ -240,37 +254,37 @@ fn filled(text: &str, scope: &Values) -> String {
 }
 
 /// Tokenizes an expression; brackets are separate tokens.
-fn words(expression: &str) -> Vec<String> {
+fn tokenize(expression: &str) -> Vec<String> {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ");
     spaced.split_whitespace().map(str::to_owned).collect()
 }
 
 /// Evaluates `depends`, such as `a.Succeeded && (b.Failed || b.Errored)`.
-fn holds(depends: &str, ended: &BTreeMap<String, Phase>) -> bool {
-    fn any(words: &mut std::vec::IntoIter<String>, ended: &BTreeMap<String, Phase>) -> bool {
-        let (mut all, mut one) = (true, false);
+fn eval_depends(depends: &str, ended: &BTreeMap<String, Phase>) -> bool {
+    fn eval(tokens: &mut std::vec::IntoIter<String>, ended: &BTreeMap<String, Phase>) -> bool {
+        let (mut all, mut any) = (true, false);
         loop {
-            let word = words.next().expect("the expression goes on");
-            let value = match word.split_once('.') {
+            let token = tokens.next().expect("an operand follows");
+            let value = match token.split_once('.') {
                 Some((name, state)) => format!("{:?}", ended[name]) == state,
-                None => any(words, ended),
+                None => eval(tokens, ended),
             };
             all &= value;
-            match words.next().as_deref() {
+            match tokens.next().as_deref() {
                 Some("&&") => {}
-                Some("||") => (one, all) = (one || all, true),
-                _ => return one || all,
+                Some("||") => (any, all) = (any || all, true),
+                _ => return any || all,
             }
         }
     }
-    any(&mut words(depends).into_iter(), ended)
+    eval(&mut tokenize(depends).into_iter(), ended)
 }
 
 /// Evaluates `'a' == 'b'` and `'a' != 'b'`.
-fn is_true(condition: &str) -> bool {
+fn eval_when(condition: &str) -> bool {
     match (condition.split_once(" == "), condition.split_once(" != ")) {
-        (Some((one, other)), _) => one == other,
-        (None, Some((one, other))) => one != other,
+        (Some((left, right)), _) => left == right,
+        (None, Some((left, right))) => left != right,
         _ => panic!("{condition} is no condition"),
     }
 }

@@ -26,20 +26,20 @@ steps:
     catalog: {get: [data/a.csv, '*.txt']}
 ";
 
-pub fn check_sum(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
-    let ran = dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+pub fn check_artifact_flow(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
+    let output = dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(dagmar(&["logs", "r/sum"]).out, "1,2\n1,2\n1,2\n0\n");
     let shown = dagmar(&["show", "r"]).out;
     assert!(shown.contains("data/a.csv (4 bytes)"), "{shown}");
     let record: Json = serde_json::from_str(&dagmar(&["show", "r", "-o", "json"]).out)
         .expect("the run log is JSON");
     let data = |step: &str| {
-        let all = record["steps"][step]["data_catalog"].as_array().cloned().unwrap_or_default();
-        all.iter().map(|one| json!([one["stage"], one["name"]])).collect::<Vec<_>>()
+        let entries = record["steps"][step]["data_catalog"].as_array().cloned().unwrap_or_default();
+        entries.iter().map(|entry| json!([entry["stage"], entry["name"]])).collect::<Vec<_>>()
     };
     assert_eq!(data("make"), [json!(["put", "data/a.csv"])]);
-    let got = ["bergen.txt", "data/a.csv", "oslo.txt"].map(|name| json!(["get", name]));
-    assert_eq!(data("sum"), got);
+    let expected = ["bergen.txt", "data/a.csv", "oslo.txt"].map(|name| json!(["get", name]));
+    assert_eq!(data("sum"), expected);
     assert_eq!(record["parameters"], json!({"cities": ["oslo", "bergen"]}));
 }

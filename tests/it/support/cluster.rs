@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use rustix::process::Signal;
 
-use super::project::{CommandOutput, RunningCommand, TestProject, until};
-use crate::support::assertions::said;
+use super::project::{CommandOutput, RunningCommand, TestProject, wait_until};
+use crate::support::assertions::stdout_of;
 
-/// The second step reports to the directory `project`, and waits for a file there.
-pub const WAITS: &str = "
+/// The second step reports to the directory `dir`, and waits for a file there.
+pub const WAITING_PIPELINE: &str = "
 steps:
   one: {command: echo said by one}
-  two: {needs: [one], command: 'echo two >> $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
+  two: {needs: [one], command: 'echo two >> $dir/ran; until [ -e $dir/go ]; do sleep 0.01; done'}
 ";
 
 /// The processes share one project: `c` is the coordinator's directory, `w` the worker's.
@@ -21,12 +21,12 @@ pub struct Cluster {
     pub coordinator: Option<RunningCommand>,
     pub worker: Option<RunningCommand>,
     pub address: String,
-    pub settings: Settings,
+    pub settings: ClusterSettings,
 }
 
 /// How the daemons are started.
 #[derive(Clone, Debug, Default)]
-pub struct Settings {
+pub struct ClusterSettings {
     /// The coordinator's `--store`.
     pub store: Option<String>,
     /// The coordinator's `--keep-runs`.
@@ -39,14 +39,14 @@ pub struct Settings {
 
 impl Cluster {
     pub fn with(pipeline: &str) -> Cluster {
-        Cluster::within(TestProject::with(pipeline))
+        Cluster::in_project(TestProject::with(pipeline))
     }
 
-    pub fn within(project: TestProject) -> Cluster {
-        Cluster::with_settings(project, Settings::default())
+    pub fn in_project(project: TestProject) -> Cluster {
+        Cluster::with_settings(project, ClusterSettings::default())
     }
 
-    pub fn with_settings(project: TestProject, settings: Settings) -> Cluster {
+    pub fn with_settings(project: TestProject, settings: ClusterSettings) -> Cluster {
         let address = "127.0.0.1:0".to_owned();
         let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
         cluster.start_coordinator();
@@ -66,25 +66,25 @@ impl Cluster {
         command.args(config.flat_map(|file| ["--config", file.as_str()]));
         command.envs(self.settings.variables.clone());
         self.coordinator = Some(RunningCommand::start(command));
-        self.address = until("the coordinator listens", || {
+        self.address = wait_until("the coordinator listens", || {
             let address = self.project.read("c/address").trim().to_owned();
             std::net::TcpStream::connect(&address).is_ok().then_some(address)
         });
     }
 
     pub fn start_worker(&mut self) {
-        self.worker = Some(self.worker(&["--data", "w"]));
-        until("the worker has a directory", || self.project.path("w/lock").exists().then_some(()));
+        self.worker = Some(self.spawn_worker(&["--data", "w"]));
+        wait_until("the worker has a directory", || {
+            self.project.path("w/lock").exists().then_some(())
+        });
     }
 
     /// Starts another worker.
-    pub fn worker(&self, arguments: &[&str]) -> RunningCommand {
+    pub fn spawn_worker(&self, arguments: &[&str]) -> RunningCommand {
         // Steps write to the project directory.
         let user = rustix::process::geteuid().as_raw().to_string();
-        let user: &[&str] = match arguments.contains(&"--task-user") {
-            true => &[],
-            false => &["--task-user", &user],
-        };
+        let user: &[&str] =
+            if arguments.contains(&"--task-user") { &[] } else { &["--task-user", &user] };
         let join = ["worker", "--join", &self.address];
         let mut command = self.project.command(&[&join, user, arguments].concat());
         command.envs(self.settings.variables.clone());
@@ -94,7 +94,7 @@ impl Cluster {
     pub fn kill(process: &mut Option<RunningCommand>) {
         let process = process.take().expect("it runs");
         process.signal(Signal::KILL);
-        process.end();
+        process.wait();
     }
 
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
@@ -103,32 +103,39 @@ impl Cluster {
 }
 
 /// A run without events until it is approved or cancelled.
-pub const IDLE: &str = "steps: {ask: {type: approval}}";
+pub const IDLE_PIPELINE: &str = "steps: {ask: {type: approval}}";
 
 /// A cluster whose coordinator has this configuration file.
-pub fn configured(project: TestProject, config: &str, variables: &[(&str, &str)]) -> Cluster {
+pub fn cluster_with_config(
+    project: TestProject,
+    config: &str,
+    variables: &[(&str, &str)],
+) -> Cluster {
     project.write("coordinator.toml", config);
     let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
     let (config, variables) = (Some("coordinator.toml".to_owned()), variables.collect());
-    Cluster::with_settings(project, Settings { config, variables, ..Settings::default() })
+    Cluster::with_settings(
+        project,
+        ClusterSettings { config, variables, ..ClusterSettings::default() },
+    )
 }
 
-pub const AUTHORITY: [&str; 2] = ["authority.pem", "authority.key"];
+pub const CA_FILES: [&str; 2] = ["authority.pem", "authority.key"];
 
 pub fn copy_authority(project: &TestProject, from: &str, to: &str) {
     fs::create_dir_all(project.path(to)).expect("the directory can be written");
-    for name in AUTHORITY {
-        fs::copy(project.path(from).join(name), project.path(to).join(name)).expect("it is there");
+    for name in CA_FILES {
+        fs::copy(project.path(from).join(name), project.path(to).join(name)).expect("it exists");
     }
 }
 
 /// Joins the cluster over TLS, and returns the certificate's file.
 pub fn join(cluster: &Cluster, role: &str) -> PathBuf {
-    let made = cluster.dagmar(&["token", "create", role, "--quiet"]);
-    cluster.project.write("join", &made.out);
+    let result = cluster.dagmar(&["token", "create", role, "--quiet"]);
+    cluster.project.write("join", &result.out);
     let add = ["context", "add", role, &cluster.address, "--token-file", "join"];
     let home = cluster.project.path("home");
     let joined = cluster.project.command(&add).env("XDG_CONFIG_HOME", &home).output();
-    said(&joined.expect("the program starts"));
+    stdout_of(&joined.expect("the program starts"));
     home.join(format!("dagmar/contexts/{role}.pem"))
 }

@@ -26,10 +26,10 @@ pub fn read(page: &str) -> String {
 }
 
 /// The files directly in a directory of the repository.
-pub fn files(folder: &str) -> Vec<String> {
-    let entries = fs::read_dir(repository::path(folder)).expect("the folder is there").flatten();
+pub fn files(dir: &str) -> Vec<String> {
+    let entries = fs::read_dir(repository::path(dir)).expect("the folder is there").flatten();
     let files = entries.filter(|entry| entry.path().is_file());
-    files.map(|file| format!("{folder}/{}", file.file_name().to_string_lossy())).collect()
+    files.map(|file| format!("{dir}/{}", file.file_name().to_string_lossy())).collect()
 }
 
 /// All pages for users.
@@ -38,8 +38,8 @@ pub fn pages() -> Vec<String> {
 }
 
 pub fn block(page: &str, section: &str, number: usize) -> String {
-    let mut all = blocks(&read(page)).into_iter();
-    all.find(|it| it.section == section && it.number == number).expect("the block is there").text
+    let mut output = blocks(&read(page)).into_iter();
+    output.find(|it| it.section == section && it.number == number).expect("the block is there").text
 }
 
 pub fn blocks(text: &str) -> Vec<Block> {
@@ -63,38 +63,39 @@ pub fn blocks(text: &str) -> Vec<Block> {
 }
 
 /// Runs each line that starts with `$`, and compares its output with the lines that follow.
-pub fn talk(project: &TestProject, text: &str) {
+pub fn run_transcript(project: &TestProject, text: &str) {
     // Each command has a shell of its own, which gets the variables of earlier ones.
     let mut variables = String::new();
-    for turn in text.strip_prefix("$ ").expect("a command comes first").split("\n$ ") {
-        let (command, expected) = turn.split_once('\n').unwrap_or((turn, ""));
+    for exchange in text.strip_prefix("$ ").expect("a command comes first").split("\n$ ") {
+        let (command, expected) = exchange.split_once('\n').unwrap_or((exchange, ""));
         let is_killed = expected.lines().any(|line| line == "Killed");
-        let typed = match is_killed {
-            true => format!("timeout --signal KILL {KILLED_AFTER} {command} || echo Killed"),
-            false => command.to_owned(),
+        let script = if is_killed {
+            format!("timeout --signal KILL {KILLED_AFTER} {command} || echo Killed")
+        } else {
+            command.to_owned()
         };
-        let all = shell(project, &format!("exec 2>&1\n{variables}{typed}")).out;
+        let output = shell(project, &format!("exec 2>&1\n{variables}{script}")).out;
         if command.starts_with("eval ") {
             variables += &format!("{command}\n");
         }
-        compare(command, &all, expected);
+        assert_output_matches(command, &output, expected);
     }
 }
 
-pub fn compare(command: &str, said: &str, expected: &str) {
-    if let Err(missing) = follows(said, expected) {
-        panic!("$ {command}\nsays not {missing:?}, but\n{said}");
+pub fn assert_output_matches(command: &str, actual: &str, expected: &str) {
+    if let Err(missing) = match_lines(actual, expected) {
+        panic!("$ {command}\nexpected the line {missing:?} in:\n{actual}");
     }
 }
 
 /// A directory in which a shell finds the program `dagmar`.
-pub fn with_program() -> TestProject {
+pub fn project_with_binary() -> TestProject {
     let project = TestProject::new();
-    fs::create_dir(project.path("bin")).expect("the room can be written");
+    fs::create_dir(project.path("bin")).expect("the directory is writable");
     let program = env!("CARGO_BIN_EXE_test-dagmar");
     project.write("bin/dagmar", &format!("#!/bin/sh\nexec {program} \"$@\"\n"));
     fs::set_permissions(project.path("bin/dagmar"), Permissions::from_mode(0o755))
-        .expect("the file is ours");
+        .expect("the file is writable");
     project
 }
 
@@ -106,50 +107,50 @@ pub fn shell(project: &TestProject, script: &str) -> CommandOutput {
         .env("PATH", format!("{}:{path}", project.path("bin").display()))
         .env_remove("DAGMAR_LOG");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    RunningCommand::start(command).end()
+    RunningCommand::start(command).wait()
 }
 
 /// Checks that the expected lines appear in order, possibly with others between them. The error is
 /// the first missing line.
-pub fn follows(said: &str, expected: &str) -> Result<(), String> {
-    let mut lines = said.lines().map(plain);
+pub fn match_lines(actual: &str, expected: &str) -> Result<(), String> {
+    let mut lines = actual.lines().map(normalize_line);
     for line in expected.lines().filter(|line| !line.trim().is_empty() && *line != "…") {
-        let wanted = plain(line);
-        if !lines.any(|line| fits(&line, &wanted)) {
+        let pattern = normalize_line(line);
+        if !lines.any(|line| matches_pattern(&line, &pattern)) {
             return Err(line.to_owned());
         }
     }
     Ok(())
 }
 
-/// Whether a line matches `wanted`, in which `…` matches any text.
-pub fn fits(line: &str, wanted: &str) -> bool {
-    let Some((first, later)) = wanted.split_once('…') else { return line == wanted };
+/// Whether a line matches `pattern`, in which `…` matches any text.
+pub fn matches_pattern(line: &str, pattern: &str) -> bool {
+    let Some((first, later)) = pattern.split_once('…') else { return line == pattern };
     let Some(rest) = line.strip_prefix(first) else { return false };
-    (0..=rest.len()).filter_map(|at| rest.get(at..)).any(|rest| fits(rest, later))
+    (0..=rest.len()).filter_map(|at| rest.get(at..)).any(|rest| matches_pattern(rest, later))
 }
 
 /// Strips what differs from run to run: generated names, times and hashes.
-pub fn plain(line: &str) -> String {
-    line.split_whitespace().map(word).collect::<Vec<_>>().join(" ")
+pub fn normalize_line(line: &str) -> String {
+    line.split_whitespace().map(normalize_word).collect::<Vec<_>>().join(" ")
 }
 
-pub fn word(word: &str) -> String {
+pub fn normalize_word(word: &str) -> String {
     let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
     let is_hex = |text: &str| text.len() >= 8 && text.bytes().all(|it| it.is_ascii_hexdigit());
     if let Some((run, step)) = word.split_once('/') {
-        let run = self::word(run);
+        let run = self::normalize_word(run);
         return if run == "RUN" { format!("RUN/{step}") } else { word.to_owned() };
     }
     let parts: Vec<&str> = word.split('-').collect();
     let [first, second, number] = parts[..] else {
-        let length = word.trim_matches(|it: char| ",.:;()".contains(it));
-        let number = length.trim_end_matches(|it: char| it.is_ascii_lowercase());
-        let is_length = length.len() > number.len()
-            && ["ms", "s", "m", "h", "d"].contains(&&length[number.len()..])
+        let trimmed = word.trim_matches(|it: char| ",.:;()".contains(it));
+        let number = trimmed.trim_end_matches(|it: char| it.is_ascii_lowercase());
+        let is_duration = trimmed.len() > number.len()
+            && ["ms", "s", "m", "h", "d"].contains(&&trimmed[number.len()..])
             && number.bytes().all(|it| it.is_ascii_digit() || b".hm".contains(&it));
         return match () {
-            () if is_length && !number.is_empty() => "TIME".to_owned(),
+            () if is_duration && !number.is_empty() => "TIME".to_owned(),
             () if is_hex(word) => "HASH".to_owned(),
             () => word.to_owned(),
         };
@@ -163,18 +164,18 @@ pub fn word(word: &str) -> String {
 }
 
 /// Runs two at a time, and continues after a failure.
-pub fn run_all_scenes<T: Sync + RefUnwindSafe>(all: &[T], one: fn(&T)) {
+pub fn run_in_parallel<T: Sync + RefUnwindSafe>(cases: &[T], run_case: fn(&T)) {
     let next = AtomicUsize::new(0);
-    let play = || {
+    let work = || {
         let mut failed = 0;
-        while let Some(scene) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
-            failed += u32::from(std::panic::catch_unwind(|| one(scene)).is_err());
+        while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
+            failed += u32::from(std::panic::catch_unwind(|| run_case(case)).is_err());
         }
         failed
     };
     let failed = std::thread::scope(|scope| {
-        let players = [(); 2].map(|()| scope.spawn(play));
-        players.map(|player| player.join().expect("it catches panics")).iter().sum::<u32>()
+        let threads = [(); 2].map(|()| scope.spawn(work));
+        threads.map(|thread| thread.join().expect("it catches panics")).iter().sum::<u32>()
     });
-    assert_eq!(failed, 0, "sections that say something else");
+    assert_eq!(failed, 0, "sections whose output differs from the docs");
 }

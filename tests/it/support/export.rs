@@ -5,9 +5,9 @@ use serde_json::Value as Json;
 use crate::support::project::{CommandOutput, TestProject};
 
 /// A project with a pipeline, and an Argo configuration whose store is a directory.
-pub fn project(pipeline: &str) -> TestProject {
+pub fn argo_project(pipeline: &str) -> TestProject {
     let project = TestProject::with(pipeline);
-    std::fs::create_dir(project.path(".store")).expect("the room can be written");
+    std::fs::create_dir(project.path(".store")).expect("the directory is writable");
     let store = project.path(".store").display().to_string();
     project.write(
         "argo.yaml",
@@ -17,14 +17,14 @@ pub fn project(pipeline: &str) -> TestProject {
 }
 
 pub fn export(project: &TestProject) {
-    let said =
+    let output =
         project.dagmar(&["compile", "--to", "argo", "-c", "argo.yaml", "-o", "workflow.yaml"]);
-    assert_eq!(said.code, Some(0), "{}", said.err);
+    assert_eq!(output.code, Some(0), "{}", output.err);
 }
 
 /// A run log without the names, times and locations that differ from run to run.
-pub fn run_log(mut record: Json) -> Json {
-    const CHANGING: [&str; 12] = [
+pub fn normalize_run_log(mut record: Json) -> Json {
+    const VOLATILE_KEYS: [&str; 12] = [
         "run_id",
         "run_config",
         "submitted",
@@ -41,7 +41,7 @@ pub fn run_log(mut record: Json) -> Json {
     fn strip(json: &mut Json) {
         match json {
             Json::Object(map) => {
-                map.retain(|key, _| !CHANGING.contains(&key.as_str()));
+                map.retain(|key, _| !VOLATILE_KEYS.contains(&key.as_str()));
                 map.values_mut().for_each(strip);
             }
             Json::Array(list) => list.iter_mut().for_each(strip),
@@ -53,35 +53,36 @@ pub fn run_log(mut record: Json) -> Json {
 }
 
 /// Compares the run log of the last pod with that of the local run.
-pub fn check_logs(project: &TestProject, last: usize, pods: &str) {
-    let there = log_of_pod(project, last, pods);
-    let here = project.record("here").expect("the local run has a log");
-    let (there, here) = (format!("{:#}", run_log(there)), format!("{:#}", run_log(here)));
-    assert!(there == here, "{pods}\n{}", differences(&there, &here));
+pub fn compare_run_logs(project: &TestProject, last: usize, pods: &str) {
+    let exported = run_log_of_pod(project, last, pods);
+    let local = project.run_log("here").expect("the local run has a log");
+    let (exported, local) =
+        (format!("{:#}", normalize_run_log(exported)), format!("{:#}", normalize_run_log(local)));
+    assert!(exported == local, "{pods}\n{}", diff_lines(&exported, &local));
 }
 
-pub fn log_of_pod(project: &TestProject, last: usize, pods: &str) -> Json {
+pub fn run_log_of_pod(project: &TestProject, last: usize, pods: &str) -> Json {
     let mut show = project.command(&["show", "there", "-o", "json"]);
     let shown = show.current_dir(project.path(&format!("pod-{last}"))).output();
     let shown = shown.expect("the program starts").stdout;
     serde_json::from_slice(&shown).unwrap_or_else(|_| panic!("{pods}"))
 }
 
-pub fn run_here(project: &TestProject, given: &[(&str, &str)]) -> CommandOutput {
-    let mut words = vec!["run".to_owned(), "--run-id".to_owned(), "here".to_owned()];
-    words.extend(
-        given.iter().flat_map(|(name, value)| ["-p".to_owned(), format!("{name}={value}")]),
+pub fn run_locally(project: &TestProject, parameters: &[(&str, &str)]) -> CommandOutput {
+    let mut arguments = vec!["run".to_owned(), "--run-id".to_owned(), "here".to_owned()];
+    arguments.extend(
+        parameters.iter().flat_map(|(name, value)| ["-p".to_owned(), format!("{name}={value}")]),
     );
-    project.dagmar(&words.iter().map(String::as_str).collect::<Vec<_>>())
+    project.dagmar(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 /// The lines that only one of two texts has.
-pub fn differences(there: &str, here: &str) -> String {
+pub fn diff_lines(exported: &str, local: &str) -> String {
     let only = |sign: char, text: &str, other: &str| {
         let lines = text.lines().filter(|line| !other.lines().any(|it| it == *line));
         lines.map(|line| format!("{sign} {line}\n")).collect::<String>()
     };
-    only('-', here, there) + &only('+', there, here)
+    only('-', local, exported) + &only('+', exported, local)
 }
 
 /// Every kind of composite step.

@@ -4,14 +4,14 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use crate::support::cluster::{Cluster, Settings};
-use crate::support::project::{CommandOutput, TestProject, until};
+use crate::support::cluster::{Cluster, ClusterSettings};
+use crate::support::project::{CommandOutput, TestProject, wait_until};
 
 /// A cluster whose only worker has these flags and variables. The directory `host` is not part of
 /// the project, anybody can write to it, and it comes first in the worker's PATH.
 pub fn cluster(flags: &[&str], variables: &[(&str, &str)]) -> Cluster {
     let project = TestProject::new();
-    fs::create_dir(project.path("host")).expect("the directory is ours");
+    fs::create_dir(project.path("host")).expect("the directory is writable");
     project.write("host/.gitignore", "*\n");
     set_mode(&project.path(""), 0o755);
     set_mode(&project.path("host"), 0o777);
@@ -20,7 +20,7 @@ pub fn cluster(flags: &[&str], variables: &[(&str, &str)]) -> Cluster {
     let own = [("PATH", &*path), ("HOME", &*host)];
     let variables = own.iter().chain(variables);
     let variables = variables.map(|(name, value)| (name.to_string(), value.to_string())).collect();
-    let settings = Settings { variables, ..Settings::default() };
+    let settings = ClusterSettings { variables, ..ClusterSettings::default() };
     let address = "127.0.0.1:0".to_owned();
     let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
     cluster.start_coordinator();
@@ -29,12 +29,14 @@ pub fn cluster(flags: &[&str], variables: &[(&str, &str)]) -> Cluster {
 }
 
 pub fn start_worker(cluster: &mut Cluster, flags: &[&str]) {
-    cluster.worker = Some(cluster.worker(&[&["--data", "w", "--cpus", "4"], flags].concat()));
-    until("the worker has a directory", || cluster.project.path("w/lock").exists().then_some(()));
+    cluster.worker = Some(cluster.spawn_worker(&[&["--data", "w", "--cpus", "4"], flags].concat()));
+    wait_until("the worker has a directory", || {
+        cluster.project.path("w/lock").exists().then_some(())
+    });
 }
 
 pub fn set_mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, Permissions::from_mode(mode)).expect("the file is ours");
+    fs::set_permissions(path, Permissions::from_mode(mode)).expect("the file is writable");
 }
 
 /// Replaces `HOST` by the path of that directory.
@@ -54,7 +56,7 @@ pub fn run(cluster: &Cluster, pipeline: &str, flags: &[&str]) -> CommandOutput {
 }
 
 #[track_caller]
-pub fn succeeds(cluster: &Cluster, pipeline: &str) {
-    let ran = run(cluster, pipeline, &[]);
-    assert_eq!(ran.code, Some(0), "{pipeline}: {ran:?}");
+pub fn assert_succeeds(cluster: &Cluster, pipeline: &str) {
+    let output = run(cluster, pipeline, &[]);
+    assert_eq!(output.code, Some(0), "{pipeline}: {output:?}");
 }

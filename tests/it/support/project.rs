@@ -12,9 +12,9 @@ use serde_json::Value as Json;
 use tempfile::TempDir;
 
 /// The timeout of every wait; far longer than any should take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The second step writes a line to `ran` when it starts, and then waits for a file `go`.
 pub const TWO_STEPS: &str = "
@@ -66,17 +66,17 @@ impl TestProject {
         assert_eq!(project.dagmar(&["run", "--run-id", "other"]).code, Some(0));
         project.remove("go");
         project.remove("ran");
-        let owner = project.begin("r");
-        until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+        let owner = project.start_run("r");
+        wait_until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
         owner.signal(Signal::KILL);
-        owner.end();
-        project.until_nothing_runs();
+        owner.wait();
+        project.wait_until_idle();
         project.write("go", "");
         project
     }
 
     /// The path of a file as seen from another test project.
-    pub fn beside(&self, name: &str) -> String {
+    pub fn sibling_path(&self, name: &str) -> String {
         let project = self.dir.file_name().expect("it has a name").to_string_lossy();
         format!("../{project}/{name}")
     }
@@ -86,11 +86,11 @@ impl TestProject {
     }
 
     pub fn write(&self, name: &str, text: &str) {
-        fs::write(self.path(name), text).expect("the room can be written");
+        fs::write(self.path(name), text).expect("the directory is writable");
     }
 
     pub fn remove(&self, name: &str) {
-        fs::remove_file(self.path(name)).expect("it is there");
+        fs::remove_file(self.path(name)).expect("it exists");
     }
 
     /// Empty if the file does not exist.
@@ -104,7 +104,7 @@ impl TestProject {
     }
 
     /// The names in a directory, without hidden ones.
-    pub fn names(&self, dir: &str) -> Vec<String> {
+    pub fn list(&self, dir: &str) -> Vec<String> {
         let entries = fs::read_dir(self.path(dir)).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let mut names: Vec<_> = names.filter(|name| !name.starts_with('.')).collect();
@@ -113,8 +113,8 @@ impl TestProject {
     }
 
     /// The runs that have a live directory.
-    pub fn live(&self) -> Vec<String> {
-        self.names(".dagmar/live")
+    pub fn live_runs(&self) -> Vec<String> {
+        self.list(".dagmar/live")
     }
 
     pub fn command(&self, arguments: &[&str]) -> Command {
@@ -132,7 +132,7 @@ impl TestProject {
 
     /// Runs a command to its end.
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
-        self.start(arguments).end()
+        self.start(arguments).wait()
     }
 
     pub fn start(&self, arguments: &[&str]) -> RunningCommand {
@@ -140,78 +140,78 @@ impl TestProject {
     }
 
     /// Starts a run with this name, and returns when its process owns it.
-    pub fn begin(&self, run: &str) -> RunningCommand {
-        let working = self.start(&["run", "--run-id", run]);
+    pub fn start_run(&self, run: &str) -> RunningCommand {
+        let process = self.start(&["run", "--run-id", run]);
         let log = self.path(&format!(".dagmar/live/{run}/log/log.redb"));
-        until("the run begins", || log.exists().then_some(()));
-        working
+        wait_until("the run starts", || log.exists().then_some(()));
+        process
     }
 
     /// The run log, or None if `show` fails.
-    pub fn record(&self, run: &str) -> Option<Json> {
-        let said = self.dagmar(&["show", run, "-o", "json"]);
-        (said.code == Some(0)).then(|| serde_json::from_str(&said.out).expect("stdout is JSON"))
+    pub fn run_log(&self, run: &str) -> Option<Json> {
+        let output = self.dagmar(&["show", run, "-o", "json"]);
+        (output.code == Some(0)).then(|| serde_json::from_str(&output.out).expect("stdout is JSON"))
     }
 
     /// Running processes of this directory, without zombies.
     pub fn processes(&self) -> Vec<u32> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        let here = |pid: &u32| {
+        let is_in_project = |pid: &u32| {
             fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd.starts_with(&self.dir))
         };
-        pids.filter(here).collect()
+        pids.filter(is_in_project).collect()
     }
 
     /// Running processes with this first argument.
     pub fn processes_of(&self, argument: &str) -> Vec<u32> {
-        let is_one = |pid: &u32| {
+        let has_argument = |pid: &u32| {
             let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             line.split(|byte| *byte == 0).nth(1) == Some(argument.as_bytes())
         };
-        self.processes().into_iter().filter(is_one).collect()
+        self.processes().into_iter().filter(has_argument).collect()
     }
 
-    pub fn until_nothing_runs(&self) {
-        until("no process is left", || self.processes().is_empty().then_some(()));
+    pub fn wait_until_idle(&self) {
+        wait_until("no process is left", || self.processes().is_empty().then_some(()));
     }
 }
 
 impl Drop for TestProject {
     fn drop(&mut self) {
         // Processes remain only after a failed test. Kill them by id until none is left.
-        let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
-            let left = self.processes();
-            if left.is_empty() {
+        let started_at = Instant::now();
+        while started_at.elapsed() < TIMEOUT {
+            let remaining = self.processes();
+            if remaining.is_empty() {
                 break;
             }
-            left.into_iter().for_each(|pid| signal(pid, Signal::KILL));
-            sleep(BETWEEN_LOOKS);
+            remaining.into_iter().for_each(|pid| signal(pid, Signal::KILL));
+            sleep(POLL_INTERVAL);
         }
     }
 }
 
 impl RunningCommand {
     pub fn start(mut command: Command) -> RunningCommand {
-        RunningCommand::of(command.spawn().expect("the program starts"))
+        RunningCommand::from_child(command.spawn().expect("the program starts"))
     }
 
-    pub fn of(mut child: Child) -> RunningCommand {
+    pub fn from_child(mut child: Child) -> RunningCommand {
         let (out, err) = (child.stdout.take(), child.stderr.take());
-        RunningCommand { child, out: out.map(reader), err: err.map(reader) }
+        RunningCommand { child, out: out.map(spawn_reader), err: err.map(spawn_reader) }
     }
 
-    pub fn signal(&self, what: Signal) {
-        signal(self.child.id(), what);
+    pub fn signal(&self, kind: Signal) {
+        signal(self.child.id(), kind);
     }
 
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
 
-    pub fn end(mut self) -> CommandOutput {
-        let status = until("the process ends", || self.child.try_wait().expect("it is ours"));
+    pub fn wait(mut self) -> CommandOutput {
+        let status = wait_until("the process ends", || self.child.try_wait().expect("it is ours"));
         let text = |reader: Option<JoinHandle<String>>| {
             reader.map_or_else(String::new, |reader| reader.join().expect("a reader reads"))
         };
@@ -221,22 +221,22 @@ impl RunningCommand {
 }
 
 /// Signals a process by its id. A process that has already exited is ignored.
-pub fn signal(pid: u32, what: Signal) {
+pub fn signal(pid: u32, kind: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        let _ = rustix::process::kill_process(pid, what);
+        let _ = rustix::process::kill_process(pid, kind);
     }
 }
 
-/// Polls `look` until it returns a value.
+/// Calls `poll` until it returns a value.
 #[track_caller]
-pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+pub fn wait_until<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let started_at = Instant::now();
     loop {
-        if let Some(found) = look() {
-            return found;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(begun.elapsed() < PATIENCE, "waited in vain until {what}");
-        sleep(BETWEEN_LOOKS);
+        assert!(started_at.elapsed() < TIMEOUT, "timed out waiting until {condition}");
+        sleep(POLL_INTERVAL);
     }
 }
 
@@ -245,7 +245,7 @@ pub fn example(name: &str) -> String {
     root.join("examples").join(name).display().to_string()
 }
 
-fn reader(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
+fn spawn_reader(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
         pipe.read_to_end(&mut bytes).expect("a pipe can be read");
@@ -254,11 +254,11 @@ fn reader(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
 }
 
 /// Runs a command that starts a shell, with `text` as its input.
-pub fn typed(mut command: Command, text: &str) -> CommandOutput {
+pub fn run_with_input(mut command: Command, text: &str) -> CommandOutput {
     let mut child =
         command.env("SHELL", "/bin/sh").stdin(Stdio::piped()).spawn().expect("it starts");
     let mut input = child.stdin.take().expect("it is piped");
     input.write_all(text.as_bytes()).expect("it reads");
     drop(input);
-    RunningCommand::of(child).end()
+    RunningCommand::from_child(child).wait()
 }

@@ -14,7 +14,7 @@ steps: {tell: {command: 'echo $city >> told; helper >> told'}}
 /// A project whose programs come first in PATH.
 pub fn project(pipeline: &str, programs: &[(&str, &str)]) -> TestProject {
     let project = TestProject::with(pipeline);
-    fs::create_dir(project.path("bin")).expect("the room can be written");
+    fs::create_dir(project.path("bin")).expect("the directory is writable");
     for (name, text) in programs {
         let path = format!("bin/{name}");
         project.write(&path, text);
@@ -30,5 +30,5 @@ pub fn dagmar(project: &TestProject, arguments: &[&str]) -> CommandOutput {
     let mut command = project.command(arguments);
     command.env("PATH", format!("{}:{path}", project.path("bin").display()));
     command.env("HOME", project.path("")).env_remove("XDG_CONFIG_HOME");
-    RunningCommand::start(command).end()
+    RunningCommand::start(command).wait()
 }

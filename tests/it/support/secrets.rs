@@ -9,32 +9,32 @@ use crate::support::project::{RunningCommand, TestProject};
 
 pub const KEY: &str = "second canary value";
 
-pub fn search(folder: &Path, forms: &[&str]) {
-    for entry in WalkDir::new(folder).follow_links(true) {
+pub fn assert_not_stored(dir: &Path, forms: &[&str]) {
+    for entry in WalkDir::new(dir).follow_links(true) {
         let path = entry.expect("a directory can be read").into_path();
         if path.is_dir() {
             continue;
         }
         let bytes = fs::read(&path).expect("a file can be read");
         for form in forms {
-            let is_there = bytes.windows(form.len()).any(|part| part == form.as_bytes());
-            assert!(!is_there, "{form} stands in {}", path.display());
+            let is_present = bytes.windows(form.len()).any(|part| part == form.as_bytes());
+            assert!(!is_present, "found {form} in {}", path.display());
         }
     }
 }
 
 /// A step that succeeds if its secret is `a canary`. That text must not appear in the file.
-pub fn wants(source: &str, secret: &str) -> String {
+pub fn pipeline_with_secret(source: &str, secret: &str) -> String {
     let command = format!("[ \"${secret}\" = \"a $(printf can)ary\" ] && echo \"got ${secret}\"");
     format!("secrets: {source}\nsteps:\n  a: {{secrets: [{secret}], command: '{command}'}}\n")
 }
 
 #[track_caller]
-pub fn check_given(project: &TestProject, variables: &[(&str, &str)]) {
+pub fn assert_secret_is_passed(project: &TestProject, variables: &[(&str, &str)]) {
     let mut run = project.command(&["run", "--run-id", "r"]);
     run.envs(variables.iter().copied());
-    let run = RunningCommand::start(run).end();
+    let run = RunningCommand::start(run).wait();
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.dagmar(&["logs", "r/a"]).out, "got ***\n");
-    search(&project.path(".dagmar"), &["canary"]);
+    assert_not_stored(&project.path(".dagmar"), &["canary"]);
 }

@@ -2,34 +2,34 @@
 
 use serde_json::Value as Json;
 
-use crate::support::cluster::{Cluster, Settings};
-use crate::support::project::{RunningCommand, TestProject, until};
+use crate::support::cluster::{Cluster, ClusterSettings};
+use crate::support::project::{RunningCommand, TestProject, wait_until};
 
 pub fn without_workers(pipeline: &str) -> Cluster {
     let (project, address) = (TestProject::with(pipeline), "127.0.0.1:0".to_owned());
-    let settings = Settings::default();
+    let settings = ClusterSettings::default();
     let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
     cluster.start_coordinator();
     cluster
 }
 
 /// A worker's entry in `worker ls`; null if it is not listed.
-pub fn listed(cluster: &Cluster, name: &str) -> Json {
-    let all = serde_json::from_str(&cluster.dagmar(&["worker", "ls", "-o", "json"]).out);
-    let all: Vec<Json> = all.unwrap_or_default();
-    all.into_iter().find(|worker| worker["name"] == name).unwrap_or_default()
+pub fn worker_entry(cluster: &Cluster, name: &str) -> Json {
+    let workers = serde_json::from_str(&cluster.dagmar(&["worker", "ls", "-o", "json"]).out);
+    let workers: Vec<Json> = workers.unwrap_or_default();
+    workers.into_iter().find(|worker| worker["name"] == name).unwrap_or_default()
 }
 
-pub fn until_status(cluster: &Cluster, name: &str, status: &str) {
-    until(&format!("{name} is {status}"), || {
-        (listed(cluster, name)["status"] == status).then_some(())
+pub fn wait_for_status(cluster: &Cluster, name: &str, status: &str) {
+    wait_until(&format!("{name} is {status}"), || {
+        (worker_entry(cluster, name)["status"] == status).then_some(())
     });
 }
 
 /// A ready worker whose directory has its name.
 pub fn ready_worker(cluster: &Cluster, name: &str) -> RunningCommand {
-    let worker = cluster.worker(&["--data", name, "--name", name]);
-    until_status(cluster, name, "ready");
+    let worker = cluster.spawn_worker(&["--data", name, "--name", name]);
+    wait_for_status(cluster, name, "ready");
     worker
 }
 

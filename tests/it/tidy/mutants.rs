@@ -21,7 +21,7 @@ fn every_mutant_matches_the_code() {
             report("duplicate name");
         }
         for edit in &mutant.edits {
-            if let Err(error) = edit.place(repository::text(&edit.file)) {
+            if let Err(error) = edit.locate(repository::text(&edit.file)) {
                 report(&error);
             }
         }
@@ -40,7 +40,7 @@ fn an_edit_must_match_exactly_once() {
         wrong: String::new(),
     };
     let text = "// if a {}\nif a\n    && b {\n    c();\n}\nif b {}\n";
-    let found = |right: &str| edit(right).place(text).map(|place| &text[place]);
+    let found = |right: &str| edit(right).locate(text).map(|range| &text[range]);
     assert_eq!(found("a && b"), Ok("a\n    && b"));
     assert_eq!(found("if «b» {}"), Ok("b"));
     assert_eq!(found("c();"), Ok("c();"));

@@ -1,14 +1,14 @@
 //! The token of `dagmar ui`: who can see it, and what it authorizes.
 
 use crate::cluster::stalled_clients::post;
-use crate::support::cluster::{Cluster, IDLE};
-use crate::support::ui::page;
+use crate::support::cluster::{Cluster, IDLE_PIPELINE};
+use crate::support::ui::start_ui;
 
 #[test]
 fn only_the_methods_of_the_web_ui_are_served() {
-    let cluster = Cluster::with(IDLE);
-    for place in [&["--on", &cluster.address][..], &[]] {
-        let (_ui, link) = page(&cluster.project, place);
+    let cluster = Cluster::with(IDLE_PIPELINE);
+    for flags in [&["--on", &cluster.address][..], &[]] {
+        let (_ui, link) = start_ui(&cluster.project, flags);
         let link = link.trim_start_matches("http://");
         let (address, token) = link.split_once("/#token=").expect("the link has a token");
         let call = |method, body| {
@@ -24,8 +24,8 @@ fn only_the_methods_of_the_web_ui_are_served() {
             ("ScheduleService/SetSchedule", "{}"),
             ("RunService/ListRuns/../SubmitRun", "{}"),
         ] {
-            let answer = call(method, body);
-            assert!(answer.starts_with("HTTP/1.1 403"), "{method}: {answer}");
+            let response = call(method, body);
+            assert!(response.starts_with("HTTP/1.1 403"), "{method}: {response}");
         }
     }
 }

@@ -5,9 +5,9 @@ use std::fs;
 use serde_json::Value as Json;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{RunningCommand, until};
+use crate::support::project::{RunningCommand, wait_until};
 use crate::support::workers::{
-    attempts, listed, ready_worker, until_status, without_workers, workers_of,
+    attempts, ready_worker, wait_for_status, without_workers, worker_entry, workers_of,
 };
 
 const ONE_STEP: &str = "steps: {a: {command: 'true', idempotent: false}}";
@@ -21,11 +21,12 @@ fn broken_worker(cluster: &Cluster) -> RunningCommand {
 }
 
 #[test]
-fn a_worker_low_on_disk_space_takes_no_steps_and_says_why() {
+fn a_worker_low_on_disk_space_accepts_no_steps_and_reports_why() {
     let cluster = without_workers(ONE_STEP);
-    let _full = cluster.worker(&["--data", "f", "--name", "full", "--min-free-space", "9000TB"]);
-    until_status(&cluster, "full", "unhealthy");
-    let reason = listed(&cluster, "full")["unhealthy_reason"].clone();
+    let _full =
+        cluster.spawn_worker(&["--data", "f", "--name", "full", "--min-free-space", "9000TB"]);
+    wait_for_status(&cluster, "full", "unhealthy");
+    let reason = worker_entry(&cluster, "full")["unhealthy_reason"].clone();
     let reason = reason.as_str().expect("there is a reason");
     assert!(reason.contains("has less than") && reason.contains("--min-free-space"), "{reason}");
     let table = cluster.dagmar(&["worker", "ls"]).out;
@@ -44,7 +45,7 @@ fn a_staging_failure_costs_no_attempt_and_the_step_moves() {
     let cluster = without_workers(ONE_STEP);
     let (_broken, _healthy) = (broken_worker(&cluster), ready_worker(&cluster, "healthy"));
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-    until("the step has run", || cluster.dagmar(&["ls"]).out.find("✓ done"));
+    wait_until("the step has run", || cluster.dagmar(&["ls"]).out.find("✓ done"));
     assert_eq!(workers_of(&cluster, "r"), ["healthy"]);
 }
 
@@ -53,7 +54,7 @@ fn a_step_that_can_never_be_staged_fails_with_the_reason() {
     let cluster = without_workers("steps: {a: {command: 'true', retry: 3}}");
     let _broken = broken_worker(&cluster);
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-    until("the step has failed", || cluster.dagmar(&["ls"]).out.find("✗ failed"));
+    wait_until("the step has failed", || cluster.dagmar(&["ls"]).out.find("✗ failed"));
     let attempts = Json::from(attempts(&cluster, "r"));
     let text = attempts.to_string();
     assert!(text.contains("staging failed 6 times") && text.contains("workspaces"), "{text}");
@@ -63,8 +64,11 @@ fn a_step_that_can_never_be_staged_fails_with_the_reason() {
 #[test]
 fn an_artifact_that_was_never_stored_is_not_a_staging_failure() {
     let cluster = Cluster::with("steps: {a: {command: 'true', retry: 2, catalog: {get: [x]}}}");
-    let ran = cluster.dagmar(&["run", "--run-id", "r"]);
-    assert!(ran.code == Some(1) && ran.err.contains("no earlier step has put `x`"), "{ran:?}");
+    let output = cluster.dagmar(&["run", "--run-id", "r"]);
+    assert!(
+        output.code == Some(1) && output.err.contains("no earlier step has put `x`"),
+        "{output:?}"
+    );
     assert_eq!(attempts(&cluster, "r").len(), 2);
 }
 

@@ -3,34 +3,35 @@
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{RunningCommand, TestProject, until};
-use crate::support::workers::{listed, without_workers};
+use crate::support::project::{RunningCommand, TestProject, wait_until};
+use crate::support::workers::{without_workers, worker_entry};
 
 #[test]
 fn less_than_a_minute_is_refused() {
     let project = TestProject::new();
     for daemon in [&["coordinator"][..], &["worker", "--join", "127.0.0.1:1"]] {
-        let said = project.dagmar(&[daemon, &["--lost-after", "59s"]].concat());
-        assert!(said.code == Some(2) && said.err.contains("at least 60s"), "{said:?}");
+        let output = project.dagmar(&[daemon, &["--lost-after", "59s"]].concat());
+        assert!(output.code == Some(2) && output.err.contains("at least 60s"), "{output:?}");
     }
 }
 
 #[test]
 fn a_worker_has_its_own_setting_or_that_of_its_coordinator() {
     let mut cluster = without_workers("");
-    let _plain = cluster.worker(&["--data", "p", "--name", "plain"]);
-    let _spot = cluster.worker(&["--data", "s", "--name", "spot", "--lost-after", "60s"]);
-    let until_they_have = |cluster: &Cluster, expected: [u64; 2]| {
-        until("the workers have their settings", || {
-            let of = |name| listed(cluster, name)["lost_after_seconds"].clone();
-            (["plain", "spot"].map(of) == expected.map(|seconds| json!(seconds))).then_some(())
+    let _plain = cluster.spawn_worker(&["--data", "p", "--name", "plain"]);
+    let _spot = cluster.spawn_worker(&["--data", "s", "--name", "spot", "--lost-after", "60s"]);
+    let wait_for_settings = |cluster: &Cluster, expected: [u64; 2]| {
+        wait_until("the workers have their settings", || {
+            let setting_of = |name| worker_entry(cluster, name)["lost_after_seconds"].clone();
+            (["plain", "spot"].map(setting_of) == expected.map(|seconds| json!(seconds)))
+                .then_some(())
         });
     };
-    until_they_have(&cluster, [300, 60]);
+    wait_for_settings(&cluster, [300, 60]);
     Cluster::kill(&mut cluster.coordinator);
     let arguments = ["coordinator", "--data", "c", "--listen", &cluster.address];
     let mut command = cluster.project.command(&arguments);
     command.args(["--lost-after", "2m"]);
     cluster.coordinator = Some(RunningCommand::start(command));
-    until_they_have(&cluster, [120, 60]);
+    wait_for_settings(&cluster, [120, 60]);
 }

@@ -2,29 +2,29 @@
 
 use serde_json::Value as Json;
 
-use crate::support::cluster::{Cluster, Settings};
-use crate::support::project::{TestProject, until};
+use crate::support::cluster::{Cluster, ClusterSettings};
+use crate::support::project::{TestProject, wait_until};
 
-const FIT: &str = r#"
+const GPU_STEPS: &str = r#"
 steps:
   one:
     command: |
-      echo "one sees $CUDA_VISIBLE_DEVICES" >> $room/seen
-      until [ -e $room/go ]; do sleep 0.01; done
+      echo "one sees $CUDA_VISIBLE_DEVICES" >> $dir/seen
+      until [ -e $dir/go ]; do sleep 0.01; done
     resources: {cpus: 0.1, gpus: 1}
   two:
     command: |
-      echo "two sees $CUDA_VISIBLE_DEVICES" >> $room/seen
-      until [ -e $room/go ]; do sleep 0.01; done
+      echo "two sees $CUDA_VISIBLE_DEVICES" >> $dir/seen
+      until [ -e $dir/go ]; do sleep 0.01; done
     resources: {cpus: 0.1, gpus: 1}
   three: {command: 'echo three', resources: {cpus: 0.1, gpus: 1}}
   four:
-    command: 'echo "four sees ${CUDA_VISIBLE_DEVICES-everything}" >> $room/seen'
+    command: 'echo "four sees ${CUDA_VISIBLE_DEVICES-everything}" >> $dir/seen'
     requires: {zone: a}
 "#;
 
 /// `make` can only run on the second worker; its file is large enough to count.
-const HEAVY: &str = r#"
+const LARGE_ARTIFACT: &str = r#"
 steps:
   make:
     command: head -c 3000000 /dev/zero > big
@@ -32,22 +32,22 @@ steps:
     catalog: {put: [big]}
   use:
     needs: [make]
-    command: 'touch $room/began; until [ -e $room/go ]; do sleep 0.01; done; wc -c < big'
+    command: 'touch $dir/began; until [ -e $dir/go ]; do sleep 0.01; done; wc -c < big'
     catalog: {get: [big]}
 "#;
 
 #[test]
 fn a_step_runs_where_its_large_files_are() {
-    let cluster = Cluster::with(HEAVY);
-    let _second = cluster.worker(&["--data", "v", "--name", "second", "--label", "zone=a"]);
-    until("both workers have joined", || {
+    let cluster = Cluster::with(LARGE_ARTIFACT);
+    let _second = cluster.spawn_worker(&["--data", "v", "--name", "second", "--label", "zone=a"]);
+    wait_until("both workers have joined", || {
         let plan = cluster.dagmar(&["run", "--dry-run"]).out;
         (plan == "make  runs  (on second)\nuse   runs  (on any of 2 workers)\n").then_some(())
     });
-    let project = format!("room={}", cluster.project.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the second step runs", || cluster.project.path("began").exists().then_some(()));
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    wait_until("the second step runs", || cluster.project.path("began").exists().then_some(()));
     let why = cluster.dagmar(&["why", "r/use"]);
     assert!(why.out.contains("second had 3.0 MB of its files already"), "{why:?}");
     cluster.project.write("go", "");
@@ -56,23 +56,26 @@ fn a_step_runs_where_its_large_files_are() {
 }
 
 #[test]
-fn each_step_finds_the_worker_that_has_what_it_needs() {
-    let mut cluster = Cluster::with(FIT);
+fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
+    let mut cluster = Cluster::with(GPU_STEPS);
     Cluster::kill(&mut cluster.worker);
-    let ran = cluster.dagmar(&["run", "--run-id", "early", "--detach"]);
-    assert!(ran.err.contains("no worker"), "{ran:?}");
+    let output = cluster.dagmar(&["run", "--run-id", "early", "--detach"]);
+    assert!(output.err.contains("no worker"), "{output:?}");
     assert_eq!(cluster.dagmar(&["cancel", "early"]).code, Some(0));
     cluster.start_worker();
-    until("the worker has joined", || {
+    wait_until("the worker has joined", || {
         cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
     });
-    let project = format!("room={}", cluster.project.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    assert!(ran.err.contains("no worker can run one now: it needs 0.1 cpus and 1 gpu"), "{ran:?}");
+    let dir_param = format!("dir={}", cluster.project.path("").display());
+    let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert!(
+        output.err.contains("no worker can run one now: it needs 0.1 cpus and 1 gpu"),
+        "{output:?}"
+    );
     let why = cluster.dagmar(&["why", "r/four"]);
     assert!(why.out.contains("has no label `zone`"), "{why:?}");
-    let _worker = cluster.worker(&[
+    let _worker = cluster.spawn_worker(&[
         "--data",
         "gpus",
         "--name",
@@ -82,7 +85,7 @@ fn each_step_finds_the_worker_that_has_what_it_needs() {
         "--resource",
         "gpus=2",
     ]);
-    let seen = until("three steps have begun", || {
+    let seen = wait_until("three steps have started", || {
         let mut seen: Vec<String> =
             cluster.project.read("seen").lines().map(str::to_owned).collect();
         seen.sort();
@@ -103,20 +106,21 @@ fn each_step_finds_the_worker_that_has_what_it_needs() {
 
 #[test]
 fn a_step_runs_where_its_secrets_are() {
-    let settings = Settings {
+    let settings = ClusterSettings {
         variables: vec![("API_TOKEN".to_owned(), "a long secret".to_owned())],
-        ..Settings::default()
+        ..ClusterSettings::default()
     };
-    let reads = "steps: {a: {secrets: [API_TOKEN], command: 'echo ${#API_TOKEN}'}}\n";
-    let cluster = Cluster::with_settings(TestProject::with(reads), settings);
-    until("the worker has joined", || {
+    let pipeline = "steps: {a: {secrets: [API_TOKEN], command: 'echo ${#API_TOKEN}'}}\n";
+    let cluster = Cluster::with_settings(TestProject::with(pipeline), settings);
+    wait_until("the worker has joined", || {
         cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
     });
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach"]);
-    assert!(ran.err.contains("it needs 1 cpu and the secret `API_TOKEN`"), "{ran:?}");
+    let output = cluster.dagmar(&["run", "--run-id", "r", "--detach"]);
+    assert!(output.err.contains("it needs 1 cpu and the secret `API_TOKEN`"), "{output:?}");
     let why = cluster.dagmar(&["why", "r"]);
     assert!(why.out.contains("and `--secret API_TOKEN`"), "{why:?}");
-    let _second = cluster.worker(&["--data", "v", "--name", "second", "--secret", "API_TOKEN"]);
+    let _second =
+        cluster.spawn_worker(&["--data", "v", "--name", "second", "--secret", "API_TOKEN"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "13\n");
     let show = cluster.dagmar(&["show", "r", "-o", "json"]);
@@ -135,8 +139,9 @@ fn workers(cluster: &Cluster) -> Vec<Json> {
 #[test]
 fn a_worker_is_drained_and_removed() {
     let cluster = Cluster::with("steps:\n  one: {command: 'true'}\n");
-    let other = cluster.worker(&["--data", "o", "--name", "a", "--resource", "licences=3"]);
-    let listed = until("both have joined", || Some(workers(&cluster)).filter(|all| all.len() == 2));
+    let other = cluster.spawn_worker(&["--data", "o", "--name", "a", "--resource", "licences=3"]);
+    let listed =
+        wait_until("both have joined", || Some(workers(&cluster)).filter(|all| all.len() == 2));
     assert_eq!(listed[0]["resources"]["licences"], 3, "{listed:?}");
     let table = cluster.dagmar(&["worker", "ls"]);
     assert!(table.out.contains("licences 0/3"), "{table:?}");
@@ -146,7 +151,7 @@ fn a_worker_is_drained_and_removed() {
     assert_eq!(cluster.dagmar(&["worker", "drain", "a", "--undo"]).code, Some(0));
     assert_eq!(workers(&cluster)[0]["drains"], false);
     assert_eq!(cluster.dagmar(&["worker", "remove", "a"]).code, Some(0));
-    let ended = other.end();
+    let ended = other.wait();
     assert!(ended.err.contains("the coordinator takes this worker no more"), "{ended:?}");
     assert_eq!(workers(&cluster).len(), 1);
     let unknown = cluster.dagmar(&["worker", "drain", "a"]);
@@ -157,10 +162,10 @@ fn a_worker_is_drained_and_removed() {
 #[test]
 fn a_local_run_is_limited_to_the_gpus_of_its_host() {
     let project = TestProject::with("steps:\n  s: {command: echo, resources: {gpus: 99}}\n");
-    let run = project.begin("r");
-    until("the reason is known", || {
+    let run = project.start_run("r");
+    wait_until("the reason is known", || {
         project.dagmar(&["why", "r"]).out.contains("local: has no gpus").then_some(())
     });
     assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
-    assert!(run.end().err.contains("E0217"));
+    assert!(run.wait().err.contains("E0217"));
 }

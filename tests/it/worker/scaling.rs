@@ -6,11 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{RunningCommand, TestProject, example, until};
+use crate::support::project::{RunningCommand, TestProject, example, wait_until};
 
 /// The plugin `dagmar-here`, which records requests and passes them on to the example plugin.
 /// With `full`, its jobs never start. With `brief`, it refuses long jobs and shortens the others.
-const HERE: &str = r#"#!/usr/bin/env python3
+const PLUGIN: &str = r#"#!/usr/bin/env python3
 import json, os, re, subprocess, sys
 request = json.load(sys.stdin)
 operation, config, job = request["operation"], request["config"], request["params"]
@@ -29,21 +29,21 @@ if operation == "cancel" and status == 0:
 sys.exit(status)
 "#;
 
-const ASKS: &str = "
+const REQUIREMENTS: &str = "
 steps:
   one: {command: 'true', timeout: 10s, resources: {cpus: 3, gpus: 1}}
   two: {command: 'true', requires: {zone: a}}
 ";
 
-pub fn program(project: &TestProject, name: &str, text: &str) {
+pub fn install(project: &TestProject, name: &str, text: &str) {
     project.write(name, text);
-    fs::set_permissions(project.path(name), Permissions::from_mode(0o755)).expect("it is ours");
+    fs::set_permissions(project.path(name), Permissions::from_mode(0o755)).expect("chmod");
 }
 
 /// Starts an autoscaler with the project's programs in its PATH.
-fn scale(cluster: &Cluster, more: &[&str]) -> RunningCommand {
+fn scale(cluster: &Cluster, flags: &[&str]) -> RunningCommand {
     let mut command =
-        cluster.project.command(&[&["worker", "scale", "--on", &cluster.address], more].concat());
+        cluster.project.command(&[&["worker", "scale", "--on", &cluster.address], flags].concat());
     let path = std::env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{}:{path}", cluster.project.path("").display()));
     command.env("EXAMPLE", example("plugins/dagmar-background"));
@@ -51,53 +51,61 @@ fn scale(cluster: &Cluster, more: &[&str]) -> RunningCommand {
 }
 
 fn has_jobs(project: &TestProject) -> bool {
-    project.names("jobs").iter().any(|name| name.ends_with(".sh"))
+    project.list("jobs").iter().any(|name| name.ends_with(".sh"))
 }
 
 #[test]
 fn a_job_that_does_not_start_is_cancelled() {
     let project = TestProject::with("steps: {one: {command: 'true'}}");
-    program(&project, "dagmar-here", HERE);
-    let mut cluster = Cluster::within(project);
+    install(&project, "dagmar-here", PLUGIN);
+    let mut cluster = Cluster::in_project(project);
     Cluster::kill(&mut cluster.worker);
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
     let full =
         ["--with", r#"exec:here {"full": true}"#, "--every", "100ms", "--start-within", "300ms"];
     let scaler = scale(&cluster, &full);
-    until("the job is given back", || {
+    wait_until("the job is given back", || {
         (cluster.project.read("ended").lines().count() == 1).then_some(())
     });
-    until("its process has ended", || (!has_jobs(&cluster.project)).then_some(()));
+    wait_until("its process has ended", || (!has_jobs(&cluster.project)).then_some(()));
     scaler.signal(Signal::TERM);
-    let said = scaler.end();
-    assert!(said.err.contains("is given back, since it has not started within 0.3s"), "{said:?}");
+    let output = scaler.wait();
+    assert!(
+        output.err.contains("is given back, since it has not started within 0.3s"),
+        "{output:?}"
+    );
 }
 
 #[test]
 fn workers_scale_up_for_queued_steps_and_exit_when_idle() {
-    let project = TestProject::with(ASKS);
-    program(&project, "dagmar-here", HERE);
-    let mut cluster = Cluster::within(project);
+    let project = TestProject::with(REQUIREMENTS);
+    install(&project, "dagmar-here", PLUGIN);
+    let mut cluster = Cluster::in_project(project);
     Cluster::kill(&mut cluster.worker);
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-    let scale =
-        |more: &[&str]| scale(&cluster, &[&["--with", "exec:here", "--idle", "1s"], more].concat());
-    let said = scale(&["--once", "--", "--queue=long"]).end();
-    assert!(said.err.contains("for steps that need 1 cpu and zone=a"), "{said:?}");
-    assert_eq!(cluster.project.read("asked"), "3 cpus, 1 gpus, 3730 s, --queue=long\n", "{said:?}");
-    until("the first step has run", || {
+    let scale = |flags: &[&str]| {
+        scale(&cluster, &[&["--with", "exec:here", "--idle", "1s"], flags].concat())
+    };
+    let output = scale(&["--once", "--", "--queue=long"]).wait();
+    assert!(output.err.contains("for steps that need 1 cpu and zone=a"), "{output:?}");
+    assert_eq!(
+        cluster.project.read("asked"),
+        "3 cpus, 1 gpus, 3730 s, --queue=long\n",
+        "{output:?}"
+    );
+    wait_until("the first step has run", || {
         let shown = cluster.dagmar(&["show", "r/one"]).out;
         shown.contains("✓ done").then_some(())
     });
-    until("its worker has gone", || (!has_jobs(&cluster.project)).then_some(()));
+    wait_until("its worker has gone", || (!has_jobs(&cluster.project)).then_some(()));
     let scaler = scale(&["--label", "zone=a", "--every", "100ms"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
-    until("no worker is left", || {
+    wait_until("no worker is left", || {
         (cluster.dagmar(&["worker", "ls", "-o", "json"]).out.matches("dagmar-").count() == 0)
             .then_some(())
     });
     scaler.signal(Signal::TERM);
-    assert_eq!(scaler.end().code, Some(0));
+    assert_eq!(scaler.wait().code, Some(0));
 }
 
 const LONG_AND_SHORT: &str = "
@@ -110,17 +118,17 @@ steps:
 #[test]
 fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
     let project = TestProject::with(LONG_AND_SHORT);
-    program(&project, "dagmar-here", HERE);
-    let mut cluster = Cluster::within(project);
+    install(&project, "dagmar-here", PLUGIN);
+    let mut cluster = Cluster::in_project(project);
     Cluster::kill(&mut cluster.worker);
-    until("the worker is missed", || {
+    wait_until("the worker is disconnected", || {
         (!cluster.dagmar(&["worker", "ls"]).out.contains("ready")).then_some(())
     });
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-    names_of_secrets_reach_the_jobs(&cluster);
+    check_secret_names_reach_jobs(&cluster);
     // The worker's wrapper records its process id, so that the test can kill it.
     let dagmar = cluster.project.command(&[]).get_program().to_string_lossy().into_owned();
-    program(
+    install(
         &cluster.project,
         "noted",
         &format!("#!/bin/sh\necho $$ >pid\nexec '{dagmar}' \"$@\"\n"),
@@ -134,20 +142,21 @@ fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
         "--program",
         "./noted",
     ];
-    let said = scale(&cluster, &once).end();
-    assert!(said.err.contains("a job with 1 cpu for 10h02m is refused"), "{said:?}");
-    assert_ne!(said.code, Some(0));
-    until("the scaler tells what the worker lacks", || {
-        let said = scale(&cluster, &once).end();
-        said.err.contains("cannot take its steps: the job ends in").then_some(())
+    let output = scale(&cluster, &once).wait();
+    assert!(output.err.contains("a job with 1 cpu for 10h02m is refused"), "{output:?}");
+    assert_ne!(output.code, Some(0));
+    wait_until("the scaler reports what the worker lacks", || {
+        let output = scale(&cluster, &once).wait();
+        output.err.contains("cannot take its steps: the job ends in").then_some(())
     });
     let worker = cluster.project.read("pid").trim().parse().ok().and_then(Pid::from_raw);
-    kill_process(worker.expect("the worker has begun"), Signal::TERM).expect("the worker is ours");
+    kill_process(worker.expect("the worker has started"), Signal::TERM)
+        .expect("the worker is ours");
     assert_eq!(cluster.project.read("asked"), "1 cpus, 0 gpus, 7320 s, \n");
-    until("the worker has gone", || (!has_jobs(&cluster.project)).then_some(()));
+    wait_until("the worker has gone", || (!has_jobs(&cluster.project)).then_some(()));
 }
 
-fn names_of_secrets_reach_the_jobs(cluster: &Cluster) {
+fn check_secret_names_reach_jobs(cluster: &Cluster) {
     for (with, secret, expected) in [
         ("slurm", "KEY", "USER,KEY"),
         ("k8s", "KEY", r#""key": "KEY""#),
@@ -157,8 +166,8 @@ fn names_of_secrets_reach_the_jobs(cluster: &Cluster) {
             cluster.project.command(&["worker", "scale", "--on", &cluster.address, "--dry-run"]);
         command.args(["--with", with, "--secret", secret, "--image", "i", "--worker-token", "t"]);
         command.env("KEY", "hush");
-        let said = RunningCommand::start(command).end();
-        let all = said.out + &said.err;
+        let output = RunningCommand::start(command).wait();
+        let all = output.out + &output.err;
         assert!(all.contains(expected) && !all.contains("hush"), "{all}");
     }
 }

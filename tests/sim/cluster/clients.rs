@@ -7,20 +7,20 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, RetryStep};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
 
-use super::air::SimEnvironment;
-use super::network::{Answer, Asked, NetworkMessage, Place};
-use super::requests::{Request, draw_submit, failures_without_consequences};
-use crate::linear::{ObservedResult, Open};
+use super::environment::SimEnvironment;
+use super::network::{ClientRequest, ClientResponse, Endpoint, NetworkMessage};
+use super::workload::{Request, draw_submit, retryable_failures};
+use crate::linearizability::{Invocation, ObservedResult};
 use crate::pipelines::GraphPool;
 
 /// More runs at once would only wait for each other.
 const LIVE_RUNS_MAX: usize = 20;
 /// How long after a response a client may repeat its request; the log deduplicates for longer.
-const REPEATS_WITHIN: Span = Span::from_secs(3_600);
+const REPEAT_WINDOW: Span = Span::from_secs(3_600);
 
 /// The part of a request that a ticket refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum RequestPart {
     Whole,
     /// A chunk of a staged graph.
     Chunk,
@@ -33,51 +33,51 @@ pub struct Ticket {
     /// The request's sequence number, per client.
     serial: u64,
     number: u64,
-    part: Part,
+    part: RequestPart,
     request: Option<RequestId>,
 }
 
 /// A query for the status of a run.
 #[derive(Clone, Debug)]
-pub struct Look(pub RunId);
+pub struct StatusQuery(pub RunId);
 
-enum Want {
+enum Operation {
     Request(Box<Request>),
-    Look(Look),
+    Query(StatusQuery),
 }
 
 struct PendingRequest {
     serial: u64,
-    want: Want,
+    operation: Operation,
     /// The entry in the request history; None when an answered request is repeated.
-    open: Option<Open>,
+    invocation: Option<Invocation>,
     /// Chunks of this try that are not confirmed yet.
-    missing: usize,
+    unconfirmed_chunks: usize,
     /// The first ticket of the last try, while a response to it is still accepted.
-    ticket: Option<u64>,
+    first_ticket: Option<u64>,
 }
 
 pub struct Client {
-    place: usize,
+    index: usize,
     /// The node that the client sends to.
     target: usize,
     due: BootTime,
-    asking: Option<PendingRequest>,
-    serials: u64,
-    tickets: u64,
-    requests: u64,
+    pending: Option<PendingRequest>,
+    last_serial: u64,
+    last_ticket: u64,
+    last_request: u64,
     /// The last answered request, and the time of its answer.
-    answered: Option<(BootTime, Box<Request>)>,
+    last_completed: Option<(BootTime, Box<Request>)>,
     /// Average pause between two requests, in milliseconds.
-    pace: u64,
-    pub is_calm: bool,
+    think_time_millis: u64,
+    pub faults_stopped: bool,
 }
 
 /// Response counters for the statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ResponseCounters {
-    pub answers: u64,
-    pub looks: u64,
+    pub responses: u64,
+    pub queries: u64,
     /// Answers to requests whose graph was staged in chunks.
     pub staged: u64,
     /// Failed steps that were retried while their run was live.
@@ -86,249 +86,277 @@ pub struct ResponseCounters {
 }
 
 impl Client {
-    pub fn new(place: usize, pace: u64) -> Self {
+    pub fn new(index: usize, think_time_millis: u64) -> Self {
         Client {
-            place,
+            index,
             target: 0,
             due: BootTime(0),
-            asking: None,
-            serials: 0,
-            tickets: 0,
-            requests: 0,
-            answered: None,
-            pace,
-            is_calm: false,
+            pending: None,
+            last_serial: 0,
+            last_ticket: 0,
+            last_request: 0,
+            last_completed: None,
+            think_time_millis,
+            faults_stopped: false,
         }
     }
 
     /// True when the client will send no more requests.
     pub fn is_done(&self) -> bool {
-        self.is_calm && self.asking.is_none()
+        self.faults_stopped && self.pending.is_none()
     }
 
     pub fn wakes_at(&self) -> BootTime {
         if self.is_done() { BootTime(u64::MAX) } else { self.due }
     }
 
-    pub fn turn(&mut self, gallery: &mut GraphPool, air: &mut SimEnvironment) {
-        if self.is_done() || self.due > air.now {
+    pub fn step(&mut self, graphs: &mut GraphPool, env: &mut SimEnvironment) {
+        if self.is_done() || self.due > env.now {
             return;
         }
-        match self.asking {
-            Some(_) => self.target = air.random.below(air.members.len()),
-            None => self.wish(gallery, air),
+        match self.pending {
+            Some(_) => self.target = env.random.below(env.members.len()),
+            None => self.draw_operation(graphs, env),
         }
-        let patience = Span::from_millis(air.random.pick(&[500, 2_000, 10_000]));
-        self.due = air.now + if self.asking.is_some() { patience } else { self.pause(air) };
-        self.ask(air);
+        let timeout = Span::from_millis(env.random.pick(&[500, 2_000, 10_000]));
+        self.due =
+            env.now + if self.pending.is_some() { timeout } else { self.draw_think_time(env) };
+        self.send_pending(env);
     }
 
-    fn pause(&self, air: &mut SimEnvironment) -> Span {
-        Span::from_millis(1 + air.random.below(2 * self.pace as usize) as u64)
+    fn draw_think_time(&self, env: &mut SimEnvironment) -> Span {
+        Span::from_millis(1 + env.random.below(2 * self.think_time_millis as usize) as u64)
     }
 
-    fn wish(&mut self, gallery: &mut GraphPool, air: &mut SimEnvironment) {
-        let live = air.witness.shadow.runs().count();
-        let (want, open) = match air.random.below(8) {
-            0 | 1 => (Want::Look(draw_look(air)), Some(air.seen.asks())),
-            2 => match self.answered.take_if(|(at, _)| air.now < *at + REPEATS_WITHIN) {
+    fn draw_operation(&mut self, graphs: &mut GraphPool, env: &mut SimEnvironment) {
+        let live_runs = env.replication_checker.state.runs().count();
+        let (operation, invocation) = match env.random.below(8) {
+            0 | 1 => (Operation::Query(draw_query(env)), Some(env.history.invoke())),
+            2 => match self.last_completed.take_if(|(at, _)| env.now < *at + REPEAT_WINDOW) {
                 // A client that missed the answer would do the same.
-                Some((_, request)) => (Want::Request(request), None),
+                Some((_, request)) => (Operation::Request(request), None),
                 None => return,
             },
             3 => {
-                let nth = air.random.below(live);
-                let Some(run) = air.witness.shadow.runs().nth(nth) else { return };
-                let (run, failed) = (run.run_id().clone(), failures_without_consequences(&run));
+                let nth = env.random.below(live_runs);
+                let Some(run) = env.replication_checker.state.runs().nth(nth) else { return };
+                let (run, failed) = (run.run_id().clone(), retryable_failures(&run));
                 let request = match failed.into_iter().next() {
-                    Some(path) => Request::retry(self.request(), run, path),
-                    None => Request::cancel(self.request(), run),
+                    Some(path) => Request::retry(self.next_request_id(), run, path),
+                    None => Request::cancel(self.next_request_id(), run),
                 };
-                (Want::Request(Box::new(request)), Some(air.seen.asks()))
+                (Operation::Request(Box::new(request)), Some(env.history.invoke()))
             }
-            _ if live >= LIVE_RUNS_MAX => return,
+            _ if live_runs >= LIVE_RUNS_MAX => return,
             _ => {
-                let request = draw_submit(self.request(), gallery, &mut air.random);
-                let open = air.seen.submits(request.run());
-                (Want::Request(Box::new(request)), Some(open))
+                let request = draw_submit(self.next_request_id(), graphs, &mut env.random);
+                let invocation = env.history.invoke_submit(request.run());
+                (Operation::Request(Box::new(request)), Some(invocation))
             }
         };
-        self.serials += 1;
-        self.asking =
-            Some(PendingRequest { serial: self.serials, want, open, missing: 0, ticket: None });
+        self.last_serial += 1;
+        self.pending = Some(PendingRequest {
+            serial: self.last_serial,
+            operation,
+            invocation,
+            unconfirmed_chunks: 0,
+            first_ticket: None,
+        });
     }
 
-    fn request(&mut self) -> RequestId {
-        self.requests += 1;
-        RequestId((self.place as u128) << 64 | u128::from(self.requests))
+    fn next_request_id(&mut self) -> RequestId {
+        self.last_request += 1;
+        RequestId((self.index as u128) << 64 | u128::from(self.last_request))
     }
 
     /// Sends the chunks first, and the request itself when all chunks are confirmed.
-    fn ask(&mut self, air: &mut SimEnvironment) {
-        let Some(asking) = &mut self.asking else { return };
-        let (client, serial) = (self.place, asking.serial);
-        let is_there = asking.ticket.is_some() && asking.missing == 0;
+    fn send_pending(&mut self, env: &mut SimEnvironment) {
+        let Some(pending) = &mut self.pending else { return };
+        let (client, serial) = (self.index, pending.serial);
+        let is_staged = pending.first_ticket.is_some() && pending.unconfirmed_chunks == 0;
         let mut first = None;
-        let mut send = |part, request, what| {
-            self.tickets += 1;
-            first = first.or(Some(self.tickets));
-            let ticket = Ticket { client, serial, number: self.tickets, part, request };
-            let payload = NetworkMessage::Asked { ticket, what };
-            air.send(Place::Client(client), Place::Node(self.target), payload);
+        let mut send = |part, request, request_body| {
+            self.last_ticket += 1;
+            first = first.or(Some(self.last_ticket));
+            let ticket = Ticket { client, serial, number: self.last_ticket, part, request };
+            let payload = NetworkMessage::Request { ticket, request: request_body };
+            env.send(Endpoint::Client(client), Endpoint::Node(self.target), payload);
         };
-        match &asking.want {
-            Want::Look(look) => send(Part::Whole, None, Asked::Look(look.clone())),
-            Want::Request(request) if request.chunks.is_empty() || is_there => {
-                let id = Some(request.id);
-                send(Part::Whole, id, Asked::Command(Box::new(request.command.clone())));
-                // If no answer comes, the next try sends all chunks again.
-                asking.missing = request.chunks.len();
+        match &pending.operation {
+            Operation::Query(query) => {
+                send(RequestPart::Whole, None, ClientRequest::Query(query.clone()))
             }
-            Want::Request(request) => {
+            Operation::Request(request) if request.chunks.is_empty() || is_staged => {
+                let id = Some(request.id);
+                send(
+                    RequestPart::Whole,
+                    id,
+                    ClientRequest::Command(Box::new(request.command.clone())),
+                );
+                // If no answer comes, the next try sends all chunks again.
+                pending.unconfirmed_chunks = request.chunks.len();
+            }
+            Operation::Request(request) => {
                 for chunk in &request.chunks {
-                    send(Part::Chunk, Some(request.id), Asked::Command(Box::new(chunk.clone())));
+                    send(
+                        RequestPart::Chunk,
+                        Some(request.id),
+                        ClientRequest::Command(Box::new(chunk.clone())),
+                    );
                 }
-                asking.missing = request.chunks.len();
+                pending.unconfirmed_chunks = request.chunks.len();
             }
         }
-        asking.ticket = first;
+        pending.first_ticket = first;
     }
 
     /// Handles an answer, also one to an earlier try.
-    pub fn hears(
+    pub fn on_response(
         &mut self,
         ticket: Ticket,
-        answer: Answer,
-        air: &mut SimEnvironment,
-        served: &mut ResponseCounters,
+        response: ClientResponse,
+        env: &mut SimEnvironment,
+        counters: &mut ResponseCounters,
     ) {
-        match (answer, ticket.part) {
-            (Answer::NotHere(hint), _) => {
-                served.redirects += 1;
-                let hinted = |one| air.members.iter().position(|member| *member == one);
-                if let Some(place) = hint.and_then(hinted) {
-                    self.target = place;
+        match (response, ticket.part) {
+            (ClientResponse::NotLeader(hint), _) => {
+                counters.redirects += 1;
+                let index_of = |replica| env.members.iter().position(|member| *member == replica);
+                if let Some(index) = hint.and_then(index_of) {
+                    self.target = index;
                 }
-                self.ask_again(ticket, air);
+                self.schedule_retry(ticket, env);
             }
-            (Answer::Reply(reply), Part::Chunk) => self.hears_of_chunk(ticket, &reply, air),
-            (Answer::Reply(reply), Part::Whole) => self.hears_reply(ticket, &reply, air, served),
-            (Answer::ObservedResult(saw), _) => {
-                air.history.mix(air.now, format!("{saw:?}").as_bytes());
-                let Some(PendingRequest { want: Want::Look(Look(run)), open, .. }) =
-                    self.take(ticket)
+            (ClientResponse::Reply(reply), RequestPart::Chunk) => {
+                self.on_chunk_reply(ticket, &reply, env)
+            }
+            (ClientResponse::Reply(reply), RequestPart::Whole) => {
+                self.on_reply(ticket, &reply, env, counters)
+            }
+            (ClientResponse::Status(observed), _) => {
+                env.trace.record(env.now, format!("{observed:?}").as_bytes());
+                let Some(PendingRequest {
+                    operation: Operation::Query(StatusQuery(run)),
+                    invocation,
+                    ..
+                }) = self.take_pending(ticket)
                 else {
                     return;
                 };
-                served.looks += 1;
-                if let Some(open) = open {
-                    air.seen.answered(open, &run, saw);
+                counters.queries += 1;
+                if let Some(invocation) = invocation {
+                    env.history.complete(invocation, &run, observed);
                 }
-                self.due = air.now + self.pause(air);
+                self.due = env.now + self.draw_think_time(env);
             }
         }
     }
 
     /// Completes the request that the ticket belongs to, if it is still open.
-    fn take(&mut self, ticket: Ticket) -> Option<PendingRequest> {
-        self.asking.take_if(|asking| asking.serial == ticket.serial)
+    fn take_pending(&mut self, ticket: Ticket) -> Option<PendingRequest> {
+        self.pending.take_if(|pending| pending.serial == ticket.serial)
     }
 
-    fn is_of_last_try(&self, ticket: Ticket) -> bool {
-        let asking = self.asking.as_ref().filter(|asking| asking.serial == ticket.serial);
-        asking.is_some_and(|asking| asking.ticket.is_some_and(|first| first <= ticket.number))
+    fn is_latest_try(&self, ticket: Ticket) -> bool {
+        let pending = self.pending.as_ref().filter(|pending| pending.serial == ticket.serial);
+        pending
+            .is_some_and(|pending| pending.first_ticket.is_some_and(|first| first <= ticket.number))
     }
 
-    fn hears_reply(
+    fn on_reply(
         &mut self,
         ticket: Ticket,
         reply: &Reply,
-        air: &mut SimEnvironment,
-        served: &mut ResponseCounters,
+        env: &mut SimEnvironment,
+        counters: &mut ResponseCounters,
     ) {
-        if may_be_asked_again(reply) {
-            return self.ask_again(ticket, air);
+        if is_retryable(reply) {
+            return self.schedule_retry(ticket, env);
         }
         let Some(id) = ticket.request else { return };
-        air.history.mix(air.now, format!("{reply:?}").as_bytes());
-        air.promises.answered(id, reply);
-        served.answers += 1;
-        let Some(PendingRequest { want: Want::Request(request), open, .. }) = self.take(ticket)
+        env.trace.record(env.now, format!("{reply:?}").as_bytes());
+        env.guarantee_checker.on_response(id, reply);
+        counters.responses += 1;
+        let Some(PendingRequest { operation: Operation::Request(request), invocation, .. }) =
+            self.take_pending(ticket)
         else {
             return;
         };
-        served.staged += u64::from(!request.chunks.is_empty());
+        counters.staged += u64::from(!request.chunks.is_empty());
         let is_retry = matches!(request.command, Command::RetryStep(_));
-        served.retried += u64::from(is_retry && *reply == Reply::Done);
-        if let Some(open) = open {
-            let (run, saw) = seen_by(&request, reply);
-            air.seen.answered(open, &run, saw);
+        counters.retried += u64::from(is_retry && *reply == Reply::Done);
+        if let Some(invocation) = invocation {
+            let (run, observed) = observed_result(&request, reply);
+            env.history.complete(invocation, &run, observed);
         }
-        self.due = air.now + self.pause(air);
-        self.answered = Some((air.now, request));
+        self.due = env.now + self.draw_think_time(env);
+        self.last_completed = Some((env.now, request));
     }
 
-    fn hears_of_chunk(&mut self, ticket: Ticket, reply: &Reply, air: &mut SimEnvironment) {
-        if !self.is_of_last_try(ticket) {
+    fn on_chunk_reply(&mut self, ticket: Ticket, reply: &Reply, env: &mut SimEnvironment) {
+        if !self.is_latest_try(ticket) {
             return;
         }
         if *reply != Reply::Done {
-            return self.ask_again(ticket, air);
+            return self.schedule_retry(ticket, env);
         }
-        let Some(asking) = &mut self.asking else { return };
-        asking.missing = asking.missing.saturating_sub(1);
-        if asking.missing == 0 {
-            self.due = air.now;
-            self.ask(air);
-            self.due = air.now + Span::from_secs(2);
+        let Some(pending) = &mut self.pending else { return };
+        pending.unconfirmed_chunks = pending.unconfirmed_chunks.saturating_sub(1);
+        if pending.unconfirmed_chunks == 0 {
+            self.due = env.now;
+            self.send_pending(env);
+            self.due = env.now + Span::from_secs(2);
         }
     }
 
     /// Starts again with the first chunk.
-    fn ask_again(&mut self, ticket: Ticket, air: &mut SimEnvironment) {
-        if !self.is_of_last_try(ticket) {
+    fn schedule_retry(&mut self, ticket: Ticket, env: &mut SimEnvironment) {
+        if !self.is_latest_try(ticket) {
             return;
         }
-        if let Some(asking) = &mut self.asking {
-            asking.ticket = None;
+        if let Some(pending) = &mut self.pending {
+            pending.first_ticket = None;
         }
-        self.due = air.now + Span::from_millis(air.random.pick(&[1, 50, 200]));
+        self.due = env.now + Span::from_millis(env.random.pick(&[1, 50, 200]));
     }
 }
 
-fn draw_look(air: &mut SimEnvironment) -> Look {
+fn draw_query(env: &mut SimEnvironment) -> StatusQuery {
     // Prefers runs that were acknowledged just now.
-    let (count, back) = (air.promises.accepted_count(), air.random.below(4));
-    let known = match air.random.chance(1, 2) {
-        true => count.saturating_sub(1 + back),
-        false => air.random.below(count),
+    let (count, age) = (env.guarantee_checker.accepted_count(), env.random.below(4));
+    let index = if env.random.chance(1, 2) {
+        count.saturating_sub(1 + age)
+    } else {
+        env.random.below(count)
     };
-    let made_up = || RunId::new("wanted-1");
-    Look(air.promises.accepted(known).cloned().unwrap_or_else(made_up))
+    let fallback = || RunId::new("wanted-1");
+    StatusQuery(env.guarantee_checker.accepted_run(index).cloned().unwrap_or_else(fallback))
 }
 
 /// The command was dropped, or waits for its chunks, so the same request can still get any answer.
-fn may_be_asked_again(reply: &Reply) -> bool {
-    matches!(reply, Reply::Dropped | Reply::Later | Reply::Refused(Refusal::NotStaged))
+fn is_retryable(reply: &Reply) -> bool {
+    matches!(reply, Reply::Dropped | Reply::RetryLater | Reply::Refused(Refusal::NotStaged))
 }
 
 /// Reads the status of a run from a state.
-pub fn saw(state: &State, Look(run): &Look) -> ObservedResult {
-    let live = state.find_run(run).map(|view| view.status());
-    let status = live.or_else(|| state.find_summary(run).map(|summary| summary.status));
+pub fn query_status(state: &State, StatusQuery(run): &StatusQuery) -> ObservedResult {
+    let live_runs = state.find_run(run).map(|view| view.status());
+    let status = live_runs.or_else(|| state.find_summary(run).map(|summary| summary.status));
     match status {
-        None => ObservedResult::Nothing,
+        None => ObservedResult::NotFound,
         Some(RunStatus::Running) => ObservedResult::Running,
         Some(ended) => ObservedResult::Ended(ended),
     }
 }
 
 /// The run that a response refers to, and what it reveals about the run.
-fn seen_by(request: &Request, reply: &Reply) -> (RunId, ObservedResult) {
+fn observed_result(request: &Request, reply: &Reply) -> (RunId, ObservedResult) {
     match (&request.command, reply) {
-        (_, Reply::Submitted { run, .. }) => (run.clone(), ObservedResult::Made),
-        (_, Reply::Refused(Refusal::RunIdTaken { run })) => (run.clone(), ObservedResult::Taken),
-        (_, Reply::Refused(Refusal::NoSuchRun { run })) => (run.clone(), ObservedResult::Nothing),
+        (_, Reply::Submitted { run, .. }) => (run.clone(), ObservedResult::Created),
+        (_, Reply::Refused(Refusal::RunIdTaken { run })) => {
+            (run.clone(), ObservedResult::AlreadyExists)
+        }
+        (_, Reply::Refused(Refusal::NoSuchRun { run })) => (run.clone(), ObservedResult::NotFound),
         (_, Reply::Refused(Refusal::RunEnded { run, status })) => {
             (run.clone(), ObservedResult::Ended(*status))
         }
@@ -337,6 +365,6 @@ fn seen_by(request: &Request, reply: &Reply) -> (RunId, ObservedResult) {
             Command::RetryStep(RetryStep { run, .. }),
             Reply::Done | Reply::Refused(Refusal::StepNotRetryable { .. }),
         ) => (run.clone(), ObservedResult::Running),
-        other => panic!("an answer that nobody expects: {other:?}"),
+        other => panic!("unexpected response: {other:?}"),
     }
 }

@@ -11,7 +11,7 @@ const MILLION: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    booted: BootTime,
+    booted_at: BootTime,
     /// Drift relative to global time, in parts per million.
     drift_ppm: i64,
     wall_offset: i64,
@@ -20,31 +20,31 @@ pub struct Clock {
 impl Clock {
     pub fn draw(random: &mut Random) -> Self {
         let drift_ppm = random.pick(&[0, 0, 200, -200, DRIFT_PPM_MAX, -DRIFT_PPM_MAX]);
-        Clock { booted: BootTime(0), drift_ppm, wall_offset: 0 }
+        Clock { booted_at: BootTime(0), drift_ppm, wall_offset: 0 }
     }
 
-    pub fn boot(&self, world: BootTime) -> BootTime {
-        BootTime((world.0 - self.booted.0) * self.rate() / MILLION)
+    pub fn to_local(self, global: BootTime) -> BootTime {
+        BootTime((global.0 - self.booted_at.0) * self.rate() / MILLION)
     }
 
-    /// The earliest global time at which this clock shows `boot`. The maximum time means never.
-    pub fn world(&self, boot: BootTime) -> BootTime {
-        if boot == BootTime(u64::MAX) {
-            return boot;
+    /// The earliest global time at which this clock shows `local`. The maximum time means never.
+    pub fn to_global(self, local: BootTime) -> BootTime {
+        if local == BootTime(u64::MAX) {
+            return local;
         }
-        let passed = u128::from(boot.0) * u128::from(MILLION);
-        let passed = passed.div_ceil(u128::from(self.rate()));
-        BootTime(self.booted.0.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX)))
+        let elapsed = u128::from(local.0) * u128::from(MILLION);
+        let elapsed = elapsed.div_ceil(u128::from(self.rate()));
+        BootTime(self.booted_at.0.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX)))
     }
 
-    pub fn read(&self, world: BootTime) -> Now {
-        let boot = self.boot(world);
-        Now { boot, wall: WallTime(executor::wall(world).0 + self.wall_offset) }
+    pub fn read(&self, global: BootTime) -> Now {
+        let local = self.to_local(global);
+        Now { boot: local, wall: WallTime(executor::wall_time(global).0 + self.wall_offset) }
     }
 
     /// Restarts the clock with its machine.
-    pub fn reboot(&mut self, world: BootTime) {
-        self.booted = BootTime(world.0 - 1);
+    pub fn reboot(&mut self, global: BootTime) {
+        self.booted_at = BootTime(global.0 - 1);
     }
 
     /// Offsets the wall clock by up to an hour in either direction.
@@ -63,17 +63,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn world_returns_the_first_moment_of_a_clock_time() {
+    fn to_global_returns_the_earliest_matching_time() {
         let mut random = Random::new(1);
         for _ in 0..1_000 {
             let mut clock = Clock::draw(&mut random);
             clock.reboot(BootTime(1 + random.next() % 1_000_000_000));
-            let boot = BootTime(random.next() % 1_000_000_000_000);
-            let world = clock.world(boot);
-            assert!(clock.boot(world) >= boot && clock.boot(BootTime(world.0 - 1)) < boot);
+            let local = BootTime(random.next() % 1_000_000_000_000);
+            let global = clock.to_global(local);
+            assert!(
+                clock.to_local(global) >= local && clock.to_local(BootTime(global.0 - 1)) < local
+            );
         }
         let mut clock = Clock::draw(&mut random);
         clock.reboot(BootTime(5));
-        assert_eq!(clock.world(BootTime(u64::MAX)), BootTime(u64::MAX), "never");
+        assert_eq!(clock.to_global(BootTime(u64::MAX)), BootTime(u64::MAX), "never");
     }
 }

@@ -3,63 +3,66 @@
 use dagmar_common::ids::{LogIndex, Session, StreamNo};
 use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::time::{BootTime, Span};
-use dagmar_member::{FromStream, SnapshotPolicy};
-use dagmar_worker_core::{AgentInput, AgentOutput, Leaving};
+use dagmar_member::{SnapshotPolicy, StreamEvent};
+use dagmar_worker_core::{AgentInput, AgentOutput, DisconnectReason};
 
-use super::air::SimEnvironment;
 use super::clock::Clock;
-use super::fuse::CrashPlan;
+use super::crash_points::CrashPlan;
+use super::environment::SimEnvironment;
 use crate::disk::Disk;
-use crate::working::Worker;
+use crate::worker::Worker;
 
 /// A process halts if a sync takes this long.
-pub const HANGS: Span = Span::from_secs(40);
+pub const HUNG_SYNC_TIME: Span = Span::from_secs(40);
 
-pub struct Machine {
-    pub place: usize,
+pub struct ReplicaMachine {
+    pub index: usize,
     /// True if there is no other replica.
-    pub is_alone: bool,
+    pub is_single_replica: bool,
     pub clock: Clock,
     pub disk: Disk,
-    pub fuse: CrashPlan,
-    pub snapshots: SnapshotPolicy,
-    pub elect_after: Span,
+    pub crash_plan: CrashPlan,
+    pub snapshot_policy: SnapshotPolicy,
+    pub election_timeout: Span,
     /// CPU time for one entry.
-    pub entry_takes: Span,
+    pub apply_time: Span,
     pub paused_until: BootTime,
     /// The last entry that any process of this replica has applied.
-    pub applied: LogIndex,
+    pub max_applied: LogIndex,
     /// A worker in the process of its only coordinator; both die together.
-    pub inner: Option<Worker>,
-    pub arrived: Vec<(StreamNo, FromStream)>,
+    pub local_worker: Option<Worker>,
+    pub stream_events: Vec<(StreamNo, StreamEvent)>,
 }
 
-impl Machine {
+impl ReplicaMachine {
     /// A process may halt only for a disk that hangs, not for a slow one.
-    pub fn hung(&self, air: &mut SimEnvironment) {
-        assert!(self.disk.sync_takes >= HANGS, "a process halts, and its disk does not hang");
-        air.told.halts += 1;
+    pub fn on_hung_disk(&self, env: &mut SimEnvironment) {
+        assert!(
+            self.disk.sync_time >= HUNG_SYNC_TIME,
+            "a process halts, and its disk does not hang"
+        );
+        env.counters.halts += 1;
     }
 
-    /// Closes this machine's end of every stream. The other ends notice after `silence`.
-    pub fn leaves_all(&mut self, silence: Span, air: &mut SimEnvironment) {
-        for number in air.streams.numbers() {
-            if air.stream(number).is_some_and(|stream| stream.node == self.place) {
-                air.leader_leaves(number, silence);
+    /// Closes this machine's end of every stream. The other ends notice after `detection_delay`.
+    pub fn close_all_streams(&mut self, detection_delay: Span, env: &mut SimEnvironment) {
+        for number in env.streams.numbers() {
+            if env.stream(number).is_some_and(|stream| stream.node == self.index) {
+                env.close_leader_end(number, detection_delay);
             }
         }
-        self.arrived.clear();
+        self.stream_events.clear();
     }
 
-    pub fn connected(
+    pub fn connect_local_worker(
         &mut self,
         stream: StreamNo,
         session: Option<Session>,
-        air: &mut SimEnvironment,
+        env: &mut SimEnvironment,
     ) {
-        air.note(|| format!("the worker within opens stream {stream}"));
-        if let Some(inner) = &mut self.inner {
-            inner.connected(stream, session);
+        env.log(|| format!("the local worker opens stream {stream}"));
+        if let Some(local_worker) = &mut self.local_worker {
+            local_worker.on_connected(stream, session);
         }
     }
 
@@ -67,78 +70,86 @@ impl Machine {
         &mut self,
         stream: StreamNo,
         message: Sequenced<ToWorker>,
-        air: &mut SimEnvironment,
+        env: &mut SimEnvironment,
     ) {
         if let ToWorker::Start(starts) = &message.message {
-            starts.iter().for_each(|start| air.judge.sent(start));
+            starts.iter().for_each(|start| env.lease_checker.on_start_sent(start));
         }
-        match &mut self.inner {
-            Some(inner) => {
-                air.judge.delivered(&message.message);
-                inner.hears(AgentInput::Received { stream, message });
+        match &mut self.local_worker {
+            Some(local_worker) => {
+                env.lease_checker.check_delivery(&message.message);
+                local_worker.push_input(AgentInput::Received { stream, message });
             }
-            None => air.say_to_worker(stream, message),
+            None => env.send_to_worker(stream, message),
         }
     }
 
-    pub fn close(&mut self, stream: StreamNo, air: &mut SimEnvironment) {
-        match &mut self.inner {
-            Some(inner) => {
-                inner.hears(AgentInput::Disconnected { stream });
-                self.ended_within(stream, air);
+    pub fn close(&mut self, stream: StreamNo, env: &mut SimEnvironment) {
+        match &mut self.local_worker {
+            Some(local_worker) => {
+                local_worker.push_input(AgentInput::Disconnected { stream });
+                self.reopen_local_stream(stream, env);
             }
-            None => air.leader_leaves(stream, Span(0)),
+            None => env.close_leader_end(stream, Span(0)),
         }
     }
 
     /// Opens a new stream within one process after the agent or the leader has closed the old one.
     /// Does nothing if both have closed it and the new stream is open already.
-    fn ended_within(&mut self, stream: StreamNo, air: &mut SimEnvironment) {
-        if self.inner.as_ref().is_none_or(|inner| inner.stream != Some(stream)) {
+    fn reopen_local_stream(&mut self, stream: StreamNo, env: &mut SimEnvironment) {
+        if self.local_worker.as_ref().is_none_or(|local_worker| local_worker.stream != Some(stream))
+        {
             return;
         }
-        let stream = air.streams.number();
-        self.arrived.push((stream, FromStream::Opened));
-        self.connected(stream, None, air);
+        let stream = env.streams.next_number();
+        self.stream_events.push((stream, StreamEvent::Opened));
+        self.connect_local_worker(stream, None, env);
     }
 
-    /// Runs the inner worker, which answers within the turn.
-    pub fn inner_turn(&mut self, air: &mut SimEnvironment) {
-        let Some(inner) = &mut self.inner else { return };
-        let boot = self.clock.boot(air.now);
-        inner.executor.advance(boot, &mut air.random);
+    /// Runs the local worker, which answers within the turn.
+    pub fn step_local_worker(&mut self, env: &mut SimEnvironment) {
+        let Some(local_worker) = &mut self.local_worker else { return };
+        let boot = self.clock.to_local(env.now);
+        local_worker.executor.advance(boot, &mut env.random);
         let mut outputs = Vec::new();
-        inner.turn(boot, &mut air.random, &mut outputs);
-        air.saw(inner);
-        let (id, incarnation) = (inner.id, inner.incarnation);
+        local_worker.step(boot, &mut env.random, &mut outputs);
+        env.observe_worker(local_worker);
+        let (id, incarnation) = (local_worker.id, local_worker.incarnation);
         for output in outputs {
             match output {
                 AgentOutput::Send { stream, message } => {
-                    self.arrived.push((stream, FromStream::Message(message)));
+                    self.stream_events.push((stream, StreamEvent::Message(message)));
                 }
-                AgentOutput::Close { stream, why } => {
-                    air.note(|| format!("the worker within leaves stream {stream}: {why:?}"));
-                    air.judge.worker_left(why);
-                    air.told.endings += 1;
-                    assert_ne!(why, Leaving::Replaced, "two streams within one process");
-                    self.arrived.push((stream, FromStream::Closed));
-                    self.ended_within(stream, air);
+                AgentOutput::Close { stream, reason } => {
+                    env.log(|| format!("the local worker closes stream {stream}: {reason:?}"));
+                    env.lease_checker.check_worker_close(reason);
+                    env.counters.closed_streams += 1;
+                    assert_ne!(
+                        reason,
+                        DisconnectReason::Replaced,
+                        "two streams within one process"
+                    );
+                    self.stream_events.push((stream, StreamEvent::Closed));
+                    self.reopen_local_stream(stream, env);
                 }
-                AgentOutput::Stop { fence, why } => air.stopped(id, incarnation, fence, why),
+                AgentOutput::Stop { fence, reason } => {
+                    env.check_stop(id, incarnation, fence, reason)
+                }
                 AgentOutput::Run(_)
-                | AgentOutput::TakeBack(_)
-                | AgentOutput::Deadline(_)
+                | AgentOutput::Recall(_)
+                | AgentOutput::ExclusiveDeadline(_)
                 | AgentOutput::Forget(_)
                 | AgentOutput::Rejoin => {}
             }
         }
     }
 
-    /// The inner worker's next wake-up, in global time.
-    pub fn inner_wakes_at(&self) -> Option<BootTime> {
-        let inner = self.inner.as_ref()?;
-        inner.agent.as_ref()?;
-        let boot = inner.wakes_at().into_iter().chain(inner.executor.wakes_at()).min()?;
-        Some(self.clock.world(boot))
+    /// The local worker's next wake-up, in global time.
+    pub fn local_worker_wakes_at(&self) -> Option<BootTime> {
+        let local_worker = self.local_worker.as_ref()?;
+        local_worker.agent.as_ref()?;
+        let boot =
+            local_worker.wakes_at().into_iter().chain(local_worker.executor.wakes_at()).min()?;
+        Some(self.clock.to_global(boot))
     }
 }

@@ -2,23 +2,23 @@
 //!
 //! `DAGMAR_SEEDS=2000 .ci/extended simulation` runs more seeds.
 
-mod air;
-mod broken;
-mod broken_worlds;
+mod checker_tests;
 mod clients;
 mod clock;
-mod fuse;
-mod host;
+mod crash_points;
+mod environment;
+mod faults;
+mod guarantee_checker;
 mod machine;
 mod network;
 mod node;
 mod operator;
-mod promises;
-mod requests;
-mod station;
-mod weather;
-mod witness;
-mod world;
+mod process;
+mod replication_checker;
+mod simulation;
+mod simulation_tests;
+mod worker_machine;
+mod workload;
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -28,10 +28,10 @@ use std::{panic, thread};
 use dagmar_common::time::Span;
 use rustix::time::{ClockId, clock_gettime};
 
-use self::fuse::POINTS;
-use self::world::World;
-use crate::kept;
+use self::crash_points::CRASH_POINTS;
+use self::simulation::Simulation;
 use crate::random::Random;
+use crate::regression_seeds;
 
 /// A simulation is about ten times slower without optimisation, so only CI runs more seeds.
 const DEFAULT_SEEDS: u64 = 1;
@@ -41,204 +41,218 @@ const ALL_COMMON_SEEDS: u64 = 24;
 const ALL_RARE_SEEDS: u64 = 200;
 
 /// The length of the fault phase.
-fn weather(seed: u64) -> Span {
+fn fault_phase_duration(seed: u64) -> Span {
     Span::from_secs(Random::new(!seed).pick(&[60, 120, 240, 600]))
 }
 
-fn life(seed: u64, is_loud: bool) -> World {
-    let world = World::new(seed);
-    let mut world = if is_loud { world.loud() } else { world };
-    world.live(weather(seed));
-    world
+fn simulate(seed: u64, is_verbose: bool) -> Simulation {
+    let sim = Simulation::new(seed);
+    let mut sim = if is_verbose { sim.verbose() } else { sim };
+    sim.run(fault_phase_duration(seed));
+    sim
 }
 
 /// Simulates one seed, and prints how to reproduce it if it fails.
-fn simulate_seed(seed: u64) -> thread::Result<World> {
-    let lived = panic::catch_unwind(|| life(seed, false));
-    if lived.is_err() {
+fn simulate_seed(seed: u64) -> thread::Result<Simulation> {
+    let result = panic::catch_unwind(|| simulate(seed, false));
+    if result.is_err() {
         println!(
             "seed {seed} fails; `DAGMAR_SEED={seed} cargo test -p dagmar-sim \
-             cluster::one_life -- --nocapture` tells its history"
+             a_seed_replays -- --nocapture` prints its trace"
         );
     }
-    lived
+    result
 }
 
 /// Simulates all seeds, with one thread per CPU. Simulations are independent of each other.
-fn simulate_all(seeds: Range<u64>) -> Sum {
-    let (next, sum) = (AtomicU64::new(seeds.start), Mutex::new(Sum::default()));
-    let walk = || {
+fn simulate_all(seeds: Range<u64>) -> Statistics {
+    let (next, total) = (AtomicU64::new(seeds.start), Mutex::new(Statistics::default()));
+    let run_seeds = || {
         while let seed = next.fetch_add(1, Ordering::Relaxed)
             && seed < seeds.end
         {
-            let began = thread_cpu_seconds();
-            let world = simulate_seed(seed).unwrap_or_else(|why| {
+            let started_at = thread_cpu_seconds();
+            let sim = simulate_seed(seed).unwrap_or_else(|payload| {
                 next.store(seeds.end, Ordering::Relaxed);
-                panic::resume_unwind(why);
+                panic::resume_unwind(payload);
             });
-            let took = thread_cpu_seconds() - began;
-            sum.lock().expect("nobody panics with it").add(&world, took);
+            let cpu_seconds = thread_cpu_seconds() - started_at;
+            total.lock().expect("the lock is not poisoned").add(&sim, cpu_seconds);
         }
     };
     thread::scope(|scope| {
-        let walkers = thread::available_parallelism().map_or(1, usize::from);
-        (0..walkers).for_each(|_| {
-            scope.spawn(walk);
+        let threads = thread::available_parallelism().map_or(1, usize::from);
+        (0..threads).for_each(|_| {
+            scope.spawn(run_seeds);
         });
     });
-    sum.into_inner().expect("nobody panics with it")
+    total.into_inner().expect("the lock is not poisoned")
 }
 
 #[test]
-fn many_lives() {
-    let seeds = seeds();
-    let first = number_from("DAGMAR_FIRST_SEED").unwrap_or(0);
-    let sum = simulate_all(first..first + seeds);
-    sum.tell(seeds);
+fn invariants_hold_for_many_seeds() {
+    let seeds = seed_count();
+    let first = env_number("DAGMAR_FIRST_SEED").unwrap_or(0);
+    let total = simulate_all(first..first + seeds);
+    total.print(seeds);
     if seeds >= ALL_COMMON_SEEDS {
-        sum.saw_everything(seeds);
+        total.assert_coverage(seeds);
     }
 }
 
 #[derive(Default)]
-struct Sum {
+struct Statistics {
     /// CPU time, in seconds.
-    took: f64,
+    cpu_seconds: f64,
     time: u64,
     faults: u64,
     crashes: u64,
-    swaps: u64,
+    state_restores: u64,
     partitions: u64,
-    reigns: u64,
-    for_older: u64,
-    installs: u64,
+    elections: u64,
+    downlevel_entries: u64,
+    snapshots_installed: u64,
     halts: u64,
     clones: u64,
     replaced: u64,
     drained: u64,
     removed: u64,
-    rejoined: u64,
-    regained: u64,
-    refused: u64,
-    saves: u64,
+    rejoins: u64,
+    regained_leases: u64,
+    rejected_messages: u64,
+    snapshots_saved: u64,
     commands: u64,
-    repeated: u64,
-    hashed: u64,
+    compared_entries: u64,
+    compared_states: u64,
     records: u64,
-    answers: u64,
-    looks: u64,
+    responses: u64,
+    queries: u64,
     staged: u64,
     /// Failed steps that were retried while their run was live.
     retried: u64,
     redirects: u64,
-    seen: usize,
+    checked_operations: usize,
     outcomes: u64,
-    ran_once: u64,
-    given_up: u64,
-    deaths: [u64; POINTS.len()],
+    at_most_once_starts: u64,
+    aborted_stages: u64,
+    crashes_by_point: [u64; CRASH_POINTS.len()],
 }
 
-impl Sum {
-    fn add(&mut self, world: &World, took: f64) {
-        self.took += took;
-        let World { air, served, nodes, .. } = world;
-        let told = &air.told;
-        self.time += told.time.0;
-        self.faults += told.faults;
-        self.crashes += told.crashes;
-        self.swaps += told.swaps;
-        self.partitions += told.partitions;
-        self.reigns += told.reigns;
-        self.for_older += told.for_older;
-        self.installs += told.installs;
-        self.halts += told.halts;
-        self.clones += told.clones;
-        self.replaced += world.operator.replaced;
-        self.drained += world.operator.drained;
-        self.removed += world.operator.removed;
-        self.rejoined += told.rejoined;
-        self.regained += air.witness.regained;
-        self.refused += told.refused;
-        self.saves += told.saves;
-        self.commands += air.witness.commands;
-        self.repeated += air.witness.repeated;
-        self.hashed += air.witness.hashed;
-        self.records += air.promises.records;
-        self.answers += served.answers;
-        self.looks += served.looks;
-        self.staged += served.staged;
-        self.retried += served.retried;
-        self.redirects += served.redirects;
-        self.seen += air.seen.len();
-        self.outcomes += air.judge.outcomes;
-        self.ran_once += told.ran_once;
-        self.given_up += told.given_up;
+impl Statistics {
+    fn add(&mut self, sim: &Simulation, cpu_seconds: f64) {
+        self.cpu_seconds += cpu_seconds;
+        let Simulation { env, response_counters, nodes, .. } = sim;
+        let counters = &env.counters;
+        self.time += counters.time.0;
+        self.faults += counters.faults;
+        self.crashes += counters.crashes;
+        self.state_restores += counters.state_restores;
+        self.partitions += counters.partitions;
+        self.elections += counters.elections;
+        self.downlevel_entries += counters.downlevel_entries;
+        self.snapshots_installed += counters.snapshots_installed;
+        self.halts += counters.halts;
+        self.clones += counters.clones;
+        self.replaced += sim.operator.replaced;
+        self.drained += sim.operator.drained;
+        self.removed += sim.operator.removed;
+        self.rejoins += counters.rejoins;
+        self.regained_leases += env.replication_checker.regained_leases;
+        self.rejected_messages += counters.rejected_messages;
+        self.snapshots_saved += counters.snapshots_saved;
+        self.commands += env.replication_checker.commands;
+        self.compared_entries += env.replication_checker.compared_entries;
+        self.compared_states += env.replication_checker.compared_states;
+        self.records += env.guarantee_checker.records;
+        self.responses += response_counters.responses;
+        self.queries += response_counters.queries;
+        self.staged += response_counters.staged;
+        self.retried += response_counters.retried;
+        self.redirects += response_counters.redirects;
+        self.checked_operations += env.history.len();
+        self.outcomes += env.lease_checker.outcomes;
+        self.at_most_once_starts += counters.at_most_once_starts;
+        self.aborted_stages += counters.aborted_stages;
         for node in nodes {
-            let deaths = node.machine.fuse.deaths;
-            self.deaths.iter_mut().zip(deaths).for_each(|(sum, one)| *sum += one);
+            let crashes_by_point = node.machine.crash_plan.crashes;
+            self.crashes_by_point
+                .iter_mut()
+                .zip(crashes_by_point)
+                .for_each(|(total, count)| *total += count);
         }
     }
 
-    fn tell(&self, seeds: u64) {
-        let Sum { faults, crashes, swaps, partitions, halts, clones, rejoined, .. } = self;
-        let Sum { reigns, installs, saves, refused, .. } = self;
-        let Sum { commands, repeated, hashed, records, outcomes, .. } = self;
-        let Sum { answers, looks, staged, redirects, seen, .. } = self;
+    fn print(&self, seeds: u64) {
+        let Statistics {
+            faults, crashes, state_restores, partitions, halts, clones, rejoins, ..
+        } = self;
+        let Statistics {
+            elections, snapshots_installed, snapshots_saved, rejected_messages, ..
+        } = self;
+        let Statistics { commands, compared_entries, compared_states, records, outcomes, .. } =
+            self;
+        let Statistics { responses, queries, staged, redirects, checked_operations, .. } = self;
         let (hours, seconds) = (self.time as f64 / 3.6e9, self.time as f64 / 1e6);
         println!(
             "-- {seeds} seeds, {hours:.2} simulated hours, {:.0} x real time per core, {:.1} \
              commands a second, a fault every {:.1} s",
-            seconds / self.took,
+            seconds / self.cpu_seconds,
             *commands as f64 / seconds,
             seconds / *faults as f64
         );
         println!(
-            "{faults} faults: {crashes} crashes, {partitions} partitions, {swaps} swaps, {halts} \
-             disks that hung, {clones} copies of workers ({rejoined} joined again)"
+            "{faults} faults: {crashes} crashes, {partitions} partitions, {state_restores} restores, \
+             {halts} hung disks, {clones} cloned workers ({rejoins} rejoined)"
         );
         println!(
-            "{reigns} leaderships, {saves} snapshots written, {installs} sent and installed, \
-             {} replicas replaced, {refused} messages of replicas refused, {} entries for replicas \
-             of the version before; {} workers drained, {} removed, {} leases that a lost one got \
-             back",
-            self.replaced, self.for_older, self.drained, self.removed, self.regained
+            "{elections} elections, {snapshots_saved} snapshots written, {snapshots_installed} sent and installed, \
+             {} replicas replaced, {rejected_messages} peer messages rejected, {} entries for replicas \
+             of the previous version; {} workers drained, {} removed, {} leases regained by lost \
+             workers",
+            self.replaced, self.downlevel_entries, self.drained, self.removed, self.regained_leases
         );
         println!(
-            "{answers} requests answered, {staged} of them staged, {redirects} sent on to the \
-             leader; {looks} looks; {seen} of all in histories that an order explains; {} failed \
+            "{responses} requests answered, {staged} of them staged, {redirects} redirected to the \
+             leader; {queries} queries; {checked_operations} operations checked for linearizability; {} failed \
              steps retried",
             self.retried
         );
         println!(
-            "{commands} commands, {outcomes} outcomes, {records} runs recorded, {} trials that may \
-             run once, {} stopped while their files came or went; {repeated} entries held against \
-             the witness's, {hashed} whole states",
-            self.ran_once, self.given_up
+            "{commands} commands, {outcomes} outcomes, {records} runs recorded, {} at-most-once \
+             trials, {} stopped during file transfer; {compared_entries} entries and \
+             {compared_states} states compared with the reference",
+            self.at_most_once_starts, self.aborted_stages
         );
-        for (point, deaths) in POINTS.iter().zip(self.deaths) {
-            println!("{deaths:>8} deaths at {point:?}");
+        for (point, count) in CRASH_POINTS.iter().zip(self.crashes_by_point) {
+            println!("{count:>8} crashes at {point:?}");
         }
     }
 
     /// Asserts that every kind of event has occurred; one that has not was not tested.
-    fn saw_everything(&self, seeds: u64) {
-        assert!(self.records > seeds, "the weather is too bad for work");
-        let replicas = [self.halts, self.staged, self.installs, self.replaced, self.for_older];
-        let workers = [self.clones, self.rejoined, self.drained, self.removed, self.given_up];
+    fn assert_coverage(&self, seeds: u64) {
+        assert!(self.records > seeds, "too few runs finish under these faults");
+        let replicas = [
+            self.halts,
+            self.staged,
+            self.snapshots_installed,
+            self.replaced,
+            self.downlevel_entries,
+        ];
+        let workers = [self.clones, self.rejoins, self.drained, self.removed, self.aborted_stages];
         let rare = [&replicas[..], &workers, &[self.retried]].concat();
-        assert!(rare.iter().all(|times| *times > 0), "{rare:?}");
-        assert!(self.regained > 0 || seeds < ALL_RARE_SEEDS, "nobody got a lease back");
-        for (point, deaths) in POINTS.iter().zip(self.deaths) {
-            assert!(deaths > 0 || seeds < ALL_RARE_SEEDS, "nobody died at {point:?}");
+        assert!(rare.iter().all(|occurrences| *occurrences > 0), "{rare:?}");
+        assert!(self.regained_leases > 0 || seeds < ALL_RARE_SEEDS, "no worker regained a lease");
+        for (point, count) in CRASH_POINTS.iter().zip(self.crashes_by_point) {
+            assert!(count > 0 || seeds < ALL_RARE_SEEDS, "no crash at {point:?}");
         }
     }
 }
 
-fn seeds() -> u64 {
-    number_from("DAGMAR_SEEDS").unwrap_or(DEFAULT_SEEDS)
+fn seed_count() -> u64 {
+    env_number("DAGMAR_SEEDS").unwrap_or(DEFAULT_SEEDS)
 }
 
-fn number_from(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
@@ -249,22 +263,22 @@ fn thread_cpu_seconds() -> f64 {
 }
 
 #[test]
-fn seeds_that_once_found_a_bug() {
-    for (seed, _) in kept::CLUSTER.into_iter().rev().take(seeds() as usize) {
-        simulate_seed(seed).unwrap_or_else(|why| panic::resume_unwind(why));
+fn regression_seeds_pass() {
+    for (seed, _) in regression_seeds::CLUSTER.into_iter().rev().take(seed_count() as usize) {
+        simulate_seed(seed).unwrap_or_else(|payload| panic::resume_unwind(payload));
     }
 }
 
 #[test]
-fn one_life() {
-    let asked = number_from("DAGMAR_SEED");
+fn a_seed_replays_deterministically() {
+    let requested = env_number("DAGMAR_SEED");
     // Seed 1 has a long fault phase, which is too slow for the fast tier.
-    let seed = asked.unwrap_or(u64::from(seeds() > DEFAULT_SEEDS));
-    agree(&life(seed, asked.is_some()), &life(seed, false));
+    let seed = requested.unwrap_or(u64::from(seed_count() > DEFAULT_SEEDS));
+    assert_same_trace(&simulate(seed, requested.is_some()), &simulate(seed, false));
 }
 
-/// Asserts that two simulations of one seed have the same history.
-fn agree(first: &World, again: &World) {
-    let digest = |world: &World| world.air.history.digest();
-    assert_eq!(digest(first), digest(again), "the same seed gives another history");
+/// Asserts that two simulations of one seed have the same trace.
+fn assert_same_trace(first: &Simulation, second: &Simulation) {
+    let digest = |sim: &Simulation| sim.env.trace.digest();
+    assert_eq!(digest(first), digest(second), "the same seed produced a different trace");
 }

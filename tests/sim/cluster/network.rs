@@ -8,98 +8,98 @@ use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_replica::SnapshotMeta;
 
-use super::clients::{Look, Ticket};
+use super::clients::{StatusQuery, Ticket};
 use crate::disk::Chunks;
-use crate::linear::ObservedResult;
+use crate::linearizability::ObservedResult;
 use crate::random::Random;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Endpoint {
     Node(usize),
     Worker(usize),
     Client(usize),
 }
 
 /// An upper bound on the number of endpoints of any kind.
-const PLACES_MAX: usize = 16;
+const ENDPOINTS_MAX: usize = 16;
 
 /// One process of one replica. Messages addressed to it are not delivered to a later process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life {
+pub struct ProcessId {
     pub node: usize,
-    pub number: u64,
+    pub incarnation: u64,
     pub replica: ReplicaId,
 }
 
 #[derive(Clone, Debug)]
 pub enum NetworkMessage {
     Peer {
-        from: Life,
+        from: ProcessId,
         to: ReplicaId,
         bytes: Vec<u8>,
     },
     Snapshot {
-        from: Life,
+        from: ProcessId,
         to: ReplicaId,
         bytes: Vec<u8>,
         meta: SnapshotMeta,
         chunks: Chunks,
     },
     /// The outcome of a snapshot that this process sent.
-    Reported {
-        to: Life,
-        about: ReplicaId,
+    SnapshotStatus {
+        to: ProcessId,
+        peer: ReplicaId,
         durable: bool,
     },
     /// A message of this process was not delivered.
     Unreachable {
-        to: Life,
-        about: ReplicaId,
+        to: ProcessId,
+        peer: ReplicaId,
     },
-    Asked {
+    Request {
         ticket: Ticket,
-        what: Asked,
+        request: ClientRequest,
     },
-    Answered {
+    Response {
         ticket: Ticket,
-        answer: Answer,
+        response: ClientResponse,
     },
 }
 
 #[derive(Clone, Debug)]
-pub enum Asked {
+pub enum ClientRequest {
     Command(Box<Command>),
-    Look(Look),
+    Query(StatusQuery),
 }
 
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum ClientResponse {
     /// This node is not the leader; the named replica may be.
-    NotHere(Option<ReplicaId>),
+    NotLeader(Option<ReplicaId>),
     Reply(Reply),
-    ObservedResult(ObservedResult),
+    Status(ObservedResult),
 }
 
 #[derive(Debug)]
 pub struct InFlightMessage {
-    pub from: Place,
-    pub to: Place,
+    pub from: Endpoint,
+    pub to: Endpoint,
     pub payload: NetworkMessage,
 }
 
 pub struct Network {
-    flights: BTreeMap<(BootTime, u64), InFlightMessage>,
+    in_flight: BTreeMap<(BootTime, u64), InFlightMessage>,
     sent: u64,
     /// For each pair of endpoints, the time until which messages from the first to the second are
     /// blocked.
-    cut: Vec<BootTime>,
+    blocked_until: Vec<BootTime>,
     /// The usual delays, in microseconds.
     delays: &'static [u64],
     /// Lost messages per thousand.
-    pub loses: usize,
-    pub doubles: usize,
+    pub loss_per_mille: usize,
+    pub duplicates_per_mille: usize,
     /// Messages per thousand that arrive so late that they are stale.
-    pub strays: usize,
+    pub delayed_per_mille: usize,
 }
 
 impl Network {
@@ -107,80 +107,91 @@ impl Network {
         let delays: [&[u64]; 3] =
             [&[50, 100, 200], &[50, 200, 1_000, 5_000], &[500, 2_000, 10_000, 60_000]];
         Network {
-            flights: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sent: 0,
-            cut: vec![BootTime(0); 9 * PLACES_MAX * PLACES_MAX],
+            blocked_until: vec![BootTime(0); 9 * ENDPOINTS_MAX * ENDPOINTS_MAX],
             delays: random.pick(&delays),
-            loses: random.pick(&[0, 0, 5, 50]),
-            doubles: random.pick(&[0, 5, 50]),
-            strays: random.pick(&[0, 2, 20]),
+            loss_per_mille: random.pick(&[0, 0, 5, 50]),
+            duplicates_per_mille: random.pick(&[0, 5, 50]),
+            delayed_per_mille: random.pick(&[0, 2, 20]),
         }
     }
 
     /// Ends all partitions, losses and delays.
     pub fn heal(&mut self) {
-        self.cut.fill(BootTime(0));
-        (self.loses, self.doubles, self.strays) = (0, 0, 0);
+        self.blocked_until.fill(BootTime(0));
+        (self.loss_per_mille, self.duplicates_per_mille, self.delayed_per_mille) = (0, 0, 0);
     }
 
     pub fn delay(&self, random: &mut Random) -> Span {
-        if random.chance(self.strays, 1_000) {
+        if random.chance(self.delayed_per_mille, 1_000) {
             return Span::from_millis(random.pick(&[100, 1_000, 5_000]));
         }
         let delay = random.pick(self.delays);
         Span(delay + random.below(delay as usize) as u64)
     }
 
-    pub fn cut(&mut self, from: Place, to: Place, until: BootTime) {
-        let place = link(from, to);
-        self.cut[place] = self.cut[place].max(until);
+    pub fn block(&mut self, from: Endpoint, to: Endpoint, until: BootTime) {
+        let index = link_index(from, to);
+        self.blocked_until[index] = self.blocked_until[index].max(until);
     }
 
     /// When the partition between two endpoints ends; None if there is none.
-    pub fn cut_until(&self, from: Place, to: Place, now: BootTime) -> Option<BootTime> {
-        Some(self.cut[link(from, to)]).filter(|until| *until > now)
+    pub fn partitioned_until(
+        &self,
+        from: Endpoint,
+        to: Endpoint,
+        now: BootTime,
+    ) -> Option<BootTime> {
+        Some(self.blocked_until[link_index(from, to)]).filter(|until| *until > now)
     }
 
     pub fn send(
         &mut self,
-        (from, to): (Place, Place),
+        (from, to): (Endpoint, Endpoint),
         payload: NetworkMessage,
         now: BootTime,
         random: &mut Random,
     ) {
-        if matches!(payload, NetworkMessage::Peer { .. }) && random.chance(self.doubles, 1_000) {
-            let twin = payload.clone();
+        if matches!(payload, NetworkMessage::Peer { .. })
+            && random.chance(self.duplicates_per_mille, 1_000)
+        {
+            let duplicate = payload.clone();
             let at = now + self.delay(random);
-            self.fly(at, InFlightMessage { from, to, payload: twin });
+            self.enqueue(at, InFlightMessage { from, to, payload: duplicate });
         }
         let at = now + self.delay(random);
-        self.fly(at, InFlightMessage { from, to, payload });
+        self.enqueue(at, InFlightMessage { from, to, payload });
     }
 
-    fn fly(&mut self, at: BootTime, flight: InFlightMessage) {
+    fn enqueue(&mut self, at: BootTime, message: InFlightMessage) {
         self.sent += 1;
-        self.flights.insert((at, self.sent), flight);
+        self.in_flight.insert((at, self.sent), message);
     }
 
-    pub fn arrives_at(&self) -> Option<BootTime> {
-        self.flights.first_key_value().map(|((at, _), _)| *at)
+    pub fn next_delivery(&self) -> Option<BootTime> {
+        self.in_flight.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// The next message that is due by now, and true if it arrives.
-    pub fn next(&mut self, now: BootTime, random: &mut Random) -> Option<(InFlightMessage, bool)> {
-        let first = self.flights.first_entry().filter(|first| first.key().0 <= now)?;
-        let flight = first.remove();
-        let lost = random.chance(self.loses, 1_000);
-        let is_cut = self.cut_until(flight.from, flight.to, now).is_some();
-        Some((flight, !lost && !is_cut))
+    pub fn pop_due(
+        &mut self,
+        now: BootTime,
+        random: &mut Random,
+    ) -> Option<(InFlightMessage, bool)> {
+        let first = self.in_flight.first_entry().filter(|first| first.key().0 <= now)?;
+        let message = first.remove();
+        let is_lost = random.chance(self.loss_per_mille, 1_000);
+        let is_partitioned = self.partitioned_until(message.from, message.to, now).is_some();
+        Some((message, !is_lost && !is_partitioned))
     }
 }
 
-fn link(from: Place, to: Place) -> usize {
-    let number = |place| match place {
-        Place::Node(at) => at,
-        Place::Worker(at) => PLACES_MAX + at,
-        Place::Client(at) => 2 * PLACES_MAX + at,
+fn link_index(from: Endpoint, to: Endpoint) -> usize {
+    let number = |endpoint| match endpoint {
+        Endpoint::Node(index) => index,
+        Endpoint::Worker(index) => ENDPOINTS_MAX + index,
+        Endpoint::Client(index) => 2 * ENDPOINTS_MAX + index,
     };
-    number(from) * 3 * PLACES_MAX + number(to)
+    number(from) * 3 * ENDPOINTS_MAX + number(to)
 }

@@ -2,80 +2,80 @@
 
 use dagmar_common::ids::{LogIndex, ReplicaId, StreamNo};
 use dagmar_common::time::{BootTime, Span};
-use dagmar_member::{FromStream, SnapshotPolicy};
-use dagmar_replica::Recovered;
+use dagmar_member::{SnapshotPolicy, StreamEvent};
+use dagmar_replica::RecoveredLog;
 
-use super::air::SimEnvironment;
 use super::clock::Clock;
-use super::fuse::{CrashPlan, Crashed, Point};
-use super::host::Host;
-use super::machine::Machine;
-use super::network::{Life, NetworkMessage, Place};
+use super::crash_points::{CrashPlan, CrashPoint, Crashed};
+use super::environment::SimEnvironment;
+use super::machine::ReplicaMachine;
+use super::network::{Endpoint, NetworkMessage, ProcessId};
+use super::process::ReplicaProcess;
 use crate::disk::{Crash, Disk};
 use crate::random::Random;
-use crate::working::Worker;
+use crate::worker::Worker;
 
 pub struct Node {
-    pub machine: Machine,
+    pub machine: ReplicaMachine,
     /// The process, or none while it is down.
-    pub host: Option<Host>,
+    pub process: Option<ReplicaProcess>,
     replica: ReplicaId,
-    lives: u64,
+    incarnation: u64,
     pub starts_at: BootTime,
     /// The time at which the process is killed.
-    pub dies_at: Option<(BootTime, Crashed)>,
+    pub crashes_at: Option<(BootTime, Crashed)>,
     inbox: Vec<NetworkMessage>,
-    pub fuse_out_at: BootTime,
+    pub disarm_at: BootTime,
     pub slow_until: BootTime,
     /// The next timer wake-up.
-    pub wakes: BootTime,
+    pub next_wake: BootTime,
 }
 
 impl Node {
     pub fn new(
-        place: usize,
+        index: usize,
         voters: &[ReplicaId],
-        inner: Option<Worker>,
+        local_worker: Option<Worker>,
         random: &mut Random,
     ) -> Self {
-        let machine = Machine {
-            place,
-            is_alone: voters.len() == 1,
+        let machine = ReplicaMachine {
+            index,
+            is_single_replica: voters.len() == 1,
             clock: Clock::draw(random),
-            disk: Disk::new(Recovered::bootstrap(voters)),
-            fuse: CrashPlan::default(),
-            snapshots: SnapshotPolicy {
+            disk: Disk::new(RecoveredLog::bootstrap(voters)),
+            crash_plan: CrashPlan::default(),
+            snapshot_policy: SnapshotPolicy {
                 log_bytes_min: random.pick(&[1, 8, 64]) << 10,
-                entries_kept: random.pick(&[0, 0, 10, 1_000]),
+                entries_retained: random.pick(&[0, 0, 10, 1_000]),
             },
             // Members of one cluster may have different settings.
-            elect_after: Span::from_millis(random.pick(&[300, 1_000, 1_000, 2_000])),
-            entry_takes: Span(random.pick(&[0, 20, 200])),
+            election_timeout: Span::from_millis(random.pick(&[300, 1_000, 1_000, 2_000])),
+            apply_time: Span(random.pick(&[0, 20, 200])),
             paused_until: BootTime(0),
-            applied: LogIndex(0),
-            inner,
-            arrived: Vec::new(),
+            max_applied: LogIndex(0),
+            local_worker,
+            stream_events: Vec::new(),
         };
         Node {
             machine,
-            host: None,
-            replica: voters[place],
-            lives: 0,
+            process: None,
+            replica: voters[index],
+            incarnation: 0,
             starts_at: BootTime(0),
-            dies_at: None,
+            crashes_at: None,
             inbox: Vec::new(),
-            fuse_out_at: BootTime(u64::MAX),
+            disarm_at: BootTime(u64::MAX),
             slow_until: BootTime(0),
-            wakes: BootTime(0),
+            next_wake: BootTime(0),
         }
     }
 
-    pub fn leads(&self) -> bool {
-        self.host.as_ref().is_some_and(Host::leads)
+    pub fn is_leader(&self) -> bool {
+        self.process.as_ref().is_some_and(ReplicaProcess::is_leader)
     }
 
     pub fn is_up(&self) -> bool {
-        self.host.as_ref().is_some_and(Host::is_up)
+        self.process.as_ref().is_some_and(ReplicaProcess::is_up)
     }
 
     pub fn is_paused(&self, now: BootTime) -> bool {
@@ -83,17 +83,17 @@ impl Node {
     }
 
     /// Receives a message; without a process it is refused.
-    pub fn hears(&mut self, payload: NetworkMessage, air: &mut SimEnvironment) {
-        if self.host.is_some() && self.is_for(&payload) {
+    pub fn on_message(&mut self, payload: NetworkMessage, env: &mut SimEnvironment) {
+        if self.process.is_some() && self.is_recipient(&payload) {
             self.inbox.push(payload);
-            self.wakes = self.wakes.min(air.now);
+            self.next_wake = self.next_wake.min(env.now);
         } else {
-            self.refuses(payload, air);
+            self.reject(payload, env);
         }
     }
 
     /// False for a message to an earlier replica on this machine.
-    fn is_for(&self, payload: &NetworkMessage) -> bool {
+    fn is_recipient(&self, payload: &NetworkMessage) -> bool {
         match payload {
             NetworkMessage::Peer { to, .. } | NetworkMessage::Snapshot { to, .. } => {
                 *to == self.replica
@@ -103,125 +103,134 @@ impl Node {
     }
 
     /// Notifies the sender, as a broken connection would.
-    pub fn refuses(&self, payload: NetworkMessage, air: &mut SimEnvironment) {
+    pub fn reject(&self, payload: NetworkMessage, env: &mut SimEnvironment) {
         let (to, payload) = match payload {
-            NetworkMessage::Snapshot { from, .. } => {
-                (from, NetworkMessage::Reported { to: from, about: self.replica, durable: false })
-            }
-            NetworkMessage::Peer { from, .. } if air.random.chance(1, 4) => {
-                (from, NetworkMessage::Unreachable { to: from, about: self.replica })
+            NetworkMessage::Snapshot { from, .. } => (
+                from,
+                NetworkMessage::SnapshotStatus { to: from, peer: self.replica, durable: false },
+            ),
+            NetworkMessage::Peer { from, .. } if env.random.chance(1, 4) => {
+                (from, NetworkMessage::Unreachable { to: from, peer: self.replica })
             }
             _ => return,
         };
-        air.send(Place::Node(self.machine.place), Place::Node(to.node), payload);
+        env.send(Endpoint::Node(self.machine.index), Endpoint::Node(to.node), payload);
     }
 
-    pub fn stream_brings(&mut self, stream: StreamNo, what: FromStream, now: BootTime) {
-        if self.host.is_some() {
-            self.machine.arrived.push((stream, what));
-            self.wakes = self.wakes.min(now);
+    pub fn on_stream_event(&mut self, stream: StreamNo, event: StreamEvent, now: BootTime) {
+        if self.process.is_some() {
+            self.machine.stream_events.push((stream, event));
+            self.next_wake = self.next_wake.min(now);
         }
     }
 
     /// Runs one turn of the process: all inputs, and all that follows from them.
-    pub fn turn(&mut self, air: &mut SimEnvironment) {
-        if air.now >= self.fuse_out_at {
-            self.machine.fuse.put_out();
-            self.fuse_out_at = BootTime(u64::MAX);
+    pub fn step(&mut self, env: &mut SimEnvironment) {
+        if env.now >= self.disarm_at {
+            self.machine.crash_plan.disarm();
+            self.disarm_at = BootTime(u64::MAX);
         }
-        if air.now >= self.slow_until {
-            self.machine.disk.slow = Span(0);
+        if env.now >= self.slow_until {
+            self.machine.disk.extra_latency = Span(0);
         }
-        if let Some((_, died)) = self.dies_at.take_if(|(at, _)| *at <= air.now) {
-            self.dies(died, air);
+        if let Some((_, crashed)) = self.crashes_at.take_if(|(at, _)| *at <= env.now) {
+            self.crash(crashed, env);
         }
-        if !self.is_paused(air.now)
-            && let Err(died) = self.process(air)
+        if !self.is_paused(env.now)
+            && let Err(crashed) = self.run_process(env)
         {
-            self.dies(died, air);
+            self.crash(crashed, env);
         }
-        self.wakes = self.wakes_at(air.now);
+        self.next_wake = self.wakes_at(env.now);
     }
 
     fn wakes_at(&self, now: BootTime) -> BootTime {
-        let dies_at = self.dies_at.map_or(BootTime(u64::MAX), |(at, _)| at);
-        self.works_at(now).min(dies_at)
+        let crashes_at = self.crashes_at.map_or(BootTime(u64::MAX), |(at, _)| at);
+        self.next_work_at(now).min(crashes_at)
     }
 
-    fn works_at(&self, now: BootTime) -> BootTime {
+    fn next_work_at(&self, now: BootTime) -> BootTime {
         let machine = &self.machine;
-        let Some(host) = &self.host else { return self.starts_at.max(machine.paused_until) };
-        let member = host.wakes_at(machine, now);
-        let others = machine.disk.wakes_at().into_iter().chain(machine.inner_wakes_at());
+        let Some(process) = &self.process else { return self.starts_at.max(machine.paused_until) };
+        let member = process.wakes_at(machine, now);
+        let others = machine.disk.wakes_at().into_iter().chain(machine.local_worker_wakes_at());
         others.fold(member, BootTime::min).max(machine.paused_until)
     }
 
-    fn process(&mut self, air: &mut SimEnvironment) -> Result<(), Crashed> {
+    fn run_process(&mut self, env: &mut SimEnvironment) -> Result<(), Crashed> {
         let machine = &mut self.machine;
-        let Some(host) = &mut self.host else {
-            if air.now >= self.starts_at {
-                self.lives += 1;
-                if let Some(inner) = machine.inner.as_mut().filter(|inner| inner.agent.is_none()) {
-                    inner.starts();
+        let Some(process) = &mut self.process else {
+            if env.now >= self.starts_at {
+                self.incarnation += 1;
+                if let Some(local_worker) = machine
+                    .local_worker
+                    .as_mut()
+                    .filter(|local_worker| local_worker.agent.is_none())
+                {
+                    local_worker.start();
                 }
-                let (node, number) = (machine.place, self.lives);
-                let life = Life { node, number, replica: self.replica };
+                let (node, number) = (machine.index, self.incarnation);
+                let id = ProcessId { node, incarnation: number, replica: self.replica };
                 // A process may die in its first turn, as in any other.
-                return self.host.insert(Host::start(life, machine, air)).turn(machine, air);
+                return self
+                    .process
+                    .insert(ReplicaProcess::start(id, machine, env))
+                    .step(machine, env);
             }
             return Ok(());
         };
-        machine.fuse.passes(Point::Anywhere)?;
-        host.disk(machine, air)?;
+        machine.crash_plan.reach(CrashPoint::Anywhere)?;
+        process.poll_disk(machine, env)?;
         for payload in self.inbox.drain(..) {
-            host.hears(payload, machine, air);
+            process.on_message(payload, machine, env);
         }
-        host.turn(machine, air)
+        process.step(machine, env)
     }
 
     /// Starts a new replica with an empty disk on this machine. The cluster still has to add it.
-    pub fn begins_as(&mut self, replica: ReplicaId, air: &mut SimEnvironment) {
-        self.dies(Crashed(Crash::Process), air);
+    pub fn replace_with(&mut self, replica: ReplicaId, env: &mut SimEnvironment) {
+        self.crash(Crashed(Crash::Process), env);
         self.replica = replica;
-        self.machine.disk = Disk::new(Recovered::joining());
-        self.machine.applied = LogIndex(0);
-        self.wakes = self.starts_at;
+        self.machine.disk = Disk::new(RecoveredLog::joining());
+        self.machine.max_applied = LogIndex(0);
+        self.next_wake = self.starts_at;
     }
 
     /// Ends the process, and starts the next one at the given time.
-    pub fn leaves_until(&mut self, starts_at: BootTime, air: &mut SimEnvironment) {
-        self.dies(Crashed(Crash::Process), air);
+    pub fn stop_until(&mut self, starts_at: BootTime, env: &mut SimEnvironment) {
+        self.crash(Crashed(Crash::Process), env);
         self.starts_at = self.starts_at.max(starts_at);
-        self.wakes = self.starts_at;
+        self.next_wake = self.starts_at;
     }
 
-    fn dies(&mut self, Crashed(crash): Crashed, air: &mut SimEnvironment) {
-        let Some(host) = self.host.take() else { return };
-        host.ends(air);
+    fn crash(&mut self, Crashed(crash): Crashed, env: &mut SimEnvironment) {
+        let Some(process) = self.process.take() else { return };
+        process.terminate(env);
         let machine = &mut self.machine;
-        air.note(|| format!("-- n{} dies ({crash:?}) --", machine.place));
-        air.told.crashes += 1;
-        machine.fuse.put_out();
-        machine.disk.crash(crash, &mut air.random);
+        env.log(|| format!("-- n{} dies ({crash:?}) --", machine.index));
+        env.counters.crashes += 1;
+        machine.crash_plan.disarm();
+        machine.disk.crash(crash, &mut env.random);
         // Without power, a machine cannot close its connections.
-        let silence = match crash {
+        let detection_delay = match crash {
             Crash::Process => Span(0),
-            Crash::Power => Span::from_millis(air.random.pick(&[0, 2_000, 20_000])),
+            Crash::Power => Span::from_millis(env.random.pick(&[0, 2_000, 20_000])),
         };
-        machine.leaves_all(silence, air);
-        if let Some(inner) = &mut machine.inner {
-            inner.dies_within(crash == Crash::Power, &mut air.random);
+        machine.close_all_streams(detection_delay, env);
+        if let Some(local_worker) = &mut machine.local_worker {
+            local_worker.crash_with_coordinator(crash == Crash::Power, &mut env.random);
         }
         for payload in std::mem::take(&mut self.inbox) {
-            self.refuses(payload, air);
+            self.reject(payload, env);
         }
-        let millis = match air.random.chance(1, 8) {
-            true => air.random.pick(&[30_000, 100_000]),
-            false => air.random.pick(&[1, 1, 500, 5_000]),
+        let millis = if env.random.chance(1, 8) {
+            env.random.pick(&[30_000, 100_000])
+        } else {
+            env.random.pick(&[1, 1, 500, 5_000])
         };
-        self.starts_at = air.now + Span::from_millis(millis);
+        self.starts_at = env.now + Span::from_millis(millis);
         if crash == Crash::Power {
-            self.machine.clock.reboot(air.now);
+            self.machine.clock.reboot(env.now);
         }
     }
 }

@@ -4,157 +4,164 @@ use dagmar_common::ids::{ReplicaId, WorkerId};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
-use dagmar_replica::{ChangeError, MembershipChange};
+use dagmar_replica::{MembershipChange, MembershipChangeError};
 
-use super::air::SimEnvironment;
+use super::environment::SimEnvironment;
 use super::node::Node;
 
 /// Interval for polling progress.
-const LOOKS_EVERY: Span = Span::from_millis(500);
+const POLL_INTERVAL: Span = Span::from_millis(500);
 
 /// An operation on a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Want {
-    Drains(bool),
-    Removed,
+pub enum WorkerOperation {
+    SetDraining(bool),
+    Remove,
 }
 
 #[derive(Debug)]
 pub struct Operator {
     /// The index of the replica that is being replaced, and its successor.
     replacing: Option<(usize, ReplicaId)>,
-    wants: Vec<(WorkerId, Want)>,
-    looks_at: BootTime,
-    last_given: ReplicaId,
+    pending: Vec<(WorkerId, WorkerOperation)>,
+    next_poll: BootTime,
+    last_replica_id: ReplicaId,
     pub replaced: u64,
     pub drained: u64,
     pub removed: u64,
     /// True in the fault-free phase, when all drained workers must be undrained.
-    is_calm: bool,
+    faults_stopped: bool,
 }
 
 impl Operator {
     pub fn new(replicas: u64) -> Self {
         Operator {
             replacing: None,
-            wants: Vec::new(),
-            looks_at: BootTime(u64::MAX),
-            last_given: ReplicaId(replicas),
+            pending: Vec::new(),
+            next_poll: BootTime(u64::MAX),
+            last_replica_id: ReplicaId(replicas),
             replaced: 0,
             drained: 0,
             removed: 0,
-            is_calm: false,
+            faults_stopped: false,
         }
     }
 
     pub fn is_idle(&self) -> bool {
-        self.replacing.is_none() && self.wants.is_empty()
+        self.replacing.is_none() && self.pending.is_empty()
     }
 
     pub fn wakes_at(&self) -> BootTime {
-        self.looks_at
+        self.next_poll
     }
 
-    pub fn replace(&mut self, place: usize, now: BootTime) {
+    pub fn replace(&mut self, index: usize, now: BootTime) {
         if self.replacing.is_none() {
-            self.last_given.0 += 1;
-            (self.replacing, self.looks_at) = (Some((place, self.last_given)), now);
+            self.last_replica_id.0 += 1;
+            (self.replacing, self.next_poll) = (Some((index, self.last_replica_id)), now);
         }
     }
 
     /// Requests an operation on a worker. A later request replaces an earlier one.
-    pub fn wants(&mut self, worker: WorkerId, want: Want, now: BootTime) {
-        self.wants.retain(|(other, _)| *other != worker);
-        self.wants.push((worker, want));
-        self.looks_at = now;
+    pub fn request(&mut self, worker: WorkerId, operation: WorkerOperation, now: BootTime) {
+        self.pending.retain(|(other, _)| *other != worker);
+        self.pending.push((worker, operation));
+        self.next_poll = now;
     }
 
     pub fn end_faults(&mut self, now: BootTime) {
-        self.is_calm = true;
-        self.looks_at = now;
+        self.faults_stopped = true;
+        self.next_poll = now;
     }
 
     /// Takes the next step if there is a leader.
-    pub fn turn(&mut self, nodes: &mut [Node], air: &mut SimEnvironment) {
-        if self.looks_at > air.now {
+    pub fn step(&mut self, nodes: &mut [Node], env: &mut SimEnvironment) {
+        if self.next_poll > env.now {
             return;
         }
-        self.look_at_workers(&air.witness.shadow);
-        let is_idle = self.is_idle() && !self.is_calm;
-        self.looks_at = if is_idle { BootTime(u64::MAX) } else { air.now + LOOKS_EVERY };
-        let Some(leader) = leader_of(nodes, air) else { return };
-        let Some(host) = &mut leader.host else { return };
-        for (worker, want) in self.wants.iter().copied() {
-            host.propose(match want {
-                Want::Drains(is_on) => Command::Drain { worker, is_on },
-                Want::Removed => Command::RemoveWorker { worker },
+        self.reconcile_workers(&env.replication_checker.state);
+        let is_idle = self.is_idle() && !self.faults_stopped;
+        self.next_poll = if is_idle { BootTime(u64::MAX) } else { env.now + POLL_INTERVAL };
+        let Some(leader) = find_leader(nodes, env) else { return };
+        let Some(process) = &mut leader.process else { return };
+        for (worker, operation) in self.pending.iter().copied() {
+            process.propose(match operation {
+                WorkerOperation::SetDraining(is_on) => Command::Drain { worker, enabled: is_on },
+                WorkerOperation::Remove => Command::RemoveWorker { worker },
             });
         }
-        leader.wakes = air.now;
-        if let Some((place, newcomer)) = self.replacing {
-            self.replaces(place, newcomer, nodes, air);
+        leader.next_wake = env.now;
+        if let Some((index, successor)) = self.replacing {
+            self.advance_replacement(index, successor, nodes, env);
         }
     }
 
     /// Drops operations that the state shows as done, and those on unknown workers.
-    fn look_at_workers(&mut self, state: &State) {
+    fn reconcile_workers(&mut self, state: &State) {
         let (drained, removed) = (&mut self.drained, &mut self.removed);
-        self.wants.retain(|(id, want)| {
+        self.pending.retain(|(id, operation)| {
             let Some(worker) = state.workers().find(|worker| worker.id == *id) else {
                 return false;
             };
-            let is_so = match want {
-                Want::Drains(is_on) => worker.drains == *is_on,
-                Want::Removed => worker.is_removed,
+            let is_done = match operation {
+                WorkerOperation::SetDraining(is_on) => worker.is_draining == *is_on,
+                WorkerOperation::Remove => worker.is_removed,
             };
-            *drained += u64::from(is_so && *want == Want::Drains(true));
-            *removed += u64::from(is_so && *want == Want::Removed);
-            !is_so && !worker.is_removed
+            *drained += u64::from(is_done && *operation == WorkerOperation::SetDraining(true));
+            *removed += u64::from(is_done && *operation == WorkerOperation::Remove);
+            !is_done && !worker.is_removed
         });
-        if self.is_calm {
-            self.wants.retain(|(_, want)| *want != Want::Drains(true));
-            let drains = state.workers().filter(|worker| worker.drains && !worker.is_removed);
-            for worker in drains.map(|worker| worker.id) {
-                if !self.wants.contains(&(worker, Want::Drains(false))) {
-                    self.wants.push((worker, Want::Drains(false)));
+        if self.faults_stopped {
+            self.pending.retain(|(_, operation)| *operation != WorkerOperation::SetDraining(true));
+            let draining =
+                state.workers().filter(|worker| worker.is_draining && !worker.is_removed);
+            for worker in draining.map(|worker| worker.id) {
+                if !self.pending.contains(&(worker, WorkerOperation::SetDraining(false))) {
+                    self.pending.push((worker, WorkerOperation::SetDraining(false)));
                 }
             }
         }
     }
 
-    fn replaces(
+    fn advance_replacement(
         &mut self,
-        place: usize,
-        newcomer: ReplicaId,
+        index: usize,
+        successor: ReplicaId,
         nodes: &mut [Node],
-        air: &mut SimEnvironment,
+        env: &mut SimEnvironment,
     ) {
-        let Some(host) = leader_of(nodes, air).and_then(|leader| leader.host.as_mut()) else {
+        let Some(process) = find_leader(nodes, env).and_then(|leader| leader.process.as_mut())
+        else {
             return;
         };
-        let (old, members) = (air.members[place], host.membership().clone());
-        if members.voters.contains(&newcomer) {
+        let (old, members) = (env.members[index], process.membership().clone());
+        if members.voters.contains(&successor) {
             self.replacing = None;
             self.replaced += 1;
-        } else if old == newcomer {
-            let is_learner = members.learners.contains(&newcomer);
-            let joins = MembershipChange::AddLearner(newcomer);
+        } else if old == successor {
+            let is_learner = members.learners.contains(&successor);
+            let add_learner = MembershipChange::AddLearner(successor);
             // The leader refuses while another change is in progress or the learner is behind. The
             // next poll tries again.
-            let _ =
-                host.change(if is_learner { MembershipChange::Promote(newcomer) } else { joins });
+            let _ = process.change_membership(if is_learner {
+                MembershipChange::Promote(successor)
+            } else {
+                add_learner
+            });
         } else if members.contains(old) {
-            if let Err(ChangeError::Leads(_)) = host.change(MembershipChange::Remove(old)) {
+            if let Err(MembershipChangeError::IsLeader(_)) =
+                process.change_membership(MembershipChange::Remove(old))
+            {
                 let other = members.voters.iter().find(|voter| **voter != old);
-                other.into_iter().for_each(|other| host.transfer(*other));
+                other.into_iter().for_each(|other| process.transfer_leadership(*other));
             }
         } else {
-            air.members[place] = newcomer;
-            nodes[place].begins_as(newcomer, air);
+            env.members[index] = successor;
+            nodes[index].replace_with(successor, env);
         }
     }
 }
 
-fn leader_of<'a>(nodes: &'a mut [Node], air: &SimEnvironment) -> Option<&'a mut Node> {
-    nodes.iter_mut().find(|node| !node.is_paused(air.now) && node.is_up())
+fn find_leader<'a>(nodes: &'a mut [Node], env: &SimEnvironment) -> Option<&'a mut Node> {
+    nodes.iter_mut().find(|node| !node.is_paused(env.now) && node.is_up())
 }

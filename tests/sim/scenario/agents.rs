@@ -3,15 +3,16 @@
 use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
-    Ending, ExitReason, FromWorker, HelloAnswer, Returned, Sequenced, Start, ToWorker,
+    ExitReason, FromWorker, HelloResponse, ReturnedLease, Sequenced, StartTrial, ToWorker,
+    TrialStatus,
 };
 use dagmar_common::limits::EXCLUSIVE_LEASE_TIME;
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_worker_core::{Agent, AgentInput, AgentOutput};
 
-use super::desk::Desk;
-use crate::executor::{outcome, wall};
-use crate::working::Worker;
+use super::state_fixture::StateFixture;
+use crate::executor::{outcome, wall_time};
+use crate::worker::Worker;
 
 const STREAM: StreamNo = StreamNo(1);
 
@@ -20,50 +21,50 @@ struct AgentFixture {
     agent: Agent,
     now: BootTime,
     received: u64,
-    done: Vec<AgentOutput>,
+    outputs: Vec<AgentOutput>,
 }
 
 impl AgentFixture {
     fn new() -> Self {
         let agent = Agent::new(Worker::new(0, 4_000).identity());
-        let mut site =
-            AgentFixture { agent, now: BootTime(1_000_000), received: 0, done: Vec::new() };
-        site.turn(AgentInput::Connected { stream: STREAM, born_ready: None });
-        let answer = HelloAnswer { session: Session(1), verdicts: Vec::new() };
-        site.is_told(ToWorker::HelloAnswer(answer));
-        site
+        let mut fixture =
+            AgentFixture { agent, now: BootTime(1_000_000), received: 0, outputs: Vec::new() };
+        fixture.step(AgentInput::Connected { stream: STREAM, local_session: None });
+        let answer = HelloResponse { session: Session(1), verdicts: Vec::new() };
+        fixture.receive(ToWorker::HelloResponse(answer));
+        fixture
     }
 
-    fn turn(&mut self, input: AgentInput) {
-        let now = Now { boot: self.now, wall: wall(self.now) };
-        self.agent.turn(now, &mut vec![input], &mut self.done);
+    fn step(&mut self, input: AgentInput) {
+        let now = Now { boot: self.now, wall: wall_time(self.now) };
+        self.agent.turn(now, &mut vec![input], &mut self.outputs);
     }
 
-    fn is_told(&mut self, message: ToWorker) {
+    fn receive(&mut self, message: ToWorker) {
         self.received += 1;
-        let message = Sequenced { number: self.received, message };
-        self.turn(AgentInput::Received { stream: STREAM, message });
+        let message = Sequenced { sequence: self.received, message };
+        self.step(AgentInput::Received { stream: STREAM, message });
     }
 
-    fn is_started(&mut self, fence: u64) {
+    fn receive_start(&mut self, fence: u64) {
         let fence = Fence(fence);
-        self.is_told(ToWorker::Start(vec![Start {
+        self.receive(ToWorker::Start(vec![StartTrial {
             fence,
-            ..start(ExecutionGuarantees::default())
+            ..start_message(ExecutionGuarantees::default())
         }]));
     }
 
     /// Fences for which the agent asked for a process.
-    fn ran(&self) -> Vec<u64> {
-        let ran = self.done.iter().filter_map(|output| match output {
+    fn started_fences(&self) -> Vec<u64> {
+        let started_fences = self.outputs.iter().filter_map(|output| match output {
             AgentOutput::Run(start) => Some(start.fence.0),
             _ => None,
         });
-        ran.collect()
+        started_fences.collect()
     }
 
-    fn said(&self) -> impl Iterator<Item = &FromWorker> {
-        self.done.iter().filter_map(|output| match output {
+    fn sent_messages(&self) -> impl Iterator<Item = &FromWorker> {
+        self.outputs.iter().filter_map(|output| match output {
             AgentOutput::Send { message, .. } => Some(&message.message),
             _ => None,
         })
@@ -71,80 +72,85 @@ impl AgentFixture {
 }
 
 /// A start message; every fence is for the same trial.
-pub fn start(care: ExecutionGuarantees) -> Start {
-    let mut desk = Desk::new();
-    desk.greets(Worker::new(0, 1_000).id, 1, Vec::new());
-    let granted = desk.submits(care);
+pub fn start_message(guarantees: ExecutionGuarantees) -> StartTrial {
+    let mut fixture = StateFixture::new();
+    fixture.register(Worker::new(0, 1_000).id, 1, Vec::new());
+    let granted = fixture.submit(guarantees);
     let (worker, fence) = granted[0];
-    desk.state.start_message(worker, fence).expect("it is leased")
+    fixture.state.start_message(worker, fence).expect("the trial is leased")
 }
 
 #[test]
-fn the_same_fence_again_is_started_once() {
-    let mut site = AgentFixture::new();
-    site.is_started(3);
-    site.is_started(3);
-    site.turn(AgentInput::ProcessEnded(outcome(Fence(3), Ending::Succeeded, site.now)));
-    assert_eq!(site.ran(), [3]);
+fn a_repeated_fence_is_started_once() {
+    let mut fixture = AgentFixture::new();
+    fixture.receive_start(3);
+    fixture.receive_start(3);
+    fixture.step(AgentInput::ProcessEnded(outcome(Fence(3), TrialStatus::Succeeded, fixture.now)));
+    assert_eq!(fixture.started_fences(), [3]);
 }
 
 #[test]
 fn an_older_fence_is_not_started() {
-    let mut site = AgentFixture::new();
-    site.is_started(5);
-    site.turn(AgentInput::ProcessEnded(outcome(Fence(5), Ending::Succeeded, site.now)));
-    site.is_started(3);
-    assert_eq!(site.ran(), [5], "what was leased before is over");
+    let mut fixture = AgentFixture::new();
+    fixture.receive_start(5);
+    fixture.step(AgentInput::ProcessEnded(outcome(Fence(5), TrialStatus::Succeeded, fixture.now)));
+    fixture.receive_start(3);
+    assert_eq!(fixture.started_fences(), [5], "the older lease has ended");
 }
 
 #[test]
 fn a_newer_fence_waits_for_the_process_of_the_older() {
-    let mut site = AgentFixture::new();
-    site.is_started(3);
-    site.is_started(5);
-    assert_eq!(site.ran(), [3], "a process of this trial lives here");
-    site.turn(AgentInput::ProcessEnded(outcome(Fence(3), Ending::Succeeded, site.now)));
-    assert_eq!(site.ran(), [3, 5]);
+    let mut fixture = AgentFixture::new();
+    fixture.receive_start(3);
+    fixture.receive_start(5);
+    assert_eq!(fixture.started_fences(), [3], "the older process is still running");
+    fixture.step(AgentInput::ProcessEnded(outcome(Fence(3), TrialStatus::Succeeded, fixture.now)));
+    assert_eq!(fixture.started_fences(), [3, 5]);
 }
 
 #[test]
-fn a_process_that_the_worker_killed_gives_no_outcome() {
-    let mut site = AgentFixture::new();
-    site.is_started(3);
-    site.turn(AgentInput::ProcessStarted { fence: Fence(3), at: wall(site.now) });
-    site.is_told(ToWorker::Kill(vec![Fence(3)]));
-    let killed = Ending::Failed(ExitReason::Signal(15));
-    site.turn(AgentInput::ProcessEnded(outcome(Fence(3), killed, site.now)));
-    let outcomes = site.said().filter(|said| matches!(said, FromWorker::Outcomes(_)));
-    assert_eq!(outcomes.count(), 0, "our own kill is told as an outcome");
-    let returned = site.said().filter_map(|said| match said {
+fn a_process_killed_by_the_worker_has_no_outcome() {
+    let mut fixture = AgentFixture::new();
+    fixture.receive_start(3);
+    fixture.step(AgentInput::ProcessStarted { fence: Fence(3), at: wall_time(fixture.now) });
+    fixture.receive(ToWorker::Kill(vec![Fence(3)]));
+    let killed = TrialStatus::Failed(ExitReason::Signal(15));
+    fixture.step(AgentInput::ProcessEnded(outcome(Fence(3), killed, fixture.now)));
+    let outcomes =
+        fixture.sent_messages().filter(|message| matches!(message, FromWorker::Outcomes(_)));
+    assert_eq!(outcomes.count(), 0, "a kill by the worker is reported as an outcome");
+    let returned = fixture.sent_messages().filter_map(|message| match message {
         FromWorker::Returned(returned) => Some(returned[..].to_vec()),
         _ => None,
     });
-    let one = Returned::new(Fence(3), true);
-    assert_eq!(returned.flatten().collect::<Vec<_>>(), [one], "it ran, until we killed it");
+    let expected = ReturnedLease::new(Fence(3), true);
+    assert_eq!(
+        returned.flatten().collect::<Vec<_>>(),
+        [expected],
+        "the lease is returned as started"
+    );
 }
 
 #[test]
 fn a_deadline_counts_from_when_the_heartbeat_was_sent() {
-    let mut site = AgentFixture::new();
-    let sent = site.now;
-    site.now = site.now + Span::from_secs(4);
-    site.is_told(ToWorker::HeartbeatAcknowledged { number: 1 });
-    let deadlines = site.done.iter().filter_map(|output| match output {
-        AgentOutput::Deadline(at) => Some(*at),
+    let mut fixture = AgentFixture::new();
+    let sent_at = fixture.now;
+    fixture.now = fixture.now + Span::from_secs(4);
+    fixture.receive(ToWorker::HeartbeatAck { number: 1 });
+    let deadlines = fixture.outputs.iter().filter_map(|output| match output {
+        AgentOutput::ExclusiveDeadline(at) => Some(*at),
         _ => None,
     });
-    assert_eq!(deadlines.collect::<Vec<_>>(), [sent + EXCLUSIVE_LEASE_TIME]);
+    assert_eq!(deadlines.collect::<Vec<_>>(), [sent_at + EXCLUSIVE_LEASE_TIME]);
 }
 
 #[test]
-fn nothing_exclusive_begins_before_an_acknowledgement() {
-    let mut site = AgentFixture::new();
-    let exclusive = start(ExecutionGuarantees { exclusive: true, once: false });
+fn no_exclusive_trial_starts_before_an_acknowledgement() {
+    let mut fixture = AgentFixture::new();
+    let exclusive = start_message(ExecutionGuarantees { exclusive: true, at_most_once: false });
     let fence = exclusive.fence.0;
-    site.is_told(ToWorker::Start(vec![exclusive]));
-    assert!(site.ran().is_empty(), "nobody would stop it");
-    site.is_told(ToWorker::HeartbeatAcknowledged { number: 1 });
-    assert_eq!(site.ran(), [fence]);
+    fixture.receive(ToWorker::Start(vec![exclusive]));
+    assert!(fixture.started_fences().is_empty(), "no deadline is set yet");
+    fixture.receive(ToWorker::HeartbeatAck { number: 1 });
+    assert_eq!(fixture.started_fences(), [fence]);
 }

@@ -3,9 +3,9 @@
 //! For each, a mutant in `tests/mutants` breaks the rule under test and must make it fail.
 
 pub mod agents;
-mod deposed;
-pub mod desk;
-mod forgetful;
+mod data_loss;
+mod deposed_leader;
 mod hosts;
+pub mod state_fixture;
 mod streams;
 mod workers;

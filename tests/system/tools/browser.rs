@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value as Json, json};
 
-use crate::support::project::until;
+use crate::support::project::wait_until;
 use crate::tools::servers::Server;
 use crate::tools::{require_program, require_variable};
 
@@ -15,7 +15,7 @@ use crate::tools::{require_program, require_variable};
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// A browser that takes longer to respond is considered hung.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One window of a browser.
 pub struct Browser {
@@ -45,50 +45,51 @@ impl Browser {
             arguments.push("--no-sandbox");
         }
         let mut browser = Browser { driver, session: String::new() };
-        let wanted = json!({
+        let capabilities = json!({
             "goog:chromeOptions": { "args": arguments },
             "goog:loggingPrefs": { "browser": "ALL" },
         });
-        let wanted = json!({ "capabilities": { "alwaysMatch": wanted } });
-        let session = browser.ask("POST", "/session", &wanted);
+        let capabilities = json!({ "capabilities": { "alwaysMatch": capabilities } });
+        let session = browser.request("POST", "/session", &capabilities);
         let id = session["sessionId"].as_str().unwrap_or_else(|| panic!("no session: {session}"));
         browser.session = format!("/session/{id}");
         browser
     }
 
-    pub fn go(&self, address: &str) {
-        self.tell("/url", &json!({ "url": address }));
+    pub fn navigate(&self, address: &str) {
+        self.command("/url", &json!({ "url": address }));
     }
 
     /// Switches to a new tab.
     pub fn open_tab(&self) {
-        let tab = self.tell("/window/new", &json!({ "type": "tab" }));
-        self.tell("/window", &json!({ "handle": tab["handle"] }));
+        let tab = self.command("/window/new", &json!({ "type": "tab" }));
+        self.command("/window", &json!({ "handle": tab["handle"] }));
     }
 
     /// The visible text of the page.
     pub fn text(&self) -> String {
         let script = json!({ "script": "return document.body.innerText", "args": [] });
-        self.tell("/execute/sync", &script).as_str().unwrap_or_default().to_owned()
+        self.command("/execute/sync", &script).as_str().unwrap_or_default().to_owned()
     }
 
-    pub fn until_text(&self, part: &str) {
+    pub fn wait_for_text(&self, part: &str) {
         let mut last = String::new();
-        let look = || {
+        let poll = || {
             last = self.text();
             last.contains(part).then_some(())
         };
-        let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| until(part, look)));
-        assert!(found.is_ok(), "the page does not say {part:?}, but:\n{last}\n{:?}", self.errors());
+        let found =
+            std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| wait_until(part, poll)));
+        assert!(found.is_ok(), "the page lacks {part:?}:\n{last}\n{:?}", self.errors());
     }
 
     /// Clicks on the first element with this text, once it is there.
     pub fn click(&self, text: &str) {
         let path = format!("//*[text()[normalize-space()='{text}']]");
         let find = json!({ "using": "xpath", "value": path });
-        until(text, || {
-            let element = self.tell("/element", &find)[ELEMENT].as_str()?.to_owned();
-            let clicked = self.tell(&format!("/element/{element}/click"), &json!({}));
+        wait_until(text, || {
+            let element = self.command("/element", &find)[ELEMENT].as_str()?.to_owned();
+            let clicked = self.command(&format!("/element/{element}/click"), &json!({}));
             // The page may have re-rendered the element.
             clicked["error"].is_null().then_some(())
         });
@@ -100,40 +101,40 @@ impl Browser {
             const field = document.querySelector(`[aria-label='${label}']`);
             field.value = text;
             field.dispatchEvent(new Event('input', { bubbles: true }))";
-        self.tell("/execute/sync", &json!({ "script": script, "args": [label, text] }));
+        self.command("/execute/sync", &json!({ "script": script, "args": [label, text] }));
     }
 
     /// Fails if axe finds an accessibility violation in the current page.
-    pub fn check_access(&self) {
+    pub fn check_accessibility(&self) {
         let axe =
             require_variable("DAGMAR_AXE", "the path of axe.min.js from the npm package axe-core");
         let axe = std::fs::read_to_string(axe).expect("DAGMAR_AXE names a file");
         let install = json!({ "script": format!("{axe}; window.axe = axe"), "args": [] });
-        self.tell("/execute/sync", &install);
+        self.command("/execute/sync", &install);
         let script = "const done = arguments[0];
             axe.run().then(({violations}) => done(violations.map(({help, nodes}) =>
               `${help}: ${nodes.map(({html}) => html).join(' ')}`)),
               (error) => done([`${error}`]))";
-        let found = self.tell("/execute/async", &json!({ "script": script, "args": [] }));
-        assert_eq!(found, json!([]));
+        let violations = self.command("/execute/async", &json!({ "script": script, "args": [] }));
+        assert_eq!(violations, json!([]));
     }
 
     /// The browser's console errors, such as blocked scripts.
     pub fn errors(&self) -> Vec<String> {
-        let log = self.tell("/se/log", &json!({ "type": "browser" }));
+        let log = self.command("/se/log", &json!({ "type": "browser" }));
         let entries = log.as_array().cloned().unwrap_or_default();
         let severe = entries.iter().filter(|entry| entry["level"] == "SEVERE");
         severe.map(|entry| entry["message"].to_string()).collect()
     }
 
-    fn tell(&self, command: &str, message: &Json) -> Json {
-        self.ask("POST", &format!("{}{command}", self.session), message)
+    fn command(&self, command: &str, message: &Json) -> Json {
+        self.request("POST", &format!("{}{command}", self.session), message)
     }
 
     /// Sends one command, and returns the `value` of the answer.
-    fn ask(&self, method: &str, path: &str, message: &Json) -> Json {
+    fn request(&self, method: &str, path: &str, message: &Json) -> Json {
         let mut stream = TcpStream::connect(&self.driver.address).expect("the driver listens");
-        stream.set_read_timeout(Some(ANSWERS_WITHIN)).expect("sockets have time limits");
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("sockets have time limits");
         let (body, host) = (message.to_string(), &self.driver.address);
         let length = body.len();
         let head = format!(
@@ -150,10 +151,10 @@ impl Browser {
             }
             line.clear();
         }
-        let mut answer = vec![0; length];
-        reader.read_exact(&mut answer).expect("the answer is complete");
-        let answer: Json = serde_json::from_slice(&answer).expect("the driver answers in JSON");
-        answer["value"].clone()
+        let mut response = vec![0; length];
+        reader.read_exact(&mut response).expect("the answer is complete");
+        let response: Json = serde_json::from_slice(&response).expect("the driver answers in JSON");
+        response["value"].clone()
     }
 }
 
@@ -162,7 +163,7 @@ impl Drop for Browser {
         // The driver ends its browser with the session.
         let path = std::mem::take(&mut self.session);
         if !path.is_empty() && !std::thread::panicking() {
-            self.ask("DELETE", &path, &json!({}));
+            self.request("DELETE", &path, &json!({}));
         }
     }
 }

@@ -8,19 +8,19 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::support::cluster::Settings;
-use crate::support::project::until;
+use crate::support::cluster::ClusterSettings;
+use crate::support::project::wait_until;
 use crate::tools::servers::Server;
 
 /// Longer than a client waits for a silent store.
-const SILENCE: Duration = Duration::from_secs(12);
+const SILENCE_DURATION: Duration = Duration::from_secs(12);
 
 /// A fault of the proxy: the next request is not simply passed on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     Busy,
     /// The response is truncated.
-    Cut,
+    Truncated,
     Silent,
     /// The object is not visible yet.
     Missing,
@@ -41,33 +41,34 @@ pub struct Proxy {
     /// While this is true, all credentials are treated as expired.
     pub has_expired: AtomicBool,
     /// The requests that pass before the server gets only half of one blob; 0: all pass.
-    pub halves_after: AtomicU32,
+    pub truncate_after: AtomicU32,
     /// Blobs that begin with `held` wait for this lock.
     gate: Mutex<()>,
     /// The contents of all such blobs so far.
     held: Mutex<BTreeSet<Vec<u8>>>,
-    passed: AtomicU32,
+    forwarded: AtomicU32,
     pub expired: AtomicU32,
 }
 
 impl Proxy {
-    pub fn fault(&self) -> Option<Fault> {
+    pub fn next_fault(&self) -> Option<Fault> {
         if self.has_expired.load(Ordering::Relaxed) {
             return Some(Fault::Expired);
         }
-        self.faults.lock().expect("no test broke it").pop_front()
+        self.faults.lock().expect("not poisoned").pop_front()
     }
 
     /// Truncates a blob on its way to the server when it is due, and returns the matching headers.
-    fn halve(&self, head: String, body: &mut Vec<u8>) -> String {
-        let passed = self.passed.load(Ordering::Relaxed);
-        let take = |after| (1..=passed).contains(&after).then_some(0);
-        let is_due = || self.halves_after.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
-        let whole = format!("content-length: {}", body.len());
+    fn truncate_if_due(&self, head: String, body: &mut Vec<u8>) -> String {
+        let forwarded = self.forwarded.load(Ordering::Relaxed);
+        let disarm = |after| (1..=forwarded).contains(&after).then_some(0);
+        let is_due =
+            || self.truncate_after.fetch_update(Ordering::Relaxed, Ordering::Relaxed, disarm);
+        let old_header = format!("content-length: {}", body.len());
         if head.starts_with("PUT") && head.contains("/blobs/") && is_due().is_ok() {
             body.truncate(body.len() / 2);
         }
-        head.replace(&whole, &format!("content-length: {}", body.len()))
+        head.replace(&old_header, &format!("content-length: {}", body.len()))
     }
 }
 
@@ -79,7 +80,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    pub fn open() -> Bucket {
+    pub fn start() -> Bucket {
         let server = Server::start(|port| {
             let program = std::env::var_os("DAGMAR_S3").unwrap_or_else(|| "gofakes3".into());
             let mut command = Command::new(program);
@@ -87,16 +88,16 @@ impl Bucket {
             command.args(["-backend", "memory", "-initialbucket", "files", "-host", &address]);
             command
         });
-        let behind = server.address.clone();
+        let upstream = server.address.clone();
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has ports");
         let address = listener.local_addr().expect("it is bound").to_string();
         let proxy = Arc::<Proxy>::default();
         let bucket = Bucket { _server: server, address, proxy: proxy.clone() };
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (proxy, behind) = (proxy.clone(), behind.clone());
+                let (proxy, upstream) = (proxy.clone(), upstream.clone());
                 // A client that has gone needs no answer.
-                std::thread::spawn(move || _ = serve(client, &behind, &proxy));
+                std::thread::spawn(move || _ = serve(client, &upstream, &proxy));
             }
         });
         bucket
@@ -114,30 +115,34 @@ impl Bucket {
     }
 
     /// Starts an upload, and calls `work` while a new blob that starts with `held` is in flight.
-    pub fn holding<A, B>(&self, begin: impl Fn() -> A, work: impl Fn() -> B) -> (A, B) {
-        let _closed = self.proxy.gate.lock().expect("no test broke it");
-        let held = || self.proxy.held.lock().expect("no test broke it").len();
-        let (before, upload) = (held(), begin());
-        until("the blob is on its way", || (held() > before).then_some(()));
+    pub fn while_upload_is_held<A, B>(
+        &self,
+        start_upload: impl Fn() -> A,
+        work: impl Fn() -> B,
+    ) -> (A, B) {
+        let _closed = self.proxy.gate.lock().expect("not poisoned");
+        let held = || self.proxy.held.lock().expect("not poisoned").len();
+        let (before, upload) = (held(), start_upload());
+        wait_until("the blob is on its way", || (held() > before).then_some(()));
         (upload, work())
     }
 
-    pub fn settings(&self) -> Settings {
+    pub fn settings(&self) -> ClusterSettings {
         let store = Some("s3://files/team".to_owned());
-        Settings { store, variables: self.variables().into(), ..Settings::default() }
+        ClusterSettings { store, variables: self.variables().into(), ..ClusterSettings::default() }
     }
 
-    pub fn will(&self, faults: &[Fault]) {
-        self.proxy.faults.lock().expect("no test broke it").extend(faults);
+    pub fn inject(&self, faults: &[Fault]) {
+        self.proxy.faults.lock().expect("not poisoned").extend(faults);
     }
 
-    pub fn passed(&self) -> u32 {
-        self.proxy.passed.load(Ordering::Relaxed)
+    pub fn forwarded(&self) -> u32 {
+        self.proxy.forwarded.load(Ordering::Relaxed)
     }
 }
 
 /// Serves one request, and closes the connection.
-fn serve(mut client: TcpStream, behind: &str, proxy: &Proxy) -> std::io::Result<()> {
+fn serve(mut client: TcpStream, upstream: &str, proxy: &Proxy) -> std::io::Result<()> {
     let (mut request, mut byte) = (Vec::new(), [0]);
     while !request.ends_with(b"\r\n\r\n") {
         if client.read(&mut byte)? == 0 {
@@ -152,16 +157,16 @@ fn serve(mut client: TcpStream, behind: &str, proxy: &Proxy) -> std::io::Result<
     });
     let mut body = vec![0; length.unwrap_or(0)];
     client.read_exact(&mut body)?;
-    let refuse_with = |mut client: TcpStream, status: &str, why: &str| {
-        let length = why.len();
+    let refuse_with = |mut client: TcpStream, status: &str, reason: &str| {
+        let length = reason.len();
         write!(
             client,
             "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
         )?;
-        client.write_all(why.as_bytes())
+        client.write_all(reason.as_bytes())
     };
     let refuse = |client, status| refuse_with(client, status, "");
-    let fault = proxy.fault();
+    let fault = proxy.next_fault();
     match fault {
         Some(Fault::Expired) => {
             proxy.expired.fetch_add(1, Ordering::Relaxed);
@@ -171,26 +176,26 @@ fn serve(mut client: TcpStream, behind: &str, proxy: &Proxy) -> std::io::Result<
         Some(Fault::Missing) => return refuse(client, "404 Not Found"),
         Some(Fault::Denied) => return refuse(client, "403 Forbidden"),
         Some(Fault::Silent) => {
-            std::thread::sleep(SILENCE);
+            std::thread::sleep(SILENCE_DURATION);
             return Ok(());
         }
-        Some(Fault::Cut) | None => {}
+        Some(Fault::Truncated) | None => {}
     }
     if body.starts_with(b"held") {
-        proxy.held.lock().expect("no test broke it").insert(body.clone());
+        proxy.held.lock().expect("not poisoned").insert(body.clone());
         drop(proxy.gate.lock());
     }
-    let head = proxy.halve(head, &mut body);
-    let mut server = TcpStream::connect(behind)?;
+    let head = proxy.truncate_if_due(head, &mut body);
+    let mut server = TcpStream::connect(upstream)?;
     let (first, rest) = head.split_once("\r\n").unwrap_or((&*head, ""));
     let rest = rest.lines().filter(|line| !line.to_lowercase().starts_with("connection:"));
     let rest: Vec<&str> = rest.filter(|line| !line.is_empty()).collect();
     write!(server, "{first}\r\nConnection: close\r\n{}\r\n\r\n", rest.join("\r\n"))?;
     server.write_all(&body)?;
-    let mut answer = Vec::new();
-    server.read_to_end(&mut answer)?;
-    proxy.passed.fetch_add(1, Ordering::Relaxed);
-    let sent = if fault.is_some() { answer.len().saturating_sub(3) } else { answer.len() };
-    client.write_all(&answer[..sent])?;
+    let mut response = Vec::new();
+    server.read_to_end(&mut response)?;
+    proxy.forwarded.fetch_add(1, Ordering::Relaxed);
+    let sent = if fault.is_some() { response.len().saturating_sub(3) } else { response.len() };
+    client.write_all(&response[..sent])?;
     client.shutdown(Shutdown::Both)
 }

@@ -23,16 +23,16 @@ impl Hosts {
         let names = ["a", "b"].map(|side| format!("dagmar-{}-{pair}{side}", std::process::id()));
         let hosts = Hosts { names };
         let [a, b] = &hosts.names;
-        let made = ip(&["netns", "add", a])
+        let is_created = ip(&["netns", "add", a])
             && ip(&["netns", "add", b])
             && ip(&["-n", a, "link", "add", "eth0", "type", "veth", "peer", "eth0", "netns", b]);
-        let is_up = |name: &str, own: &str, other: &str| {
+        let configure = |name: &str, own: &str, other: &str| {
             ip(&["-n", name, "link", "set", "lo", "up"])
                 && ip(&["-n", name, "addr", "add", &format!("{own}/24"), "dev", "eth0"])
                 && ip(&["-n", name, "link", "set", "eth0", "up"])
                 && ip(&["-n", name, "route", "add", "default", "via", other])
         };
-        let is_ready = made && is_up(a, FIRST, SECOND) && is_up(b, SECOND, FIRST);
+        let is_ready = is_created && configure(a, FIRST, SECOND) && configure(b, SECOND, FIRST);
         require(is_ready, "root and iproute2, for network namespaces");
         hosts
     }
@@ -40,7 +40,7 @@ impl Hosts {
     /// Starts a shell command on the first or the second machine, with `dagmar` available.
     pub fn start(&self, project: &TestProject, host: usize, line: &str) -> RunningCommand {
         let home = project.path(&format!("home-{host}"));
-        std::fs::create_dir_all(&home).expect("the room can be written");
+        std::fs::create_dir_all(&home).expect("the directory is writable");
         let program = env!("CARGO_BIN_EXE_test-dagmar");
         let line = format!("dagmar() {{ {program} \"$@\"; }}\n{line}");
         let mut command = Command::new("ip");
@@ -58,7 +58,7 @@ impl Hosts {
     }
 
     pub fn run(&self, project: &TestProject, host: usize, line: &str) -> CommandOutput {
-        self.start(project, host, line).end()
+        self.start(project, host, line).wait()
     }
 }
 
@@ -71,6 +71,6 @@ impl Drop for Hosts {
 }
 
 fn ip(arguments: &[&str]) -> bool {
-    let done = Command::new("ip").args(arguments).stderr(Stdio::null()).status();
-    done.is_ok_and(|status| status.success())
+    let output = Command::new("ip").args(arguments).stderr(Stdio::null()).status();
+    output.is_ok_and(|status| status.success())
 }

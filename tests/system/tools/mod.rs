@@ -13,8 +13,11 @@ use std::process::Command;
 use crate::support::python::interpreter;
 
 #[track_caller]
-pub fn require(is_available: bool, what: &str) {
-    assert!(is_available, "this test needs {what} (see \"System tests\" in CONTRIBUTING.md)");
+pub fn require(is_available: bool, requirement: &str) {
+    assert!(
+        is_available,
+        "this test needs {requirement} (see \"System tests\" in CONTRIBUTING.md)"
+    );
 }
 
 #[track_caller]
@@ -31,8 +34,9 @@ pub fn require_program(program: &str, package: &str) {
 #[track_caller]
 pub fn require_python(modules: &str, package: &str) {
     let import = Command::new(interpreter()).args(["-c", &format!("import {modules}")]).output();
-    let what = format!("{package} in `python3`, or in the interpreter that DAGMAR_PYTHON names");
-    require(import.is_ok_and(|import| import.status.success()), &what);
+    let requirement =
+        format!("{package} in `python3`, or in the interpreter that DAGMAR_PYTHON names");
+    require(import.is_ok_and(|import| import.status.success()), &requirement);
 }
 
 #[track_caller]

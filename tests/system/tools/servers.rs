@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::support::project::until;
+use crate::support::project::wait_until;
 use crate::tools::require;
 
 /// A running server, with all of its processes.
@@ -27,7 +27,7 @@ impl Server {
         require(process.is_ok(), &format!("`{}`", command.get_program().display()));
         let process = process.expect("checked above");
         let server = Server { process, address: address.to_string() };
-        until("the server listens", || TcpStream::connect(address).ok());
+        wait_until("the server listens", || TcpStream::connect(address).ok());
         server
     }
 }

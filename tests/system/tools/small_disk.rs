@@ -8,11 +8,11 @@ use crate::tools::require;
 pub struct SmallDisk(std::path::PathBuf);
 
 impl SmallDisk {
-    pub fn on(directory: std::path::PathBuf, megabytes: u32) -> SmallDisk {
-        std::fs::create_dir(&directory).expect("the room can be written");
+    pub fn mount(directory: std::path::PathBuf, megabytes: u32) -> SmallDisk {
+        std::fs::create_dir(&directory).expect("the directory is writable");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={megabytes}m"), "tmpfs"]).arg(&directory);
-        let mounted = mount.output().is_ok_and(|done| done.status.success());
+        let mounted = mount.output().is_ok_and(|output| output.status.success());
         require(mounted, "root, to mount a tmpfs");
         SmallDisk(directory)
     }

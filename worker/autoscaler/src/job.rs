@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::error::shell_quote;
 use dagmar_common::graph::{GPUS, MEMORY, Placement};
-use dagmar_common::record::words::{format_requirements, format_span_short};
+use dagmar_common::record::display::{format_requirements, format_span_short};
 use dagmar_common::time::Span;
 
 /// A worker that runs as a job.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::{GPUS, MEMORY, Placement, SecretLocation, amount_of};
 use dagmar_common::ids::Digest;
-use dagmar_common::record::words::{format_requirements, format_span_short};
+use dagmar_common::record::display::{format_requirements, format_span_short};
 use dagmar_common::time::{BootTime, Span};
 
 use crate::job::{ActiveJobs, Job};
@@ -271,7 +271,8 @@ impl JoinedWorker {
     /// everything else is set on the worker's command line.
     fn mismatch(&self, demand: &Demand) -> Option<String> {
         let mut missing = demand.placement.requires.iter().filter(|it| !self.labels.contains(it));
-        if let Some((location, name)) = missing.find_map(|(key, _)| SecretLocation::of_label(key)) {
+        if let Some((location, name)) = missing.find_map(|(key, _)| SecretLocation::from_label(key))
+        {
             return Some(match location {
                 SecretLocation::Variable => format!("the job has no variable `{name}`"),
                 SecretLocation::File => format!("the host has no file for the secret `{name}`"),

@@ -8,13 +8,12 @@ mod slurm;
 
 use std::str::FromStr;
 
+pub use command::SchedulerCommand;
 use dagmar_common::error::Error;
 use dagmar_common::plugin::Plugin;
-use dagmar_daemon::program;
+use dagmar_daemon::subprocess;
 
 use crate::job::{ActiveJobs, Job, WorkerTemplate};
-
-pub use command::SchedulerCommand;
 
 /// An external job scheduler, called through its command-line tool.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +53,7 @@ impl JobScheduler {
             JobScheduler::Slurm => slurm::submit_command(job, worker, arguments),
             JobScheduler::Nomad => nomad::submit_command(job, worker, arguments),
             JobScheduler::Kubernetes => kubernetes::submit_command(job, worker, arguments),
-            JobScheduler::Plugin(plugin) => SchedulerCommand::new(&plugin.program())
+            JobScheduler::Plugin(plugin) => SchedulerCommand::new(&plugin.binary_name())
                 .stdin(plugin::submit_call(plugin, job, worker, arguments).request()),
         }
     }
@@ -66,7 +65,7 @@ impl JobScheduler {
         arguments: &[String],
     ) -> Result<(), Error> {
         if let JobScheduler::Plugin(plugin) = self {
-            plugin::submit_call(plugin, job, worker, arguments).send(program::command)?;
+            plugin::submit_call(plugin, job, worker, arguments).send(subprocess::command)?;
         } else {
             self.submit_command(job, worker, arguments).run()?;
         }

@@ -10,53 +10,55 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::graph::{Function, Resources, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, Session, StreamNo};
-use dagmar_common::lease::{FromWorker, Sequenced, Start, ToWorker, TrialName};
+use dagmar_common::lease::{FromWorker, Sequenced, StartTrial, ToWorker, TrialName};
 use dagmar_common::time::{BootTime, Now, WallTime};
-use dagmar_worker_core::{Agent, AgentInput, AgentOutput, Identity};
+use dagmar_worker_core::{Agent, AgentInput, AgentOutput, WorkerIdentity};
 
 const BATCH: u64 = 512;
 const BATCHES: u64 = 4_000;
 
 fn main() {
-    let mut agent = Agent::new(Identity {
+    let mut agent = Agent::new(WorkerIdentity {
         worker: Default::default(),
         incarnation: Default::default(),
         name: "bench".into(),
         cpu_millis: 2_000,
         labels: Vec::new(),
-        ..Identity::default()
+        ..WorkerIdentity::default()
     });
     let (stream, task) = (StreamNo(1), task());
     let (mut inputs, mut out) = (Vec::new(), Vec::new());
-    inputs.push(AgentInput::Connected { stream, born_ready: Some(Session(1)) });
-    let (mut took, mut number, mut outcomes) = (Duration::ZERO, 0, 0);
+    inputs.push(AgentInput::Connected { stream, local_session: Some(Session(1)) });
+    let (mut elapsed, mut number, mut outcomes) = (Duration::ZERO, 0, 0);
     let mut receive = |message| {
         number += 1;
-        AgentInput::Received { stream, message: Sequenced { number, message } }
+        AgentInput::Received { stream, message: Sequenced { sequence: number, message } }
     };
     for batch in 0..BATCHES {
         let fences = batch * BATCH + 1..(batch + 1) * BATCH + 1;
         let starts = fences.clone().map(|fence| start(Fence(fence), &task)).collect();
         inputs.push(receive(ToWorker::Start(starts)));
         let now = Now { boot: BootTime(batch * 100), wall: WallTime(0) };
-        let before = Instant::now();
+        let started_at = Instant::now();
         agent.turn(now, &mut inputs, &mut out);
-        took += before.elapsed();
+        elapsed += started_at.elapsed();
         for output in out.drain(..) {
             if let AgentOutput::Send { message, .. } = output
-                && let FromWorker::Outcomes(said) = message.message
+                && let FromWorker::Outcomes(reported) = message.message
             {
-                outcomes += said.len();
+                outcomes += reported.len();
             }
         }
         inputs.push(receive(ToWorker::Recorded(fences.map(Fence).collect())));
-        let before = Instant::now();
+        let started_at = Instant::now();
         agent.turn(now, &mut inputs, &mut out);
-        took += before.elapsed();
+        elapsed += started_at.elapsed();
     }
     assert_eq!(outcomes as u64, BATCH * BATCHES);
-    let each = took.as_nanos() / u128::from(BATCH * BATCHES);
-    println!("{each} ns for a no-op: started, said and forgotten, in batches of {BATCH}");
+    let nanos_per_trial = elapsed.as_nanos() / u128::from(BATCH * BATCHES);
+    println!(
+        "{nanos_per_trial} ns for a no-op: started, reported and acknowledged, in batches of {BATCH}"
+    );
 }
 
 fn task() -> Arc<Task> {
@@ -68,13 +70,13 @@ fn task() -> Arc<Task> {
         backoff,
         time_limit,
         resources,
-        care: Default::default(),
+        guarantees: Default::default(),
         mutex: None,
         ..Task::default()
     })
 }
 
-fn start(fence: Fence, task: &Arc<Task>) -> Start {
+fn start(fence: Fence, task: &Arc<Task>) -> StartTrial {
     let name = TrialName {
         run: RunNo(1),
         run_id: RunId::new("bench"),
@@ -87,13 +89,13 @@ fn start(fence: Fence, task: &Arc<Task>) -> Start {
         maps: Arc::default(),
         granted: LogIndex(1),
     };
-    Start {
+    StartTrial {
         fence,
         name,
         task: task.clone(),
         scope: Default::default(),
         kinds: Default::default(),
-        code: None,
-        before: None,
+        code_snapshot: None,
+        preceding_steps: None,
     }
 }

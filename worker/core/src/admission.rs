@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::Start;
+use dagmar_common::lease::StartTrial;
 use dagmar_common::limits::SUPERVISOR_QUEUE_FACTOR;
 
 use crate::fence_table::TrialKey;
@@ -19,9 +19,9 @@ pub(crate) struct Admission {
     capacity_millis: u32,
     /// Milli-cpus of all trials at the supervisor, running or waiting there.
     dispatched_millis: u64,
-    waiting: BTreeMap<Fence, Start>,
+    waiting: BTreeMap<Fence, StartTrial>,
     /// Trials whose older process still runs on this host.
-    parked: BTreeMap<Fence, (TrialKey, Start)>,
+    parked: BTreeMap<Fence, (TrialKey, StartTrial)>,
 }
 
 impl Admission {
@@ -34,7 +34,7 @@ impl Admission {
         self.capacity_millis
     }
 
-    pub fn wait(&mut self, start: Start) {
+    pub fn enqueue(&mut self, start: StartTrial) {
         self.waiting.insert(start.fence, start);
     }
 
@@ -43,64 +43,64 @@ impl Admission {
         !self.waiting.is_empty() || self.dispatched_millis > u64::from(self.capacity_millis)
     }
 
-    pub fn park(&mut self, trial: TrialKey, start: Start) {
+    pub fn park(&mut self, trial: TrialKey, start: StartTrial) {
         self.parked.insert(start.fence, (trial, start));
     }
 
-    /// Takes the first trial that `may` be dispatched now; ineligible trials block no others. A
-    /// trial with [`ExecutionGuarantees`](dagmar_common::graph::Care) is dispatched only when it can start at
+    /// Takes the first eligible trial that fits now; ineligible trials block no others. A
+    /// trial with execution guarantees is dispatched only when it can start at
     /// once: if the supervisor dies, a trial queued there counts as started, and the deadline of an
     /// exclusive one may pass while it waits.
-    pub fn next(&mut self, may: impl Fn(&Start) -> bool) -> Option<Start> {
-        let fits = |start: &Start| {
-            let need = self.need(start.task.resources.cpu_millis);
-            let rounds = if !start.task.care.is_none() {
+    pub fn next(&mut self, is_eligible: impl Fn(&StartTrial) -> bool) -> Option<StartTrial> {
+        let fits = |start: &StartTrial| {
+            let request = self.capped_request(start.task.resources.cpu_millis);
+            let oversubscription = if !start.task.guarantees.is_none() {
                 1
-            } else if start.code.is_some() || !start.task.catalog.is_empty() {
+            } else if start.code_snapshot.is_some() || !start.task.catalog.is_empty() {
                 // One workspace is made while another trial runs; more would only take space.
                 2
             } else {
                 1 + SUPERVISOR_QUEUE_FACTOR
             };
-            let limit = u64::from(self.capacity_millis) * u64::from(rounds);
-            need == 0 || self.dispatched_millis + need <= limit
+            let limit = u64::from(self.capacity_millis) * u64::from(oversubscription);
+            request == 0 || self.dispatched_millis + request <= limit
         };
-        let first = self.waiting.values().find(|start| may(start))?;
+        let first = self.waiting.values().find(|start| is_eligible(start))?;
         let fence = if fits(first) {
             first.fence
         } else {
-            let mut free = self.waiting.values().filter(|start| may(start));
-            free.find(|start| start.task.resources.cpu_millis == 0)?.fence
+            let mut eligible = self.waiting.values().filter(|start| is_eligible(start));
+            eligible.find(|start| start.task.resources.cpu_millis == 0)?.fence
         };
         let start = self.waiting.remove(&fence)?;
-        self.take(start.task.resources.cpu_millis);
+        self.charge(start.task.resources.cpu_millis);
         Some(start)
     }
 
     /// Charges CPUs, also for a process that an earlier daemon of this worker left running.
-    pub fn take(&mut self, cpu_millis: u32) {
-        self.dispatched_millis += self.need(cpu_millis);
+    pub fn charge(&mut self, cpu_millis: u32) {
+        self.dispatched_millis += self.capped_request(cpu_millis);
     }
 
     /// Frees the CPUs of a process that is gone, and queues the trial that was parked behind it.
     pub fn release(&mut self, cpu_millis: u32, trial: Option<&TrialKey>) {
-        self.dispatched_millis -= self.need(cpu_millis);
+        self.dispatched_millis -= self.capped_request(cpu_millis);
         let Some(trial) = trial else { return };
-        let next = self.parked.iter().find(|(_, (of, _))| of == trial).map(|(fence, _)| *fence);
+        let next = self.parked.iter().find(|(_, (key, _))| key == trial).map(|(fence, _)| *fence);
         if let Some((_, start)) = next.and_then(|fence| self.parked.remove(&fence)) {
-            self.wait(start);
+            self.enqueue(start);
         }
     }
 
     /// Removes a trial that never started.
-    pub fn drop(&mut self, fence: Fence) {
+    pub fn remove(&mut self, fence: Fence) {
         if self.waiting.remove(&fence).is_none() {
             self.parked.remove(&fence);
         }
     }
 
     /// Caps a trial's request at this worker's capacity: a trial that wants more runs alone.
-    fn need(&self, cpu_millis: u32) -> u64 {
+    fn capped_request(&self, cpu_millis: u32) -> u64 {
         u64::from(cpu_millis.min(self.capacity_millis))
     }
 
@@ -109,7 +109,7 @@ impl Admission {
             self.waiting.keys().chain(self.parked.keys()).copied().collect();
         waiting.sort();
         assert_eq!(waiting, queued, "the queue and the table differ");
-        let used: u64 = dispatched.map(|millis| self.need(millis)).sum();
-        assert_eq!(used, self.dispatched_millis, "cpus of what was handed over");
+        let used: u64 = dispatched.map(|millis| self.capped_request(millis)).sum();
+        assert_eq!(used, self.dispatched_millis, "CPUs of dispatched trials");
     }
 }

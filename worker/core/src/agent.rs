@@ -8,20 +8,19 @@ use std::sync::Arc;
 use dagmar_common::graph::Function;
 use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
-    Begun, Ending, ExitReason, FromWorker, HeldFence, HelloAnswer, Outcome, Sequenced, Start,
-    ToWorker, Verdict,
+    ExitReason, FromWorker, HeldFence, HelloResponse, LeaseVerdict, Outcome, Sequenced, StartTrial,
+    StartedTrial, ToWorker, TrialStatus,
 };
 use dagmar_common::limits::{
-    EXCLUSIVE_LEASE_TIME, EXCLUSIVE_LEFT_MIN, OUTCOME_BATCH_DELAY, OUTCOME_BYTES_MAX,
+    EXCLUSIVE_LEASE_TIME, EXCLUSIVE_REMAINING_MIN, OUTCOME_BATCH_DELAY, OUTCOME_BYTES_MAX,
 };
 use dagmar_common::time::{BootTime, Now, WallTime};
-
-use crate::admission::Admission;
-pub use hello::Identity;
+pub use hello::WorkerIdentity;
 use outbox::Outbox;
 
-use crate::fence_table::{FenceTable, Lease, Phase, RecoveredLease, RecoveredState, TrialKey};
-use crate::io::{AgentInput, AgentOutput, Leaving, Stop};
+use crate::admission::Admission;
+use crate::fence_table::{FenceTable, Lease, LeasePhase, RecoveredLease, RecoveredState, TrialKey};
+use crate::io::{AgentInput, AgentOutput, DisconnectReason, StopCause};
 use crate::stream::Stream;
 
 /// The time until which exclusive processes may live on this worker.
@@ -37,12 +36,12 @@ enum ExclusiveDeadline {
 /// One worker's side of the lease protocol, from its first hello to its last outcome.
 #[derive(Debug)]
 pub struct Agent {
-    identity: Identity,
+    identity: WorkerIdentity,
     now: Now,
     stream: Option<Stream>,
-    held: FenceTable,
+    fences: FenceTable,
     admission: Admission,
-    is_leaving: bool,
+    is_shutting_down: bool,
     /// Why this worker takes no leases, and since when.
     unhealthy: Option<(String, BootTime)>,
     outbox: Outbox,
@@ -50,47 +49,51 @@ pub struct Agent {
     /// The time since which outcomes wait in the outbox.
     outcomes_wait_since: Option<BootTime>,
     /// The leader knows a newer incarnation of this worker; this one starts nothing new.
-    stale: bool,
-    rejoins: bool,
+    is_stale: bool,
+    is_rejoining: bool,
     /// Shared by every outcome that has no last lines.
     no_lines: Arc<str>,
 }
 
 impl Agent {
-    pub fn new(identity: Identity) -> Self {
+    pub fn new(identity: WorkerIdentity) -> Self {
         let admission = Admission::new(identity.cpu_millis);
         Agent {
             identity,
             now: Now::default(),
             stream: None,
-            held: FenceTable::default(),
+            fences: FenceTable::default(),
             admission,
-            is_leaving: false,
+            is_shutting_down: false,
             unhealthy: None,
             outbox: Outbox::default(),
             exclusive_deadline: ExclusiveDeadline::NotGranted,
             outcomes_wait_since: None,
-            stale: false,
-            rejoins: false,
+            is_stale: false,
+            is_rejoining: false,
             no_lines: Arc::from(""),
         }
     }
 
     /// Restores the fences that an earlier daemon of this worker recorded. Call it before the
     /// first stream is connected, so that the first hello lists them.
-    pub fn remember(&mut self, records: impl IntoIterator<Item = RecoveredLease>) {
+    pub fn restore(&mut self, records: impl IntoIterator<Item = RecoveredLease>) {
         for record in records {
             let phase = match record.state {
-                RecoveredState::Running { stopping } => Phase::Running { began: None, stopping },
-                RecoveredState::Finished(outcome) => Phase::Finished(Box::new(bounded(outcome))),
-                RecoveredState::Gone { started } => Phase::Gone { started },
+                RecoveredState::Running { stopping } => {
+                    LeasePhase::Running { started_at: None, stopping }
+                }
+                RecoveredState::Finished(outcome) => {
+                    LeasePhase::Finished(Box::new(enforce_size_limit(outcome)))
+                }
+                RecoveredState::Gone { started } => LeasePhase::Gone { started },
             };
             let trial = TrialKey::new(record.run, record.path);
             let mut lease = Lease::new(Some(trial), record.cpu_millis, phase);
-            lease.recorded = true;
-            let runs = lease.is_running();
-            if self.held.insert(record.fence, lease) && runs {
-                self.admission.take(record.cpu_millis);
+            lease.is_recorded = true;
+            let is_running = lease.is_running();
+            if self.fences.insert(record.fence, lease) && is_running {
+                self.admission.charge(record.cpu_millis);
             }
         }
     }
@@ -99,46 +102,50 @@ impl Agent {
     pub fn turn(&mut self, now: Now, inputs: &mut Vec<AgentInput>, out: &mut Vec<AgentOutput>) {
         self.now = now;
         for input in inputs.drain(..) {
-            self.take(input, out);
+            self.handle(input, out);
         }
         let deadline = self.exclusive_deadline;
-        let may = |start: &Start| !start.task.care.exclusive || deadline.allows_start(now.boot);
-        while let Some(start) = self.admission.next(may) {
-            if let Some(lease) = self.held.get_mut(start.fence) {
-                lease.phase = Phase::DISPATCHED;
-                lease.recorded = true;
+        let is_eligible = |start: &StartTrial| {
+            !start.task.guarantees.exclusive || deadline.allows_start(now.boot)
+        };
+        while let Some(start) = self.admission.next(is_eligible) {
+            if let Some(lease) = self.fences.get_mut(start.fence) {
+                lease.phase = LeasePhase::DISPATCHED;
+                lease.is_recorded = true;
             }
             out.push(AgentOutput::Run(start));
         }
         self.send_outbox(out);
-        if self.stale && self.held.is_empty() && !self.rejoins {
-            self.rejoins = true;
+        if self.is_stale && self.fences.is_empty() && !self.is_rejoining {
+            self.is_rejoining = true;
             out.push(AgentOutput::Rejoin);
         }
     }
 
     /// The time of the next turn if no input comes before it; None without a stream.
-    pub fn wakes_at(&self) -> Option<BootTime> {
-        let held = self.outcomes_wait_since.map(|since| since + OUTCOME_BATCH_DELAY);
-        let stream = self.stream.as_ref().map(Stream::wakes_at);
-        held.into_iter().chain(stream).min()
+    pub fn next_wakeup(&self) -> Option<BootTime> {
+        let flush_at = self.outcomes_wait_since.map(|since| since + OUTCOME_BATCH_DELAY);
+        let stream = self.stream.as_ref().map(Stream::next_wakeup);
+        flush_at.into_iter().chain(stream).min()
     }
 
     /// Every fence that the leader has not acknowledged, as a hello lists them.
-    pub fn held(&self) -> Vec<HeldFence> {
+    pub fn fences(&self) -> Vec<HeldFence> {
         let held =
             |(fence, lease): (Fence, &Lease)| HeldFence { fence, state: lease.phase.as_held() };
-        self.held.iter().map(held).collect()
+        self.fences.iter().map(held).collect()
     }
 
     /// Whether every outcome was answered and no trial waits or runs.
     pub fn is_idle(&self) -> bool {
-        self.held.is_empty()
+        self.fences.is_empty()
     }
 
-    fn take(&mut self, input: AgentInput, out: &mut Vec<AgentOutput>) {
+    fn handle(&mut self, input: AgentInput, out: &mut Vec<AgentOutput>) {
         match input {
-            AgentInput::Connected { stream, born_ready } => self.connected(stream, born_ready, out),
+            AgentInput::Connected { stream, local_session } => {
+                self.on_connected(stream, local_session, out)
+            }
             AgentInput::Disconnected { stream } => {
                 if self.is_current(stream) {
                     self.stream = None;
@@ -146,21 +153,23 @@ impl Agent {
             }
             AgentInput::Received { stream, message } => {
                 if self.is_current(stream) {
-                    self.received(message, out);
+                    self.on_received(message, out);
                 }
             }
-            AgentInput::ProcessStarted { fence, at } => self.process_started(fence, at),
-            AgentInput::ProcessEnded(outcome) => self.process_ended(outcome),
-            AgentInput::ProcessNotStarted { fence } => self.process_gone(fence, false),
+            AgentInput::ProcessStarted { fence, at } => self.on_process_started(fence, at),
+            AgentInput::ProcessEnded(outcome) => self.on_process_ended(outcome),
+            AgentInput::ProcessNotStarted { fence } => self.on_process_gone(fence, false),
             AgentInput::StagingFailed { fence, reason } => {
-                if self.leaves_executor(fence).is_some() {
-                    self.transition(fence, Phase::NotStaged(reason.into()));
+                if self.release_process(fence).is_some() {
+                    self.transition(fence, LeasePhase::NotStaged(reason.into()));
                 }
             }
-            AgentInput::HealthChecked { fault } => self.health_checked(fault, out),
-            AgentInput::ProcessStopped { fence } => self.process_gone(fence, true),
-            AgentInput::Leaving => self.return_all(out),
-            AgentInput::Retiring => self.retire(out),
+            AgentInput::HealthChecked { unhealthy_reason } => {
+                self.on_health_checked(unhealthy_reason, out)
+            }
+            AgentInput::ProcessStopped { fence } => self.on_process_gone(fence, true),
+            AgentInput::ShutDown => self.shut_down(out),
+            AgentInput::Drain => self.drain(out),
         }
     }
 
@@ -169,52 +178,59 @@ impl Agent {
     }
 
     /// Opens a stream and sends the hello on it. Nothing more is read from an older stream.
-    fn connected(&mut self, number: StreamNo, born: Option<Session>, out: &mut Vec<AgentOutput>) {
-        self.leave(Leaving::Replaced, out);
-        if born.is_some() {
+    fn on_connected(
+        &mut self,
+        number: StreamNo,
+        local_session: Option<Session>,
+        out: &mut Vec<AgentOutput>,
+    ) {
+        self.disconnect(DisconnectReason::Replaced, out);
+        if local_session.is_some() {
             self.exclusive_deadline = ExclusiveDeadline::Unlimited;
         }
-        let mut stream = Stream::open(number, born, self.now.boot);
-        for (fence, lease) in self.held.iter_mut() {
+        let mut stream = Stream::open(number, local_session, self.now.boot);
+        for (fence, lease) in self.fences.iter_mut() {
             lease.start_reported = lease.is_running();
             if lease.start_reported {
-                stream.toggle_begun(fence);
+                stream.toggle_started(fence);
             }
         }
-        if born.is_none() {
+        if local_session.is_none() {
             let hello = self.hello();
             stream.send(FromWorker::Hello(Box::new(hello)), out);
         }
         self.stream = Some(stream);
-        if born.is_some() {
+        if local_session.is_some() {
             self.report_ended();
         }
     }
 
-    fn leave(&mut self, why: Leaving, out: &mut Vec<AgentOutput>) {
+    fn disconnect(&mut self, reason: DisconnectReason, out: &mut Vec<AgentOutput>) {
         if let Some(stream) = self.stream.take() {
-            out.push(AgentOutput::Close { stream: stream.number, why });
+            out.push(AgentOutput::Close { stream: stream.number, reason });
         }
     }
 
-    fn received(&mut self, message: Sequenced<ToWorker>, out: &mut Vec<AgentOutput>) {
+    fn on_received(&mut self, message: Sequenced<ToWorker>, out: &mut Vec<AgentOutput>) {
         let now = self.now.boot;
         let Some(stream) = &mut self.stream else { return };
-        if !stream.receives(&message) {
-            self.leave(Leaving::OutOfOrder, out);
+        if !stream.check_sequence(&message) {
+            self.disconnect(DisconnectReason::OutOfOrder, out);
             return;
         }
         match message.message {
-            ToWorker::HelloAnswer(answer) => self.hello_answered(answer, out),
-            ToWorker::HeartbeatAcknowledged { number } => {
-                let sent = stream.acknowledged(number, now);
-                sent.into_iter().for_each(|sent| self.extend(sent, out));
+            ToWorker::HelloResponse(response) => self.on_hello_response(response, out),
+            ToWorker::HeartbeatAck { number } => {
+                let sent = stream.on_heartbeat_ack(number, now);
+                sent.into_iter().for_each(|sent| self.extend_exclusive_deadline(sent, out));
             }
             ToWorker::Start(starts) => {
                 self.outbox.outcomes.reserve(starts.len());
                 starts.into_iter().for_each(|start| self.start(start));
             }
-            ToWorker::Recorded(fences) | ToWorker::Refused(fences) => self.answered(fences, out),
+            ToWorker::Recorded(fences) | ToWorker::Rejected(fences) => {
+                self.on_acknowledged(fences, out)
+            }
             ToWorker::Cancel(fences) => {
                 fences.into_iter().for_each(|fence| self.cancel(fence, out));
             }
@@ -224,31 +240,31 @@ impl Agent {
         }
     }
 
-    /// Extends the exclusive deadline after a heartbeat sent at `sent` was acknowledged.
+    /// Extends the exclusive deadline after a heartbeat sent at `sent_at` was acknowledged.
     /// Acknowledgements of earlier heartbeats change nothing.
-    fn extend(&mut self, sent: BootTime, out: &mut Vec<AgentOutput>) {
-        let until = sent + EXCLUSIVE_LEASE_TIME;
+    fn extend_exclusive_deadline(&mut self, sent_at: BootTime, out: &mut Vec<AgentOutput>) {
+        let until = sent_at + EXCLUSIVE_LEASE_TIME;
         let is_later = match self.exclusive_deadline {
             ExclusiveDeadline::NotGranted => true,
-            ExclusiveDeadline::Until(before) => before < until,
+            ExclusiveDeadline::Until(previous) => previous < until,
             ExclusiveDeadline::Unlimited => false,
         };
         if is_later {
             self.exclusive_deadline = ExclusiveDeadline::Until(until);
-            out.push(AgentOutput::Deadline(until));
+            out.push(AgentOutput::ExclusiveDeadline(until));
         }
     }
 
     /// Carries out the leader's verdicts, then reports every fence that is finished or gone.
-    fn hello_answered(&mut self, answer: HelloAnswer, out: &mut Vec<AgentOutput>) {
+    fn on_hello_response(&mut self, response: HelloResponse, out: &mut Vec<AgentOutput>) {
         if let Some(stream) = &mut self.stream {
-            stream.answered(answer.session, self.now.boot);
+            stream.establish(response.session, self.now.boot);
         }
-        for (fence, verdict) in answer.verdicts {
+        for (fence, verdict) in response.verdicts {
             match verdict {
-                Verdict::Keep | Verdict::Report => {}
-                Verdict::Kill => self.kill(fence, out),
-                Verdict::Cancel => self.cancel(fence, out),
+                LeaseVerdict::Keep | LeaseVerdict::Report => {}
+                LeaseVerdict::Kill => self.kill(fence, out),
+                LeaseVerdict::Cancel => self.cancel(fence, out),
             }
         }
         self.report_ended();
@@ -258,64 +274,64 @@ impl Agent {
     fn report_ended(&mut self) {
         // Rebuilt from scratch, since a verdict of a hello may have put a fence into it already.
         self.outbox = Outbox::default();
-        let mut over = Vec::new();
-        for (fence, lease) in self.held.iter() {
+        let mut ended = Vec::new();
+        for (fence, lease) in self.fences.iter() {
             match lease.phase {
                 // The hello has no times, and the trial may have been queued by then.
-                Phase::Running { began: Some(at), .. } => {
-                    self.outbox.begun.push(Begun { fence, at });
+                LeasePhase::Running { started_at: Some(at), .. } => {
+                    self.outbox.started.push(StartedTrial { fence, started_at: at });
                 }
-                Phase::Queued | Phase::Running { .. } => {}
-                _ => over.push(fence),
+                LeasePhase::Queued | LeasePhase::Running { .. } => {}
+                _ => ended.push(fence),
             }
         }
-        over.into_iter().for_each(|fence| self.report(fence));
+        ended.into_iter().for_each(|fence| self.report(fence));
     }
 
-    fn start(&mut self, start: Start) {
+    fn start(&mut self, start: StartTrial) {
         let (fence, cpu_millis) = (start.fence, start.task.resources.cpu_millis);
-        if self.held.get(fence).is_some() {
+        if self.fences.get(fence).is_some() {
             // A repeated start is answered with the state of the first one (lease rule L10).
             self.report(fence);
             return;
         }
-        if self.stale || self.is_leaving || self.unhealthy.is_some() {
-            self.held.insert(fence, Lease::new(None, 0, Phase::Gone { started: false }));
+        if self.is_stale || self.is_shutting_down || self.unhealthy.is_some() {
+            self.fences.insert(fence, Lease::new(None, 0, LeasePhase::Gone { started: false }));
             self.report(fence);
             return;
         }
         if start.task.function == Function::Noop {
-            self.held.insert(fence, Lease::new(None, 0, Phase::NoOp(self.now.wall)));
+            self.fences.insert(fence, Lease::new(None, 0, LeasePhase::NoOp(self.now.wall)));
             self.report(fence);
             return;
         }
-        let trial = TrialKey::of(&start.name);
-        let others: Vec<Fence> = self.held.fences_of(&trial).collect();
+        let trial = TrialKey::from_name(&start.name);
+        let others: Vec<Fence> = self.fences.fences_of(&trial).collect();
         let is_older = others.last().is_some_and(|newest| *newest > fence);
         if is_older {
             // This worker has seen a newer lease of the trial, so this one must not start.
-            let lease = Lease::new(Some(trial), cpu_millis, Phase::Gone { started: false });
-            self.held.insert(fence, lease);
+            let lease = Lease::new(Some(trial), cpu_millis, LeasePhase::Gone { started: false });
+            self.fences.insert(fence, lease);
             self.report(fence);
             return;
         }
         for older in others {
             self.return_queued(older);
         }
-        let has_process = self.held.running_of(&trial).is_some();
-        self.held.insert(fence, Lease::new(Some(trial.clone()), cpu_millis, Phase::Queued));
+        let has_process = self.fences.running_fence(&trial).is_some();
+        self.fences.insert(fence, Lease::new(Some(trial.clone()), cpu_millis, LeasePhase::Queued));
         if has_process {
             self.admission.park(trial, start);
         } else {
-            self.admission.wait(start);
+            self.admission.enqueue(start);
         }
     }
 
     /// Forgets fences that the leader answered. A trial that still runs or waits is kept.
-    fn answered(&mut self, mut fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
+    fn on_acknowledged(&mut self, mut fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
         fences.retain(|fence| {
-            let over = self.held.get(*fence).is_some_and(|lease| lease.phase.is_over());
-            over && self.held.remove(*fence).is_some_and(|lease| lease.recorded)
+            let has_ended = self.fences.get(*fence).is_some_and(|lease| lease.phase.has_ended());
+            has_ended && self.fences.remove(*fence).is_some_and(|lease| lease.is_recorded)
         });
         if !fences.is_empty() {
             out.push(AgentOutput::Forget(fences));
@@ -323,24 +339,24 @@ impl Agent {
     }
 
     fn cancel(&mut self, fence: Fence, out: &mut Vec<AgentOutput>) {
-        match self.held.get(fence).map(|lease| &lease.phase) {
-            Some(Phase::Running { .. }) => self.stop(fence, Stop::Cancelled, out),
-            Some(Phase::Queued) => self.return_queued(fence),
+        match self.fences.get(fence).map(|lease| &lease.phase) {
+            Some(LeasePhase::Running { .. }) => self.stop(fence, StopCause::Cancelled, out),
+            Some(LeasePhase::Queued) => self.return_queued(fence),
             Some(_) => {}
             None => {
                 // The start never arrived, and the leader will not send it after a cancel.
-                self.held.insert(fence, Lease::new(None, 0, Phase::Gone { started: false }));
+                self.fences.insert(fence, Lease::new(None, 0, LeasePhase::Gone { started: false }));
                 self.report(fence);
             }
         }
     }
 
     fn kill(&mut self, fence: Fence, out: &mut Vec<AgentOutput>) {
-        match self.held.get(fence).map(|lease| &lease.phase) {
-            Some(Phase::Running { .. }) => self.stop(fence, Stop::NotLeased, out),
-            Some(Phase::Queued) => {
-                self.admission.drop(fence);
-                self.held.remove(fence);
+        match self.fences.get(fence).map(|lease| &lease.phase) {
+            Some(LeasePhase::Running { .. }) => self.stop(fence, StopCause::NotLeased, out),
+            Some(LeasePhase::Queued) => {
+                self.admission.remove(fence);
+                self.fences.remove(fence);
             }
             // Outcomes and returned fences are kept until the leader has answered them.
             Some(_) | None => {}
@@ -348,12 +364,12 @@ impl Agent {
     }
 
     /// Asks for a stop once for each reason. A lost lease outweighs a cancelled run.
-    fn stop(&mut self, fence: Fence, why: Stop, out: &mut Vec<AgentOutput>) {
-        let Some(lease) = self.held.get_mut(fence) else { return };
-        let Phase::Running { stopping, .. } = &mut lease.phase else { return };
-        if stopping.is_none_or(|already| already < why) {
-            *stopping = Some(why);
-            out.push(AgentOutput::Stop { fence, why });
+    fn stop(&mut self, fence: Fence, reason: StopCause, out: &mut Vec<AgentOutput>) {
+        let Some(lease) = self.fences.get_mut(fence) else { return };
+        let LeasePhase::Running { stopping, .. } = &mut lease.phase else { return };
+        if stopping.is_none_or(|current| current < reason) {
+            *stopping = Some(reason);
+            out.push(AgentOutput::Stop { fence, reason });
         }
     }
 
@@ -361,78 +377,78 @@ impl Agent {
     fn recall(&mut self, fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
         let mut dispatched = Vec::new();
         for fence in fences {
-            match self.held.get(fence).map(|lease| &lease.phase) {
-                Some(Phase::Queued) => self.return_queued(fence),
-                Some(Phase::Running { began: None, .. }) => dispatched.push(fence),
+            match self.fences.get(fence).map(|lease| &lease.phase) {
+                Some(LeasePhase::Queued) => self.return_queued(fence),
+                Some(LeasePhase::Running { started_at: None, .. }) => dispatched.push(fence),
                 _ => {}
             }
         }
         if !dispatched.is_empty() {
-            out.push(AgentOutput::TakeBack(dispatched));
+            out.push(AgentOutput::Recall(dispatched));
         }
     }
 
     fn return_queued(&mut self, fence: Fence) {
-        let Some(lease) = self.held.get_mut(fence) else { return };
-        if matches!(lease.phase, Phase::Queued) {
-            lease.phase = Phase::Gone { started: false };
-            self.admission.drop(fence);
+        let Some(lease) = self.fences.get_mut(fence) else { return };
+        if matches!(lease.phase, LeasePhase::Queued) {
+            lease.phase = LeasePhase::Gone { started: false };
+            self.admission.remove(fence);
             self.report(fence);
         }
     }
 
     /// Drops the queue without a report: the newer incarnation's hello has ended those leases.
     fn become_stale(&mut self) {
-        self.stale = true;
-        let queued = |lease: &Lease| matches!(lease.phase, Phase::Queued);
+        self.is_stale = true;
+        let queued = |lease: &Lease| matches!(lease.phase, LeasePhase::Queued);
         let queued: Vec<Fence> =
-            self.held.iter().filter(|(_, lease)| queued(lease)).map(|(fence, _)| fence).collect();
+            self.fences.iter().filter(|(_, lease)| queued(lease)).map(|(fence, _)| fence).collect();
         for fence in queued {
-            self.admission.drop(fence);
-            self.held.remove(fence);
+            self.admission.remove(fence);
+            self.fences.remove(fence);
         }
     }
 
-    fn process_started(&mut self, fence: Fence, at: WallTime) {
-        let Some(lease) = self.held.get_mut(fence) else { return };
-        if let Phase::Running { began, .. } = &mut lease.phase {
-            *began = Some(at);
-            self.outbox.begun.push(Begun { fence, at });
+    fn on_process_started(&mut self, fence: Fence, at: WallTime) {
+        let Some(lease) = self.fences.get_mut(fence) else { return };
+        if let LeasePhase::Running { started_at, .. } = &mut lease.phase {
+            *started_at = Some(at);
+            self.outbox.started.push(StartedTrial { fence, started_at: at });
         }
     }
 
-    fn process_ended(&mut self, mut outcome: Outcome) {
+    fn on_process_ended(&mut self, mut outcome: Outcome) {
         let fence = outcome.fence;
-        let Some(stopping) = self.leaves_executor(fence) else { return };
+        let Some(stopping) = self.release_process(fence) else { return };
         match stopping {
-            Some(Stop::NotLeased) => {
-                self.transition(fence, Phase::Gone { started: true });
+            Some(StopCause::NotLeased) => {
+                self.transition(fence, LeasePhase::Gone { started: true });
                 return;
             }
             // Even if it exits 0 on TERM, since its work may be half done.
-            Some(Stop::Cancelled) => outcome.ending = Ending::Cancelled,
+            Some(StopCause::Cancelled) => outcome.status = TrialStatus::Cancelled,
             None => {}
         }
-        self.transition(fence, Phase::Finished(Box::new(bounded(outcome))));
+        self.transition(fence, LeasePhase::Finished(Box::new(enforce_size_limit(outcome))));
     }
 
-    fn process_gone(&mut self, fence: Fence, started: bool) {
-        if self.leaves_executor(fence).is_some() {
-            self.transition(fence, Phase::Gone { started });
+    fn on_process_gone(&mut self, fence: Fence, started: bool) {
+        if self.release_process(fence).is_some() {
+            self.transition(fence, LeasePhase::Gone { started });
         }
     }
 
     /// Frees the CPUs of a trial that left the executor, and returns why it was being stopped.
     /// None if the executor did not have this fence.
-    fn leaves_executor(&mut self, fence: Fence) -> Option<Option<Stop>> {
-        let lease = self.held.get(fence)?;
-        let Phase::Running { stopping, .. } = lease.phase else { return None };
+    fn release_process(&mut self, fence: Fence) -> Option<Option<StopCause>> {
+        let lease = self.fences.get(fence)?;
+        let LeasePhase::Running { stopping, .. } = lease.phase else { return None };
         self.admission.release(lease.cpu_millis, lease.trial.as_ref());
         Some(stopping)
     }
 
-    fn transition(&mut self, fence: Fence, phase: Phase) {
-        if let Some(lease) = self.held.get_mut(fence) {
+    fn transition(&mut self, fence: Fence, phase: LeasePhase) {
+        if let Some(lease) = self.fences.get_mut(fence) {
             lease.phase = phase;
             self.report(fence);
         }
@@ -440,16 +456,17 @@ impl Agent {
 
     /// Asserts the invariants that hold between any two turns.
     pub fn check(&self) {
-        self.held.check();
-        let queued = self.held.iter().filter(|(_, lease)| matches!(lease.phase, Phase::Queued));
+        self.fences.check();
+        let queued =
+            self.fences.iter().filter(|(_, lease)| matches!(lease.phase, LeasePhase::Queued));
         let queued: Vec<Fence> = queued.map(|(fence, _)| fence).collect();
-        let running = self.held.iter().filter(|(_, lease)| lease.is_running());
+        let running = self.fences.iter().filter(|(_, lease)| lease.is_running());
         self.admission.check(&queued, running.map(|(_, lease)| lease.cpu_millis));
         if let Some(stream) = &self.stream {
-            let reported = self.held.iter().filter(|(_, lease)| lease.start_reported);
+            let reported = self.fences.iter().filter(|(_, lease)| lease.start_reported);
             stream.check(reported.fold(0, |sum, (fence, _)| sum ^ fence.hash()));
         }
-        assert!(!self.stale || queued.is_empty(), "a stale worker has a queue");
+        assert!(!self.is_stale || queued.is_empty(), "a stale worker has a queue");
         assert_eq!(self.admission.capacity_millis(), self.identity.cpu_millis);
     }
 }
@@ -459,7 +476,7 @@ impl ExclusiveDeadline {
     fn allows_start(self, now: BootTime) -> bool {
         match self {
             ExclusiveDeadline::NotGranted => false,
-            ExclusiveDeadline::Until(until) => now + EXCLUSIVE_LEFT_MIN <= until,
+            ExclusiveDeadline::Until(until) => now + EXCLUSIVE_REMAINING_MIN <= until,
             ExclusiveDeadline::Unlimited => true,
         }
     }
@@ -467,31 +484,31 @@ impl ExclusiveDeadline {
 
 /// Replaces outputs over the limit by an error. A success becomes a failure, since later steps
 /// would miss the outputs.
-fn bounded(outcome: Outcome) -> Outcome {
+fn enforce_size_limit(outcome: Outcome) -> Outcome {
     if outcome.bytes() <= OUTCOME_BYTES_MAX {
         return outcome;
     }
-    let bytes: usize = outcome.outputs.iter().map(|output| output.value.spelled().len()).sum();
-    let why = format!("outputs of {bytes} bytes; all that a step writes may have 64 KiB");
-    let ending = match outcome.ending {
-        Ending::Succeeded => Ending::Failed(ExitReason::BadOutput),
+    let bytes: usize = outcome.outputs.iter().map(|output| output.value.raw_json().len()).sum();
+    let reason = format!("outputs of {bytes} bytes; all that a step writes may have 64 KiB");
+    let ending = match outcome.status {
+        TrialStatus::Succeeded => TrialStatus::Failed(ExitReason::InvalidOutput),
         other => other,
     };
-    Outcome { ending, outputs: Vec::new(), last_lines: why.into(), ..outcome }
+    Outcome { status: ending, outputs: Vec::new(), last_lines: reason.into(), ..outcome }
 }
 
 impl Agent {
     /// Returns all trials that have not started, and any that arrive from now on.
-    fn return_all(&mut self, out: &mut Vec<AgentOutput>) {
-        self.is_leaving = true;
-        let held = self.held.iter().map(|(fence, _)| fence).collect();
+    fn shut_down(&mut self, out: &mut Vec<AgentOutput>) {
+        self.is_shutting_down = true;
+        let held = self.fences.iter().map(|(fence, _)| fence).collect();
         self.recall(held, out);
     }
 
     /// Offers no CPUs from the next hello on, so that the leader grants nothing more. Running
     /// trials continue.
-    fn retire(&mut self, out: &mut Vec<AgentOutput>) {
+    fn drain(&mut self, out: &mut Vec<AgentOutput>) {
         self.identity.cpu_millis = 0;
-        self.leave(Leaving::Retires, out);
+        self.disconnect(DisconnectReason::Draining, out);
     }
 }

@@ -1,9 +1,9 @@
-//! The free-space floor of a worker: whether a disk has enough left for steps.
+//! The minimum free space of a worker: whether a disk has enough left for steps.
 
 use dagmar_common::limits::MIN_FREE_BYTES;
 
-/// The default floor is at most the disk size divided by this, so that small disks work.
-const DEFAULT_SHARE: u64 = 20;
+/// The default minimum is at most the disk size divided by this, so that small disks work.
+const DEFAULT_DIVISOR: u64 = 20;
 /// With fewer free inodes not even a small workspace can be made.
 const FREE_INODES_MIN: u64 = 64;
 
@@ -20,33 +20,34 @@ pub struct DiskSpace {
 /// Why a disk cannot take more steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskShortage {
-    BelowFloor { floor_bytes: u64 },
+    LowSpace { min_free_bytes: u64 },
     NoInodes,
     ReadOnly,
 }
 
 impl DiskSpace {
     /// Checks the disk against `--min-free-space`, or against the default.
-    pub fn fault(&self, floor_bytes: Option<u64>) -> Option<DiskShortage> {
-        let default = MIN_FREE_BYTES.min(self.total_bytes / DEFAULT_SHARE);
-        let floor_bytes = floor_bytes.unwrap_or(default);
+    pub fn shortage(&self, min_free_bytes: Option<u64>) -> Option<DiskShortage> {
+        let default = MIN_FREE_BYTES.min(self.total_bytes / DEFAULT_DIVISOR);
+        let min_free_bytes = min_free_bytes.unwrap_or(default);
         if self.is_read_only {
             Some(DiskShortage::ReadOnly)
-        } else if self.free_bytes < floor_bytes {
-            Some(DiskShortage::BelowFloor { floor_bytes })
-        } else if floor_bytes > 0 && self.free_inodes.is_some_and(|free| free < FREE_INODES_MIN) {
+        } else if self.free_bytes < min_free_bytes {
+            Some(DiskShortage::LowSpace { min_free_bytes })
+        } else if min_free_bytes > 0 && self.free_inodes.is_some_and(|free| free < FREE_INODES_MIN)
+        {
             Some(DiskShortage::NoInodes)
         } else {
             None
         }
     }
 
-    /// The bytes of caches to evict: up to twice the floor, so that the next step does not cross
+    /// The bytes of caches to evict: up to twice the minimum, so that the next step does not cross
     /// it again.
-    pub fn bytes_to_evict(&self, fault: DiskShortage) -> u64 {
-        match fault {
-            DiskShortage::BelowFloor { floor_bytes } => {
-                floor_bytes.saturating_mul(2).saturating_sub(self.free_bytes)
+    pub fn bytes_to_evict(&self, shortage: DiskShortage) -> u64 {
+        match shortage {
+            DiskShortage::LowSpace { min_free_bytes } => {
+                min_free_bytes.saturating_mul(2).saturating_sub(self.free_bytes)
             }
             DiskShortage::NoInodes => u64::MAX,
             DiskShortage::ReadOnly => 0,
@@ -65,22 +66,22 @@ mod tests {
     }
 
     #[test]
-    fn the_default_floor_suits_small_disks_and_nearly_full_large_ones() {
-        let below = |mb| Some(DiskShortage::BelowFloor { floor_bytes: mb * MB });
-        assert_eq!(disk(300, 1_000_000).fault(None), None);
-        assert_eq!(disk(249, 1_000_000).fault(None), below(250));
-        assert_eq!(disk(1, 20).fault(None), None);
-        assert_eq!(disk(0, 20).fault(None), below(1));
-        assert_eq!(disk(0, 0).fault(None), None, "some file systems report no size");
-        assert_eq!(disk(300, 1_000).fault(Some(400 * MB)), below(400));
-        assert_eq!(disk(0, 1_000).fault(Some(0)), None);
+    fn the_default_minimum_scales_down_for_small_disks() {
+        let below = |mb| Some(DiskShortage::LowSpace { min_free_bytes: mb * MB });
+        assert_eq!(disk(300, 1_000_000).shortage(None), None);
+        assert_eq!(disk(249, 1_000_000).shortage(None), below(250));
+        assert_eq!(disk(1, 20).shortage(None), None);
+        assert_eq!(disk(0, 20).shortage(None), below(1));
+        assert_eq!(disk(0, 0).shortage(None), None, "some file systems report no size");
+        assert_eq!(disk(300, 1_000).shortage(Some(400 * MB)), below(400));
+        assert_eq!(disk(0, 1_000).shortage(Some(0)), None);
     }
 
     #[test]
-    fn free_bytes_are_of_no_use_if_no_file_can_be_made() {
+    fn exhausted_inodes_and_read_only_disks_are_shortages() {
         let without_inodes = DiskSpace { free_inodes: Some(3), ..disk(900, 1_000) };
-        assert_eq!(without_inodes.fault(None), Some(DiskShortage::NoInodes));
+        assert_eq!(without_inodes.shortage(None), Some(DiskShortage::NoInodes));
         let read_only = DiskSpace { is_read_only: true, ..disk(900, 1_000) };
-        assert_eq!(read_only.fault(None), Some(DiskShortage::ReadOnly));
+        assert_eq!(read_only.shortage(None), Some(DiskShortage::ReadOnly));
     }
 }

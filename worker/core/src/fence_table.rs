@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, RunNo};
-use dagmar_common::lease::{HeldAs, Outcome, TrialName};
+use dagmar_common::lease::{LeaseState, Outcome, TrialName};
 use dagmar_common::time::WallTime;
 
-use crate::io::Stop;
+use crate::io::StopCause;
 
 /// The identity of a trial across its attempts. Two fences with the same key never run at once.
 ///
@@ -26,7 +26,7 @@ impl TrialKey {
         TrialKey { path_hash: path.bytes().fold(seed, mix), run, path }
     }
 
-    pub fn of(name: &TrialName) -> Self {
+    pub fn from_name(name: &TrialName) -> Self {
         TrialKey::new(name.run, name.path.clone())
     }
 }
@@ -34,13 +34,13 @@ impl TrialKey {
 /// The state of one fence: `Queued → Running → Finished | Gone`, or `Queued → Gone`. A no-op is
 /// `NoOp` from the start.
 #[derive(Debug)]
-pub(crate) enum Phase {
+pub(crate) enum LeasePhase {
     Queued,
     /// The executor has the trial; its process runs, or waits for CPUs.
     Running {
         /// None until the executor reports the start of the process.
-        began: Option<WallTime>,
-        stopping: Option<Stop>,
+        started_at: Option<WallTime>,
+        stopping: Option<StopCause>,
     },
     /// The outcome is kept until the leader has answered it.
     Finished(Box<Outcome>),
@@ -54,20 +54,20 @@ pub(crate) enum Phase {
     NotStaged(Box<str>),
 }
 
-impl Phase {
-    pub const DISPATCHED: Phase = Phase::Running { began: None, stopping: None };
+impl LeasePhase {
+    pub const DISPATCHED: LeasePhase = LeasePhase::Running { started_at: None, stopping: None };
 
     /// Whether only the leader's answer is missing.
-    pub fn is_over(&self) -> bool {
-        !matches!(self, Phase::Queued | Phase::Running { .. })
+    pub fn has_ended(&self) -> bool {
+        !matches!(self, LeasePhase::Queued | LeasePhase::Running { .. })
     }
 
-    pub fn as_held(&self) -> HeldAs {
+    pub fn as_held(&self) -> LeaseState {
         match self {
-            Phase::Queued => HeldAs::Queued,
-            Phase::Running { .. } => HeldAs::Running,
-            Phase::Finished(_) | Phase::NoOp(_) => HeldAs::Finished,
-            Phase::Gone { .. } | Phase::NotStaged(_) => HeldAs::Gone,
+            LeasePhase::Queued => LeaseState::Queued,
+            LeasePhase::Running { .. } => LeaseState::Running,
+            LeasePhase::Finished(_) | LeasePhase::NoOp(_) => LeaseState::Finished,
+            LeasePhase::Gone { .. } | LeasePhase::NotStaged(_) => LeaseState::Gone,
         }
     }
 }
@@ -80,17 +80,17 @@ pub(crate) struct Lease {
     /// The trial's start has been reported on this stream, and its end has not.
     pub start_reported: bool,
     /// The executor was asked to run the trial, so the disk may hold records of it.
-    pub recorded: bool,
-    pub phase: Phase,
+    pub is_recorded: bool,
+    pub phase: LeasePhase,
 }
 
 impl Lease {
-    pub fn new(trial: Option<TrialKey>, cpu_millis: u32, phase: Phase) -> Self {
-        Lease { trial, cpu_millis, start_reported: false, recorded: false, phase }
+    pub fn new(trial: Option<TrialKey>, cpu_millis: u32, phase: LeasePhase) -> Self {
+        Lease { trial, cpu_millis, start_reported: false, is_recorded: false, phase }
     }
 
     pub fn is_running(&self) -> bool {
-        matches!(self.phase, Phase::Running { .. })
+        matches!(self.phase, LeasePhase::Running { .. })
     }
 }
 
@@ -110,7 +110,7 @@ pub enum RecoveredState {
     /// The supervisor is still running the process. It also remembers why it is stopping it: the
     /// daemon that requested the stop may be gone, and such a process yields no outcome.
     Running {
-        stopping: Option<Stop>,
+        stopping: Option<StopCause>,
     },
     Finished(Outcome),
     /// A start record without an exit record, and no process.
@@ -150,13 +150,13 @@ impl FenceTable {
 
     /// Adds a fence. Returns false, and changes nothing, if the table has it already.
     pub fn insert(&mut self, fence: Fence, lease: Lease) -> bool {
-        let std::collections::btree_map::Entry::Vacant(place) = self.leases.entry(fence) else {
+        let std::collections::btree_map::Entry::Vacant(slot) = self.leases.entry(fence) else {
             return false;
         };
         if let Some(trial) = &lease.trial {
             self.trials.insert((trial.clone(), fence));
         }
-        place.insert(lease);
+        slot.insert(lease);
         true
     }
 
@@ -177,7 +177,7 @@ impl FenceTable {
     }
 
     /// The fence of `trial` whose process may still run on this host.
-    pub fn running_of(&self, trial: &TrialKey) -> Option<Fence> {
+    pub fn running_fence(&self, trial: &TrialKey) -> Option<Fence> {
         self.fences_of(trial).find(|fence| self.get(*fence).is_some_and(Lease::is_running))
     }
 
@@ -186,7 +186,8 @@ impl FenceTable {
             let listed =
                 lease.trial.as_ref().map(|trial| self.trials.contains(&(trial.clone(), *fence)));
             assert_ne!(listed, Some(false), "fence {fence} is not under its trial");
-            let needs_trial = matches!(lease.phase, Phase::Queued | Phase::Running { .. });
+            let needs_trial =
+                matches!(lease.phase, LeasePhase::Queued | LeasePhase::Running { .. });
             assert!(listed.is_some() || !needs_trial, "fence {fence} has no trial");
         }
         let with_trial = self.leases.values().filter(|lease| lease.trial.is_some()).count();

@@ -1,17 +1,17 @@
 //! The inputs and outputs through which a driver runs the agent.
 
 use dagmar_common::ids::{Fence, Session, StreamNo};
-use dagmar_common::lease::{FromWorker, Outcome, Sequenced, Start, ToWorker};
+use dagmar_common::lease::{FromWorker, Outcome, Sequenced, StartTrial, ToWorker};
 use dagmar_common::time::{BootTime, WallTime};
 
 /// An event that the driver reports to its agent. The time is passed with each turn.
 #[derive(Debug)]
 pub enum AgentInput {
-    /// A stream to a leader is open. `born_ready` is set when the worker lives in the process of
+    /// A stream to a leader is open. `local_session` is set when the worker lives in the process of
     /// its only coordinator: the first log entry holds its hello and this session.
     Connected {
         stream: StreamNo,
-        born_ready: Option<Session>,
+        local_session: Option<Session>,
     },
     Disconnected {
         stream: StreamNo,
@@ -27,7 +27,7 @@ pub enum AgentInput {
     /// The process ended, ran into its time limit, or could not be started. The agent decides
     /// whether the outcome counts as cancelled.
     ProcessEnded(Outcome),
-    /// The trial never ran, because it was taken back or the host lacks processes.
+    /// The trial never ran, because it was recalled or the host lacks processes.
     ProcessNotStarted {
         fence: Fence,
     },
@@ -38,16 +38,16 @@ pub enum AgentInput {
     },
     /// The result of a periodic check: why this host cannot run trials, or None.
     HealthChecked {
-        fault: Option<String>,
+        unhealthy_reason: Option<String>,
     },
-    /// The process group is gone because we stopped it, so there is not an outcome.
+    /// The process group is gone because we stopped it, so there is no outcome.
     ProcessStopped {
         fence: Fence,
     },
     /// This process is about to exit: unstarted and newly granted trials are returned.
-    Leaving,
-    /// This process takes no more trials, and ends when all that it has are over.
-    Retiring,
+    ShutDown,
+    /// This process takes no more trials, and exits when its trials have ended.
+    Drain,
 }
 
 /// An action that the driver carries out for its agent, in order.
@@ -60,23 +60,23 @@ pub enum AgentOutput {
     /// Close this stream and look for the leader among all members, the last one included.
     Close {
         stream: StreamNo,
-        why: Leaving,
+        reason: DisconnectReason,
     },
     /// Record the start, then start the process. Answered by `ProcessStarted`, `ProcessEnded`,
     /// `ProcessNotStarted` or `StagingFailed`.
-    Run(Start),
+    Run(StartTrial),
     /// Send TERM to the group, and KILL after the grace period. Answered by `ProcessEnded` or
     /// `ProcessStopped`.
     Stop {
         fence: Fence,
-        why: Stop,
+        reason: StopCause,
     },
-    /// Take these trials back from the supervisor if they have not started. Answered by
+    /// Recall these trials from the supervisor if they have not started. Answered by
     /// `ProcessNotStarted`, or not at all.
-    TakeBack(Vec<Fence>),
+    Recall(Vec<Fence>),
     /// Exclusive processes must end at this time, which each acknowledged heartbeat moves on. The
     /// supervisor enforces it, because it outlives this daemon.
-    Deadline(BootTime),
+    ExclusiveDeadline(BootTime),
     /// The leader has answered these fences; their records can be deleted.
     Forget(Vec<Fence>),
     /// The leader knows a newer incarnation of this worker, and the fence table is empty: join
@@ -86,24 +86,24 @@ pub enum AgentOutput {
 
 /// The reason for closing a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaving {
+pub enum DisconnectReason {
     /// A message is missing or out of place.
     OutOfOrder,
     /// The leader acknowledged nothing for too long.
     Silent,
     /// The driver opened another stream.
     Replaced,
-    /// The worker is retiring; its next hello offers no CPUs.
-    Retires,
+    /// The worker is draining; its next hello offers no CPUs.
+    Draining,
     /// The next hello reports a change of health.
     HealthChanged,
 }
 
 /// The reason for stopping a process; it decides what is reported when the process is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stop {
+pub enum StopCause {
     /// The run was cancelled; the outcome says so.
     Cancelled,
-    /// The worker lost the lease; there is not an outcome.
+    /// The worker lost the lease; there is no outcome.
     NotLeased,
 }

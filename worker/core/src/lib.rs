@@ -7,10 +7,10 @@ mod fence_table;
 mod io;
 mod stream;
 
-pub use agent::{Agent, Identity};
+pub use agent::{Agent, WorkerIdentity};
 pub use disk::{DiskShortage, DiskSpace};
 pub use fence_table::{RecoveredLease, RecoveredState};
-pub use io::{AgentInput, AgentOutput, Leaving, Stop};
+pub use io::{AgentInput, AgentOutput, DisconnectReason, StopCause};
 
 #[cfg(test)]
 mod tests;

@@ -17,44 +17,44 @@ pub(crate) struct Stream {
     received: u64,
     sent: u64,
     /// The time of the last acknowledgement from the leader.
-    last_heard: BootTime,
+    last_contact: BootTime,
     next_heartbeat: BootTime,
     /// The XOR of the hashes of all fences that were reported as started and not as ended.
-    begun_sum: u64,
+    started_checksum: u64,
     /// Unacknowledged heartbeats: number and time of sending.
     heartbeats: VecDeque<(u64, BootTime)>,
 }
 
 impl Stream {
-    pub fn open(number: StreamNo, born_ready: Option<Session>, now: BootTime) -> Self {
-        let (session, next_heartbeat) = (born_ready, now + WORKER_HEARTBEAT_INTERVAL);
+    pub fn open(number: StreamNo, local_session: Option<Session>, now: BootTime) -> Self {
+        let (session, next_heartbeat) = (local_session, now + WORKER_HEARTBEAT_INTERVAL);
         Stream {
             number,
             session,
             received: 0,
             sent: 0,
-            last_heard: now,
+            last_contact: now,
             next_heartbeat,
-            begun_sum: 0,
+            started_checksum: 0,
             heartbeats: VecDeque::new(),
         }
     }
 
-    pub fn is_answered(&self) -> bool {
+    pub fn is_established(&self) -> bool {
         self.session.is_some()
     }
 
     /// Records the session. A heartbeat is due at once, because the answer may have come late and
     /// the leader counts the silence since its own start.
-    pub fn answered(&mut self, session: Session, now: BootTime) {
+    pub fn establish(&mut self, session: Session, now: BootTime) {
         self.session = Some(session);
-        self.last_heard = now;
+        self.last_contact = now;
         self.next_heartbeat = now;
     }
 
     /// Returns when the acknowledged heartbeat was sent; None for a number that was never sent.
-    pub fn acknowledged(&mut self, number: u64, now: BootTime) -> Option<BootTime> {
-        self.last_heard = now;
+    pub fn on_heartbeat_ack(&mut self, number: u64, now: BootTime) -> Option<BootTime> {
+        self.last_contact = now;
         while let Some((sent, at)) = self.heartbeats.front().copied()
             && sent <= number
         {
@@ -68,45 +68,46 @@ impl Stream {
 
     /// Checks the number of a message. Returns false if a message was lost or is out of place;
     /// the stream must then be closed.
-    pub fn receives(&mut self, message: &Sequenced<ToWorker>) -> bool {
-        let next = message.number == self.received + 1;
-        let answer = matches!(message.message, ToWorker::HelloAnswer(_));
-        self.received = message.number;
-        next && answer != self.is_answered()
+    pub fn check_sequence(&mut self, message: &Sequenced<ToWorker>) -> bool {
+        let is_next = message.sequence == self.received + 1;
+        let is_hello_response = matches!(message.message, ToWorker::HelloResponse(_));
+        self.received = message.sequence;
+        is_next && is_hello_response != self.is_established()
     }
 
     pub fn send(&mut self, message: FromWorker, out: &mut Vec<AgentOutput>) {
         if !matches!(message, FromWorker::Hello(_)) {
             self.sent += 1;
         }
-        let message = Sequenced { number: self.sent, message };
+        let message = Sequenced { sequence: self.sent, message };
         out.push(AgentOutput::Send { stream: self.number, message });
     }
 
     /// Adds a fence to the sum of started trials, or removes it.
-    pub fn toggle_begun(&mut self, fence: Fence) {
-        self.begun_sum ^= fence.hash();
+    pub fn toggle_started(&mut self, fence: Fence) {
+        self.started_checksum ^= fence.hash();
     }
 
-    pub fn is_silent(&self, now: BootTime) -> bool {
-        now >= self.last_heard + LEADER_SILENCE_TIMEOUT
+    pub fn has_timed_out(&self, now: BootTime) -> bool {
+        now >= self.last_contact + LEADER_SILENCE_TIMEOUT
     }
 
     pub fn send_heartbeat_if_due(&mut self, now: BootTime, out: &mut Vec<AgentOutput>) {
-        if self.is_answered() && now >= self.next_heartbeat {
+        if self.is_established() && now >= self.next_heartbeat {
             self.next_heartbeat = now + WORKER_HEARTBEAT_INTERVAL;
-            let (received, sent, begun_sum) = (self.received, self.sent, self.begun_sum);
-            self.send(FromWorker::Heartbeat(Heartbeat { received, sent, begun_sum }), out);
+            let (received, sent, started_checksum) =
+                (self.received, self.sent, self.started_checksum);
+            self.send(FromWorker::Heartbeat(Heartbeat { received, sent, started_checksum }), out);
             self.heartbeats.push_back((self.sent, now));
         }
     }
 
-    pub fn wakes_at(&self) -> BootTime {
-        let silent = self.last_heard + LEADER_SILENCE_TIMEOUT;
-        if self.is_answered() { silent.min(self.next_heartbeat) } else { silent }
+    pub fn next_wakeup(&self) -> BootTime {
+        let timeout_at = self.last_contact + LEADER_SILENCE_TIMEOUT;
+        if self.is_established() { timeout_at.min(self.next_heartbeat) } else { timeout_at }
     }
 
-    pub fn check(&self, begun_sum: u64) {
-        assert_eq!(self.begun_sum, begun_sum, "the sum of fences told as begun");
+    pub fn check(&self, started_checksum: u64) {
+        assert_eq!(self.started_checksum, started_checksum, "the checksum of started fences");
     }
 }

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType};
-use dagmar_common::code;
+use dagmar_common::code_identity;
 use dagmar_integrations::container_engine;
-use dagmar_supervisor::environment::{FENCE_NAME, MARK_NAME};
+use dagmar_supervisor::environment::{FENCE_VARIABLE, MARK_VARIABLE};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::engine::{Engine, engine_message};
 use super::images;
 use super::reaper::Reaper;
 use super::spec::ContainerSpec;
-use super::terminal::{Terminal, forward_stdin};
+use super::terminal::{RawTerminal, forward_stdin};
 use crate::task::{exports, outputs, variables};
 
 /// Variables that name the trial's files to mount read-only.
@@ -34,52 +34,53 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The CPU scheduler period to which the container's quota refers.
 const PERIOD_US: i64 = 100_000;
 
-/// Runs the command line `words` in the specified container and returns its exit code.
-pub async fn run(spec: &ContainerSpec, words: Vec<String>) -> Result<u8, String> {
+/// Runs the command line `argv` in the specified container and returns its exit code.
+pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> {
     let engine = Engine::connect().await?;
-    let image = images::choose(&engine, spec).await?;
+    let image = images::resolve(&engine, spec).await?;
     let id = image.id.clone().unwrap_or_else(|| spec.image.clone());
     let user = match rustix::process::geteuid() {
         user if !user.is_root() && engine.is_rootless().await => "0:0".to_owned(),
         user => format!("{}:{}", user.as_raw(), rustix::process::getegid().as_raw()),
     };
     let variable = |name| env::var(name).unwrap_or_default();
-    let mark: String = variable(MARK_NAME).chars().take(8).collect();
-    let name = format!("dagmar-{mark}-{}", variable(FENCE_NAME));
+    let mark: String = variable(MARK_VARIABLE).chars().take(8).collect();
+    let name = format!("dagmar-{mark}-{}", variable(FENCE_VARIABLE));
 
     // Handle SIGTERM from here on, so that a started container gets time to exit.
-    let cannot_listen = |error| format!("no signal handler: {error}");
-    let mut stop = signal(SignalKind::terminate()).map_err(cannot_listen)?;
+    let signal_error = |error| format!("no signal handler: {error}");
+    let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
     let parent = rustix::process::getppid();
     let reaper = Reaper::start(&name).map_err(|error| format!("no keeper for it: {error}"))?;
-    let (reads, terminal) =
-        (spec.tools.is_some(), spec.tools.as_ref().and_then(|_| Terminal::take()));
-    let body = body(spec, &id, &user, words).map_err(|error| format!("its files: {error}"))?;
+    let (attach_stdin, terminal) =
+        (spec.tools.is_some(), spec.tools.as_ref().and_then(|_| RawTerminal::enable()));
+    let body =
+        create_body(spec, &id, &user, argv).map_err(|error| format!("its files: {error}"))?;
     let body = ContainerCreateBody { tty: Some(terminal.is_some()), ..body };
-    let refused = |error| engine_message(&error);
-    engine.create(&name, body).await.map_err(refused)?;
-    let attached = engine.start(&name, reads).await.map_err(refused)?;
-    if reads {
+    let to_message = |error| engine_message(&error);
+    engine.create(&name, body).await.map_err(to_message)?;
+    let attached = engine.start(&name, attach_stdin).await.map_err(to_message)?;
+    if attach_stdin {
         tokio::spawn(forward_stdin(attached.input));
     }
     let mut size = None;
-    let mut ended = Box::pin(engine.follow(&name, attached.output));
+    let mut exited = Box::pin(engine.follow(&name, attached.output));
     let code = loop {
-        let now = terminal.as_ref().and_then(Terminal::size);
-        if let Some(now) = now.filter(|_| size != now) {
-            engine.resize(&name, now).await;
-            size = Some(now);
+        let current_size = terminal.as_ref().and_then(RawTerminal::size);
+        if let Some(current_size) = current_size.filter(|_| size != current_size) {
+            engine.resize(&name, current_size).await;
+            size = Some(current_size);
         }
         tokio::select! {
-            code = &mut ended => break code.map_err(refused)?,
-            _ = stop.recv() => engine.terminate(&name).await,
+            code = &mut exited => break code.map_err(to_message)?,
+            _ = sigterm.recv() => engine.terminate(&name).await,
             // Without a supervisor the trial has no outcome; the reaper removes the container.
             () = tokio::time::sleep(POLL_INTERVAL) => if rustix::process::getppid() != parent {
                 return Err("its supervisor is gone".to_owned());
             }
         }
     };
-    let was_oom_killed = code != 0 && engine.is_out_of_memory(&name).await;
+    let was_oom_killed = code != 0 && engine.was_oom_killed(&name).await;
     if was_oom_killed {
         let limit_mib = spec.memory >> 20;
         eprintln!(
@@ -89,26 +90,29 @@ pub async fn run(spec: &ContainerSpec, words: Vec<String>) -> Result<u8, String>
     engine.remove(&name).await;
     reaper.release();
     let digest = container_engine::digests(image).into_iter().next().unwrap_or(id);
-    outputs::add(Path::new(&variable(OUTPUT)), &code::output(code::IMAGE, &digest))
-        .and_then(|()| {
-            if was_oom_killed {
-                outputs::add(
-                    Path::new(&variable(OUTPUT)),
-                    &code::output(code::OUT_OF_MEMORY, "killed"),
-                )
-            } else {
-                Ok(())
-            }
-        })
-        .map_err(|error| format!("cannot note its image: {error}"))?;
+    outputs::append_identity(
+        Path::new(&variable(OUTPUT)),
+        &code_identity::output(code_identity::IMAGE, &digest),
+    )
+    .and_then(|()| {
+        if was_oom_killed {
+            outputs::append_identity(
+                Path::new(&variable(OUTPUT)),
+                &code_identity::output(code_identity::OUT_OF_MEMORY, "killed"),
+            )
+        } else {
+            Ok(())
+        }
+    })
+    .map_err(|error| format!("cannot note its image: {error}"))?;
     Ok(u8::try_from(code).unwrap_or(u8::MAX))
 }
 
-fn body(
+fn create_body(
     spec: &ContainerSpec,
     image: &str,
     user: &str,
-    words: Vec<String>,
+    argv: Vec<String>,
 ) -> std::io::Result<ContainerCreateBody> {
     let limits = HostConfig {
         // An init process forwards SIGTERM, which PID 1 would ignore without a handler.
@@ -127,7 +131,7 @@ fn body(
     Ok(ContainerCreateBody {
         image: Some(image.to_owned()),
         // The command replaces whatever the image would run.
-        entrypoint: Some(words),
+        entrypoint: Some(argv),
         env: Some(
             variables::of_step(&spec.variables)
                 .map(|(name, value)| format!("{name}={value}"))
@@ -167,8 +171,8 @@ fn mounts(spec: &ContainerSpec) -> std::io::Result<Vec<Mount>> {
             Mount { source: Some("/dev/null".to_owned()), ..bind(path, true) }
         }
     }));
-    let read = INPUT_FILES.iter().filter_map(env::var_os).map(PathBuf::from);
-    mounts.extend(read.map(|path| bind(&path, true)));
+    let inputs = INPUT_FILES.iter().filter_map(env::var_os).map(PathBuf::from);
+    mounts.extend(inputs.map(|path| bind(&path, true)));
     if let Some(objects) = env::var_os(OBJECTS).map(PathBuf::from) {
         if spec.puts_objects {
             fs::create_dir_all(&objects)?;
@@ -178,7 +182,7 @@ fn mounts(spec: &ContainerSpec) -> std::io::Result<Vec<Mount>> {
     if let Some(output) = env::var_os(OUTPUT).map(PathBuf::from) {
         // The engine mounts only what exists.
         OpenOptions::new().append(true).create(true).open(&output)?;
-        let exports = exports::file(&output);
+        let exports = exports::exports_path(&output);
         mounts.extend(exports.exists().then(|| bind(&exports, false)));
         mounts.push(bind(&output, false));
     }

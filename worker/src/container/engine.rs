@@ -37,10 +37,10 @@ impl Engine {
     }
 
     /// Finds an image, and pulls it first if this machine does not have it.
-    pub async fn image(&self, name: &str) -> Result<ImageInspect, String> {
+    pub async fn ensure_image(&self, name: &str) -> Result<ImageInspect, String> {
         match self.0.inspect_image(name).await {
             Err(Error::DockerResponseServerError { status_code: NOT_FOUND, .. }) => {}
-            found => return found.map_err(|error| engine_message(&error)),
+            result => return result.map_err(|error| engine_message(&error)),
         }
         self.pull(name).await?;
         self.0.inspect_image(name).await.map_err(|error| engine_message(&error))
@@ -65,10 +65,10 @@ impl Engine {
                 format!("the image `{name}` cannot be pulled: {}", engine_message(&error))
             })?;
             let detail = progress.progress_detail.unwrap_or_default();
-            if let (Some(layer), Some(done), Some(all)) =
+            if let (Some(layer), Some(done), Some(total)) =
                 (progress.id, detail.current, detail.total)
             {
-                layers.insert(layer, (done, all));
+                layers.insert(layer, (done, total));
             }
             if last_report.elapsed() >= PROGRESS_INTERVAL {
                 last_report = Instant::now();
@@ -84,10 +84,14 @@ impl Engine {
         self.0.create_container(Some(options), body).await.map(|_| ())
     }
 
-    /// Starts a container and attaches to all of its output, and to its input if `reads` is set.
-    pub async fn start(&self, name: &str, reads: bool) -> Result<AttachContainerResults, Error> {
+    /// Starts a container and attaches to all of its output, and to its input if `attach_stdin` is set.
+    pub async fn start(
+        &self,
+        name: &str,
+        attach_stdin: bool,
+    ) -> Result<AttachContainerResults, Error> {
         let options = AttachContainerOptionsBuilder::default();
-        let options = options.stream(true).stdin(reads).stdout(true).stderr(true).build();
+        let options = options.stream(true).stdin(attach_stdin).stdout(true).stderr(true).build();
         let attached = self.0.attach_container(name, Some(options)).await?;
         self.0.start_container(name, None::<StartContainerOptions>).await?;
         Ok(attached)
@@ -113,7 +117,7 @@ impl Engine {
         }
         let mut waiting = Box::pin(self.0.wait_container(name, None::<WaitContainerOptions>));
         match waiting.next().await {
-            Some(Ok(ended)) => Ok(ended.status_code),
+            Some(Ok(response)) => Ok(response.status_code),
             Some(Err(Error::DockerContainerWaitError { code, .. })) => Ok(code),
             Some(Err(error)) => Err(error),
             None => Err(Error::RequestTimeoutError),
@@ -134,9 +138,9 @@ impl Engine {
     }
 
     /// Whether a container was killed because it used more memory than it may.
-    pub async fn is_out_of_memory(&self, name: &str) -> bool {
-        let found = self.0.inspect_container(name, None).await;
-        let state = found.ok().and_then(|found| found.state);
+    pub async fn was_oom_killed(&self, name: &str) -> bool {
+        let details = self.0.inspect_container(name, None).await;
+        let state = details.ok().and_then(|details| details.state);
         state.and_then(|state| state.oom_killed) == Some(true)
     }
 

@@ -15,18 +15,18 @@ pub fn local_image_digests(name: &str) -> Vec<String> {
 }
 
 /// The image of the earlier run if it is still available, else the one that the step names.
-pub(super) async fn choose(engine: &Engine, spec: &ContainerSpec) -> Result<ImageInspect, String> {
-    if let Some(earlier) = &spec.earlier_image {
-        let found = if earlier.contains('@') {
-            engine.image(earlier).await.ok()
+pub(super) async fn resolve(engine: &Engine, spec: &ContainerSpec) -> Result<ImageInspect, String> {
+    if let Some(recorded) = &spec.recorded_image {
+        let found = if recorded.contains('@') {
+            engine.ensure_image(recorded).await.ok()
         } else {
             // The image was never pushed to a registry.
-            engine.local_image(earlier).await
+            engine.local_image(recorded).await
         };
         match found {
             Some(image) => return Ok(image),
-            None => eprintln!("dagmar: the image {earlier} is gone; takes today's {}", spec.image),
+            None => eprintln!("dagmar: the image {recorded} is gone; takes today's {}", spec.image),
         }
     }
-    engine.image(&spec.image).await
+    engine.ensure_image(&spec.image).await
 }

@@ -19,26 +19,27 @@ use std::process::ExitCode;
 pub use images::local_image_digests;
 pub use spec::{ContainerExecutor, ContainerSpec};
 
-use crate::executor::NOT_STARTED;
+use crate::executor::LAUNCH_FAILED_EXIT_CODE;
 
 /// The first argument that makes a program the client of a container.
 pub const ARGUMENT: &str = "__container";
 
 /// Starts bash if the image has it, else sh. `$0` is the directory of the `step` program.
-const SHELL: &str = r#"
+const SHELL_SCRIPT: &str = r#"
 PATH="$0:$PATH"; export PATH
 if command -v bash >/dev/null 2>&1; then exec bash; else exec sh; fi"#;
 
 /// Returns the command line of a shell in a step's container, and the step's command inside it.
-/// None if `words`, the step's command line, starts no container. `tools` is the directory of the
+/// None if `argv`, the step's command line, starts no container. `tools` is the directory of the
 /// `step` program.
-pub fn shell(words: &[String], tools: &Path) -> Option<(Vec<String>, Vec<String>)> {
-    let [_, argument, spec, command @ ..] = words else { return None };
+pub fn shell_command(argv: &[String], tools: &Path) -> Option<(Vec<String>, Vec<String>)> {
+    let [_, argument, spec, command @ ..] = argv else { return None };
     let spec: ContainerSpec = serde_json::from_str(spec).ok().filter(|_| argument == ARGUMENT)?;
     let spec = ContainerSpec { tools: Some(tools.to_owned()), ..spec };
-    let folder = tools.to_string_lossy().into_owned();
-    let inside = ["/bin/sh", "-c", SHELL].map(str::to_owned).into_iter().chain([folder]);
-    Some((spec.words().into_iter().chain(inside).collect(), command.to_vec()))
+    let tools_dir = tools.to_string_lossy().into_owned();
+    let shell_argv =
+        ["/bin/sh", "-c", SHELL_SCRIPT].map(str::to_owned).into_iter().chain([tools_dir]);
+    Some((spec.argv_prefix().into_iter().chain(shell_argv).collect(), command.to_vec()))
 }
 
 /// Runs the client of a container, or its reaper.
@@ -55,18 +56,18 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         runtime.block_on(reaper::reap(&name.to_string_lossy()));
         return ExitCode::SUCCESS;
     }
-    let words = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
-    let done = match serde_json::from_str(&first) {
-        Ok(spec) => runtime.block_on(client::run(&spec, words)),
+    let argv = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
+    let result = match serde_json::from_str(&first) {
+        Ok(spec) => runtime.block_on(client::run(&spec, argv)),
         Err(error) => Err(format!("its order cannot be read: {error}")),
     };
-    match done {
+    match result {
         Ok(code) => ExitCode::from(code),
-        Err(why) => fail(&why),
+        Err(reason) => fail(&reason),
     }
 }
 
-fn fail(why: &str) -> ExitCode {
-    eprintln!("dagmar: no container for this step: {why}");
-    ExitCode::from(NOT_STARTED)
+fn fail(reason: &str) -> ExitCode {
+    eprintln!("dagmar: no container for this step: {reason}");
+    ExitCode::from(LAUNCH_FAILED_EXIT_CODE)
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::code::EARLIER_IMAGE;
-use dagmar_common::data::is_object;
+use dagmar_common::artifact::is_object;
+use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
 use serde::{Deserialize, Serialize};
 
 use super::ARGUMENT;
 use crate::executor::{Executor, TaskLaunch};
-use crate::stages::directory_of;
+use crate::stages::task_directory;
 use crate::task::variables;
 
 /// The name prefix of Dagmar's state directories.
@@ -21,7 +21,7 @@ const STATE_PREFIX: &str = ".dagmar";
 pub struct ContainerSpec {
     pub image: String,
     /// The digest of the image that the step used in the run that is being repeated.
-    pub earlier_image: Option<String>,
+    pub recorded_image: Option<String>,
     /// The directory of the trial: the only one of the host that the container can change.
     pub project: PathBuf,
     pub working_dir: PathBuf,
@@ -45,19 +45,19 @@ pub struct ContainerExecutor;
 
 impl Executor for ContainerExecutor {
     fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String> {
-        ContainerSpec::of(launch).words().into()
+        ContainerSpec::for_launch(launch).argv_prefix().into()
     }
 }
 
 impl ContainerSpec {
-    fn of(TaskLaunch { task, project, library }: TaskLaunch<'_>) -> ContainerSpec {
-        let earlier = task.surroundings.env.iter().find(|(name, _)| name == EARLIER_IMAGE);
+    fn for_launch(TaskLaunch { task, project, library }: TaskLaunch<'_>) -> ContainerSpec {
+        let recorded = task.environment.env.iter().find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
         ContainerSpec {
-            image: task.surroundings.container.clone().unwrap_or_default(),
-            earlier_image: earlier.map(|(_, digest)| digest.clone()),
+            image: task.environment.container.clone().unwrap_or_default(),
+            recorded_image: recorded.map(|(_, digest)| digest.clone()),
             project: project.to_owned(),
-            working_dir: directory_of(task, project),
-            hidden: hidden(task, project),
+            working_dir: task_directory(task, project),
+            hidden: hidden_paths(task, project),
             library: library.to_owned(),
             tools: None,
             variables: variables::declared_by(task),
@@ -68,7 +68,7 @@ impl ContainerSpec {
     }
 
     /// The prefix of the client's command line; the task's command follows.
-    pub fn words(&self) -> [String; 3] {
+    pub fn argv_prefix(&self) -> [String; 3] {
         // The supervisor starts the client, so this resolves to the supervisor's binary.
         let program = "/proc/self/exe".to_owned();
         [program, ARGUMENT.to_owned(), serde_json::to_string(self).unwrap_or_default()]
@@ -76,8 +76,8 @@ impl ContainerSpec {
 }
 
 /// The paths to hide: Dagmar's state, with all runs of the project, and secret files.
-fn hidden(task: &Task, project: &Path) -> Vec<PathBuf> {
-    let others = task.secrets.others.iter().map(|(source, _)| source);
+fn hidden_paths(task: &Task, project: &Path) -> Vec<PathBuf> {
+    let others = task.secrets.other_sources.iter().map(|(source, _)| source);
     let secrets = std::iter::once(&task.secrets.source).chain(others).map(|source| match source {
         SecretSource::Dotenv { file } => file,
         SecretSource::Files { folder } => folder,
@@ -87,7 +87,7 @@ fn hidden(task: &Task, project: &Path) -> Vec<PathBuf> {
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     let state = names.filter(|name| name.starts_with(STATE_PREFIX)).map(|name| project.join(name));
     let root = fs::canonicalize(project).unwrap_or_default();
-    let inside = |path: PathBuf| {
+    let within_project = |path: PathBuf| {
         // A link may lead out of the project, where the container sees nothing.
         let resolved = fs::canonicalize(path).ok()?;
         let resolved =
@@ -95,7 +95,7 @@ fn hidden(task: &Task, project: &Path) -> Vec<PathBuf> {
         Some(project.join(resolved))
     };
     let secrets = secrets.filter(|name| !name.is_empty()).map(|name| project.join(name));
-    state.chain(secrets).filter_map(inside).collect()
+    state.chain(secrets).filter_map(within_project).collect()
 }
 
 #[cfg(test)]
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_finds_neither_the_state_of_dagmar_nor_secrets() {
+    fn state_directories_and_secret_files_are_hidden() {
         let directory = TempDir::new().unwrap();
         let project = directory.path();
         fs::create_dir_all(project.join(".dagmar/runs")).unwrap();
@@ -116,7 +116,7 @@ mod tests {
             let mut task = Task::default();
             task.secrets.source = SecretSource::Dotenv { file: file.to_owned() };
             let expected: Vec<_> = expected.iter().map(|name| project.join(name)).collect();
-            assert_eq!(hidden(&task, project), expected, "{file}");
+            assert_eq!(hidden_paths(&task, project), expected, "{file}");
         };
         check(".env", &[".dagmar", ".env"]);
         check("none", &[".dagmar"]);

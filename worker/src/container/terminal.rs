@@ -11,16 +11,16 @@ use tokio::sync::mpsc::unbounded_channel;
 const CHUNK_BYTES: usize = 4_096;
 
 /// A terminal in raw mode. Its settings are restored on drop.
-pub struct Terminal(Termios);
+pub struct RawTerminal(Termios);
 
-impl Terminal {
+impl RawTerminal {
     /// None if stdin is not a terminal.
-    pub fn take() -> Option<Terminal> {
-        let before = io::stdin().is_terminal().then(|| tcgetattr(io::stdin()).ok())??;
-        let mut raw = before.clone();
+    pub fn enable() -> Option<RawTerminal> {
+        let original = io::stdin().is_terminal().then(|| tcgetattr(io::stdin()).ok())??;
+        let mut raw = original.clone();
         raw.make_raw();
         tcsetattr(io::stdin(), OptionalActions::Now, &raw).ok()?;
-        Some(Terminal(before))
+        Some(RawTerminal(original))
     }
 
     /// The number of rows and of columns.
@@ -30,7 +30,7 @@ impl Terminal {
     }
 }
 
-impl Drop for Terminal {
+impl Drop for RawTerminal {
     fn drop(&mut self) {
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
@@ -38,19 +38,19 @@ impl Drop for Terminal {
 
 /// Forwards stdin to the container until EOF.
 pub async fn forward_stdin(mut input: Pin<Box<dyn AsyncWrite + Send>>) {
-    let (typed, mut pieces) = unbounded_channel();
+    let (sender, mut chunks) = unbounded_channel();
     let read = move || {
-        let mut piece = [0; CHUNK_BYTES];
-        while let Ok(length @ 1..) = io::stdin().read(&mut piece) {
-            if typed.send(piece[..length].to_vec()).is_err() {
+        let mut chunk = [0; CHUNK_BYTES];
+        while let Ok(length @ 1..) = io::stdin().read(&mut chunk) {
+            if sender.send(chunk[..length].to_vec()).is_err() {
                 return;
             }
         }
     };
     // The read blocks even after the container has exited, so the runtime must not wait for it.
     let _ = std::thread::Builder::new().name("typed".to_owned()).spawn(read);
-    while let Some(piece) = pieces.recv().await {
-        if input.write_all(&piece).await.is_err() || input.flush().await.is_err() {
+    while let Some(chunk) = chunks.recv().await {
+        if input.write_all(&chunk).await.is_err() || input.flush().await.is_err() {
             return;
         }
     }

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use dagmar_client::connection::{
-    self, CERTIFICATE, Certificate, Credentials, JoinToken, NewKey, Places, Token,
+    self, AddressList, CERTIFICATE_FILE, Credentials, JoinToken, LocalToken, MemberCertificate,
+    MemberKey,
 };
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
@@ -16,16 +17,21 @@ const TOKEN_HASH_EXTENSION: &str = "token";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Finds the credentials, and joins the cluster if a new token allows it.
-pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Credentials, Error> {
-    let path = data.join(CERTIFICATE);
-    let text = connection::named_file(named).map(|file| connection::read_text(&file));
+pub fn load_or_join(
+    endpoints: &AddressList,
+    token_file: Option<&Path>,
+    data_dir: &Path,
+) -> Result<Credentials, Error> {
+    let path = data_dir.join(CERTIFICATE_FILE);
+    let text =
+        connection::explicit_token_file(token_file).map(|file| connection::read_token_text(&file));
     let token = match &text {
         Some(Ok(text)) => JoinToken::parse(text).transpose(),
         _ => Ok(None),
     };
     if path.exists() {
         return Ok(match token {
-            Ok(Some(token)) if is_new(&token, &path)? => match join(places, &token, &path) {
+            Ok(Some(token)) if is_new(&token, &path)? => match join(endpoints, &token, &path) {
                 Err(error) if error.code == Code::Forbidden => {
                     tracing::warn!("{}\nthe certificate from before stays", error.report());
                     Credentials::Certificate(path)
@@ -36,13 +42,13 @@ pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Creden
         });
     }
     match (token?, text.transpose()?) {
-        (Some(token), _) => join(places, &token, &path),
-        (None, Some(text)) if places.first().is_loopback() => match Token::new(&text) {
+        (Some(token), _) => join(endpoints, &token, &path),
+        (None, Some(text)) if endpoints.first().is_loopback() => match LocalToken::new(&text) {
             Some(token) => Ok(Credentials::Token(token)),
             None => Err(Error::new(Code::Forbidden, "the token file holds no token")
                 .with_help("dagmar token create worker    on the coordinator's machine")),
         },
-        _ => retry_while_unreachable(places, || Token::find(&places.first(), None))
+        _ => retry_while_unreachable(endpoints, || LocalToken::find(&endpoints.first(), None))
             .map(Credentials::Token),
     }
 }
@@ -54,14 +60,15 @@ fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
         Ok(used) => Ok(used.trim() != token.hash().to_string()),
         // The certificate was issued elsewhere, or the worker died before it recorded the token.
         Err(_) => {
-            let certificate = Certificate::read(path)?;
-            Ok(certificate.facts.check(connection::now()).is_err() || !token.is_for(&certificate))
+            let certificate = MemberCertificate::read(path)?;
+            Ok(certificate.claims.check_expiry(connection::now()).is_err()
+                || !token.is_for(&certificate))
         }
     }
 }
 
 /// Exchanges the token for a certificate.
-fn join(places: &Places, token: &JoinToken, path: &Path) -> Result<Credentials, Error> {
+fn join(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Credentials, Error> {
     if token.role() != Some(Role::Worker) {
         return Err(Error::new(Code::Forbidden, "the token lets in no worker")
             .with_detail(
@@ -72,20 +79,20 @@ fn join(places: &Places, token: &JoinToken, path: &Path) -> Result<Credentials, 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|error| Error::new(Code::Internal, format!("cannot connect to join: {error}")))?;
-    let key = NewKey::generate()?;
-    let once = || runtime.block_on(connection::join(places, token, (&key, "worker"), path));
-    retry_while_unreachable(places, once)?;
-    connection::private_file(
+    let key = MemberKey::generate()?;
+    let attempt = || runtime.block_on(connection::join(endpoints, token, (&key, "worker"), path));
+    retry_while_unreachable(endpoints, attempt)?;
+    connection::write_private_file(
         &path.with_extension(TOKEN_HASH_EXTENSION),
         &token.hash().to_string(),
     )?;
-    tracing::info!(coordinator = %places, certificate = %path.display(), "has joined the cluster");
+    tracing::info!(coordinator = %endpoints, certificate = %path.display(), "has joined the cluster");
     Ok(Credentials::Certificate(path.to_owned()))
 }
 
 /// Retries while the coordinator is unreachable: it may start after its workers.
 fn retry_while_unreachable<T>(
-    places: &Places,
+    endpoints: &AddressList,
     attempt: impl Fn() -> Result<T, Error>,
 ) -> Result<T, Error> {
     let mut last_message = String::new();
@@ -96,20 +103,20 @@ fn retry_while_unreachable<T>(
                 if description != last_message {
                     tracing::warn!("{}\ntries again", error.report());
                     // Otherwise systemd would restart a service that waits for its coordinator.
-                    systemd::ready(format_args!("looks for {places}"));
+                    systemd::ready(format_args!("looks for {endpoints}"));
                     last_message = description;
                 }
                 std::thread::sleep(RETRY_DELAY);
             }
-            done => return done,
+            result => return result,
         }
     }
 }
 
 /// The id that the certificate gives to this worker.
-pub fn worker(credentials: &Credentials) -> Result<Option<WorkerId>, Error> {
+pub fn certified_worker_id(credentials: &Credentials) -> Result<Option<WorkerId>, Error> {
     let Credentials::Certificate(path) = credentials else { return Ok(None) };
-    let member = Certificate::read(path)?.facts.member;
+    let member = MemberCertificate::read(path)?.claims.member;
     let id = member.filter(|member| member.role == Role::Worker);
     let id = id.and_then(|member| u128::from_str_radix(&member.name, 16).ok());
     id.map(|id| Some(WorkerId(id))).ok_or_else(|| {

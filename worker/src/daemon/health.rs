@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use dagmar_common::graph::parse_bytes;
-use dagmar_common::lease::bounded_reason;
-use dagmar_common::record::words::format_bytes;
+use dagmar_common::lease::truncate_reason;
+use dagmar_common::record::display::format_bytes;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{DiskShortage, DiskSpace};
 use rustix::fs::{StatVfsMountFlags, statvfs};
@@ -13,20 +13,21 @@ use crate::driver::WorkerDriver;
 
 const CHECK_INTERVAL: Span = Span::from_secs(1);
 /// Directories in the data directory that grow with steps; each may be a mount of its own.
-const GROWING: [&str; 4] = ["workspaces", "blobs", "work", "logs"];
+const MONITORED_DIRS: [&str; 4] = ["workspaces", "blobs", "work", "logs"];
 
 pub struct HealthCheck {
     directories: Vec<PathBuf>,
-    floor_bytes: Option<u64>,
+    min_free_bytes: Option<u64>,
     next_check: BootTime,
     last_fault: Option<String>,
 }
 
 impl HealthCheck {
-    pub fn new(data: &Path, floor_bytes: Option<u64>) -> Self {
-        let directories = [data.to_owned()].into_iter().chain(GROWING.map(|name| data.join(name)));
+    pub fn new(data_dir: &Path, min_free_bytes: Option<u64>) -> Self {
+        let directories =
+            [data_dir.to_owned()].into_iter().chain(MONITORED_DIRS.map(|name| data_dir.join(name)));
         let directories = directories.collect();
-        HealthCheck { directories, floor_bytes, next_check: BootTime(0), last_fault: None }
+        HealthCheck { directories, min_free_bytes, next_check: BootTime(0), last_fault: None }
     }
 
     /// Checks the disks if that is due. Caches are evicted before the worker counts as unhealthy.
@@ -49,30 +50,30 @@ impl HealthCheck {
             }
             self.last_fault.clone_from(&fault);
         }
-        driver.health_checked(fault);
+        driver.report_health(fault);
     }
 
     fn find_fault(&self) -> Option<(&Path, DiskSpace, DiskShortage)> {
         self.directories.iter().find_map(|directory| {
             let space = measure(directory)?;
-            Some((directory.as_path(), space, space.fault(self.floor_bytes)?))
+            Some((directory.as_path(), space, space.shortage(self.min_free_bytes)?))
         })
     }
 }
 
 /// Reads the value of `--min-free-space`.
-pub fn parse_floor(text: &str) -> Result<u64, &'static str> {
+pub fn parse_min_free_space(text: &str) -> Result<u64, &'static str> {
     let bytes = if text == "0" { Some(0) } else { parse_bytes(text) };
     bytes.ok_or("a size has a unit, such as 500MB or 10GB; 0 turns the floor off")
 }
 
 fn measure(directory: &Path) -> Option<DiskSpace> {
-    let found = statvfs(directory).ok()?;
+    let stats = statvfs(directory).ok()?;
     Some(DiskSpace {
-        free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
-        total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
-        free_inodes: (found.f_files > 0).then_some(found.f_favail),
-        is_read_only: found.f_flag.contains(StatVfsMountFlags::RDONLY),
+        free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+        total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+        free_inodes: (stats.f_files > 0).then_some(stats.f_favail),
+        is_read_only: stats.f_flag.contains(StatVfsMountFlags::RDONLY),
     })
 }
 
@@ -80,15 +81,15 @@ fn measure(directory: &Path) -> Option<DiskSpace> {
 fn describe(directory: &Path, fault: DiskShortage) -> String {
     let directory = directory.display();
     let reason = match fault {
-        DiskShortage::BelowFloor { floor_bytes } => format!(
+        DiskShortage::LowSpace { min_free_bytes } => format!(
             "the disk of {directory} has less than {} free; free some space, or lower \
              --min-free-space",
-            format_bytes(floor_bytes)
+            format_bytes(min_free_bytes)
         ),
         DiskShortage::NoInodes => {
             format!("the disk of {directory} has no free inodes; remove files")
         }
         DiskShortage::ReadOnly => format!("the disk of {directory} is read-only"),
     };
-    bounded_reason(&reason).to_owned()
+    truncate_reason(&reason).to_owned()
 }

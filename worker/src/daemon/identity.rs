@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_common::envelope::{self, Kind};
+use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Incarnation, WorkerId};
 use dagmar_storage::files;
@@ -21,24 +21,24 @@ const ID_BYTES: usize = 16;
 /// Persists the next incarnation, and the worker id on first start. The id in a certificate takes
 /// precedence.
 pub fn next_incarnation(
-    data: &Path,
+    data_dir: &Path,
     lock: &File,
     certified: Option<WorkerId>,
 ) -> Result<(WorkerId, Incarnation), Error> {
-    files::remove_stale_temp_files(data);
-    let path = data.join(FILE);
-    let before = match fs::read(&path) {
-        Ok(bytes) => read(&bytes).map_err(|why| damaged(&path, &why))?,
+    files::remove_stale_temp_files(data_dir);
+    let path = data_dir.join(FILE);
+    let previous = match fs::read(&path) {
+        Ok(bytes) => decode(&bytes).map_err(|reason| damaged(&path, &reason))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => (random()?, 0),
         Err(error) => return Err(Error::storage("read", &path, &error)),
     };
-    let (id, number) = (certified.map_or(before.0, |id| id.0), before.1 + 1);
+    let (id, number) = (certified.map_or(previous.0, |id| id.0), previous.1 + 1);
     let mut bytes = Vec::new();
     let body = [&id.to_be_bytes()[..], &number.to_be_bytes()].concat();
-    envelope::seal_into(Kind::WorkerIdentity, VERSION, &body, &mut bytes);
+    envelope::seal_into(EnvelopeKind::WorkerIdentity, VERSION, &body, &mut bytes);
     files::replace_durably(&path, &bytes)?;
-    let epoch = records_epoch(data, lock, id);
-    let epoch = epoch.map_err(|error| Error::storage("write into", data, &error))?;
+    let epoch = records_epoch(data_dir, lock, id);
+    let epoch = epoch.map_err(|error| Error::storage("write into", data_dir, &error))?;
     let nonce = u64::from(epoch) << 32 | u64::from(random()? as u32);
     Ok((WorkerId(id), Incarnation { number, nonce }))
 }
@@ -46,37 +46,37 @@ pub fn next_incarnation(
 /// Identifies the series of incarnations whose records are complete. A new epoch starts when the
 /// host reboots, when the records are deleted, and in a copy of the directory, whose `lock` is a
 /// different file.
-fn records_epoch(data: &Path, lock: &File, worker: u128) -> io::Result<u32> {
-    let (path, lock) = (data.join(EPOCH_FILE), lock.metadata()?);
-    let of = format!("{worker:032x} {} {}:{} ", records::boot_id()?, lock.dev(), lock.ino());
-    let recorded = if data.join(records::FILE).exists() {
+fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> {
+    let (path, lock) = (data_dir.join(EPOCH_FILE), lock.metadata()?);
+    let prefix = format!("{worker:032x} {} {}:{} ", records::boot_id()?, lock.dev(), lock.ino());
+    let recorded = if data_dir.join(records::FILE).exists() {
         fs::read_to_string(&path).unwrap_or_default()
     } else {
         String::new()
     };
-    let before =
-        recorded.strip_prefix(&of).and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
-    if let Some(epoch) = before {
+    let previous_epoch =
+        recorded.strip_prefix(&prefix).and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
+    if let Some(epoch) = previous_epoch {
         return Ok(epoch);
     }
     let epoch = (random().map_err(|error| io::Error::other(error.message))? as u32).max(1);
-    fs::write(path, format!("{of}{epoch}\n"))?;
+    fs::write(path, format!("{prefix}{epoch}\n"))?;
     Ok(epoch)
 }
 
-fn read(bytes: &[u8]) -> Result<(u128, u64), String> {
-    let (_, body) = envelope::open(Kind::WorkerIdentity, VERSION, bytes)
+fn decode(bytes: &[u8]) -> Result<(u128, u64), String> {
+    let (_, body) = envelope::open(EnvelopeKind::WorkerIdentity, VERSION, bytes)
         .map_err(|error| format!("it {error}"))?;
-    let wrong = || "it has another length".to_owned();
-    let (id, number) = body.split_first_chunk::<ID_BYTES>().ok_or_else(wrong)?;
-    let number = number.try_into().map_err(|_| wrong())?;
+    let wrong_length = || "it has another length".to_owned();
+    let (id, number) = body.split_first_chunk::<ID_BYTES>().ok_or_else(wrong_length)?;
+    let number = number.try_into().map_err(|_| wrong_length())?;
     Ok((u128::from_be_bytes(*id), u64::from_be_bytes(number)))
 }
 
-fn damaged(path: &Path, why: &str) -> Error {
+fn damaged(path: &Path, reason: &str) -> Error {
     Error::new(Code::Damaged, "the identity of this worker cannot be read")
         .at(path.display().to_string())
-        .with_detail(why)
+        .with_detail(reason)
         .with_help("another, empty --data: the worker then joins as a new one")
 }
 
@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    fn life(directory: &TempDir, certified: Option<WorkerId>) -> (WorkerId, Incarnation) {
+    fn start_worker(directory: &TempDir, certified: Option<WorkerId>) -> (WorkerId, Incarnation) {
         let lock = File::options().create(true).append(true).open(directory.path().join("lock"));
         next_incarnation(directory.path(), &lock.unwrap(), certified).unwrap()
     }
@@ -102,41 +102,45 @@ mod tests {
     #[test]
     fn each_start_is_a_new_incarnation_of_one_worker() {
         let directory = TempDir::new().unwrap();
-        let (id, first) = life(&directory, None);
-        let (again, second) = life(&directory, None);
-        assert_eq!((again, second.number), (id, first.number + 1));
-        let (certified, _) = life(&directory, Some(WorkerId(7)));
+        let (id, first) = start_worker(&directory, None);
+        let (same_id, second) = start_worker(&directory, None);
+        assert_eq!((same_id, second.number), (id, first.number + 1));
+        let (certified, _) = start_worker(&directory, Some(WorkerId(7)));
         assert_eq!(certified, WorkerId(7));
     }
 
     #[test]
     fn the_records_epoch_lasts_until_the_records_are_deleted_or_copied() {
         let (directory, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        let next = |directory: &TempDir| life(directory, None).1;
+        let next = |directory: &TempDir| start_worker(directory, None).1;
         let records = directory.path().join(records::FILE);
         let first = next(&directory);
         fs::write(&records, "").unwrap();
         let (second, third) = (next(&directory), next(&directory));
-        assert!(second.remembers(first) && third.remembers(first) && third.remembers(second));
-        assert!(!first.remembers(second) && second.nonce != third.nonce);
+        assert!(
+            second.has_records_of(first)
+                && third.has_records_of(first)
+                && third.has_records_of(second)
+        );
+        assert!(!first.has_records_of(second) && second.nonce != third.nonce);
         for name in [FILE, records::FILE, EPOCH_FILE] {
             fs::copy(directory.path().join(name), copy.path().join(name)).unwrap();
         }
-        assert!(!next(&copy).remembers(third));
+        assert!(!next(&copy).has_records_of(third));
         fs::remove_file(&records).unwrap();
-        assert!(!next(&directory).remembers(third));
+        assert!(!next(&directory).has_records_of(third));
     }
 
     #[test]
     fn a_damaged_identity_is_refused() {
         let directory = TempDir::new().unwrap();
-        life(&directory, None);
+        start_worker(&directory, None);
         let path = directory.path().join(FILE);
         let mut bytes = fs::read(&path).unwrap();
         bytes[20] ^= 1;
         fs::write(&path, bytes).unwrap();
         let lock = File::open(directory.path().join("lock")).unwrap();
-        let refused = next_incarnation(directory.path(), &lock, None);
-        assert_eq!(refused.map_err(|it| it.code), Err(Code::Damaged));
+        let result = next_incarnation(directory.path(), &lock, None);
+        assert_eq!(result.map_err(|it| it.code), Err(Code::Damaged));
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use dagmar_client::connection::{self, Connection, Credentials, FORWARDED, Places};
+use dagmar_client::connection::{self, AddressList, Connection, Credentials, FORWARDED_HEADER};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Sequenced};
@@ -19,10 +19,10 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
-use super::members::KnownCoordinators;
-use super::{Event, logs, send_event};
+use super::known_coordinators::KnownCoordinators;
+use super::{DaemonEvent, logs, send_event};
 use crate::eviction::Eviction;
-use crate::logs::segments::Segments;
+use crate::logs::segments::LogStore;
 
 /// The delay after a failed connection; it doubles up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -37,12 +37,12 @@ pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone)]
 pub struct JoinConfig {
     /// The addresses of the coordinators.
-    pub places: Places,
-    pub members: KnownCoordinators,
+    pub endpoints: AddressList,
+    pub coordinators: KnownCoordinators,
     pub credentials: Credentials,
     pub worker: WorkerId,
     pub name: String,
-    pub segments: Arc<Segments>,
+    pub segments: Arc<LogStore>,
     /// Why this host cannot start steps or store their files; empty if it can.
     pub fault: watch::Receiver<String>,
 }
@@ -65,7 +65,7 @@ impl LeaseSender {
 pub fn start(
     join: JoinConfig,
     eviction: Arc<Eviction>,
-    events: Sender<Event>,
+    events: Sender<DaemonEvent>,
 ) -> Result<Runtime, Error> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -78,7 +78,7 @@ pub fn start(
     Ok(runtime)
 }
 
-async fn stop_on_signal(eviction: Arc<Eviction>, events: Sender<Event>) {
+async fn stop_on_signal(eviction: Arc<Eviction>, events: Sender<DaemonEvent>) {
     let (Ok(mut terminate), Ok(mut interrupt)) =
         (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
     else {
@@ -88,30 +88,30 @@ async fn stop_on_signal(eviction: Arc<Eviction>, events: Sender<Event>) {
         let event = tokio::select! {
             // When PID 1 of a container exits, all other processes are killed.
             _ = terminate.recv() => match std::process::id() {
-                1 => Event::Stop,
-                _ => Event::Leave,
+                1 => DaemonEvent::Stop,
+                _ => DaemonEvent::Detach,
             },
-            _ = interrupt.recv() => Event::Stop,
+            _ = interrupt.recv() => DaemonEvent::Stop,
         };
-        eviction.begin();
+        eviction.start();
         if send_event(&events, event).is_err() {
             return;
         }
     }
 }
 
-async fn stay_connected(join: JoinConfig, events: Sender<Event>) {
+async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
     let mut backoff = BACKOFF_MIN;
     let mut last_message = String::new();
     for stream in (1..).map(StreamNo) {
-        match connect(&join, stream, &events).await {
+        match run_stream(&join, stream, &events).await {
             Ok(()) => {
-                tracing::info!(coordinator = %join.places, "disconnected");
+                tracing::info!(coordinator = %join.endpoints, "disconnected");
                 (backoff, last_message) = (BACKOFF_MIN, String::new());
             }
             Err(error) => {
                 // Log a repeated error only once.
-                let description = in_one_line(&error);
+                let description = single_line(&error);
                 if description != last_message {
                     tracing::warn!("{description}; tries again");
                     systemd::status(format_args!("{description}; tries again"));
@@ -119,7 +119,7 @@ async fn stay_connected(join: JoinConfig, events: Sender<Event>) {
                 }
             }
         }
-        if events.is_empty() && send_event(&events, Event::Closed(stream)).is_err() {
+        if events.is_empty() && send_event(&events, DaemonEvent::Closed(stream)).is_err() {
             return;
         }
         tokio::time::sleep(backoff).await;
@@ -128,8 +128,12 @@ async fn stay_connected(join: JoinConfig, events: Sender<Event>) {
 }
 
 /// Runs one stream until it ends. An error means that it could not be opened or was rejected.
-async fn connect(join: &JoinConfig, stream: StreamNo, events: &Sender<Event>) -> Result<(), Error> {
-    let connection = connection::connect_to_leader(&join.places, &join.credentials).await?;
+async fn run_stream(
+    join: &JoinConfig,
+    stream: StreamNo,
+    events: &Sender<DaemonEvent>,
+) -> Result<(), Error> {
+    let connection = connection::connect_to_leader(&join.endpoints, &join.credentials).await?;
     let mut service = WorkerServiceClient::new(connection.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -138,25 +142,26 @@ async fn connect(join: &JoinConfig, stream: StreamNo, events: &Sender<Event>) ->
     // The server answers the call with the headers of its response, before any message.
     let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
     let responses = responses.map_err(|status| from_status(&status))?;
-    tracing::info!(coordinator = %join.places, name = join.name, "joined");
-    systemd::status(format_args!("works for {}", join.places));
-    let _ = send_event(events, Event::Opened(stream, LeaseSender { messages, _open: open }));
+    tracing::info!(coordinator = %join.endpoints, name = join.name, "joined");
+    systemd::status(format_args!("works for {}", join.endpoints));
+    let _ = send_event(events, DaemonEvent::Opened(stream, LeaseSender { messages, _open: open }));
     let mut background = JoinSet::new();
-    if responses.metadata().contains_key(FORWARDED) {
+    if responses.metadata().contains_key(FORWARDED_HEADER) {
         background.spawn(logs::upload_through(connection.clone(), join.clone(), events.clone()));
     }
-    background.spawn(join.members.clone().refresh(join.credentials.clone(), connection.clone()));
+    background
+        .spawn(join.coordinators.clone().refresh(join.credentials.clone(), connection.clone()));
     background.spawn(renew(join.clone(), connection));
-    let ended = tokio::select! {
-        ended = read(responses.into_inner(), stream, events) => ended,
+    let result = tokio::select! {
+        result = read_responses(responses.into_inner(), stream, events) => result,
         _ = closed => Ok(()),
     };
     background.abort_all();
-    let _ = send_event(events, Event::Closed(stream));
-    ended
+    let _ = send_event(events, DaemonEvent::Closed(stream));
+    result
 }
 
-fn in_one_line(error: &Error) -> String {
+fn single_line(error: &Error) -> String {
     let details = error.details.iter().map(|detail| format!("; {detail}"));
     let help = error.help.iter().map(|help| format!("; try: {help}"));
     details.chain(help).fold(error.message.clone(), |line, part| line + &part)
@@ -166,17 +171,19 @@ fn in_one_line(error: &Error) -> String {
 async fn renew(join: JoinConfig, connection: Connection) {
     let Credentials::Certificate(path) = &join.credentials else { return };
     loop {
-        if let Err(error) = connection::renew_if_due(&join.places, path, connection.clone()).await {
+        if let Err(error) =
+            connection::renew_if_due(&join.endpoints, path, connection.clone()).await
+        {
             tracing::warn!("the certificate cannot be renewed: {error}; tries again");
         }
         tokio::time::sleep(RENEWAL_INTERVAL).await;
     }
 }
 
-async fn read(
+async fn read_responses(
     mut responses: Streaming<v1::LeaseResponse>,
     stream: StreamNo,
-    events: &Sender<Event>,
+    events: &Sender<DaemonEvent>,
 ) -> Result<(), Error> {
     let mut starts = StartDecoder::default();
     loop {
@@ -197,7 +204,7 @@ async fn read(
                 return Ok(());
             }
         };
-        if send_event(events, Event::Received(stream, message)).is_err() {
+        if send_event(events, DaemonEvent::Received(stream, message)).is_err() {
             return Ok(());
         }
     }

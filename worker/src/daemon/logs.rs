@@ -8,19 +8,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use dagmar_client::connection::{self, Address, Connection, FORWARDED};
+use dagmar_client::connection::{self, Address, Connection, FORWARDED_HEADER};
 use dagmar_common::ids::WorkerId;
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
-use dagmar_storage::segments::{segment_path, segments_in, whole_chunks};
+use dagmar_storage::segments::{complete_chunks, segment_path, segments_in};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-use super::Event;
+use super::DaemonEvent;
 use super::lease_stream::JoinConfig;
 use super::removals::Removals;
 
@@ -28,14 +28,14 @@ use super::removals::Removals;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The size of one upload message; larger than any chunk.
-const PIECE_BYTES: usize = 1 << 20;
+const UPLOAD_CHUNK_BYTES: usize = 1 << 20;
 
 /// Uploads to every coordinator, since any of them may become the leader.
-pub async fn upload_to_all(join: JoinConfig, events: Sender<Event>) {
-    let mut served = BTreeSet::new();
+pub async fn upload_to_all(join: JoinConfig, events: Sender<DaemonEvent>) {
+    let mut uploading = BTreeSet::new();
     loop {
-        for address in join.places.all() {
-            if served.insert(address.clone()) {
+        for address in join.endpoints.all() {
+            if uploading.insert(address.clone()) {
                 tokio::spawn(upload_to(join.clone(), address, events.clone()));
             }
         }
@@ -43,16 +43,16 @@ pub async fn upload_to_all(join: JoinConfig, events: Sender<Event>) {
     }
 }
 
-async fn upload_to(join: JoinConfig, address: Address, events: Sender<Event>) {
+async fn upload_to(join: JoinConfig, address: Address, events: Sender<DaemonEvent>) {
     let mut has_warned = false;
     loop {
         match connection::connect(&address.clone().into(), &join.credentials).await {
             Ok(connection) => {
-                let removals = Removals::of(&connection, &join, events);
+                let removals = Removals::new(&connection, &join, events);
                 return upload(connection, &join, Some(&address), removals).await;
             }
             // With a single coordinator, the lease stream already logs the failure.
-            Err(error) if !has_warned && join.places.all().len() > 1 => {
+            Err(error) if !has_warned && join.endpoints.all().len() > 1 => {
                 tracing::warn!("cannot reach the coordinator at {address}: {error}; tries again");
                 has_warned = true;
             }
@@ -63,21 +63,21 @@ async fn upload_to(join: JoinConfig, address: Address, events: Sender<Event>) {
 }
 
 /// Uploads to a leader that this worker reaches only through another coordinator.
-pub async fn upload_through(connection: Connection, join: JoinConfig, events: Sender<Event>) {
-    let removals = Removals::of(&connection, &join, events);
+pub async fn upload_through(connection: Connection, join: JoinConfig, events: Sender<DaemonEvent>) {
+    let removals = Removals::new(&connection, &join, events);
     upload(connection, &join, None, removals).await;
 }
 
-/// Uploads to the coordinator at `to`, or to the leader if that is None. Restarts after errors.
+/// Uploads to the coordinator at `target`, or to the leader if that is None. Restarts after errors.
 async fn upload(
     connection: Connection,
     join: &JoinConfig,
-    to: Option<&Address>,
+    target: Option<&Address>,
     mut removals: Removals,
 ) {
-    let address = to.map_or_else(|| "the leader".to_owned(), Address::to_string);
+    let address = target.map_or_else(|| "the leader".to_owned(), Address::to_string);
     loop {
-        match Upload::begin(&connection, join.worker, to.is_none()).await {
+        match Upload::open(&connection, join.worker, target.is_none()).await {
             Ok(upload) => {
                 if let Err(error) = upload.run(join, &mut removals).await {
                     tracing::warn!(%error, "{address} gets no output at the moment; tries again");
@@ -99,7 +99,7 @@ struct Upload {
 }
 
 impl Upload {
-    async fn begin(
+    async fn open(
         connection: &Connection,
         worker: WorkerId,
         is_for_leader: bool,
@@ -114,12 +114,12 @@ impl Upload {
         let mut service = WorkerServiceClient::new(connection.clone());
         let mut request = Request::new(ReceiverStream::new(stream));
         if is_for_leader {
-            request.metadata_mut().insert(FORWARDED, MetadataValue::from_static("1"));
+            request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
         }
         let responses = service.store_logs(request).await?.into_inner();
         let mut upload =
             Upload { requests, responses, stored: BTreeMap::new(), has_removals: true };
-        upload.acknowledged().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        upload.await_ack().await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(upload)
     }
 
@@ -128,8 +128,8 @@ impl Upload {
         let (mut written, mut reported) = (None, None);
         loop {
             // First, so that no output of a removed run is sent.
-            if std::mem::take(&mut self.has_removals) || removals.are_due() {
-                removals.follow().await;
+            if std::mem::take(&mut self.has_removals) || removals.is_retry_due() {
+                removals.sync().await;
             }
             let host_fault = Some(join.fault.borrow().clone());
             if host_fault != reported {
@@ -140,14 +140,14 @@ impl Upload {
                 };
                 self.requests.send(request).await.map_err(io::Error::other)?;
             }
-            let now = join.segments.written();
-            if written.replace(now) != Some(now) {
+            let total = join.segments.written();
+            if written.replace(total) != Some(total) {
                 for segment in segments_in(&directory)? {
-                    self.segment(&directory, segment).await?;
+                    self.upload_segment(&directory, segment).await?;
                 }
             }
             match timeout(POLL_INTERVAL, self.responses.message()).await {
-                Ok(Ok(Some(response))) => _ = self.take(&response),
+                Ok(Ok(Some(response))) => _ = self.apply(&response),
                 // The caller opens a new stream.
                 Ok(_) => return Ok(()),
                 Err(_) => {}
@@ -156,7 +156,7 @@ impl Upload {
     }
 
     /// Sends the part of a segment that the coordinator does not have yet.
-    async fn segment(&mut self, directory: &Path, segment: u32) -> io::Result<()> {
+    async fn upload_segment(&mut self, directory: &Path, segment: u32) -> io::Result<()> {
         let path = segment_path(directory, segment);
         let mut offset = self.stored.get(&segment).copied().unwrap_or(0);
         if std::fs::metadata(&path)?.len() == offset {
@@ -164,31 +164,31 @@ impl Upload {
         }
         let file = File::open(path)?;
         loop {
-            let mut data = vec![0; PIECE_BYTES];
-            let read = file.read_at(&mut data, offset)?;
-            let whole = whole_chunks(&data[..read]).map_err(io::Error::other)?;
-            data.truncate(whole.last().map_or(0, |(_, range)| range.end));
+            let mut data = vec![0; UPLOAD_CHUNK_BYTES];
+            let length = file.read_at(&mut data, offset)?;
+            let chunks = complete_chunks(&data[..length]).map_err(io::Error::other)?;
+            data.truncate(chunks.last().map_or(0, |(_, range)| range.end));
             if data.is_empty() {
                 return Ok(());
             }
             let request = v1::StoreLogsRequest { segment, offset, data, ..<_>::default() };
             self.requests.send(request).await.map_err(io::Error::other)?;
-            self.acknowledged().await?;
+            self.await_ack().await?;
             offset = self.stored.get(&segment).copied().unwrap_or(0);
         }
     }
 
-    async fn acknowledged(&mut self) -> io::Result<()> {
+    async fn await_ack(&mut self) -> io::Result<()> {
         loop {
             let response = self.responses.message().await.map_err(io::Error::other)?;
-            if self.take(&response.ok_or(io::ErrorKind::UnexpectedEof)?) {
+            if self.apply(&response.ok_or(io::ErrorKind::UnexpectedEof)?) {
                 return Ok(());
             }
         }
     }
 
     /// Applies a response. Returns false if it was unsolicited.
-    fn take(&mut self, response: &v1::StoreLogsResponse) -> bool {
+    fn apply(&mut self, response: &v1::StoreLogsResponse) -> bool {
         self.has_removals |= response.has_removals;
         self.stored.extend(response.segments.iter().map(|it| (it.segment, it.length)));
         !response.has_removals

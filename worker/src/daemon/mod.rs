@@ -4,9 +4,9 @@ mod cluster_store;
 mod credentials;
 mod health;
 mod identity;
+mod known_coordinators;
 mod lease_stream;
 mod logs;
-mod members;
 mod removals;
 mod retirement;
 
@@ -20,37 +20,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use dagmar_client::connection::{Places, install_crypto_provider};
+use dagmar_client::connection::{AddressList, install_crypto_provider};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, StreamNo};
-use dagmar_common::lease::{FromWorker, PROTOCOL, Sequenced, ToWorker, parse_lost_after};
-use dagmar_common::limits::GRACE;
+use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker, parse_lost_after};
+use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
 use dagmar_common::trace;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::systemd;
-use dagmar_storage::ignore_if_empty;
-use dagmar_storage::prerelease;
+use dagmar_storage::{ignore_if_empty, prerelease};
 use dagmar_supervisor::clock;
-use dagmar_worker_core::Identity;
+use dagmar_worker_core::WorkerIdentity;
+use health::HealthCheck;
+use lease_stream::LeaseSender;
+use retirement::{Retirement, RetirementAction};
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use tokio::sync::{oneshot, watch};
 
 use crate::driver::{DriverOutput, WorkerDriver};
 use crate::eviction::Eviction;
 use crate::executor::gpus::GpuOffer;
-use crate::executor::process::Config;
+use crate::executor::process::ExecutorConfig;
 use crate::records::{self, Leftovers};
 use crate::resources;
 use crate::run_as::RunAs;
 use crate::stages::Stages;
-use crate::supervisor::{OnDisconnect, Supervisor};
+use crate::supervisor::{OnDisconnect, SupervisorClient};
 use crate::task::secrets;
-use rustix::process::{DumpableBehavior, set_dumpable_behavior};
-
-use health::HealthCheck;
-use lease_stream::LeaseSender;
-use retirement::{Retirement, RetirementAction};
-use tokio::sync::{oneshot, watch};
 
 /// How often output of running tasks is written to its segments, from where it is uploaded.
 const FLUSH_INTERVAL: Span = Span::from_millis(200);
@@ -79,11 +77,11 @@ pub struct WorkerArguments {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub cpus: Option<u32>,
     /// A label that steps can require; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = resources::label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = resources::parse_label)]
     pub label: Vec<(String, String)>,
     /// An amount that steps can ask for, such as `licences=3` or `memory=8GB`; may be repeated.
     /// Memory and gpus are found unless given
-    #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::resource)]
+    #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::parse_resource)]
     pub resource: Vec<(String, u64)>,
     /// File with a token: one from `dagmar token create worker`, which is needed once, or that of a
     /// coordinator on this machine; `-` reads it from standard input
@@ -94,14 +92,14 @@ pub struct WorkerArguments {
     #[arg(long, value_name = "USER", overrides_with = "task_user")]
     pub task_user: Option<String>,
     /// End when there was nothing to do for this time, such as 5m
-    #[arg(long, value_name = "TIME", value_parser = resources::duration)]
+    #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub exit_when_idle: Option<Span>,
     /// Take no more steps after this time, such as 4h, and end when the last one has ended
-    #[arg(long, value_name = "TIME", value_parser = resources::duration)]
+    #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub max_lifetime: Option<Span>,
     /// The time after which the scheduler of this host ends the worker. It gets only steps whose
     /// `timeout` fits into what is left, and those without one
-    #[arg(long, value_name = "TIME", value_parser = resources::duration)]
+    #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub ends_in: Option<Span>,
     /// Time without contact after which the steps of this worker run elsewhere, such as 60s for a
     /// spot instance; at least 60s, and that of the coordinator unless given
@@ -109,7 +107,7 @@ pub struct WorkerArguments {
     pub lost_after: Option<Span>,
     /// Take no steps while less is free on the disk of --data; 250MB unless given, or 5 % of a
     /// smaller disk. 0 turns the floor off
-    #[arg(long, value_name = "SIZE", value_parser = health::parse_floor)]
+    #[arg(long, value_name = "SIZE", value_parser = health::parse_min_free_space)]
     pub min_free_space: Option<u64>,
     /// A variable of this daemon that steps can name in `secrets`; may be repeated
     #[arg(long, value_name = "NAME")]
@@ -119,16 +117,16 @@ pub struct WorkerArguments {
 }
 
 /// An event that the daemon's loop handles.
-enum Event {
+enum DaemonEvent {
     Opened(StreamNo, LeaseSender),
     Received(StreamNo, Sequenced<ToWorker>),
     Closed(StreamNo),
     /// Runs with these blobs were removed. The reply is true once this worker has no trace of them.
-    Removed(Vec<Digest>, oneshot::Sender<bool>),
+    RunsRemoved(Vec<Digest>, oneshot::Sender<bool>),
     /// Something happened in the executor.
     Wake,
     /// Stops this daemon and leaves its tasks running.
-    Leave,
+    Detach,
     /// Ends this daemon and its tasks.
     Stop,
 }
@@ -139,54 +137,55 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     arguments.log.init();
     install_crypto_provider();
     let join = arguments.join.unwrap_or_default();
-    let places = Places::parse(&join)?;
+    let endpoints = AddressList::parse(&join)?;
     prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;
-    let data = prepare(&arguments.data)?;
-    let lock = lock(&data)?;
-    let run_as = set_up_task_user(arguments.task_user.as_deref(), &data)?;
-    let credentials = credentials::find(&places, arguments.token_file.as_deref(), &data)?;
-    let members = members::KnownCoordinators::load(&data, &join, &places);
-    let certified = credentials::worker(&credentials)?;
-    let (worker, incarnation) = identity::next_incarnation(&data, &lock, certified)?;
-    let stay = arguments.ends_in.map(|time| (LIFETIME.to_owned(), time.0));
+    let data_dir = prepare_data_dir(&arguments.data)?;
+    let lock = lock_data_dir(&data_dir)?;
+    let run_as = set_up_task_user(arguments.task_user.as_deref(), &data_dir)?;
+    let credentials =
+        credentials::load_or_join(&endpoints, arguments.token_file.as_deref(), &data_dir)?;
+    let coordinators = known_coordinators::KnownCoordinators::load(&data_dir, &join, &endpoints);
+    let certified = credentials::certified_worker_id(&credentials)?;
+    let (worker, incarnation) = identity::next_incarnation(&data_dir, &lock, certified)?;
+    let lifetime = arguments.ends_in.map(|time| (LIFETIME.to_owned(), time.0));
     let (gpus, resources) =
-        resources::with_overrides(arguments.resource.into_iter().chain(stay).collect());
+        resources::with_overrides(arguments.resource.into_iter().chain(lifetime).collect());
     // Steps find the directory of secrets that systemd gives to this service.
     let names = arguments.secret.iter().map(String::as_str);
-    let secrets = variables(names.chain([secrets::SYSTEMD_FOLDER]));
+    let secrets = variables(names.chain([secrets::SYSTEMD_CREDENTIALS_VARIABLE]));
     for name in &arguments.secret {
         if !secrets.iter().any(|(known, _)| known == name.as_str()) {
             tracing::warn!("`--secret {name}`: this worker has no variable of this name");
         }
     }
     let labels = secrets::labels(&secrets).into_iter().chain(arguments.label);
-    let identity = Identity {
+    let identity = WorkerIdentity {
         worker,
         incarnation,
         name: arguments.name.unwrap_or_else(host_name),
-        cpu_millis: arguments.cpus.unwrap_or_else(cpus).saturating_mul(1_000),
+        cpu_millis: arguments.cpus.unwrap_or_else(cpu_count).saturating_mul(1_000),
         labels: labels.collect::<BTreeMap<_, _>>().into_iter().collect(),
-        program: env!("CARGO_PKG_VERSION").to_owned(),
-        protocol: PROTOCOL,
+        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+        protocol_version: PROTOCOL_VERSION,
         resources,
         lost_after: arguments.lost_after,
     };
     let (events, inputs) = unbounded();
     let waker = events.clone();
     // Events sent after the end have no reader.
-    let wake = move || waker.send(Event::Wake).unwrap_or_default();
-    let store = Box::new(cluster_store::ClusterStore::of(&places, &credentials)?);
-    let stages = Stages::isolated(&data, store, run_as.clone(), wake.clone())?;
-    let config = Config { secrets, ..config(&data, gpus, run_as)? };
+    let wake = move || waker.send(DaemonEvent::Wake).unwrap_or_default();
+    let store = Box::new(cluster_store::ClusterStore::new(&endpoints, &credentials)?);
+    let stages = Stages::isolated(&data_dir, store, run_as.clone(), wake.clone())?;
+    let config = ExecutorConfig { secrets, ..executor_config(&data_dir, gpus, run_as)? };
     let driver = WorkerDriver::start_with(identity.clone(), config, Some(stages), wake);
     let mut driver = driver.map_err(|error| {
         Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
     })?;
     let segments = driver.processes().logs().clone();
-    let (faults, fault) = watch::channel(String::new());
-    let joined = lease_stream::JoinConfig {
-        places,
-        members,
+    let (fault_sender, fault) = watch::channel(String::new());
+    let join_config = lease_stream::JoinConfig {
+        endpoints,
+        coordinators,
         credentials,
         worker,
         name: identity.name,
@@ -197,15 +196,23 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     if arguments.exit_when_idle.or(arguments.max_lifetime).is_some() {
         driver.watch_eviction(eviction.clone());
     }
-    let runtime = lease_stream::start(joined, eviction, events)?;
+    let runtime = lease_stream::start(join_config, eviction, events)?;
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("looks for {join}"));
     let retirement = Retirement::new(now().boot, arguments.exit_when_idle, arguments.max_lifetime);
-    let (health, checkpoint) = (HealthCheck::new(&data, arguments.min_free_space), BootTime(0));
-    let daemon = Daemon { driver, link: None, checkpoint, fault: None, faults, retirement, health };
-    let ended = daemon.serve(&inputs);
+    let (health, next_flush) = (HealthCheck::new(&data_dir, arguments.min_free_space), BootTime(0));
+    let daemon = Daemon {
+        driver,
+        lease_stream: None,
+        next_flush,
+        fault: None,
+        fault_sender,
+        retirement,
+        health,
+    };
+    let result = daemon.serve(&inputs);
     runtime.shutdown_background();
-    ended
+    result
 }
 
 /// The time that a stopping worker takes to return the trials that have not started.
@@ -213,23 +220,23 @@ const DRAIN_TIMEOUT: Span = Span::from_millis(500);
 
 struct Daemon {
     driver: WorkerDriver,
-    link: Option<(StreamNo, LeaseSender)>,
-    checkpoint: BootTime,
+    lease_stream: Option<(StreamNo, LeaseSender)>,
+    next_flush: BootTime,
     /// Why this host cannot start steps.
     fault: Option<String>,
     /// Reports to the coordinator why this host cannot start steps, or cannot store their files.
-    faults: watch::Sender<String>,
+    fault_sender: watch::Sender<String>,
     retirement: Retirement,
     health: HealthCheck,
 }
 
 impl Daemon {
-    fn serve(mut self, events: &Receiver<Event>) -> Result<(), Error> {
+    fn serve(mut self, events: &Receiver<DaemonEvent>) -> Result<(), Error> {
         let mut outputs = Vec::new();
         loop {
             let now = now();
             self.health.run_if_due(now.boot, &mut self.driver);
-            let wakes_at = self.driver.wakes_at().unwrap_or(self.checkpoint).min(self.checkpoint);
+            let wakes_at = self.driver.wakes_at().unwrap_or(self.next_flush).min(self.next_flush);
             let timeout = Duration::from_micros(wakes_at.0.saturating_sub(now.boot.0));
             let first = match events.recv_timeout(timeout) {
                 Ok(event) => Some(event),
@@ -238,39 +245,39 @@ impl Daemon {
             };
             for event in first.into_iter().chain(events.try_iter()) {
                 match event {
-                    Event::Opened(stream, link) => {
+                    DaemonEvent::Opened(stream, sender) => {
                         self.driver.connected(stream, None);
-                        self.link = Some((stream, link));
+                        self.lease_stream = Some((stream, sender));
                     }
-                    Event::Received(stream, message) => self.driver.received(stream, message),
-                    Event::Closed(stream) => self.driver.disconnected(stream),
-                    Event::Removed(blobs, answer) => self.forget(&blobs, answer),
-                    Event::Wake => {}
-                    Event::Leave if self.retirement.leave(now.boot) => {}
-                    Event::Leave => {
+                    DaemonEvent::Received(stream, message) => self.driver.received(stream, message),
+                    DaemonEvent::Closed(stream) => self.driver.disconnected(stream),
+                    DaemonEvent::RunsRemoved(blobs, reply) => self.purge(&blobs, reply),
+                    DaemonEvent::Wake => {}
+                    DaemonEvent::Detach if self.retirement.expire_now(now.boot) => {}
+                    DaemonEvent::Detach => {
                         systemd::stopping();
-                        self.give_back(events, &mut outputs)?;
+                        self.return_unstarted(events, &mut outputs)?;
                         tracing::info!("stops; its tasks go on for the next worker in --data");
-                        self.driver.leave();
+                        self.driver.detach();
                         return Ok(());
                     }
-                    Event::Stop => {
+                    DaemonEvent::Stop => {
                         systemd::stopping();
                         self.driver.processes().shut_down();
                         return Ok(());
                     }
                 }
             }
-            self.turn(&mut outputs)?;
+            self.tick(&mut outputs)?;
             match self.retirement.next_action(now.boot, self.driver.is_idle()) {
-                RetirementAction::Work => {}
+                RetirementAction::Continue => {}
                 RetirementAction::Retire => {
                     tracing::info!("takes no more steps, and ends when the last one has ended");
                     self.driver.retire();
                 }
-                RetirementAction::End => {
+                RetirementAction::Exit => {
                     systemd::stopping();
-                    self.give_back(events, &mut outputs)?;
+                    self.return_unstarted(events, &mut outputs)?;
                     tracing::info!("stops, since it has nothing to do");
                     self.driver.processes().shut_down();
                     return Ok(());
@@ -279,54 +286,54 @@ impl Daemon {
         }
     }
 
-    fn forget(&self, blobs: &[Digest], answer: oneshot::Sender<bool>) {
-        let gone = self.driver.forget(blobs).unwrap_or_else(|error| {
+    fn purge(&self, blobs: &[Digest], reply: oneshot::Sender<bool>) {
+        let is_purged = self.driver.purge(blobs).unwrap_or_else(|error| {
             tracing::warn!("files of removed runs stay here: {error}; tries again");
             false
         });
         // Without a reader the connection has ended, and the next one asks again.
-        let _ = answer.send(gone);
+        let _ = reply.send(is_purged);
     }
 
     /// Returns the trials that have not started, so that they do not wait for the next daemon.
-    fn give_back(
+    fn return_unstarted(
         &mut self,
-        events: &Receiver<Event>,
+        events: &Receiver<DaemonEvent>,
         outputs: &mut Vec<DriverOutput>,
     ) -> Result<(), Error> {
-        self.driver.give_back();
+        self.driver.return_unstarted();
         let until = now().boot + DRAIN_TIMEOUT;
         loop {
-            self.turn(outputs)?;
-            let left = until.0.saturating_sub(now().boot.0);
-            match events.recv_timeout(Duration::from_micros(left)) {
-                Ok(Event::Received(stream, message)) => self.driver.received(stream, message),
+            self.tick(outputs)?;
+            let remaining = until.0.saturating_sub(now().boot.0);
+            match events.recv_timeout(Duration::from_micros(remaining)) {
+                Ok(DaemonEvent::Received(stream, message)) => self.driver.received(stream, message),
                 Ok(_) => {}
                 Err(_) => return Ok(()),
             }
         }
     }
 
-    fn turn(&mut self, outputs: &mut Vec<DriverOutput>) -> Result<(), Error> {
+    fn tick(&mut self, outputs: &mut Vec<DriverOutput>) -> Result<(), Error> {
         let now = now();
-        if now.boot >= self.checkpoint {
-            self.checkpoint = now.boot + FLUSH_INTERVAL;
-            self.driver.checkpoint();
+        if now.boot >= self.next_flush {
+            self.next_flush = now.boot + FLUSH_INTERVAL;
+            self.driver.flush_logs();
             self.report_faults();
         }
-        self.driver.turn(now, outputs).map_err(|error| {
+        self.driver.tick(now, outputs).map_err(|error| {
             Error::new(Code::Internal, format!("no process can be started here: {error}"))
         })?;
         for outputs in outputs.drain(..) {
             match outputs {
                 DriverOutput::Message { stream, message } => self.send(stream, message),
                 DriverOutput::Closed { stream } => {
-                    // Dropping the link closes the stream; the connection then opens another one.
-                    self.link.take_if(|(current, _)| *current == stream);
+                    // Dropping the sender closes the stream; the connection then opens another one.
+                    self.lease_stream.take_if(|(current, _)| *current == stream);
                 }
-                DriverOutput::HostFault(Some(why)) => {
-                    tracing::error!("no task can start here: {why}; trying again");
-                    self.fault = Some(format!("cannot start steps: {why}"));
+                DriverOutput::HostFault(Some(reason)) => {
+                    tracing::error!("no task can start here: {reason}; trying again");
+                    self.fault = Some(format!("cannot start steps: {reason}"));
                 }
                 DriverOutput::HostFault(None) => {
                     tracing::info!("tasks can start again");
@@ -347,8 +354,9 @@ impl Daemon {
     }
 
     fn report_faults(&self) {
-        let fault = self.fault.clone().or_else(|| self.driver.stuck()).unwrap_or_default();
-        self.faults.send_if_modified(|reported| {
+        let fault =
+            self.fault.clone().or_else(|| self.driver.publish_stall_reason()).unwrap_or_default();
+        self.fault_sender.send_if_modified(|reported| {
             let is_new = *reported != fault;
             *reported = fault;
             is_new
@@ -356,10 +364,10 @@ impl Daemon {
     }
 
     fn send(&mut self, stream: StreamNo, message: Sequenced<FromWorker>) {
-        if let Some((current, link)) = &self.link
+        if let Some((current, sender)) = &self.lease_stream
             && *current == stream
         {
-            link.send(message);
+            sender.send(message);
         }
     }
 }
@@ -369,19 +377,19 @@ fn now() -> Now {
 }
 
 /// Chooses the task user and grants it access to the directories that it needs.
-fn set_up_task_user(requested: Option<&str>, data: &Path) -> Result<Option<RunAs>, Error> {
+fn set_up_task_user(requested: Option<&str>, data_dir: &Path) -> Result<Option<RunAs>, Error> {
     // Otherwise every process of the same user reads the environment of this one.
-    let hidden = set_dumpable_behavior(DumpableBehavior::NotDumpable);
-    hidden.map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
-    let Some(mut run_as) = RunAs::choose(requested, rustix::process::geteuid(), data)? else {
+    let result = set_dumpable_behavior(DumpableBehavior::NotDumpable);
+    result.map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
+    let Some(mut run_as) = RunAs::choose(requested, rustix::process::geteuid(), data_dir)? else {
         tracing::warn!("steps run as the user of this worker, and can read its files");
         return Ok(None);
     };
-    let home = data.join("work");
-    make(&home)?;
-    let granted = run_as.grant_access(data, &home, &["workspaces", "python", "tasks"]);
-    granted.map_err(|error| Error::storage("open", data, &error))?;
-    run_as.set_environment(inherited(), &home);
+    let home = data_dir.join("work");
+    create_private_dir(&home)?;
+    let granted = run_as.grant_access(data_dir, &home, &["workspaces", "python", "tasks"]);
+    granted.map_err(|error| Error::storage("open", data_dir, &error))?;
+    run_as.set_environment(inherited_variables(), &home);
     run_as.clone().install().map_err(|error| {
         Error::new(Code::Usage, format!("cannot act as the user `{}`: {error}", run_as.name))
             .with_help("giving this worker the capabilities CAP_SETUID and CAP_SETGID")
@@ -390,7 +398,7 @@ fn set_up_task_user(requested: Option<&str>, data: &Path) -> Result<Option<RunAs
 }
 
 /// Tasks get a clean environment, with only those variables of the daemon that programs expect.
-fn inherited() -> Vec<(OsString, OsString)> {
+fn inherited_variables() -> Vec<(OsString, OsString)> {
     const INHERITED: [&str; 25] = [
         "PATH",
         "HOME",
@@ -424,63 +432,75 @@ fn inherited() -> Vec<(OsString, OsString)> {
 
 /// The values of those of `names` that are set in this process.
 fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsString)> {
-    let found = names.into_iter().map(|name| (OsString::from(name), std::env::var_os(name)));
-    found.filter_map(|(name, value)| Some((name, value?))).collect()
+    let values = names.into_iter().map(|name| (OsString::from(name), std::env::var_os(name)));
+    values.filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
-fn config(data: &Path, gpus: Vec<String>, run_as: Option<RunAs>) -> Result<Config, Error> {
-    let tasks = data.join("work");
-    make(&tasks)?;
+fn executor_config(
+    data_dir: &Path,
+    gpus: Vec<String>,
+    run_as: Option<RunAs>,
+) -> Result<ExecutorConfig, Error> {
+    let tasks = data_dir.join("work");
+    create_private_dir(&tasks)?;
     let environment = match &run_as {
         Some(run_as) => run_as.environment.clone(),
-        None => inherited(),
+        None => inherited_variables(),
     };
-    let on_disconnect = OnDisconnect::Keep { socket: data.join(SOCKET), wait: ADOPTION_TIMEOUT };
+    let on_disconnect =
+        OnDisconnect::Keep { socket: data_dir.join(SOCKET), wait: ADOPTION_TIMEOUT };
     // A step that asks for no GPU sees none, so that nobody's GPU is shared by accident.
-    let for_others = (!gpus.is_empty()).then(String::new);
-    let gpus = GpuOffer { names: gpus, for_others };
-    Ok(Config { environment, on_disconnect, gpus, ..Config::in_place(data.to_owned(), tasks) })
+    let default_visible = (!gpus.is_empty()).then(String::new);
+    let gpus = GpuOffer { names: gpus, default_visible };
+    Ok(ExecutorConfig {
+        environment,
+        on_disconnect,
+        gpus,
+        ..ExecutorConfig::in_place(data_dir.to_owned(), tasks)
+    })
 }
 
 /// Ends the tasks that a daemon which no longer runs left in its data directory.
-pub fn end_tasks(data: &Path) -> Result<(), Error> {
-    prerelease::check_directory(data, [data.join(identity::FILE)])?;
-    let _lock = lock(data)?;
-    let records = data.join(records::FILE);
-    let left = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;
-    let keep = OnDisconnect::Keep { socket: data.join(SOCKET), wait: ADOPTION_TIMEOUT };
-    let Some(mark) = left.mark().cloned() else { return Ok(()) };
-    let found = Supervisor::find(mark, 0, &keep).and_then(|found| found.listen(|_| ()));
-    match found {
-        Ok(supervisor) => supervisor.shut_down(GRACE.as_std()),
+pub fn stop_tasks(data_dir: &Path) -> Result<(), Error> {
+    prerelease::check_directory(data_dir, [data_dir.join(identity::FILE)])?;
+    let _lock = lock_data_dir(data_dir)?;
+    let records = data_dir.join(records::FILE);
+    let leftovers = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;
+    let on_disconnect =
+        OnDisconnect::Keep { socket: data_dir.join(SOCKET), wait: ADOPTION_TIMEOUT };
+    let Some(mark) = leftovers.mark().cloned() else { return Ok(()) };
+    let adopted = SupervisorClient::connect(mark, 0, &on_disconnect)
+        .and_then(|adopted| adopted.adopt(|_| ()));
+    match adopted {
+        Ok(supervisor) => supervisor.shut_down(TERMINATION_GRACE_PERIOD.as_std()),
         Err(_) => {
-            left.sweep();
+            leftovers.sweep();
         }
     }
     Ok(())
 }
 
 /// Creates the data directory, private to this user, and returns its canonical path.
-fn prepare(data: &Path) -> Result<PathBuf, Error> {
-    make(data)?;
-    ignore_if_empty(data).map_err(|error| Error::storage("write into", data, &error))?;
-    data.canonicalize().map_err(|error| Error::storage("find", data, &error))
+fn prepare_data_dir(data_dir: &Path) -> Result<PathBuf, Error> {
+    create_private_dir(data_dir)?;
+    ignore_if_empty(data_dir).map_err(|error| Error::storage("write into", data_dir, &error))?;
+    data_dir.canonicalize().map_err(|error| Error::storage("find", data_dir, &error))
 }
 
-fn make(directory: &Path) -> Result<(), Error> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    made.map_err(|error| Error::storage("make", directory, &error))
+fn create_private_dir(directory: &Path) -> Result<(), Error> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    created.map_err(|error| Error::storage("make", directory, &error))
 }
 
 /// Held until the process exits: two daemons must not share one identity.
-fn lock(data: &Path) -> Result<File, Error> {
-    let path = data.join("lock");
+fn lock_data_dir(data_dir: &Path) -> Result<File, Error> {
+    let path = data_dir.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path);
     let file = file.map_err(|error| Error::storage("open", &path, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {
-            let message = format!("another worker uses {}", data.display());
+            let message = format!("another worker uses {}", data_dir.display());
             Err(Error::new(Code::Busy, message).with_help("--data with a directory of its own"))
         }
         Err(std::fs::TryLockError::Error(error)) => Err(Error::storage("lock", &path, &error)),
@@ -491,11 +511,11 @@ fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-fn cpus() -> u32 {
+fn cpu_count() -> u32 {
     std::thread::available_parallelism().map_or(1, |cpus| u32::try_from(cpus.get()).unwrap_or(1))
 }
 
 /// Fails only if the daemon's loop has ended.
-fn send_event(events: &Sender<Event>, event: Event) -> io::Result<()> {
+fn send_event(events: &Sender<DaemonEvent>, event: DaemonEvent) -> io::Result<()> {
     events.send(event).map_err(|_| io::ErrorKind::BrokenPipe.into())
 }

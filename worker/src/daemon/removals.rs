@@ -13,8 +13,8 @@ use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::sync::oneshot;
 
 use super::lease_stream::{JoinConfig, MESSAGE_BYTES_MAX};
-use super::{Event, send_event};
-use crate::logs::segments::Segments;
+use super::{DaemonEvent, send_event};
+use crate::logs::segments::LogStore;
 
 /// The delay before retrying an incomplete purge. New removals are announced by the coordinator.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -23,79 +23,84 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub struct Removals {
     service: WorkerServiceClient<Connection>,
     worker: WorkerId,
-    segments: Arc<Segments>,
-    events: Sender<Event>,
+    segments: Arc<LogStore>,
+    events: Sender<DaemonEvent>,
     /// The number of the last removal that this process has applied.
-    done: u64,
+    last_applied: u64,
     /// The time of the last attempt, if it was incomplete.
-    failed: Option<Instant>,
+    failed_at: Option<Instant>,
 }
 
 impl Removals {
-    pub fn of(connection: &Connection, join: &JoinConfig, events: Sender<Event>) -> Removals {
+    pub fn new(
+        connection: &Connection,
+        join: &JoinConfig,
+        events: Sender<DaemonEvent>,
+    ) -> Removals {
         let service = WorkerServiceClient::new(connection.clone());
         let service = service.max_decoding_message_size(MESSAGE_BYTES_MAX);
         let (worker, segments) = (join.worker, join.segments.clone());
-        Removals { service, worker, segments, events, done: 0, failed: None }
+        Removals { service, worker, segments, events, last_applied: 0, failed_at: None }
     }
 
     /// Whether a retry is due.
-    pub fn are_due(&self) -> bool {
-        self.failed.is_some_and(|at| at.elapsed() >= RETRY_DELAY)
+    pub fn is_retry_due(&self) -> bool {
+        self.failed_at.is_some_and(|at| at.elapsed() >= RETRY_DELAY)
     }
 
     /// Applies all removals that are new to this worker.
-    pub async fn follow(&mut self) {
-        let is_done = self.follow_all().await.unwrap_or_else(|error| {
+    pub async fn sync(&mut self) {
+        let is_done = self.apply_pending().await.unwrap_or_else(|error| {
             tracing::debug!("what removed runs have left stays here: {error}; tries again");
             false
         });
-        self.failed = (!is_done).then(Instant::now);
+        self.failed_at = (!is_done).then(Instant::now);
     }
 
     /// Returns false if some data could not be removed yet.
-    async fn follow_all(&mut self) -> Result<bool, Error> {
+    async fn apply_pending(&mut self) -> Result<bool, Error> {
         loop {
             let request = v1::GetNextRemovalRequest {
                 worker_id: worker_id_bytes(self.worker),
-                after_sequence: self.done,
+                after_sequence: self.last_applied,
             };
             let removal = self.service.get_next_removal(request).await;
             let removal = removal.map_err(|status| from_status(&status))?.into_inner();
             let blobs = digests(&removal.digests)
                 .map_err(|malformed| Error::new(Code::Newer, malformed.to_string()))?;
             let (segments, number) = (self.segments.clone(), removal.sequence);
-            let cleaned = tokio::task::spawn_blocking(move || clean(&segments, &removal)).await;
+            let cleaned =
+                tokio::task::spawn_blocking(move || purge_output(&segments, &removal)).await;
             cleaned.map_err(|error| Error::new(Code::Internal, error.to_string()))??;
             if number == 0 {
                 return Ok(true);
             }
-            if !self.forget(blobs).await {
+            if !self.purge(blobs).await {
                 return Ok(false);
             }
-            self.done = number;
+            self.last_applied = number;
         }
     }
 
     /// Removes everything except log output. Returns false if some data could not be removed yet.
-    async fn forget(&self, blobs: Vec<Digest>) -> bool {
-        let (answer, gone) = oneshot::channel();
-        // Without an answer this daemon ends, and the next one asks again.
-        send_event(&self.events, Event::Removed(blobs, answer)).is_ok()
-            && gone.await.unwrap_or(false)
+    async fn purge(&self, blobs: Vec<Digest>) -> bool {
+        let (reply, purged) = oneshot::channel();
+        // Without a reply this daemon ends, and the next one asks again.
+        send_event(&self.events, DaemonEvent::RunsRemoved(blobs, reply)).is_ok()
+            && purged.await.unwrap_or(false)
     }
 }
 
-fn clean(segments: &Segments, removal: &v1::Removal) -> Result<(), Error> {
-    let to_error = |why: String| {
+fn purge_output(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error> {
+    let to_error = |detail: String| {
         Error::new(Code::Storage, "cannot remove output")
             .at(segments.directory().display().to_string())
-            .with_detail(why)
+            .with_detail(detail)
     };
     if let Some(since) = &removal.earliest_output_time {
         let attempts = removal.fences.iter().copied().map(Fence).collect();
-        let blanked = segments.blank(&attempts, system_time(since));
-        blanked.map_err(|error| to_error(error.to_string()))?;
+        let redacted = segments.redact_attempts(&attempts, system_time(since));
+        redacted.map_err(|error| to_error(error.to_string()))?;
     }
     if let Some(time) = &removal.output_cutoff_time {
         segments.remove_before(system_time(time)).map_err(|error| to_error(error.to_string()))?;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use dagmar_common::graph::{GPUS, Task, amount_of};
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::Start;
-use dagmar_supervisor::packed::Packed;
+use dagmar_common::lease::StartTrial;
+use dagmar_supervisor::packed::PackedStrings;
 
 use crate::resources::VISIBLE_GPUS;
 
@@ -15,26 +15,27 @@ pub struct GpuOffer {
     /// Names as `CUDA_VISIBLE_DEVICES` takes them.
     pub names: Vec<String>,
     /// The value of that variable for tasks that ask for no GPU; None: not set.
-    pub for_others: Option<String>,
+    pub default_visible: Option<String>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Gpus {
+pub(super) struct GpuAllocator {
     offered: GpuOffer,
     holders: BTreeMap<Fence, Vec<String>>,
 }
 
-impl Gpus {
+impl GpuAllocator {
     pub fn new(offered: GpuOffer) -> Self {
-        Gpus { offered, holders: BTreeMap::new() }
+        GpuAllocator { offered, holders: BTreeMap::new() }
     }
 
     /// Allocates the GPUs that a task requests. Returns false if too few are free: a stopping
     /// process may hold one slightly longer than its lease.
-    pub fn take(&mut self, fence: Fence, task: &Task) -> bool {
+    pub fn allocate(&mut self, fence: Fence, task: &Task) -> bool {
         let count = usize::try_from(amount_of(&task.placement.amounts, GPUS)).unwrap_or(usize::MAX);
-        let is_taken = |name: &&String| self.holders.values().flatten().any(|held| held == *name);
-        let free = self.offered.names.iter().filter(|name| !is_taken(name));
+        let is_allocated =
+            |name: &&String| self.holders.values().flatten().any(|held| held == *name);
+        let free = self.offered.names.iter().filter(|name| !is_allocated(name));
         let names: Vec<String> = free.take(count).cloned().collect();
         let is_enough = names.len() == count;
         if is_enough && count > 0 {
@@ -54,15 +55,15 @@ impl Gpus {
         self.holders.remove(&fence);
     }
 
-    pub fn of(&self, fence: Fence) -> &[String] {
+    pub fn allocated_to(&self, fence: Fence) -> &[String] {
         self.holders.get(&fence).map_or(&[], Vec::as_slice)
     }
 
     /// Adds the variable that names the GPUs of a trial, unless its step sets that variable.
-    pub fn add_variable(&self, start: &Start, additions: &mut Packed) {
+    pub fn add_variable(&self, start: &StartTrial, additions: &mut PackedStrings) {
         let is_set = |(name, _): &(String, String)| name == VISIBLE_GPUS;
         if let Some(gpus) = self.visible_to(start.fence)
-            && !start.task.surroundings.env.iter().any(is_set)
+            && !start.task.environment.env.iter().any(is_set)
         {
             additions.push_entry(VISIBLE_GPUS, gpus.as_bytes());
         }
@@ -70,8 +71,8 @@ impl Gpus {
 
     /// The value of `CUDA_VISIBLE_DEVICES` for a trial.
     fn visible_to(&self, fence: Fence) -> Option<String> {
-        match self.of(fence) {
-            [] => self.offered.for_others.clone(),
+        match self.allocated_to(fence) {
+            [] => self.offered.default_visible.clone(),
             names => Some(names.join(",")),
         }
     }
@@ -85,20 +86,20 @@ mod tests {
     #[test]
     fn each_gpu_belongs_to_one_trial() {
         let names = ["0", "1", "2"].map(str::to_owned).to_vec();
-        let mut gpus = Gpus::new(GpuOffer { names, for_others: Some(String::new()) });
-        let take = |gpus: &mut Gpus, fence, count| {
+        let mut gpus = GpuAllocator::new(GpuOffer { names, default_visible: Some(String::new()) });
+        let allocate = |gpus: &mut GpuAllocator, fence, count| {
             let mut task = (*testing::start(fence, "true").task).clone();
             task.placement.amounts = vec![(GPUS.to_owned(), count)];
-            gpus.take(Fence(fence), &task)
+            gpus.allocate(Fence(fence), &task)
         };
-        assert!(take(&mut gpus, 1, 2));
-        assert!(!take(&mut gpus, 2, 2), "one is left");
-        assert!(take(&mut gpus, 3, 1));
-        assert!(take(&mut gpus, 4, 0));
-        let visible = |gpus: &Gpus, fence| gpus.visible_to(Fence(fence)).unwrap();
+        assert!(allocate(&mut gpus, 1, 2));
+        assert!(!allocate(&mut gpus, 2, 2), "one is left");
+        assert!(allocate(&mut gpus, 3, 1));
+        assert!(allocate(&mut gpus, 4, 0));
+        let visible = |gpus: &GpuAllocator, fence| gpus.visible_to(Fence(fence)).unwrap();
         assert_eq!([1, 3, 4].map(|fence| visible(&gpus, fence)), ["0,1", "2", ""]);
         gpus.release(Fence(1));
-        assert!(take(&mut gpus, 5, 1));
+        assert!(allocate(&mut gpus, 5, 1));
         assert_eq!(visible(&gpus, 5), "0");
     }
 }

@@ -10,9 +10,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::envelope::{self, EnvelopeError, Kind};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::Start;
+use dagmar_common::lease::StartTrial;
 use dagmar_proto::convert::{StartDecoder, StartEncoder};
 use dagmar_storage::files::{AtomicFile, Durability};
 use tracing::warn;
@@ -26,7 +26,7 @@ const FILE_BYTES_MAX: u64 = 8 << 20;
 /// A requested trial, and the first log segment that can hold its output.
 #[derive(Clone, Debug)]
 pub struct JournalEntry {
-    pub start: Start,
+    pub start: StartTrial,
     pub segment: u32,
     pub gpus: Vec<String>,
 }
@@ -49,21 +49,23 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
-    let (mut all, mut decoder, mut rest) = (BTreeMap::new(), StartDecoder::default(), &bytes[..]);
+    let (mut entries, mut decoder, mut rest) =
+        (BTreeMap::new(), StartDecoder::default(), &bytes[..]);
     while !rest.is_empty() {
-        let (body, behind) = match envelope::open_first(Kind::KeptStart, VERSION, rest) {
-            Ok((_, body, behind)) => (body, behind),
-            // The daemon died during this write, before it requested these processes.
-            Err(EnvelopeError::Torn { .. }) => break,
-            Err(error) => {
-                warn!("the journal of running trials {error}");
-                break;
-            }
-        };
-        rest = behind;
-        let Some((segment, gpus, message)) = open(body) else { break };
+        let (body, remainder) =
+            match envelope::open_first(EnvelopeKind::PersistedStart, VERSION, rest) {
+                Ok((_, body, remainder)) => (body, remainder),
+                // The daemon died during this write, before it requested these processes.
+                Err(EnvelopeError::Torn { .. }) => break,
+                Err(error) => {
+                    warn!("the journal of running trials {error}");
+                    break;
+                }
+            };
+        rest = remainder;
+        let Some((segment, gpus, message)) = split_record(body) else { break };
         match decoder.decode_bytes(message) {
-            Ok(starts) => all.extend(starts.into_iter().map(|start| {
+            Ok(starts) => entries.extend(starts.into_iter().map(|start| {
                 let (fence, gpus) = (start.fence, gpus_of(gpus, start.fence));
                 (fence, JournalEntry { start, segment, gpus })
             })),
@@ -73,10 +75,10 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
             }
         }
     }
-    Ok(all)
+    Ok(entries)
 }
 
-fn open(body: &[u8]) -> Option<(u32, &str, &[u8])> {
+fn split_record(body: &[u8]) -> Option<(u32, &str, &[u8])> {
     let (segment, rest) = body.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
     let (gpus, message) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
@@ -85,8 +87,8 @@ fn open(body: &[u8]) -> Option<(u32, &str, &[u8])> {
 
 fn gpus_of(lines: &str, fence: Fence) -> Vec<String> {
     let mut lines = lines.lines().map(|line| line.split(' '));
-    let own = lines.find_map(|mut words| (words.next()? == fence.to_string()).then_some(words));
-    own.into_iter().flatten().map(str::to_owned).collect()
+    let names = lines.find_map(|mut words| (words.next()? == fence.to_string()).then_some(words));
+    names.into_iter().flatten().map(str::to_owned).collect()
 }
 
 impl Journal {
@@ -110,14 +112,14 @@ impl Journal {
         let end = self.length + bytes.len() as u64;
         if end > self.compact_at || self.file.write_all_at(&bytes, self.length).is_err() {
             // Also after a failed write: later records refer to what this one defines.
-            return self.clean();
+            return self.compact();
         }
         self.length = end;
         Ok(())
     }
 
     /// Compacts the file to the trials that are still running.
-    pub fn clean(&mut self) -> io::Result<()> {
+    pub fn compact(&mut self) -> io::Result<()> {
         let running = std::mem::take(&mut self.running);
         *self = Journal::create(&self.path, running.clone()).inspect_err(|_| {
             self.running = running;
@@ -125,22 +127,23 @@ impl Journal {
         Ok(())
     }
 
-    pub fn end(&mut self, fence: Fence) {
+    pub fn remove(&mut self, fence: Fence) {
         self.running.remove(&fence);
     }
 }
 
 /// Adds a record of trials whose output starts in the same segment.
-fn seal(encoder: &mut StartEncoder, all: &[JournalEntry], out: &mut Vec<u8>) {
-    let Some(first) = all.first() else { return };
-    let with_gpus = all.iter().filter(|entry| !entry.gpus.is_empty());
+fn seal(encoder: &mut StartEncoder, entries: &[JournalEntry], out: &mut Vec<u8>) {
+    let Some(first) = entries.first() else { return };
+    let with_gpus = entries.iter().filter(|entry| !entry.gpus.is_empty());
     let gpus = with_gpus.map(|entry| format!("{} {}\n", entry.start.fence, entry.gpus.join(" ")));
-    let (gpus, starts) = (gpus.collect::<String>(), all.iter().map(|entry| entry.start.clone()));
+    let (gpus, starts) =
+        (gpus.collect::<String>(), entries.iter().map(|entry| entry.start.clone()));
     let mut body = first.segment.to_le_bytes().to_vec();
     body.extend((gpus.len() as u32).to_le_bytes());
     body.extend(gpus.as_bytes());
     body.extend(encoder.encode_bytes(&starts.collect::<Vec<_>>()));
-    envelope::seal_into(Kind::KeptStart, VERSION, &body, out);
+    envelope::seal_into(EnvelopeKind::PersistedStart, VERSION, &body, out);
 }
 
 #[cfg(test)]
@@ -155,28 +158,28 @@ mod tests {
     }
 
     fn fences(path: &Path) -> Vec<(u64, u32)> {
-        let all = read(path).unwrap();
-        all.values().map(|entry| (entry.start.fence.0, entry.segment)).collect()
+        let entries = read(path).unwrap();
+        entries.values().map(|entry| (entry.start.fence.0, entry.segment)).collect()
     }
 
     #[test]
-    fn trials_are_found_in_a_journal_cut_at_any_byte() {
+    fn a_truncated_journal_yields_its_complete_records() {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join(FILE);
         assert_eq!(fences(&path), []);
         let first = entry(1, 1);
         let task = first.start.task.clone();
-        let start = Start { fence: Fence(2), ..first.start.clone() };
+        let start = StartTrial { fence: Fence(2), ..first.start.clone() };
         let gpus = vec!["0".to_owned(), "GPU-7".to_owned()];
         let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
         journal.add(vec![first]).unwrap();
-        let whole = journal.length as usize;
+        let first_length = journal.length as usize;
         journal.add(vec![JournalEntry { start, segment: 3, gpus: gpus.clone() }]).unwrap();
         let bytes = fs::read(&path).unwrap();
         for end in 0..=bytes.len() {
             fs::write(&path, &bytes[..end]).unwrap();
             let expected = [(1, 1), (2, 3)];
-            let count = usize::from(end >= whole) + usize::from(end == bytes.len());
+            let count = usize::from(end >= first_length) + usize::from(end == bytes.len());
             assert_eq!(fences(&path), expected[..count], "cut at {end}");
         }
         let read = read(&path).unwrap();
@@ -192,7 +195,7 @@ mod tests {
         for fence in 1..=3 {
             journal.add(vec![entry(fence, 1)]).unwrap();
         }
-        journal.end(Fence(2));
+        journal.remove(Fence(2));
         journal.compact_at = journal.length;
         journal.add(vec![entry(4, 4)]).unwrap();
         assert_eq!(fences(&path), [(1, 1), (3, 1), (4, 4)]);

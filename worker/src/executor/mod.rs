@@ -17,15 +17,14 @@ mod unread;
 use std::path::Path;
 
 use dagmar_common::graph::Task;
+pub use trials::TrialReport;
+pub(crate) use trials::spawn_failure_outcome;
+pub(crate) use unread::wait_for_writer;
 
 use crate::container::ContainerExecutor;
 
-pub use trials::Report;
-pub(crate) use trials::not_started;
-pub(crate) use unread::wait_for_writer;
-
 /// The exit code of a step that its executor could not start. Docker's client has the same.
-pub(crate) const NOT_STARTED: u8 = 125;
+pub(crate) const LAUNCH_FAILED_EXIT_CODE: u8 = 125;
 
 /// A task that is about to start.
 #[derive(Clone, Copy)]
@@ -66,13 +65,13 @@ impl Executor for ProcessExecutor {
 }
 
 /// The executor that a task selects.
-pub fn of(task: &Task) -> &dyn Executor {
-    match &task.surroundings.executor {
+pub fn for_task(task: &Task) -> &dyn Executor {
+    match &task.environment.executor {
         Some(plugin) => plugin,
         None => built_in(task),
     }
 }
 
 fn built_in(task: &Task) -> &'static dyn Executor {
-    if task.surroundings.container.is_some() { &ContainerExecutor } else { &ProcessExecutor }
+    if task.environment.container.is_some() { &ContainerExecutor } else { &ProcessExecutor }
 }

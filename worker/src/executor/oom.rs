@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(10);
 const COUNTER: &str = "oom_kill ";
 
-pub struct OomKills {
+pub struct OomDetector {
     /// `memory.events` of the cgroup of this process (version 2), else `/proc/vmstat`, which counts
     /// the kills of the whole machine.
     file: PathBuf,
-    seen: Mutex<Counts>,
+    counts: Mutex<Counts>,
 }
 
 /// Two counts, of which the older one is at least [`ATTRIBUTION_WINDOW`] old, except at the
@@ -23,44 +23,45 @@ pub struct OomKills {
 struct Counts {
     older: u64,
     recent: u64,
-    at: Instant,
+    sampled_at: Instant,
 }
 
-impl OomKills {
-    pub fn of_this_machine() -> OomKills {
-        OomKills::of(Path::new("/sys/fs/cgroup"), Path::new("/proc"))
+impl OomDetector {
+    pub fn detect() -> OomDetector {
+        OomDetector::new(Path::new("/sys/fs/cgroup"), Path::new("/proc"))
     }
 
-    fn of(cgroups: &Path, proc: &Path) -> OomKills {
-        let own = fs::read_to_string(proc.join("self/cgroup")).unwrap_or_default();
-        let own = own.lines().find_map(|line| line.strip_prefix("0::/"));
-        let events = own.map(|own| cgroups.join(own).join("memory.events"));
+    fn new(cgroups: &Path, proc: &Path) -> OomDetector {
+        let cgroup = fs::read_to_string(proc.join("self/cgroup")).unwrap_or_default();
+        let cgroup = cgroup.lines().find_map(|line| line.strip_prefix("0::/"));
+        let events = cgroup.map(|cgroup| cgroups.join(cgroup).join("memory.events"));
         let file = events.filter(|file| file.exists()).unwrap_or_else(|| proc.join("vmstat"));
-        let now = count(&file);
-        let seen = Mutex::new(Counts { older: now, recent: now, at: Instant::now() });
-        OomKills { file, seen }
+        let now = read_counter(&file);
+        let counts = Mutex::new(Counts { older: now, recent: now, sampled_at: Instant::now() });
+        OomDetector { file, counts }
     }
 
     /// Samples the counter. Must be called periodically.
     pub fn sample(&self, now: Instant) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.duration_since(seen.at) >= ATTRIBUTION_WINDOW {
-            (seen.older, seen.recent, seen.at) = (seen.recent, count(&self.file), now);
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        if now.duration_since(counts.sampled_at) >= ATTRIBUTION_WINDOW {
+            (counts.older, counts.recent, counts.sampled_at) =
+                (counts.recent, read_counter(&self.file), now);
         }
     }
 
     /// Whether there was a recent OOM kill. Each kill is attributed to at most one exit.
-    pub fn explain_one(&self) -> bool {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_explained = count(&self.file) > seen.older;
-        seen.older += u64::from(is_explained);
-        seen.recent = seen.recent.max(seen.older);
-        is_explained
+    pub fn claim_kill(&self) -> bool {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_unclaimed = read_counter(&self.file) > counts.older;
+        counts.older += u64::from(has_unclaimed);
+        counts.recent = counts.recent.max(counts.older);
+        has_unclaimed
     }
 }
 
 /// Returns 0 if the kernel has no such counter.
-fn count(file: &Path) -> u64 {
+fn read_counter(file: &Path) -> u64 {
     let text = fs::read_to_string(file).unwrap_or_default();
     let count = text.lines().find_map(|line| line.strip_prefix(COUNTER)?.trim().parse().ok());
     count.unwrap_or(0)
@@ -76,31 +77,31 @@ mod tests {
     fn an_oom_kill_is_attributed_to_a_recent_exit() {
         let directory = TempDir::new().unwrap();
         let (cgroups, proc) = (directory.path().join("cgroup"), directory.path().join("proc"));
-        let own = cgroups.join("system.slice/dagmar.service");
-        fs::create_dir_all(&own).unwrap();
+        let cgroup = cgroups.join("system.slice/dagmar.service");
+        fs::create_dir_all(&cgroup).unwrap();
         fs::create_dir_all(proc.join("self")).unwrap();
         fs::write(proc.join("self/cgroup"), "0::/system.slice/dagmar.service\n").unwrap();
         fs::write(proc.join("vmstat"), "nr_free_pages 5\noom_kill 7\n").unwrap();
         let killed = |times: u32| {
             let events = format!("low 0\noom 9\noom_kill {times}\noom_group_kill 0\n");
-            fs::write(own.join("memory.events"), events).unwrap();
+            fs::write(cgroup.join("memory.events"), events).unwrap();
         };
         killed(3);
-        let kills = OomKills::of(&cgroups, &proc);
-        assert!(!kills.explain_one());
+        let kills = OomDetector::new(&cgroups, &proc);
+        assert!(!kills.claim_kill());
         killed(6);
-        assert!(kills.explain_one());
+        assert!(kills.claim_kill());
         let later = |times: u32| Instant::now() + ATTRIBUTION_WINDOW * times;
         kills.sample(later(1));
-        assert!(kills.explain_one());
+        assert!(kills.claim_kill());
         kills.sample(later(2));
-        assert!(!kills.explain_one(), "the third was long ago");
+        assert!(!kills.claim_kill(), "the third was long ago");
         killed(7);
-        assert!(kills.explain_one() && !kills.explain_one());
+        assert!(kills.claim_kill() && !kills.claim_kill());
 
-        fs::remove_file(own.join("memory.events")).unwrap();
-        let kills = OomKills::of(&cgroups, &proc);
+        fs::remove_file(cgroup.join("memory.events")).unwrap();
+        let kills = OomDetector::new(&cgroups, &proc);
         fs::write(proc.join("vmstat"), "nr_free_pages 5\noom_kill 8\n").unwrap();
-        assert!(kills.explain_one(), "without cgroups of version 2, the machine counts");
+        assert!(kills.claim_kill(), "without cgroups of version 2, the machine counts");
     }
 }

@@ -13,9 +13,9 @@ use dagmar_common::plugin::Plugin;
 use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
 use serde_json::{Value as Json, json};
 
-use super::{Executor, NOT_STARTED, TaskLaunch};
+use super::{Executor, LAUNCH_FAILED_EXIT_CODE, TaskLaunch};
 use crate::run_as;
-use crate::stages::directory_of;
+use crate::stages::task_directory;
 use crate::task::variables;
 
 /// The first argument that makes this program the launcher.
@@ -25,9 +25,9 @@ impl Executor for Plugin {
     fn launcher(&self, TaskLaunch { task, project, .. }: TaskLaunch<'_>) -> Vec<String> {
         let amount = |name| amount_of(&task.placement.amounts, name);
         let params = json!({
-            "directory": directory_of(task, project).to_string_lossy(),
+            "directory": task_directory(task, project).to_string_lossy(),
             "variables": variables::declared_by(task),
-            "image": task.surroundings.container,
+            "image": task.environment.container,
             "cpus": f64::from(task.resources.cpu_millis) / 1_000.0,
             "memory_mib": amount(MEMORY).div_ceil(1 << 20),
             "gpus": amount(GPUS),
@@ -42,7 +42,7 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<_> = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
     let Err(error) = launch(&arguments);
     eprintln!("dagmar: this step cannot start: {error}");
-    ExitCode::from(NOT_STARTED)
+    ExitCode::from(LAUNCH_FAILED_EXIT_CODE)
 }
 
 fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>> {
@@ -56,10 +56,11 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     let call = PluginCall { plugin: &plugin, operation: PluginOperation::PrepareCommand, params };
     // In the process group of the step, so that a cancellation reaches the plugin too.
     let result = call.send(|program| run_as::command(program))?;
-    let words = strings(&result["command"]).unwrap_or_default();
-    let [program, rest @ ..] = &words[..] else {
+    let argv = strings(&result["command"]).unwrap_or_default();
+    let [program, rest @ ..] = &argv[..] else {
         return Err(call.invalid_result("a list of strings in `result.command`").into());
     };
     let error = run_as::command(program).args(rest).exec();
-    Err(format!("`{program}`, which `{}` chose, cannot be run: {error}", plugin.program()).into())
+    Err(format!("`{program}`, which `{}` chose, cannot be run: {error}", plugin.binary_name())
+        .into())
 }

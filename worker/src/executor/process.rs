@@ -12,48 +12,46 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use dagmar_common::data::is_object;
+pub(super) use adopt::restore_running;
+pub use config::ExecutorConfig;
+use dagmar_common::artifact::is_object;
 use dagmar_common::graph::{Function, TaskCommand};
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{Outcome, Start};
+use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_common::limits::LOG_BYTES_MAX;
 use dagmar_common::time::{BootTime, Span};
-use dagmar_supervisor::limits::NEVER;
-use dagmar_supervisor::packed::Packed;
-use dagmar_supervisor::protocol::{Cause, Request, RequestBatch, Spawn};
+use dagmar_supervisor::limits::NO_DEADLINE;
+use dagmar_supervisor::packed::PackedStrings;
+use dagmar_supervisor::protocol::{ExitCause, Request, RequestBatch, Spawn};
+use refusal::StartRefusal;
 use rustix::io::Errno;
 use tracing::{debug, warn};
 
-pub(super) use adopt::restored;
-pub use config::Config;
-use refusal::StartRefusal;
-
 use super::command_line::{CommandLine, command_line};
-use super::gpus::Gpus;
+use super::gpus::GpuAllocator;
 use super::journal::{self, Journal};
 use super::listener::Listener;
-use super::trials::{Report, Running, Shared, Trials};
+use super::trials::{RunningTrial, Shared, TrialReport, Trials};
 use super::unread;
-use crate::logs::segments::Segments;
-use crate::mutexes;
-use crate::records::{self, Leftovers, OpenTrial, RecordedTrial, Records, naming};
-use crate::run_as;
-use crate::stages::{Ended, Workspace, directory_of, objects_of};
-use crate::supervisor::{Mark, Supervisor};
-use crate::task::environment::Prepared;
-use crate::task::python::Python;
+use crate::logs::segments::LogStore;
+use crate::records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
+use crate::stages::{EndedTrial, Workspace, objects_dir, task_directory};
+use crate::supervisor::{SupervisorClient, SupervisorMark};
+use crate::task::environment::TrialEnvironment;
+use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
-use crate::task::warm::ColdSteps;
+use crate::task::warm_start::ColdSteps;
 use crate::task::{exports, outputs, secrets};
+use crate::{mutexes, run_as};
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
-pub struct Processes {
-    pub(crate) supervisor: Supervisor,
+pub struct TrialRunner {
+    pub(crate) supervisor: SupervisorClient,
     shared: Arc<Shared>,
-    directory: Packed,
+    directory: PackedStrings,
     /// `directory` as a path.
     project: PathBuf,
-    python: Python,
+    python: PythonSdk,
     /// The environment of the worker, for secrets.
     environment: Vec<(OsString, OsString)>,
     secret_caches: Arc<SecretCaches>,
@@ -61,10 +59,10 @@ pub struct Processes {
     mutexes: Option<PathBuf>,
     terminal: Option<PathBuf>,
     grace_us: u64,
-    outlives: bool,
-    left: BTreeMap<Fence, OpenTrial>,
+    outlives_daemon: bool,
+    leftovers: BTreeMap<Fence, OpenTrial>,
     /// Trials adopted from an earlier daemon.
-    adopted: BTreeMap<Fence, Cause>,
+    adopted: BTreeMap<Fence, ExitCause>,
     follows_crash: bool,
     /// The supervisor was started by an earlier daemon.
     is_adopted: bool,
@@ -76,99 +74,101 @@ pub fn sweep(root: &Path) -> io::Result<usize> {
     Ok(Leftovers::read(&root.join(records::FILE))?.sweep())
 }
 
-impl Processes {
+impl TrialRunner {
     /// Kills the processes of an earlier daemon and starts a supervisor, which never runs trials of
     /// more than `cpu_millis` at once. `report` is called with batches of reports, on a thread of
     /// its own.
     pub fn start(
-        config: &Config,
+        config: &ExecutorConfig,
         cpu_millis: u32,
-        report: impl FnMut(Vec<Report>) + Send + 'static,
+        report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
-        let logs = Arc::new(Segments::open(&config.root.join("logs"))?);
-        Processes::with_logs(logs, config, cpu_millis, report)
+        let logs = Arc::new(LogStore::open(&config.root.join("logs"))?);
+        TrialRunner::with_logs(logs, config, cpu_millis, report)
     }
 
     /// Like [`start`](Self::start), but reuses the logs of a supervisor that died, so that readers
     /// of output are not interrupted.
     pub fn with_logs(
-        logs: Arc<Segments>,
-        config: &Config,
+        logs: Arc<LogStore>,
+        config: &ExecutorConfig,
         cpu_millis: u32,
-        mut report: impl FnMut(Vec<Report>) + Send + 'static,
+        mut report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
         let journal = config.root.join(journal::FILE);
-        let begun = config.root.join(records::FILE);
+        let records_path = config.root.join(records::FILE);
         unread::wait_for_writer(&config.root);
-        let starts = journal::read(&journal).map_err(naming(&journal))?;
-        let mut left = Leftovers::read(&begun).map_err(naming(&begun))?;
-        let killed = left.sweep();
+        let starts = journal::read(&journal).map_err(with_path(&journal))?;
+        let mut leftovers = Leftovers::read(&records_path).map_err(with_path(&records_path))?;
+        let killed = leftovers.sweep();
         if killed > 0 {
             warn!("killed {killed} processes that an earlier worker had left");
         }
-        let mark = Mark::random()?;
+        let mark = SupervisorMark::random()?;
         let mut hello = RequestBatch::default();
-        let python = config.python()?;
+        let python = config.install_python()?;
         let trials = Trials {
             running: HashMap::new(),
             environments: config.environments(&python, &mut hello),
-            records: Records::create(&begun, &mark, left.open.clone()).map_err(naming(&begun))?,
-            gpus: Gpus::new(config.gpus.clone()),
-            journal: Journal::create(&journal, BTreeMap::new()).map_err(naming(&journal))?,
+            records: TrialRecords::create(&records_path, &mark, leftovers.open.clone())
+                .map_err(with_path(&records_path))?,
+            gpus: GpuAllocator::new(config.gpus.clone()),
+            journal: Journal::create(&journal, BTreeMap::new()).map_err(with_path(&journal))?,
             unconfirmed: BTreeSet::new(),
             workspaces: HashMap::new(),
-            cold: ColdSteps::default(),
+            cold_steps: ColdSteps::default(),
             ended: HashMap::new(),
-            waiting: RequestBatch::default(),
-            lost: false,
+            pending_requests: RequestBatch::default(),
+            supervisor_lost: false,
         };
         let shared = Shared::new(trials, logs);
         let mut listener = Listener::new(shared.clone());
-        unread::recover(config, &starts, &mut left.open, &shared, &mut listener);
-        let (program, on_disconnect) = (&config.program, &config.on_disconnect);
+        unread::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
+        let (program, on_disconnect) = (&config.supervisor_binary, &config.on_disconnect);
         let supervisor =
-            Supervisor::start(program, mark, cpu_millis, on_disconnect, move |notice| {
-                let reports = listener.take(notice);
+            SupervisorClient::start(program, mark, cpu_millis, on_disconnect, move |message| {
+                let reports = listener.handle(message);
                 if !reports.is_empty() {
                     report(reports);
                 }
             })?;
-        if !config.outlives() {
-            hello.push(&Request::Deadline { at_us: NEVER });
+        if !config.outlives_daemon() {
+            hello.push(&Request::Deadline { at_us: NO_DEADLINE });
         }
-        supervisor.greet(&hello)?;
-        let follows_crash = left.is_of_this_boot();
-        let processes = Processes::of(config, supervisor, shared, left.open, BTreeMap::new())?;
-        Ok(Processes { follows_crash, ..processes })
+        supervisor.send_initial(&hello)?;
+        let follows_crash = leftovers.is_from_this_boot();
+        let processes =
+            TrialRunner::new(config, supervisor, shared, leftovers.open, BTreeMap::new())?;
+        Ok(TrialRunner { follows_crash, ..processes })
     }
 
-    fn of(
-        config: &Config,
-        supervisor: Supervisor,
+    fn new(
+        config: &ExecutorConfig,
+        supervisor: SupervisorClient,
         shared: Arc<Shared>,
-        left: BTreeMap<Fence, OpenTrial>,
-        adopted: BTreeMap<Fence, Cause>,
+        leftovers: BTreeMap<Fence, OpenTrial>,
+        adopted: BTreeMap<Fence, ExitCause>,
     ) -> io::Result<Self> {
-        let mut directory = Packed::new();
+        let mut directory = PackedStrings::new();
         if !directory.push(config.directory.as_os_str().as_bytes()) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "a directory with a NUL"));
         }
         let project = config.directory.clone();
-        let python = config.python()?;
-        Ok(Processes {
+        let python = config.install_python()?;
+        Ok(TrialRunner {
             supervisor,
             shared,
             directory,
             project,
             python,
-            environment: config.for_secrets(),
+            environment: config.secret_variables(),
             secret_caches: config.secret_caches.clone(),
             workspaces: config.workspaces.clone(),
             mutexes: config.mutexes.clone(),
             terminal: config.terminal.clone(),
             grace_us: config.grace.0,
-            outlives: config.outlives(),
-            left,
+            outlives_daemon: config.outlives_daemon(),
+            leftovers,
             adopted,
             is_adopted: false,
             follows_crash: false,
@@ -183,17 +183,17 @@ impl Processes {
 
     /// Takes the trials that an earlier daemon requested and the leader has not acknowledged.
     pub fn take_leftovers(&mut self) -> BTreeMap<Fence, OpenTrial> {
-        std::mem::take(&mut self.left)
+        std::mem::take(&mut self.leftovers)
     }
 
     /// Deletes the records of trials whose outcomes were acknowledged.
-    pub fn forget(&self, fences: &[Fence]) {
+    pub fn acknowledge(&self, fences: &[Fence]) {
         let mut trials = self.shared.trials();
         for fence in fences {
-            trials.records.ended(*fence);
-            trials.journal.end(*fence);
+            trials.records.acknowledged(*fence);
+            trials.journal.remove(*fence);
         }
-        if self.outlives {
+        if self.outlives_daemon {
             let mut batch = RequestBatch::default();
             fences.iter().for_each(|fence| batch.push(&Request::Acknowledge { fence: fence.0 }));
             self.send(&batch);
@@ -201,11 +201,11 @@ impl Processes {
     }
 
     /// Compacts the trial files, dropping ended trials. `is_idle` means that the agent has none.
-    pub fn clean(&self, is_idle: bool) -> io::Result<()> {
-        self.shared.trials().clean(is_idle)
+    pub fn compact(&self, is_idle: bool) -> io::Result<()> {
+        self.shared.trials().compact(is_idle)
     }
 
-    pub fn logs(&self) -> &Arc<Segments> {
+    pub fn logs(&self) -> &Arc<LogStore> {
         &self.shared.logs
     }
 
@@ -214,14 +214,14 @@ impl Processes {
         self.shared.trials().workspaces.insert(fence, workspace);
     }
 
-    /// Takes the trial of [`Report::Ended`], to store its files.
-    pub fn take_ended(&self, fence: Fence) -> Option<Ended> {
+    /// Takes the trial of [`TrialReport::EndedTrial`], to store its files.
+    pub fn take_ended(&self, fence: Fence) -> Option<EndedTrial> {
         self.shared.trials().ended.remove(&fence)
     }
 
     /// Records the outcome of a published trial before the agent sees it. Only then may the trial's
     /// files be deleted: a daemon killed earlier has to publish it again.
-    pub fn record(&self, outcome: &Outcome, ended: Ended) {
+    pub fn record_outcome(&self, outcome: &Outcome, ended: EndedTrial) {
         let records = &mut self.shared.trials().records;
         records.finished(outcome);
         if let Err(error) = records.write() {
@@ -232,54 +232,54 @@ impl Processes {
 
     /// Starts trials. Returns reports for those that could not start; the others are reported by
     /// the listener.
-    pub fn run(&self, starts: &[Start]) -> Vec<Report> {
+    pub fn run(&self, starts: &[StartTrial]) -> Vec<TrialReport> {
         let mut reports = Vec::new();
         let mut trials = self.shared.trials();
         let mut spawns = RequestBatch::default();
-        let mut asked = Vec::with_capacity(starts.len());
+        let mut requested = Vec::with_capacity(starts.len());
         for start in starts {
             let fence = start.fence;
             match self.request_spawn(&mut trials, start, &mut spawns) {
-                Ok(()) => asked.push(fence),
+                Ok(()) => requested.push(fence),
                 Err(refusal) => {
                     trials.gpus.release(fence);
-                    reports.push(refusal.report(fence));
+                    reports.push(refusal.into_report(fence));
                 }
             }
         }
-        let spawns_asked = asked.len();
-        let needs_fsync = starts.iter().any(|start| !start.task.care.is_none());
+        let requested_count = requested.len();
+        let is_durable = starts.iter().any(|start| !start.task.guarantees.is_none());
         let segment = self.shared.logs.current();
         let journaled = trials.journal_starts(starts, segment);
-        let recorded = trials.records.write().and_then(|()| trials.records.sync(needs_fsync));
+        let recorded = trials.records.write().and_then(|()| trials.records.sync(is_durable));
         if let Err(error) = journaled.and(recorded) {
             // Lease rule L10: without a start record no start.
             let reason = format!("cannot record the start of steps: {error}");
-            for fence in asked {
-                if let Some(running) = trials.end(fence) {
-                    outputs::remove(&running.output, running.given.is_some());
+            for fence in requested {
+                if let Some(running) = trials.remove(fence) {
+                    outputs::remove(&running.output, running.parameters.is_some());
                 }
-                reports.push(Report::StagingFailed { fence, reason: reason.clone() });
+                reports.push(TrialReport::StagingFailed { fence, reason: reason.clone() });
             }
             spawns.clear();
         } else {
-            asked.iter().for_each(|fence| self.shared.logs.begin(*fence));
+            requested.iter().for_each(|fence| self.shared.logs.start(*fence));
         }
-        debug!(trials = spawns_asked, "the supervisor is asked to start");
+        debug!(trials = requested_count, "the supervisor is asked to start");
         // Sent under the lock, so that no spawn overtakes the environment that it names. This
         // does not block for long, because the supervisor never stops reading.
-        let mut batch = std::mem::take(&mut trials.waiting);
+        let mut batch = std::mem::take(&mut trials.pending_requests);
         batch.append(&spawns);
         self.send(&batch);
         batch.clear();
-        trials.waiting = batch;
+        trials.pending_requests = batch;
         reports
     }
 
     fn request_spawn(
         &self,
         trials: &mut Trials,
-        start: &Start,
+        start: &StartTrial,
         spawns: &mut RequestBatch,
     ) -> Result<(), StartRefusal> {
         let fence = start.fence;
@@ -288,56 +288,59 @@ impl Processes {
             warn!("trial {fence} is no process; returned");
             return Err(StartRefusal::Returned(None));
         };
-        if trials.lost || trials.running.contains_key(&fence) {
+        if trials.supervisor_lost || trials.running.contains_key(&fence) {
             return Err(StartRefusal::Returned(None));
         }
-        let project = self.base(workspace.as_ref());
-        let words = self.words(start, command, workspace.as_ref())?;
-        let (roots, secret_cache) = ([project, &self.project], self.secret_caches.of(start));
+        let project = self.base_dir(workspace.as_ref());
+        let line = self.command_line_for(start, command, workspace.as_ref())?;
+        let (roots, secret_cache) = ([project, &self.project], self.secret_caches.for_trial(start));
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
-            .map_err(|why| StartRefusal::never(fence, &why, Errno::NOKEY))?;
-        if !trials.gpus.take(fence, &start.task) {
+            .map_err(|reason| StartRefusal::permanent(fence, &reason, Errno::NOKEY))?;
+        if !trials.gpus.allocate(fence, &start.task) {
             return Err(StartRefusal::Returned(None));
         }
-        let lock = self.lock_of(start)?;
-        let own = &words.variables(&start.task, &self.environment, &secrets.variables);
-        let waiting = &mut trials.waiting;
-        let prepared = trials.environments.prepare(start, words.collects_exports, own, waiting);
-        let prepared = prepared.map_err(|error| StartRefusal::without_parameters(fence, &error))?;
-        let Prepared { key, number, mut additions, output } = prepared;
+        let lock = self.mutex_lock(start)?;
+        let variables = &line.variables(&start.task, &self.environment, &secrets.variables);
+        let pending = &mut trials.pending_requests;
+        let prepared =
+            trials.environments.prepare(start, line.collects_exports, variables, pending);
+        let prepared = prepared.map_err(|error| StartRefusal::parameters_failed(fence, &error))?;
+        let TrialEnvironment { key, id: environment_id, mut additions, output } = prepared;
         trials.gpus.add_variable(start, &mut additions);
-        let place = (project, workspace.is_some());
-        let python = (&self.python, words.environment.as_ref());
+        let project_dir = (project, workspace.is_some());
+        let python = (&self.python, line.virtual_env.as_ref());
         let may_fork = self.terminal.is_none() && !self.is_adopted;
-        let fork = may_fork.then(|| trials.cold.ask(python, start, place, &mut additions, spawns));
+        let fork = may_fork.then(|| {
+            trials.cold_steps.request_fork(python, start, project_dir, &mut additions, spawns)
+        });
         let directory = self.working_dir_of(start, workspace.as_ref());
         let publishes = self.publishes(start, workspace.as_ref(), &output)?;
         push_lock_and_secrets(fence, lock.as_ref(), &secrets.values, spawns);
         spawns.push(&Request::Spawn(Spawn {
             fence: fence.0,
-            environment: number,
+            environment: environment_id,
             additions: additions.view(),
             directory: directory.as_ref().unwrap_or(&self.directory).view(),
-            words: words.words.view(),
+            argv: line.argv.view(),
             time_limit_us: start.task.time_limit.map(|limit| limit.0),
             grace_us: self.grace_us,
             output_max: LOG_BYTES_MAX,
-            exclusive: start.task.care.exclusive,
+            exclusive: start.task.guarantees.exclusive,
             cpu_millis: start.task.resources.cpu_millis,
         }));
-        trials.records.asked(fence, recorded(start));
-        let running = Running {
+        trials.records.requested(fence, recorded_trial(start));
+        let running = RunningTrial {
             key,
             output,
-            given: words.collects_exports.then(|| start.scope.clone()),
+            parameters: line.collects_exports.then(|| start.scope.clone()),
             returns: start.task.returns.clone(),
             masks: secrets.masks(),
             kinds: Arc::clone(&start.kinds),
-            program: words.program,
-            environment: words.environment,
-            fork: fork.flatten(),
-            began: None,
-            place: (start.task.clone(), directory_of(&start.task, project)),
+            program: line.program,
+            virtual_env: line.virtual_env,
+            fork_step: fork.flatten(),
+            started_at: None,
+            task_and_dir: (start.task.clone(), task_directory(&start.task, project)),
             publishes,
             workspace,
         };
@@ -345,45 +348,52 @@ impl Processes {
         Ok(())
     }
 
-    fn words(
+    fn command_line_for(
         &self,
-        start: &Start,
-        line: &TaskCommand,
+        start: &StartTrial,
+        command: &TaskCommand,
         workspace: Option<&Workspace>,
     ) -> Result<CommandLine, StartRefusal> {
-        let (task, project, terminal) = (&start.task, self.base(workspace), &self.terminal);
+        let (task, project, terminal) = (&start.task, self.base_dir(workspace), &self.terminal);
         let inspected = workspace.map(Workspace::python);
-        let words = inspected.unwrap_or_else(|| self.python.environment(task)).and_then(|found| {
-            let python = (&self.python, found);
-            run_as::impersonate(|| command_line(line, task, python, project, terminal.as_deref()))
-        });
-        words.map_err(|why| StartRefusal::never(start.fence, &why, Errno::INVAL))
+        let result =
+            inspected.unwrap_or_else(|| self.python.environment(task)).and_then(|environment| {
+                let python = (&self.python, environment);
+                run_as::impersonate(|| {
+                    command_line(command, task, python, project, terminal.as_deref())
+                })
+            });
+        result.map_err(|reason| StartRefusal::permanent(start.fence, &reason, Errno::INVAL))
     }
 
     /// The working directory of a trial; None for the default one.
-    fn working_dir_of(&self, start: &Start, workspace: Option<&Workspace>) -> Option<Packed> {
-        if workspace.is_none() && start.task.surroundings.working_dir.is_none() {
+    fn working_dir_of(
+        &self,
+        start: &StartTrial,
+        workspace: Option<&Workspace>,
+    ) -> Option<PackedStrings> {
+        if workspace.is_none() && start.task.environment.working_dir.is_none() {
             return None;
         }
-        let base = self.base(workspace);
-        let path = match start.task.surroundings.container {
-            None => directory_of(&start.task, base),
+        let base = self.base_dir(workspace);
+        let path = match start.task.environment.container {
+            None => task_directory(&start.task, base),
             // The working directory exists only inside the container.
             Some(_) => base.to_owned(),
         };
-        let mut directory = Packed::new();
+        let mut directory = PackedStrings::new();
         directory.push(path.as_os_str().as_bytes()).then_some(directory)
     }
 
     /// The directory to which the working directory of a task is relative.
-    fn base<'a>(&'a self, workspace: Option<&'a Workspace>) -> &'a Path {
+    fn base_dir<'a>(&'a self, workspace: Option<&'a Workspace>) -> &'a Path {
         workspace.map_or(&self.project, Workspace::path)
     }
 
     /// Whether the trial goes through the publishing stage when it ends.
     fn publishes(
         &self,
-        start: &Start,
+        start: &StartTrial,
         workspace: Option<&Workspace>,
         output: &Path,
     ) -> Result<bool, StartRefusal> {
@@ -391,25 +401,29 @@ impl Processes {
             // While this file exists, an unread exit is not an outcome: the artifacts are not
             // stored.
             exports::recreate(output)
-                .map_err(|error| StartRefusal::unwritten("the outputs", &error))?;
+                .map_err(|error| StartRefusal::write_failed("the outputs", &error))?;
             return Ok(true);
         }
         let gets_objects = start.task.catalog.get.iter().any(|pattern| is_object(pattern));
-        let has_objects = || objects_of(&self.workspaces, start.fence).exists();
+        let has_objects = || objects_dir(&self.workspaces, start.fence).exists();
         Ok(start.task.cache || workspace.is_some() || (gets_objects && has_objects()))
     }
 
     /// The lock that the supervisor must hold for a trial with a mutex: its file and its holder.
-    fn lock_of(&self, start: &Start) -> Result<Option<Packed>, StartRefusal> {
+    fn mutex_lock(&self, start: &StartTrial) -> Result<Option<PackedStrings>, StartRefusal> {
         let (Some(directory), Some(name)) = (&self.mutexes, &start.task.mutex) else {
             return Ok(None);
         };
-        let unwritten = |error| StartRefusal::unwritten("the mutexes", &error);
-        let file = mutexes::file(directory, name).map_err(unwritten)?;
+        let write_failed = |error| StartRefusal::write_failed("the mutexes", &error);
+        let file = mutexes::file(directory, name).map_err(write_failed)?;
         let holder = format!("{}/{}", start.name.run_id, start.name.path);
-        let mut lock = Packed::new();
+        let mut lock = PackedStrings::new();
         let is_valid = lock.push(file.as_os_str().as_bytes()) && lock.push(holder.as_bytes());
-        if is_valid { Ok(Some(lock)) } else { Err(unwritten(io::ErrorKind::InvalidInput.into())) }
+        if is_valid {
+            Ok(Some(lock))
+        } else {
+            Err(write_failed(io::ErrorKind::InvalidInput.into()))
+        }
     }
 
     /// Sends TERM, then KILL after the grace period. The trials are reported as cancelled, or as
@@ -449,9 +463,9 @@ impl Processes {
     }
 
     /// Writes the tasks' output so far to disk; called by a timer.
-    pub fn checkpoint(&self) {
-        self.shared.logs.checkpoint();
-        self.shared.kills.sample(Instant::now());
+    pub fn flush_logs(&self) {
+        self.shared.logs.flush();
+        self.shared.oom.sample(Instant::now());
     }
 
     /// Stops all tasks and the supervisor, and waits for their end.
@@ -467,7 +481,7 @@ impl Processes {
     }
 }
 
-fn recorded(start: &Start) -> RecordedTrial {
+fn recorded_trial(start: &StartTrial) -> RecordedTrial {
     let cpu_millis = start.task.resources.cpu_millis;
     RecordedTrial { run: start.name.run, path: start.name.path.clone(), cpu_millis }
 }
@@ -475,8 +489,8 @@ fn recorded(start: &Start) -> RecordedTrial {
 /// Sends what the supervisor must know before it starts a trial.
 fn push_lock_and_secrets(
     fence: Fence,
-    lock: Option<&Packed>,
-    secrets: &Packed,
+    lock: Option<&PackedStrings>,
+    secrets: &PackedStrings,
     spawns: &mut RequestBatch,
 ) {
     if let Some(lock) = lock {

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Fence;
-use dagmar_supervisor::protocol::{Cause, Event, Exited, Frames, OutputHead, Started};
+use dagmar_supervisor::protocol::{Event, ExitCause, Exited, FrameReader, OutputHeader, Started};
 use rustix::fs::{FlockOperation, flock};
 
 use super::journal::JournalEntry;
 use super::listener::Listener;
-use super::process::{Config, restored};
-use super::trials::{Report, Shared};
+use super::process::{ExecutorConfig, restore_running};
+use super::trials::{Shared, TrialReport};
 use crate::records::OpenTrial;
-use crate::supervisor::Notice;
+use crate::supervisor::SupervisorMessage;
 use crate::task::exports;
 
 /// The name of the file in a worker's directory.
@@ -27,9 +27,8 @@ const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Waits until the supervisor of an earlier process has written the file.
 pub fn wait_for_writer(root: &Path) {
     let Ok(file) = File::open(root.join(FILE)) else { return };
-    let give_up_at = Instant::now() + WRITER_TIMEOUT;
-    while flock(&file, FlockOperation::NonBlockingLockShared).is_err()
-        && Instant::now() < give_up_at
+    let deadline = Instant::now() + WRITER_TIMEOUT;
+    while flock(&file, FlockOperation::NonBlockingLockShared).is_err() && Instant::now() < deadline
     {
         std::thread::sleep(Duration::from_millis(2));
     }
@@ -38,53 +37,54 @@ pub fn wait_for_writer(root: &Path) {
 /// Turns the exits in the file into outcomes, so that these trials do not run again. A trial is
 /// recovered only if its events are complete from start to exit and it publishes no files.
 pub fn recover(
-    config: &Config,
+    config: &ExecutorConfig,
     starts: &BTreeMap<Fence, JournalEntry>,
     open: &mut BTreeMap<Fence, OpenTrial>,
     shared: &Arc<Shared>,
     listener: &mut Listener,
 ) {
     let path = config.root.join(FILE);
-    let (mut began, mut ended) = (BTreeSet::new(), BTreeSet::new());
-    each(&path, |event| match event {
+    let (mut started_fences, mut exited_fences) = (BTreeSet::new(), BTreeSet::new());
+    for_each_event(&path, |event| match event {
         Event::Started(started) => {
-            began.insert(Fence(started.fence));
+            started_fences.insert(Fence(started.fence));
         }
-        Event::Exited(exited) if exited.cause == Cause::Itself => {
-            ended.insert(Fence(exited.fence));
+        Event::Exited(exited) if exited.cause == ExitCause::Natural => {
+            exited_fences.insert(Fence(exited.fence));
         }
         _ => {}
     });
-    ended.retain(|fence| {
+    exited_fences.retain(|fence| {
         let Some(trial) = open.get(fence).filter(|trial| trial.outcome.is_none()) else {
             return false;
         };
         let mut trials = shared.trials();
-        let output = trials.environments.output_of(trial.trial.run, *fence);
+        let output = trials.environments.output_path(trial.trial.run, *fence);
         let entry = starts.get(fence);
         // Parsing outputs requires the types and parameters of the start message.
-        let is_readable = entry.is_some() || !output.exists() && !exports::file(&output).exists();
-        let running = restored(config, (entry, None), output, None);
-        if !began.contains(fence) || !is_readable || running.publishes {
+        let is_readable =
+            entry.is_some() || !output.exists() && !exports::exports_path(&output).exists();
+        let running = restore_running(config, (entry, None), output, None);
+        if !started_fences.contains(fence) || !is_readable || running.publishes {
             return false;
         }
         trials.running.insert(*fence, running);
-        shared.logs.begin(*fence);
+        shared.logs.start(*fence);
         true
     });
-    each(&path, |event| {
+    for_each_event(&path, |event| {
         let (Event::Started(Started { fence, .. })
-        | Event::Output { head: OutputHead { fence, .. }, .. }
+        | Event::Output { header: OutputHeader { fence, .. }, .. }
         | Event::Exited(Exited { fence, .. })) = event
         else {
             return;
         };
-        if ended.contains(&Fence(fence)) {
-            listener.take(Notice::Event(event));
+        if exited_fences.contains(&Fence(fence)) {
+            listener.handle(SupervisorMessage::Event(event));
         }
     });
-    for report in listener.take(Notice::Pause) {
-        if let Report::Finished(outcome) = report
+    for report in listener.handle(SupervisorMessage::EndOfBatch) {
+        if let TrialReport::Finished(outcome) = report
             && let Some(trial) = open.get_mut(&outcome.fence)
         {
             trial.outcome = Some(outcome);
@@ -93,12 +93,12 @@ pub fn recover(
 }
 
 /// Visits the events in a file. It may be missing, or end in the middle of an event.
-fn each(path: &Path, mut visit: impl FnMut(Event<'_>)) {
+fn for_each_event(path: &Path, mut visit: impl FnMut(Event<'_>)) {
     let Ok(file) = File::open(path) else { return };
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     while frames.read_from(&file).is_ok_and(|bytes| bytes > 0) {
         while let Ok(Some(body)) = frames.next_body() {
-            match Event::read(body) {
+            match Event::decode(body) {
                 Ok(event) => visit(event),
                 Err(_) => return,
             }

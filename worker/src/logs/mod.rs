@@ -3,4 +3,4 @@
 pub mod segments;
 pub mod tail;
 
-pub use dagmar_storage::segments::{LogText, Stream};
+pub use dagmar_storage::segments::{LogStream, LogText};

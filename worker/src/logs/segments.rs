@@ -2,7 +2,7 @@
 //!
 //! Output gathers in memory until a chunk is full or the attempt has ended, so a small task costs
 //! one chunk in a write that it shares with others. All chunks of one attempt are in one segment.
-//! The [`LogPlace`], from the first chunk to the end of the last, is the only index: chunks of
+//! The [`LogRange`], from the first chunk to the end of the last, is the only index: chunks of
 //! other attempts in between are skipped by their fence. Segments are not fsynced.
 
 use std::collections::{BTreeSet, HashMap};
@@ -14,9 +14,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::LogPlace;
+use dagmar_common::lease::LogRange;
 use dagmar_storage::segments::chunk::{self, ChunkBuilder};
-use dagmar_storage::segments::{LogError, redact, segment_path, segments_in, visit_chunks};
+use dagmar_storage::segments::{LogSegmentError, redact, segment_path, segments_in, visit_chunks};
 use tracing::error;
 
 use super::LogText;
@@ -27,12 +27,12 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// The size at which waiting chunks are written at once.
 const PENDING_BYTES: usize = 1 << 20;
 /// The memory limit while writes fail, as on a full disk. Further output is dropped and counted.
-const STUCK_BYTES_MAX: usize = 16 << 20;
+const BACKLOG_BYTES_MAX: usize = 16 << 20;
 /// The size beyond which a segment takes no new attempts.
 const SEGMENT_BYTES: u64 = 64 << 20;
 
 /// The writer of segments, which also reads output that is not written yet.
-pub struct Segments {
+pub struct LogStore {
     inner: Mutex<Inner>,
 }
 
@@ -45,10 +45,10 @@ struct Inner {
     /// The error of the last write, until one succeeds.
     fault: Option<String>,
     /// The first error that lost output.
-    lost: Option<String>,
+    loss_reason: Option<String>,
     /// Bytes written to all segments.
     written: u64,
-    /// Bytes taken since everything was last written.
+    /// Bytes appended since everything was last written.
     unwritten: usize,
 }
 
@@ -73,9 +73,9 @@ struct Attempt {
 
 /// The logs of an attempt that has ended.
 #[derive(Clone, Debug, Default)]
-pub struct Finished {
+pub struct FinishedLog {
     /// None if there was no output.
-    pub place: Option<LogPlace>,
+    pub location: Option<LogRange>,
     /// Empty unless asked for.
     pub last_lines: String,
 }
@@ -83,12 +83,12 @@ pub struct Finished {
 /// The output of a running attempt from some position on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LiveOutput {
-    pub pieces: Vec<LogText<Vec<u8>>>,
+    pub texts: Vec<LogText<Vec<u8>>>,
     /// The position of the next read, in bytes of both streams together.
     pub next: u64,
 }
 
-impl Segments {
+impl LogStore {
     /// Opens `directory` for writing. New output goes into new segments.
     pub fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
@@ -99,11 +99,11 @@ impl Segments {
             open: HashMap::new(),
             attempts: HashMap::new(),
             fault: None,
-            lost: None,
+            loss_reason: None,
             written: 0,
             unwritten: 0,
         };
-        Ok(Segments { inner: Mutex::new(inner) })
+        Ok(LogStore { inner: Mutex::new(inner) })
     }
 
     /// The directory of the segments, for readers.
@@ -111,7 +111,7 @@ impl Segments {
         self.lock().directory.clone()
     }
 
-    pub fn begin(&self, fence: Fence) {
+    pub fn start(&self, fence: Fence) {
         self.lock().attempts.insert(fence, Attempt::new(fence));
     }
 
@@ -128,27 +128,30 @@ impl Segments {
     /// Appends output at `position`, counted in bytes of both streams. Duplicates are skipped:
     /// after a daemon dies, the supervisor resends the most recent output.
     pub fn append_at(&self, fence: Fence, position: u64, mut text: LogText<&[u8]>) {
-        let known = self.lock().attempts.get(&fence).map_or(0, Attempt::position);
-        text.omitted += position.saturating_sub(known);
-        let repeated = usize::try_from(known.saturating_sub(position)).unwrap_or(usize::MAX);
+        let expected = self.lock().attempts.get(&fence).map_or(0, Attempt::position);
+        text.omitted_bytes += position.saturating_sub(expected);
+        let repeated = usize::try_from(expected.saturating_sub(position)).unwrap_or(usize::MAX);
         if repeated == 0 {
             self.append(fence, text);
         } else if repeated < text.bytes.len() {
-            self.append(fence, LogText { omitted: 0, bytes: &text.bytes[repeated..], ..text });
+            self.append(
+                fence,
+                LogText { omitted_bytes: 0, bytes: &text.bytes[repeated..], ..text },
+            );
         }
     }
 
     pub fn append(&self, fence: Fence, text: LogText<&[u8]>) {
-        let (mut inner, mut omitted) = (self.lock(), text.omitted);
+        let (mut inner, mut omitted) = (self.lock(), text.omitted_bytes);
         inner.unwritten += text.bytes.len();
         if inner.unwritten >= PENDING_BYTES {
             // The supervisor resends only a bounded amount to the next daemon.
-            inner.checkpoint();
+            inner.flush();
         }
         for bytes in text.bytes.chunks(CHUNK_BYTES) {
             let Some(attempt) = inner.attempts.get_mut(&fence) else { return };
             let omitted = std::mem::take(&mut omitted);
-            attempt.body.push(LogText { omitted, bytes, ..text });
+            attempt.body.push(LogText { omitted_bytes: omitted, bytes, ..text });
             if attempt.body.len() >= CHUNK_BYTES {
                 inner.seal(fence);
             }
@@ -156,15 +159,15 @@ impl Segments {
     }
 
     /// Ends an attempt. `dropped` counts bytes that were read from the task and not appended.
-    pub fn finish(&self, fence: Fence, dropped: u64, with_last_lines: bool) -> Finished {
+    pub fn finish(&self, fence: Fence, dropped: u64, with_last_lines: bool) -> FinishedLog {
         let mut inner = self.lock();
         let tail = if with_last_lines { inner.tail(fence) } else { Tail::default() };
         inner.seal(fence);
-        let Some(attempt) = inner.attempts.remove(&fence) else { return Finished::default() };
+        let Some(attempt) = inner.attempts.remove(&fence) else { return FinishedLog::default() };
         if let Some(segment) = attempt.segment.and_then(|number| inner.open.get_mut(&number)) {
             segment.attempts -= 1;
         }
-        Finished { place: attempt.place(dropped), last_lines: tail.lines() }
+        FinishedLog { location: attempt.location(dropped), last_lines: tail.lines() }
     }
 
     /// The total bytes written, which the uploader polls to detect new output.
@@ -172,32 +175,32 @@ impl Segments {
         self.lock().written
     }
 
-    /// Writes all chunks. Call it before an outcome is sent, so that its place can be read.
-    pub fn write(&self) {
+    /// Writes all chunks. Call it before an outcome is sent, so that its output can be read.
+    pub fn flush_sealed(&self) {
         self.lock().write_all();
     }
 
     /// Writes all output in memory, also of running attempts. Called periodically, so that the
     /// output survives the death of the worker.
-    pub fn checkpoint(&self) {
-        self.lock().checkpoint();
+    pub fn flush(&self) {
+        self.lock().flush();
     }
 
     /// Writes all output, and returns the reason if some of it is lost.
-    pub fn lost(&self) -> Option<String> {
-        self.checkpoint();
+    pub fn flush_and_check(&self) -> Option<String> {
+        self.flush();
         let inner = self.lock();
-        inner.lost.clone().or_else(|| inner.fault.clone())
+        inner.loss_reason.clone().or_else(|| inner.fault.clone())
     }
 
     /// Reads about `max_bytes` bytes of a running attempt's output, from position `from` on. None
-    /// if the attempt does not run; its outcome then names the place of its output.
+    /// if the attempt does not run; its outcome then names the location of its output.
     pub fn read_live(
         &self,
         fence: Fence,
         from: u64,
         max_bytes: usize,
-    ) -> Result<Option<LiveOutput>, LogError> {
+    ) -> Result<Option<LiveOutput>, LogSegmentError> {
         self.lock().read_live(fence, from, max_bytes)
     }
 
@@ -213,29 +216,35 @@ impl Attempt {
         Attempt { body, segment: None, chunks, stored: 0, dropped: 0 }
     }
 
-    /// Bytes of both streams that were taken.
+    /// Bytes of both streams that were appended.
     fn position(&self) -> u64 {
         self.stored + self.body.payload + self.dropped
     }
 
-    fn place(&self, dropped: u64) -> Option<LogPlace> {
+    fn location(&self, dropped: u64) -> Option<LogRange> {
         let dropped = self.dropped + dropped;
         let (Some(segment), Some((first, _)), Some((last, length))) =
             (self.segment, self.chunks.first(), self.chunks.last())
         else {
-            return (dropped > 0).then(|| LogPlace {
+            return (dropped > 0).then(|| LogRange {
                 fence: self.body.fence(),
-                dropped,
-                ..LogPlace::default()
+                dropped_bytes: dropped,
+                ..LogRange::default()
             });
         };
         let length = last + u64::from(*length) - first;
-        Some(LogPlace { fence: self.body.fence(), segment, offset: *first, length, dropped })
+        Some(LogRange {
+            fence: self.body.fence(),
+            segment,
+            offset: *first,
+            length,
+            dropped_bytes: dropped,
+        })
     }
 }
 
 impl Inner {
-    fn checkpoint(&mut self) {
+    fn flush(&mut self) {
         let waiting = self.attempts.iter().filter(|(_, attempt)| !attempt.body.is_empty());
         let waiting: Vec<Fence> = waiting.map(|(fence, _)| *fence).collect();
         for fence in waiting {
@@ -256,7 +265,7 @@ impl Inner {
                 attempt.stored += payload;
             });
             visited.map_err(io::Error::other)?;
-            let attempts = self.attempts.values().filter(|one| one.segment == Some(number));
+            let attempts = self.attempts.values().filter(|attempt| attempt.segment == Some(number));
             let attempts = attempts.count();
             if attempts > 0 {
                 let path = segment_path(&self.directory, number);
@@ -288,7 +297,7 @@ impl Inner {
             },
         };
         let Some(segment) = self.open.get_mut(&number) else { return };
-        if segment.pending.len() >= STUCK_BYTES_MAX {
+        if segment.pending.len() >= BACKLOG_BYTES_MAX {
             self.drop_body(fence);
             return;
         }
@@ -308,7 +317,7 @@ impl Inner {
         if let Some(attempt) = self.attempts.get_mut(&fence) {
             attempt.dropped += attempt.body.payload;
             attempt.body = ChunkBuilder::new(fence);
-            self.lost = self.lost.take().or_else(|| self.fault.clone());
+            self.loss_reason = self.loss_reason.take().or_else(|| self.fault.clone());
         }
     }
 
@@ -350,12 +359,12 @@ impl Inner {
         let Some(attempt) = self.attempts.get(&fence) else { return tail };
         if attempt.body.len() < CHUNK_BYTES / 4
             && let (Some(chunk), Some(segment)) = (attempt.chunks.last(), attempt.segment)
-            && let Ok(bytes) = self.chunk(segment, *chunk)
-            && let Ok((_, pieces, _)) = chunk::open_first(&bytes)
+            && let Ok(bytes) = self.read_chunk(segment, *chunk)
+            && let Ok((_, texts, _)) = chunk::open_first(&bytes)
         {
-            pieces.for_each(|text| tail.push(text.stream, text.bytes));
+            texts.for_each(|text| tail.push(text.stream, text.bytes));
         }
-        attempt.body.pieces().for_each(|text| tail.push(text.stream, text.bytes));
+        attempt.body.records().for_each(|text| tail.push(text.stream, text.bytes));
         tail
     }
 
@@ -364,48 +373,54 @@ impl Inner {
         fence: Fence,
         from: u64,
         max_bytes: usize,
-    ) -> Result<Option<LiveOutput>, LogError> {
+    ) -> Result<Option<LiveOutput>, LogSegmentError> {
         let Some(attempt) = self.attempts.get(&fence) else { return Ok(None) };
-        let mut live = LiveOutput { pieces: Vec::new(), next: from };
-        let mut place = 0;
+        let mut live = LiveOutput { texts: Vec::new(), next: from };
+        let mut position = 0;
         if from < attempt.stored {
             let segment = attempt.segment.unwrap_or(0);
             for chunk in &attempt.chunks {
-                let bytes = self.chunk(segment, *chunk)?;
-                let (_, pieces, _) =
-                    chunk::open_first(&bytes).map_err(|error| LogError::Damaged(segment, error))?;
-                pieces.for_each(|text| live.take(text, &mut place));
+                let bytes = self.read_chunk(segment, *chunk)?;
+                let (_, texts, _) = chunk::open_first(&bytes)
+                    .map_err(|error| LogSegmentError::Damaged(segment, error))?;
+                texts.for_each(|text| live.push_unread(text, &mut position));
                 if live.next - from >= max_bytes as u64 {
                     return Ok(Some(live));
                 }
             }
         }
-        place = attempt.stored;
-        attempt.body.pieces().for_each(|text| live.take(text, &mut place));
+        position = attempt.stored;
+        attempt.body.records().for_each(|text| live.push_unread(text, &mut position));
         Ok(Some(live))
     }
 
-    fn chunk(&self, number: u32, (offset, length): (u64, u32)) -> Result<Vec<u8>, LogError> {
-        let Some(segment) = self.open.get(&number) else { return Err(LogError::Gone(number)) };
+    fn read_chunk(
+        &self,
+        number: u32,
+        (offset, length): (u64, u32),
+    ) -> Result<Vec<u8>, LogSegmentError> {
+        let Some(segment) = self.open.get(&number) else {
+            return Err(LogSegmentError::Missing(number));
+        };
         let length = length as usize;
         if offset >= segment.written {
             let start = (offset - segment.written) as usize;
             return Ok(segment.pending[start..start + length].to_vec());
         }
         let mut bytes = vec![0; length];
-        segment.file.read_exact_at(&mut bytes, offset).map_err(LogError::Read)?;
+        segment.file.read_exact_at(&mut bytes, offset).map_err(LogSegmentError::Read)?;
         Ok(bytes)
     }
 }
 
 impl LiveOutput {
-    /// Takes the part of a piece that was not read before; `place` is the position of the piece.
-    fn take(&mut self, text: LogText<&[u8]>, place: &mut u64) {
-        let skipped = usize::try_from(self.next.saturating_sub(*place)).unwrap_or(usize::MAX);
-        *place += text.bytes.len() as u64;
-        if let Some(new) = text.behind(skipped) {
-            self.pieces.push(new.to_vec());
-            self.next = *place;
+    /// Appends the part of a text that was not read before; `position` is where the text starts.
+    fn push_unread(&mut self, text: LogText<&[u8]>, position: &mut u64) {
+        let skipped = usize::try_from(self.next.saturating_sub(*position)).unwrap_or(usize::MAX);
+        *position += text.bytes.len() as u64;
+        if let Some(new) = text.skip(skipped) {
+            self.texts.push(new.to_vec());
+            self.next = *position;
         }
     }
 }
@@ -416,8 +431,9 @@ fn open_for_attempt(
     current: &mut u32,
     open: &mut HashMap<u32, Segment>,
 ) -> io::Result<u32> {
-    let full = |segment: &Segment| segment.written + segment.pending.len() as u64 >= SEGMENT_BYTES;
-    if open.get(current).is_some_and(full) {
+    let is_full =
+        |segment: &Segment| segment.written + segment.pending.len() as u64 >= SEGMENT_BYTES;
+    if open.get(current).is_some_and(is_full) {
         *current += 1;
     }
     if !open.contains_key(current) {
@@ -429,16 +445,20 @@ fn open_for_attempt(
     Ok(*current)
 }
 
-impl Segments {
+impl LogStore {
     /// Redacts the output of finished attempts. Segments older than `since` contain none of it.
-    pub fn blank(&self, attempts: &BTreeSet<Fence>, since: SystemTime) -> Result<(), LogError> {
+    pub fn redact_attempts(
+        &self,
+        attempts: &BTreeSet<Fence>,
+        since: SystemTime,
+    ) -> Result<(), LogSegmentError> {
         if attempts.is_empty() {
             return Ok(());
         }
-        // Chunks that wait in memory come behind those that are read here.
-        self.write();
+        // Chunks that wait in memory come after those that are read here.
+        self.flush_sealed();
         let directory = self.directory();
-        let numbers = segments_in(&directory).map_err(LogError::Read)?;
+        let numbers = segments_in(&directory).map_err(LogSegmentError::Read)?;
         numbers.into_iter().try_for_each(|number| redact(&directory, number, attempts, since))
     }
 
@@ -448,7 +468,7 @@ impl Segments {
         for number in segments_in(&inner.directory)? {
             let path = segment_path(&inner.directory, number);
             let is_old = fs::metadata(&path)?.modified()? < time;
-            let is_in_use = |it: &Segment| it.attempts > 0 || !it.pending.is_empty();
+            let is_in_use = |segment: &Segment| segment.attempts > 0 || !segment.pending.is_empty();
             if is_old && !inner.open.get(&number).is_some_and(is_in_use) {
                 inner.open.remove(&number);
                 // New output never goes into a segment that a coordinator knows as longer.

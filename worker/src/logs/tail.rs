@@ -1,10 +1,9 @@
 //! The last lines of an attempt's output, as recorded in the run log on failure.
 
 use anstream::adapter::strip_str;
-
 use dagmar_common::limits::{LAST_LINES_BYTES_MAX, LAST_LINES_MAX};
 
-use super::Stream;
+use super::LogStream;
 
 /// Twice the amount shown, so that a truncated first line can be detected.
 const RETAINED_BYTES: usize = 2 * LAST_LINES_BYTES_MAX;
@@ -13,17 +12,17 @@ const RETAINED_BYTES: usize = 2 * LAST_LINES_BYTES_MAX;
 #[derive(Clone, Debug, Default)]
 pub struct Tail {
     bytes: Vec<u8>,
-    last: Option<Stream>,
+    last_stream: Option<LogStream>,
 }
 
 impl Tail {
-    pub fn push(&mut self, stream: Stream, bytes: &[u8]) {
+    pub fn push(&mut self, stream: LogStream, bytes: &[u8]) {
         // When the stream changes in the middle of a line, a new line starts.
-        let other = self.last.is_some_and(|last| last != stream);
-        if other && !matches!(self.bytes.last(), None | Some(b'\n')) {
+        let stream_changed = self.last_stream.is_some_and(|last| last != stream);
+        if stream_changed && !matches!(self.bytes.last(), None | Some(b'\n')) {
             self.bytes.push(b'\n');
         }
-        self.last = Some(stream);
+        self.last_stream = Some(stream);
         self.bytes.extend_from_slice(&bytes[bytes.len().saturating_sub(RETAINED_BYTES)..]);
         if self.bytes.len() > 2 * RETAINED_BYTES {
             self.bytes.drain(..self.bytes.len() - RETAINED_BYTES);
@@ -36,7 +35,7 @@ impl Tail {
     pub fn lines(&self) -> String {
         // Line by line, so that an unterminated sequence cannot hide the error after it.
         let text = String::from_utf8_lossy(&self.bytes);
-        let lines: Vec<String> = text.split('\n').map(|it| strip_str(it).to_string()).collect();
+        let lines: Vec<String> = text.split('\n').map(|line| strip_str(line).to_string()).collect();
         let text = lines.join("\n");
         let text = text.trim_end_matches(['\n', '\r']);
         let mut start = text.len();
@@ -63,17 +62,17 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(pieces: &[(Stream, &[u8])], expected: &str) {
+    fn check(writes: &[(LogStream, &[u8])], expected: &str) {
         let mut tail = Tail::default();
-        for (stream, bytes) in pieces {
+        for (stream, bytes) in writes {
             tail.push(*stream, bytes);
         }
         assert_eq!(tail.lines(), expected);
     }
 
     #[test]
-    fn the_last_lines_as_they_were_written() {
-        use Stream::{Stderr, Stdout};
+    fn last_lines_keep_their_order_and_drop_escape_sequences() {
+        use LogStream::{Stderr, Stdout};
         check(&[], "");
         check(&[(Stdout, b"one\n")], "one");
         check(&[(Stdout, b"\n\none\n\n")], "one");
@@ -86,17 +85,17 @@ mod tests {
     fn lines_and_bytes_are_bounded() {
         let many: String = (0..100).map(|number| format!("{number}\n")).collect();
         let last: Vec<String> = (80..100).map(|number| number.to_string()).collect();
-        check(&[(Stream::Stdout, many.as_bytes())], &last.join("\n"));
+        check(&[(LogStream::Stdout, many.as_bytes())], &last.join("\n"));
         let long = "é".repeat(LAST_LINES_BYTES_MAX);
         let end = "é".repeat(LAST_LINES_BYTES_MAX / 2);
-        check(&[(Stream::Stdout, long.as_bytes())], &end);
+        check(&[(LogStream::Stdout, long.as_bytes())], &end);
         let wide = "x".repeat(LAST_LINES_BYTES_MAX / 2);
         let lines = format!("{wide}1\n{wide}2\n{wide}3\n");
-        check(&[(Stream::Stderr, lines.as_bytes())], &format!("{wide}3"));
-        // Many small pieces, as from a slow writer.
+        check(&[(LogStream::Stderr, lines.as_bytes())], &format!("{wide}3"));
+        // Many small writes, as from a slow writer.
         let mut tail = Tail::default();
         for number in 0..100_000 {
-            tail.push(Stream::Stdout, format!("{number}\n").as_bytes());
+            tail.push(LogStream::Stdout, format!("{number}\n").as_bytes());
         }
         assert!(tail.lines().ends_with("99998\n99999"));
         assert_eq!(tail.lines().lines().count(), LAST_LINES_MAX);

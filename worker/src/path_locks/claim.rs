@@ -14,7 +14,7 @@ pub struct Claim {
     /// `RUN/STEP`.
     pub step: String,
     pub lineage: Lineage,
-    pub areas: Vec<PathSet>,
+    pub path_sets: Vec<PathSet>,
     /// The mutex that the step has yet to take.
     pub mutex: Option<String>,
     pub is_granted: bool,
@@ -48,7 +48,7 @@ pub struct ClaimTable<'a> {
 
 impl ClaimTable<'_> {
     pub fn decide(&self, claim: &Claim) -> Decision {
-        if let Some(holder) = self.deadlock(claim) {
+        if let Some(holder) = self.find_deadlock(claim) {
             return Decision::Deadlock(holder);
         }
         match self.blockers(claim).next() {
@@ -59,21 +59,24 @@ impl ClaimTable<'_> {
     }
 
     fn blockers(&self, claim: &Claim) -> impl Iterator<Item = Blocker> {
-        let held = self.claims.iter().filter(|held| held.is_granted && !self.shares(claim, held));
+        let held =
+            self.claims.iter().filter(|held| held.is_granted && !self.is_same_family(claim, held));
         held.filter_map(|held| {
-            let overlaps = |area: &&PathSet| claim.areas.iter().any(|own| own.overlaps(area));
-            let area = held.areas.iter().find(overlaps)?;
-            Some(Blocker { step: held.step.clone(), pattern: area.pattern.clone() })
+            let overlaps =
+                |path_set: &&PathSet| claim.path_sets.iter().any(|own| own.overlaps(path_set));
+            let path_set = held.path_sets.iter().find(overlaps)?;
+            Some(Blocker { step: held.step.clone(), pattern: path_set.pattern.clone() })
         })
     }
 
     /// Steps of one run do not exclude each other, and a nested run is part of the runs around it.
-    fn shares(&self, claim: &Claim, held: &Claim) -> bool {
-        let is_around = |it: &Claim| it.run == held.run && claim.lineage.steps.contains(&it.step);
+    fn is_same_family(&self, claim: &Claim, held: &Claim) -> bool {
+        let is_enclosing =
+            |it: &Claim| it.run == held.run && claim.lineage.steps.contains(&it.step);
         claim.run == held.run
             || claim.lineage.ancestors.contains(&held.lineage.process)
             // From inside a container the processes around it are invisible.
-            || self.claims.iter().any(is_around)
+            || self.claims.iter().any(is_enclosing)
     }
 
     fn holder_of_mutex(&self, claim: &Claim) -> Option<String> {
@@ -81,27 +84,33 @@ impl ClaimTable<'_> {
     }
 
     /// The steps that have to end before the step of a claim can start.
-    fn awaited(&self, claim: &Claim) -> Vec<String> {
+    fn awaited_steps(&self, claim: &Claim) -> Vec<String> {
         let holders = self.blockers(claim).map(|blocker| blocker.step);
         holders.take_while(|_| !claim.is_granted).chain(self.holder_of_mutex(claim)).collect()
     }
 
     /// A step takes all of its paths at once, so only a step that waits for a nested run can hold
     /// some and wait for more. Returns the holder through which the claim would wait for itself.
-    fn deadlock(&self, claim: &Claim) -> Option<String> {
+    fn find_deadlock(&self, claim: &Claim) -> Option<String> {
         if claim.lineage.steps.is_empty() {
             return None;
         }
         let mut seen = BTreeSet::new();
-        self.awaited(claim).into_iter().find(|holder| {
-            let mut open = vec![holder.clone()];
-            while let Some(step) = open.pop() {
+        self.awaited_steps(claim).into_iter().find(|holder| {
+            let mut stack = vec![holder.clone()];
+            while let Some(step) = stack.pop() {
                 if claim.lineage.steps.contains(&step) {
                     return true;
                 }
                 if seen.insert(step.clone()) {
-                    let is_part = |it: &&Claim| it.step == step || it.lineage.steps.contains(&step);
-                    open.extend(self.claims.iter().filter(is_part).flat_map(|it| self.awaited(it)));
+                    let belongs_to_step =
+                        |it: &&Claim| it.step == step || it.lineage.steps.contains(&step);
+                    stack.extend(
+                        self.claims
+                            .iter()
+                            .filter(belongs_to_step)
+                            .flat_map(|it| self.awaited_steps(it)),
+                    );
                 }
             }
             false
@@ -115,13 +124,13 @@ mod tests {
 
     use super::*;
 
-    /// The claim of a step whose run was started by the steps `around` it.
-    fn claim(step: &str, pattern: &str, around: &[&str]) -> Claim {
+    /// The claim of a step whose run was started by the `enclosing` steps.
+    fn claim(step: &str, pattern: &str, enclosing: &[&str]) -> Claim {
         let run = step.split('/').next().unwrap().to_owned();
-        let steps = around.iter().map(|step| step.to_string()).collect();
+        let steps = enclosing.iter().map(|step| step.to_string()).collect();
         let lineage = Lineage { process: run.clone(), ancestors: Vec::new(), steps };
-        let areas = PathSet::of(Path::new("/project"), pattern);
-        Claim { run, step: step.to_owned(), lineage, areas, mutex: None, is_granted: false }
+        let path_sets = PathSet::from_pattern(Path::new("/project"), pattern);
+        Claim { run, step: step.to_owned(), lineage, path_sets, mutex: None, is_granted: false }
     }
 
     fn held(step: &str, pattern: &str) -> Claim {

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ancestors::{self, TRIAL};
+use crate::ancestors::{self, TRIAL_VARIABLE};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Lineage {
@@ -17,16 +17,17 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    pub fn of_this_process() -> Lineage {
+    pub fn current() -> Lineage {
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
         let name = |pid: &u32| format!("{}{pid}", namespace.display());
-        let own = std::process::id();
-        let ancestors: Vec<u32> = ancestors::of_this_process().collect();
-        let trial_of = |pid: &u32| ancestors::variable(*pid, TRIAL);
-        let trials = std::env::var(TRIAL).into_iter().chain(ancestors.iter().filter_map(trial_of));
+        let own_pid = std::process::id();
+        let ancestors: Vec<u32> = ancestors::pids().collect();
+        let trial_of = |pid: &u32| ancestors::initial_variable(*pid, TRIAL_VARIABLE);
+        let trials =
+            std::env::var(TRIAL_VARIABLE).into_iter().chain(ancestors.iter().filter_map(trial_of));
         let mut steps: Vec<String> =
             trials.filter_map(|trial| Some(trial.rsplit_once(':')?.0.to_owned())).collect();
         steps.dedup();
-        Lineage { process: name(&own), ancestors: ancestors.iter().map(name).collect(), steps }
+        Lineage { process: name(&own_pid), ancestors: ancestors.iter().map(name).collect(), steps }
     }
 }

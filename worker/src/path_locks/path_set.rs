@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use dagmar_common::data::{Pattern, literal_prefix};
+use dagmar_common::artifact::{PathPattern, literal_prefix};
 use serde::{Deserialize, Serialize};
 
 /// All paths that one pattern can match, whether they exist or not.
@@ -17,51 +17,51 @@ pub struct PathSet {
 }
 
 impl PathSet {
-    /// The areas of a pattern in a directory. A symbolic link has two: `get` replaces the link,
+    /// The path sets of a pattern in a directory. A symbolic link has two: `get` replaces the link,
     /// and a step writes through it.
-    pub fn of(directory: &Path, pattern: &str) -> Vec<PathSet> {
+    pub fn from_pattern(directory: &Path, pattern: &str) -> Vec<PathSet> {
         // A name that a step has put can look like a malformed pattern.
-        let parsed = Pattern::new(pattern);
-        let base = Path::new(parsed.as_ref().map_or(pattern, Pattern::base));
+        let parsed = PathPattern::new(pattern);
+        let base = Path::new(parsed.as_ref().map_or(pattern, PathPattern::base));
         let names = Path::new(pattern).components().filter(|it| *it != Component::CurDir);
         let rest: PathBuf = names.skip(base.components().count()).collect();
         let glob = Some(rest.to_string_lossy().into_owned()).filter(|rest| !rest.is_empty());
         let path = directory.join(base);
         let link = path.parent().zip(path.file_name()).filter(|_| path.is_symlink());
         let link = link.map(|(parent, name)| resolve(parent).join(name));
-        let area = |base: PathBuf| PathSet {
+        let path_set = |base: PathBuf| PathSet {
             pattern: pattern.to_owned(),
             base: base.to_string_lossy().into_owned(),
             glob: glob.clone(),
         };
-        link.into_iter().chain([resolve(&path)]).map(area).collect()
+        link.into_iter().chain([resolve(&path)]).map(path_set).collect()
     }
 
-    /// False only if no path can be in both areas.
+    /// False only if no path can be in both sets.
     pub fn overlaps(&self, other: &PathSet) -> bool {
         let is_outer = self.base.len() <= other.base.len();
         let (outer, inner) = if is_outer { (self, other) } else { (other, self) };
         let Ok(between) = Path::new(&inner.base).strip_prefix(&outer.base) else { return false };
         let Some(glob) = &outer.glob else { return true };
-        let folder: String = between.iter().map(|it| it.to_string_lossy() + "/").collect();
+        let dir_prefix: String = between.iter().map(|it| it.to_string_lossy() + "/").collect();
         let inner_glob = inner.glob.as_deref().unwrap_or("**");
         // A character class can match a slash.
         let is_deep_enough = glob.contains("**")
             || glob.contains('[')
             || glob.matches('/').count() >= between.iter().count();
-        let (start, inner_start) = (literal_prefix(glob), folder + literal_prefix(inner_glob));
-        let (end, inner_end) = (fixed_end(glob), fixed_end(inner_glob));
+        let (start, inner_start) = (literal_prefix(glob), dir_prefix + literal_prefix(inner_glob));
+        let (end, inner_end) = (literal_suffix(glob), literal_suffix(inner_glob));
         let matches_inside = is_deep_enough
             && (start.starts_with(&inner_start) || inner_start.starts_with(start))
             && (end.ends_with(inner_end) || inner_end.ends_with(end));
         let matches_name =
-            || Pattern::new(glob).is_ok_and(|it| it.matches(&between.to_string_lossy()));
+            || PathPattern::new(glob).is_ok_and(|it| it.matches(&between.to_string_lossy()));
         matches_inside || inner.glob.is_none() && matches_name()
     }
 }
 
 /// The text after the last wildcard, with which every match ends.
-fn fixed_end(glob: &str) -> &str {
+fn literal_suffix(glob: &str) -> &str {
     glob.rsplit(['*', '?', ']', '}', '\\']).next().unwrap_or_default()
 }
 
@@ -81,19 +81,20 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn overlap(one: (&Path, &str), other: (&Path, &str)) -> bool {
-        let (one, other) = (PathSet::of(one.0, one.1), PathSet::of(other.0, other.1));
+    fn overlap(left: (&Path, &str), right: (&Path, &str)) -> bool {
+        let (left, right) =
+            (PathSet::from_pattern(left.0, left.1), PathSet::from_pattern(right.0, right.1));
         let any = |a: &[PathSet], b: &[PathSet]| a.iter().any(|a| b.iter().any(|b| a.overlaps(b)));
-        assert_eq!(any(&one, &other), any(&other, &one), "the order does not matter");
-        any(&one, &other)
+        assert_eq!(any(&left, &right), any(&right, &left), "the order does not matter");
+        any(&left, &right)
     }
 
     #[test]
     fn patterns_overlap_unless_they_are_clearly_disjoint() {
         let root = TempDir::new().unwrap();
         let check = |pair: &str| {
-            let (one, other) = pair.split_once(' ').unwrap();
-            overlap((root.path(), one), (root.path(), other))
+            let (left, right) = pair.split_once(' ').unwrap();
+            overlap((root.path(), left), (root.path(), right))
         };
         let overlapping = [
             "m.bin ./m.bin",

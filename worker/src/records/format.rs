@@ -4,14 +4,14 @@
 //! * `1 | boot id, 36 bytes | mark, 36 bytes`: a supervisor was started;
 //! * `2 | fence u64 | run u64 | milli-cpus u32 | path`: written before the supervisor is asked for
 //!   a process;
-//! * `3 | fence u64 | pid u32 | microseconds since boot u64`: the process began;
+//! * `3 | fence u64 | pid u32 | microseconds since boot u64`: the process started;
 //! * `4 | fence u64`: the leader has acknowledged the trial, and no process of it is left;
 //! * `5 | mark, 36 bytes | length u64`: alone in a file beside the records, see `watermark.rs`;
 //! * `6 | outcome`: the process ended, see `outcome.rs`.
 
 use std::sync::Arc;
 
-use dagmar_common::envelope::{self, Kind};
+use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::Outcome;
 
@@ -23,9 +23,9 @@ pub(super) const UUID_BYTES: usize = 36;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
     Opened { boot: String, mark: String },
-    Asked { fence: Fence, trial: RecordedTrial },
-    Began(RecordedProcess),
-    Ended { fence: Fence },
+    Requested { fence: Fence, trial: RecordedTrial },
+    Started(RecordedProcess),
+    Acknowledged { fence: Fence },
     Finished(Outcome),
 }
 
@@ -46,32 +46,32 @@ impl Record {
                 body.extend_from_slice(boot.as_bytes());
                 body.extend_from_slice(mark.as_bytes());
             }
-            Record::Asked { fence, trial } => {
+            Record::Requested { fence, trial } => {
                 body.push(2);
                 body.extend(fence.0.to_le_bytes());
                 body.extend(trial.run.0.to_le_bytes());
                 body.extend(trial.cpu_millis.to_le_bytes());
                 body.extend_from_slice(trial.path.as_bytes());
             }
-            Record::Began(process) => {
+            Record::Started(process) => {
                 body.push(3);
                 body.extend(process.fence.0.to_le_bytes());
                 body.extend(process.pid.to_le_bytes());
                 body.extend(process.boot_us.to_le_bytes());
             }
-            Record::Ended { fence } => {
+            Record::Acknowledged { fence } => {
                 body.push(4);
                 body.extend(fence.0.to_le_bytes());
             }
             Record::Finished(outcome) => {
                 body.push(6);
-                outcome::write(outcome, &mut body);
+                outcome::encode(outcome, &mut body);
             }
         }
-        envelope::seal_into(Kind::WorkerRecord, VERSION, &body, out);
+        envelope::seal_into(EnvelopeKind::WorkerRecord, VERSION, &body, out);
     }
 
-    pub fn read(body: &[u8]) -> Option<Record> {
+    pub fn decode(body: &[u8]) -> Option<Record> {
         let (tag, fields) = body.split_first()?;
         match tag {
             1 => {
@@ -79,7 +79,7 @@ impl Record {
                 let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
                 return Some(Record::Opened { boot: text(boot)?, mark: text(mark)? });
             }
-            6 => return outcome::read(fields).map(Record::Finished),
+            6 => return outcome::decode(fields).map(Record::Finished),
             _ => {}
         }
         let (fence, fields) = fields.split_first_chunk()?;
@@ -91,15 +91,15 @@ impl Record {
                 let run = RunNo(u64::from_le_bytes(*run));
                 let path = std::str::from_utf8(path).ok()?.into();
                 let cpu_millis = u32::from_le_bytes(*cpu_millis);
-                Some(Record::Asked { fence, trial: RecordedTrial { run, path, cpu_millis } })
+                Some(Record::Requested { fence, trial: RecordedTrial { run, path, cpu_millis } })
             }
             (3, 12) => {
                 let (pid, boot_us) = fields.split_first_chunk()?;
                 let (pid, boot_us) = (u32::from_le_bytes(*pid), boot_us.try_into().ok()?);
                 let boot_us = u64::from_le_bytes(boot_us);
-                Some(Record::Began(RecordedProcess { fence, pid, boot_us }))
+                Some(Record::Started(RecordedProcess { fence, pid, boot_us }))
             }
-            (4, 0) => Some(Record::Ended { fence }),
+            (4, 0) => Some(Record::Acknowledged { fence }),
             _ => None,
         }
     }
@@ -111,25 +111,25 @@ mod tests {
 
     /// The stored forms are frozen: every later version reads these bytes.
     #[test]
-    fn version_1_keeps_its_bytes() {
+    fn version_1_encoding_is_stable() {
         let uuid = "0".repeat(UUID_BYTES);
         let opened = Record::Opened { boot: uuid.clone(), mark: uuid.clone() };
         let trial = RecordedTrial { run: RunNo(7), path: "m.1.s".into(), cpu_millis: 1_000 };
         let [seven, thousand] = [[7, 0, 0, 0, 0, 0, 0, 0].as_slice(), &[232, 3, 0, 0]];
-        let named = [&[2, 2, 1, 0, 0, 0, 0, 0, 0], seven, thousand, b"m.1.s"].concat();
+        let requested = [&[2, 2, 1, 0, 0, 0, 0, 0, 0], seven, thousand, b"m.1.s"].concat();
         for (record, body) in [
             (opened, ["\u{1}", &uuid, &uuid].concat().into_bytes()),
-            (Record::Asked { fence: Fence(258), trial }, named),
+            (Record::Requested { fence: Fence(258), trial }, requested),
             (
-                Record::Began(RecordedProcess { fence: Fence(1), pid: 2, boot_us: 3 }),
+                Record::Started(RecordedProcess { fence: Fence(1), pid: 2, boot_us: 3 }),
                 vec![3, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
             ),
-            (Record::Ended { fence: Fence(9) }, vec![4, 9, 0, 0, 0, 0, 0, 0, 0]),
+            (Record::Acknowledged { fence: Fence(9) }, vec![4, 9, 0, 0, 0, 0, 0, 0, 0]),
         ] {
             let mut out = Vec::new();
             record.seal_into(&mut out);
-            assert_eq!(out, envelope::seal(Kind::WorkerRecord, 1, &body));
-            assert_eq!(Record::read(&body), Some(record));
+            assert_eq!(out, envelope::seal(EnvelopeKind::WorkerRecord, 1, &body));
+            assert_eq!(Record::decode(&body), Some(record));
         }
     }
 }

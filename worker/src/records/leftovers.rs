@@ -1,21 +1,19 @@
 //! Leftovers of an earlier daemon: read from its records, and killed before new trials start.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use dagmar_common::envelope::{self, EnvelopeError, Kind};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::ids::Fence;
 use dagmar_supervisor::procfs::{self, ProcessStat};
 
 use super::format::{Record, VERSION};
-use super::watermark;
-use super::{OpenTrial, RecordedProcess, boot_id};
+use super::{OpenTrial, RecordedProcess, boot_id, watermark};
 use crate::run_as;
-use crate::supervisor::{Mark, kill_marked};
+use crate::supervisor::{SupervisorMark, kill_marked};
 
 /// The time limit for the end of killed processes.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +26,7 @@ const START_SLACK_TICKS: u64 = 100;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leftovers {
     /// None if the host has restarted since, or there are no records.
-    pub(super) mark: Option<Mark>,
+    pub(super) mark: Option<SupervisorMark>,
     pub open: BTreeMap<Fence, OpenTrial>,
     /// Whether there are records at all. They may have been deleted, or lost with the power of the
     /// host before a trial was started that must not run twice.
@@ -40,37 +38,41 @@ impl Leftovers {
     pub fn read(path: &Path) -> io::Result<Self> {
         match fs::read(path) {
             Ok(bytes) => {
-                let (left, intact) = Leftovers::replay_all(&bytes, &boot_id()?)?;
+                let (leftovers, intact) = Leftovers::replay_all(&bytes, &boot_id()?)?;
                 intact.map_or(Ok(()), |(file_mark, length)| {
                     watermark::check(path, &file_mark, length)
                 })?;
-                Ok(left)
+                Ok(leftovers)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Leftovers::default()),
             Err(error) => Err(error),
         }
     }
 
-    /// Reads records from bytes. `boot_now` is the boot id of this host.
-    pub fn replay(bytes: &[u8], boot_now: &str) -> io::Result<Self> {
-        Leftovers::replay_all(bytes, boot_now).map(|(left, _)| left)
+    /// Reads records from bytes. `boot_id_now` is the boot id of this host.
+    pub fn replay(bytes: &[u8], boot_id_now: &str) -> io::Result<Self> {
+        Leftovers::replay_all(bytes, boot_id_now).map(|(leftovers, _)| leftovers)
     }
 
     /// Also returns the mark of the supervisor and the length of the intact records.
-    fn replay_all(bytes: &[u8], boot_now: &str) -> io::Result<(Self, Option<(Mark, u64)>)> {
-        let (mut left, mut file_mark, mut rest) = (Leftovers::default(), None, bytes);
+    fn replay_all(
+        bytes: &[u8],
+        boot_id_now: &str,
+    ) -> io::Result<(Self, Option<(SupervisorMark, u64)>)> {
+        let (mut leftovers, mut file_mark, mut rest) = (Leftovers::default(), None, bytes);
         while !rest.is_empty() {
-            let (body, behind) = match envelope::open_first(Kind::WorkerRecord, VERSION, rest) {
-                Ok((_, body, behind)) => (body, behind),
-                // The worker was killed during this write, before it asked for these processes.
-                Err(EnvelopeError::Torn { .. }) => break,
-                Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
-            };
-            rest = behind;
-            let Some(record) = Record::read(body) else {
+            let (body, remainder) =
+                match envelope::open_first(EnvelopeKind::WorkerRecord, VERSION, rest) {
+                    Ok((_, body, remainder)) => (body, remainder),
+                    // The worker was killed during this write, before it asked for these processes.
+                    Err(EnvelopeError::Torn { .. }) => break,
+                    Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+                };
+            rest = remainder;
+            let Some(record) = Record::decode(body) else {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "an unknown record"));
             };
-            if !left.has_records && !matches!(record, Record::Opened { .. }) {
+            if !leftovers.has_records && !matches!(record, Record::Opened { .. }) {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "their first record is missing",
@@ -78,41 +80,41 @@ impl Leftovers {
             }
             match record {
                 Record::Opened { boot, mark } => {
-                    left.has_records = true;
-                    left.mark = (boot == boot_now).then(|| Mark(mark.clone()));
-                    file_mark = Some(Mark(mark));
+                    leftovers.has_records = true;
+                    leftovers.mark = (boot == boot_id_now).then(|| SupervisorMark(mark.clone()));
+                    file_mark = Some(SupervisorMark(mark));
                 }
-                Record::Asked { fence, trial } => {
-                    left.open.insert(fence, OpenTrial { trial, ..OpenTrial::default() });
+                Record::Requested { fence, trial } => {
+                    leftovers.open.insert(fence, OpenTrial { trial, ..OpenTrial::default() });
                 }
-                Record::Began(process) => {
-                    left.open.entry(process.fence).or_default().process = Some(process);
+                Record::Started(process) => {
+                    leftovers.open.entry(process.fence).or_default().process = Some(process);
                 }
                 Record::Finished(outcome) => {
-                    let trial = left.open.entry(outcome.fence).or_default();
+                    let trial = leftovers.open.entry(outcome.fence).or_default();
                     trial.process = None;
                     trial.outcome = Some(outcome);
                 }
-                Record::Ended { fence } => {
-                    left.open.remove(&fence);
+                Record::Acknowledged { fence } => {
+                    leftovers.open.remove(&fence);
                 }
             }
         }
-        if left.mark.is_none() {
+        if leftovers.mark.is_none() {
             // The host has restarted, and files that a step wrote may be lost: it runs again.
-            left.open.values_mut().for_each(|trial| trial.outcome = None);
+            leftovers.open.values_mut().for_each(|trial| trial.outcome = None);
         }
-        let whole = (bytes.len() - rest.len()) as u64;
-        Ok((left, file_mark.map(|file_mark| (file_mark, whole))))
+        let intact_length = (bytes.len() - rest.len()) as u64;
+        Ok((leftovers, file_mark.map(|file_mark| (file_mark, intact_length))))
     }
 
     /// The mark of the earlier supervisor, if its processes may still run.
-    pub fn mark(&self) -> Option<&Mark> {
+    pub fn mark(&self) -> Option<&SupervisorMark> {
         self.mark.as_ref()
     }
 
     /// Whether the host has stayed up since.
-    pub fn is_of_this_boot(&self) -> bool {
+    pub fn is_from_this_boot(&self) -> bool {
         self.mark.is_some()
     }
 
@@ -129,15 +131,15 @@ impl Leftovers {
 }
 
 /// Kills the groups of these processes, waits until they are gone, and returns their number.
-pub(super) fn kill_groups<'a>(all: impl Iterator<Item = &'a RecordedProcess>) -> usize {
-    let give_up_at = Instant::now() + SWEEP_TIMEOUT;
-    let killed: Vec<ProcessStat> = all.flat_map(group_of).collect();
-    killed.iter().for_each(|info| procfs::kill(info.pid));
-    let lives = |was: &ProcessStat| {
-        let now = procfs::stat(was.pid);
-        now.is_some_and(|now| now.start_ticks == was.start_ticks && !now.zombie)
+pub(super) fn kill_groups<'a>(processes: impl Iterator<Item = &'a RecordedProcess>) -> usize {
+    let deadline = Instant::now() + SWEEP_TIMEOUT;
+    let killed: Vec<ProcessStat> = processes.flat_map(group_of).collect();
+    killed.iter().for_each(|stat| procfs::kill(stat.pid));
+    let is_alive = |original: &ProcessStat| {
+        let now = procfs::stat(original.pid);
+        now.is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie)
     };
-    while killed.iter().any(lives) && Instant::now() < give_up_at {
+    while killed.iter().any(is_alive) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(2));
     }
     killed.len()
@@ -145,20 +147,20 @@ pub(super) fn kill_groups<'a>(all: impl Iterator<Item = &'a RecordedProcess>) ->
 
 /// The members of a recorded process's group. Empty if the process is gone or its pid was reused,
 /// which its start time shows.
-fn group_of(began: &RecordedProcess) -> Vec<ProcessStat> {
-    let Some(leader) = procfs::stat(began.pid) else { return Vec::new() };
-    let ticks = u128::from(began.boot_us) * TICKS_PER_SECOND;
+fn group_of(process: &RecordedProcess) -> Vec<ProcessStat> {
+    let Some(leader) = procfs::stat(process.pid) else { return Vec::new() };
+    let ticks = u128::from(process.boot_us) * TICKS_PER_SECOND;
     let expected = u64::try_from(ticks / 1_000_000).unwrap_or(u64::MAX);
-    if leader.start_ticks.abs_diff(expected) > START_SLACK_TICKS || leader.group != began.pid {
+    if leader.start_ticks.abs_diff(expected) > START_SLACK_TICKS || leader.group != process.pid {
         return Vec::new();
     }
     // The supervisor has reported this pid, and steps can take over a process of their own user.
-    let owner = fs::metadata(format!("/proc/{}", began.pid)).map(|found| found.uid());
+    let owner = fs::metadata(format!("/proc/{}", process.pid)).map(|metadata| metadata.uid());
     if run_as::current().is_some_and(|user| owner.ok() != Some(user.uid)) {
         return Vec::new();
     }
     let all_pids = procfs::all_pids().filter_map(procfs::stat);
-    all_pids.filter(|info| info.group == began.pid && !info.zombie).collect()
+    all_pids.filter(|stat| stat.group == process.pid && !stat.zombie).collect()
 }
 
 #[cfg(test)]
@@ -184,10 +186,10 @@ mod tests {
 
         /// Whether the process has ended, reaped or not.
         fn is_gone(&self) -> bool {
-            procfs::stat(self.0.id()).is_none_or(|info| info.zombie)
+            procfs::stat(self.0.id()).is_none_or(|stat| stat.zombie)
         }
 
-        fn named(&self, boot_us: u64) -> Option<RecordedProcess> {
+        fn recorded(&self, boot_us: u64) -> Option<RecordedProcess> {
             Some(RecordedProcess { fence: Fence(1), pid: self.0.id(), boot_us })
         }
     }
@@ -199,23 +201,23 @@ mod tests {
         }
     }
 
-    fn left(mark: &Mark, process: Option<RecordedProcess>) -> Leftovers {
+    fn leftovers_with(mark: &SupervisorMark, process: Option<RecordedProcess>) -> Leftovers {
         let open = [(Fence(1), OpenTrial { process, ..OpenTrial::default() })].into();
         Leftovers { mark: Some(mark.clone()), open, has_records: true }
     }
 
     #[test]
     fn a_sweep_kills_by_mark_and_by_identity_and_nothing_else() {
-        let mark = Mark::random().unwrap();
+        let mark = SupervisorMark::random().unwrap();
         let boot_us = dagmar_supervisor::clock::boot_us();
-        let (marked, bare) = (Sleeper::new(&mark.0), Sleeper::new(""));
-        let (stranger, later) = (Sleeper::new("another"), Sleeper::new(""));
-        assert!(left(&mark, None).sweep() >= 1);
+        let (marked, unmarked) = (Sleeper::new(&mark.0), Sleeper::new(""));
+        let (unrelated, later) = (Sleeper::new("another"), Sleeper::new(""));
+        assert!(leftovers_with(&mark, None).sweep() >= 1);
         assert!(marked.is_gone());
         // The same pid with another start time is not the recorded process.
-        left(&mark, later.named(boot_us.saturating_sub(3_600_000_000))).sweep();
-        left(&mark, bare.named(boot_us)).sweep();
-        assert!(bare.is_gone());
-        assert!(!stranger.is_gone() && !later.is_gone());
+        leftovers_with(&mark, later.recorded(boot_us.saturating_sub(3_600_000_000))).sweep();
+        leftovers_with(&mark, unmarked.recorded(boot_us)).sweep();
+        assert!(unmarked.is_gone());
+        assert!(!unrelated.is_gone() && !later.is_gone());
     }
 }

@@ -6,41 +6,41 @@
 //! `length u32 | bytes`.
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{Ending, ExitReason, LogPlace, Outcome, OutputValue, OutputWay};
+use dagmar_common::lease::{ExitReason, LogRange, Outcome, OutputSource, OutputValue, TrialStatus};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
-pub(super) fn write(outcome: &Outcome, out: &mut Vec<u8>) {
-    let Outcome { fence, ending, began, took, outputs, log, last_lines } = outcome;
+pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
+    let Outcome { fence, status: ending, started_at, duration, outputs, log, last_lines } = outcome;
     out.extend(fence.0.to_le_bytes());
     let (kind, detail) = match *ending {
-        Ending::Succeeded => (0, 0),
-        Ending::Cancelled => (1, 0),
-        Ending::Failed(ExitReason::Code(code)) => (2, u32::from(code)),
-        Ending::Failed(ExitReason::Signal(signal)) => (3, u32::from(signal)),
-        Ending::Failed(ExitReason::TimeLimit) => (4, 0),
-        Ending::Failed(ExitReason::NotStarted(errno)) => (5, errno as u32),
-        Ending::Failed(ExitReason::BadOutput) => (6, 0),
-        Ending::Failed(ExitReason::OutOfMemory) => (7, 0),
+        TrialStatus::Succeeded => (0, 0),
+        TrialStatus::Cancelled => (1, 0),
+        TrialStatus::Failed(ExitReason::Code(code)) => (2, u32::from(code)),
+        TrialStatus::Failed(ExitReason::Signal(signal)) => (3, u32::from(signal)),
+        TrialStatus::Failed(ExitReason::TimeLimit) => (4, 0),
+        TrialStatus::Failed(ExitReason::NotStarted(errno)) => (5, errno as u32),
+        TrialStatus::Failed(ExitReason::InvalidOutput) => (6, 0),
+        TrialStatus::Failed(ExitReason::OutOfMemory) => (7, 0),
     };
     out.push(kind);
     out.extend(detail.to_le_bytes());
-    out.extend(began.0.to_le_bytes());
-    out.extend(took.0.to_le_bytes());
+    out.extend(started_at.0.to_le_bytes());
+    out.extend(duration.0.to_le_bytes());
     out.push(u8::from(log.is_some()));
-    if let Some(LogPlace { fence, segment, offset, length, dropped }) = log {
+    if let Some(LogRange { fence, segment, offset, length, dropped_bytes: dropped }) = log {
         out.extend(fence.0.to_le_bytes());
         out.extend(segment.to_le_bytes());
         [offset, length, dropped].iter().for_each(|number| out.extend(number.to_le_bytes()));
     }
     write_text(last_lines, out);
     for output in outputs {
-        out.push(match output.way {
-            OutputWay::File => 0,
-            OutputWay::Variable => 1,
+        out.push(match output.source {
+            OutputSource::File => 0,
+            OutputSource::Variable => 1,
         });
         write_text(&output.name, out);
-        write_text(output.value.spelled(), out);
+        write_text(output.value.raw_json(), out);
     }
 }
 
@@ -50,47 +50,47 @@ fn write_text(text: &str, out: &mut Vec<u8>) {
 }
 
 /// Returns None if the bytes are no outcome.
-pub(super) fn read(bytes: &[u8]) -> Option<Outcome> {
+pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
     let mut fields = Fields(bytes);
     let fence = Fence(u64::from_le_bytes(fields.take()?));
     let [kind] = fields.take()?;
     let detail = u32::from_le_bytes(fields.take()?);
     let ending = match kind {
-        0 => Ending::Succeeded,
-        1 => Ending::Cancelled,
-        2 => Ending::Failed(ExitReason::Code(u8::try_from(detail).ok()?)),
-        3 => Ending::Failed(ExitReason::Signal(u8::try_from(detail).ok()?)),
-        4 => Ending::Failed(ExitReason::TimeLimit),
-        5 => Ending::Failed(ExitReason::NotStarted(detail as i32)),
-        6 => Ending::Failed(ExitReason::BadOutput),
-        7 => Ending::Failed(ExitReason::OutOfMemory),
+        0 => TrialStatus::Succeeded,
+        1 => TrialStatus::Cancelled,
+        2 => TrialStatus::Failed(ExitReason::Code(u8::try_from(detail).ok()?)),
+        3 => TrialStatus::Failed(ExitReason::Signal(u8::try_from(detail).ok()?)),
+        4 => TrialStatus::Failed(ExitReason::TimeLimit),
+        5 => TrialStatus::Failed(ExitReason::NotStarted(detail as i32)),
+        6 => TrialStatus::Failed(ExitReason::InvalidOutput),
+        7 => TrialStatus::Failed(ExitReason::OutOfMemory),
         _ => return None,
     };
-    let began = WallTime(i64::from_le_bytes(fields.take()?));
-    let took = Span(u64::from_le_bytes(fields.take()?));
+    let started_at = WallTime(i64::from_le_bytes(fields.take()?));
+    let duration = Span(u64::from_le_bytes(fields.take()?));
     let log = match fields.take()? {
         [0] => None,
-        [1] => Some(LogPlace {
+        [1] => Some(LogRange {
             fence: Fence(u64::from_le_bytes(fields.take()?)),
             segment: u32::from_le_bytes(fields.take()?),
             offset: u64::from_le_bytes(fields.take()?),
             length: u64::from_le_bytes(fields.take()?),
-            dropped: u64::from_le_bytes(fields.take()?),
+            dropped_bytes: u64::from_le_bytes(fields.take()?),
         }),
         _ => return None,
     };
     let last_lines = fields.text()?.into();
     let mut outputs = Vec::new();
     while !fields.0.is_empty() {
-        let way = match fields.take()? {
-            [0] => OutputWay::File,
-            [1] => OutputWay::Variable,
+        let channel = match fields.take()? {
+            [0] => OutputSource::File,
+            [1] => OutputSource::Variable,
             _ => return None,
         };
-        let (name, value) = (fields.text()?.into(), Value::from_spelled(fields.text()?));
-        outputs.push(OutputValue { name, value, way });
+        let (name, value) = (fields.text()?.into(), Value::from_raw_json(fields.text()?));
+        outputs.push(OutputValue { name, value, source: channel });
     }
-    Some(Outcome { fence, ending, began, took, outputs, log, last_lines })
+    Some(Outcome { fence, status: ending, started_at, duration, outputs, log, last_lines })
 }
 
 struct Fields<'a>(&'a [u8]);
@@ -114,45 +114,55 @@ impl<'a> Fields<'a> {
 mod tests {
     use super::*;
 
-    fn full(ending: Ending) -> Outcome {
-        let output = |name: &str, value: &str, way| OutputValue {
+    fn full_outcome(ending: TrialStatus) -> Outcome {
+        let output = |name: &str, value: &str, channel| OutputValue {
             name: name.into(),
-            value: Value::from_spelled(value),
-            way,
+            value: Value::from_raw_json(value),
+            source: channel,
         };
         Outcome {
             fence: Fence(258),
-            ending,
-            began: WallTime(-5),
-            took: Span(7),
+            status: ending,
+            started_at: WallTime(-5),
+            duration: Span(7),
             outputs: vec![
-                output("a", "1.10", OutputWay::File),
-                output("b", "[]", OutputWay::Variable),
+                output("a", "1.10", OutputSource::File),
+                output("b", "[]", OutputSource::Variable),
             ],
-            log: Some(LogPlace { fence: Fence(1), segment: 2, offset: 3, length: 4, dropped: 5 }),
+            log: Some(LogRange {
+                fence: Fence(1),
+                segment: 2,
+                offset: 3,
+                length: 4,
+                dropped_bytes: 5,
+            }),
             last_lines: "é\nend".into(),
         }
     }
 
     #[test]
-    fn every_outcome_is_read_back_and_no_cut_one_passes_for_it() {
+    fn outcomes_round_trip_and_truncation_is_detected() {
         let failures = [
             ExitReason::Code(3),
             ExitReason::Signal(9),
             ExitReason::TimeLimit,
             ExitReason::NotStarted(-2),
-            ExitReason::BadOutput,
+            ExitReason::InvalidOutput,
             ExitReason::OutOfMemory,
         ];
-        let endings = failures.map(Ending::Failed).into_iter();
-        for ending in endings.chain([Ending::Succeeded, Ending::Cancelled]) {
-            let plain = Outcome { log: None, outputs: Vec::new(), ..full(ending) };
-            for outcome in [full(ending), plain] {
+        let endings = failures.map(TrialStatus::Failed).into_iter();
+        for ending in endings.chain([TrialStatus::Succeeded, TrialStatus::Cancelled]) {
+            let plain = Outcome { log: None, outputs: Vec::new(), ..full_outcome(ending) };
+            for outcome in [full_outcome(ending), plain] {
                 let mut bytes = Vec::new();
-                write(&outcome, &mut bytes);
-                assert_eq!(read(&bytes).as_ref(), Some(&outcome));
+                encode(&outcome, &mut bytes);
+                assert_eq!(decode(&bytes).as_ref(), Some(&outcome));
                 for length in 0..bytes.len() {
-                    assert_ne!(read(&bytes[..length]).as_ref(), Some(&outcome), "cut at {length}");
+                    assert_ne!(
+                        decode(&bytes[..length]).as_ref(),
+                        Some(&outcome),
+                        "cut at {length}"
+                    );
                 }
             }
         }
@@ -160,9 +170,9 @@ mod tests {
 
     /// The stored form is frozen: every later version reads these bytes.
     #[test]
-    fn version_1_keeps_its_bytes() {
+    fn version_1_encoding_is_stable() {
         let mut bytes = Vec::new();
-        write(&full(Ending::Failed(ExitReason::Code(3))), &mut bytes);
+        encode(&full_outcome(TrialStatus::Failed(ExitReason::Code(3))), &mut bytes);
         let golden = [
             &[2, 1, 0, 0, 0, 0, 0, 0, 2, 3, 0, 0, 0][..],
             &[251, 255, 255, 255, 255, 255, 255, 255, 7, 0, 0, 0, 0, 0, 0, 0],

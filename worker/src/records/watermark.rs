@@ -2,16 +2,15 @@
 //! and may lack the start of a trial that must not run twice.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
-use dagmar_common::envelope::{self, Kind};
+use dagmar_common::envelope::{self, EnvelopeKind};
 
 use super::format::{UUID_BYTES, VERSION};
-use crate::supervisor::Mark;
+use crate::supervisor::SupervisorMark;
 
 /// The watermark file is damaged. The records themselves are intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,17 +33,17 @@ const TAG: u8 = 5;
 /// to one records file, so that a stale watermark does not apply to newer records.
 pub(super) struct Watermark {
     path: PathBuf,
-    file_mark: Mark,
+    file_mark: SupervisorMark,
     file: Option<File>,
 }
 
 impl Watermark {
-    pub fn new(records: &Path, file_mark: Mark) -> Self {
+    pub fn new(records: &Path, file_mark: SupervisorMark) -> Self {
         Watermark { path: watermark_path(records), file_mark, file: None }
     }
 
     /// Records that `length` bytes of the records are durable.
-    pub fn note(&mut self, length: u64) -> io::Result<()> {
+    pub fn record(&mut self, length: u64) -> io::Result<()> {
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(File::create(&self.path)?),
@@ -52,21 +51,25 @@ impl Watermark {
         let mut body = vec![TAG];
         body.extend_from_slice(self.file_mark.0.as_bytes());
         body.extend(length.to_le_bytes());
-        file.write_all_at(&envelope::seal(Kind::WorkerRecord, VERSION, &body), 0)
+        file.write_all_at(&envelope::seal(EnvelopeKind::WorkerRecord, VERSION, &body), 0)
     }
 
     /// Resets the watermark before the records shrink.
-    pub fn withdraw(&mut self) -> io::Result<()> {
+    pub fn reset(&mut self) -> io::Result<()> {
         if self.file.is_none() && !self.path.exists() {
             return Ok(());
         }
-        self.note(0)?;
+        self.record(0)?;
         self.file.as_ref().map_or(Ok(()), File::sync_data)
     }
 }
 
 /// Compares the watermark with the length of the intact records.
-pub(super) fn check(records: &Path, file_mark: &Mark, whole: u64) -> io::Result<()> {
+pub(super) fn check(
+    records: &Path,
+    file_mark: &SupervisorMark,
+    intact_length: u64,
+) -> io::Result<()> {
     let bytes = match fs::read(watermark_path(records)) {
         Ok(bytes) if !bytes.is_empty() => bytes,
         Ok(_) => return Ok(()),
@@ -74,19 +77,21 @@ pub(super) fn check(records: &Path, file_mark: &Mark, whole: u64) -> io::Result<
         Err(error) => return Err(error),
     };
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, DamagedWatermark);
-    let (_, body) = envelope::open(Kind::WorkerRecord, VERSION, &bytes).map_err(|_| damaged())?;
-    let (whose, length) = read(body).ok_or_else(damaged)?;
-    if whose == file_mark.0.as_bytes() && whole < length {
-        let why = format!("they were cut: {length} bytes were written, {whole} are left");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    let (_, body) =
+        envelope::open(EnvelopeKind::WorkerRecord, VERSION, &bytes).map_err(|_| damaged())?;
+    let (mark, length) = decode(body).ok_or_else(damaged)?;
+    if mark == file_mark.0.as_bytes() && intact_length < length {
+        let message =
+            format!("they were cut: {length} bytes were written, {intact_length} are left");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     Ok(())
 }
 
-fn read(body: &[u8]) -> Option<(&[u8], u64)> {
+fn decode(body: &[u8]) -> Option<(&[u8], u64)> {
     let fields = body.strip_prefix(&[TAG])?;
-    let (whose, length) = fields.split_at_checked(UUID_BYTES)?;
-    Some((whose, u64::from_le_bytes(length.try_into().ok()?)))
+    let (mark, length) = fields.split_at_checked(UUID_BYTES)?;
+    Some((mark, u64::from_le_bytes(length.try_into().ok()?)))
 }
 
 pub fn watermark_path(records: &Path) -> PathBuf {

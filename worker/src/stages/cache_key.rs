@@ -7,11 +7,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_common::data::{Pattern, is_object};
+use dagmar_common::artifact::{PathPattern, is_object};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
-use dagmar_common::lease::Start;
-use dagmar_storage::{InputContext, InputReferences, VARIABLE, concerns, hash};
+use dagmar_common::lease::StartTrial;
+use dagmar_storage::{InputContext, InputReferences, VARIABLE_PREFIX, depends_on, hash};
 
 use crate::regular;
 
@@ -21,18 +21,18 @@ pub type CacheKey = BTreeMap<String, String>;
 /// A step that reads more files is never cached.
 const FILES_MAX: usize = 10_000;
 
-/// Computes the cache key of a trial from the current files of the project in `base`. `outside`
+/// Computes the cache key of a trial from the current files of the project in `base`. `host_hashes`
 /// holds its inputs from the host: variables, secrets and packages.
 pub fn cache_key(
-    start: &Start,
+    start: &StartTrial,
     base: &Path,
-    outside: BTreeMap<String, Option<Digest>>,
+    host_hashes: BTreeMap<String, Option<Digest>>,
 ) -> io::Result<CacheKey> {
     let mut cache_key = CacheKey::new();
     let mut add = |name: String, text: &str| {
         cache_key.insert(name, Digest::of(text.as_bytes()).to_string());
     };
-    let Task { function, surroundings, catalog, returns, .. } = &*start.task;
+    let Task { function, environment: surroundings, catalog, returns, .. } = &*start.task;
     add("command".to_owned(), &format!("{function:?}"));
     add("image".to_owned(), &format!("{:?}", surroundings.container));
     if let Some(executor) = &surroundings.executor {
@@ -47,32 +47,33 @@ pub fn cache_key(
         add(format!("variable {name}"), value);
     }
     for (name, value) in start.scope.flatten() {
-        add(format!("parameter {name}"), value.spelled());
+        add(format!("parameter {name}"), value.raw_json());
     }
-    let got: Vec<_> = catalog.got().filter_map(|text| Pattern::new(text).ok()).collect();
+    let get_patterns: Vec<_> =
+        catalog.input_patterns().filter_map(|text| PathPattern::new(text).ok()).collect();
     for (path, file) in start.scope.files() {
-        if got.iter().any(|pattern| pattern.matches(&path)) {
+        if get_patterns.iter().any(|pattern| pattern.matches(&path)) {
             add(format!("input {path}"), &file.blob.to_string());
         }
     }
     let values: Vec<_> = start.scope.flatten().into_iter().collect();
-    let given = InputContext::new("", &values);
-    let mut named = InputReferences::by(&start.task, &given);
-    let own = surroundings.working_dir.as_deref().unwrap_or_default();
-    named.each((base, own), &given, &mut |path, name| {
+    let context = InputContext::new("", &values);
+    let mut references = InputReferences::of_task(&start.task, &context);
+    let working_dir = surroundings.working_dir.as_deref().unwrap_or_default();
+    references.visit_files((base, working_dir), &context, &mut |path, name| {
         if cache_key.len() >= FILES_MAX {
             return Err(io::Error::other(format!("it reads more than {FILES_MAX} files")));
         }
         let file = regular::open(path)?;
-        let is_program = file.metadata()?.mode() & 0o111 != 0;
-        add_file(&mut cache_key, name, hash(file)?, is_program);
+        let is_executable = file.metadata()?.mode() & 0o111 != 0;
+        add_file(&mut cache_key, name, hash(file)?, is_executable);
         Ok(())
     })?;
-    let found = outside.into_iter().chain(our_variables(start));
-    let found = found.filter(|(fact, _)| concerns(&start.task, &named, fact));
-    for (fact, hash) in found {
-        let hash = hash.ok_or_else(|| io::Error::other(format!("its {fact} is not known")))?;
-        cache_key.insert(fact, hash.to_string());
+    let host_parts = host_hashes.into_iter().chain(trial_variables(start));
+    let host_parts = host_parts.filter(|(part, _)| depends_on(&start.task, &references, part));
+    for (part, hash) in host_parts {
+        let hash = hash.ok_or_else(|| io::Error::other(format!("its {part} is not known")))?;
+        cache_key.insert(part, hash.to_string());
     }
     Ok(cache_key)
 }
@@ -80,48 +81,49 @@ pub fn cache_key(
 /// Adds to a cache key the artifacts of earlier steps that are not on disk yet.
 pub fn with_upstream_files(
     mut cache_key: CacheKey,
-    start: &Start,
+    start: &StartTrial,
     base: &Path,
 ) -> io::Result<CacheKey> {
     let values: Vec<_> = start.scope.flatten().into_iter().collect();
-    let given = InputContext::new("", &values);
-    let mut named = InputReferences::by(&start.task, &given);
-    let own = start.task.surroundings.working_dir.as_deref().unwrap_or_default();
+    let context = InputContext::new("", &values);
+    let mut references = InputReferences::of_task(&start.task, &context);
+    let working_dir = start.task.environment.working_dir.as_deref().unwrap_or_default();
     // Scripts name files, too.
-    named.each((base, own), &given, &mut |_, _| Ok(()))?;
+    references.visit_files((base, working_dir), &context, &mut |_, _| Ok(()))?;
     for (path, file) in start.scope.files() {
-        let comes = file.is_stored && !is_object(&path);
-        if let Some(name) = named.would_visit(own, &path).filter(|_| comes) {
-            add_file(&mut cache_key, &name, file.blob, file.is_program);
+        let will_be_restored = file.is_stored && !is_object(&path);
+        if let Some(name) = references.would_visit(working_dir, &path).filter(|_| will_be_restored)
+        {
+            add_file(&mut cache_key, &name, file.blob, file.is_executable);
         }
     }
     Ok(cache_key)
 }
 
-fn add_file(cache_key: &mut CacheKey, name: &str, content: Digest, is_program: bool) {
-    cache_key.insert(format!("file {name}"), fingerprint(content, is_program));
+fn add_file(cache_key: &mut CacheKey, name: &str, content: Digest, is_executable: bool) {
+    cache_key.insert(format!("file {name}"), fingerprint(content, is_executable));
 }
 
 /// The properties of a file on which a result depends.
-pub fn fingerprint(content: Digest, is_program: bool) -> String {
-    let program = if is_program { " program" } else { "" };
+pub fn fingerprint(content: Digest, is_executable: bool) -> String {
+    let program = if is_executable { " program" } else { "" };
     format!("{content}{program}")
 }
 
 /// The variables that identify a trial. Like others, they count only if a command names them.
-fn our_variables(start: &Start) -> impl Iterator<Item = (String, Option<Digest>)> {
-    let Start { name, before, .. } = start;
-    let all: [(&[&str], String); 6] = [
+fn trial_variables(start: &StartTrial) -> impl Iterator<Item = (String, Option<Digest>)> {
+    let StartTrial { name, preceding_steps: upstream, .. } = start;
+    let groups: [(&[&str], String); 6] = [
         (&["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"], name.run_id.to_string()),
         (&["DAGMAR_TAG", "MAGNUS_RUN_TAG", "RUNNABLE_RUN_TAG"], name.tag.to_string()),
         (&["DAGMAR_STEP"], name.path.to_string()),
         (&["DAGMAR_ITEM"], format!("{:?}", name.indices)),
         (&["DAGMAR_TRIAL", "DAGMAR_IDEMPOTENCY_KEY"], format!("{}/{}", name.run_id, name.path)),
-        (&["DAGMAR_STATE", "DAGMAR_FAILURES"], format!("{before:?}")),
+        (&["DAGMAR_STATE", "DAGMAR_FAILURES"], format!("{upstream:?}")),
     ];
-    all.into_iter().flat_map(|(names, text)| {
+    groups.into_iter().flat_map(|(names, text)| {
         let hash = Digest::of(text.as_bytes());
-        names.iter().map(move |name| (format!("{VARIABLE}{name}"), Some(hash)))
+        names.iter().map(move |name| (format!("{VARIABLE_PREFIX}{name}"), Some(hash)))
     })
 }
 

@@ -9,24 +9,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use dagmar_common::data::DataFile;
+use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
-use dagmar_common::lease::{Outcome, Start};
+use dagmar_common::lease::{Outcome, StartTrial};
 use dagmar_storage::files::{AtomicFile, Durability};
-use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints, text_of};
+use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints, read_text_file};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::workspaces::{Workspaces, is_staging_failure};
-use super::{directory_of, get, put, thread};
+use super::{get, put, stage_thread, task_directory};
 use crate::run_as;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
-const STATE_FILE: &str = "note";
+const STATE_FILE_NAME: &str = "note";
 /// The name prefix of a link in a file list. Readers of files skip such entries.
-const LINK: &str = "link ";
+const LINK_PREFIX: &str = "link ";
 /// The name prefix of the directories that hold checkpoint state.
 pub const CHECKPOINT_PREFIX: &str = "keeps-";
 
@@ -46,15 +46,15 @@ struct CheckpointState {
 
 impl Workspaces {
     /// Restores the previous attempt's checkpoint into a new workspace.
-    pub fn restore_checkpoint(&self, start: &Start, workspace: &Path) -> Result<(), Error> {
+    pub fn restore_checkpoint(&self, start: &StartTrial, workspace: &Path) -> Result<(), Error> {
         if start.task.keep.is_empty() {
             return Ok(());
         }
-        let key = key_of(start, &self.read_by(start)?);
-        let directory = directory_of(&start.task, workspace);
+        let key = checkpoint_key(start, &self.project_inputs(start)?);
+        let directory = task_directory(&start.task, workspace);
         match self
             .adopt_sent_checkpoint(start, key)
-            .and_then(|()| self.place_checkpoint(key, &directory))
+            .and_then(|()| self.unpack_checkpoint(key, &directory))
         {
             Err(error) if is_staging_failure(&error) => return Err(error),
             Err(error) => warn!("{} starts anew: {error}", start.name.path),
@@ -69,8 +69,8 @@ impl Workspaces {
     }
 
     /// Passes the checkpoint that came with a sent run to its first attempt on the cluster.
-    fn adopt_sent_checkpoint(&self, start: &Start, key: Digest) -> Result<(), Error> {
-        let (Some(remote), Some(code)) = (&self.remote, start.code) else { return Ok(()) };
+    fn adopt_sent_checkpoint(&self, start: &StartTrial, key: Digest) -> Result<(), Error> {
+        let (Some(remote), Some(code)) = (&self.remote, start.code_snapshot) else { return Ok(()) };
         let sent = sent_checkpoint_key(&start.name.run_id, &start.name.path, code);
         let Some(list) = remote.checkpoint(sent)? else { return Ok(()) };
         let trial = (start.name.run_id.as_str(), start.fence);
@@ -79,20 +79,22 @@ impl Workspaces {
     }
 
     /// The files of its project that a trial reads, with their hashes.
-    fn read_by(&self, start: &Start) -> Result<String, Error> {
-        let Some(code) = start.code else { return Ok(String::new()) };
+    fn project_inputs(&self, start: &StartTrial) -> Result<String, Error> {
+        let Some(code) = start.code_snapshot else { return Ok(String::new()) };
         let (store, (manifest, _)) = (self.store()?, self.project(code)?);
         let values: Vec<_> = start.scope.flatten().into_iter().collect();
-        let given = InputContext::new("", &values).with_copies();
-        let text = |_: &str, blob: Option<Digest>| text_of(&store.path(blob?));
+        let context = InputContext::new("", &values).with_snapshot();
+        let text = |_: &str, blob: Option<Digest>| read_text_file(&store.path(blob?));
         // Against an empty project, each file that is read is a change.
-        let (none, all) = (InputFingerprints::default(), InputFingerprints::of(&manifest));
-        let read = InputComparison::new([&none, &all], &given, &text).changes(&start.task);
-        let lines = read.iter().filter_map(|it| Some(format!("{} {}\n", it.what, it.blobs()[1]?)));
+        let (empty, current) =
+            (InputFingerprints::default(), InputFingerprints::from_manifest(&manifest));
+        let inputs = InputComparison::new([&empty, &current], &context, &text).changes(&start.task);
+        let lines =
+            inputs.iter().filter_map(|it| Some(format!("{} {}\n", it.subject, it.blobs()[1]?)));
         Ok(lines.collect())
     }
 
-    fn place_checkpoint(&self, key: Digest, directory: &Path) -> Result<(), Error> {
+    fn unpack_checkpoint(&self, key: Digest, directory: &Path) -> Result<(), Error> {
         let list = match &self.remote {
             Some(remote) => remote.checkpoint(key)?,
             None => fs::read_to_string(self.local_pointer(key))
@@ -103,29 +105,33 @@ impl Workspaces {
         self.ensure_local([list])?;
         let store = self.store()?;
         let text = store.content(list)?;
-        let files = DataFile::listed(&text)?;
+        let files = ArtifactFile::decode_list(&text)?;
         self.ensure_local(files.iter().map(|file| file.blob))?;
         fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
         files.iter().try_for_each(|file| get::copy_into(store, file, directory))?;
-        entries(&text)?.iter().try_for_each(|(name, target)| match name.strip_prefix(LINK) {
-            Some(name) => get::link(directory, name, Path::new(target)),
-            None => Ok(()),
+        parse_list(&text)?.iter().try_for_each(|(name, target)| {
+            match name.strip_prefix(LINK_PREFIX) {
+                Some(name) => get::link(directory, name, Path::new(target)),
+                None => Ok(()),
+            }
         })
     }
 
     /// Stores a trial's checkpoint if it has changed. After a success, clears it instead.
     pub fn store_checkpoint(&self, fence: Fence, has_succeeded: bool) -> Result<(), Error> {
-        let Ok(text) = fs::read(self.checkpoint_dir(fence).join(STATE_FILE)) else { return Ok(()) };
+        let Ok(text) = fs::read(self.checkpoint_dir(fence).join(STATE_FILE_NAME)) else {
+            return Ok(());
+        };
         let checkpoint: CheckpointState = serde_json::from_slice(&text)
             .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
         let Some(key) = Digest::from_hex(&checkpoint.key) else { return Ok(()) };
         if has_succeeded {
             return self.set_pointer(key, (&checkpoint.run, fence), None);
         }
-        let look = || put::state_of(&checkpoint.patterns, &checkpoint.directory);
-        let mut state = run_as::impersonate(look)?;
-        let look = || put::links(&checkpoint.patterns, &checkpoint.directory);
-        let links = run_as::impersonate(look)?;
+        let scan = || put::fingerprint(&checkpoint.patterns, &checkpoint.directory);
+        let mut state = run_as::impersonate(scan)?;
+        let scan = || put::links(&checkpoint.patterns, &checkpoint.directory);
+        let links = run_as::impersonate(scan)?;
         state.extend(links.iter().map(|(name, target)| format!("{name} {target}\n")));
         if state.is_empty() || state == checkpoint.stored {
             return Ok(());
@@ -136,10 +142,11 @@ impl Workspaces {
         self.write_state(fence, &CheckpointState { stored: state, ..checkpoint })
     }
 
-    /// Tells the coordinator to which run the files of a failed trial belong, because a run log
+    /// Registers the files of a failed trial with the coordinator under its run, because a run log
     /// names only those of the last attempt.
     pub fn register_failed_files(&self, run: &RunId, outcome: &Outcome) -> Result<(), Error> {
-        let files = outcome.outputs.iter().filter_map(|it| DataFile::read(&it.name, &it.value));
+        let files =
+            outcome.outputs.iter().filter_map(|it| ArtifactFile::from_output(&it.name, &it.value));
         let files: Vec<_> = files.filter(|file| file.is_stored).collect();
         let Some(remote) = self.remote.as_ref().filter(|_| !files.is_empty()) else {
             return Ok(());
@@ -154,7 +161,7 @@ impl Workspaces {
     /// Stores a list of files and links, and uploads the list and the files to the remote store.
     fn store_list(
         &self,
-        files: &[DataFile],
+        files: &[ArtifactFile],
         links: Vec<(String, String)>,
     ) -> Result<Digest, Error> {
         let store = self.store()?;
@@ -194,13 +201,13 @@ impl Workspaces {
     }
 
     fn write_state(&self, fence: Fence, checkpoint: &CheckpointState) -> Result<(), Error> {
-        let folder = self.checkpoint_dir(fence);
+        let dir = self.checkpoint_dir(fence);
         let text = serde_json::to_vec(checkpoint).map_err(std::io::Error::from);
         let written = text.and_then(|text| {
-            fs::create_dir_all(&folder)?;
-            AtomicFile::write(&folder.join(STATE_FILE), &text, Durability::None).map(drop)
+            fs::create_dir_all(&dir)?;
+            AtomicFile::write(&dir.join(STATE_FILE_NAME), &text, Durability::None).map(drop)
         });
-        written.map_err(|error| Error::storage("write", &folder, &error))
+        written.map_err(|error| Error::storage("write", &dir, &error))
     }
 
     /// Stores the checkpoints of all running trials.
@@ -218,7 +225,10 @@ impl Workspaces {
 
 /// Starts the thread that stores checkpoints periodically. It exits when the workspaces are
 /// dropped.
-pub fn watch(workspaces: &Arc<Workspaces>, has_started: &AtomicBool) -> std::io::Result<()> {
+pub fn start_checkpoint_thread(
+    workspaces: &Arc<Workspaces>,
+    has_started: &AtomicBool,
+) -> std::io::Result<()> {
     if has_started.swap(true, Ordering::Relaxed) {
         return Ok(());
     }
@@ -230,7 +240,7 @@ pub fn watch(workspaces: &Arc<Workspaces>, has_started: &AtomicBool) -> std::io:
             workspaces.checkpoint_all();
         }
     };
-    thread("progress").spawn(work).map(|_| ())
+    stage_thread("progress").spawn(work).map(|_| ())
 }
 
 /// Stores the checkpoint of a task that ran in its project directory. Returns the digest of the
@@ -240,7 +250,7 @@ pub fn store_local_checkpoint(
     task: &Task,
     project: &Path,
 ) -> Result<Option<Digest>, Error> {
-    let directory = directory_of(task, project);
+    let directory = task_directory(task, project);
     if !directory.is_dir() {
         return Ok(None);
     }
@@ -253,20 +263,22 @@ fn store_files(
     store: &BlobStore,
     patterns: &[String],
     directory: &Path,
-) -> Result<Vec<DataFile>, Error> {
+) -> Result<Vec<ArtifactFile>, Error> {
     let catalog = Catalog { put: patterns.to_vec(), ..Catalog::default() };
-    let step = put::Step { directory, objects: directory, has_succeeded: false, project: None };
+    let step =
+        put::PutSource { directory, objects: directory, has_succeeded: false, project: None };
     put::store_files(store, &catalog, &step)
 }
 
 fn write_list(
     store: &BlobStore,
-    files: &[DataFile],
+    files: &[ArtifactFile],
     links: Vec<(String, String)>,
 ) -> Result<Digest, Error> {
-    let mut all = entries(DataFile::list(files).as_bytes())?;
-    all.extend(links.into_iter().map(|(name, target)| (format!("{LINK}{name}"), target)));
-    let text = serde_json::json!(all).to_string();
+    let mut list_entries = parse_list(ArtifactFile::encode_list(files).as_bytes())?;
+    list_entries
+        .extend(links.into_iter().map(|(name, target)| (format!("{LINK_PREFIX}{name}"), target)));
+    let text = serde_json::json!(list_entries).to_string();
     let list = Digest::of(text.as_bytes());
     let mut writer = store.writer()?;
     writer.append(list, text.as_bytes(), true)?;
@@ -275,22 +287,22 @@ fn write_list(
 }
 
 /// The key of a checkpoint from the directory that a run was sent from. The sender cannot compute
-/// the usual key, because a run log lacks some inputs of a step.
+/// the regular key, because a run log lacks some inputs of a step.
 pub fn sent_checkpoint_key(run: &RunId, path: &str, project: Digest) -> Digest {
     Digest::of(format!("sent {run}\n{path}\n{project}").as_bytes())
 }
 
 /// The names in a list, each with its text.
-fn entries(list: &[u8]) -> Result<Vec<(String, String)>, Error> {
+fn parse_list(list: &[u8]) -> Result<Vec<(String, String)>, Error> {
     serde_json::from_slice(list).map_err(|error| Error::new(Code::Damaged, error.to_string()))
 }
 
-/// The checkpoint key: a hash of the run, the step, its inputs, and the project files in `read`.
-fn key_of(start: &Start, read: &str) -> Digest {
-    let mut text = format!("{}\n{}\n{read}", start.name.run_id, start.name.path);
-    text += &format!("{:?}\n{:?}\n", start.task.function, start.task.surroundings);
+/// The checkpoint key: a hash of the run, the step, its inputs, and the project files in `inputs`.
+fn checkpoint_key(start: &StartTrial, inputs: &str) -> Digest {
+    let mut text = format!("{}\n{}\n{inputs}", start.name.run_id, start.name.path);
+    text += &format!("{:?}\n{:?}\n", start.task.function, start.task.environment);
     for (name, value) in start.scope.flatten() {
-        text += &format!("{name}={}\n", value.spelled());
+        text += &format!("{name}={}\n", value.raw_json());
     }
     for (path, file) in start.scope.files() {
         text += &format!("{path} {}\n", file.blob);

@@ -6,11 +6,11 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_common::data::{DataFile, Pattern, is_artifact_path, is_object};
+use dagmar_common::artifact::{ArtifactFile, PathPattern, is_artifact_path, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Catalog;
-use dagmar_common::large;
-use dagmar_common::view::Scope;
+use dagmar_common::large_value;
+use dagmar_common::scope::Scope;
 use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::{BlobStore, hash, stays_inside};
 
@@ -18,71 +18,79 @@ use crate::regular;
 use crate::removal::remove_all;
 
 /// How many names to list in the error for a missing artifact.
-const NAMED_MAX: usize = 10;
+const LISTED_MAX: usize = 10;
 /// Permissions of files that can be executed.
-const PROGRAM_MODE: u32 = 0o755;
+const EXECUTABLE_MODE: u32 = 0o755;
 /// The prefix of a value that refers to an object. The value ends with the object's path.
-const OBJECT_MARK: &str = "object of type ";
+const OBJECT_PREFIX: &str = "object of type ";
 
-/// The artifacts that match `get`. `is_here` says whether a pattern already matches local files.
-pub fn choose(
+/// The artifacts that match `get`. `exists_locally` checks for matching local files.
+pub fn select_artifacts(
     catalog: &Catalog,
-    available: &BTreeMap<Arc<str>, DataFile>,
-    is_here: &dyn Fn(&str) -> bool,
-) -> Result<Vec<DataFile>, Error> {
-    let mut chosen = BTreeMap::new();
+    available: &BTreeMap<Arc<str>, ArtifactFile>,
+    exists_locally: &dyn Fn(&str) -> bool,
+) -> Result<Vec<ArtifactFile>, Error> {
+    let mut selected = BTreeMap::new();
     for text in &catalog.get {
-        let pattern = Pattern::new(text).map_err(|why| Error::new(Code::BadGraph, why))?;
-        let before = chosen.len();
-        let found = available.iter().filter(|(path, _)| pattern.matches(path));
-        let mut found = found.peekable();
-        if found.peek().is_none() && !catalog.is_optional && !is_object(text) && !is_here(text) {
+        let pattern =
+            PathPattern::new(text).map_err(|reason| Error::new(Code::BadGraph, reason))?;
+        let before = selected.len();
+        let matches = available.iter().filter(|(path, _)| pattern.matches(path));
+        let mut matches = matches.peekable();
+        if matches.peek().is_none()
+            && !catalog.is_optional
+            && !is_object(text)
+            && !exists_locally(text)
+        {
             return Err(not_found(text, available));
         }
-        chosen.extend(found);
-        debug_assert!(chosen.len() >= before);
+        selected.extend(matches);
+        debug_assert!(selected.len() >= before);
     }
-    Ok(chosen.into_values().cloned().collect())
+    Ok(selected.into_values().cloned().collect())
 }
 
 /// Drops objects that no value refers to any more. Each object has its own file, so the last step
 /// of a chain or loop would otherwise get those of all earlier steps.
 pub fn drop_replaced_objects(
-    available: &mut BTreeMap<Arc<str>, DataFile>,
+    available: &mut BTreeMap<Arc<str>, ArtifactFile>,
     scope: &Scope,
     store: &BlobStore,
 ) -> Result<(), Error> {
     let file_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
-    let mut named = BTreeSet::new();
-    let mut note = |json: &str| {
-        let texts = json.split(OBJECT_MARK).skip(1).filter_map(|rest| rest.split('"').next());
-        named.extend(texts.map(file_name));
+    let mut referenced = BTreeSet::new();
+    let mut collect = |json: &str| {
+        let texts = json.split(OBJECT_PREFIX).skip(1).filter_map(|rest| rest.split('"').next());
+        referenced.extend(texts.map(file_name));
     };
-    scope.each(&mut |_, value| note(value.spelled()));
-    for text in large::references_for(scope) {
-        note(&store.text(text)?);
+    scope.for_each(&mut |_, value| collect(value.raw_json()));
+    for text in large_value::references_in_scope(scope) {
+        collect(&store.text(text)?);
     }
-    available.retain(|path, _| !is_object(path) || named.contains(&file_name(path)));
+    available.retain(|path, _| !is_object(path) || referenced.contains(&file_name(path)));
     Ok(())
 }
 
 /// The files that the task's code may request at run time.
-pub fn asked(catalog: &Catalog, available: &BTreeMap<Arc<str>, DataFile>) -> Vec<DataFile> {
-    let patterns = catalog.asked.iter().filter_map(|text| Pattern::new(text).ok());
+pub fn on_demand_files(
+    catalog: &Catalog,
+    available: &BTreeMap<Arc<str>, ArtifactFile>,
+) -> Vec<ArtifactFile> {
+    let patterns = catalog.on_demand.iter().filter_map(|text| PathPattern::new(text).ok());
     let patterns: Vec<_> = patterns.collect();
-    let is_asked = |path: &str| patterns.iter().any(|pattern| pattern.matches(path));
+    let is_requested = |path: &str| patterns.iter().any(|pattern| pattern.matches(path));
     let files = available.values().filter(|file| file.is_stored && !is_object(&file.path));
-    files.filter(|file| is_asked(&file.path)).cloned().collect()
+    files.filter(|file| is_requested(&file.path)).cloned().collect()
 }
 
-fn not_found(pattern: &str, available: &BTreeMap<Arc<str>, DataFile>) -> Error {
+fn not_found(pattern: &str, available: &BTreeMap<Arc<str>, ArtifactFile>) -> Error {
     let error = Error::new(Code::NotFound, format!("no earlier step has put `{pattern}`"));
     if available.is_empty() {
         return error
             .with_detail("no earlier step has put any file")
             .with_help("`catalog: {put: [NAME]}` in the step that writes the file");
     }
-    let names: Vec<&str> = available.keys().take(NAMED_MAX).map(|path| &**path).collect();
+    let names: Vec<&str> = available.keys().take(LISTED_MAX).map(|path| &**path).collect();
     let more = match available.len() - names.len() {
         0 => String::new(),
         more => format!(" and {more} more"),
@@ -90,8 +98,8 @@ fn not_found(pattern: &str, available: &BTreeMap<Arc<str>, DataFile>) -> Error {
     error.with_detail(format!("there are: {}{more}", names.join(", ")))
 }
 
-/// Copies a file to its place in `directory`, unless it is there already.
-pub fn copy_into(store: &BlobStore, file: &DataFile, directory: &Path) -> Result<(), Error> {
+/// Copies a file to its path in `directory`, unless it is there already.
+pub fn copy_into(store: &BlobStore, file: &ArtifactFile, directory: &Path) -> Result<(), Error> {
     let path = directory.join(&*file.path);
     if is_up_to_date(file, &path) {
         return Ok(());
@@ -102,7 +110,7 @@ pub fn copy_into(store: &BlobStore, file: &DataFile, directory: &Path) -> Result
             "the step that put it has `store_copy: false`, so only its hash is known",
         ));
     }
-    if let Some(obstacle) = obstacle(directory, &file.path) {
+    if let Some(obstacle) = find_obstacle(directory, &file.path) {
         let message = format!("`{}` has no place: {} is in its way", file.path, obstacle.display());
         return Err(Error::new(Code::BadProject, message)
             .with_detail("one is a file and the other a folder")
@@ -113,8 +121,10 @@ pub fn copy_into(store: &BlobStore, file: &DataFile, directory: &Path) -> Result
     // A concurrent step must never see a partial file.
     let copy = AtomicFile::create(&path).map_err(to_error)?;
     store.copy(file.blob, copy.temp_path())?;
-    if file.is_program {
-        copy.as_file().set_permissions(Permissions::from_mode(PROGRAM_MODE)).map_err(to_error)?;
+    if file.is_executable {
+        copy.as_file()
+            .set_permissions(Permissions::from_mode(EXECUTABLE_MODE))
+            .map_err(to_error)?;
     }
     copy.commit(Durability::None).map(drop).map_err(to_error)
 }
@@ -122,60 +132,61 @@ pub fn copy_into(store: &BlobStore, file: &DataFile, directory: &Path) -> Result
 /// Makes a symbolic link in `directory`, in place of one that the project has there.
 pub fn link(directory: &Path, name: &str, target: &Path) -> Result<(), Error> {
     if !is_artifact_path(name) || !stays_inside(Path::new(name), target) {
-        return Err(leads_out(name));
+        return Err(escapes_directory(name));
     }
     let path = directory.join(name);
-    // Through another link, the real place of this one may be less deep than its name.
-    let real = |path: &Path| path.canonicalize().map_err(|e| Error::storage("find", path, &e));
-    let (parent, root) = (real(&make_parent(directory, name)?)?, real(directory)?);
+    // Through another link, the real location of this one may be less deep than its name.
+    let canonical = |path: &Path| path.canonicalize().map_err(|e| Error::storage("find", path, &e));
+    let (parent, root) = (canonical(&make_parent(directory, name)?)?, canonical(directory)?);
     if !parent.strip_prefix(root).is_ok_and(|inner| stays_inside(&inner.join("link"), target)) {
-        return Err(leads_out(name));
+        return Err(escapes_directory(name));
     }
-    let free = if path.is_symlink() { fs::remove_file(&path) } else { Ok(()) };
-    free.and_then(|()| symlink(target, &path)).map_err(|e| Error::storage("write", &path, &e))
+    let removed = if path.is_symlink() { fs::remove_file(&path) } else { Ok(()) };
+    removed.and_then(|()| symlink(target, &path)).map_err(|e| Error::storage("write", &path, &e))
 }
 
-/// Makes the directory of a file, which must are in `directory`.
+/// Makes the directory of a file, which must be inside `directory`.
 fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Error> {
     let path = directory.join(name);
     let parent = path.parent().unwrap_or(directory);
     let to_error = |error| Error::storage("write", &path, &error);
     fs::create_dir_all(parent).map_err(to_error)?;
-    let real = |path: &Path| path.canonicalize().map_err(to_error);
-    if !real(parent)?.starts_with(real(directory)?) {
-        return Err(leads_out(name));
+    let canonical = |path: &Path| path.canonicalize().map_err(to_error);
+    if !canonical(parent)?.starts_with(canonical(directory)?) {
+        return Err(escapes_directory(name));
     }
     Ok(parent.to_owned())
 }
 
 /// Removes a file or directory that blocks `path` in a workspace.
 pub fn remove_obstacle(directory: &Path, path: &str) -> Result<(), Error> {
-    let Some(blocker) = obstacle(directory, path) else { return Ok(()) };
+    let Some(blocker) = find_obstacle(directory, path) else { return Ok(()) };
     remove_all(&blocker).map_err(|error| Error::storage("remove", &blocker, &error))
 }
 
 /// A directory at `path`, or a file where `path` needs a directory.
-fn obstacle(directory: &Path, path: &str) -> Option<PathBuf> {
-    let (mut here, mut names) = (directory.to_owned(), Path::new(path).iter().peekable());
+fn find_obstacle(directory: &Path, path: &str) -> Option<PathBuf> {
+    let (mut current, mut names) = (directory.to_owned(), Path::new(path).iter().peekable());
     while let Some(name) = names.next() {
-        here.push(name);
+        current.push(name);
         let is_last = names.peek().is_none();
         // A link is replaced by a file.
-        let found = if is_last { fs::symlink_metadata(&here) } else { fs::metadata(&here) };
-        if found.ok()?.is_dir() == is_last {
-            return Some(here);
+        let metadata =
+            if is_last { fs::symlink_metadata(&current) } else { fs::metadata(&current) };
+        if metadata.ok()?.is_dir() == is_last {
+            return Some(current);
         }
     }
     None
 }
 
-fn is_up_to_date(file: &DataFile, path: &Path) -> bool {
-    let is_as_large =
+fn is_up_to_date(file: &ArtifactFile, path: &Path) -> bool {
+    let has_same_size =
         fs::symlink_metadata(path).is_ok_and(|found| found.is_file() && found.len() == file.size);
-    is_as_large && regular::open(path).and_then(hash).is_ok_and(|found| found == file.blob)
+    has_same_size && regular::open(path).and_then(hash).is_ok_and(|found| found == file.blob)
 }
 
-pub fn leads_out(path: &str) -> Error {
+pub fn escapes_directory(path: &str) -> Error {
     let message = format!("`{path}` lies outside of the directory of the step");
     Error::new(Code::BadProject, message).with_detail("a symbolic link leads there")
 }

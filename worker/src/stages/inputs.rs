@@ -10,10 +10,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::data::{DataFile, Pattern, is_artifact_path, is_object};
+use dagmar_common::artifact::{ArtifactFile, PathPattern, is_artifact_path, is_object};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
-use dagmar_common::lease::Start;
+use dagmar_common::lease::StartTrial;
 use dagmar_storage::{BlobStore, hash};
 use serde::{Deserialize, Serialize};
 
@@ -43,17 +43,17 @@ enum Written {
 }
 
 /// The matching files before a step starts.
-pub struct Snapshot {
+pub struct FileSnapshot {
     directory: PathBuf,
     is_in_place: bool,
     files: BTreeMap<String, FileState>,
-    taken: SystemTime,
+    taken_at: SystemTime,
 }
 
 #[derive(Clone, Copy)]
 struct FileState {
     content: Digest,
-    is_program: bool,
+    is_executable: bool,
     /// None for a file that is not on disk yet.
     stamp: Option<Stamp>,
 }
@@ -61,10 +61,10 @@ struct FileState {
 /// Inode and modification time. Unlike `ctime`, they survive a `chmod` or a new hard link.
 type Stamp = (u64, SystemTime);
 
-impl Snapshot {
-    pub fn take(start: &Start, directory: PathBuf, is_in_place: bool) -> Result<Self, Error> {
-        let (mut files, taken) = (BTreeMap::new(), SystemTime::now());
-        for pattern in declared(start).filter(|_| directory.is_dir()) {
+impl FileSnapshot {
+    pub fn take(start: &StartTrial, directory: PathBuf, is_in_place: bool) -> Result<Self, Error> {
+        let (mut files, taken_at) = (BTreeMap::new(), SystemTime::now());
+        for pattern in put_patterns(start).filter(|_| directory.is_dir()) {
             for (name, path) in put::find(pattern, &directory, false)? {
                 match FileState::read(&path) {
                     Ok(state) => files.insert(name, state),
@@ -73,27 +73,29 @@ impl Snapshot {
                 };
             }
         }
-        Ok(Snapshot { directory, is_in_place, files, taken })
+        Ok(FileSnapshot { directory, is_in_place, files, taken_at })
     }
 
     /// Adds the files of earlier steps that a planned run would have restored by now.
-    pub fn with_upstream_files(mut self, start: &Start) -> Self {
-        let patterns: Vec<_> = declared(start).filter_map(|it| Pattern::new(it).ok()).collect();
+    pub fn with_upstream_files(mut self, start: &StartTrial) -> Self {
+        let patterns: Vec<_> =
+            put_patterns(start).filter_map(|it| PathPattern::new(it).ok()).collect();
         for (name, file) in start.scope.files() {
             if file.is_stored && !is_object(&name) && patterns.iter().any(|it| it.matches(&name)) {
-                let (content, is_program) = (file.blob, file.is_program);
-                self.files.insert(name.to_string(), FileState { content, is_program, stamp: None });
+                let (content, is_executable) = (file.blob, file.is_executable);
+                self.files
+                    .insert(name.to_string(), FileState { content, is_executable, stamp: None });
             }
         }
         self
     }
 
-    /// Classifies the files that the step has put. `earlier` has their roles in its last result.
+    /// Classifies the files that the step has put. `previous` has their roles in its last result.
     pub fn roles(
         &self,
-        start: &Start,
-        put: &[DataFile],
-        earlier: &FileRoles,
+        start: &StartTrial,
+        put: &[ArtifactFile],
+        previous: &FileRoles,
         store: &BlobStore,
     ) -> FileRoles {
         let mut roles = FileRoles::default();
@@ -101,27 +103,28 @@ impl Snapshot {
             // No earlier run has left anything in a workspace, so all that was there is an input.
             roles.inputs = self.inputs(&roles);
         }
-        let patterns: Vec<_> = declared(start).filter_map(|it| Pattern::new(it).ok()).collect();
+        let patterns: Vec<_> =
+            put_patterns(start).filter_map(|it| PathPattern::new(it).ok()).collect();
         let upstream = start.scope.files();
         for file in put {
             let name = file.path.to_string();
             let stamp = fs::metadata(self.directory.join(&name)).and_then(|it| stamp_of(&it)).ok();
-            let before = self.files.get(&name);
-            let is_untouched = match before {
-                Some(before) => before.content == file.blob && before.stamp == stamp,
+            let initial = self.files.get(&name);
+            let is_untouched = match initial {
+                Some(initial) => initial.content == file.blob && initial.stamp == stamp,
                 None if patterns.iter().any(|pattern| pattern.matches(&name)) => false,
                 // The step named this file while it ran, so the snapshot has missed it.
-                None => stamp.is_some_and(|(_, modified)| modified < self.taken),
+                None => stamp.is_some_and(|(_, modified)| modified < self.taken_at),
             };
             if is_untouched {
-                roles.inputs.insert(name, fingerprint(file.blob, file.is_program));
+                roles.inputs.insert(name, fingerprint(file.blob, file.is_executable));
                 continue;
             }
             let may_be_input = |content: &Digest| {
-                *content == file.blob || !store.has(*content) || upstream.contains_key(&*name)
+                *content == file.blob || !store.contains(*content) || upstream.contains_key(&*name)
             };
-            let written = match before.map(|before| before.content) {
-                Some(from) if !earlier.written.contains_key(&name) => {
+            let written = match initial.map(|initial| initial.content) {
+                Some(from) if !previous.written.contains_key(&name) => {
                     Written::Changed { from: from.to_string() }
                 }
                 Some(from) if may_be_input(&from) => Written::Edited { from: from.to_string() },
@@ -133,32 +136,43 @@ impl Snapshot {
     }
 
     /// The present inputs of a step that writes the same files as in an earlier result.
-    pub fn inputs(&self, earlier: &FileRoles) -> Inputs {
-        let is_output = |name: &str| self.is_in_place && earlier.written.contains_key(name);
+    pub fn inputs(&self, previous: &FileRoles) -> Inputs {
+        let is_output = |name: &str| self.is_in_place && previous.written.contains_key(name);
         let names = self.files.keys().filter(|name| !is_output(name));
         let state = |name: &String| {
             let state = self.state(name)?;
-            Some((name.clone(), fingerprint(state.content, state.is_program)))
+            Some((name.clone(), fingerprint(state.content, state.is_executable)))
         };
-        names.chain(earlier.inputs.keys()).filter_map(state).collect()
+        names.chain(previous.inputs.keys()).filter_map(state).collect()
     }
 
     /// The files that keep a result from being restored in place.
-    pub fn conflicts(&self, roles: &FileRoles, put: &[DataFile], store: &BlobStore) -> Vec<String> {
+    pub fn conflicts(
+        &self,
+        roles: &FileRoles,
+        put: &[ArtifactFile],
+        store: &BlobStore,
+    ) -> Vec<String> {
         if !self.is_in_place {
             return Vec::new();
         }
-        let may_restore = |file: &DataFile| {
+        let may_restore = |file: &ArtifactFile| {
             let path = self.directory.join(&*file.path);
-            let now = self.state(&file.path).map(|state| state.content);
-            match (now, roles.written.get(&*file.path)) {
-                (Some(now), Some(Written::Changed { from })) if *from != now.to_string() => false,
-                (Some(now), _) if now == file.blob => true,
+            let current = self.state(&file.path).map(|state| state.content);
+            match (current, roles.written.get(&*file.path)) {
+                (Some(current), Some(Written::Changed { from }))
+                    if *from != current.to_string() =>
+                {
+                    false
+                }
+                (Some(current), _) if current == file.blob => true,
                 (_, None) => false,
                 (None, _) => fs::symlink_metadata(&path)
                     .is_err_and(|error| error.kind() == ErrorKind::NotFound),
-                (Some(now), Some(Written::Edited { from })) if *from != now.to_string() => false,
-                (Some(now), _) => !path.is_symlink() && store.read(now).is_ok(),
+                (Some(current), Some(Written::Edited { from })) if *from != current.to_string() => {
+                    false
+                }
+                (Some(current), _) => !path.is_symlink() && store.read(current).is_ok(),
             }
         };
         let blocked = put.iter().filter(|file| !may_restore(file)).map(|it| it.path.to_string());
@@ -168,7 +182,7 @@ impl Snapshot {
     }
 
     /// Whether a file is there with this content already.
-    pub fn has(&self, file: &DataFile) -> bool {
+    pub fn has(&self, file: &ArtifactFile) -> bool {
         self.state(&file.path).is_some_and(|state| state.content == file.blob)
     }
 
@@ -187,8 +201,8 @@ impl FileState {
     fn read(path: &Path) -> io::Result<FileState> {
         let file = regular::open(path)?;
         let metadata = file.metadata()?;
-        let (is_program, stamp) = (metadata.mode() & 0o100 != 0, Some(stamp_of(&metadata)?));
-        Ok(FileState { content: hash(file)?, is_program, stamp })
+        let (is_executable, stamp) = (metadata.mode() & 0o100 != 0, Some(stamp_of(&metadata)?));
+        Ok(FileState { content: hash(file)?, is_executable, stamp })
     }
 }
 
@@ -197,6 +211,6 @@ fn stamp_of(metadata: &fs::Metadata) -> io::Result<Stamp> {
 }
 
 /// The patterns of `put`, without objects, which are in a directory of their own.
-fn declared(start: &Start) -> impl Iterator<Item = &String> {
+fn put_patterns(start: &StartTrial) -> impl Iterator<Item = &String> {
     start.task.catalog.put.iter().filter(|pattern| !is_object(pattern))
 }

@@ -8,20 +8,20 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
-use dagmar_common::lease::{Ending, Outcome, Start};
+use dagmar_common::lease::{Outcome, StartTrial, TrialStatus};
 use tracing::warn;
 
-use super::Ended;
+use super::EndedTrial;
 use super::project_copy::ProjectCopy;
-use super::workspaces::{PreparedWorkspace, Workspaces, objects_of, trial_of};
+use super::workspaces::{PreparedWorkspace, Workspaces, objects_dir, trial_of};
 use crate::path_locks::PathLock;
 
-/// A job owns the path lock of its trial, which so outlasts the job even if the trial is given up.
+/// A job owns the path lock of its trial, so the lock stays held even if the trial is abandoned.
 pub(super) enum Job {
-    Prepare(Start, Result<Option<PathLock>, Error>),
+    Prepare(StartTrial, Result<Option<PathLock>, Error>),
     Publish {
         outcome: Outcome,
-        ended: Ended,
+        ended: EndedTrial,
         is_awaited: Arc<AtomicBool>,
         lock: Option<PathLock>,
     },
@@ -29,24 +29,26 @@ pub(super) enum Job {
     Remove(PathBuf, Option<Box<ProjectCopy>>),
 }
 
-pub(super) enum Done {
-    Prepared(Start, Result<Option<PreparedWorkspace>, Error>, Option<PathLock>),
-    Published(Outcome, Ended),
+pub(super) enum JobResult {
+    Prepared(StartTrial, Result<Option<PreparedWorkspace>, Error>, Option<PathLock>),
+    Published(Outcome, EndedTrial),
     CacheHit(Outcome),
 }
 
-impl Done {
+impl JobResult {
     /// The project of a trial that is prepared; the next trial often has the same.
     fn code(&self) -> Option<Digest> {
         match self {
-            Done::Prepared(start, Ok(_), _) => start.code,
-            Done::Prepared(_, Err(_), _) | Done::Published(..) | Done::CacheHit(_) => None,
+            JobResult::Prepared(start, Ok(_), _) => start.code_snapshot,
+            JobResult::Prepared(_, Err(_), _)
+            | JobResult::Published(..)
+            | JobResult::CacheHit(_) => None,
         }
     }
 }
 
 /// A thread that can search a workspace recursively, down to the longest path that Linux allows.
-pub(super) fn thread(name: &str) -> std::thread::Builder {
+pub(super) fn stage_thread(name: &str) -> std::thread::Builder {
     std::thread::Builder::new().name(name.to_owned()).stack_size(16 << 20)
 }
 
@@ -54,24 +56,24 @@ pub(super) fn thread(name: &str) -> std::thread::Builder {
 pub(super) fn serve(
     workspaces: &Workspaces,
     job_queue: &Receiver<Job>,
-    done: &Sender<Done>,
+    results: &Sender<JobResult>,
     wake: &dyn Fn(),
 ) {
     loop {
         workspaces.remove_surplus(Instant::now());
-        let job = match workspaces.spares.due() {
+        let job = match workspaces.copy_pool.next_expiry() {
             Some(due) => job_queue.recv_deadline(due),
             None => job_queue.recv().map_err(RecvTimeoutError::from),
         };
-        let one = match job {
+        let result = match job {
             Ok(job) => perform(workspaces, job),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        let Some(one) = one else { continue };
-        let code = one.code();
+        let Some(result) = result else { continue };
+        let code = result.code();
         // Sending fails only after the end of the worker.
-        let _ = done.send(one);
+        let _ = results.send(result);
         wake();
         if let Some(code) = code.filter(|_| job_queue.is_empty()) {
             workspaces.prepare_ahead(code);
@@ -79,34 +81,34 @@ pub(super) fn serve(
     }
 }
 
-pub(super) fn perform(workspaces: &Workspaces, job: Job) -> Option<Done> {
+pub(super) fn perform(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
     workspaces.jobs_started.fetch_add(1, Ordering::Relaxed);
     match job {
         Job::Remove(path, copy) => {
             match copy {
-                Some(copy) => workspaces.take_back(*copy),
+                Some(copy) => workspaces.recycle(*copy),
                 None => workspaces.remove(&path),
             }
             if let Some(fence) = trial_of(&path) {
-                workspaces.remove(&objects_of(&workspaces.directory, fence));
+                workspaces.remove(&objects_dir(&workspaces.directory, fence));
                 workspaces.remove(&workspaces.checkpoint_dir(fence));
             }
             None
         }
-        Job::Prepare(start, Err(error)) => Some(Done::Prepared(start, Err(error), None)),
+        Job::Prepare(start, Err(error)) => Some(JobResult::Prepared(start, Err(error), None)),
         Job::Prepare(start, Ok(lock)) => {
-            let made = workspaces.prepare(&start);
-            if let Ok(workspace) = &made
-                && let Some(outcome) =
-                    workspaces.cached_outcome(&start, workspace.as_ref().map(|one| &*one.path))
+            let prepared = workspaces.prepare(&start);
+            if let Ok(workspace) = &prepared
+                && let Some(outcome) = workspaces
+                    .cached_outcome(&start, workspace.as_ref().map(|result| &*result.path))
             {
-                workspace.iter().for_each(|made| workspaces.remove(&made.path));
-                return Some(Done::CacheHit(outcome));
+                workspace.iter().for_each(|prepared| workspaces.remove(&prepared.path));
+                return Some(JobResult::CacheHit(outcome));
             }
-            Some(Done::Prepared(start, made, lock))
+            Some(JobResult::Prepared(start, prepared, lock))
         }
         Job::Publish { outcome, mut ended, is_awaited, lock } => {
-            let has_succeeded = outcome.ending == Ending::Succeeded;
+            let has_succeeded = outcome.status == TrialStatus::Succeeded;
             if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
                 warn!("the folders of trial {} are not kept: {error}", outcome.fence);
             }
@@ -119,9 +121,9 @@ pub(super) fn perform(workspaces: &Workspaces, job: Job) -> Option<Done> {
             }
             workspaces.cache_result(&mut outcome, &ended);
             drop(lock);
-            let is_free = has_succeeded && crate::executor::of(&ended.task).is_direct();
-            ended.workspace.iter_mut().for_each(|workspace| workspace.is_free &= is_free);
-            Some(Done::Published(outcome, ended))
+            let is_reusable = has_succeeded && crate::executor::for_task(&ended.task).is_direct();
+            ended.workspace.iter_mut().for_each(|workspace| workspace.is_reusable &= is_reusable);
+            Some(JobResult::Published(outcome, ended))
         }
     }
 }

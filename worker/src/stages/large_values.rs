@@ -2,19 +2,19 @@
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
-use dagmar_common::large::reference;
+use dagmar_common::large_value::reference;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::limits::{LARGE_VALUE_BYTES, OUTCOME_BYTES_MAX};
 use dagmar_storage::{BlobStore, BlobWriter};
 
 /// Adds large values to `writer`, which is created on first use. If the remaining values are
 /// together too large for an outcome, the largest of them are moved too.
-pub fn take<'a>(
+pub fn offload<'a>(
     store: &'a BlobStore,
     writer: &mut Option<BlobWriter<'a>>,
     outputs: &mut [OutputValue],
 ) -> Result<(), Error> {
-    let size = |output: &&mut OutputValue| output.value.spelled().len();
+    let size = |output: &&mut OutputValue| output.value.raw_json().len();
     let mut total: usize = outputs.iter_mut().map(|output| size(&output)).sum();
     let mut by_size: Vec<&mut OutputValue> = outputs.iter_mut().collect();
     by_size.sort_by_key(|output| std::cmp::Reverse(size(output)));
@@ -23,17 +23,17 @@ pub fn take<'a>(
         if bytes <= LARGE_VALUE_BYTES && total <= OUTCOME_BYTES_MAX / 2 {
             break;
         }
-        let text = Digest::of(output.value.spelled().as_bytes());
-        let reference = reference(text, bytes);
-        if reference.spelled().len() >= bytes {
+        let digest = Digest::of(output.value.raw_json().as_bytes());
+        let reference = reference(digest, bytes);
+        if reference.raw_json().len() >= bytes {
             break;
         }
         let writer = match &mut *writer {
             Some(writer) => writer,
             None => writer.insert(store.writer()?),
         };
-        writer.append(text, output.value.spelled().as_bytes(), true)?;
-        total = total - bytes + reference.spelled().len();
+        writer.append(digest, output.value.raw_json().as_bytes(), true)?;
+        total = total - bytes + reference.raw_json().len();
         output.value = reference;
     }
     Ok(())

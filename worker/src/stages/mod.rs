@@ -5,6 +5,7 @@
 
 mod cache_key;
 mod checkpoints;
+mod copy_pool;
 mod get;
 mod inputs;
 mod jobs;
@@ -13,42 +14,39 @@ mod overflow;
 mod project_copy;
 mod put;
 mod result_cache;
-mod spares;
 mod unstored;
 mod workspaces;
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
+pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dagmar_common::data;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
-use dagmar_common::large;
-use dagmar_common::lease::{Outcome, Start};
+use dagmar_common::lease::{Outcome, StartTrial};
+use dagmar_common::{artifact, large_value};
 use dagmar_storage::BlobStore;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
+pub use get::{copy_into, select_artifacts};
+use jobs::{Job, JobResult, serve, stage_thread};
+use overflow::OverflowThreads;
+use project_copy::ProjectCopy;
+pub use result_cache::CachePrediction;
+use workspaces::{PreparedWorkspace, Workspaces, trial_of};
+pub use workspaces::{error_text, is_staging_failure, objects_dir};
 
 use crate::path_locks::PathLocks;
 use crate::run_as::RunAs;
 use crate::task::secret_cache::SecretCaches;
 use crate::virtual_environment::ResolvedEnvironment;
-pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
-pub use get::{choose, copy_into};
-use jobs::{Done, Job, serve, thread};
-use overflow::Overflow;
-use project_copy::ProjectCopy;
-pub use result_cache::CachePrediction;
-use workspaces::{PreparedWorkspace, Workspaces, trial_of};
-pub use workspaces::{error_text, is_staging_failure, objects_of};
 
 /// Publishing that takes longer than this is reported to users.
 const SLOW_PUBLISH_AFTER: Duration = Duration::from_secs(3);
@@ -56,7 +54,7 @@ const SLOW_PUBLISH_AFTER: Duration = Duration::from_secs(3);
 const THREADS: usize = 2;
 
 /// The cluster's store, from which workers fetch blobs and to which they upload them.
-pub trait Remote: Send + Sync {
+pub trait RemoteStore: Send + Sync {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
     /// Returns when the blobs are durable there.
@@ -77,7 +75,7 @@ pub trait Remote: Send + Sync {
         Ok(None)
     }
 
-    fn put_cache_entry(&self, _name: &str, _note: Vec<u8>) -> Result<(), Error> {
+    fn put_cache_entry(&self, _name: &str, _entry: Vec<u8>) -> Result<(), Error> {
         Ok(())
     }
 
@@ -90,13 +88,13 @@ pub trait Remote: Send + Sync {
 pub struct Stages {
     workspaces: Arc<Workspaces>,
     jobs: Sender<Job>,
-    done: Receiver<Done>,
+    results: Receiver<JobResult>,
     /// The ends of both channels for threads that have not started yet.
-    idle: Option<(Receiver<Job>, Sender<Done>)>,
-    overflow: Option<Overflow>,
+    unstarted_channels: Option<(Receiver<Job>, Sender<JobResult>)>,
+    overflow: Option<OverflowThreads>,
     wake: Arc<dyn Fn() + Send + Sync>,
     preparing: HashSet<Fence>,
-    publishing: HashMap<Fence, Publishing>,
+    publishing: HashMap<Fence, PendingPublish>,
     /// Whether the checkpoint thread has started.
     has_checkpoint_thread: AtomicBool,
     /// Set if other runs use the same directory.
@@ -104,11 +102,11 @@ pub struct Stages {
 }
 
 /// A trial whose files are being stored.
-struct Publishing {
+struct PendingPublish {
     outcome: Outcome,
     /// False once nobody waits for the files.
     is_awaited: Arc<AtomicBool>,
-    since: Instant,
+    started_at: Instant,
 }
 
 /// The directory of one trial. On drop it is removed or kept for the next trial, by another thread.
@@ -119,13 +117,13 @@ pub struct Workspace {
     copy: Option<Box<ProjectCopy>>,
     python: Box<ResolvedEnvironment>,
     /// No process of the trial is left, so the copy can serve another one.
-    pub(crate) is_free: bool,
+    pub(crate) is_reusable: bool,
     run: Option<RunId>,
     jobs: Sender<Job>,
 }
 
 /// A trial whose process has ended, before its files are stored.
-pub struct Ended {
+pub struct EndedTrial {
     pub task: Arc<Task>,
     /// The directory in which the process ran.
     pub directory: PathBuf,
@@ -137,10 +135,10 @@ pub struct Ended {
 }
 
 /// A trial that has passed a stage.
-pub enum Staged {
+pub enum StagedTrial {
     /// The trial can start: in its workspace, or in place.
-    Prepared(Start, Result<Option<Workspace>, Error>),
-    Published(Outcome, Ended),
+    Prepared(StartTrial, Result<Option<Workspace>, Error>),
+    Published(Outcome, EndedTrial),
     /// The trial reused the result of an earlier run.
     CacheHit(Outcome),
 }
@@ -157,25 +155,29 @@ impl Stages {
         Stages::new(Workspaces::in_place(directory, workspaces, blobs), wake)
     }
 
-    /// Trials with a project or with files run in workspaces in `data`. `wake` is called when a
-    /// trial has passed a stage.
+    /// Trials with a project or with files run in workspaces in `data_dir`. `wake` is called when
+    /// a trial has passed a stage.
     pub fn isolated(
-        data: &Path,
-        remote: Box<dyn Remote>,
+        data_dir: &Path,
+        remote: Box<dyn RemoteStore>,
         run_as: Option<RunAs>,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<Stages, Error> {
-        let root = data.join("workspaces");
+        let root = data_dir.join("workspaces");
         fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
-        Ok(Stages::new(Workspaces::isolated(&root, &data.join("blobs"), (remote, run_as))?, wake))
+        Ok(Stages::new(
+            Workspaces::isolated(&root, &data_dir.join("blobs"), (remote, run_as))?,
+            wake,
+        ))
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
-    pub fn take_over(&self, fence: Fence, run: Option<RunId>) -> Option<Workspace> {
+    pub fn adopt_workspace(&self, fence: Fence, run: Option<RunId>) -> Option<Workspace> {
         let path = self.workspaces.workspace_of(fence);
         if self.workspaces.checkpoint_dir(fence).exists() {
             // If the thread cannot start, the existing checkpoint is still valid.
-            let _ = checkpoints::watch(&self.workspaces, &self.has_checkpoint_thread);
+            let _ =
+                checkpoints::start_checkpoint_thread(&self.workspaces, &self.has_checkpoint_thread);
         }
         path.exists().then(|| {
             self.workspace(PreparedWorkspace { path, copy: None, python: Box::new(Ok(None)) }, run)
@@ -187,11 +189,11 @@ impl Stages {
         PreparedWorkspace { path, copy, python }: PreparedWorkspace,
         run: Option<RunId>,
     ) -> Workspace {
-        Workspace { path, copy, python, is_free: false, run, jobs: self.jobs.clone() }
+        Workspace { path, copy, python, is_reusable: false, run, jobs: self.jobs.clone() }
     }
 
     /// Removes the workspaces that an earlier daemon left, except for those of running trials.
-    pub fn remove_others(&self, is_running: impl Fn(Fence) -> bool) {
+    pub fn remove_stale(&self, is_running: impl Fn(Fence) -> bool) {
         for path in self.workspaces.list() {
             if !trial_of(&path).is_some_and(&is_running) {
                 // Done by the threads, which start with the first trial that needs them.
@@ -201,17 +203,17 @@ impl Stages {
     }
 
     /// Leaves everything to the next daemon.
-    pub fn leave(&self) {
-        self.workspaces.leave();
+    pub fn detach(&self) {
+        self.workspaces.detach();
     }
 
     fn new(workspaces: Workspaces, wake: impl Fn() + Send + Sync + 'static) -> Stages {
-        let ((jobs, job_queue), (sender, done)) = (unbounded(), unbounded());
+        let ((jobs, job_queue), (sender, results)) = (unbounded(), unbounded());
         Stages {
             workspaces: Arc::new(workspaces),
             jobs,
-            done,
-            idle: Some((job_queue, sender)),
+            results,
+            unstarted_channels: Some((job_queue, sender)),
             overflow: None,
             wake: Arc::new(wake),
             preparing: HashSet::new(),
@@ -222,29 +224,29 @@ impl Stages {
     }
 
     /// Whether something has to happen before the process starts.
-    pub fn needs_preparation(&self, start: &Start) -> bool {
+    pub fn needs_preparation(&self, start: &StartTrial) -> bool {
         let has_files = if self.workspaces.is_in_place(start) {
             let get = &start.task.catalog.get;
             // Every function may get objects, and most runs have none.
-            let has_objects = || start.scope.files().keys().any(|path| data::is_object(path));
-            !start.task.catalog.asked.is_empty()
-                || !get.iter().all(|pattern| data::is_object(pattern))
+            let has_objects = || start.scope.files().keys().any(|path| artifact::is_object(path));
+            !start.task.catalog.on_demand.is_empty()
+                || !get.iter().all(|pattern| artifact::is_object(pattern))
                 || !get.is_empty() && has_objects()
         } else {
-            let has_python = start.task.surroundings.python.is_some();
-            start.code.is_some() || !start.task.catalog.is_empty() || has_python
+            let has_python = start.task.environment.python.is_some();
+            start.code_snapshot.is_some() || !start.task.catalog.is_empty() || has_python
         };
         start.task.cache
             || has_files
             || self.locks.is_some() && PathLocks::is_needed(start)
-            || self.workspaces.secret_caches.of(start).needs_fetch(&start.task)
-            || self.workspaces.lacks_texts(start)
+            || self.workspaces.secret_caches.for_trial(start).needs_fetch(&start.task)
+            || self.workspaces.needs_large_values(start)
     }
 
     /// Removes copies of files that removed runs have left. Without `is_idle` those that a trial
     /// may need right now stay. Returns whether all are gone.
-    pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
-        self.workspaces.forget(blobs, is_idle)
+    pub fn purge(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
+        self.workspaces.purge(blobs, is_idle)
     }
 
     /// Frees up to `bytes`. Without `is_idle` the files that a trial may need right now stay.
@@ -256,16 +258,19 @@ impl Stages {
     }
 
     /// Why files of ended trials are not stored yet, if this takes long.
-    pub fn stuck(&self) -> Option<String> {
-        let is_long = self.publishing.values().any(|one| one.since.elapsed() > SLOW_PUBLISH_AFTER);
-        let stores = || "stores files of steps that have ended".to_owned();
-        is_long.then(|| self.workspaces.stuck().unwrap_or_else(stores))
+    pub fn publish_stall_reason(&self) -> Option<String> {
+        let is_slow = self
+            .publishing
+            .values()
+            .any(|publishing| publishing.started_at.elapsed() > SLOW_PUBLISH_AFTER);
+        let default_reason = || "stores files of steps that have ended".to_owned();
+        is_slow.then(|| self.workspaces.stall_reason().unwrap_or_else(default_reason))
     }
 
     /// A reader of large values.
-    pub fn texts(&self) -> large::Read {
+    pub fn large_value_reader(&self) -> large_value::LargeValueReader {
         let workspaces = self.workspaces.clone();
-        Arc::new(move |text| workspaces.text(text))
+        Arc::new(move |text| workspaces.read_large_value(text))
     }
 
     /// The parent directory of all workspaces.
@@ -275,7 +280,7 @@ impl Stages {
 
     /// Sets the variables that trials inherit, including secrets. Only the first call has an
     /// effect.
-    pub fn inherit(&self, environment: Vec<(OsString, OsString)>) {
+    pub fn set_environment(&self, environment: Vec<(OsString, OsString)>) {
         self.workspaces.environment.get_or_init(|| environment);
     }
 
@@ -283,27 +288,29 @@ impl Stages {
         self.workspaces.secret_caches.clone()
     }
 
-    pub fn prepare(&mut self, start: Start) -> io::Result<()> {
+    pub fn prepare(&mut self, start: StartTrial) -> io::Result<()> {
         self.preparing.insert(start.fence);
         if !start.task.keep.is_empty() && !self.workspaces.is_in_place(&start) {
-            checkpoints::watch(&self.workspaces, &self.has_checkpoint_thread)?;
+            checkpoints::start_checkpoint_thread(&self.workspaces, &self.has_checkpoint_thread)?;
         }
         self.start_threads()?;
         let jobs = self.jobs.clone();
         // The threads end only after this sender.
-        let order = move |start, lock| drop(jobs.send(Job::Prepare(start, lock)));
+        let enqueue = move |start, lock| drop(jobs.send(Job::Prepare(start, lock)));
         if let Some(locks) = self.locks.as_mut().filter(|_| PathLocks::is_needed(&start)) {
-            return locks.acquire(start, Box::new(move |start, lock| order(start, lock.map(Some))));
+            return locks
+                .acquire(start, Box::new(move |start, lock| enqueue(start, lock.map(Some))));
         }
-        order(start, Ok(None));
+        enqueue(start, Ok(None));
         Ok(())
     }
 
     /// Stores the files that a trial publishes, and adds them to its outcome.
-    pub fn publish(&mut self, outcome: Outcome, ended: Ended) -> io::Result<()> {
+    pub fn publish(&mut self, outcome: Outcome, ended: EndedTrial) -> io::Result<()> {
         let is_awaited = Arc::new(AtomicBool::new(true));
-        let (since, awaited) = (Instant::now(), is_awaited.clone());
-        let publishing = Publishing { outcome: outcome.clone(), is_awaited: awaited, since };
+        let (started_at, awaited) = (Instant::now(), is_awaited.clone());
+        let publishing =
+            PendingPublish { outcome: outcome.clone(), is_awaited: awaited, started_at };
         self.publishing.insert(outcome.fence, publishing);
         let lock = self.locks.as_mut().and_then(|locks| locks.take(outcome.fence));
         self.start_threads()?;
@@ -312,61 +319,62 @@ impl Stages {
     }
 
     fn start_threads(&mut self) -> io::Result<()> {
-        if let Some((job_queue, done)) = self.idle.take() {
+        if let Some((job_queue, results)) = self.unstarted_channels.take() {
             for _ in 0..THREADS {
                 let (workspaces, wake) = (self.workspaces.clone(), self.wake.clone());
-                let (job_queue, done) = (job_queue.clone(), done.clone());
-                let work = move || serve(&workspaces, &job_queue, &done, &*wake);
-                thread("stages").spawn(work)?;
+                let (job_queue, results) = (job_queue.clone(), results.clone());
+                let work = move || serve(&workspaces, &job_queue, &results, &*wake);
+                stage_thread("stages").spawn(work)?;
             }
-            self.overflow = Some(Overflow::new(job_queue, done));
+            self.overflow = Some(OverflowThreads::new(job_queue, results));
         }
         Ok(())
     }
 
     /// Abandons a trial that is being prepared, and returns the input for the agent.
-    pub fn take_back(&mut self, fence: Fence) -> Option<AgentInput> {
+    pub fn cancel_preparation(&mut self, fence: Fence) -> Option<AgentInput> {
         self.locks.iter().for_each(|locks| locks.withdraw(fence));
         self.preparing.remove(&fence).then_some(AgentInput::ProcessNotStarted { fence })
     }
 
     /// Abandons a trial in either stage, and returns the input for the agent; None if it is in
     /// neither.
-    pub fn give_up(&mut self, fence: Fence) -> Option<AgentInput> {
-        if let Some(input) = self.take_back(fence) {
+    pub fn abandon(&mut self, fence: Fence) -> Option<AgentInput> {
+        if let Some(input) = self.cancel_preparation(fence) {
             return Some(input);
         }
-        let Publishing { outcome, is_awaited, .. } = self.publishing.remove(&fence)?;
+        let PendingPublish { outcome, is_awaited, .. } = self.publishing.remove(&fence)?;
         is_awaited.store(false, Ordering::Relaxed);
         Some(AgentInput::ProcessEnded(outcome))
     }
 
     /// The next trial that has passed a stage.
-    pub fn take(&mut self) -> Option<Staged> {
+    pub fn poll(&mut self) -> Option<StagedTrial> {
         if let Some(overflow) = &mut self.overflow {
-            overflow.check(&self.workspaces, &self.wake);
+            overflow.grow_if_stalled(&self.workspaces, &self.wake);
         }
         loop {
-            match self.done.try_recv().ok()? {
-                Done::Prepared(start, made, lock) => {
-                    // The workspace of a trial that was given up is removed here.
+            match self.results.try_recv().ok()? {
+                JobResult::Prepared(start, prepared, lock) => {
+                    // The workspace of a trial that was abandoned is removed here.
                     let run = Some(start.name.run_id.clone());
-                    let made = made.map(|made| made.map(|made| self.workspace(made, run)));
+                    let prepared = prepared
+                        .map(|prepared| prepared.map(|prepared| self.workspace(prepared, run)));
                     if self.preparing.remove(&start.fence) {
                         if let Some((locks, lock)) = self.locks.as_mut().zip(lock) {
                             locks.hold(start.fence, lock);
                         }
-                        return Some(Staged::Prepared(start, made));
+                        return Some(StagedTrial::Prepared(start, prepared));
                     }
                 }
-                Done::CacheHit(outcome) => {
+                JobResult::CacheHit(outcome) => {
                     if self.preparing.remove(&outcome.fence) {
-                        return Some(Staged::CacheHit(outcome));
+                        return Some(StagedTrial::CacheHit(outcome));
                     }
                 }
-                Done::Published(outcome, ended) => {
+                JobResult::Published(outcome, ended) => {
                     if self.publishing.remove(&outcome.fence).is_some() {
-                        return Some(Staged::Published(outcome, ended));
+                        return Some(StagedTrial::Published(outcome, ended));
                     }
                 }
             }
@@ -388,14 +396,14 @@ impl Workspace {
 impl Drop for Workspace {
     fn drop(&mut self) {
         // After the end of the worker, the next one removes it.
-        let copy = self.copy.take().filter(|_| self.is_free);
+        let copy = self.copy.take().filter(|_| self.is_reusable);
         let _ = self.jobs.send(Job::Remove(std::mem::take(&mut self.path), copy));
     }
 }
 
 /// Predicts whether a trial started in `directory` by this process would be a cache hit.
 pub fn predict_cache(
-    start: &Start,
+    start: &StartTrial,
     directory: &Path,
     blobs: &Path,
 ) -> Result<CachePrediction, Error> {
@@ -409,8 +417,11 @@ fn workspace_in(root: &Path, fence: Fence) -> PathBuf {
 }
 
 /// The directory in which a task runs.
-pub fn directory_of(task: &Task, base: &Path) -> PathBuf {
-    task.surroundings.working_dir.as_ref().map_or_else(|| base.to_owned(), |own| base.join(own))
+pub fn task_directory(task: &Task, base: &Path) -> PathBuf {
+    task.environment
+        .working_dir
+        .as_ref()
+        .map_or_else(|| base.to_owned(), |working_dir| base.join(working_dir))
 }
 
 #[cfg(test)]

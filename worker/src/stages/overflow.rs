@@ -8,35 +8,39 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 
-use super::jobs::{Done, Job, perform, thread};
+use super::jobs::{Job, JobResult, perform, stage_thread};
 use super::workspaces::Workspaces;
 
 /// A thread is added when jobs wait and none has started for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// An extra thread ends after this time without a job.
-const IDLE_FOR: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// With this many extra threads, further jobs wait.
 const THREADS_MAX: usize = 64;
 
-pub struct Overflow {
+pub struct OverflowThreads {
     jobs: Receiver<Job>,
-    done: Sender<Done>,
+    results: Sender<JobResult>,
     /// Since when jobs wait, and how many had started by then.
     waiting: Option<(Instant, u64)>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Overflow {
-    pub(super) fn new(jobs: Receiver<Job>, done: Sender<Done>) -> Overflow {
-        Overflow { jobs, done, waiting: None, threads: Vec::new() }
+impl OverflowThreads {
+    pub(super) fn new(jobs: Receiver<Job>, results: Sender<JobResult>) -> OverflowThreads {
+        OverflowThreads { jobs, results, waiting: None, threads: Vec::new() }
     }
 
     /// Adds a thread if the queue has stalled. Call it regularly.
-    pub fn check(&mut self, workspaces: &Arc<Workspaces>, wake: &Arc<dyn Fn() + Send + Sync>) {
+    pub fn grow_if_stalled(
+        &mut self,
+        workspaces: &Arc<Workspaces>,
+        wake: &Arc<dyn Fn() + Send + Sync>,
+    ) {
         let started = workspaces.jobs_started.load(Ordering::Relaxed);
         match self.waiting {
             _ if self.jobs.is_empty() => self.waiting = None,
-            Some((since, before)) if before == started => {
+            Some((since, previous)) if previous == started => {
                 if since.elapsed() >= STALLED_AFTER {
                     self.waiting = None;
                     self.add_thread(workspaces.clone(), wake.clone());
@@ -51,15 +55,15 @@ impl Overflow {
         if self.threads.len() >= THREADS_MAX {
             return;
         }
-        let (jobs, done) = (self.jobs.clone(), self.done.clone());
+        let (jobs, results) = (self.jobs.clone(), self.results.clone());
         let work = move || {
-            while let Ok(job) = jobs.recv_timeout(IDLE_FOR) {
-                if perform(&workspaces, job).is_some_and(|one| done.send(one).is_ok()) {
+            while let Ok(job) = jobs.recv_timeout(IDLE_TIMEOUT) {
+                if perform(&workspaces, job).is_some_and(|result| results.send(result).is_ok()) {
                     wake();
                 }
             }
         };
         // If no thread can start now, the next check tries again.
-        self.threads.extend(thread("stages").spawn(work));
+        self.threads.extend(stage_thread("stages").spawn(work));
     }
 }

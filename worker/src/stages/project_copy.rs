@@ -14,7 +14,7 @@ use dagmar_storage::CodeManifest;
 use crate::removal::remove_all;
 
 /// Seconds and nanoseconds by the clock of the file system.
-type Time = (i64, i64);
+type FileTime = (i64, i64);
 
 /// File systems that update ctime on every change: ext4, XFS, Btrfs, ZFS and overlayfs. On others,
 /// contents are compared: tmpfs, for example, misses writes through `mmap`.
@@ -28,14 +28,14 @@ pub struct ProjectCopy {
     pub path: PathBuf,
     pub manifest: Arc<CodeManifest>,
     root: Node,
-    /// A time before the last trial began. Later changes of a file give it at least this time.
-    moved: Time,
+    /// A time before the last trial started. Later changes of a file give it at least this time.
+    moved_at: FileTime,
 }
 
 #[derive(Debug)]
 struct Node {
     stamp: Stamp,
-    inner: HashMap<OsString, Node>,
+    children: HashMap<OsString, Node>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -45,7 +45,7 @@ struct Stamp {
     owner: (u32, u32),
     /// The link count and ctime, which no program can set. None for directories, whose ctime
     /// changes with every file that a step adds.
-    changes: Option<(u64, Time)>,
+    changes: Option<(u64, FileTime)>,
 }
 
 impl ProjectCopy {
@@ -56,43 +56,43 @@ impl ProjectCopy {
         path: PathBuf,
     ) -> io::Result<ProjectCopy> {
         let root = Node::read(&path, &fs::symlink_metadata(&path)?)?;
-        Ok(ProjectCopy { code, path, manifest, root, moved: (0, 0) })
+        Ok(ProjectCopy { code, path, manifest, root, moved_at: (0, 0) })
     }
 
     pub fn move_to(&mut self, path: PathBuf) -> io::Result<()> {
         fs::rename(&self.path, &path)?;
         self.path = path;
         if RELIABLE_CTIME_FILESYSTEMS.contains(&(rustix::fs::statfs(&self.path)?.f_type as u32)) {
-            self.moved = time_of(&fs::symlink_metadata(&self.path)?);
+            self.moved_at = ctime_of(&fs::symlink_metadata(&self.path)?);
         }
         Ok(())
     }
 
     /// Removes everything that a trial added. Returns whether the copy is now pristine.
     pub fn restore(&self) -> bool {
-        let found = fs::symlink_metadata(&self.path);
-        let is_same = found.is_ok_and(|found| Stamp::of(&found) == self.root.stamp);
-        is_same && self.restore_folder(&self.path, &self.root).unwrap_or(false)
+        let metadata = fs::symlink_metadata(&self.path);
+        let is_same = metadata.is_ok_and(|metadata| Stamp::of(&metadata) == self.root.stamp);
+        is_same && self.restore_dir(&self.path, &self.root).unwrap_or(false)
     }
 
-    fn restore_folder(&self, folder: &Path, known: &Node) -> io::Result<bool> {
-        let mut missing = known.inner.len();
-        for entry in fs::read_dir(folder)? {
+    fn restore_dir(&self, dir: &Path, expected: &Node) -> io::Result<bool> {
+        let mut missing = expected.children.len();
+        for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            let found = entry.metadata()?;
-            let Some(node) = known.inner.get(&entry.file_name()) else {
+            let metadata = entry.metadata()?;
+            let Some(node) = expected.children.get(&entry.file_name()) else {
                 remove_all(&entry.path())?;
                 continue;
             };
-            let is_whole = if Stamp::of(&found) != node.stamp {
+            let is_intact = if Stamp::of(&metadata) != node.stamp {
                 false
-            } else if found.is_dir() {
-                self.restore_folder(&entry.path(), node)?
+            } else if metadata.is_dir() {
+                self.restore_dir(&entry.path(), node)?
             } else {
                 // The clock is coarse, so a recent file may have changed and kept its ctime.
-                time_of(&found) < self.moved || self.has_content(&entry.path())
+                ctime_of(&metadata) < self.moved_at || self.has_content(&entry.path())
             };
-            if !is_whole {
+            if !is_intact {
                 return Ok(false);
             }
             missing = missing.saturating_sub(1);
@@ -101,32 +101,37 @@ impl ProjectCopy {
     }
 
     fn has_content(&self, file: &Path) -> bool {
-        file.strip_prefix(&self.path).is_ok_and(|name| self.manifest.has(name, file))
+        file.strip_prefix(&self.path).is_ok_and(|name| self.manifest.is_unmodified_copy(name, file))
     }
 }
 
 impl Node {
-    fn read(path: &Path, found: &Metadata) -> io::Result<Node> {
-        let mut inner = HashMap::new();
-        if found.is_dir() {
+    fn read(path: &Path, metadata: &Metadata) -> io::Result<Node> {
+        let mut children = HashMap::new();
+        if metadata.is_dir() {
             for entry in fs::read_dir(path)? {
                 let entry = entry?;
-                inner.insert(entry.file_name(), Node::read(&entry.path(), &entry.metadata()?)?);
+                children.insert(entry.file_name(), Node::read(&entry.path(), &entry.metadata()?)?);
             }
         }
-        Ok(Node { stamp: Stamp::of(found), inner })
+        Ok(Node { stamp: Stamp::of(metadata), children })
     }
 }
 
 impl Stamp {
-    fn of(found: &Metadata) -> Stamp {
-        let changes = (!found.is_dir()).then(|| (found.nlink(), time_of(found)));
-        Stamp { inode: found.ino(), mode: found.mode(), owner: (found.uid(), found.gid()), changes }
+    fn of(metadata: &Metadata) -> Stamp {
+        let changes = (!metadata.is_dir()).then(|| (metadata.nlink(), ctime_of(metadata)));
+        Stamp {
+            inode: metadata.ino(),
+            mode: metadata.mode(),
+            owner: (metadata.uid(), metadata.gid()),
+            changes,
+        }
     }
 }
 
-fn time_of(found: &Metadata) -> Time {
-    (found.ctime(), found.ctime_nsec())
+fn ctime_of(metadata: &Metadata) -> FileTime {
+    (metadata.ctime(), metadata.ctime_nsec())
 }
 
 #[cfg(test)]
@@ -139,7 +144,7 @@ mod tests {
     use super::*;
 
     /// A copy with two files of one name and size, after a step has run this script in it.
-    fn after(script: &str, directory: &Path) -> ProjectCopy {
+    fn copy_after(script: &str, directory: &Path) -> ProjectCopy {
         let store = BlobStore::open(&directory.join("blobs")).unwrap();
         let mut writer = store.writer().unwrap();
         let entries = [("a/f", b"1\n"), ("b/f", b"2\n")].map(|(path, text)| {
@@ -147,7 +152,7 @@ mod tests {
             writer.append(blob, text, true).unwrap();
             ManifestEntry {
                 path: path.into(),
-                content: ManifestContent::File { blob, size: 2, is_program: false },
+                content: ManifestContent::File { blob, size: 2, is_executable: false },
             }
         });
         writer.commit().unwrap();
@@ -156,18 +161,18 @@ mod tests {
         manifest.unpack(&store, &path, std::time::SystemTime::now()).unwrap();
         let mut copy = ProjectCopy::new(Digest::of(b""), manifest, path).unwrap();
         copy.move_to(directory.join("step")).unwrap();
-        let ran = Command::new("sh").args(["-ec", script]).current_dir(&copy.path).status();
-        assert!(ran.unwrap().success(), "{script}");
+        let status = Command::new("sh").args(["-ec", script]).current_dir(&copy.path).status();
+        assert!(status.unwrap().success(), "{script}");
         copy
     }
 
     #[test]
-    fn what_a_step_has_added_is_removed() {
+    fn restore_removes_files_that_a_step_added() {
         let directory = TempDir::new().unwrap();
         let script = "mkdir -p a/x/y ../kept; touch .z a/x/y/z b/z ../kept/z; ln -s ../kept link";
-        let copy = after(script, directory.path());
+        let copy = copy_after(script, directory.path());
         assert!(copy.restore());
-        let names = |folder| fs::read_dir(copy.path.join(folder)).unwrap().count();
+        let names = |dir| fs::read_dir(copy.path.join(dir)).unwrap().count();
         assert_eq!(["", "a", "b", "../kept"].map(names), [2, 1, 1, 1]);
     }
 
@@ -187,14 +192,14 @@ mod tests {
             "cd ..; mv step other; ln -s other step",
         ];
         for script in scripts {
-            assert!(!after(script, TempDir::new().unwrap().path()).restore(), "{script}");
+            assert!(!copy_after(script, TempDir::new().unwrap().path()).restore(), "{script}");
         }
     }
 
     #[test]
-    fn a_change_within_one_step_of_the_clock_is_noticed() {
+    fn a_change_within_one_clock_tick_is_detected() {
         let directory = TempDir::new().unwrap();
-        let mut copy = after("cp -p b/f a/f", directory.path());
+        let mut copy = copy_after("cp -p b/f a/f", directory.path());
         // As if the file had had its time before the change.
         copy.root = Node::read(&copy.path, &copy.path.metadata().unwrap()).unwrap();
         assert!(!copy.restore());
@@ -204,10 +209,10 @@ mod tests {
     fn contents_are_compared_on_tmpfs() {
         let directory = Path::new("/dev/shm").join(format!("dagmar-copy-{}", std::process::id()));
         if fs::create_dir(&directory).is_ok() {
-            let copy = after("true", &directory);
-            let found = (copy.moved, copy.restore());
+            let copy = copy_after("true", &directory);
+            let actual = (copy.moved_at, copy.restore());
             fs::remove_dir_all(&directory).unwrap();
-            assert_eq!(found, ((0, 0), true));
+            assert_eq!(actual, ((0, 0), true));
         }
     }
 }

@@ -2,20 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use dagmar_common::data::{DataFile, LINKS, Pattern, is_artifact_path, is_object};
+use dagmar_common::artifact::{
+    ArtifactFile, PUT_LINKS_DIR, PathPattern, is_artifact_path, is_object,
+};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
 use dagmar_storage::files::walk_error;
 use dagmar_storage::{BlobStore, BlobWriter, CodeManifest, hash, stays_inside};
 use walkdir::WalkDir;
 
-use super::Ended;
-use super::get::leads_out;
+use super::EndedTrial;
+use super::get::escapes_directory;
 use crate::{regular, run_as};
 
 /// Directories of Dagmar and git, which wildcards never match.
@@ -26,7 +27,7 @@ const FILES_MAX: usize = 10_000;
 const NOTEBOOK_BYTES_MAX: u64 = 512 << 20;
 
 /// The step whose files are collected.
-pub struct Step<'a> {
+pub struct PutSource<'a> {
     pub directory: &'a Path,
     pub objects: &'a Path,
     pub has_succeeded: bool,
@@ -38,55 +39,57 @@ pub struct Step<'a> {
 pub fn store_files(
     store: &BlobStore,
     catalog: &Catalog,
-    step: &Step<'_>,
-) -> Result<Vec<DataFile>, Error> {
+    step: &PutSource<'_>,
+) -> Result<Vec<ArtifactFile>, Error> {
     let mut writer = store.writer()?;
-    let files = take(&mut writer, catalog, step)?;
+    let files = add_files(&mut writer, catalog, step)?;
     writer.commit_durably().map(|()| files)
 }
 
 /// Adds the files to `writer`. A failed task stores whatever it wrote, so a missing file is not a
 /// second error.
-pub fn take(
+pub fn add_files(
     writer: &mut BlobWriter<'_>,
     catalog: &Catalog,
-    step: &Step<'_>,
-) -> Result<Vec<DataFile>, Error> {
-    let Step { directory, objects, has_succeeded, project } = *step;
+    step: &PutSource<'_>,
+) -> Result<Vec<ArtifactFile>, Error> {
+    let PutSource { directory, objects, has_succeeded, project } = *step;
     let is_required = has_succeeded && !catalog.is_optional;
-    let mut found = BTreeMap::new();
+    let mut selected = BTreeMap::new();
     for text in &catalog.put {
         let mut is_required = is_required;
         let directory = if is_object(text) {
-            let made = fs::create_dir_all(objects);
-            made.map_err(|error| Error::storage("make", objects, &error))?;
+            let created = fs::create_dir_all(objects);
+            created.map_err(|error| Error::storage("make", objects, &error))?;
             objects
         } else {
             directory
         };
-        let links = objects.join(LINKS);
+        let links = objects.join(PUT_LINKS_DIR);
         if run_as::impersonate(|| links.exists()) {
             let mut removed = run_as::impersonate(|| find(text, &links, false))?;
             run_as::impersonate(|| removed.retain(|path, _| !directory.join(path).exists()));
             is_required &= removed.is_empty();
-            found.extend(removed);
+            selected.extend(removed);
         }
-        let mut chosen = run_as::impersonate(|| find(text, directory, is_required))?;
+        let mut matched = run_as::impersonate(|| find(text, directory, is_required))?;
         if let Some((root, manifest)) = project {
             // Skip unchanged project files in a directory: they may be older than what others
             // write.
-            let is_found = |location: &PathBuf| {
-                location.strip_prefix(root).is_ok_and(|path| manifest.has(path, location))
+            let is_unchanged = |location: &PathBuf| {
+                location
+                    .strip_prefix(root)
+                    .is_ok_and(|path| manifest.is_unmodified_copy(path, location))
             };
             let is_named = |path: &String| path == text.trim_start_matches("./");
             run_as::impersonate(|| {
-                chosen.retain(|path, location| is_named(path) || !is_found(location))
+                matched.retain(|path, location| is_named(path) || !is_unchanged(location))
             });
         }
-        found.extend(chosen);
+        selected.extend(matched);
     }
-    let mut files = Vec::with_capacity(found.len());
-    for (path, location) in found {
+    let mut files = Vec::with_capacity(selected.len());
+    for (path, location) in selected {
         let to_error = |error| Error::storage("read", &location, &error);
         let source = regular::open(&location).map_err(to_error)?;
         let metadata = source.metadata().map_err(to_error)?;
@@ -96,29 +99,29 @@ pub fn take(
         } else {
             writer.add_open_file(source, &location)?
         };
-        let is_program = metadata.permissions().mode() & 0o100 != 0;
+        let is_executable = metadata.permissions().mode() & 0o100 != 0;
         let is_stored = !is_hash_only;
-        files.push(DataFile { path: path.into(), blob, size, is_program, is_stored });
+        files.push(ArtifactFile { path: path.into(), blob, size, is_executable, is_stored });
     }
     Ok(files)
 }
 
 /// A fingerprint of the files that match the patterns; empty if there are none.
-pub fn state_of(patterns: &[String], directory: &Path) -> Result<String, Error> {
+pub fn fingerprint(patterns: &[String], directory: &Path) -> Result<String, Error> {
     let mut state = String::new();
     for text in patterns {
         for (name, location) in find(text, directory, false)? {
             // The file may have been deleted in the meantime.
             let Ok(metadata) = fs::metadata(&location) else { continue };
-            let (at, part) = (metadata.mtime(), metadata.mtime_nsec());
-            state += &format!("{name} {} {at}.{part}\n", metadata.len());
+            let (seconds, nanos) = (metadata.mtime(), metadata.mtime_nsec());
+            state += &format!("{name} {} {seconds}.{nanos}\n", metadata.len());
         }
     }
     Ok(state)
 }
 
 /// Masks secrets in the cell outputs of an executed notebook, as in the logs of any step.
-pub fn mask_notebook(ended: &Ended) -> Result<(), Error> {
+pub fn mask_notebook(ended: &EndedTrial) -> Result<(), Error> {
     let (Function::Process(TaskCommand::Notebook(notebook)), Some(masks)) =
         (&ended.task.function, &ended.masks)
     else {
@@ -133,7 +136,7 @@ pub fn mask_notebook(ended: &Ended) -> Result<(), Error> {
         // A notebook that never started has no output file.
         Err(_) => return Ok(()),
     };
-    let masked = masks.whole(&text);
+    let masked = masks.mask_bytes(&text);
     if masked == text {
         return Ok(());
     }
@@ -146,39 +149,39 @@ pub fn find(
     directory: &Path,
     is_required: bool,
 ) -> Result<BTreeMap<String, PathBuf>, Error> {
-    let found = search(text, directory)?.found;
-    if found.is_empty() && is_required {
-        return Err(nothing(text, directory));
+    let files = search(text, directory)?.files;
+    if files.is_empty() && is_required {
+        return Err(no_match_error(text, directory));
     }
-    Ok(found)
+    Ok(files)
 }
 
-/// The links to directories of the step that the patterns choose, with their targets.
+/// The links to directories of the step that the patterns match, with their targets.
 pub fn links(patterns: &[String], directory: &Path) -> Result<Vec<(String, String)>, Error> {
-    let mut all = BTreeMap::new();
+    let mut targets = BTreeMap::new();
     for text in patterns {
-        all.extend(search(text, directory)?.links.into_iter().filter_map(|name| {
+        targets.extend(search(text, directory)?.links.into_iter().filter_map(|name| {
             let target = fs::read_link(directory.join(&name)).ok()?.to_str()?.to_owned();
             stays_inside(Path::new(&name), Path::new(&target)).then_some((name, target))
         }));
     }
-    Ok(all.into_iter().collect())
+    Ok(targets.into_iter().collect())
 }
 
-fn search(text: &str, directory: &Path) -> Result<Search, Error> {
+fn search(text: &str, directory: &Path) -> Result<Matches, Error> {
     let to_error = |error| Error::storage("read", directory, &error);
     let root = directory.canonicalize().map_err(to_error)?;
-    let pattern = Pattern::new(text).map_err(|why| Error::new(Code::BadGraph, why))?;
+    let pattern = PathPattern::new(text).map_err(|reason| Error::new(Code::BadGraph, reason))?;
     let base = pattern.base();
     let start = directory.join(base);
     // A name that is not UTF-8 cannot be written into a pipeline either.
     let is_searched = |name: &OsStr| name.to_str().is_some_and(|name| !EXCLUDED.contains(&name));
-    let is_gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+    let is_not_found = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     let entries = WalkDir::new(&start).into_iter();
-    let mut search = Search::default();
+    let mut search = Matches::default();
     for entry in entries.filter_entry(|it| it.depth() == 0 || is_searched(it.file_name())) {
         let entry = match entry {
-            Err(error) if error.io_error().is_some_and(is_gone) => continue,
+            Err(error) if error.io_error().is_some_and(is_not_found) => continue,
             entry => entry.map_err(|error| walk_error(directory, error))?,
         };
         let location = entry.path();
@@ -188,7 +191,7 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
             _ => base.to_owned(),
         };
         let metadata = match fs::metadata(location) {
-            Err(error) if is_gone(&error) => continue,
+            Err(error) if is_not_found(&error) => continue,
             metadata => metadata.map_err(to_error)?,
         };
         if metadata.is_dir() {
@@ -198,16 +201,16 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
         } else if metadata.is_file() && pattern.matches(&path) {
             if !is_artifact_path(&path) {
                 let message = format!("`{}` cannot be handed on", path.escape_debug());
-                let why = "its name holds a control character";
-                return Err(Error::new(Code::BadProject, message).with_detail(why));
+                let reason = "its name holds a control character";
+                return Err(Error::new(Code::BadProject, message).with_detail(reason));
             }
             if !location.canonicalize().map_err(to_error)?.starts_with(&root) {
-                return Err(leads_out(&path));
+                return Err(escapes_directory(&path));
             }
-            if search.found.len() == FILES_MAX {
-                return Err(too_many(FILES_MAX));
+            if search.files.len() == FILES_MAX {
+                return Err(too_many_files_error(FILES_MAX));
             }
-            search.found.insert(path, entry.into_path());
+            search.files.insert(path, entry.into_path());
         } else if !metadata.is_file() && entry.depth() == 0 {
             let message = format!("`{path}` is no file, but a pipe, a socket or a device");
             return Err(Error::new(Code::BadProject, message)
@@ -218,13 +221,13 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
 }
 
 #[derive(Default)]
-struct Search {
-    found: BTreeMap<String, PathBuf>,
+struct Matches {
+    files: BTreeMap<String, PathBuf>,
     /// Links to directories. They are not followed, because they may form a cycle.
     links: Vec<String>,
 }
 
-pub fn too_many(files: usize) -> Error {
+pub fn too_many_files_error(files: usize) -> Error {
     let message = match files {
         0 => "this step hands on more values than its record can name".to_owned(),
         _ => format!("this step puts {files} files or more, and one step can put some 500"),
@@ -233,7 +236,7 @@ pub fn too_many(files: usize) -> Error {
         .with_help("one archive with all files, made by `tar`, and one JSON object with all values")
 }
 
-fn nothing(pattern: &str, directory: &Path) -> Error {
+fn no_match_error(pattern: &str, directory: &Path) -> Error {
     let names = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut names: Vec<String> =
         names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();

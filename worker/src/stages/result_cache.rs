@@ -12,42 +12,41 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use dagmar_common::code;
-use dagmar_common::data::{DataFile, is_object};
+use dagmar_common::artifact::{ArtifactFile, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::large;
-use dagmar_common::lease::{Ending, Outcome, OutputValue, OutputWay, Start};
+use dagmar_common::lease::{Outcome, OutputSource, OutputValue, StartTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
-use dagmar_storage::{PACKAGE, PYTHON, ResultCache, SALT};
+use dagmar_common::{code_identity, large_value};
+use dagmar_storage::{PACKAGE_PREFIX, PYTHON_PREFIX, ResultCache, SALT};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::cache_key::{CacheKey, cache_key, with_upstream_files};
-use super::inputs::{FileRoles, Inputs, Snapshot};
+use super::inputs::{FileRoles, FileSnapshot, Inputs};
 use super::workspaces::Workspaces;
-use super::{Ended, Workspace, directory_of, get};
+use super::{EndedTrial, Workspace, get, task_directory};
 use crate::container::local_image_digests;
-use crate::executor::not_started;
+use crate::executor::spawn_failure_outcome;
 use crate::run_as;
 use crate::task::host_inputs;
 
 /// The run log names this many changes.
-const NAMED_MAX: usize = 20;
+const LISTED_CHANGES_MAX: usize = 20;
 
 #[derive(Default)]
 pub struct CacheState {
-    running: Mutex<HashMap<Fence, Running>>,
+    running: Mutex<HashMap<Fence, PendingResult>>,
     salt: OnceLock<String>,
 }
 
 /// A trial that missed the cache.
-struct Running {
-    start: Start,
-    before: Snapshot,
+struct PendingResult {
+    start: StartTrial,
+    snapshot: FileSnapshot,
     /// The reason for the miss, for the run log.
     annotation: OutputValue,
 }
@@ -70,7 +69,7 @@ struct CacheEntry {
 
 impl CacheEntry {
     fn outputs(&self) -> Vec<OutputValue> {
-        self.outputs.iter().cloned().map(output).collect()
+        self.outputs.iter().cloned().map(to_output).collect()
     }
 }
 
@@ -85,24 +84,27 @@ struct LatestEntry {
 
 impl LatestEntry {
     /// The names of the parts that differ now, and of the files that are in the way.
-    fn changed(
+    fn changes(
         &self,
         task: &Task,
-        now: (&CacheKey, &Snapshot),
+        current: (&CacheKey, &FileSnapshot),
         conflicts: &[String],
     ) -> Vec<String> {
-        let then = with_inputs(&self.cache_key, task, &self.files.inputs);
-        let now = with_inputs(now.0, task, &now.1.inputs(&self.files));
-        let names = then.keys().chain(now.keys()).filter(|name| then.get(*name) != now.get(*name));
-        let conflicts = conflicts.iter().map(|name| part_of(task, name));
+        let previous = with_inputs(&self.cache_key, task, &self.files.inputs);
+        let current = with_inputs(current.0, task, &current.1.inputs(&self.files));
+        let names = previous
+            .keys()
+            .chain(current.keys())
+            .filter(|name| previous.get(*name) != current.get(*name));
+        let conflicts = conflicts.iter().map(|name| file_part_name(task, name));
         let mut changed: Vec<String> = names.cloned().chain(conflicts).collect();
         changed.sort();
         changed.dedup();
-        if changed.iter().any(|name| name.starts_with(PYTHON)) {
+        if changed.iter().any(|name| name.starts_with(PYTHON_PREFIX)) {
             // All packages of another interpreter differ, too.
-            changed.retain(|name| !name.starts_with(PACKAGE));
+            changed.retain(|name| !name.starts_with(PACKAGE_PREFIX));
         }
-        changed.truncate(NAMED_MAX);
+        changed.truncate(LISTED_CHANGES_MAX);
         changed
     }
 }
@@ -123,7 +125,7 @@ struct Salt {
 
 impl Workspaces {
     /// On a cache hit, restores the trial's files and returns its outcome.
-    pub fn cached_outcome(&self, start: &Start, workspace: Option<&Path>) -> Option<Outcome> {
+    pub fn cached_outcome(&self, start: &StartTrial, workspace: Option<&Path>) -> Option<Outcome> {
         // A retry always runs.
         if !start.task.cache || start.name.attempt != 1 {
             return None;
@@ -132,98 +134,107 @@ impl Workspaces {
             warn!("{} has no result to take: {error}", start.name.path);
         });
         let outputs = found.ok().flatten()?;
-        Some(Outcome { ending: Ending::Succeeded, outputs, ..not_started(start.fence, "", 0) })
+        Some(Outcome {
+            status: TrialStatus::Succeeded,
+            outputs,
+            ..spawn_failure_outcome(start.fence, "", 0)
+        })
     }
 
     /// Finds the outputs of an earlier trial with the same cache key.
-    fn find(&self, start: &Start, base: &Path) -> Result<Option<Vec<OutputValue>>, Error> {
-        let (cache_key, before) = (self.cache_key(start, base, None)?, self.snapshot(start, base)?);
-        let conflicts = match self.look_up(start, &cache_key, &before)? {
+    fn find(&self, start: &StartTrial, base: &Path) -> Result<Option<Vec<OutputValue>>, Error> {
+        let (cache_key, snapshot) =
+            (self.cache_key(start, base, None)?, self.snapshot(start, base)?);
+        let conflicts = match self.look_up(start, &cache_key, &snapshot)? {
             Lookup::Miss(conflicts) => conflicts,
-            Lookup::Hit(stored) => {
-                let from = serde_json::json!({ "from": format!("{}/{}", stored.run, stored.step) });
-                let mut outputs = stored.outputs();
-                add(&mut outputs, annotation(&from));
-                if self.restore(&outputs, &before).is_ok() {
+            Lookup::Hit(entry) => {
+                let from = serde_json::json!({ "from": format!("{}/{}", entry.run, entry.step) });
+                let mut outputs = entry.outputs();
+                insert_sorted(&mut outputs, annotation(&from));
+                if self.restore(&outputs, &snapshot).is_ok() {
                     return Ok(Some(outputs));
                 }
                 Vec::new()
             }
         };
-        let status = match self.read_entry::<LatestEntry>(&latest_of(start))? {
+        let miss_reason = match self.read_entry::<LatestEntry>(&latest_entry_name(start))? {
             None => serde_json::json!({}),
             Some(latest) => {
-                let changed = || latest.changed(&start.task, (&cache_key, &before), &conflicts);
+                let changed = || latest.changes(&start.task, (&cache_key, &snapshot), &conflicts);
                 let changed = run_as::impersonate(changed);
                 serde_json::json!({
                     "since": format!("{}/{}", latest.run, latest.step), "changed": changed,
                 })
             }
         };
-        let running = Running { start: start.clone(), before, annotation: annotation(&status) };
+        let running =
+            PendingResult { start: start.clone(), snapshot, annotation: annotation(&miss_reason) };
         self.running().insert(start.fence, running);
         Ok(None)
     }
 
-    fn snapshot(&self, start: &Start, base: &Path) -> Result<Snapshot, Error> {
-        let directory = directory_of(&start.task, base);
-        run_as::impersonate(|| Snapshot::take(start, directory, self.is_in_place(start)))
+    fn snapshot(&self, start: &StartTrial, base: &Path) -> Result<FileSnapshot, Error> {
+        let directory = task_directory(&start.task, base);
+        run_as::impersonate(|| FileSnapshot::take(start, directory, self.is_in_place(start)))
     }
 
     /// Finds the result with this cache key and these inputs, if it can be restored without loss.
     fn look_up(
         &self,
-        start: &Start,
+        start: &StartTrial,
         cache_key: &CacheKey,
-        now: &Snapshot,
+        current: &FileSnapshot,
     ) -> Result<Lookup, Error> {
-        let mut stored: Option<CacheEntry> = self.read_entry(&key(cache_key))?;
-        let mut roles = stored.as_ref().map(|it| it.files.clone()).unwrap_or_default();
-        let mut inputs = run_as::impersonate(|| now.inputs(&roles));
+        let mut entry: Option<CacheEntry> = self.read_entry(&entry_name(cache_key))?;
+        let mut roles = entry.as_ref().map(|it| it.files.clone()).unwrap_or_default();
+        let mut inputs = run_as::impersonate(|| current.inputs(&roles));
         if inputs != roles.inputs {
-            stored = self.read_entry(&key(&with_inputs(cache_key, &start.task, &inputs)))?;
-            roles = stored.as_ref().map(|it| it.files.clone()).unwrap_or_default();
-            inputs = run_as::impersonate(|| now.inputs(&roles));
+            entry = self.read_entry(&entry_name(&with_inputs(cache_key, &start.task, &inputs)))?;
+            roles = entry.as_ref().map(|it| it.files.clone()).unwrap_or_default();
+            inputs = run_as::impersonate(|| current.inputs(&roles));
         }
-        let Some(stored) = stored.filter(|_| inputs == roles.inputs) else {
+        let Some(entry) = entry.filter(|_| inputs == roles.inputs) else {
             return Ok(Lookup::Miss(Vec::new()));
         };
-        let conflicts = now.conflicts(&roles, &files_in(&stored.outputs()), self.store()?);
-        Ok(if conflicts.is_empty() { Lookup::Hit(stored) } else { Lookup::Miss(conflicts) })
+        let conflicts = current.conflicts(&roles, &files_in(&entry.outputs()), self.store()?);
+        Ok(if conflicts.is_empty() { Lookup::Hit(entry) } else { Lookup::Miss(conflicts) })
     }
 
     /// Looks up the result of an in-place trial without writing anything.
-    pub fn predict_cache(&self, start: &Start) -> Result<CachePrediction, Error> {
+    pub fn predict_cache(&self, start: &StartTrial) -> Result<CachePrediction, Error> {
         if self.read_entry::<Salt>(SALT)?.is_none() {
             return Ok(CachePrediction::Miss(Vec::new()));
         }
         let cache_key =
             with_upstream_files(self.cache_key(start, &self.root, None)?, start, &self.root)
                 .map_err(|error| Error::storage("read the files in", &self.root, &error))?;
-        let now = self.snapshot(start, &self.root)?.with_upstream_files(start);
-        let conflicts = match self.look_up(start, &cache_key, &now)? {
+        let current = self.snapshot(start, &self.root)?.with_upstream_files(start);
+        let conflicts = match self.look_up(start, &cache_key, &current)? {
             Lookup::Miss(conflicts) => conflicts,
-            Lookup::Hit(stored) => {
-                let (store, outputs) = (self.store()?, stored.outputs());
-                let is_whole = |one: &OutputValue| {
-                    large::blobs_of(&one.name, &one.value).into_iter().all(|blob| store.has(blob))
+            Lookup::Hit(entry) => {
+                let (store, outputs) = (self.store()?, entry.outputs());
+                let is_stored = |output: &OutputValue| {
+                    large_value::blobs_of(&output.name, &output.value)
+                        .into_iter()
+                        .all(|blob| store.contains(blob))
                 };
-                let is_available = |file: &DataFile| file.is_stored || now.has(file);
-                if outputs.iter().all(is_whole) && files_in(&outputs).iter().all(is_available) {
+                let is_available = |file: &ArtifactFile| file.is_stored || current.has(file);
+                if outputs.iter().all(is_stored) && files_in(&outputs).iter().all(is_available) {
                     return Ok(CachePrediction::Hit(outputs));
                 }
                 Vec::new()
             }
         };
-        let latest: Option<LatestEntry> = self.read_entry(&latest_of(start))?;
+        let latest: Option<LatestEntry> = self.read_entry(&latest_entry_name(start))?;
         let changed =
-            latest.map(|latest| latest.changed(&start.task, (&cache_key, &now), &conflicts));
+            latest.map(|latest| latest.changes(&start.task, (&cache_key, &current), &conflicts));
         Ok(CachePrediction::Miss(changed.unwrap_or_default()))
     }
 
     /// Restores the files of a cached result. If one is missing, fails before writing any.
-    fn restore(&self, outputs: &[OutputValue], now: &Snapshot) -> Result<(), Error> {
-        let blobs = outputs.iter().flat_map(|one| large::blobs_of(&one.name, &one.value));
+    fn restore(&self, outputs: &[OutputValue], current: &FileSnapshot) -> Result<(), Error> {
+        let blobs =
+            outputs.iter().flat_map(|output| large_value::blobs_of(&output.name, &output.value));
         let (blobs, store): (Vec<Digest>, _) = (blobs.collect(), self.store()?);
         self.ensure_local(blobs.iter().copied())?;
         if let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) {
@@ -231,70 +242,73 @@ impl Workspaces {
             return remote.send(store, &blobs);
         }
         let mut missing = files_in(outputs);
-        run_as::impersonate(|| missing.retain(|file| !now.has(file)));
+        run_as::impersonate(|| missing.retain(|file| !current.has(file)));
         // A file without a copy cannot be placed, so it goes first.
         missing.sort_by_key(|file| file.is_stored);
-        missing.iter().try_for_each(|file| get::copy_into(store, file, now.directory()))
+        missing.iter().try_for_each(|file| get::copy_into(store, file, current.directory()))
     }
 
     /// Caches the result of a trial, and adds the reason for its miss to its outputs.
-    pub fn cache_result(&self, outcome: &mut Outcome, ended: &Ended) {
+    pub fn cache_result(&self, outcome: &mut Outcome, ended: &EndedTrial) {
         let Some(running) = self.running().remove(&outcome.fence) else { return };
-        let Running { start, before, annotation } = running;
-        if outcome.ending != Ending::Succeeded {
+        let PendingResult { start, snapshot, annotation } = running;
+        if outcome.status != TrialStatus::Succeeded {
             return;
         }
         let (run, step) = (start.name.run_id.to_string(), start.name.path.to_string());
-        let outputs = outcome.outputs.iter().map(|one| {
-            let is_variable = one.way == OutputWay::Variable;
-            (one.name.to_string(), one.value.spelled().to_owned(), is_variable)
+        let outputs = outcome.outputs.iter().map(|output| {
+            let is_variable = output.source == OutputSource::Variable;
+            (output.name.to_string(), output.value.raw_json().to_owned(), is_variable)
         });
         // The files as the step leaves them: those that it wrote must be there the next time.
         let base = ended.workspace.as_ref().map_or(&*self.root, Workspace::path);
         let image = outcome
             .outputs
             .iter()
-            .find(|it| OutputKind::CodeIdentity.name_in(&it.name) == Some(code::IMAGE));
-        let image = image.map(|output| output.value.bare());
-        let kept = self.cache_key(&start, base, image).and_then(|cache_key| {
+            .find(|it| OutputKind::CodeIdentity.name_in(&it.name) == Some(code_identity::IMAGE));
+        let image = image.map(|output| output.value.unquoted());
+        let stored_result = self.cache_key(&start, base, image).and_then(|cache_key| {
             let (store, put) = (self.store()?, files_in(&outcome.outputs));
-            let latest: Option<LatestEntry> = self.read_entry(&latest_of(&start))?;
-            let earlier = latest.map(|latest| latest.files).unwrap_or_default();
-            let files = run_as::impersonate(|| before.roles(&start, &put, &earlier, store));
-            let stored = CacheEntry { run, step, outputs: outputs.collect(), files };
-            self.write_entry(&key(&cache_key), &stored)?;
-            if !stored.files.inputs.is_empty() {
-                let whole = with_inputs(&cache_key, &start.task, &stored.files.inputs);
-                self.write_entry(&key(&whole), &stored)?;
+            let latest: Option<LatestEntry> = self.read_entry(&latest_entry_name(&start))?;
+            let previous_roles = latest.map(|latest| latest.files).unwrap_or_default();
+            let files =
+                run_as::impersonate(|| snapshot.roles(&start, &put, &previous_roles, store));
+            let entry = CacheEntry { run, step, outputs: outputs.collect(), files };
+            self.write_entry(&entry_name(&cache_key), &entry)?;
+            if !entry.files.inputs.is_empty() {
+                let full_key = with_inputs(&cache_key, &start.task, &entry.files.inputs);
+                self.write_entry(&entry_name(&full_key), &entry)?;
             }
-            let CacheEntry { run, step, files, .. } = stored;
-            self.write_entry(&latest_of(&start), &LatestEntry { run, step, cache_key, files })
+            let CacheEntry { run, step, files, .. } = entry;
+            self.write_entry(
+                &latest_entry_name(&start),
+                &LatestEntry { run, step, cache_key, files },
+            )
         });
-        if let Err(error) = kept {
+        if let Err(error) = stored_result {
             warn!("the result of {} is not kept: {error}", start.name.path);
         }
-        add(&mut outcome.outputs, annotation);
+        insert_sorted(&mut outcome.outputs, annotation);
     }
 
     /// `base` is the project directory. `image` is the digest of the image that the trial ran in,
     /// since its tag may have moved.
     fn cache_key(
         &self,
-        start: &Start,
+        start: &StartTrial,
         base: &Path,
         image: Option<String>,
     ) -> Result<CacheKey, Error> {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
-        let secret_cache = self.secret_caches.of(start);
-        let outside =
-            host_inputs::facts([&*start.task], environment, (base, &secret_cache), self.salt()?);
+        let secret_cache = self.secret_caches.for_trial(start);
+        let host_hashes =
+            host_inputs::hashes([&*start.task], environment, (base, &secret_cache), self.salt()?);
         // Steps may have left links to files that only this process can read.
-        let found = run_as::impersonate(|| cache_key(start, base, outside));
+        let found = run_as::impersonate(|| cache_key(start, base, host_hashes));
         let mut cache_key =
             found.map_err(|error| Error::storage("read the files in", base, &error))?;
         // A name with a digest identifies the image, even on a worker that has not pulled it.
-        if let Some(name) =
-            start.task.surroundings.container.as_ref().filter(|it| !it.contains('@'))
+        if let Some(name) = start.task.environment.container.as_ref().filter(|it| !it.contains('@'))
         {
             let digest = image.or_else(|| local_image_digests(name).into_iter().next());
             cache_key.insert("image".to_owned(), format!("{name} {}", digest.unwrap_or_default()));
@@ -303,8 +317,8 @@ impl Workspaces {
     }
 
     fn salt(&self) -> Result<&[u8], Error> {
-        if let Some(known) = self.results.salt.get() {
-            return Ok(known.as_bytes());
+        if let Some(cached) = self.results.salt.get() {
+            return Ok(cached.as_bytes());
         }
         let mut salt: Option<Salt> = self.read_entry(SALT)?;
         if salt.is_none() {
@@ -320,72 +334,73 @@ impl Workspaces {
         Ok(self.results.salt.get_or_init(|| salt).as_bytes())
     }
 
-    fn running(&self) -> std::sync::MutexGuard<'_, HashMap<Fence, Running>> {
+    fn running(&self) -> std::sync::MutexGuard<'_, HashMap<Fence, PendingResult>> {
         self.results.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn read_entry<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
-        let notes = ResultCache::beside(&self.blobs);
+        let cache = ResultCache::next_to(&self.blobs);
         let text = match &self.remote {
             Some(remote) => remote.get_cache_entry(name)?,
-            None => notes.read(name).map_err(|e| Error::storage("read", &notes.path(name), &e))?,
+            None => cache.read(name).map_err(|e| Error::storage("read", &cache.path(name), &e))?,
         };
         // Treat an incomplete entry as missing.
         Ok(text.and_then(|text| serde_json::from_slice(&text).ok()))
     }
 
-    fn write_entry(&self, name: &str, note: &impl Serialize) -> Result<(), Error> {
-        let notes = ResultCache::beside(&self.blobs);
-        let to_error = |error: io::Error| Error::storage("write", &notes.path(name), &error);
-        let text = serde_json::to_vec(note).map_err(|error| to_error(error.into()))?;
+    fn write_entry(&self, name: &str, entry: &impl Serialize) -> Result<(), Error> {
+        let cache = ResultCache::next_to(&self.blobs);
+        let to_error = |error: io::Error| Error::storage("write", &cache.path(name), &error);
+        let text = serde_json::to_vec(entry).map_err(|error| to_error(error.into()))?;
         match &self.remote {
             Some(remote) => remote.put_cache_entry(name, text),
-            None => notes.write(name, &text).map_err(to_error),
+            None => cache.write(name, &text).map_err(to_error),
         }
     }
 }
 
-fn output((name, json, is_variable): (String, String, bool)) -> OutputValue {
-    let way = if is_variable { OutputWay::Variable } else { OutputWay::File };
-    OutputValue { name: name.into(), value: Value::from_spelled(json), way }
+fn to_output((name, json, is_variable): (String, String, bool)) -> OutputValue {
+    let way = if is_variable { OutputSource::Variable } else { OutputSource::File };
+    OutputValue { name: name.into(), value: Value::from_raw_json(json), source: way }
 }
 
 /// The files among outputs, without objects.
-fn files_in(outputs: &[OutputValue]) -> Vec<DataFile> {
-    let files = outputs.iter().filter_map(|one| DataFile::read(&one.name, &one.value));
+fn files_in(outputs: &[OutputValue]) -> Vec<ArtifactFile> {
+    let files =
+        outputs.iter().filter_map(|output| ArtifactFile::from_output(&output.name, &output.value));
     files.filter(|file| !is_object(&file.path)).collect()
 }
 
 fn with_inputs(cache_key: &CacheKey, task: &Task, inputs: &Inputs) -> CacheKey {
-    let inputs = inputs.iter().map(|(name, state)| (part_of(task, name), state.clone()));
+    let inputs = inputs.iter().map(|(name, state)| (file_part_name(task, name), state.clone()));
     cache_key.clone().into_iter().chain(inputs).collect()
 }
 
 /// The name that a file in the directory of a task has in a cache key.
-fn part_of(task: &Task, name: &str) -> String {
-    format!("file {}", directory_of(task, Path::new("")).join(name).display())
+fn file_part_name(task: &Task, name: &str) -> String {
+    format!("file {}", task_directory(task, Path::new("")).join(name).display())
 }
 
-fn key(cache_key: &CacheKey) -> String {
+fn entry_name(cache_key: &CacheKey) -> String {
     let parts: String = cache_key.iter().map(|(name, hash)| format!("{name}\0{hash}\n")).collect();
     Digest::of(parts.as_bytes()).to_string()
 }
 
 /// The name of the file with the latest cache key of a step.
-fn latest_of(start: &Start) -> String {
+fn latest_entry_name(start: &StartTrial) -> String {
     format!("latest-{}", &Digest::of(start.name.path.as_bytes()).to_string()[..32])
 }
 
 /// Outputs are sorted by name.
-fn add(outputs: &mut Vec<OutputValue>, one: OutputValue) {
-    let index = outputs.partition_point(|other| other.name < one.name);
-    outputs.insert(index, one);
+fn insert_sorted(outputs: &mut Vec<OutputValue>, output: OutputValue) {
+    let index = outputs.partition_point(|other| other.name < output.name);
+    outputs.insert(index, output);
 }
 
 fn annotation(status: &serde_json::Value) -> OutputValue {
     OutputValue {
         name: OutputKind::CacheStatus.key(""),
         value: Value::from_json(status),
-        way: OutputWay::File,
+        source: OutputSource::File,
     }
 }

@@ -1,18 +1,18 @@
-//! Tests of the stages: workspaces, files that are got, and files that are put.
+//! Tests of the stages: workspaces, catalog `get` and catalog `put`.
 
-mod spares;
+mod copy_pool;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::{Mutex, PoisonError};
 
-use dagmar_common::data::DataFile;
+use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::Code;
 use dagmar_common::graph::Catalog;
-use dagmar_common::lease::{Ending, ExitReason, OutputValue};
+use dagmar_common::lease::{ExitReason, OutputValue, TrialStatus};
 use dagmar_common::output::OutputKind;
+use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::time::{Span, WallTime};
-use dagmar_common::view::{Scope, View};
 use dagmar_storage::{CodeManifest, ManifestContent, ManifestEntry};
 use tempfile::TempDir;
 
@@ -23,9 +23,9 @@ const TEXT: &[u8] = b"1,2\n";
 
 /// A store in memory that several workers use.
 #[derive(Clone, Default)]
-struct Memory(Arc<Mutex<BTreeMap<Digest, Vec<u8>>>>);
+struct MemoryStore(Arc<Mutex<BTreeMap<Digest, Vec<u8>>>>);
 
-impl Memory {
+impl MemoryStore {
     fn add(&self, bytes: &[u8]) -> Digest {
         let blob = Digest::of(bytes);
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(blob, bytes.to_vec());
@@ -33,7 +33,7 @@ impl Memory {
     }
 }
 
-impl Remote for Memory {
+impl RemoteStore for MemoryStore {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         let (available, mut writer) = (self.0.lock().unwrap(), store.writer()?);
         for blob in blobs {
@@ -51,68 +51,69 @@ impl Remote for Memory {
     }
 }
 
-struct World {
+struct Fixture {
     directory: TempDir,
     stages: Stages,
     woken: Receiver<()>,
     fences: HashSet<Fence>,
 }
 
-impl World {
-    fn isolated(memory: &Memory) -> World {
+impl Fixture {
+    fn isolated(remote: &MemoryStore) -> Fixture {
         let directory = TempDir::new().unwrap();
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
         let stages =
-            Stages::isolated(directory.path(), Box::new(memory.clone()), None, wake).unwrap();
-        World { directory, stages, woken, fences: HashSet::new() }
+            Stages::isolated(directory.path(), Box::new(remote.clone()), None, wake).unwrap();
+        Fixture { directory, stages, woken, fences: HashSet::new() }
     }
 
-    fn in_place() -> World {
+    fn in_place() -> Fixture {
         let directory = TempDir::new().unwrap();
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
         let blobs = directory.path().join(".dagmar/catalog");
         let workspaces = directory.path().join("workspaces");
         let stages = Stages::in_place(directory.path(), &workspaces, &blobs, wake);
-        World { directory, stages, woken, fences: HashSet::new() }
+        Fixture { directory, stages, woken, fences: HashSet::new() }
     }
 
-    fn next(&mut self) -> Option<Staged> {
+    fn next(&mut self) -> Option<StagedTrial> {
         self.woken.recv().unwrap();
-        self.stages.take()
+        self.stages.poll()
     }
 
-    fn prepared(&mut self, start: Start) -> Result<Option<Workspace>, Error> {
+    fn prepare(&mut self, start: StartTrial) -> Result<Option<Workspace>, Error> {
         // The removal of the earlier workspace would race with the making of the new one.
         assert!(self.fences.insert(start.fence), "each trial has a fence of its own");
         self.stages.prepare(start).unwrap();
         match self.next() {
-            Some(Staged::Prepared(_, made)) => made,
+            Some(StagedTrial::Prepared(_, prepared)) => prepared,
             _ => panic!("the trial is not prepared"),
         }
     }
 
     /// Ends a trial that ran in `workspace`, or in place.
-    fn published(
+    fn publish(
         &mut self,
-        start: &Start,
+        start: &StartTrial,
         workspace: Option<Workspace>,
-        ending: Ending,
+        ending: TrialStatus,
     ) -> Outcome {
         let base = workspace.as_ref().map_or(self.directory.path(), Workspace::path);
-        let directory = directory_of(&start.task, base);
+        let directory = task_directory(&start.task, base);
         let output = self.directory.path().join("output");
-        let ended = Ended { task: start.task.clone(), directory, output, workspace, masks: None };
+        let ended =
+            EndedTrial { task: start.task.clone(), directory, output, workspace, masks: None };
         self.stages.publish(outcome(start.fence, ending), ended).unwrap();
         match self.next() {
-            Some(Staged::Published(outcome, _)) => outcome,
+            Some(StagedTrial::Published(outcome, _)) => outcome,
             _ => panic!("the trial is not published"),
         }
     }
 
     /// Waits until this many workspaces are left.
-    fn until_left(&self, count: usize) {
+    fn wait_for_workspaces(&self, count: usize) {
         let root = self.directory.path().join("workspaces");
         let is_of_trial = |entry: &io::Result<fs::DirEntry>| {
             !entry.as_ref().unwrap().file_name().to_string_lossy().starts_with('.')
@@ -123,52 +124,52 @@ impl World {
     }
 }
 
-fn outcome(fence: Fence, ending: Ending) -> Outcome {
+fn outcome(fence: Fence, ending: TrialStatus) -> Outcome {
     Outcome {
         fence,
-        ending,
-        began: WallTime(1),
-        took: Span(1),
+        status: ending,
+        started_at: WallTime(1),
+        duration: Span(1),
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
     }
 }
 
-fn start(fence: u64, get: &[&str], put: &[&str], seen: &[OutputValue]) -> Start {
+fn start(fence: u64, get: &[&str], put: &[&str], upstream: &[OutputValue]) -> StartTrial {
     let mut start = testing::start(fence, "true");
     let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
     let catalog = Catalog { get: texts(get), put: texts(put), ..Catalog::default() };
     start.task = Arc::new(Task { catalog, ..(*start.task).clone() });
-    let overlay = seen
-        .iter()
-        .fold(View::default(), |view, output| view.with(&output.name, 0, output.value.clone()));
+    let overlay = upstream.iter().fold(ValueView::default(), |view, output| {
+        view.with(&output.name, 0, output.value.clone())
+    });
     start.scope = Scope { overlay, base: None };
     start
 }
 
 /// The project with one file.
-fn project(memory: &Memory) -> Digest {
-    let content = ManifestContent::File { blob: memory.add(TEXT), size: 4, is_program: false };
+fn project(remote: &MemoryStore) -> Digest {
+    let content = ManifestContent::File { blob: remote.add(TEXT), size: 4, is_executable: false };
     let manifest =
         CodeManifest::new(vec![ManifestEntry { path: "a/b.csv".into(), content }]).unwrap();
-    memory.add(&manifest.encode())
+    remote.add(&manifest.encode())
 }
 
 #[test]
-fn each_trial_has_a_copy_of_its_own_until_it_ends() {
-    let memory = Memory::default();
-    let code = Some(project(&memory));
-    let mut world = World::isolated(&memory);
-    let made = [1, 2].map(|fence| {
-        let start = Start { code, ..testing::start(fence, "true") };
-        world.prepared(start).unwrap().unwrap()
+fn each_trial_gets_its_own_project_copy_until_it_ends() {
+    let remote = MemoryStore::default();
+    let code = Some(project(&remote));
+    let mut fixture = Fixture::isolated(&remote);
+    let prepared = [1, 2].map(|fence| {
+        let start = StartTrial { code_snapshot: code, ..testing::start(fence, "true") };
+        fixture.prepare(start).unwrap().unwrap()
     });
-    fs::write(made[0].path().join("a/b.csv"), "changed").unwrap();
-    fs::create_dir(objects_of(&world.stages.workspaces.directory, Fence(1))).unwrap();
-    assert_eq!(fs::read(made[1].path().join("a/b.csv")).unwrap(), TEXT);
-    drop(made);
-    world.until_left(0);
+    fs::write(prepared[0].path().join("a/b.csv"), "changed").unwrap();
+    fs::create_dir(objects_dir(&fixture.stages.workspaces.directory, Fence(1))).unwrap();
+    assert_eq!(fs::read(prepared[1].path().join("a/b.csv")).unwrap(), TEXT);
+    drop(prepared);
+    fixture.wait_for_workspaces(0);
 }
 
 #[test]
@@ -179,55 +180,58 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
         fs::create_dir_all(workspaces.join(fence)).unwrap();
     }
     let mut stages =
-        Stages::isolated(directory.path(), Box::new(Memory::default()), None, || {}).unwrap();
-    stages.remove_others(|fence| fence == Fence(2));
-    let kept = stages.take_over(Fence(2), None).unwrap();
+        Stages::isolated(directory.path(), Box::new(MemoryStore::default()), None, || {}).unwrap();
+    stages.remove_stale(|fence| fence == Fence(2));
+    let kept = stages.adopt_workspace(Fence(2), None).unwrap();
     assert_eq!(kept.path(), workspaces.join("2"));
     stages.prepare(start(3, &[], &["x"], &[])).unwrap();
     while workspaces.join("1").exists() {
         std::thread::yield_now();
     }
-    assert!(stages.take_over(Fence(1), None).is_none() && kept.path().exists());
+    assert!(stages.adopt_workspace(Fence(1), None).is_none() && kept.path().exists());
     assert!(workspaces.join("objects-2").exists());
     // A daemon that stops for a moment leaves all of them to the next one.
-    stages.leave();
+    stages.detach();
     drop((kept, stages));
     assert!(workspaces.join("2").exists());
 }
 
 #[test]
-fn a_trial_that_is_given_up_leaves_nothing() {
-    let memory = Memory::default();
-    let code = Some(project(&memory));
-    let mut world = World::isolated(&memory);
-    world.stages.prepare(Start { code, ..testing::start(1, "true") }).unwrap();
-    let status = world.stages.give_up(Fence(1));
+fn an_abandoned_trial_leaves_no_workspace() {
+    let remote = MemoryStore::default();
+    let code = Some(project(&remote));
+    let mut fixture = Fixture::isolated(&remote);
+    fixture
+        .stages
+        .prepare(StartTrial { code_snapshot: code, ..testing::start(1, "true") })
+        .unwrap();
+    let status = fixture.stages.abandon(Fence(1));
     assert!(
         matches!(status, Some(AgentInput::ProcessNotStarted { fence: Fence(1) })),
         "{status:?}"
     );
-    assert!(world.stages.give_up(Fence(1)).is_none());
-    assert!(world.next().is_none());
-    world.until_left(0);
+    assert!(fixture.stages.abandon(Fence(1)).is_none());
+    assert!(fixture.next().is_none());
+    fixture.wait_for_workspaces(0);
 }
 
 #[test]
-fn a_project_without_one_of_its_files_makes_no_workspace() {
-    let memory = Memory::default();
-    let code = Some(project(&memory));
-    memory.0.lock().unwrap().remove(&Digest::of(TEXT));
-    let mut world = World::isolated(&memory);
-    let made = world.prepared(Start { code, ..testing::start(1, "true") });
-    assert_eq!(made.err().map(|error| error.code), Some(Code::NotFound));
-    world.until_left(0);
+fn preparation_fails_if_a_project_blob_is_missing() {
+    let remote = MemoryStore::default();
+    let code = Some(project(&remote));
+    remote.0.lock().unwrap().remove(&Digest::of(TEXT));
+    let mut fixture = Fixture::isolated(&remote);
+    let prepared = fixture.prepare(StartTrial { code_snapshot: code, ..testing::start(1, "true") });
+    assert_eq!(prepared.err().map(|error| error.code), Some(Code::NotFound));
+    fixture.wait_for_workspaces(0);
 }
 
 #[test]
-fn files_go_from_one_worker_to_another() {
-    let memory = Memory::default();
-    let mut one = World::isolated(&memory);
+fn artifacts_pass_between_workers() {
+    let remote = MemoryStore::default();
+    let mut first_worker = Fixture::isolated(&remote);
     let first = start(1, &[], &["out/*.csv", "tool"], &[]);
-    let workspace = one.prepared(first.clone()).unwrap().unwrap();
+    let workspace = first_worker.prepare(first.clone()).unwrap().unwrap();
     let root = workspace.path().to_owned();
     fs::create_dir(root.join("out")).unwrap();
     fs::write(root.join("out/a.csv"), TEXT).unwrap();
@@ -235,14 +239,15 @@ fn files_go_from_one_worker_to_another() {
     fs::write(root.join("tool"), "#!/bin/sh\n").unwrap();
     let program = fs::Permissions::from_mode(0o755);
     fs::set_permissions(root.join("tool"), program).unwrap();
-    let put = one.published(&first, Some(workspace), Ending::Succeeded);
+    let put = first_worker.publish(&first, Some(workspace), TrialStatus::Succeeded);
     let keys: Vec<_> = put.outputs.iter().map(|output| output.name.clone()).collect();
     let file = |path| OutputKind::File.key(path);
     assert_eq!(keys, [file("out/a.csv"), file("tool"), OutputKind::UnstoredFiles.key("")]);
-    assert_eq!(put.outputs[2].value.bare(), "out/a.log (10 bytes)");
-    one.until_left(0);
-    let mut other = World::isolated(&memory);
-    let workspace = other.prepared(start(2, &["out", "t*"], &[], &put.outputs)).unwrap().unwrap();
+    assert_eq!(put.outputs[2].value.unquoted(), "out/a.log (10 bytes)");
+    first_worker.wait_for_workspaces(0);
+    let mut second_worker = Fixture::isolated(&remote);
+    let workspace =
+        second_worker.prepare(start(2, &["out", "t*"], &[], &put.outputs)).unwrap().unwrap();
     assert_eq!(fs::read(workspace.path().join("out/a.csv")).unwrap(), TEXT);
     let mode = fs::metadata(workspace.path().join("tool")).unwrap().permissions().mode();
     assert_eq!(mode & 0o111, 0o111);
@@ -250,26 +255,27 @@ fn files_go_from_one_worker_to_another() {
 
 #[test]
 fn unstored_files_are_listed_and_inputs_are_not() {
-    let memory = Memory::default();
-    let code = Some(project(&memory));
-    let mut world = World::isolated(&memory);
-    let got = DataFile {
+    let remote = MemoryStore::default();
+    let code = Some(project(&remote));
+    let mut fixture = Fixture::isolated(&remote);
+    let input = ArtifactFile {
         path: "got".into(),
-        blob: memory.add(TEXT),
+        blob: remote.add(TEXT),
         size: 4,
-        is_program: false,
+        is_executable: false,
         is_stored: true,
     };
-    let mut left = |fence, write: &dyn Fn(&Path)| {
-        let start = Start { code, ..start(fence, &["got"], &[], &[got.to_output()]) };
-        let workspace = world.prepared(start.clone()).unwrap().unwrap();
+    let mut unstored = |fence, write: &dyn Fn(&Path)| {
+        let start =
+            StartTrial { code_snapshot: code, ..start(fence, &["got"], &[], &[input.to_output()]) };
+        let workspace = fixture.prepare(start.clone()).unwrap().unwrap();
         write(workspace.path());
-        let ended = world.published(&start, Some(workspace), Ending::Succeeded);
-        world.until_left(0);
-        ended.outputs.iter().map(|output| output.value.bare()).collect::<Vec<_>>()
+        let ended = fixture.publish(&start, Some(workspace), TrialStatus::Succeeded);
+        fixture.wait_for_workspaces(0);
+        ended.outputs.iter().map(|output| output.value.unquoted()).collect::<Vec<_>>()
     };
-    assert!(left(1, &|_| ()).is_empty());
-    let written = left(2, &|root| {
+    assert!(unstored(1, &|_| ()).is_empty());
+    let written = unstored(2, &|root| {
         fs::create_dir(root.join("__pycache__")).unwrap();
         for name in ["a/b.csv", "__pycache__/x", ".cache", "c", "d", "e"] {
             fs::write(root.join(name), TEXT).unwrap();
@@ -282,158 +288,157 @@ fn unstored_files_are_listed_and_inputs_are_not() {
 
 #[test]
 fn a_missing_artifact_is_reported_with_the_available_ones() {
-    let mut world = World::in_place();
-    fs::write(world.directory.path().join("b.csv"), TEXT).unwrap();
-    let refused = world.prepared(start(1, &["a.csv"], &[], &[])).unwrap_err();
-    assert_eq!(refused.details, ["no earlier step has put any file"]);
+    let mut fixture = Fixture::in_place();
+    fs::write(fixture.directory.path().join("b.csv"), TEXT).unwrap();
+    let error = fixture.prepare(start(1, &["a.csv"], &[], &[])).unwrap_err();
+    assert_eq!(error.details, ["no earlier step has put any file"]);
     let writer = start(2, &[], &["b.csv"], &[]);
-    let put = world.published(&writer, None, Ending::Succeeded);
-    let refused = world.prepared(start(3, &["a.csv"], &[], &put.outputs)).unwrap_err();
-    assert_eq!(refused.message, "no earlier step has put `a.csv`");
-    assert_eq!(refused.details, ["there are: b.csv"]);
+    let put = fixture.publish(&writer, None, TrialStatus::Succeeded);
+    let error = fixture.prepare(start(3, &["a.csv"], &[], &put.outputs)).unwrap_err();
+    assert_eq!(error.message, "no earlier step has put `a.csv`");
+    assert_eq!(error.details, ["there are: b.csv"]);
     // In place the file comes back as it was put, whatever happened to it since.
-    fs::write(world.directory.path().join("b.csv"), "newer").unwrap();
-    world.prepared(start(4, &["*.csv"], &[], &put.outputs)).unwrap();
-    assert_eq!(fs::read(world.directory.path().join("b.csv")).unwrap(), TEXT);
+    fs::write(fixture.directory.path().join("b.csv"), "newer").unwrap();
+    fixture.prepare(start(4, &["*.csv"], &[], &put.outputs)).unwrap();
+    assert_eq!(fs::read(fixture.directory.path().join("b.csv")).unwrap(), TEXT);
 }
 
 #[test]
 fn a_step_that_did_not_write_its_files_fails() {
-    let mut world = World::in_place();
-    fs::write(world.directory.path().join("b.csv"), TEXT).unwrap();
+    let mut fixture = Fixture::in_place();
+    fs::write(fixture.directory.path().join("b.csv"), TEXT).unwrap();
     let writer = start(1, &[], &["a.csv", "b.csv"], &[]);
-    let ended = world.published(&writer, None, Ending::Succeeded);
-    assert_eq!(ended.ending, Ending::Failed(ExitReason::BadOutput));
+    let ended = fixture.publish(&writer, None, TrialStatus::Succeeded);
+    assert_eq!(ended.status, TrialStatus::Failed(ExitReason::InvalidOutput));
     assert!(ended.last_lines.contains("the step has not written `a.csv`"), "{ended:?}");
     assert!(ended.last_lines.contains("b.csv"), "{ended:?}");
     // A step that failed publishes what it wrote, and a missing file is no second error.
-    let failed = Ending::Failed(ExitReason::Code(3));
-    let ended = world.published(&writer, None, failed);
-    assert_eq!((ended.ending, ended.outputs.len()), (failed, 1));
+    let failed = TrialStatus::Failed(ExitReason::Code(3));
+    let ended = fixture.publish(&writer, None, failed);
+    assert_eq!((ended.status, ended.outputs.len()), (failed, 1));
     let optional = Catalog { is_optional: true, ..writer.task.catalog.clone() };
     let task = Arc::new(Task { catalog: optional, ..(*writer.task).clone() });
-    let ended = world.published(&Start { task, ..writer }, None, Ending::Succeeded);
-    assert_eq!((ended.ending, ended.outputs.len()), (Ending::Succeeded, 1));
+    let ended = fixture.publish(&StartTrial { task, ..writer }, None, TrialStatus::Succeeded);
+    assert_eq!((ended.status, ended.outputs.len()), (TrialStatus::Succeeded, 1));
 }
 
 #[test]
-fn links_lead_no_file_out_of_its_directory_or_into_it() {
-    let mut world = World::in_place();
-    let (root, outside) = (world.directory.path().to_owned(), TempDir::new().unwrap());
+fn symlinks_cannot_escape_the_step_directory() {
+    let mut fixture = Fixture::in_place();
+    let (root, outside) = (fixture.directory.path().to_owned(), TempDir::new().unwrap());
     fs::write(outside.path().join("secret"), "x").unwrap();
     symlink(outside.path(), root.join("link")).unwrap();
-    let ended = world.published(&start(1, &[], &["link/secret"], &[]), None, Ending::Succeeded);
+    let ended =
+        fixture.publish(&start(1, &[], &["link/secret"], &[]), None, TrialStatus::Succeeded);
     assert!(ended.last_lines.contains("`link/secret` lies outside"), "{ended:?}");
-    let file = DataFile {
+    let file = ArtifactFile {
         path: "link/secret".into(),
         blob: Digest::of(TEXT),
         size: 4,
-        is_program: false,
+        is_executable: false,
         is_stored: true,
     };
-    let refused = world.prepared(start(2, &["link"], &[], &[file.to_output()])).unwrap_err();
-    assert!(refused.message.contains("lies outside"), "{refused}");
+    let error = fixture.prepare(start(2, &["link"], &[], &[file.to_output()])).unwrap_err();
+    assert!(error.message.contains("lies outside"), "{error}");
     assert_eq!(fs::read(outside.path().join("secret")).unwrap(), b"x");
 }
 
 #[test]
 fn a_trial_abandoned_while_publishing_still_ends() {
-    let mut world = World::in_place();
+    let mut fixture = Fixture::in_place();
     let writer = start(1, &[], &["a.csv"], &[]);
-    let directory = world.directory.path().to_owned();
+    let directory = fixture.directory.path().to_owned();
     let output = directory.join("output");
     let ended =
-        Ended { task: writer.task.clone(), directory, output, workspace: None, masks: None };
-    world.stages.publish(outcome(Fence(1), Ending::Succeeded), ended).unwrap();
-    let status = world.stages.give_up(Fence(1));
+        EndedTrial { task: writer.task.clone(), directory, output, workspace: None, masks: None };
+    fixture.stages.publish(outcome(Fence(1), TrialStatus::Succeeded), ended).unwrap();
+    let status = fixture.stages.abandon(Fence(1));
     assert!(matches!(status, Some(AgentInput::ProcessEnded(_))), "{status:?}");
-    assert!(world.next().is_none());
+    assert!(fixture.next().is_none());
 }
 
 #[test]
 fn a_working_directory_is_inside_the_workspace() {
-    let mut world = World::isolated(&Memory::default());
+    let mut fixture = Fixture::isolated(&MemoryStore::default());
     let cases = [("a/b", true), ("../1", false), ("/tmp", false), ("a/../..", false)];
-    for (fence, (own, is_inside)) in (1..).zip(cases) {
+    for (fence, (working_dir, is_inside)) in (1..).zip(cases) {
         let mut start = start(fence, &[], &["x"], &[]);
         let task = Arc::make_mut(&mut start.task);
-        task.surroundings.working_dir = Some(own.to_owned());
-        assert_eq!(world.prepared(start).is_ok(), is_inside, "{own}");
+        task.environment.working_dir = Some(working_dir.to_owned());
+        assert_eq!(fixture.prepare(start).is_ok(), is_inside, "{working_dir}");
     }
 }
 
 #[test]
 fn a_directory_is_stored_without_unchanged_project_files() {
-    let memory = Memory::default();
-    let code = Some(project(&memory));
-    let mut world = World::isolated(&memory);
+    let remote = MemoryStore::default();
+    let code = Some(project(&remote));
+    let mut fixture = Fixture::isolated(&remote);
     let mut put = |fence, pattern: &str, write: &dyn Fn(&Path)| {
-        let start = Start { code, ..start(fence, &[], &[pattern], &[]) };
-        let workspace = world.prepared(start.clone()).unwrap().unwrap();
+        let start = StartTrial { code_snapshot: code, ..start(fence, &[], &[pattern], &[]) };
+        let workspace = fixture.prepare(start.clone()).unwrap().unwrap();
         write(&workspace.path().join("a"));
-        let outcome = world.published(&start, Some(workspace), Ending::Succeeded);
-        let files = outcome.outputs.iter().filter_map(|it| DataFile::read(&it.name, &it.value));
+        let outcome = fixture.publish(&start, Some(workspace), TrialStatus::Succeeded);
+        let files =
+            outcome.outputs.iter().filter_map(|it| ArtifactFile::from_output(&it.name, &it.value));
         files.map(|file| file.path.to_string()).collect::<Vec<_>>()
     };
-    let new = |folder: &Path| fs::write(folder.join("new"), "").unwrap();
+    let new = |dir: &Path| fs::write(dir.join("new"), "").unwrap();
     assert_eq!(put(1, "a", &new), ["a/new"]);
     assert_eq!(put(2, "a/*", &new), ["a/new"]);
     assert_eq!(put(3, "a/b.csv", &new), ["a/b.csv"]);
     assert_eq!(put(4, "a", &|_| ()), [""; 0]);
-    let same = |folder: &Path| fs::write(folder.join("b.csv"), TEXT).unwrap();
+    let same = |dir: &Path| fs::write(dir.join("b.csv"), TEXT).unwrap();
     assert_eq!(put(5, "a", &same), ["a/b.csv"]);
-    let copy = |folder: &Path| {
-        let copied = fs::copy(folder.join("b.csv"), folder.join("copy"));
+    let copy = |dir: &Path| {
+        let copied = fs::copy(dir.join("b.csv"), dir.join("copy"));
         copied.unwrap();
-        let time = fs::metadata(folder.join("b.csv")).unwrap().modified().unwrap();
-        fs::File::options()
-            .write(true)
-            .open(folder.join("copy"))
-            .unwrap()
-            .set_modified(time)
-            .unwrap();
+        let time = fs::metadata(dir.join("b.csv")).unwrap().modified().unwrap();
+        fs::File::options().write(true).open(dir.join("copy")).unwrap().set_modified(time).unwrap();
     };
     assert_eq!(put(6, "a", &copy), ["a/copy"]);
 }
 
 #[test]
-fn a_file_and_a_folder_of_one_name_are_no_reason_to_wait() {
-    let file = |path: &str| DataFile {
+fn a_file_and_directory_conflict_is_not_a_transient_error() {
+    let file = |path: &str| ArtifactFile {
         path: path.into(),
         blob: Digest::of(TEXT),
         size: 4,
-        is_program: false,
+        is_executable: false,
         is_stored: true,
     };
-    let memory = Memory::default();
-    memory.add(TEXT);
-    let code = Some(project(&memory));
-    let mut world = World::isolated(&memory);
+    let remote = MemoryStore::default();
+    remote.add(TEXT);
+    let code = Some(project(&remote));
+    let mut fixture = Fixture::isolated(&remote);
     for (fence, path) in (1..).zip(["a", "a/b.csv/c"]) {
         let start = start(fence, &[path], &[], &[file(path).to_output()]);
-        let workspace = world.prepared(Start { code, ..start }).unwrap().unwrap();
+        let workspace =
+            fixture.prepare(StartTrial { code_snapshot: code, ..start }).unwrap().unwrap();
         assert_eq!(fs::read(workspace.path().join(path)).unwrap(), TEXT);
     }
     // The files of a user stay.
-    let mut world = World::in_place();
-    let root = world.directory.path().to_owned();
+    let mut fixture = Fixture::in_place();
+    let root = fixture.directory.path().to_owned();
     fs::create_dir(root.join("a")).unwrap();
     fs::write(root.join("f"), "").unwrap();
     for (fence, path) in (1..).zip(["a", "f/x"]) {
-        let refused = world.prepared(start(fence, &[path], &[], &[file(path).to_output()]));
-        let refused = refused.unwrap_err();
-        assert_eq!(refused.code, Code::BadProject, "{refused}");
+        let error = fixture.prepare(start(fence, &[path], &[], &[file(path).to_output()]));
+        let error = error.unwrap_err();
+        assert_eq!(error.code, Code::BadProject, "{error}");
     }
 }
 
 #[test]
-fn files_of_a_copied_project_are_there_though_no_step_has_put_them() {
-    let memory = Memory::default();
-    let code = Some(project(&memory));
-    let mut world = World::isolated(&memory);
+fn project_files_satisfy_get_without_a_put() {
+    let remote = MemoryStore::default();
+    let code = Some(project(&remote));
+    let mut fixture = Fixture::isolated(&remote);
     let cases = [("a/b.csv", true), ("a", true), ("a/*.csv", true), ("b", false)];
     for (fence, (pattern, is_up_to_date)) in (1..).zip(cases) {
-        let made = world.prepared(Start { code, ..start(fence, &[pattern], &[], &[]) });
-        assert_eq!(made.is_ok(), is_up_to_date, "{pattern}");
+        let prepared = fixture
+            .prepare(StartTrial { code_snapshot: code, ..start(fence, &[pattern], &[], &[]) });
+        assert_eq!(prepared.is_ok(), is_up_to_date, "{pattern}");
     }
 }

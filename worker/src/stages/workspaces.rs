@@ -9,34 +9,35 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use dagmar_common::data::{self, DataFile, is_object};
+use dagmar_common::artifact::{self, ArtifactFile, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::large;
-use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, Start};
+use dagmar_common::large_value;
+use dagmar_common::lease::{ExitReason, Outcome, OutputValue, StartTrial, TrialStatus};
 use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::output::OutputKind;
 use dagmar_storage::{BlobStore, CodeManifest, mark_as_input, stays_inside};
 use tracing::warn;
 
+use super::checkpoints::CHECKPOINT_PREFIX;
+use super::copy_pool::CopyPool;
+use super::project_copy::ProjectCopy;
+use super::result_cache::CacheState;
+use super::{
+    EndedTrial, RemoteStore, get, large_values, put, task_directory, unstored, workspace_in,
+};
 use crate::removal::remove_all;
 use crate::run_as::{self, RunAs};
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::{mask_path, mask_value};
 use crate::virtual_environment::{self, ResolvedEnvironment, VirtualEnvironment};
 
-use super::checkpoints::CHECKPOINT_PREFIX;
-use super::project_copy::ProjectCopy;
-use super::result_cache::CacheState;
-use super::spares::Spares;
-use super::{Ended, Remote, directory_of, get, large_values, put, unstored, workspace_in};
-
 /// How many projects are remembered as verified. Beyond that, all are verified again.
-const PROJECTS_KNOWN_MAX: usize = 16;
+const VERIFIED_PROJECTS_MAX: usize = 16;
 /// The delay before retrying an upload to an unavailable store.
 const RESEND_DELAY: Duration = Duration::from_secs(1);
 
-const OBJECTS: &str = "objects-";
+const OBJECTS_PREFIX: &str = "objects-";
 
 /// A project, once all of its files are in the local store. The lock is held while they are
 /// fetched.
@@ -44,14 +45,14 @@ type Project = Arc<Mutex<Option<(Arc<CodeManifest>, SystemTime)>>>;
 
 /// A trial's own directory for the objects that its function receives and returns. In a shared
 /// directory, the items of a map would see each other's objects.
-pub fn objects_of(workspaces: &Path, fence: Fence) -> PathBuf {
-    workspaces.join(format!("{OBJECTS}{fence}"))
+pub fn objects_dir(workspaces: &Path, fence: Fence) -> PathBuf {
+    workspaces.join(format!("{OBJECTS_PREFIX}{fence}"))
 }
 
 /// The trial of a workspace, or of a directory of objects.
 pub fn trial_of(path: &Path) -> Option<Fence> {
     let name = path.file_name()?.to_str()?;
-    let fence = [OBJECTS, CHECKPOINT_PREFIX].iter().find_map(|kind| name.strip_prefix(kind));
+    let fence = [OBJECTS_PREFIX, CHECKPOINT_PREFIX].iter().find_map(|kind| name.strip_prefix(kind));
     fence.unwrap_or(name).parse().ok().map(Fence)
 }
 
@@ -70,8 +71,8 @@ pub struct Workspaces {
     pub(super) blobs: PathBuf,
     /// Opened when the first trial needs it.
     store: OnceLock<BlobStore>,
-    /// None: the store here is the only one, and trials without a project run in place.
-    pub(super) remote: Option<Box<dyn Remote>>,
+    /// None: the local store is the only one, and trials without a project run in place.
+    pub(super) remote: Option<Box<dyn RemoteStore>>,
     pub(super) results: CacheState,
     /// The owner of prepared workspaces, if that is not the user of this process.
     pub(super) run_as: Option<RunAs>,
@@ -80,11 +81,11 @@ pub struct Workspaces {
     pub(super) jobs_started: AtomicU64,
     /// Variables that trials inherit, and those with secrets.
     pub environment: OnceLock<Vec<(OsString, OsString)>>,
-    pub(super) spares: Spares,
+    pub(super) copy_pool: CopyPool,
     /// Why files of ended trials cannot be stored at the moment.
-    stuck: Mutex<Option<String>>,
+    stall_reason: Mutex<Option<String>>,
     /// Set when the workspaces are left to the next daemon.
-    is_left: AtomicBool,
+    is_detached: AtomicBool,
 }
 
 impl Workspaces {
@@ -101,16 +102,16 @@ impl Workspaces {
             secret_caches: Arc::default(),
             jobs_started: AtomicU64::new(0),
             environment: OnceLock::new(),
-            spares: Spares::new(),
-            stuck: Mutex::default(),
-            is_left: AtomicBool::new(false),
+            copy_pool: CopyPool::new(),
+            stall_reason: Mutex::default(),
+            is_detached: AtomicBool::new(false),
         }
     }
 
     pub fn isolated(
         workspaces: &Path,
         blobs: &Path,
-        (remote, run_as): (Box<dyn Remote>, Option<RunAs>),
+        (remote, run_as): (Box<dyn RemoteStore>, Option<RunAs>),
     ) -> Result<Workspaces, Error> {
         let workspaces = Workspaces::in_place(workspaces, workspaces, blobs);
         let workspaces = Workspaces { remote: Some(remote), run_as, ..workspaces };
@@ -119,8 +120,8 @@ impl Workspaces {
     }
 
     /// Whether a trial runs in the directory of all others.
-    pub fn is_in_place(&self, start: &Start) -> bool {
-        self.remote.is_none() && start.code.is_none()
+    pub fn is_in_place(&self, start: &StartTrial) -> bool {
+        self.remote.is_none() && start.code_snapshot.is_none()
     }
 
     /// The directory of a trial that has one of its own.
@@ -135,7 +136,7 @@ impl Workspaces {
     }
 
     pub fn remove(&self, path: &Path) {
-        if self.is_left() {
+        if self.is_detached() {
             return;
         }
         if let Err(error) = remove_all(path)
@@ -146,13 +147,13 @@ impl Workspaces {
     }
 
     /// Whether the texts of large values have to come from another store first.
-    pub fn lacks_texts(&self, start: &Start) -> bool {
-        self.remote.is_some() && !large::references_for(&start.scope).is_empty()
+    pub fn needs_large_values(&self, start: &StartTrial) -> bool {
+        self.remote.is_some() && !large_value::references_in_scope(&start.scope).is_empty()
     }
 
-    /// The text of a large value, which is in the store here.
-    pub fn text(&self, text: Digest) -> Result<String, Error> {
-        let read = self.store().and_then(|store| store.text(text));
+    /// The text of a large value, which is in the local store.
+    pub fn read_large_value(&self, digest: Digest) -> Result<String, Error> {
+        let read = self.store().and_then(|store| store.text(digest));
         match &self.remote {
             None => read,
             // The next start fetches the value again.
@@ -161,12 +162,12 @@ impl Workspaces {
     }
 
     /// Leaves all workspaces to the next daemon.
-    pub fn leave(&self) {
-        self.is_left.store(true, Ordering::Relaxed);
+    pub fn detach(&self) {
+        self.is_detached.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn is_left(&self) -> bool {
-        self.is_left.load(Ordering::Relaxed)
+    pub(super) fn is_detached(&self) -> bool {
+        self.is_detached.load(Ordering::Relaxed)
     }
 
     pub(super) fn store(&self) -> Result<&BlobStore, Error> {
@@ -181,59 +182,60 @@ impl Workspaces {
     }
 
     /// Fetches a trial's project and input files. Returns its workspace; None if it runs in place.
-    pub fn prepare(&self, start: &Start) -> Result<Option<PreparedWorkspace>, Error> {
+    pub fn prepare(&self, start: &StartTrial) -> Result<Option<PreparedWorkspace>, Error> {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
         if self.is_in_place(start) {
-            self.secret_caches.of(start).fetch_missing(&start.task, &self.root, environment);
-            return self.get(start, &self.root).map(|()| None);
+            self.secret_caches.for_trial(start).fetch_missing(&start.task, &self.root, environment);
+            return self.get_inputs(start, &self.root).map(|()| None);
         }
         let path = self.workspace_of(start.fence);
-        if let Some(own) = &start.task.surroundings.working_dir
-            && !stays_inside(Path::new(""), Path::new(own))
+        if let Some(working_dir) = &start.task.environment.working_dir
+            && !stays_inside(Path::new(""), Path::new(working_dir))
         {
-            let message = format!("`working_dir: {own}` leads out of the project");
+            let message = format!("`working_dir: {working_dir}` leads out of the project");
             return Err(Error::new(Code::BadProject, message)
                 .with_detail("each step runs in a copy of the project, and stays in it"));
         }
-        let made = match start.code {
+        let created = match start.code_snapshot {
             Some(code) => self.copy_to(code, &path).map(|copy| Some(Box::new(copy))),
             None => fs::create_dir_all(&path)
                 .map(|()| None)
                 .map_err(|error| Error::storage("make", &path, &error)),
         };
-        let made = made.and_then(|copy| {
-            self.get(start, &path)?;
+        let created = created.and_then(|copy| {
+            self.get_inputs(start, &path)?;
             self.restore_checkpoint(start, &path)?;
             if let Some(run_as) = &self.run_as {
                 // The user cannot make this directory itself.
-                let objects = objects_of(&self.directory, start.fence);
-                let given = fs::create_dir_all(&objects).and_then(|()| run_as.chown_tree(&objects));
-                let given = given.and_then(|()| run_as.chown_tree(&path));
-                given.map_err(|error| Error::storage("give", &path, &error))?;
+                let objects = objects_dir(&self.directory, start.fence);
+                let chowned =
+                    fs::create_dir_all(&objects).and_then(|()| run_as.chown_tree(&objects));
+                let chowned = chowned.and_then(|()| run_as.chown_tree(&path));
+                chowned.map_err(|error| Error::storage("give", &path, &error))?;
             }
-            self.secret_caches.of(start).fetch_missing(&start.task, &path, environment);
+            self.secret_caches.for_trial(start).fetch_missing(&start.task, &path, environment);
             Ok(copy)
         });
-        let copy = made.inspect_err(|_| self.remove(&path))?;
+        let copy = created.inspect_err(|_| self.remove(&path))?;
         // Done here, not in the worker's loop: the submitter decides how much there is to read.
-        let all =
+        let cache_dir =
             virtual_environment::cache_dir(environment, self.directory.parent().unwrap_or(&path));
-        let python = Box::new(VirtualEnvironment::of(&start.task, (&path, true), &all));
+        let python = Box::new(VirtualEnvironment::for_task(&start.task, (&path, true), &cache_dir));
         Ok(Some(PreparedWorkspace { path, copy, python }))
     }
 
-    fn get(&self, start: &Start, base: &Path) -> Result<(), Error> {
+    fn get_inputs(&self, start: &StartTrial, base: &Path) -> Result<(), Error> {
         // Without a remote store, large values are already local.
         if self.remote.is_some() {
-            self.ensure_local(large::references_for(&start.scope))?;
+            self.ensure_local(large_value::references_in_scope(&start.scope))?;
         }
         let catalog = &start.task.catalog;
-        if catalog.got().next().is_none() {
+        if catalog.input_patterns().next().is_none() {
             return Ok(());
         }
-        let directory = directory_of(&start.task, base);
+        let directory = task_directory(&start.task, base);
         // A copy of the project has all of its files, also those that no step has written.
-        let is_here = |text: &str| {
+        let exists_locally = |text: &str| {
             !self.is_in_place(start)
                 && put::find(text, &directory, false).is_ok_and(|found| !found.is_empty())
         };
@@ -241,27 +243,30 @@ impl Workspaces {
         if available.keys().any(|path| is_object(path)) {
             get::drop_replaced_objects(&mut available, &start.scope, self.store()?)?;
         }
-        let objects = objects_of(&self.directory, start.fence);
-        let aside = objects.join(data::ASKED);
-        let got = get::choose(catalog, &available, &is_here)?.into_iter();
-        let got = got.map(|file| (if is_object(&file.path) { &objects } else { &directory }, file));
-        let asked = get::asked(catalog, &available).into_iter().map(|file| (&aside, file));
-        let files: Vec<_> = got.chain(asked).collect();
+        let objects = objects_dir(&self.directory, start.fence);
+        let on_demand_dir = objects.join(artifact::REQUESTED_FILES_DIR);
+        let selected = get::select_artifacts(catalog, &available, &exists_locally)?.into_iter();
+        let selected =
+            selected.map(|file| (if is_object(&file.path) { &objects } else { &directory }, file));
+        let on_demand = get::on_demand_files(catalog, &available)
+            .into_iter()
+            .map(|file| (&on_demand_dir, file));
+        let files: Vec<_> = selected.chain(on_demand).collect();
         // Without a remote store, each file is verified while it is copied.
         if self.remote.is_some() {
             let stored = files.iter().filter(|(_, file)| file.is_stored);
             self.ensure_local(stored.map(|(_, file)| file.blob))?;
         }
-        let made = if directory == base { Ok(()) } else { fs::create_dir_all(&directory) };
-        made.map_err(|error| Error::storage("make", &directory, &error))?;
-        for (to, file) in files {
+        let created = if directory == base { Ok(()) } else { fs::create_dir_all(&directory) };
+        created.map_err(|error| Error::storage("make", &directory, &error))?;
+        for (target_dir, file) in files {
             let is_marked = !self.is_in_place(start) && !is_object(&file.path);
             if is_marked {
-                get::remove_obstacle(to, &file.path)?;
+                get::remove_obstacle(target_dir, &file.path)?;
             }
-            get::copy_into(self.store()?, &file, to)?;
+            get::copy_into(self.store()?, &file, target_dir)?;
             if is_marked {
-                let path = to.join(&*file.path);
+                let path = target_dir.join(&*file.path);
                 let marked = File::open(&path).and_then(|file| mark_as_input(&file));
                 marked.map_err(|error| Error::storage("write", &path, &error))?;
             }
@@ -271,9 +276,14 @@ impl Workspaces {
 
     /// Stores the artifacts of an ended trial and adds them to its outcome, with a note on unstored
     /// files. `is_awaited` becomes false when nobody waits for the result any more.
-    pub fn publish(&self, outcome: Outcome, ended: &Ended, is_awaited: &AtomicBool) -> Outcome {
-        let has_succeeded = outcome.ending == Ending::Succeeded;
-        let objects = objects_of(&self.directory, outcome.fence);
+    pub fn publish(
+        &self,
+        outcome: Outcome,
+        ended: &EndedTrial,
+        is_awaited: &AtomicBool,
+    ) -> Outcome {
+        let has_succeeded = outcome.status == TrialStatus::Succeeded;
+        let objects = objects_dir(&self.directory, outcome.fence);
         let mut outcome = outcome;
         let mut catalog = ended.task.catalog.clone();
         // Files that the step has named while it ran.
@@ -284,7 +294,7 @@ impl Workspaces {
         });
         let masked = put::mask_notebook(ended);
         let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
-        let step = put::Step {
+        let step = put::PutSource {
             directory: &ended.directory,
             objects: &objects,
             has_succeeded,
@@ -295,7 +305,7 @@ impl Workspaces {
             if catalog.put.is_empty() {
                 Ok(Vec::new())
             } else {
-                put::take(writer.insert(self.store()?.writer()?), &catalog, &step)
+                put::add_files(writer.insert(self.store()?.writer()?), &catalog, &step)
             }
         });
         if objects.exists() {
@@ -303,20 +313,21 @@ impl Workspaces {
         }
         let added = files.and_then(|mut files| {
             let checkpointed = if has_succeeded { &[][..] } else { &ended.task.keep };
-            let behind = || unstored::summary(&ended.directory, &files, checkpointed);
-            let mut left = ended.workspace.as_ref().and_then(|_| run_as::impersonate(behind));
+            let summarize = || unstored::summary(&ended.directory, &files, checkpointed);
+            let mut unstored =
+                ended.workspace.as_ref().and_then(|_| run_as::impersonate(summarize));
             let mut outcome = outcome.clone();
-            large_values::take(self.store()?, &mut writer, &mut outcome.outputs)?;
+            large_values::offload(self.store()?, &mut writer, &mut outcome.outputs)?;
             if let Some(masks) = &ended.masks {
                 files.iter_mut().for_each(|file| mask_path(masks, file));
-                left.iter_mut().for_each(|annotation| mask_value(masks, annotation));
+                unstored.iter_mut().for_each(|annotation| mask_value(masks, annotation));
             }
-            let outcome = add(outcome, &files, left)?;
+            let outcome = add_artifacts(outcome, &files, unstored)?;
             // Commit only now: a blob that no outcome names would outlive its run.
             if let Some(writer) = writer {
                 let blobs: Vec<Digest> = writer.blobs().collect();
                 writer.commit_durably()?;
-                self.send(&blobs, is_awaited)?;
+                self.upload(&blobs, is_awaited)?;
             }
             Ok(outcome)
         });
@@ -325,7 +336,7 @@ impl Workspaces {
             // The step's own failure is more informative.
             Err(_) if !has_succeeded => outcome,
             Err(error) => Outcome {
-                ending: Ending::Failed(ExitReason::BadOutput),
+                status: TrialStatus::Failed(ExitReason::InvalidOutput),
                 outputs: Vec::new(),
                 last_lines: error_text("cannot hand on files", &error).into(),
                 ..outcome
@@ -334,7 +345,7 @@ impl Workspaces {
     }
 
     /// Uploads blobs to the remote store, if there is one.
-    fn send(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
+    fn upload(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
         let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) else {
             return Ok(());
         };
@@ -343,40 +354,40 @@ impl Workspaces {
             match remote.send(store, blobs) {
                 // The step has done its work, so its files wait like its outcome.
                 Err(error) if is_transient(&error) && is_awaited.load(Ordering::Relaxed) => {
-                    let why = error_text("cannot store files of steps", &error);
-                    warn!("{why}; tries again");
-                    *lock(&self.stuck) = Some(why);
+                    let reason = error_text("cannot store files of steps", &error);
+                    warn!("{reason}; tries again");
+                    *lock(&self.stall_reason) = Some(reason);
                     blobs.iter().for_each(|blob| store.touch(*blob));
                     std::thread::sleep(RESEND_DELAY);
                 }
                 sent => {
-                    *lock(&self.stuck) = None;
+                    *lock(&self.stall_reason) = None;
                     return sent;
                 }
             }
         }
     }
 
-    pub fn stuck(&self) -> Option<String> {
-        lock(&self.stuck).clone()
+    pub fn stall_reason(&self) -> Option<String> {
+        lock(&self.stall_reason).clone()
     }
 
-    pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
+    pub fn purge(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
         // The copies of projects that no trial has yet may have some of the files, too.
         lock(&self.projects).clear();
-        self.remove_spares();
+        self.clear_pool();
         let store = self.store()?;
-        if is_idle { store.remove(blobs).map(|()| true) } else { store.forget_unused(blobs) }
+        if is_idle { store.remove(blobs).map(|()| true) } else { store.remove_unused(blobs) }
     }
 
     pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         lock(&self.projects).clear();
-        self.remove_spares();
+        self.clear_pool();
         self.store()?.evict(bytes, is_idle)
     }
 
     /// Whether a project's files are local and unaffected by any removal since.
-    pub(super) fn knows(&self, code: Digest) -> bool {
+    pub(super) fn is_verified(&self, code: Digest) -> bool {
         lock(&self.projects).contains_key(&code)
     }
 
@@ -389,7 +400,7 @@ impl Workspaces {
     pub(super) fn project(&self, code: Digest) -> Result<(Arc<CodeManifest>, SystemTime), Error> {
         let project = {
             let mut projects = lock(&self.projects);
-            if projects.len() >= PROJECTS_KNOWN_MAX && !projects.contains_key(&code) {
+            if projects.len() >= VERIFIED_PROJECTS_MAX && !projects.contains_key(&code) {
                 projects.clear();
             }
             projects.entry(code).or_default().clone()
@@ -408,7 +419,7 @@ impl Workspaces {
         Ok(project.insert((manifest, SystemTime::now())).clone())
     }
 
-    /// Fetches blobs that are not here, or damaged: after a power failure the end of a file may be
+    /// Fetches blobs that are missing or damaged: after a power failure the end of a file may be
     /// missing.
     pub(super) fn ensure_local(
         &self,
@@ -425,14 +436,14 @@ impl Workspaces {
 }
 
 /// Adds the files to the outcome's outputs, and the annotation if it fits.
-fn add(
+fn add_artifacts(
     mut outcome: Outcome,
-    files: &[DataFile],
+    files: &[ArtifactFile],
     annotation: Option<OutputValue>,
 ) -> Result<Outcome, Error> {
-    outcome.outputs.extend(files.iter().map(DataFile::to_output));
+    outcome.outputs.extend(files.iter().map(ArtifactFile::to_output));
     if outcome.bytes() > OUTCOME_BYTES_MAX {
-        return Err(put::too_many(files.len()));
+        return Err(put::too_many_files_error(files.len()));
     }
     if let Some(annotation) = annotation {
         outcome.outputs.push(annotation);
@@ -457,9 +468,9 @@ pub fn is_staging_failure(error: &Error) -> bool {
 }
 
 /// Formats an error for the last lines of a step.
-pub fn error_text(what: &str, error: &Error) -> String {
+pub fn error_text(context: &str, error: &Error) -> String {
     // Lists of failed steps show the last line.
-    let mut text = format!("{what}: {error}");
+    let mut text = format!("{context}: {error}");
     error.details.iter().for_each(|detail| text += &format!("; {detail}"));
     error.help.iter().for_each(|help| text += &format!("; try: {help}"));
     text

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use dagmar_common::error::shown;
+use dagmar_common::error::sanitize;
 
 /// Outputs that cannot be read: the place, the reason, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl fmt::Display for BadOutput {
         match &self.location {
             OutputLocation::Line(line) => write!(f, "$DAGMAR_OUTPUT line {line}: "),
             OutputLocation::File => write!(f, "$DAGMAR_OUTPUT: "),
-            OutputLocation::Variable(name) => write!(f, "variable {}: ", shown(name)),
+            OutputLocation::Variable(name) => write!(f, "variable {}: ", sanitize(name)),
             OutputLocation::Exports => write!(f, "what this script exports: "),
             OutputLocation::All => write!(f, "the outputs of this step: "),
         }?;

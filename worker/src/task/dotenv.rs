@@ -19,8 +19,8 @@ const EXPANDED_BYTES_MAX: usize = 1 << 20;
 /// Each value or its error, by name. An error never reveals any part of the value.
 pub type Values = BTreeMap<String, Result<String, &'static str>>;
 
-/// Reads all values; the last one of a name counts. `outside` looks up environment variables.
-pub fn read(text: &str, outside: &dyn Fn(&str) -> Option<String>) -> Values {
+/// Reads all values; the last one of a name counts. `lookup_env` looks up environment variables.
+pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
     let (mut values, mut rest) = (Values::new(), text.as_str());
     let mut budget = EXPANDED_BYTES_MAX;
@@ -31,23 +31,23 @@ pub fn read(text: &str, outside: &dyn Fn(&str) -> Option<String>) -> Values {
             rest = next;
             continue;
         };
-        let written = rest[name.len() + 1..].trim_start_matches([' ', '\t']);
-        let quote = written.chars().next().filter(|first| ['"', '\''].contains(first));
-        let (value, behind) = match quote.map(|quote| quoted(&written[1..], quote)) {
+        let raw = rest[name.len() + 1..].trim_start_matches([' ', '\t']);
+        let quote = raw.chars().next().filter(|first| ['"', '\''].contains(first));
+        let (value, remainder) = match quote.map(|quote| parse_quoted(&raw[1..], quote)) {
             None => (Ok(without_comment(plain).to_owned()), next),
-            Some(Some((value, behind))) => (Ok(value), behind),
+            Some(Some((value, remainder))) => (Ok(value), remainder),
             Some(None) => (Err("begins with a quote and does not end with that quote"), next),
         };
-        let known =
-            |name: &str| values.get(name).map_or_else(|| outside(name), |it| it.clone().ok());
+        let lookup =
+            |name: &str| values.get(name).map_or_else(|| lookup_env(name), |it| it.clone().ok());
         let value = match quote {
             Some('\'') => value,
-            _ => value.and_then(|value| expanded(&value, &known, &mut budget)),
+            _ => value.and_then(|value| expand(&value, &lookup, &mut budget)),
         };
         let name = name.trim();
         let bare = ["export ", "set "].iter().find_map(|word| name.strip_prefix(word));
         values.insert(bare.unwrap_or(name).trim().to_owned(), value);
-        rest = behind;
+        rest = remainder;
     }
     values
 }
@@ -62,47 +62,48 @@ fn without_comment(value: &str) -> &str {
 }
 
 /// The value up to its closing quote, and the lines that follow.
-fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
-    let (mut value, mut left) = (String::new(), text.chars());
+fn parse_quoted(text: &str, quote: char) -> Option<(String, &str)> {
+    let (mut value, mut chars) = (String::new(), text.chars());
     loop {
-        match left.next()? {
+        match chars.next()? {
             '\\' => {
-                let next = left.next()?;
+                let next = chars.next()?;
                 match ESCAPES.iter().find(|(letter, _)| quote == '"' && *letter == next) {
-                    Some((_, meant)) => value.push(*meant),
+                    Some((_, escaped)) => value.push(*escaped),
                     None if ['\\', '\'', quote].contains(&next) => value.push(next),
                     None => value.extend(['\\', next]),
                 }
             }
-            one if one == quote => break,
-            one => value.push(one),
+            character if character == quote => break,
+            character => value.push(character),
         }
     }
-    let (end, rest) = first_line(left.as_str());
+    let (end, rest) = first_line(chars.as_str());
     matches!(end.trim_start().chars().next(), None | Some('#')).then_some((value, rest))
 }
 
 /// Replaces `${NAME}` and `${NAME:-default}`.
-fn expanded(
+fn expand(
     text: &str,
-    known: &dyn Fn(&str) -> Option<String>,
+    lookup: &dyn Fn(&str) -> Option<String>,
     budget: &mut usize,
 ) -> Result<String, &'static str> {
     let (mut value, mut rest) = (String::new(), text);
-    while let Some((before, inside)) = rest.split_once("${")
-        && let Some((inside, behind)) = inside.split_once('}')
+    while let Some((prefix, inside)) = rest.split_once("${")
+        && let Some((inside, remainder)) = inside.split_once('}')
     {
         if *budget == 0 {
             return Err("has a `${…}`, and those before it stand for too much text");
         }
-        let found = match inside.split_once(":-") {
-            Some((name, default)) => known(name).or_else(|| Some(default.to_owned())),
-            None => known(inside),
+        let replacement = match inside.split_once(":-") {
+            Some((name, default)) => lookup(name).or_else(|| Some(default.to_owned())),
+            None => lookup(inside),
         };
-        let found = found.ok_or("has a `${…}` that is not set; single quotes keep such a text")?;
-        *budget = budget.saturating_sub(found.len());
-        value.extend([before, &found]);
-        rest = behind;
+        let replacement =
+            replacement.ok_or("has a `${…}` that is not set; single quotes keep such a text")?;
+        *budget = budget.saturating_sub(replacement.len());
+        value.extend([prefix, &replacement]);
+        rest = remainder;
     }
     Ok(value + rest)
 }

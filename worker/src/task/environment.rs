@@ -1,7 +1,7 @@
 //! The environment of a task: inherited variables, parameters, and the names of the trial.
 //!
 //! The variables that trials of one scope share are built once and sent to the supervisor once,
-//! under a number. A spawn request then holds only the variables of its own trial.
+//! under an id. A spawn request then holds only the variables of its own trial.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
@@ -13,18 +13,16 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_common::data;
 use dagmar_common::error::Code;
 use dagmar_common::graph::{Function, Task};
 use dagmar_common::ids::{Digest, Fence, RunId, RunNo};
-use dagmar_common::large;
-use dagmar_common::lease::{Before, Start};
+use dagmar_common::lease::{PrecedingResults, StartTrial};
 use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
 use dagmar_common::output::OutputKind;
-use dagmar_common::trace;
+use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
-use dagmar_common::view::{Scope, View};
-use dagmar_supervisor::packed::Packed;
+use dagmar_common::{artifact, large_value, trace};
+use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::parameters::Parameters;
@@ -32,7 +30,7 @@ use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exports, parameters};
 use crate::removal::remove_all;
 use crate::run_as;
-use crate::stages::objects_of;
+use crate::stages::objects_dir;
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
 /// trial of such a scope builds its environment again.
@@ -41,8 +39,8 @@ const IDLE_MAX: usize = 64;
 /// Directories in which Python looks for modules.
 pub(super) const PYTHON_PATH: &str = "PYTHONPATH";
 
-/// The number of the environment that all others extend.
-pub(super) const BASE: u32 = 1;
+/// The id of the environment that all others extend.
+pub(super) const BASE_ID: u32 = 1;
 
 /// The key of a shared environment: one run and one scope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -53,9 +51,9 @@ pub struct ScopeKey {
     /// The task, if it has variables of its own.
     task: usize,
     /// How the steps before a handler or a closing step ended.
-    before: usize,
+    upstream: usize,
     /// The hash of the variables that the worker has found, which may differ between attempts.
-    found: u64,
+    variables_hash: u64,
 }
 
 /// The environments that the supervisor knows.
@@ -64,26 +62,26 @@ pub struct Environments {
     root: PathBuf,
     /// The directory of the package `dagmar`, which every Python in a step can import.
     library: PathBuf,
-    next: u32,
-    known: HashMap<ScopeKey, Shared>,
+    next_id: u32,
+    by_key: HashMap<ScopeKey, SharedEnvironment>,
     /// The latest environment outside of maps. The next step often has a few parameters more.
     latest: Option<ScopeKey>,
-    texts: large::Read,
+    read_large_value: large_value::LargeValueReader,
     workspaces: PathBuf,
     /// Whether tracing is configured, in which case steps are given their parent span.
     is_traced: bool,
     is_on_cluster: bool,
 }
 
-struct Shared {
-    number: u32,
+struct SharedEnvironment {
+    id: u32,
     /// Trials that run in this environment, or for a map the environments of its items.
-    users: u32,
+    references: u32,
     /// The environment of the map around these trials.
     map: Option<ScopeKey>,
     /// The file of `$DAGMAR_PARAMETERS`, or for a map that of `$DAGMAR_LISTS`.
     file: PathBuf,
-    written: FileStamp,
+    file_stamp: FileStamp,
     /// For a map, the parameters that all of its items see. Else those of the latest environment,
     /// until the next one takes them.
     values: BTreeMap<Arc<str>, Value>,
@@ -92,15 +90,15 @@ struct Shared {
     /// Kept alive because the key holds the addresses of scope and task.
     _keep_alive: (Scope, Option<Arc<Task>>),
     /// For a handler or a closing step: the steps before it, whose failures are next to `file`.
-    before: Option<Arc<Before>>,
+    upstream: Option<Arc<PrecedingResults>>,
 }
 
 /// The environment of one trial, for its spawn request.
-pub struct Prepared {
+pub struct TrialEnvironment {
     pub key: ScopeKey,
-    pub number: u32,
+    pub id: u32,
     /// The variables of this trial alone.
-    pub additions: Packed,
+    pub additions: PackedStrings,
     /// The path of `$DAGMAR_OUTPUT`.
     pub output: PathBuf,
 }
@@ -113,7 +111,7 @@ impl Environments {
         library: &Path,
         batch: &mut RequestBatch,
     ) -> Self {
-        let mut entries = Packed::new();
+        let mut entries = PackedStrings::new();
         let (mut is_buffering_chosen, mut is_traced) = (false, false);
         let mut python_path = OsString::new();
         for (name, value) in inherited {
@@ -132,16 +130,20 @@ impl Environments {
             entries.push_entry(PYTHON_UNBUFFERED, b"1");
         }
         entries.push_entry(PYTHON_PATH, &with_library(python_path.as_bytes(), library));
-        batch.push(&Request::Environment { number: BASE, over: None, entries: entries.view() });
+        batch.push(&Request::DefineEnvironment {
+            id: BASE_ID,
+            base_id: None,
+            entries: entries.view(),
+        });
         let library = library.to_owned();
-        let texts = large::no_catalog();
+        let read_large_value = large_value::no_catalog();
         Environments {
             root,
             library,
-            next: BASE + 1,
-            known: HashMap::new(),
+            next_id: BASE_ID + 1,
+            by_key: HashMap::new(),
             latest: None,
-            texts,
+            read_large_value,
             workspaces: PathBuf::new(),
             is_traced,
             is_on_cluster: false,
@@ -153,161 +155,184 @@ impl Environments {
         Environments { is_on_cluster, ..self }
     }
 
-    /// Reads the texts of large values with `texts`, and names directories in `workspaces`.
-    pub fn reading(self, texts: large::Read, workspaces: PathBuf) -> Self {
-        Environments { texts, workspaces, ..self }
+    /// Reads the texts of large values with this reader, and names directories in `workspaces`.
+    pub fn with_large_values(
+        self,
+        read_large_value: large_value::LargeValueReader,
+        workspaces: PathBuf,
+    ) -> Self {
+        Environments { read_large_value, workspaces, ..self }
     }
 
-    /// Prepares the environment of a trial with the variables `found` for it, such as secrets, and
+    /// Prepares the environment of a trial with `extra_variables`, such as secrets, and
     /// creates its exports file if `collects_exports` is set. Adds to `batch` what the supervisor
     /// does not have yet. Call [`release`](Self::release) once for each success.
     pub fn prepare(
         &mut self,
-        start: &Start,
+        start: &StartTrial,
         collects_exports: bool,
-        found: &[(String, Vec<u8>)],
+        extra_variables: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
-    ) -> io::Result<Prepared> {
-        let has_own = !start.task.surroundings.env.is_empty() || !found.is_empty();
+    ) -> io::Result<TrialEnvironment> {
+        let has_own = !start.task.environment.env.is_empty() || !extra_variables.is_empty();
         let task = Some(&start.task).filter(|_| has_own);
-        let before = start.before.as_ref().map_or(0, |before| Arc::as_ptr(before) as usize);
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(found);
-        let key = ScopeKey { before, found: hash, ..key_of(start.name.run, &start.scope, task) };
+        let upstream =
+            start.preceding_steps.as_ref().map_or(0, |upstream| Arc::as_ptr(upstream) as usize);
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(extra_variables);
+        let key = ScopeKey {
+            upstream,
+            variables_hash: hash,
+            ..key_of(start.name.run, &start.scope, task)
+        };
         if !self.is_intact(&key) {
             // Keep the count: running trials will still release the damaged environment.
-            let users = self.known.remove(&key).map_or(0, |damaged| damaged.users);
+            let references = self.by_key.remove(&key).map_or(0, |damaged| damaged.references);
             let map = parameters::map_scope(&start.scope, &start.name.maps);
-            let map = map.map(|scope| self.for_items(start, scope, batch)).transpose()?;
-            let shared = self.for_steps(start, map, found, batch)?;
-            let shared = Shared { users, ..shared };
+            let map = map.map(|scope| self.define_for_map(start, scope, batch)).transpose()?;
+            let shared = self.define_for_steps(start, map, extra_variables, batch)?;
+            let shared = SharedEnvironment { references, ..shared };
             if !shared.values.is_empty() {
                 self.latest = Some(key);
             }
-            self.known.insert(key, shared);
+            self.by_key.insert(key, shared);
         }
-        let output = self.output_of(start.name.run, start.fence);
-        if let (Some(user), Some(folder)) = (run_as::current(), output.parent()) {
-            lchown(folder, Some(user.uid), Some(user.gid))?;
+        let output = self.output_path(start.name.run, start.fence);
+        if let (Some(user), Some(dir)) = (run_as::current(), output.parent()) {
+            lchown(dir, Some(user.uid), Some(user.gid))?;
         }
         if collects_exports {
             exports::create_file(&output)?;
         }
-        let number = self.known.get_mut(&key).map_or(BASE, |shared| {
-            shared.users += 1;
-            shared.number
+        let id = self.by_key.get_mut(&key).map_or(BASE_ID, |shared| {
+            shared.references += 1;
+            shared.id
         });
-        let mut additions = additions(start, &output);
+        let mut additions = trial_variables(start, &output);
         if let Function::Process(_) = &start.task.function {
-            let objects = objects_of(&self.workspaces, start.fence).join(data::object(""));
+            let objects = objects_dir(&self.workspaces, start.fence).join(artifact::object_dir(""));
             additions.push_entry("DAGMAR_OBJECTS", objects.as_os_str().as_bytes());
         }
         if self.is_traced {
             let name = &start.name;
-            let parent = trace::parent(&name.run_id, name.origin, &name.path, name.attempt);
-            additions.push_entry(trace::PARENT, parent.as_bytes());
+            let parent = trace::traceparent(&name.run_id, name.origin, &name.path, name.attempt);
+            additions.push_entry(trace::TRACEPARENT, parent.as_bytes());
         }
-        Ok(Prepared { key, number, additions, output })
+        Ok(TrialEnvironment { key, id, additions, output })
     }
 
     /// Records the end of a trial that was prepared with `key`.
     pub fn release(&mut self, key: ScopeKey, batch: &mut RequestBatch) {
-        self.leave(key);
+        self.unreference(key);
         // Unused environments are kept for a while, since the next step often has the same scope.
-        if self.known.len() > IDLE_MAX {
-            self.forget_idle(batch);
+        if self.by_key.len() > IDLE_MAX {
+            self.remove_idle(batch);
         }
     }
 
     /// Whether the environment is known, and its files are as they were written: a step can replace
     /// them.
     fn is_intact(&self, key: &ScopeKey) -> bool {
-        self.known.get(key).is_some_and(|shared| {
-            FileStamp::of(&shared.file).is_ok_and(|now| now == shared.written)
+        self.by_key.get(key).is_some_and(|shared| {
+            FileStamp::of(&shared.file).is_ok_and(|now| now == shared.file_stamp)
                 && shared.map.is_none_or(|map| self.is_intact(&map))
         })
     }
 
-    fn leave(&mut self, key: ScopeKey) {
-        if let Some(shared) = self.known.get_mut(&key) {
-            shared.users = shared.users.saturating_sub(1);
+    fn unreference(&mut self, key: ScopeKey) {
+        if let Some(shared) = self.by_key.get_mut(&key) {
+            shared.references = shared.references.saturating_sub(1);
         }
     }
 
     /// The environment of all trials with one scope, in an item of `map` or outside of maps.
-    fn for_steps(
+    fn define_for_steps(
         &mut self,
-        start: &Start,
+        start: &StartTrial,
         map: Option<ScopeKey>,
-        found: &[(String, Vec<u8>)],
+        extra_variables: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
-    ) -> io::Result<Shared> {
-        let has_own = !start.task.surroundings.env.is_empty() || !found.is_empty();
-        let is_plain = !has_own && map.is_none() && start.before.is_none();
-        let beyond = if is_plain { self.beyond_latest(start) } else { None };
-        let around = map.and_then(|key| self.known.get(&key));
-        let (over, mut values, mut own) = match (around, beyond) {
+    ) -> io::Result<SharedEnvironment> {
+        let has_own = !start.task.environment.env.is_empty() || !extra_variables.is_empty();
+        let is_plain = !has_own && map.is_none() && start.preceding_steps.is_none();
+        let extension = if is_plain { self.extend_latest(start) } else { None };
+        let map_environment = map.and_then(|key| self.by_key.get(&key));
+        let (base_id, mut values, mut own_values) = match (map_environment, extension) {
             (Some(map), _) => {
-                let over = Some((map.number, map.budget));
-                (over, map.values.clone(), parameters::of_item(&start.scope))
+                let base_id = Some((map.id, map.budget));
+                (base_id, map.values.clone(), parameters::of_item(&start.scope))
             }
-            (None, Some((over, values, own))) => (Some(over), values, own),
+            (None, Some((base_id, values, own_values))) => (Some(base_id), values, own_values),
             (None, None) => (None, BTreeMap::new(), start.scope.flatten()),
         };
-        self.resolve_large_values(&start.name.run_id, &mut own)?;
+        self.resolve_large_values(&start.name.run_id, &mut own_values)?;
         // A variable cannot be removed again, so a step that sees another value of a parameter does
         // not extend the environment with the first one.
-        let over = over.filter(|_| !own.keys().any(|name| values.contains_key(name)));
-        let (mut entries, all) = (Packed::new(), (BASE, ENVIRONMENT_BYTES_MAX));
-        let (mut has_all, (mut over, mut budget)) = (over.is_some(), over.unwrap_or(all));
-        if has_all {
+        let base_id = base_id.filter(|_| !own_values.keys().any(|name| values.contains_key(name)));
+        let (mut entries, from_scratch) = (PackedStrings::new(), (BASE_ID, ENVIRONMENT_BYTES_MAX));
+        let (mut is_extended, (mut base_id, mut budget)) =
+            (base_id.is_some(), base_id.unwrap_or(from_scratch));
+        if is_extended {
             // Which variables are dropped must not depend on earlier steps, except for items.
-            let fit = parameters::add_variables(&own, &mut budget, &mut entries);
-            has_all = fit || !is_plain;
+            let fit = parameters::add_variables(&own_values, &mut budget, &mut entries);
+            is_extended = fit || !is_plain;
         }
-        values.extend(own);
+        values.extend(own_values);
         let mut fit = true;
-        if !has_all {
-            (entries, (over, budget)) = (Packed::new(), all);
+        if !is_extended {
+            (entries, (base_id, budget)) = (PackedStrings::new(), from_scratch);
             fit = parameters::add_variables(&values, &mut budget, &mut entries);
         }
-        for (name, value) in &start.task.surroundings.env {
+        for (name, value) in &start.task.environment.env {
             if name == PYTHON_PATH {
                 entries.push_entry(name, &with_library(value.as_bytes(), &self.library));
                 continue;
             }
             entries.push_entry(name, value.as_bytes());
         }
-        for (name, value) in found {
+        for (name, value) in extra_variables {
             entries.push_entry(name, value);
         }
-        let (file, written) = self.write(start, "json", &values)?;
+        let (file, file_stamp) = self.write_parameters(start, "json", &values)?;
         // The last entry of a name counts, so ours come after the parameters.
         entries.push_entry("DAGMAR_PARAMETERS", file.as_os_str().as_bytes());
-        if let Some(around) = around {
-            entries.push_entry("DAGMAR_LISTS", around.file.as_os_str().as_bytes());
+        if let Some(map_environment) = map_environment {
+            entries.push_entry("DAGMAR_LISTS", map_environment.file.as_os_str().as_bytes());
         }
-        if let Some(before) = &start.before {
-            let failures = failures_of(&file);
-            fs::write(&failures, before.failures.as_bytes())?;
-            entries.push_entry("DAGMAR_STATE", before.state.as_bytes());
+        if let Some(upstream) = &start.preceding_steps {
+            let failures = failures_path(&file);
+            fs::write(&failures, upstream.failures.as_bytes())?;
+            entries.push_entry("DAGMAR_STATE", upstream.state.as_bytes());
             entries.push_entry("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
         }
-        name_run(start, self.is_on_cluster, &mut entries);
-        let number = self.define(over, &entries, batch);
-        if let Some(around) = map.and_then(|key| self.known.get_mut(&key)) {
-            around.users += 1;
+        add_run_variables(start, self.is_on_cluster, &mut entries);
+        let id = self.define(base_id, &entries, batch);
+        if let Some(map_environment) = map.and_then(|key| self.by_key.get_mut(&key)) {
+            map_environment.references += 1;
         }
         let _keep_alive = (start.scope.clone(), Some(start.task.clone()));
-        let before = start.before.clone();
+        let upstream = start.preceding_steps.clone();
         let values = if is_plain && fit { values } else { BTreeMap::new() };
-        Ok(Shared { number, users: 0, map, file, written, values, budget, _keep_alive, before })
+        Ok(SharedEnvironment {
+            id,
+            references: 0,
+            map,
+            file,
+            file_stamp,
+            values,
+            budget,
+            _keep_alive,
+            upstream,
+        })
     }
 
-    /// The number and remaining budget of the latest environment, its parameters, and the
+    /// The id and remaining budget of the latest environment, its parameters, and the
     /// additional ones of this step; None if the step does not see all of its parameters.
-    fn beyond_latest(&mut self, start: &Start) -> Option<((u32, usize), Parameters, Parameters)> {
+    fn extend_latest(
+        &mut self,
+        start: &StartTrial,
+    ) -> Option<((u32, usize), Parameters, Parameters)> {
         let key = self.latest.take()?;
-        let latest = self.known.get_mut(&key)?;
+        let latest = self.by_key.get_mut(&key)?;
         let (values, (scope, _)) = (std::mem::take(&mut latest.values), &latest._keep_alive);
         let base = |scope: &Scope| scope.base.as_ref().map(Arc::as_ptr);
         if key.run != start.name.run || base(scope) != base(&start.scope) {
@@ -315,37 +340,46 @@ impl Environments {
         }
         let mut added = start.scope.overlay.added_since(&scope.overlay)?;
         added.retain(|(name, _)| !OutputKind::File.matches(name));
-        Some(((latest.number, latest.budget), values, added.into_iter().collect()))
+        Some(((latest.id, latest.budget), values, added.into_iter().collect()))
     }
 
     /// The environment that all items of a map extend: the parameters that the map sees. Its lists
     /// go into a file of their own, so that an item costs the same however long its list is.
-    fn for_items(
+    fn define_for_map(
         &mut self,
-        start: &Start,
+        start: &StartTrial,
         scope: &Arc<Scope>,
         batch: &mut RequestBatch,
     ) -> io::Result<ScopeKey> {
-        let whole = Scope { overlay: View::default(), base: Some(scope.clone()) };
-        let key = key_of(start.name.run, &whole, None);
+        let map_scope = Scope { overlay: ValueView::default(), base: Some(scope.clone()) };
+        let key = key_of(start.name.run, &map_scope, None);
         if self.is_intact(&key) {
             return Ok(key);
         }
-        let users = self.known.remove(&key).map_or(0, |damaged| damaged.users);
+        let references = self.by_key.remove(&key).map_or(0, |damaged| damaged.references);
         let mut lists = parameters::lists(scope, &start.name.maps);
         let mut values = scope.flatten();
-        values.retain(|name, value| !lists.get(name).is_some_and(|list| list.is_same(value)));
+        values.retain(|name, value| !lists.get(name).is_some_and(|list| list.ptr_eq(value)));
         self.resolve_large_values(&start.name.run_id, &mut lists)?;
         self.resolve_large_values(&start.name.run_id, &mut values)?;
-        let (file, written) = self.write(start, "lists.json", &lists)?;
-        let (mut entries, mut budget) = (Packed::new(), ENVIRONMENT_BYTES_MAX);
+        let (file, file_stamp) = self.write_parameters(start, "lists.json", &lists)?;
+        let (mut entries, mut budget) = (PackedStrings::new(), ENVIRONMENT_BYTES_MAX);
         parameters::add_variables(&values, &mut budget, &mut entries);
-        let number = self.define(BASE, &entries, batch);
-        let _keep_alive = (whole, None);
-        let (map, before) = (None, None);
-        let shared =
-            Shared { number, users, map, file, written, values, budget, _keep_alive, before };
-        self.known.insert(key, shared);
+        let id = self.define(BASE_ID, &entries, batch);
+        let _keep_alive = (map_scope, None);
+        let (map, upstream) = (None, None);
+        let shared = SharedEnvironment {
+            id,
+            references,
+            map,
+            file,
+            file_stamp,
+            values,
+            budget,
+            _keep_alive,
+            upstream,
+        };
+        self.by_key.insert(key, shared);
         Ok(key)
     }
 
@@ -357,15 +391,15 @@ impl Environments {
         values: &mut BTreeMap<Arc<str>, Value>,
     ) -> io::Result<()> {
         for (name, value) in values {
-            let whole = large::whole(value, &mut |text| (self.texts)(text));
-            *value = whole.map_err(|error| match error.code {
+            let resolved = large_value::resolve(value, &mut |text| (self.read_large_value)(text));
+            *value = resolved.map_err(|error| match error.code {
                 Code::Damaged | Code::NotFound => {
                     let help = format!("dagmar retry {run} --step NAME");
-                    let why = format!(
+                    let message = format!(
                         "its parameter `{name}` is lost: {error}; try: {help}    with the step \
                          that has made it"
                     );
-                    io::Error::new(io::ErrorKind::InvalidData, why)
+                    io::Error::new(io::ErrorKind::InvalidData, message)
                 }
                 _ => io::Error::other(error.to_string()),
             })?;
@@ -373,17 +407,21 @@ impl Environments {
         Ok(())
     }
 
-    fn define(&mut self, over: u32, entries: &Packed, batch: &mut RequestBatch) -> u32 {
-        let number = self.next;
-        self.next += 1;
-        batch.push(&Request::Environment { number, over: Some(over), entries: entries.view() });
-        number
+    fn define(&mut self, base_id: u32, entries: &PackedStrings, batch: &mut RequestBatch) -> u32 {
+        let id = self.next_id;
+        self.next_id += 1;
+        batch.push(&Request::DefineEnvironment {
+            id,
+            base_id: Some(base_id),
+            entries: entries.view(),
+        });
+        id
     }
 
     /// Writes parameters to a file named by the first trial that reads it.
-    fn write(
+    fn write_parameters(
         &self,
-        start: &Start,
+        start: &StartTrial,
         extension: &str,
         values: &BTreeMap<Arc<str>, Value>,
     ) -> io::Result<(PathBuf, FileStamp)> {
@@ -396,14 +434,14 @@ impl Environments {
             fs::create_dir_all(directory.join("parameters"))?;
             write_once(&path, &text)?;
         }
-        let written = FileStamp::of(&path)?;
-        Ok((path, written))
+        let file_stamp = FileStamp::of(&path)?;
+        Ok((path, file_stamp))
     }
 
     /// Removes the files with parameters that no trial reads. If none runs, those of an earlier
     /// daemon go, too.
     pub fn clean(&mut self, is_idle: bool, batch: &mut RequestBatch) -> io::Result<()> {
-        self.forget_idle(batch);
+        self.remove_idle(batch);
         if is_idle {
             for run in fs::read_dir(&self.root).into_iter().flatten() {
                 remove_all(&run?.path())?;
@@ -412,14 +450,14 @@ impl Environments {
         Ok(())
     }
 
-    fn forget_idle(&mut self, batch: &mut RequestBatch) {
-        let is_idle = |(_, shared): &(&ScopeKey, &Shared)| shared.users == 0;
-        let idle: Vec<ScopeKey> = self.known.iter().filter(is_idle).map(|(key, _)| *key).collect();
+    fn remove_idle(&mut self, batch: &mut RequestBatch) {
+        let is_idle = |(_, shared): &(&ScopeKey, &SharedEnvironment)| shared.references == 0;
+        let idle: Vec<ScopeKey> = self.by_key.iter().filter(is_idle).map(|(key, _)| *key).collect();
         for key in idle {
-            let Some(shared) = self.known.remove(&key) else { continue };
-            batch.push(&Request::Forget { number: shared.number });
-            shared.map.into_iter().for_each(|map| self.leave(map));
-            let failures = shared.before.map(|_| failures_of(&shared.file));
+            let Some(shared) = self.by_key.remove(&key) else { continue };
+            batch.push(&Request::RemoveEnvironment { id: shared.id });
+            shared.map.into_iter().for_each(|map| self.unreference(map));
+            let failures = shared.upstream.map(|_| failures_path(&shared.file));
             for file in [Some(shared.file), failures].into_iter().flatten() {
                 if let Err(error) = fs::remove_file(&file) {
                     tracing::warn!("cannot remove {}: {error}", file.display());
@@ -433,30 +471,30 @@ impl Environments {
     }
 
     /// The path of `$DAGMAR_OUTPUT`.
-    pub fn output_of(&self, run: RunNo, fence: Fence) -> PathBuf {
+    pub fn output_path(&self, run: RunNo, fence: Fence) -> PathBuf {
         self.directory(run).join("outputs").join(fence.to_string())
     }
 }
 
 /// Appends the SDK's directory to the user's search path.
 pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
-    let folders = [path, library.as_os_str().as_bytes()];
-    folders.into_iter().filter(|folder| !folder.is_empty()).collect::<Vec<_>>().join(&b':')
+    let dirs = [path, library.as_os_str().as_bytes()];
+    dirs.into_iter().filter(|dir| !dir.is_empty()).collect::<Vec<_>>().join(&b':')
 }
 
 fn key_of(run: RunNo, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {
     let base = scope.base.as_ref().map_or(0, |base| Arc::as_ptr(base) as usize);
     let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
-    ScopeKey { run, overlay: scope.overlay.identity(), base, task, before: 0, found: 0 }
+    ScopeKey { run, overlay: scope.overlay.identity(), base, task, upstream: 0, variables_hash: 0 }
 }
 
 /// The file of `$DAGMAR_FAILURES`, beside that of `$DAGMAR_PARAMETERS`.
-fn failures_of(file: &Path) -> PathBuf {
+fn failures_path(file: &Path) -> PathBuf {
     file.with_extension("failures.json")
 }
 
 /// Adds the names of the run, and the items of the maps around the step.
-fn name_run(start: &Start, is_on_cluster: bool, entries: &mut Packed) {
+fn add_run_variables(start: &StartTrial, is_on_cluster: bool, entries: &mut PackedStrings) {
     if is_on_cluster {
         entries.push_entry(ON_CLUSTER, b"1");
     }
@@ -472,9 +510,9 @@ fn name_run(start: &Start, is_on_cluster: bool, entries: &mut Packed) {
     }
 }
 
-fn additions(start: &Start, output: &Path) -> Packed {
+fn trial_variables(start: &StartTrial, output: &Path) -> PackedStrings {
     let name = &start.name;
-    let mut entries = Packed::new();
+    let mut entries = PackedStrings::new();
     let key = format!("{}/{}", name.run_id, name.path);
     entries.push_entry("DAGMAR_OUTPUT", output.as_os_str().as_bytes());
     entries.push_entry("DAGMAR_STEP", name.path.as_bytes());
@@ -483,7 +521,7 @@ fn additions(start: &Start, output: &Path) -> Packed {
     }
     entries.push_entry("DAGMAR_FENCE", start.fence.to_string().as_bytes());
     entries.push_entry("DAGMAR_TRIAL", format!("{key}:{}", name.attempt).as_bytes());
-    // After a retry, the same place of a list can hold another item.
+    // After a retry, the same index of a list can hold another item.
     let items = parameters::items_text(&start.scope, &name.maps);
     let items =
         items.map_or_else(String::new, |items| format!(":{:.8}", Digest::of(items.as_bytes())));
@@ -504,8 +542,8 @@ struct FileStamp {
 
 impl FileStamp {
     pub fn of(file: &Path) -> io::Result<FileStamp> {
-        let found = fs::symlink_metadata(file)?;
-        Ok(FileStamp { inode: found.ino(), changed: (found.ctime(), found.ctime_nsec()) })
+        let metadata = fs::symlink_metadata(file)?;
+        Ok(FileStamp { inode: metadata.ino(), changed: (metadata.ctime(), metadata.ctime_nsec()) })
     }
 }
 

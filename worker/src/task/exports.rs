@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::graph::{ParameterKinds, Return, ReturnKind};
 use dagmar_common::ids::Digest;
-use dagmar_common::large;
-use dagmar_common::lease::{OutputValue, OutputWay};
+use dagmar_common::large_value;
+use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::metrics::{self, TrackedMetrics};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES};
+use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
-use dagmar_common::view::Scope;
 
 use super::bad_output::{BadOutput, OutputLocation};
 use super::shell_words::Commands;
@@ -57,32 +57,32 @@ const EXPORT_HINTS: [&str; 7] = ["_PRM_", "eval", "export", "read", "source", "d
 
 /// Adds the preamble to a script that needs it, and returns whether it did. Variables in `returns`
 /// are collected with or without an `export`.
-pub fn prepared<'a>(script: &'a str, returns: &[Return]) -> (Cow<'a, str>, bool) {
+pub fn with_preamble<'a>(script: &'a str, returns: &[Return]) -> (Cow<'a, str>, bool) {
     if returns.is_empty() && !may_export(script) {
         return (Cow::Borrowed(script), false);
     }
     let declared: Vec<&str> =
-        returns.iter().map(|one| &*one.name).filter(|name| is_variable_name(name)).collect();
+        returns.iter().map(|entry| &*entry.name).filter(|name| is_variable_name(name)).collect();
     let preamble = if declared.is_empty() {
         Cow::Borrowed(PREAMBLE)
     } else {
         let exporting = format!("{{ \\export {};\\export -p;}}", declared.join(" "));
         Cow::Owned(PREAMBLE.replacen(r"{ \export -p;}", &exporting, 1))
     };
-    let begins = script.len() - script.trim_start_matches([' ', '\t', '\n']).len();
-    let (blank, text) = script.split_at(begins);
+    let start = script.len() - script.trim_start_matches([' ', '\t', '\n']).len();
+    let (blank, text) = script.split_at(start);
     // The shell expands an alias only after the line that defines it.
-    let whole = match text.strip_prefix("trap") {
+    let result = match text.strip_prefix("trap") {
         Some(rest) if rest.starts_with([' ', '\t']) => {
             format!("{preamble}{blank}dagmar_trap{rest}")
         }
-        // `trap` further back in the first line: correct exports matter more than line numbers.
+        // `trap` later in the first line: correct exports matter more than line numbers.
         _ if script.lines().next().is_some_and(|line| line.contains("trap")) => {
             format!("{preamble}\n{script}")
         }
         _ => format!("{preamble}{script}"),
     };
-    (Cow::Owned(whole), true)
+    (Cow::Owned(result), true)
 }
 
 /// Whether a shell accepts the name as a variable.
@@ -92,13 +92,13 @@ pub fn is_variable_name(name: &str) -> bool {
 }
 
 fn may_export(script: &str) -> bool {
-    let ends_word = |symbol: char| symbol.is_whitespace() || ";&|(){}`".contains(symbol);
-    EXPORT_HINTS.iter().any(|sign| script.contains(sign))
+    let ends_word = |character: char| character.is_whitespace() || ";&|(){}`".contains(character);
+    EXPORT_HINTS.iter().any(|hint| script.contains(hint))
         || script.split(ends_word).any(|word| word == ".")
 }
 
 /// The file that the shell writes its exports to, beside `$DAGMAR_OUTPUT`.
-pub fn file(output: &Path) -> PathBuf {
+pub fn exports_path(output: &Path) -> PathBuf {
     let mut name = output.as_os_str().to_owned();
     name.push(".exports");
     name.into()
@@ -121,22 +121,22 @@ pub fn recreate(path: &Path) -> io::Result<fs::File> {
 /// Creates the exports file of a script, so that a full disk cannot pass for a script without
 /// exports.
 pub fn create_file(output: &Path) -> io::Result<()> {
-    recreate(&file(output))?.write_all(UNTOUCHED.as_ref())
+    recreate(&exports_path(output))?.write_all(UNTOUCHED.as_ref())
 }
 
 /// Whether a variable still has the text that the step was given.
-fn is_text_of(value: &Value, text: &[u8]) -> bool {
-    match large::text_of(value) {
+fn is_unchanged(value: &Value, text: &[u8]) -> bool {
+    match large_value::as_reference(value) {
         Some(stored) => stored == Digest::of(text),
-        None => value.spelled().as_bytes() == text,
+        None => value.raw_json().as_bytes() == text,
     }
 }
 
-/// Returns the exported parameters whose text differs from `given`, and the variables that the
-/// script `returns`, by name.
+/// Returns the exported parameters whose text differs from `parameters`, and the variables that
+/// the script `returns`, by name.
 pub fn outputs(
     exports: &[u8],
-    given: &Scope,
+    parameters: &Scope,
     returns: &[Return],
     kinds: &ParameterKinds,
 ) -> Result<BTreeMap<String, OutputValue>, BadOutput> {
@@ -145,73 +145,79 @@ pub fn outputs(
         return Err(BadOutput { location: OutputLocation::Exports, reason });
     }
     let mut changed = BTreeMap::new();
-    let all = variables(exports, returns)?;
+    let exported = parse_variables(exports, returns)?;
     for prefix in PREFIXES {
-        for (variable, text) in &all {
-            let is_known = |name: &str| given.get(name).is_some();
+        for (variable, text) in &exported {
+            let is_known = |name: &str| parameters.get(name).is_some();
             let name = parameter::name_after_prefix(prefix, variable, is_known);
             let Some(name) = name.filter(|name| !name.is_empty()) else { continue };
-            if given.get(&name).is_some_and(|value| is_text_of(value, text)) {
+            if parameters.get(&name).is_some_and(|value| is_unchanged(value, text)) {
                 continue;
             }
-            let bad = |reason: &str| BadOutput {
+            let error = |reason: &str| BadOutput {
                 location: OutputLocation::Variable(variable.clone()),
                 reason: reason.to_owned(),
             };
             if !parameter::is_name(&name) {
-                return Err(bad(&format!(
+                return Err(error(&format!(
                     "cannot be the name of a parameter: {}",
                     parameter::NAME_RULE
                 )));
             }
             let Ok(text) = std::str::from_utf8(text) else {
-                return Err(bad("is not UTF-8; a parameter is text or JSON"));
+                return Err(error("is not UTF-8; a parameter is text or JSON"));
             };
-            let value = kinds.read_variable(&name, text);
+            let value = kinds.parse_variable(&name, text);
             let output = OutputValue {
                 name: OutputKind::Parameter.key(&name),
                 value,
-                way: OutputWay::Variable,
+                source: OutputSource::Variable,
             };
             changed.insert(name, output);
         }
     }
     for Return { name, .. } in returns {
-        let Some(text) = all.get(name) else { continue };
+        let Some(text) = exported.get(name) else { continue };
         let Ok(text) = std::str::from_utf8(text) else {
             let reason = "is not UTF-8; a parameter is text or JSON".to_owned();
             return Err(BadOutput { location: OutputLocation::Variable(name.clone()), reason });
         };
-        let value = kinds.read(name, text);
-        let output =
-            OutputValue { name: OutputKind::Parameter.key(name), value, way: OutputWay::File };
+        let value = kinds.parse(name, text);
+        let output = OutputValue {
+            name: OutputKind::Parameter.key(name),
+            value,
+            source: OutputSource::File,
+        };
         changed.insert(name.clone(), output);
     }
-    let metrics = metrics_in(&all, returns, &changed);
+    let metrics = metrics_in(&exported, returns, &changed);
     changed.extend(metrics.into_iter().map(|metric| (metric.name.to_string(), metric)));
     Ok(changed)
 }
 
 /// The metrics of a script: its `*_TRACK_*` variables, and what it returns as one.
 fn metrics_in(
-    all: &BTreeMap<String, Vec<u8>>,
+    exported: &BTreeMap<String, Vec<u8>>,
     returns: &[Return],
     outputs: &BTreeMap<String, OutputValue>,
 ) -> Vec<OutputValue> {
     let mut tracked = TrackedMetrics::default();
-    for (variable, text) in all {
+    for (variable, text) in exported {
         tracked.add(variable, &String::from_utf8_lossy(text));
     }
-    let returned = returns.iter().filter(|one| one.kind == ReturnKind::Metric);
-    let returned = returned.filter_map(|one| Some((&one.name, outputs.get(&one.name)?)));
+    let returned = returns.iter().filter(|entry| entry.kind == ReturnKind::Metric);
+    let returned = returned.filter_map(|entry| Some((&entry.name, outputs.get(&entry.name)?)));
     let returned = returned.map(|(name, output)| metrics::output(name, output.value.clone()));
     tracked.outputs().chain(returned).collect()
 }
 
 /// Parses the exports of a shell: variables of parameters and metrics and those in `returns`, with
 /// their texts.
-fn variables(exports: &[u8], returns: &[Return]) -> Result<BTreeMap<String, Vec<u8>>, BadOutput> {
-    let mut all = BTreeMap::new();
+fn parse_variables(
+    exports: &[u8],
+    returns: &[Return],
+) -> Result<BTreeMap<String, Vec<u8>>, BadOutput> {
+    let mut exported = BTreeMap::new();
     for command in Commands::new(exports) {
         let Ok(words) = command else {
             let reason = "cannot be read; write its outputs to $DAGMAR_OUTPUT".to_owned();
@@ -228,17 +234,17 @@ fn variables(exports: &[u8], returns: &[Return]) -> Result<BTreeMap<String, Vec<
         let Some(equals) = word.iter().position(|byte| *byte == b'=') else { continue };
         let Ok(name) = std::str::from_utf8(&word[..equals]) else { continue };
         let is_reserved = parameter::is_variable(name) || metrics::is_variable(name);
-        if is_reserved || returns.iter().any(|one| one.name == name) {
+        if is_reserved || returns.iter().any(|entry| entry.name == name) {
             if is_list {
                 let reason = "is an array of the shell; write JSON to $DAGMAR_OUTPUT, such as \
                               `echo \"names=[1, 2]\" >> \"$DAGMAR_OUTPUT\"`";
                 let location = OutputLocation::Variable(name.to_owned());
                 return Err(BadOutput { location, reason: reason.to_owned() });
             }
-            all.insert(name.to_owned(), word[equals + 1..].to_vec());
+            exported.insert(name.to_owned(), word[equals + 1..].to_vec());
         }
     }
-    Ok(all)
+    Ok(exported)
 }
 
 #[cfg(test)]
@@ -246,15 +252,15 @@ mod tests {
     use std::sync::Arc;
 
     use dagmar_common::graph::ParameterKind;
-    use dagmar_common::limits::{COMMAND_WORD_BYTES_MAX, SCRIPT_BYTES_MAX};
+    use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, SCRIPT_BYTES_MAX};
+    use dagmar_common::scope::ValueView;
     use dagmar_common::value::Value;
-    use dagmar_common::view::View;
 
     use super::*;
 
-    fn given() -> Scope {
+    fn test_parameters() -> Scope {
         let values = [("x", "1"), ("Big", "true"), ("text", "\"a b\"")];
-        let overlay = values.iter().fold(View::default(), |view, (name, value)| {
+        let overlay = values.iter().fold(ValueView::default(), |view, (name, value)| {
             view.with(&Arc::from(*name), 0, Value::infer(value))
         });
         Scope { overlay, base: None }
@@ -266,16 +272,16 @@ mod tests {
 
     #[track_caller]
     fn check(exports: &[u8], expected: &[(&str, &str)]) {
-        let changed = outputs(exports, &given(), &[], &kinds()).unwrap();
+        let changed = outputs(exports, &test_parameters(), &[], &kinds()).unwrap();
         let changed: Vec<_> =
-            changed.values().map(|one| (&*one.name, one.value.spelled())).collect();
+            changed.values().map(|entry| (&*entry.name, entry.value.raw_json())).collect();
         assert_eq!(changed, expected);
     }
 
     #[track_caller]
-    fn refused(exports: &[u8], message: &str) {
-        let bad = outputs(exports, &given(), &[], &kinds()).unwrap_err().to_string();
-        assert!(bad.starts_with(message), "{bad}");
+    fn assert_rejected(exports: &[u8], message: &str) {
+        let error = outputs(exports, &test_parameters(), &[], &kinds()).unwrap_err().to_string();
+        assert!(error.starts_with(message), "{error}");
     }
 
     #[test]
@@ -294,20 +300,22 @@ mod tests {
         let name = |name: &str| Return::json(name);
         let exports = b"export text='a b'\nexport new='{\"a\":1}'\nexport other=1\nexport unset\n";
         let returns = [name("text"), name("new"), name("unset")];
-        let found = outputs(exports, &given(), &returns, &kinds()).unwrap();
-        let found: Vec<_> =
-            found.values().map(|one| (&*one.name, one.value.spelled(), one.way)).collect();
-        use OutputWay::File;
-        assert_eq!(found, [("new", "{\"a\": 1}", File), ("text", "\"a b\"", File)]);
-        let (script, is_asked) = prepared("x=1", &returns);
-        assert!(is_asked && script.contains(r"\export text new unset;\export -p"), "{script}");
+        let actual = outputs(exports, &test_parameters(), &returns, &kinds()).unwrap();
+        let actual: Vec<_> = actual
+            .values()
+            .map(|entry| (&*entry.name, entry.value.raw_json(), entry.source))
+            .collect();
+        use OutputSource::File;
+        assert_eq!(actual, [("new", "{\"a\": 1}", File), ("text", "\"a b\"", File)]);
+        let (script, has_preamble) = with_preamble("x=1", &returns);
+        assert!(has_preamble && script.contains(r"\export text new unset;\export -p"), "{script}");
     }
 
     #[test]
-    fn an_array_of_the_shell_is_refused() {
+    fn a_shell_array_is_rejected() {
         let array = b"declare -ax v=([0]=\"1\" [1]=\"2\")\n";
-        let bad = outputs(array, &given(), &[Return::json("v")], &kinds()).unwrap_err();
-        assert!(bad.to_string().starts_with("variable v: is an array"), "{bad}");
+        let error = outputs(array, &test_parameters(), &[Return::json("v")], &kinds()).unwrap_err();
+        assert!(error.to_string().starts_with("variable v: is an array"), "{error}");
         check(array, &[]);
     }
 
@@ -321,18 +329,18 @@ mod tests {
     #[test]
     fn an_empty_file_means_that_the_exports_could_not_be_written() {
         check(UNTOUCHED.as_bytes(), &[]);
-        refused(b"", "what this script exports: could not be written");
+        assert_rejected(b"", "what this script exports: could not be written");
     }
 
     #[test]
     fn the_prefix_dagmar_wins_over_others() {
-        let all = b"export DAGMAR_PRM_x=4\nexport RUNNABLE_PRM_x=3\nexport MAGNUS_PRM_x=2\n";
-        check(all, &[("x", "4")]);
-        check(&all[22..], &[("x", "3")]);
+        let exports = b"export DAGMAR_PRM_x=4\nexport RUNNABLE_PRM_x=3\nexport MAGNUS_PRM_x=2\n";
+        check(exports, &[("x", "4")]);
+        check(&exports[22..], &[("x", "3")]);
     }
 
     #[test]
-    fn names_in_capitals_match_parameters_in_small_letters() {
+    fn uppercase_variables_match_lowercase_parameters() {
         check(
             b"export MAGNUS_PRM_ROWS=1\nexport DAGMAR_PRM_Ours=2",
             &[("Ours", "2"), ("rows", "1")],
@@ -342,27 +350,29 @@ mod tests {
 
     #[test]
     fn an_invalid_export_is_named() {
-        refused(b"export MAGNUS_PRM_x=\xff\n", "variable MAGNUS_PRM_x: is not UTF-8");
+        assert_rejected(b"export MAGNUS_PRM_x=\xff\n", "variable MAGNUS_PRM_x: is not UTF-8");
         let long = format!("export DAGMAR_PRM_{}=1\n", "y".repeat(300));
-        refused(long.as_bytes(), "variable DAGMAR_PRM_yyyy");
-        refused(b"export MAGNUS_PRM_x='1", "what this script exports: cannot be read");
+        assert_rejected(long.as_bytes(), "variable DAGMAR_PRM_yyyy");
+        assert_rejected(b"export MAGNUS_PRM_x='1", "what this script exports: cannot be read");
     }
 
     #[test]
     fn only_scripts_that_may_export_get_the_preamble() {
-        let is_asked = |script| prepared(script, &[]).1;
+        let has_preamble = |script| with_preamble(script, &[]).1;
         for script in ["/bin/true", "echo \"rows=$x\" >> \"$DAGMAR_OUTPUT\"", "python3 a.py ./b.c"]
         {
-            assert!(!is_asked(script), "{script}");
+            assert!(!has_preamble(script), "{script}");
         }
         for script in ["export MAGNUS_PRM_x=1", "cd a;. ./b", "eval \"$code\"", "set -a\n. x"] {
-            assert!(is_asked(script), "{script}");
+            assert!(has_preamble(script), "{script}");
         }
     }
 
     #[test]
     fn the_preamble_is_one_line_and_fits_in_front_of_the_longest_script() {
         assert!(!PREAMBLE.contains('\n'));
-        assert!(PREAMBLE.len() + "\ndagmar_".len() + SCRIPT_BYTES_MAX <= COMMAND_WORD_BYTES_MAX);
+        assert!(
+            PREAMBLE.len() + "\ndagmar_".len() + SCRIPT_BYTES_MAX <= COMMAND_ARGUMENT_BYTES_MAX
+        );
     }
 }

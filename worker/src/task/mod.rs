@@ -13,4 +13,4 @@ pub mod secret_cache;
 pub mod secrets;
 mod shell_words;
 pub mod variables;
-pub mod warm;
+pub mod warm_start;

@@ -9,17 +9,14 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::code;
-use dagmar_common::data;
-use dagmar_common::error::shown;
+use dagmar_common::error::sanitize;
 use dagmar_common::graph::{ParameterKinds, Return};
-use dagmar_common::lease::{OutputValue, OutputWay};
+use dagmar_common::lease::{OutputSource, OutputValue};
 use dagmar_common::limits::{EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX};
-use dagmar_common::metrics;
 use dagmar_common::output::OutputKind;
-use dagmar_common::parameter;
+use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
-use dagmar_common::view::Scope;
+use dagmar_common::{artifact, code_identity, metrics, parameter};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -35,41 +32,44 @@ const CODE: &str = "\u{1e}code ";
 /// The prefix of a line that names a file to store.
 const PUT_FILE: &str = "\u{1e}put file=";
 
-/// Reads all outputs of a task, sorted by name. `given` holds the parameters of a script whose
+/// Reads all outputs of a task, sorted by name. `parameters` are those of a script whose
 /// exports count, `returns` the variables that it declares.
 pub fn collect(
     path: &Path,
-    given: Option<&Scope>,
+    parameters: Option<&Scope>,
     returns: &[Return],
     kinds: &ParameterKinds,
 ) -> Result<Vec<OutputValue>, BadOutput> {
     let lines = read(path, OutputLocation::File, VALUES_BYTES_MAX);
-    let exports = given.map(|given| (exports::file(path), given));
+    let exports = parameters.map(|parameters| (exports::exports_path(path), parameters));
     let exported =
         exports.as_ref().map(|(path, _)| read(path, OutputLocation::Exports, EXPORTS_BYTES_MAX));
     let lines = lines?.map_or_else(|| Ok(Vec::new()), |bytes| parse(&bytes, kinds))?;
-    let (Some(exported), Some(given)) = (exported.transpose()?, given) else { return Ok(lines) };
-    let gone = || BadOutput {
+    let (Some(exported), Some(parameters)) = (exported.transpose()?, parameters) else {
+        return Ok(lines);
+    };
+    let deleted = || BadOutput {
         location: OutputLocation::Exports,
         reason: "was deleted before the script ended; keep the directory of $DAGMAR_OUTPUT".into(),
     };
-    let exported = exported.ok_or_else(gone)?;
-    let mut all = exports::outputs(&exported, given, returns, kinds)?;
+    let exported = exported.ok_or_else(deleted)?;
+    let mut merged = exports::outputs(&exported, parameters, returns, kinds)?;
     // A line of the file wins over a variable.
-    all.extend(lines.into_iter().map(|output| (output.name.to_string(), output)));
-    let all: Vec<OutputValue> = all.into_values().collect();
-    let size: usize = all.iter().map(|one| one.name.len() + one.value.spelled().len()).sum();
+    merged.extend(lines.into_iter().map(|output| (output.name.to_string(), output)));
+    let merged: Vec<OutputValue> = merged.into_values().collect();
+    let size: usize =
+        merged.iter().map(|output| output.name.len() + output.value.raw_json().len()).sum();
     if size > VALUES_BYTES_MAX {
         Err(too_large(OutputLocation::All, "hold more", VALUES_BYTES_MAX))
     } else {
-        Ok(all)
+        Ok(merged)
     }
 }
 
 /// Whether the outputs need the catalog: an outcome holds only small values, and a step may
 /// have named files while it ran.
-pub fn need_catalog(outputs: &[OutputValue]) -> bool {
-    let bytes: usize = outputs.iter().map(|output| output.value.spelled().len()).sum();
+pub fn needs_catalog(outputs: &[OutputValue]) -> bool {
+    let bytes: usize = outputs.iter().map(|output| output.value.raw_json().len()).sum();
     bytes > LARGE_VALUE_BYTES
         || outputs.iter().any(|output| OutputKind::FileRequest.matches(&output.name))
 }
@@ -80,23 +80,23 @@ fn read(
     location: OutputLocation,
     max_bytes: usize,
 ) -> Result<Option<Vec<u8>>, BadOutput> {
-    let whole = |reason: String| BadOutput { location: location.clone(), reason };
+    let error_at = |reason: String| BadOutput { location: location.clone(), reason };
     // The task may have left a link or a FIFO here: do not follow the one, nor wait for the other.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = match run_as::impersonate(|| rustix::fs::open(path, flags, Mode::empty())) {
         Ok(file) => fs::File::from(file),
         Err(Errno::NOENT) => return Ok(None),
-        Err(Errno::LOOP) => return Err(whole("is a symbolic link; write a plain file".into())),
-        Err(errno) => return Err(whole(format!("cannot be read: {errno}"))),
+        Err(Errno::LOOP) => return Err(error_at("is a symbolic link; write a plain file".into())),
+        Err(errno) => return Err(error_at(format!("cannot be read: {errno}"))),
     };
     match file.metadata() {
         Ok(metadata) if metadata.is_file() => {}
-        Ok(_) => return Err(whole("is no plain file; write lines such as `name=value`".into())),
-        Err(error) => return Err(whole(format!("cannot be read: {error}"))),
+        Ok(_) => return Err(error_at("is no plain file; write lines such as `name=value`".into())),
+        Err(error) => return Err(error_at(format!("cannot be read: {error}"))),
     }
     let mut bytes = Vec::new();
     if let Err(error) = file.take(max_bytes as u64 + 1).read_to_end(&mut bytes) {
-        return Err(whole(format!("cannot be read: {error}")));
+        return Err(error_at(format!("cannot be read: {error}")));
     }
     if bytes.len() > max_bytes {
         Err(too_large(location, "holds more", max_bytes))
@@ -106,10 +106,10 @@ fn read(
 }
 
 /// Adds a code identity to the file of a task that has ended.
-pub fn add(path: &Path, identity: &OutputValue) -> io::Result<()> {
+pub fn append_identity(path: &Path, identity: &OutputValue) -> io::Result<()> {
     let kind = OutputKind::CodeIdentity.name_in(&identity.name).unwrap_or_default();
     // The task may have left a line without an end.
-    let line = format!("\n{CODE}{kind}={}\n", identity.value.spelled());
+    let line = format!("\n{CODE}{kind}={}\n", identity.value.raw_json());
     // As above: the task may have left a link or a FIFO here.
     let flags = OFlags::APPEND | OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW;
     let file = rustix::fs::open(path, flags | OFlags::NONBLOCK, Mode::from_bits_retain(0o644))?;
@@ -117,21 +117,21 @@ pub fn add(path: &Path, identity: &OutputValue) -> io::Result<()> {
 }
 
 /// Reads the code identities of a failed task, of which nothing else counts.
-pub fn identities(path: &Path) -> Vec<OutputValue> {
-    let mut all =
+pub fn read_identities(path: &Path) -> Vec<OutputValue> {
+    let mut content =
         read(path, OutputLocation::File, VALUES_BYTES_MAX).ok().flatten().unwrap_or_default();
     let is_reserved = |line: &[u8]| line.is_empty() || line.starts_with(CODE.as_bytes());
-    let lines = all.rsplit(|byte| *byte == b'\n').take_while(|line| is_reserved(line));
-    let bytes = lines.map(|line| line.len() + 1).sum::<usize>().min(all.len());
-    let own = all.split_off(all.len() - bytes);
-    parse(&own, &ParameterKinds::default()).unwrap_or_default()
+    let lines = content.rsplit(|byte| *byte == b'\n').take_while(|line| is_reserved(line));
+    let bytes = lines.map(|line| line.len() + 1).sum::<usize>().min(content.len());
+    let trailer = content.split_off(content.len() - bytes);
+    parse(&trailer, &ParameterKinds::default()).unwrap_or_default()
 }
 
 /// Removes a task's files for outputs, even if they are directories.
 pub fn remove(path: &Path, collects_exports: bool) {
     remove_one(path);
     if collects_exports {
-        remove_one(&exports::file(path));
+        remove_one(&exports::exports_path(path));
     }
 }
 
@@ -193,13 +193,13 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             }
             continue;
         }
-        let (location, heredoc) = match (line.find('='), line.find("<<")) {
-            (Some(equals), Some(begins)) if begins < equals => (begins, true),
-            (None, Some(begins)) => (begins, true),
+        let (split_at, heredoc) = match (line.find('='), line.find("<<")) {
+            (Some(equals), Some(marker)) if marker < equals => (marker, true),
+            (None, Some(marker)) => (marker, true),
             (Some(equals), _) => (equals, false),
             (None, None) => return Err(bad("has no `=`; write `name=value`")),
         };
-        let name = line[..location].trim();
+        let name = line[..split_at].trim();
         if name.is_empty() {
             return Err(bad("has no name before its value; write `name=value`"));
         }
@@ -207,19 +207,19 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             let rule = parameter::NAME_RULE;
             return Err(bad(&format!(
                 "`{}` cannot be the name of a parameter: {rule}",
-                shown(name)
+                sanitize(name)
             )));
         }
         let value = if heredoc {
-            let text = lines.until(line[location + 2..].trim(), number)?;
-            kinds.read(name, &text)
+            let text = lines.read_heredoc(line[split_at + 2..].trim(), number)?;
+            kinds.parse(name, &text)
         } else {
-            kinds.read(name, &line[location + 1..])
+            kinds.parse(name, &line[split_at + 1..])
         };
         add(name, Precedence::Line, value);
     }
     let size: usize =
-        values.iter().map(|(name, (_, value))| name.len() + value.spelled().len()).sum();
+        values.iter().map(|(name, (_, value))| name.len() + value.raw_json().len()).sum();
     if size > VALUES_BYTES_MAX {
         return Err(too_large(
             OutputLocation::File,
@@ -235,7 +235,11 @@ fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<Outp
     let output = |(name, (precedence, value))| OutputValue {
         name: OutputKind::Parameter.key(name),
         value,
-        way: if precedence == Precedence::Set { OutputWay::Variable } else { OutputWay::File },
+        source: if precedence == Precedence::Set {
+            OutputSource::Variable
+        } else {
+            OutputSource::File
+        },
     };
     let all = others.into_iter().chain(values.into_iter().map(output));
     let sorted: BTreeMap<Arc<str>, OutputValue> =
@@ -247,10 +251,10 @@ fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<Outp
 fn parse_other(line: &str) -> Option<Option<OutputValue>> {
     let text = |json| Value::parse(json).ok().and_then(|json| json.as_text());
     if let Some(path) = line.strip_prefix(PUT_FILE) {
-        return Some(text(path).map(|path| data::file_request(&path)));
+        return Some(text(path).map(|path| artifact::file_request(&path)));
     }
     let (kind, identifier) = line.strip_prefix(CODE)?.split_once('=')?;
-    Some(text(identifier).map(|identifier| code::output(kind, &identifier)))
+    Some(text(identifier).map(|identifier| code_identity::output(kind, &identifier)))
 }
 
 /// Parses a typed line after its mark. A metric has no precedence, since it is not a parameter.
@@ -265,16 +269,16 @@ fn parse_typed<'a>(
         "return" => Some((name, Some(Precedence::Returned), value)),
         "set" => Some((name, Some(Precedence::Set), value)),
         "variable" => {
-            Some((name, Some(Precedence::Set), kinds.read_variable(name, &value.as_text()?)))
+            Some((name, Some(Precedence::Set), kinds.parse_variable(name, &value.as_text()?)))
         }
         "metric" => Some((name, None, value)),
         _ => None,
     }
 }
 
-fn too_large(location: OutputLocation, what: &str, max_bytes: usize) -> BadOutput {
+fn too_large(location: OutputLocation, subject: &str, max_bytes: usize) -> BadOutput {
     let max_bytes = max_bytes >> 20;
-    let reason = format!("{what} than {max_bytes} MiB; hand on a file of the catalog instead");
+    let reason = format!("{subject} than {max_bytes} MiB; hand on a file of the catalog instead");
     BadOutput { location, reason }
 }
 
@@ -306,8 +310,8 @@ impl<'a> Lines<'a> {
     }
 
     /// The lines before `end`, which stands alone in a line.
-    fn until(&mut self, end: &str, opened: usize) -> Result<String, BadOutput> {
-        let bad = |reason| BadOutput { location: OutputLocation::Line(opened), reason };
+    fn read_heredoc(&mut self, end: &str, start_line: usize) -> Result<String, BadOutput> {
+        let bad = |reason| BadOutput { location: OutputLocation::Line(start_line), reason };
         if end.is_empty() {
             return Err(bad("names no end after `<<`; write `name<<END`".to_owned()));
         }
@@ -334,12 +338,12 @@ mod tests {
     fn check(file: &[u8], expected: &[(&str, &str)]) {
         let outputs = parse(file, &ParameterKinds::default()).unwrap();
         let outputs: Vec<_> =
-            outputs.iter().map(|output| (&*output.name, output.value.spelled())).collect();
+            outputs.iter().map(|output| (&*output.name, output.value.raw_json())).collect();
         assert_eq!(outputs, expected);
     }
 
     #[track_caller]
-    fn refused(file: &[u8], location: OutputLocation, reason: &str) {
+    fn assert_rejected(file: &[u8], location: OutputLocation, reason: &str) {
         let bad = parse(file, &ParameterKinds::default()).unwrap_err();
         assert_eq!(bad.location, location, "{bad}");
         assert!(bad.reason.contains(reason), "{bad}");
@@ -368,17 +372,17 @@ mod tests {
     }
 
     #[test]
-    fn a_declared_type_decides() {
+    fn a_declared_type_overrides_inference() {
         use dagmar_common::graph::ParameterKind::{Integer, Text};
         let kinds = [("version".to_owned(), Text), ("n".to_owned(), Integer)];
         let kinds = kinds.into_iter().collect();
         let outputs = parse(b"version=1.10\nn=few\nsha=12e4567\nrate=1.10\n", &kinds).unwrap();
-        let values: Vec<_> = outputs.iter().map(|output| output.value.spelled()).collect();
+        let values: Vec<_> = outputs.iter().map(|output| output.value.raw_json()).collect();
         assert_eq!(values, ["\"few\"", "1.10", "\"12e4567\"", "\"1.10\""]);
     }
 
     #[test]
-    fn the_last_line_wins_whatever_ends_it() {
+    fn the_last_line_wins_with_any_line_ending() {
         check(b"a=1\r\na=2\r\n\r\nb=x\r\na=3", &[("a", "3"), ("b", "\"x\"")]);
         check(b"", &[]);
         check(b"\n\n", &[]);
@@ -386,34 +390,38 @@ mod tests {
     }
 
     #[test]
-    fn a_value_may_have_lines() {
+    fn a_heredoc_value_spans_lines() {
         check(b"a<<EOF\none\n  two=2\n\nEOF\nb=1\n", &[("a", r#""one\n  two=2\n""#), ("b", "1")]);
         check(b"a<<EOF\r\n{\r\n\"x\": 1}\r\nEOF", &[("a", "{\"x\": 1}")]);
         check(b"a<<E\nE\n", &[("a", "\"\"")]);
         check(b"a=1<<2\n", &[("a", "\"1<<2\"")]);
-        refused(b"x=1\na<<EOF\none\nEOF2\n", OutputLocation::Line(2), "no line `EOF`");
-        refused(b"a<<\none\n", OutputLocation::Line(1), "names no end");
+        assert_rejected(b"x=1\na<<EOF\none\nEOF2\n", OutputLocation::Line(2), "no line `EOF`");
+        assert_rejected(b"a<<\none\n", OutputLocation::Line(1), "names no end");
     }
 
     #[test]
     fn a_bad_line_is_named() {
-        refused(b"a=1\nno value\n", OutputLocation::Line(2), "no `=`");
-        refused(b"\n\n=1\n", OutputLocation::Line(3), "no name");
-        refused(b"  =1\n", OutputLocation::Line(1), "no name");
-        refused(b"a=1\nb=\xff\n", OutputLocation::Line(2), "not UTF-8");
+        assert_rejected(b"a=1\nno value\n", OutputLocation::Line(2), "no `=`");
+        assert_rejected(b"\n\n=1\n", OutputLocation::Line(3), "no name");
+        assert_rejected(b"  =1\n", OutputLocation::Line(1), "no name");
+        assert_rejected(b"a=1\nb=\xff\n", OutputLocation::Line(2), "not UTF-8");
         let rule = "cannot be the name of a parameter: a name has no spaces";
-        refused(b"a\x07b=1\n", OutputLocation::Line(1), &format!("`a\\u{{7}}b` {rule}"));
-        refused(b"a b=1\n", OutputLocation::Line(1), &format!("`a b` {rule}"));
-        refused(b"ok=1\r\na\0=1\r\n", OutputLocation::Line(2), &format!("`a\\u{{0}}` {rule}"));
-        refused(b"x y<<END\nEND\n", OutputLocation::Line(1), &format!("`x y` {rule}"));
+        assert_rejected(b"a\x07b=1\n", OutputLocation::Line(1), &format!("`a\\u{{7}}b` {rule}"));
+        assert_rejected(b"a b=1\n", OutputLocation::Line(1), &format!("`a b` {rule}"));
+        assert_rejected(
+            b"ok=1\r\na\0=1\r\n",
+            OutputLocation::Line(2),
+            &format!("`a\\u{{0}}` {rule}"),
+        );
+        assert_rejected(b"x y<<END\nEND\n", OutputLocation::Line(1), &format!("`x y` {rule}"));
         let long = "n".repeat(300);
         let short = "n".repeat(60);
-        refused(
+        assert_rejected(
             format!("{long}=1").as_bytes(),
             OutputLocation::Line(1),
             &format!("`{short}…` {rule}"),
         );
-        refused(b"\x7fELF\x02\x01\x00=\xd0", OutputLocation::Line(1), "not UTF-8");
+        assert_rejected(b"\x7fELF\x02\x01\x00=\xd0", OutputLocation::Line(1), "not UTF-8");
     }
 
     #[test]
@@ -421,7 +429,7 @@ mod tests {
         let text = "x".repeat(100_000);
         check(format!("a={text}\n").as_bytes(), &[("a", &format!("\"{text}\""))]);
         let many = "é".repeat(VALUES_BYTES_MAX / 5);
-        refused(format!("a={many}\n").as_bytes(), OutputLocation::File, "64 MiB");
+        assert_rejected(format!("a={many}\n").as_bytes(), OutputLocation::File, "64 MiB");
     }
 
     #[test]
@@ -431,9 +439,11 @@ mod tests {
                     \u{1e}variable c=\"[1,2]\"\n\u{1e}set d=\"7\"\n\
                     \u{1e}metric b=0.5\n";
         let outputs = parse(file.as_bytes(), &kinds.into_iter().collect()).unwrap();
-        let found: Vec<_> =
-            outputs.iter().map(|one| (&*one.name, one.value.spelled(), one.way)).collect();
-        use OutputWay::{File, Variable};
+        let found: Vec<_> = outputs
+            .iter()
+            .map(|output| (&*output.name, output.value.raw_json(), output.source))
+            .collect();
+        use OutputSource::{File, Variable};
         let metric = OutputKind::Metric.key("b");
         let expected = [
             ("a", "\"1\"", File),
@@ -445,16 +455,20 @@ mod tests {
         ];
         assert_eq!(found, expected);
         for bad in ["", "return", "return a", "return a b=1", "return a=x", "give a=1"] {
-            refused(format!("\u{1e}{bad}\n").as_bytes(), OutputLocation::Line(1), "no typed value");
+            assert_rejected(
+                format!("\u{1e}{bad}\n").as_bytes(),
+                OutputLocation::Line(1),
+                "no typed value",
+            );
         }
     }
 
-    /// Checks the outputs after `leave` has put something, or nothing, in place of the file.
+    /// Checks the outputs after `create` has put something, or nothing, in place of the file.
     #[track_caller]
-    fn check_left(leave: impl FnOnce(&Path), expected: Result<usize, &str>) {
+    fn check_output_file(create: impl FnOnce(&Path), expected: Result<usize, &str>) {
         let directory = tempfile::TempDir::new().unwrap();
         let path = directory.path().join("out");
-        leave(&path);
+        create(&path);
         match (collect(&path, None, &[], &ParameterKinds::default()), expected) {
             (Ok(outputs), Ok(count)) => assert_eq!(outputs.len(), count),
             (Err(bad), Err(reason)) => assert!(bad.reason.contains(reason), "{bad}"),
@@ -471,37 +485,42 @@ mod tests {
             let kind = rustix::fs::FileType::Fifo;
             rustix::fs::mknodat(rustix::fs::CWD, path, kind, mode, 0).unwrap();
         };
-        check_left(|_| (), Ok(0));
-        check_left(|path| fs::write(path, "a=1").unwrap(), Ok(1));
-        check_left(fifo, Err("no plain file"));
-        check_left(|path| fs::create_dir_all(path.join("a/b")).unwrap(), Err("no plain file"));
+        check_output_file(|_| (), Ok(0));
+        check_output_file(|path| fs::write(path, "a=1").unwrap(), Ok(1));
+        check_output_file(fifo, Err("no plain file"));
+        check_output_file(
+            |path| fs::create_dir_all(path.join("a/b")).unwrap(),
+            Err("no plain file"),
+        );
         let link = |path: &Path| std::os::unix::fs::symlink("/dev/zero", path).unwrap();
-        check_left(link, Err("symbolic link"));
+        check_output_file(link, Err("symbolic link"));
         let endless = |path: &Path| fs::File::create(path).unwrap().set_len(1 << 40).unwrap();
-        check_left(endless, Err("64 MiB"));
+        check_output_file(endless, Err("64 MiB"));
     }
 
     #[test]
-    fn lines_win_over_variables_and_both_have_one_bound() {
+    fn lines_override_variables_and_both_share_one_size_limit() {
         let directory = tempfile::TempDir::new().unwrap();
         let path = directory.path().join("out");
-        let leave = |lines: &str, exports: &str| {
+        let create = |lines: &str, exports: &str| {
             fs::write(&path, lines).unwrap();
-            fs::write(exports::file(&path), exports).unwrap();
+            fs::write(exports::exports_path(&path), exports).unwrap();
             let collected =
                 collect(&path, Some(&Scope::default()), &[], &ParameterKinds::default());
             remove(&path, true);
             assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
             collected
         };
-        let all = leave("x=1\nb=2\n", "export MAGNUS_PRM_x=9\nexport MAGNUS_PRM_a=3\n").unwrap();
-        let all: Vec<_> =
-            all.iter().map(|one| (&*one.name, one.value.spelled(), one.way)).collect();
-        use OutputWay::{File, Variable};
+        let all = create("x=1\nb=2\n", "export MAGNUS_PRM_x=9\nexport MAGNUS_PRM_a=3\n").unwrap();
+        let all: Vec<_> = all
+            .iter()
+            .map(|output| (&*output.name, output.value.raw_json(), output.source))
+            .collect();
+        use OutputSource::{File, Variable};
         assert_eq!(all, [("a", "3", Variable), ("b", "2", File), ("x", "1", File)]);
         let exports = format!("export DAGMAR_PRM_b={}", "x".repeat(1_000));
         let much = "x".repeat(VALUES_BYTES_MAX - 100);
-        let bad = leave(&format!("a={much}\n"), &exports).unwrap_err().to_string();
+        let bad = create(&format!("a={much}\n"), &exports).unwrap_err().to_string();
         assert!(bad.starts_with("the outputs of this step: hold more than 64 MiB; "), "{bad}");
         let refused = || {
             let collected =
@@ -510,7 +529,7 @@ mod tests {
         };
         let bad = refused();
         assert!(bad.starts_with("what this script exports: was deleted"), "{bad}");
-        fs::create_dir(exports::file(&path)).unwrap();
+        fs::create_dir(exports::exports_path(&path)).unwrap();
         let bad = refused();
         assert!(bad.starts_with("what this script exports: is no plain file"), "{bad}");
     }

@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Digest;
-use dagmar_daemon::program;
+use dagmar_daemon::subprocess;
 use dagmar_storage::hash;
 
 use crate::{regular, run_as};
@@ -36,7 +36,7 @@ type Probe = (String, Vec<PathBuf>);
 type Installed = ((i64, i64), Packages);
 
 static PROBES: Mutex<BTreeMap<PathBuf, (Instant, Option<Probe>)>> = Mutex::new(BTreeMap::new());
-static FOLDERS: Mutex<BTreeMap<PathBuf, Installed>> = Mutex::new(BTreeMap::new());
+static INSTALLED_BY_DIR: Mutex<BTreeMap<PathBuf, Installed>> = Mutex::new(BTreeMap::new());
 
 /// The version and the packages of the interpreter that `name` is in this environment.
 pub fn of_interpreter(
@@ -50,97 +50,94 @@ pub fn of_interpreter(
     let variable = |key: &str| {
         environment.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_os_str())
     };
-    let active = variable("VIRTUAL_ENV").map(|folder| Path::new(folder).join("bin"));
+    let active = variable("VIRTUAL_ENV").map(|dir| Path::new(dir).join("bin"));
     let others = variable("PATH").into_iter().flat_map(std::env::split_paths);
-    let program = active.into_iter().chain(others).map(|folder| folder.join(name));
+    let program = active.into_iter().chain(others).map(|dir| dir.join(name));
     let program = run_as::impersonate(|| program.into_iter().find(|program| program.is_file()))?;
-    let (version, folders) = probe(&program, environment)?;
+    let (version, dirs) = probe(&program, environment)?;
     let mut packages = Packages::new();
     // The first directory wins, as for an import.
-    folders
-        .iter()
-        .rev()
-        .for_each(|folder| packages.extend(run_as::impersonate(|| installed(folder))));
+    dirs.iter().rev().for_each(|dir| packages.extend(run_as::impersonate(|| installed(dir))));
     Some((version, packages))
 }
 
 fn probe(program: &Path, environment: &[(OsString, OsString)]) -> Option<Probe> {
     // The lock is not held while the interpreter runs: a slow one must not delay other steps.
-    if let Some((at, answer)) = lock(&PROBES).get(program)
+    if let Some((at, result)) = lock(&PROBES).get(program)
         && at.elapsed() < PROBE_TTL
     {
-        return answer.clone();
+        return result.clone();
     }
     // The interpreter runs whatever steps have left in their home directory.
-    let mut question = run_as::helper(program);
+    let mut command = run_as::helper_command(program);
     let directory = match run_as::current() {
         Some(_) => Path::new("/"),
         None => {
-            question.env_clear().envs(environment.iter().cloned());
+            command.env_clear().envs(environment.iter().cloned());
             Path::new(".")
         }
     };
-    let stdout = program::run(
-        question.args(["-c", PROBE_SCRIPT]).current_dir(directory),
+    let stdout = subprocess::run(
+        command.args(["-c", PROBE_SCRIPT]).current_dir(directory),
         b"",
-        program::TIMEOUT,
+        subprocess::TIMEOUT,
     )
     .ok();
     let stdout = stdout.and_then(|stdout| String::from_utf8(stdout).ok()).unwrap_or_default();
     let mut lines = stdout.lines().filter(|line| !line.is_empty());
-    let answer = lines.next().map(|version| (version.to_owned(), lines.map(Into::into).collect()));
-    lock(&PROBES).insert(program.to_owned(), (Instant::now(), answer.clone()));
-    answer
+    let result = lines.next().map(|version| (version.to_owned(), lines.map(Into::into).collect()));
+    lock(&PROBES).insert(program.to_owned(), (Instant::now(), result.clone()));
+    result
 }
 
 /// The packages in a directory, read again when something was installed there.
-fn installed(folder: &Path) -> Packages {
-    let Ok(found) = fs::metadata(folder) else { return Packages::new() };
-    let changed = (found.mtime(), found.mtime_nsec());
-    if let Some((_, packages)) = lock(&FOLDERS).get(folder).filter(|(at, _)| *at == changed) {
+fn installed(dir: &Path) -> Packages {
+    let Ok(metadata) = fs::metadata(dir) else { return Packages::new() };
+    let changed = (metadata.mtime(), metadata.mtime_nsec());
+    if let Some((_, packages)) = lock(&INSTALLED_BY_DIR).get(dir).filter(|(at, _)| *at == changed) {
         return packages.clone();
     }
-    let packages = by_content(&[folder.to_owned()]);
-    lock(&FOLDERS).insert(folder.to_owned(), (changed, packages.clone()));
+    let packages = fingerprint_by_content(&[dir.to_owned()]);
+    lock(&INSTALLED_BY_DIR).insert(dir.to_owned(), (changed, packages.clone()));
     packages
 }
 
 /// The directories of packages in a virtual environment.
-pub fn folders_of(environment: &Path) -> Vec<PathBuf> {
+pub fn site_packages_dirs(environment: &Path) -> Vec<PathBuf> {
     let libraries = entries(&environment.join("lib")).into_iter();
-    let named = ["site-packages", "dist-packages"];
-    libraries.flat_map(|python| named.map(|name| python.join(name))).collect()
+    let names = ["site-packages", "dist-packages"];
+    libraries.flat_map(|python| names.map(|name| python.join(name))).collect()
 }
 
 /// Fingerprints packages by the names, sizes and times of their files. This detects every change,
 /// but is specific to one machine.
-pub fn by_time(folders: &[PathBuf]) -> Packages {
-    packages(folders, &|path, found| {
-        let changed = (found.mtime(), found.mtime_nsec());
-        found.is_file().then(|| format!("{} {} {changed:?}\n", path.display(), found.len()))
+pub fn fingerprint_by_mtime(dirs: &[PathBuf]) -> Packages {
+    fingerprint(dirs, &|path, metadata| {
+        let changed = (metadata.mtime(), metadata.mtime_nsec());
+        metadata.is_file().then(|| format!("{} {} {changed:?}\n", path.display(), metadata.len()))
     })
 }
 
 /// Fingerprints packages by the names and sizes of their files and by the installer's record, so
 /// that identical packages match across machines.
-pub fn by_content(folders: &[PathBuf]) -> Packages {
-    packages(folders, &|path, found| {
-        let inside = folders.iter().find_map(|folder| path.strip_prefix(folder).ok())?;
-        if found.is_dir() {
+pub fn fingerprint_by_content(dirs: &[PathBuf]) -> Packages {
+    fingerprint(dirs, &|path, metadata| {
+        let inside = dirs.iter().find_map(|dir| path.strip_prefix(dir).ok())?;
+        if metadata.is_dir() {
             // The name of a metadata directory contains the version.
             return (inside.components().count() == 1).then(|| format!("{}\n", inside.display()));
         }
         let record = path.ends_with(RECORD).then(|| regular::open(path).ok()).flatten();
         let recorded = record.and_then(|file| hash(file.take(RECORD_BYTES_MAX)).ok());
         let recorded = recorded.map(|hash| hash.to_string()).unwrap_or_default();
-        Some(format!("{} {} {recorded}\n", inside.display(), found.len()))
+        Some(format!("{} {} {recorded}\n", inside.display(), metadata.len()))
     })
 }
 
-fn packages(folders: &[PathBuf], line: &dyn Fn(&Path, &Metadata) -> Option<String>) -> Packages {
+fn fingerprint(dirs: &[PathBuf], line: &dyn Fn(&Path, &Metadata) -> Option<String>) -> Packages {
     let line = |path: PathBuf| line(&path, &fs::metadata(&path).ok()?);
     let mut packages: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let all = folders.iter().flat_map(|folder| entries(folder));
+    let all = dirs.iter().flat_map(|dir| entries(dir));
     for package in all.filter(|path| !path.ends_with("__pycache__")) {
         // `six.py` and `six-1.16.dist-info` belong together.
         let name = package.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -158,8 +155,8 @@ fn packages(folders: &[PathBuf], line: &dyn Fn(&Path, &Metadata) -> Option<Strin
     hashed.collect()
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten();
+fn entries(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.path())).collect()
 }
 
@@ -180,32 +177,35 @@ mod tests {
     fn an_interpreter_in_path_reports_its_version_and_packages() {
         let directory = TempDir::new().unwrap();
         let root = fs::canonicalize(directory.path()).unwrap();
-        let folder = root.join("lib/site-packages");
+        let dir = root.join("lib/site-packages");
         let install = |version: &str| {
-            let _ = fs::remove_dir_all(&folder);
-            let info = folder.join(format!("tiny-{version}.dist-info"));
+            let _ = fs::remove_dir_all(&dir);
+            let info = dir.join(format!("tiny-{version}.dist-info"));
             fs::create_dir_all(&info).unwrap();
             fs::write(info.join(RECORD), format!("tiny.py,sha256={version},9")).unwrap();
-            fs::write(folder.join("tiny.py"), "V = 1").unwrap();
-            fs::write(folder.join("same.py"), "").unwrap();
+            fs::write(dir.join("tiny.py"), "V = 1").unwrap();
+            fs::write(dir.join("same.py"), "").unwrap();
         };
         install("1.0");
         let program = root.join("bin/python3");
         fs::create_dir(root.join("bin")).unwrap();
-        let text = format!("#!/bin/sh\necho 3.12.4\necho '{}'\n", folder.display());
+        let text = format!("#!/bin/sh\necho 3.12.4\necho '{}'\n", dir.display());
         fs::write(&program, text).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         for variable in [("PATH", root.join("bin")), ("VIRTUAL_ENV", root.clone())] {
             let environment = [(variable.0.into(), variable.1.into_os_string())];
-            let look = |name| of_interpreter(name, &environment);
+            let lookup = |name| of_interpreter(name, &environment);
             install("1.0");
-            let (version, before) = look("python3").unwrap();
+            let (version, before) = lookup("python3").unwrap();
             assert_eq!((&*version, before.len()), ("3.12.4", 2), "{before:?}");
             install("2.0");
-            let (_, after) = look("python3").unwrap();
+            let (_, after) = lookup("python3").unwrap();
             let changed = after.iter().filter(|(name, hash)| before.get(*name) != Some(*hash));
             assert_eq!(changed.map(|(name, _)| &**name).collect::<Vec<_>>(), ["tiny"]);
-            assert_eq!([look("python9"), look("bin/python3"), look("sh")], [None, None, None]);
+            assert_eq!(
+                [lookup("python9"), lookup("bin/python3"), lookup("sh")],
+                [None, None, None]
+            );
         }
     }
 }

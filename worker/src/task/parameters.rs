@@ -6,10 +6,10 @@ use std::sync::Arc;
 use dagmar_common::lease::MapNames;
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
 use dagmar_common::output::OutputKind;
-use dagmar_common::parameter::{PREFIXES, is_hidden};
+use dagmar_common::parameter::{PREFIXES, is_reserved};
+use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
-use dagmar_common::view::Scope;
-use dagmar_supervisor::packed::{Packed, can_be_name};
+use dagmar_supervisor::packed::{PackedStrings, is_valid_name};
 
 use super::exports;
 
@@ -23,9 +23,9 @@ pub fn file_text(values: &Parameters) -> String {
         if text.len() > 1 {
             text.push_str(", ");
         }
-        text.push_str(Value::text(name).spelled());
+        text.push_str(Value::text(name).raw_json());
         text.push_str(": ");
-        text.push_str(value.spelled());
+        text.push_str(value.raw_json());
     }
     text.push_str("}\n");
     text
@@ -39,15 +39,15 @@ pub fn map_scope<'a>(scope: &'a Scope, maps: &[MapNames]) -> Option<&'a Arc<Scop
 
 /// The parameters of a trial's item, and those that its steps wrote.
 pub fn of_item(scope: &Scope) -> Parameters {
-    let mut own = Parameters::new();
+    let mut values = Parameters::new();
     let mut add = |name: &Arc<str>, _, value: &Value| {
         if !OutputKind::File.matches(name) {
-            own.insert(name.clone(), value.clone());
+            values.insert(name.clone(), value.clone());
         }
     };
-    scope.base.iter().for_each(|item| item.overlay.each(&mut add));
-    scope.overlay.each(&mut add);
-    own
+    scope.base.iter().for_each(|item| item.overlay.for_each(&mut add));
+    scope.overlay.for_each(&mut add);
+    values
 }
 
 /// The lists that the maps around a trial iterate over. `scope` is that of the innermost map. If
@@ -56,11 +56,11 @@ pub fn lists(scope: &Scope, maps: &[MapNames]) -> Parameters {
     let mut lists = Parameters::new();
     let mut map = Some(scope);
     for names in maps.iter().rev() {
-        let Some(seen) = map else { break };
-        if let Some(list) = seen.get(&names.list) {
+        let Some(map_scope) = map else { break };
+        if let Some(list) = map_scope.get(&names.list) {
             lists.entry(names.list.clone()).or_insert_with(|| list.clone());
         }
-        map = seen.base.as_ref().and_then(|item| item.base.as_deref());
+        map = map_scope.base.as_ref().and_then(|item| item.base.as_deref());
     }
     lists
 }
@@ -73,18 +73,18 @@ pub fn items_text(scope: &Scope, maps: &[MapNames]) -> Option<String> {
     // The base of a frame holds its item; the scope of the map lies one level below.
     let mut frame = scope.base.as_deref();
     for name in maps.iter().rev().map(|names| &names.item) {
-        let own = frame?;
+        let item_scope = frame?;
         // Only maps have items; the names of other composites are empty.
         let is_map = !name.is_empty();
         if is_map && !items.iter().any(|(known, _)| **known == **name) {
-            items.push((name, own.overlay.get(name)?.1));
+            items.push((name, item_scope.overlay.get(name)?.1));
         }
-        frame = own.base.as_deref().and_then(|around| around.base.as_deref());
+        frame = item_scope.base.as_deref().and_then(|enclosing| enclosing.base.as_deref());
     }
     items.reverse();
     let items = items
         .iter()
-        .map(|(name, value)| format!("{}: {}", Value::text(name).spelled(), value.spelled()));
+        .map(|(name, value)| format!("{}: {}", Value::text(name).raw_json(), value.raw_json()));
     let items: Vec<String> = items.collect();
     let text = format!("{{{}}}", items.join(", "));
     (!items.is_empty() && text.len() <= ENVIRONMENT_VALUE_BYTES_MAX).then_some(text)
@@ -93,12 +93,12 @@ pub fn items_text(scope: &Scope, maps: &[MapNames]) -> Option<String> {
 /// Adds the prefixed and plain variables of parameters, sorted by name, and deducts their size from
 /// `budget`. An oversized parameter gets no variable at all, only its entry in the file, so that
 /// its forms never disagree. Returns false if the budget ran out.
-pub fn add_variables(values: &Parameters, budget: &mut usize, entries: &mut Packed) -> bool {
+pub fn add_variables(values: &Parameters, budget: &mut usize, entries: &mut PackedStrings) -> bool {
     let mut fit = true;
     for (name, value) in values {
-        let bare = is_plain_name(name).then(|| value.bare());
-        let size = size_of(name, value.spelled(), bare.as_deref());
-        if value.spelled().len() > ENVIRONMENT_VALUE_BYTES_MAX || !can_be_name(name) {
+        let bare = is_plain_name(name).then(|| value.unquoted());
+        let size = variables_size(name, value.raw_json(), bare.as_deref());
+        if value.raw_json().len() > ENVIRONMENT_VALUE_BYTES_MAX || !is_valid_name(name) {
             continue;
         }
         if size > *budget {
@@ -107,7 +107,7 @@ pub fn add_variables(values: &Parameters, budget: &mut usize, entries: &mut Pack
         }
         *budget -= size;
         for prefix in PREFIXES {
-            entries.push_entry(&format!("{prefix}{name}"), value.spelled().as_bytes());
+            entries.push_entry(&format!("{prefix}{name}"), value.raw_json().as_bytes());
         }
         if let Some(bare) = bare {
             // A text with a NUL is refused here, since no variable can hold it; the file has it.
@@ -117,21 +117,21 @@ pub fn add_variables(values: &Parameters, budget: &mut usize, entries: &mut Pack
     fit
 }
 
-fn size_of(name: &str, spelled: &str, bare: Option<&str>) -> usize {
-    let each = |prefix: &str| prefix.len() + name.len() + 2 + spelled.len();
+fn variables_size(name: &str, spelled: &str, bare: Option<&str>) -> usize {
+    let prefixed_size = |prefix: &str| prefix.len() + name.len() + 2 + spelled.len();
     let plain = bare.map_or(0, |bare| name.len() + 2 + bare.len());
-    PREFIXES.iter().map(|prefix| each(prefix)).sum::<usize>() + plain
+    PREFIXES.iter().map(|prefix| prefixed_size(prefix)).sum::<usize>() + plain
 }
 
 /// Whether a shell accepts the name as a variable, and no program depends on it.
 fn is_plain_name(name: &str) -> bool {
-    exports::is_variable_name(name) && !is_hidden(name)
+    exports::is_variable_name(name) && !is_reserved(name)
 }
 
 #[cfg(test)]
 mod tests {
     use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
-    use dagmar_common::view::View;
+    use dagmar_common::scope::ValueView;
 
     use super::*;
 
@@ -140,51 +140,51 @@ mod tests {
     }
 
     fn scope(entries: &[(&str, Value)]) -> Scope {
-        let overlay = entries.iter().fold(View::default(), |view, (name, value)| {
+        let overlay = entries.iter().fold(ValueView::default(), |view, (name, value)| {
             view.with(&Arc::from(*name), 0, value.clone())
         });
         Scope { overlay, base: None }
     }
 
-    fn variables(entries: &[(&str, Value)]) -> Packed {
-        let mut packed = Packed::new();
+    fn variables(entries: &[(&str, Value)]) -> PackedStrings {
+        let mut packed = PackedStrings::new();
         add_variables(&values(entries), &mut ENVIRONMENT_BYTES_MAX.clone(), &mut packed);
         packed
     }
 
     #[track_caller]
-    fn check(variables: &Packed, name: &str, value: Option<&str>) {
+    fn check(variables: &PackedStrings, name: &str, value: Option<&str>) {
         assert_eq!(variables.view().value_of(name), value.map(str::as_bytes), "{name}");
     }
 
     #[test]
     fn a_string_is_unquoted_only_under_its_plain_name() {
-        let given = variables(&[
+        let packed = variables(&[
             ("text", Value::text("a \"b\"\nc")),
             ("list", Value::infer("[1,true,null]")),
         ]);
         for prefix in PREFIXES {
-            check(&given, &format!("{prefix}text"), Some(r#""a \"b\"\nc""#));
-            check(&given, &format!("{prefix}list"), Some("[1, true, null]"));
+            check(&packed, &format!("{prefix}text"), Some(r#""a \"b\"\nc""#));
+            check(&packed, &format!("{prefix}list"), Some("[1, true, null]"));
         }
-        check(&given, "text", Some("a \"b\"\nc"));
-        check(&given, "list", Some("[1, true, null]"));
+        check(&packed, "text", Some("a \"b\"\nc"));
+        check(&packed, "list", Some("[1, true, null]"));
     }
 
     #[test]
     fn plain_names_never_replace_variables_of_programs() {
         let hidden = ["PATH", "HOME", "TMPDIR", "BASH_ENV", "PS4", "LD_PRELOAD", "PYTHONPATH"];
         for name in hidden.into_iter().chain(["DAGMAR_RUN", "a-b", "1a", "a b"]) {
-            let given = variables(&[(name, Value::text("x"))]);
-            check(&given, name, None);
-            check(&given, &format!("DAGMAR_PRM_{name}"), Some("\"x\""));
+            let packed = variables(&[(name, Value::text("x"))]);
+            check(&packed, name, None);
+            check(&packed, &format!("DAGMAR_PRM_{name}"), Some("\"x\""));
         }
         check(&variables(&[("path", Value::text("x"))]), "path", Some("x"));
     }
 
     #[test]
     fn map_items_have_the_form_of_magnus() {
-        fn own(name: &str, value: &str, base: Option<Scope>) -> Scope {
+        fn scope_with(name: &str, value: &str, base: Option<Scope>) -> Scope {
             let base = base.map(Arc::new);
             Scope { base, ..scope(&[(name, Value::infer(value))]) }
         }
@@ -192,20 +192,21 @@ mod tests {
             let one = |name: &&str| MapNames { list: "all".into(), item: Arc::from(*name) };
             all.iter().map(one).collect::<Vec<_>>()
         };
-        let initial = own("a", "0", None);
-        assert_eq!(items_text(&own("b", "1", Some(initial.clone())), &[]), None);
+        let initial = scope_with("a", "0", None);
+        assert_eq!(items_text(&scope_with("b", "1", Some(initial.clone())), &[]), None);
         // A value that a step wrote under the item's name is not the item.
-        let item = own("a", "{\"k\":1}", Some(own("c", "2", Some(initial))));
-        let in_one = own("a", "written", Some(item));
+        let item = scope_with("a", "{\"k\":1}", Some(scope_with("c", "2", Some(initial))));
+        let in_one = scope_with("a", "written", Some(item));
         let one = items_text(&in_one, &names(&["a"]));
         assert_eq!(one.as_deref(), Some(r#"{"a": {"k": 1}}"#));
-        let in_two = |name| own("z", "9", Some(own(name, "\"x y\"", Some(in_one.clone()))));
+        let in_two =
+            |name| scope_with("z", "9", Some(scope_with(name, "\"x y\"", Some(in_one.clone()))));
         let two = items_text(&in_two("b"), &names(&["a", "b"]));
         assert_eq!(two.as_deref(), Some(r#"{"a": {"k": 1}, "b": "x y"}"#));
         let inner = items_text(&in_two("a"), &names(&["a", "a"]));
         assert_eq!(inner.as_deref(), Some(r#"{"a": "x y"}"#));
         let large = format!("\"{}\"", "y".repeat(ENVIRONMENT_VALUE_BYTES_MAX));
-        let large = own("z", "9", Some(own("a", &large, None)));
+        let large = scope_with("z", "9", Some(scope_with("a", &large, None)));
         assert_eq!(items_text(&large, &names(&["a"])), None);
     }
 
@@ -215,12 +216,12 @@ mod tests {
         let fits = Value::text(&"x".repeat(ENVIRONMENT_VALUE_BYTES_MAX - 2));
         let nul = Value::text("a\0b");
         let all = [("large", large), ("fits", fits), ("nul", nul), ("a=b", Value::text("c"))];
-        let given = variables(&all);
-        check(&given, "large", None);
-        check(&given, "DAGMAR_PRM_large", None);
-        assert!(given.view().value_of("fits").is_some());
-        check(&given, "nul", None);
-        check(&given, "DAGMAR_PRM_nul", Some("\"a\\u0000b\""));
+        let packed = variables(&all);
+        check(&packed, "large", None);
+        check(&packed, "DAGMAR_PRM_large", None);
+        assert!(packed.view().value_of("fits").is_some());
+        check(&packed, "nul", None);
+        check(&packed, "DAGMAR_PRM_nul", Some("\"a\\u0000b\""));
         let text = file_text(&values(&all));
         let file: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(file["nul"], "a\0b");
@@ -233,15 +234,15 @@ mod tests {
         let names: Vec<String> = (10..40).map(|number| format!("p{number}")).collect();
         let value = Value::text(&"y".repeat(50 << 10));
         let all: Vec<_> = names.iter().map(|name| (name.as_str(), value.clone())).collect();
-        let given = variables(&all);
-        assert!(given.view().bytes().len() <= ENVIRONMENT_BYTES_MAX);
+        let packed = variables(&all);
+        assert!(packed.view().bytes().len() <= ENVIRONMENT_BYTES_MAX);
         for name in &names {
             let forms = PREFIXES.iter().map(|prefix| format!("{prefix}{name}"));
-            let there =
-                forms.chain([name.clone()]).filter(|form| given.view().value_of(form).is_some());
-            assert!(matches!(there.count(), 0 | 4), "{name}");
+            let present =
+                forms.chain([name.clone()]).filter(|form| packed.view().value_of(form).is_some());
+            assert!(matches!(present.count(), 0 | 4), "{name}");
         }
-        check(&given, "p39", None);
-        assert!(given.view().value_of("p10").is_some());
+        check(&packed, "p39", None);
+        assert!(packed.view().value_of("p10").is_some());
     }
 }

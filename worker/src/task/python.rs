@@ -4,14 +4,13 @@
 //! to install it.
 
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use dagmar_common::graph::{Notebook, PythonFunction, Task};
 use dagmar_common::ids::Digest;
-use dagmar_supervisor::packed::Packed;
+use dagmar_supervisor::packed::PackedStrings;
 
 use crate::run_as;
 use crate::virtual_environment::{self, ResolvedEnvironment, VIRTUAL_ENV, VirtualEnvironment};
@@ -66,7 +65,7 @@ const ALIAS_SHIM: &str = include_str!("../../../sdk/python/src/dagmar/_alias_shi
 const ALIASES: [&str; 2] = ["magnus.py", "runnable.py"];
 
 /// The worker's installation of the Python SDK.
-pub struct Python {
+pub struct PythonSdk {
     /// The directory that holds the package `dagmar`.
     library: PathBuf,
     /// The virtual environment in which the worker was started.
@@ -77,36 +76,37 @@ pub struct Python {
     in_place: PathBuf,
 }
 
-impl Python {
+impl PythonSdk {
     /// Writes the package to the worker's directory, unless it is there.
-    pub fn install(root: &Path, inherited: &[(OsString, OsString)]) -> io::Result<Python> {
+    pub fn install(root: &Path, inherited: &[(OsString, OsString)]) -> io::Result<PythonSdk> {
         let texts = PACKAGE.iter().flat_map(|(name, text)| [*name, *text]);
         let all: Vec<&str> = texts.chain([ALIAS_SHIM]).collect();
         // Versioned, because steps can outlive an upgrade of the worker.
         let version = Digest::of(all.join("\0").as_bytes()).to_string();
         let library = root.join("python").join(&version[..16]);
         if !library.exists() {
-            let unfinished = root.join("python").join("unfinished");
+            let staging = root.join("python").join("unfinished");
             for (name, text) in PACKAGE {
-                let path = unfinished.join("dagmar").join(name);
-                fs::create_dir_all(path.parent().unwrap_or(&unfinished))?;
+                let path = staging.join("dagmar").join(name);
+                fs::create_dir_all(path.parent().unwrap_or(&staging))?;
                 fs::write(path, text)?;
             }
             for name in ALIASES {
-                fs::write(unfinished.join(name), ALIAS_SHIM)?;
+                fs::write(staging.join(name), ALIAS_SHIM)?;
             }
-            fs::rename(&unfinished, &library)?;
+            fs::rename(&staging, &library)?;
         }
-        let is_it = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
-        let virtual_env = inherited.iter().find(is_it).map(|(_, path)| PathBuf::from(path));
+        let is_virtual_env = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
+        let virtual_env =
+            inherited.iter().find(is_virtual_env).map(|(_, path)| PathBuf::from(path));
         let environments = virtual_environment::cache_dir(inherited, root);
         let (library, in_place) = (fs::canonicalize(library)?, PathBuf::new());
-        Ok(Python { library, virtual_env, environments, in_place })
+        Ok(PythonSdk { library, virtual_env, environments, in_place })
     }
 
     /// Names the project that outlives its trials.
-    pub fn in_place(self, project: &Path) -> Python {
-        Python { in_place: project.to_owned(), ..self }
+    pub fn in_place(self, project: &Path) -> PythonSdk {
+        PythonSdk { in_place: project.to_owned(), ..self }
     }
 
     /// The directory that holds the package `dagmar`.
@@ -117,83 +117,84 @@ impl Python {
     /// The virtual environment of a task that runs in place. That of any other comes with its
     /// workspace.
     pub fn environment(&self, task: &Task) -> ResolvedEnvironment {
-        VirtualEnvironment::of(task, (&self.in_place, false), &self.environments)
+        VirtualEnvironment::for_task(task, (&self.in_place, false), &self.environments)
     }
 
     /// The command line for a function of the project in `directory`, and its interpreter. None if
     /// a word holds a NUL.
-    pub fn words(
+    pub fn function_argv(
         &self,
         function: &PythonFunction,
         task: &Task,
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
-    ) -> Option<(Packed, String)> {
-        let mode = if function.reduces { "reducer" } else { "function" };
+    ) -> Option<(PackedStrings, String)> {
+        let mode = if function.is_reducer { "reducer" } else { "function" };
         let interpreter =
             self.interpreter(function.interpreter.as_deref(), task, directory, environment);
-        let words = [&function.path, &function.import_as.join(",")];
-        self.pack(&interpreter, mode, &words, task)
+        let argv = [&function.path, &function.import_as.join(",")];
+        self.pack(&interpreter, mode, &argv, task)
     }
 
     /// The same for a notebook.
-    pub fn notebook_words(
+    pub fn notebook_argv(
         &self,
         notebook: &Notebook,
         task: &Task,
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
-    ) -> Option<(Packed, String)> {
+    ) -> Option<(PackedStrings, String)> {
         let Notebook { path, output_path, output_tag, interpreter, import_as } = notebook;
         let interpreter = self.interpreter(interpreter.as_deref(), task, directory, environment);
-        let words = [path, &import_as.join(","), output_path, output_tag];
-        self.pack(&interpreter, "notebook", &words, task)
+        let argv = [path, &import_as.join(","), output_path, output_tag];
+        self.pack(&interpreter, "notebook", &argv, task)
     }
 
     fn pack(
         &self,
         interpreter: &Path,
         mode: &str,
-        own: &[&String],
+        arguments: &[&String],
         task: &Task,
-    ) -> Option<(Packed, String)> {
-        let mut words = Packed::new();
+    ) -> Option<(PackedStrings, String)> {
+        let mut argv = PackedStrings::new();
         let program = self.library.join("dagmar/_main.py");
-        let mut is_valid = words.push(interpreter.as_os_str().as_bytes())
-            && words.push(program.as_os_str().as_bytes())
-            && words.push(mode.as_bytes())
-            && own.iter().all(|word| words.push(word.as_bytes()));
-        for one in &task.returns {
-            is_valid &= words.push(format!("{}={}", one.name, one.kind.word()).as_bytes());
+        let mut is_valid = argv.push(interpreter.as_os_str().as_bytes())
+            && argv.push(program.as_os_str().as_bytes())
+            && argv.push(mode.as_bytes())
+            && arguments.iter().all(|word| argv.push(word.as_bytes()));
+        for declared in &task.returns {
+            is_valid &=
+                argv.push(format!("{}={}", declared.name, declared.kind.as_str()).as_bytes());
         }
-        is_valid.then(|| (words, interpreter.display().to_string()))
+        is_valid.then(|| (argv, interpreter.display().to_string()))
     }
 
-    /// The interpreter of a task; the step, the file or the worker has `chosen` it.
+    /// The interpreter of a task; `configured` comes from the step, the file or the worker.
     pub(super) fn interpreter(
         &self,
-        chosen: Option<&str>,
+        configured: Option<&str>,
         task: &Task,
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
     ) -> PathBuf {
-        if let Some(chosen) = chosen {
-            let path = directory.join(chosen);
+        if let Some(configured) = configured {
+            let path = directory.join(configured);
             return match in_virtual_env(&path) {
                 Some(python) => python,
-                None if chosen.contains('/') => path,
+                None if configured.contains('/') => path,
                 // A name such as `python3.12`, to be found in PATH.
-                None => chosen.into(),
+                None => configured.into(),
             };
         }
-        if task.surroundings.container.is_some() {
+        if task.environment.container.is_some() {
             return "python3".into();
         }
         if let Some(environment) = environment {
             return environment.interpreter();
         }
-        let own = task.surroundings.env.iter().find(|(name, _)| name == VIRTUAL_ENV);
-        let active = own.map(|(_, path)| directory.join(path)).or(self.virtual_env.clone());
+        let declared = task.environment.env.iter().find(|(name, _)| name == VIRTUAL_ENV);
+        let active = declared.map(|(_, path)| directory.join(path)).or(self.virtual_env.clone());
         active.and_then(|path| in_virtual_env(&path)).unwrap_or_else(|| "python3".into())
     }
 }
@@ -210,23 +211,23 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(python: &Python, chosen: Option<&str>, env: &[(&str, &str)], expected: &Path) {
+    fn check(python: &PythonSdk, configured: Option<&str>, env: &[(&str, &str)], expected: &Path) {
         let mut task = Task::default();
         let env = env.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-        task.surroundings.env = env.collect();
+        task.environment.env = env.collect();
         let project = python.library.join("project");
-        assert_eq!(python.interpreter(chosen, &task, &project, None), expected);
+        assert_eq!(python.interpreter(configured, &task, &project, None), expected);
     }
 
     #[test]
     fn the_step_then_the_environment_chooses_the_interpreter() {
         let directory = TempDir::new().unwrap();
         let root = fs::canonicalize(directory.path()).unwrap();
-        for place in ["project/.venv", "active"] {
-            fs::create_dir_all(root.join(place).join("bin")).unwrap();
-            fs::write(root.join(place).join("bin/python3"), "").unwrap();
+        for dir in ["project/.venv", "active"] {
+            fs::create_dir_all(root.join(dir).join("bin")).unwrap();
+            fs::write(root.join(dir).join("bin/python3"), "").unwrap();
         }
-        let python = |virtual_env: Option<&str>| Python {
+        let python = |virtual_env: Option<&str>| PythonSdk {
             in_place: PathBuf::new(),
             library: root.clone(),
             virtual_env: virtual_env.map(|name| root.join(name)),
@@ -245,17 +246,17 @@ mod tests {
     }
 
     #[test]
-    fn the_package_is_written_once_and_whole() {
+    fn the_package_is_installed_once_and_completely() {
         let directory = TempDir::new().unwrap();
-        let python = Python::install(directory.path(), &[]).unwrap();
+        let python = PythonSdk::install(directory.path(), &[]).unwrap();
         for (name, text) in PACKAGE {
             assert_eq!(fs::read_to_string(python.library.join("dagmar").join(name)).unwrap(), text);
         }
         let main = python.library.join("dagmar/_main.py");
         fs::write(&main, "changed").unwrap();
-        let again = Python::install(directory.path(), &[]).unwrap();
+        let reinstalled = PythonSdk::install(directory.path(), &[]).unwrap();
         assert_eq!(
-            (again.library, fs::read_to_string(&main).unwrap()),
+            (reinstalled.library, fs::read_to_string(&main).unwrap()),
             (python.library, "changed".into())
         );
     }

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_common::data::{DataFile, Pattern, is_object};
+use dagmar_common::artifact::{ArtifactFile, PathPattern, is_object};
 use dagmar_common::graph::{SecretSource, Task};
 use dagmar_common::ids::{Digest, RunNo};
-use dagmar_common::lease::Start;
+use dagmar_common::lease::StartTrial;
 use dagmar_integrations::secrets::{self, SecretLookup};
 
 use crate::run_as;
@@ -39,39 +39,39 @@ enum SecretCacheKey {
 
 impl SecretCaches {
     /// The cache that is valid for this trial.
-    pub fn of(&self, start: &Start) -> Arc<SecretCache> {
-        if !start.task.secrets.all().any(|(source, _)| source.is_asked()) {
+    pub fn for_trial(&self, start: &StartTrial) -> Arc<SecretCache> {
+        if !start.task.secrets.all().any(|(source, _)| source.is_external()) {
             return Arc::default();
         }
         let key = SecretCacheKey::of(start);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() >= CACHES_MAX
-            && !all.contains_key(&key)
-            && let Some(oldest) = all.values().map(|(used, _)| *used).min()
+        let mut caches = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if caches.len() >= CACHES_MAX
+            && !caches.contains_key(&key)
+            && let Some(oldest) = caches.values().map(|(last_used, _)| *last_used).min()
         {
-            all.retain(|_, (used, _)| *used > oldest);
+            caches.retain(|_, (last_used, _)| *last_used > oldest);
         }
-        let (used, secret_cache) =
-            all.entry(key).or_insert_with(|| (Instant::now(), Arc::default()));
-        *used = Instant::now();
+        let (last_used, secret_cache) =
+            caches.entry(key).or_insert_with(|| (Instant::now(), Arc::default()));
+        *last_used = Instant::now();
         secret_cache.clone()
     }
 }
 
 impl SecretCacheKey {
-    fn of(start: &Start) -> SecretCacheKey {
+    fn of(start: &StartTrial) -> SecretCacheKey {
         // Checkpoints differ from run to run.
-        let Some(code) = start.code.filter(|_| start.task.keep.is_empty()) else {
+        let Some(code) = start.code_snapshot.filter(|_| start.task.keep.is_empty()) else {
             return SecretCacheKey::Run(start.name.run);
         };
-        let patterns = start.task.catalog.get.iter().filter_map(|text| Pattern::new(text).ok());
-        let patterns: Vec<Pattern> = patterns.collect();
-        let is_placed = |file: &DataFile| {
+        let patterns = start.task.catalog.get.iter().filter_map(|text| PathPattern::new(text).ok());
+        let patterns: Vec<PathPattern> = patterns.collect();
+        let is_input = |file: &ArtifactFile| {
             !is_object(&file.path) && patterns.iter().any(|pattern| pattern.matches(&file.path))
         };
-        let folder = start.task.surroundings.working_dir.as_deref().unwrap_or_default();
-        let artifacts = start.scope.files().into_values().filter(is_placed);
-        let artifacts = artifacts.map(|file| (format!("{folder}/{}", file.path), file.blob));
+        let working_dir = start.task.environment.working_dir.as_deref().unwrap_or_default();
+        let artifacts = start.scope.files().into_values().filter(is_input);
+        let artifacts = artifacts.map(|file| (format!("{working_dir}/{}", file.path), file.blob));
         SecretCacheKey::Workspace { code, artifacts: artifacts.collect() }
     }
 }
@@ -79,13 +79,13 @@ impl SecretCacheKey {
 /// The cached secrets of all sources for one project.
 #[derive(Debug, Default)]
 pub struct SecretCache {
-    known: Mutex<HashMap<SecretSource, HashMap<String, CachedSecret>>>,
+    by_source: Mutex<HashMap<SecretSource, HashMap<String, CachedSecret>>>,
 }
 
 #[derive(Debug)]
 struct CachedSecret {
-    found: SecretLookup,
-    at: Instant,
+    lookup: SecretLookup,
+    fetched_at: Instant,
 }
 
 impl SecretCache {
@@ -99,34 +99,36 @@ impl SecretCache {
         // A submitter chose the program, so it never gets the daemon's own variables, not even on
         // a worker without a task user.
         let command = |program: &str| {
-            let mut command = run_as::helper(program);
+            let mut command = run_as::helper_command(program);
             command.env_clear().envs(variables.iter().cloned()).current_dir(directory);
             command
         };
         for (source, names) in self.to_fetch(task) {
-            let Some(found) = secrets::fetch(source, &names, command) else { continue };
-            let at = Instant::now();
+            let Some(lookup) = secrets::fetch(source, &names, command) else { continue };
+            let fetched_at = Instant::now();
             let names = names.into_iter().map(str::to_owned);
-            let cached = names.zip(found).map(|(name, found)| (name, CachedSecret { found, at }));
+            let cached =
+                names.zip(lookup).map(|(name, lookup)| (name, CachedSecret { lookup, fetched_at }));
             self.lock().entry(source.clone()).or_default().extend(cached);
         }
     }
 
     /// The cached lookup of a secret; None if it was never fetched.
     pub fn find(&self, source: &SecretSource, name: &str) -> Option<SecretLookup> {
-        Some(self.lock().get(source)?.get(name)?.found.clone())
+        Some(self.lock().get(source)?.get(name)?.lookup.clone())
     }
 
     /// The names to fetch from each source. A missing secret is fetched every time, unless it is
     /// only needed for masking.
     fn to_fetch<'a>(&self, task: &'a Task) -> BTreeMap<&'a SecretSource, Vec<&'a str>> {
-        let (known, own) = (self.lock(), &task.secrets.names);
+        let (cached_secrets, required) = (self.lock(), &task.secrets.names);
         let mut to_fetch: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-        for (source, name) in task.secrets.all().filter(|(source, _)| source.is_asked()) {
-            let may_miss = *source != task.secrets.source || !own.contains(name);
-            let cached = known.get(source).and_then(|known| known.get(name));
+        for (source, name) in task.secrets.all().filter(|(source, _)| source.is_external()) {
+            let is_optional = *source != task.secrets.source || !required.contains(name);
+            let cached =
+                cached_secrets.get(source).and_then(|cached_secrets| cached_secrets.get(name));
             let is_fresh = cached.is_some_and(|cached| {
-                cached.at.elapsed() < TTL && (may_miss || cached.found.is_ok())
+                cached.fetched_at.elapsed() < TTL && (is_optional || cached.lookup.is_ok())
             });
             if !is_fresh {
                 to_fetch.entry(source).or_default().push(name);
@@ -137,7 +139,7 @@ impl SecretCache {
 
     fn lock(&self) -> MutexGuard<'_, HashMap<SecretSource, HashMap<String, CachedSecret>>> {
         // A panic cannot leave the state partially updated.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_source.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -165,14 +167,14 @@ mod tests {
         assert!(secret_cache.needs_fetch(&task) && secret_cache.find(&source, "TOKEN").is_none());
         secret_cache.fetch_missing(&task, directory.path(), &[]);
         match (secret_cache.find(&source, "TOKEN").unwrap(), expected) {
-            (Ok(found), Ok(expected)) => assert_eq!(found, expected.as_bytes()),
-            (Err(found), Err(expected)) => assert!(found.contains(expected), "{found}"),
-            (found, _) => panic!("{found:?}"),
+            (Ok(actual), Ok(expected)) => assert_eq!(actual, expected.as_bytes()),
+            (Err(actual), Err(expected)) => assert!(actual.contains(expected), "{actual}"),
+            (actual, _) => panic!("{actual:?}"),
         }
         assert_eq!(
             secret_cache.needs_fetch(&task),
             expected.is_err(),
-            "only a missing secret is asked again"
+            "only a missing secret is fetched again"
         );
     }
 

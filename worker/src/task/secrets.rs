@@ -5,15 +5,15 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::data;
+use dagmar_common::artifact;
 use dagmar_common::graph::{SecretLocation, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
-use dagmar_common::output::{Output, OutputKind};
+use dagmar_common::output::{OutputId, OutputKind};
 use dagmar_common::value::Value;
-use dagmar_daemon::program::OUTPUT_BYTES_MAX;
-use dagmar_integrations::secrets::without_line_end;
+use dagmar_daemon::subprocess::OUTPUT_BYTES_MAX;
+use dagmar_integrations::secrets::trim_line_end;
 use dagmar_supervisor::masks::{MASK, Masks};
-use dagmar_supervisor::packed::Packed;
+use dagmar_supervisor::packed::PackedStrings;
 use serde_json::Value as Json;
 
 use super::dotenv;
@@ -21,16 +21,16 @@ use super::secret_cache::SecretCache;
 use crate::{regular, run_as};
 
 /// The directory of secrets that systemd gives to a service.
-pub const SYSTEMD_FOLDER: &str = "CREDENTIALS_DIRECTORY";
+pub const SYSTEMD_CREDENTIALS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 /// The directory of secrets in containers.
-const USUAL_FOLDER: &str = "/run/secrets";
+const DEFAULT_SECRETS_DIR: &str = "/run/secrets";
 /// How many files of such a directory a worker advertises.
 const FILES_MAX: usize = 1_000;
 
 /// Shorter texts in a secret that is a JSON object are not masked: they can be ordinary words.
-const PART_MIN: usize = 8;
+const JSON_STRING_LENGTH_MIN: usize = 8;
 /// The same for texts of letters alone, such as `production`.
-const WORD_MAX: usize = 16;
+const JSON_WORD_LENGTH_MIN: usize = 16;
 
 /// The secrets that a task receives, and those that are masked in its output.
 #[derive(Default)]
@@ -38,18 +38,18 @@ pub struct TaskSecrets {
     /// Variables for the environment of the task.
     pub variables: Vec<(String, Vec<u8>)>,
     /// All values, to be masked.
-    pub values: Packed,
+    pub values: PackedStrings,
 }
 
 impl TaskSecrets {
-    /// Adds the values with which a process began: its secrets may have been replaced since.
-    pub fn add_given(&mut self, task: &Task, pid: u32) {
+    /// Adds the values with which a process started: its secrets may have been replaced since.
+    pub fn add_from_process(&mut self, task: &Task, pid: u32) {
         // The process may have ended meanwhile.
         let environment =
             run_as::impersonate(|| fs::read(format!("/proc/{pid}/environ"))).unwrap_or_default();
         for entry in environment.split(|byte| *byte == 0) {
-            let given = |name: &String| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=");
-            task.secrets.given().filter_map(given).for_each(|value| {
+            let value_of = |name: &String| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=");
+            task.secrets.exposed().filter_map(value_of).for_each(|value| {
                 self.mask(value);
             });
         }
@@ -58,7 +58,7 @@ impl TaskSecrets {
     /// Adds a value to be masked, and what programs read out of it. False if it holds a NUL.
     fn mask(&mut self, value: &[u8]) -> bool {
         if value.trim_ascii_start().starts_with(b"{") {
-            let parts = serde_json::from_slice(value).map(|json| texts_in(&json));
+            let parts = serde_json::from_slice(value).map(|json| strings_in(&json));
             for part in parts.unwrap_or_default() {
                 self.values.push(part.as_bytes());
             }
@@ -74,17 +74,18 @@ impl TaskSecrets {
 /// The labels of a worker whose owner gave it these variables: one for each of them, and for each
 /// file in its directory of secrets.
 pub fn labels(variables: &[(OsString, OsString)]) -> Vec<(String, String)> {
-    let files = fs::read_dir(folder_of_owner(variables)).into_iter().flatten().flatten();
+    let files = fs::read_dir(host_secrets_dir(variables)).into_iter().flatten().flatten();
     let files = files.filter(|file| file.path().is_file()).take(FILES_MAX);
     let files = files.map(|file| (SecretLocation::File, file.file_name()));
-    let variables = variables.iter().filter(|(name, _)| name != SYSTEMD_FOLDER);
+    let variables = variables.iter().filter(|(name, _)| name != SYSTEMD_CREDENTIALS_VARIABLE);
     let variables = variables.map(|(name, _)| (SecretLocation::Variable, name.clone()));
-    variables.chain(files).filter_map(|(place, name)| place.label(name.to_str()?)).collect()
+    variables.chain(files).filter_map(|(location, name)| location.label(name.to_str()?)).collect()
 }
 
 /// The directory in which the owner of this machine keeps a file for each secret.
-fn folder_of_owner(variables: &[(OsString, OsString)]) -> PathBuf {
-    variable(variables, SYSTEMD_FOLDER).map_or(USUAL_FOLDER.into(), PathBuf::from)
+fn host_secrets_dir(variables: &[(OsString, OsString)]) -> PathBuf {
+    variable(variables, SYSTEMD_CREDENTIALS_VARIABLE)
+        .map_or(DEFAULT_SECRETS_DIR.into(), PathBuf::from)
 }
 
 /// Looks up the secrets of a task. Their files are in its copy of the project, or else in the
@@ -95,45 +96,45 @@ pub fn look_up(
     secret_cache: &SecretCache,
     roots: [&Path; 2],
 ) -> Result<TaskSecrets, String> {
-    let (secrets, mut known) = (&task.secrets, TaskSecrets::default());
+    let (secrets, mut resolved) = (&task.secrets, TaskSecrets::default());
     if secrets.is_empty() {
-        return Ok(known);
+        return Ok(resolved);
     }
-    let source = Source::open(&secrets.source, environment, secret_cache, roots);
+    let source = OpenSource::open(&secrets.source, environment, secret_cache, roots);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
-            return Err(format!("its secret `{name}` is missing: {}", source.where_missing(name)));
+            return Err(format!("its secret `{name}` is missing: {}", source.missing_reason(name)));
         };
-        if !known.mask(&value) {
+        if !resolved.mask(&value) {
             return Err(format!("its secret `{name}` holds a NUL character"));
         }
-        known.variables.push((name.clone(), value));
+        resolved.variables.push((name.clone(), value));
     }
-    for name in &secrets.asked {
-        let value = source.find(name).filter(|value| known.mask(value));
-        known.variables.extend(value.map(|value| (name.clone(), value)));
+    for name in &secrets.on_demand {
+        let value = source.find(name).filter(|value| resolved.mask(value));
+        resolved.variables.extend(value.map(|value| (name.clone(), value)));
     }
-    let own = secrets.masked.iter().filter_map(|name| source.find(name));
-    let others = secrets.others.iter().flat_map(|(other, names)| {
-        let source = Source::open(other, environment, secret_cache, roots);
+    let masked = secrets.masked.iter().filter_map(|name| source.find(name));
+    let others = secrets.other_sources.iter().flat_map(|(other, names)| {
+        let source = OpenSource::open(other, environment, secret_cache, roots);
         names.iter().filter_map(move |name| source.find(name))
     });
-    own.chain(others).for_each(|value| {
-        known.mask(&value);
+    masked.chain(others).for_each(|value| {
+        resolved.mask(&value);
     });
-    Ok(known)
+    Ok(resolved)
 }
 
 /// The texts in a secret that is a JSON object, ordinary words aside.
-fn texts_in(json: &Json) -> Vec<String> {
+fn strings_in(json: &Json) -> Vec<String> {
     match json {
         Json::String(text) => {
             let is_word = text.bytes().all(|byte| byte.is_ascii_alphabetic());
-            let least = if is_word { WORD_MAX } else { PART_MIN };
-            (text.len() >= least).then(|| text.clone()).into_iter().collect()
+            let min_length = if is_word { JSON_WORD_LENGTH_MIN } else { JSON_STRING_LENGTH_MIN };
+            (text.len() >= min_length).then(|| text.clone()).into_iter().collect()
         }
-        Json::Array(list) => list.iter().flat_map(texts_in).collect(),
-        Json::Object(fields) => fields.values().flat_map(texts_in).collect(),
+        Json::Array(list) => list.iter().flat_map(strings_in).collect(),
+        Json::Object(fields) => fields.values().flat_map(strings_in).collect(),
         _ => Vec::new(),
     }
 }
@@ -143,22 +144,22 @@ fn texts_in(json: &Json) -> Vec<String> {
 pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
     let mut warnings = String::new();
     for output in outputs {
-        let before = output.clone();
+        let original = output.clone();
         mask_value(masks, output);
-        let Output { kind, name } = Output::from_key(&before.name);
+        let OutputId { kind, name } = OutputId::from_key(&original.name);
         // The path of a file that is yet to be stored must stay intact.
         if kind != OutputKind::FileRequest {
-            let mut masked = masks.text(name);
+            let mut masked = masks.mask_str(name);
             // A secret with `=` that was written as a line is split into a name and a value.
-            let line = masks.text(&format!("{name}={}", before.value.bare()));
+            let line = masks.mask_str(&format!("{name}={}", original.value.unquoted()));
             if !line.starts_with(&format!("{masked}=")) {
                 masked = String::from_utf8_lossy(MASK).into_owned();
                 output.value = Value::text(&masked);
             }
             output.name = kind.key(&masked);
         }
-        if *output != before && !kind.is_log_only() {
-            let name = Output::from_key(&output.name).name;
+        if *output != original && !kind.is_log_only() {
+            let name = OutputId::from_key(&output.name).name;
             warnings +=
                 &format!("dagmar: `{name}` holds a secret; later steps get *** in its place\n");
         }
@@ -167,22 +168,22 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
 }
 
 pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
-    let masked = masks.text(output.value.spelled());
-    if masked != output.value.spelled() {
+    let masked = masks.mask_str(output.value.raw_json());
+    if masked != output.value.raw_json() {
         // A number that is a secret is no number any more.
         output.value = Value::parse(&masked).unwrap_or_else(|_| Value::text(&masked));
     }
 }
 
-pub fn mask_path(masks: &Masks, file: &mut data::DataFile) {
-    let masked = masks.text(&file.path);
+pub fn mask_path(masks: &Masks, file: &mut artifact::ArtifactFile) {
+    let masked = masks.mask_str(&file.path);
     if masked != *file.path {
         tracing::warn!("the name of a file holds a secret; later steps get the file as `{masked}`");
         file.path = masked.into();
     }
 }
 
-enum Source<'a> {
+enum OpenSource<'a> {
     Environment {
         variables: &'a [(OsString, OsString)],
         prefix: &'a str,
@@ -191,38 +192,38 @@ enum Source<'a> {
     /// A file as the pipeline names it, and its values if it could be read.
     Dotenv(&'a str, Option<dotenv::Values>),
     /// A directory with a file for each secret. The owner of this machine has filled it.
-    Files(PathBuf),
+    HostFiles(PathBuf),
     /// Such a directory that the pipeline names.
     NamedFiles(PathBuf),
     /// A command or service, whose secrets were fetched earlier.
-    Asked(&'a SecretCache, &'a SecretSource),
+    Fetched(&'a SecretCache, &'a SecretSource),
 }
 
-impl<'a> Source<'a> {
+impl<'a> OpenSource<'a> {
     fn open(
         source: &'a SecretSource,
         variables: &'a [(OsString, OsString)],
         secret_cache: &'a SecretCache,
         [copy, project]: [&Path; 2],
-    ) -> Source<'a> {
+    ) -> OpenSource<'a> {
         let is_in_copy = |name: &str| run_as::impersonate(|| copy.join(name).exists());
         let path = |name: &str| if is_in_copy(name) { copy } else { project }.join(name);
         match source {
             SecretSource::Environment { prefix, suffix } => {
-                Source::Environment { variables, prefix, suffix }
+                OpenSource::Environment { variables, prefix, suffix }
             }
             SecretSource::Dotenv { file } => {
                 let text = regular::read(&path(file), OUTPUT_BYTES_MAX).ok();
                 let text = text.and_then(|text| String::from_utf8(text).ok());
-                let outside = |name: &str| Some(variable(variables, name)?.to_str()?.to_owned());
-                Source::Dotenv(file, text.map(|text| dotenv::read(&text, &outside)))
+                let lookup_env = |name: &str| Some(variable(variables, name)?.to_str()?.to_owned());
+                OpenSource::Dotenv(file, text.map(|text| dotenv::parse(&text, &lookup_env)))
             }
-            SecretSource::Files { folder } if folder.is_empty() => {
-                Source::Files(folder_of_owner(variables))
+            SecretSource::Files { folder: dir } if dir.is_empty() => {
+                OpenSource::HostFiles(host_secrets_dir(variables))
             }
-            SecretSource::Files { folder } => Source::NamedFiles(path(folder)),
+            SecretSource::Files { folder: dir } => OpenSource::NamedFiles(path(dir)),
             SecretSource::Command { .. } | SecretSource::Plugin(_) | SecretSource::Aws { .. } => {
-                Source::Asked(secret_cache, source)
+                OpenSource::Fetched(secret_cache, source)
             }
         }
     }
@@ -230,50 +231,50 @@ impl<'a> Source<'a> {
     fn find(&self, name: &str) -> Option<Vec<u8>> {
         // A path would lead out of the directory of secrets.
         let is_path = name.contains('/') || name.starts_with('.');
-        if is_path && matches!(self, Source::Files(_) | Source::NamedFiles(..)) {
+        if is_path && matches!(self, OpenSource::HostFiles(_) | OpenSource::NamedFiles(..)) {
             return None;
         }
         match self {
-            Source::Environment { variables, prefix, suffix } => {
+            OpenSource::Environment { variables, prefix, suffix } => {
                 let value = variable(variables, &format!("{prefix}{name}{suffix}"))?;
                 Some(value.as_bytes().to_vec())
             }
-            Source::Dotenv(_, values) => {
+            OpenSource::Dotenv(_, values) => {
                 values.as_ref()?.get(name)?.clone().ok().map(String::into_bytes)
             }
-            Source::Files(folder) => {
+            OpenSource::HostFiles(dir) => {
                 // The operator has chosen this directory, so it is read with the daemon's
                 // privileges.
-                let file = dagmar_storage::regular::open(&folder.join(name)).ok()?;
-                dagmar_storage::regular::read(file, OUTPUT_BYTES_MAX).ok().map(without_line_end)
+                let file = dagmar_storage::regular::open(&dir.join(name)).ok()?;
+                dagmar_storage::regular::read(file, OUTPUT_BYTES_MAX).ok().map(trim_line_end)
             }
-            Source::NamedFiles(folder) => {
-                regular::read(&folder.join(name), OUTPUT_BYTES_MAX).ok().map(without_line_end)
+            OpenSource::NamedFiles(dir) => {
+                regular::read(&dir.join(name), OUTPUT_BYTES_MAX).ok().map(trim_line_end)
             }
-            Source::Asked(secret_cache, source) => secret_cache.find(source, name)?.ok(),
+            OpenSource::Fetched(secret_cache, source) => secret_cache.find(source, name)?.ok(),
         }
     }
 
-    fn where_missing(&self, name: &str) -> String {
+    fn missing_reason(&self, name: &str) -> String {
         match self {
-            Source::Environment { prefix, suffix, .. } => {
+            OpenSource::Environment { prefix, suffix, .. } => {
                 let variable = format!("{prefix}{name}{suffix}");
                 format!(
                     "set `{variable}` in the environment of this command; on a cluster, set it in \
                      that of the worker and start it with `--secret {variable}`"
                 )
             }
-            Source::Dotenv(path, None) => no_file(path),
-            Source::Dotenv(path, Some(values)) => match values.get(name) {
+            OpenSource::Dotenv(path, None) => missing_file_reason(path),
+            OpenSource::Dotenv(path, Some(values)) => match values.get(name) {
                 Some(Err(error)) => format!("the value in `{path}` {error}"),
                 _ => format!("`{path}` has no line `{name}=…`"),
             },
-            Source::Files(folder) => format!("there is no file {}", folder.join(name).display()),
-            Source::NamedFiles(folder) => {
-                format!("there is no file {} that steps can read", folder.join(name).display())
+            OpenSource::HostFiles(dir) => format!("there is no file {}", dir.join(name).display()),
+            OpenSource::NamedFiles(dir) => {
+                format!("there is no file {} that steps can read", dir.join(name).display())
             }
-            Source::Asked(secret_cache, source) => match secret_cache.find(source, name) {
-                Some(Err(why)) => why,
+            OpenSource::Fetched(secret_cache, source) => match secret_cache.find(source, name) {
+                Some(Err(reason)) => reason,
                 _ => "its source was not asked".to_owned(),
             },
         }
@@ -282,7 +283,7 @@ impl<'a> Source<'a> {
 
 /// The reason why a file with secrets is missing. Workers have copies of the project, in which
 /// such a file is not.
-fn no_file(path: &str) -> String {
+fn missing_file_reason(path: &str) -> String {
     if Path::new(path).is_absolute() {
         return format!("`{path}` cannot be read; on a cluster, each worker needs this file");
     }
@@ -300,7 +301,7 @@ fn variable<'a>(variables: &'a [(OsString, OsString)], name: &str) -> Option<&'a
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::lease::OutputWay;
+    use dagmar_common::lease::OutputSource;
     use tempfile::TempDir;
 
     use super::*;
@@ -324,13 +325,13 @@ mod tests {
             look_up(&task, &environment, &SecretCache::default(), [directory.path(); 2]),
             expected,
         ) {
-            (Ok(known), Ok(expected)) => {
+            (Ok(resolved), Ok(expected)) => {
                 let values =
-                    known.variables.iter().map(|(_, value)| String::from_utf8_lossy(value));
+                    resolved.variables.iter().map(|(_, value)| String::from_utf8_lossy(value));
                 assert_eq!(values.collect::<Vec<_>>(), expected);
             }
             (Err(found), Err(expected)) => assert!(found.contains(expected), "{found}"),
-            (found, _) => panic!("{:?}", found.map(|known| known.variables)),
+            (found, _) => panic!("{:?}", found.map(|resolved| resolved.variables)),
         }
     }
 
@@ -355,12 +356,12 @@ mod tests {
 
     #[test]
     fn outputs_hold_no_secret() {
-        let masks = Masks::of([&b"12345678"[..], b"pass\"word"].into_iter()).unwrap();
+        let masks = Masks::from_secrets([&b"12345678"[..], b"pass\"word"].into_iter()).unwrap();
         let check = |name: &str, value: &str, expected: [&str; 2]| {
             let (name, value) = (name.into(), Value::infer(value));
-            let mut output = OutputValue { name, value, way: OutputWay::File };
+            let mut output = OutputValue { name, value, source: OutputSource::File };
             mask_outputs(&masks, std::slice::from_mut(&mut output));
-            assert_eq!([&*output.name, output.value.spelled()], expected);
+            assert_eq!([&*output.name, output.value.raw_json()], expected);
         };
         check("x", "12345678", ["x", "\"***\""]);
         check("x", "pass\"word!", ["x", "\"***!\""]);
@@ -374,11 +375,11 @@ mod tests {
 
     #[test]
     fn the_texts_in_a_json_object_are_secrets_too() {
-        let mut known = TaskSecrets::default();
+        let mut secrets = TaskSecrets::default();
         let secret = r#"{"user": "production", "keys": ["hunter22", "a b"], "port": 12345678}"#;
-        assert!(known.mask(secret.as_bytes()));
+        assert!(secrets.mask(secret.as_bytes()));
         let text = "production hunter22 a b 12345678";
-        let masked = known.masks().unwrap().whole(text.as_bytes());
+        let masked = secrets.masks().unwrap().mask_bytes(text.as_bytes());
         assert_eq!(String::from_utf8_lossy(&masked), "production *** a b 12345678");
     }
 }

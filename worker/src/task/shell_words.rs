@@ -14,7 +14,7 @@ impl<'a> Commands<'a> {
         Commands { rest: text }
     }
 
-    fn take(&mut self) -> Option<u8> {
+    fn next_byte(&mut self) -> Option<u8> {
         let (first, rest) = self.rest.split_first()?;
         self.rest = rest;
         Some(*first)
@@ -23,17 +23,17 @@ impl<'a> Commands<'a> {
     fn command(&mut self) -> Result<Vec<Vec<u8>>, Unterminated> {
         let mut words = Vec::new();
         let mut word: Option<Vec<u8>> = None;
-        while let Some(byte) = self.take() {
+        while let Some(byte) = self.next_byte() {
             match byte {
                 b'\n' => break,
                 b' ' | b'\t' => words.extend(word.take()),
-                b'\'' => self.single(word.get_or_insert_default())?,
-                b'"' => self.double(word.get_or_insert_default())?,
+                b'\'' => self.single_quoted(word.get_or_insert_default())?,
+                b'"' => self.double_quoted(word.get_or_insert_default())?,
                 b'$' if self.rest.first() == Some(&b'\'') => {
-                    self.take();
-                    self.escaped(word.get_or_insert_default())?;
+                    self.next_byte();
+                    self.ansi_c_quoted(word.get_or_insert_default())?;
                 }
-                b'\\' => word.get_or_insert_default().push(self.take().ok_or(Unterminated)?),
+                b'\\' => word.get_or_insert_default().push(self.next_byte().ok_or(Unterminated)?),
                 _ => word.get_or_insert_default().push(byte),
             }
         }
@@ -41,18 +41,18 @@ impl<'a> Commands<'a> {
         Ok(words)
     }
 
-    fn single(&mut self, word: &mut Vec<u8>) -> Result<(), Unterminated> {
+    fn single_quoted(&mut self, word: &mut Vec<u8>) -> Result<(), Unterminated> {
         let end = self.rest.iter().position(|byte| *byte == b'\'').ok_or(Unterminated)?;
         word.extend_from_slice(&self.rest[..end]);
         self.rest = &self.rest[end + 1..];
         Ok(())
     }
 
-    fn double(&mut self, word: &mut Vec<u8>) -> Result<(), Unterminated> {
+    fn double_quoted(&mut self, word: &mut Vec<u8>) -> Result<(), Unterminated> {
         loop {
-            match self.take().ok_or(Unterminated)? {
+            match self.next_byte().ok_or(Unterminated)? {
                 b'"' => return Ok(()),
-                b'\\' => match self.take().ok_or(Unterminated)? {
+                b'\\' => match self.next_byte().ok_or(Unterminated)? {
                     b'\n' => {}
                     special @ (b'$' | b'`' | b'"' | b'\\') => word.push(special),
                     other => word.extend([b'\\', other]),
@@ -63,11 +63,11 @@ impl<'a> Commands<'a> {
     }
 
     /// Reads `$'…'`, the form in which bash writes unprintable characters.
-    fn escaped(&mut self, word: &mut Vec<u8>) -> Result<(), Unterminated> {
+    fn ansi_c_quoted(&mut self, word: &mut Vec<u8>) -> Result<(), Unterminated> {
         loop {
-            match self.take().ok_or(Unterminated)? {
+            match self.next_byte().ok_or(Unterminated)? {
                 b'\'' => return Ok(()),
-                b'\\' => match self.take().ok_or(Unterminated)? {
+                b'\\' => match self.next_byte().ok_or(Unterminated)? {
                     b'a' => word.push(7),
                     b'b' => word.push(8),
                     b'e' | b'E' => word.push(27),
@@ -78,7 +78,7 @@ impl<'a> Commands<'a> {
                     b'v' => word.push(11),
                     b'x' => word.push(self.number(0, 16, 2)),
                     octal @ b'0'..=b'7' => word.push(self.number(octal - b'0', 8, 2)),
-                    itself @ (b'\\' | b'\'' | b'"' | b'?') => word.push(itself),
+                    literal @ (b'\\' | b'\'' | b'"' | b'?') => word.push(literal),
                     other => word.extend([b'\\', other]),
                 },
                 byte => word.push(byte),
@@ -92,7 +92,7 @@ impl<'a> Commands<'a> {
             let digit = self.rest.first().and_then(|byte| char::from(*byte).to_digit(radix));
             let Some(digit) = digit else { break };
             number = number * radix + digit;
-            self.take();
+            self.next_byte();
         }
         // Shells drop the upper bits of octal numbers over a byte.
         number as u8

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::{env, fs};
 
-use dagmar_common::code::EARLIER_IMAGE;
+use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::Task;
 use dagmar_common::{metrics, parameter};
 use serde_json::{Map, Value as Json};
@@ -47,14 +47,17 @@ pub fn is_reserved(name: &str) -> bool {
 }
 
 /// Whether a step needs a variable wherever it runs: in a container, too.
-pub fn is_for_steps(name: &str) -> bool {
+pub fn is_always_passed(name: &str) -> bool {
     is_reserved(name) || name == PYTHON_UNBUFFERED
 }
 
 /// The names of a task's `env` and of its secrets.
 pub fn declared_by(task: &Task) -> BTreeSet<String> {
-    let set = task.surroundings.env.iter().map(|(name, _)| name);
-    set.filter(|name| *name != EARLIER_IMAGE).chain(task.secrets.given()).cloned().collect()
+    let set = task.environment.env.iter().map(|(name, _)| name);
+    set.filter(|name| *name != PINNED_IMAGE_VARIABLE)
+        .chain(task.secrets.exposed())
+        .cloned()
+        .collect()
 }
 
 /// In the launcher of a step: the variables that belong to the step and not to its host. These are
@@ -63,9 +66,9 @@ pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, Str
     let parameters = env::var_os("DAGMAR_PARAMETERS").and_then(|path| fs::read(path).ok());
     let parameters: Map<String, Json> =
         parameters.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-    let all = env::vars_os()
+    let variables = env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    all.filter(move |(name, _)| {
-        is_for_steps(name) || declared.contains(name) || parameters.contains_key(name)
+    variables.filter(move |(name, _)| {
+        is_always_passed(name) || declared.contains(name) || parameters.contains_key(name)
     })
 }

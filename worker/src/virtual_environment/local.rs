@@ -8,13 +8,14 @@ use dagmar_storage::{hash, is_ignored_dir};
 
 use crate::regular;
 
-/// The files that tell an installer what a directory needs.
-const DESCRIPTIONS: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
+/// The files that describe a package to its installer.
+const METADATA_FILES: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
 /// The extensions of source files outside of directories with an `__init__.py`. Other files there
 /// may be the data and results of steps.
-const CODE: [&str; 11] = ["py", "pyx", "pxd", "toml", "cfg", "in", "c", "cc", "cpp", "h", "rs"];
+const SOURCE_EXTENSIONS: [&str; 11] =
+    ["py", "pyx", "pxd", "toml", "cfg", "in", "c", "cc", "cpp", "h", "rs"];
 /// Directories that installers write beside the code.
-const BUILT: [&str; 3] = ["build", "dist", "target"];
+const BUILD_DIRS: [&str; 3] = ["build", "dist", "target"];
 /// A larger file is identified by its size and its tail, where a wheel has its checksums.
 const HASHED_BYTES_MAX: u64 = 4 << 20;
 
@@ -27,8 +28,8 @@ pub struct LocalPackage {
 
 impl LocalPackage {
     /// The package of one line of requirements; None if the line names no path. No environment may
-    /// point into a `project` that `is_copy`, because the copy goes with its step.
-    pub fn named_by(line: &str, project: &Path, is_copy: bool) -> Option<LocalPackage> {
+    /// point into a `project` that `is_copy`, because the copy is removed with its step.
+    pub fn from_requirement(line: &str, project: &Path, is_copy: bool) -> Option<LocalPackage> {
         let line = line.split(['#', ';']).next()?.split(" --hash").next()?.trim();
         let editable = ["--editable", "-e"].iter().find_map(|flag| line.strip_prefix(flag));
         let name = editable.unwrap_or(line);
@@ -42,47 +43,51 @@ impl LocalPackage {
     }
 
     /// A text that changes whenever the package has to be installed again.
-    pub fn state(&self) -> io::Result<String> {
+    pub fn fingerprint(&self) -> io::Result<String> {
         if !self.path.is_dir() {
-            return content(&self.path);
+            return hash_file(&self.path);
         }
         if !self.is_linked {
-            return sources(&self.path, false);
+            return hash_sources(&self.path, false);
         }
-        let described = DESCRIPTIONS.map(|name| content(&self.path.join(name)).unwrap_or_default());
-        Ok(format!("{}\n{}", self.path.canonicalize()?.display(), described.concat()))
+        let metadata =
+            METADATA_FILES.map(|name| hash_file(&self.path.join(name)).unwrap_or_default());
+        Ok(format!("{}\n{}", self.path.canonicalize()?.display(), metadata.concat()))
     }
 }
 
 /// The names and the contents of the sources in a directory.
-fn sources(folder: &Path, is_in_package: bool) -> io::Result<String> {
-    let is_in_package = is_in_package || folder.join("__init__.py").exists();
-    let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+fn hash_sources(dir: &Path, is_in_package: bool) -> io::Result<String> {
+    let is_in_package = is_in_package || dir.join("__init__.py").exists();
+    let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_cached_key(fs::DirEntry::file_name);
     let mut text = String::new();
     for entry in entries {
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        let is_built = name == "__pycache__" || !is_in_package && BUILT.contains(&&*name);
-        if name.starts_with('.') || is_built {
+        let is_build_output =
+            name == "__pycache__" || !is_in_package && BUILD_DIRS.contains(&&*name);
+        if name.starts_with('.') || is_build_output {
             continue;
         }
-        let is_code = name.rsplit_once('.').is_some_and(|(_, ending)| CODE.contains(&ending));
-        let found = if entry.file_type()?.is_dir() {
+        let is_code = name
+            .rsplit_once('.')
+            .is_some_and(|(_, extension)| SOURCE_EXTENSIONS.contains(&extension));
+        let hashes = if entry.file_type()?.is_dir() {
             if is_ignored_dir(&path) || path.join("pyvenv.cfg").exists() {
                 continue;
             }
-            sources(&path, is_in_package)?
+            hash_sources(&path, is_in_package)?
         } else if (is_in_package || is_code) && path.is_file() {
-            content(&path)?
+            hash_file(&path)?
         } else {
             continue;
         };
-        text.extend(found.lines().map(|line| format!("/{name}{line}\n")));
+        text.extend(hashes.lines().map(|line| format!("/{name}{line}\n")));
     }
     Ok(text)
 }
 
-fn content(path: &Path) -> io::Result<String> {
+fn hash_file(path: &Path) -> io::Result<String> {
     let mut file = regular::open(path)?;
     let size = file.metadata()?.len();
     file.seek(SeekFrom::Start(size.saturating_sub(HASHED_BYTES_MAX)))?;

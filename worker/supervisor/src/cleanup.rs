@@ -8,68 +8,75 @@ use rustix::process::Signal;
 use crate::control::TaskEnd;
 use crate::event_loop::Supervisor;
 use crate::fork_servers::reap;
-use crate::limits::{DRAIN_BYTES_MAX, KILL_TIMEOUT_US, KILLED_EVERY_US, SURVIVORS_EVERY_US};
+use crate::limits::{
+    DRAIN_BYTES_MAX, KILL_POLL_INTERVAL_US, KILL_TIMEOUT_US, SURVIVOR_POLL_INTERVAL_US,
+};
 use crate::procfs::{self, ProcessStat};
 use crate::protocol::{Exit, Exited, Stream};
-use crate::task::{Ended, Process};
+use crate::task::{LeaderExit, Process};
 
 impl Supervisor {
-    pub(crate) fn leader_ended(&mut self, slot: u32, now: u64) {
+    pub(crate) fn on_leader_exit(&mut self, slot: u32, now: u64) {
         let Some(process) = self.process(slot) else { return };
-        process.end(now);
-        self.tasks.set_alarm(slot, None);
+        process.record_leader_exit(now);
+        self.tasks.set_timer(slot, None);
         self.clean_up(slot, now);
     }
 
     /// Advances a task whose main process has ended by one step. Called again at each closed pipe
     /// and each timer until the task is gone.
     pub(crate) fn clean_up(&mut self, slot: u32, now: u64) {
-        let Some(ended) = self.process(slot).and_then(|process| process.ended()) else { return };
-        if ended.killed.is_none() && !self.await_rest(slot, &ended, now) {
+        let Some(leader_exit) = self.process(slot).and_then(|process| process.leader_exit()) else {
+            return;
+        };
+        if leader_exit.survivors_killed_at.is_none()
+            && !self.await_survivors(slot, &leader_exit, now)
+        {
             return;
         }
-        let killed = ended.killed.unwrap_or(now);
+        let killed_at = leader_exit.survivors_killed_at.unwrap_or(now);
         let survivors = self.survivors(slot);
         for survivor in &survivors {
             procfs::kill(survivor.pid);
         }
         // If the daemon does not read, the rest stays in the pipe.
         let drained = self.drain(slot, now);
-        let hangs = now >= killed + KILL_TIMEOUT_US;
-        if drained && (survivors.is_empty() || hangs) {
-            self.report_exit(slot, &ended, now);
+        let timed_out = now >= killed_at + KILL_TIMEOUT_US;
+        if drained && (survivors.is_empty() || timed_out) {
+            self.report_exit(slot, &leader_exit, now);
         } else {
-            self.tasks.set_alarm(slot, Some(now + KILLED_EVERY_US));
+            self.tasks.set_timer(slot, Some(now + KILL_POLL_INTERVAL_US));
         }
     }
 
     /// Gives the rest of the process group time to end. True once it is killed: when the streams
     /// are closed and no process is waited for, or when the time is over.
-    fn await_rest(&mut self, slot: u32, ended: &Ended, now: u64) -> bool {
+    fn await_survivors(&mut self, slot: u32, leader_exit: &LeaderExit, now: u64) -> bool {
         self.drain(slot, now);
         let Some(process) = self.process(slot) else { return false };
-        let until = process.rest_until(ended);
-        let (quiet, stopping) = (process.is_quiet(), process.is_stopping());
-        if now < until && (stopping || !quiet) {
+        let until = process.survivor_deadline(leader_exit);
+        let (streams_closed, stopping) = (process.streams_closed(), process.is_stopping());
+        if now < until && (stopping || !streams_closed) {
             let survivors = if stopping { self.survivors(slot) } else { Vec::new() };
-            if !quiet || !survivors.is_empty() {
-                self.terminate_rest(slot, &survivors);
-                self.watch(slot);
-                let next = if stopping { until.min(now + SURVIVORS_EVERY_US) } else { until };
-                self.tasks.set_alarm(slot, Some(next));
+            if !streams_closed || !survivors.is_empty() {
+                self.terminate_survivors(slot, &survivors);
+                self.watch_pipes(slot);
+                let next =
+                    if stopping { until.min(now + SURVIVOR_POLL_INTERVAL_US) } else { until };
+                self.tasks.set_timer(slot, Some(next));
                 return false;
             }
         }
         if let Some(process) = self.process(slot) {
-            process.kill_rest(now);
+            process.kill_survivors(now);
         }
         true
     }
 
-    fn terminate_rest(&mut self, slot: u32, survivors: &[ProcessStat]) {
+    fn terminate_survivors(&mut self, slot: u32, survivors: &[ProcessStat]) {
         let Some(process) = self.process(slot) else { return };
         let group = pid_of(process);
-        if process.must_terminate_rest() {
+        if process.mark_survivors_terminated() {
             let outside = survivors.iter().filter(|survivor| survivor.group != group);
             for pid in outside.filter_map(|survivor| procfs::to_pid(survivor.pid)) {
                 let _ = rustix::process::kill_process(pid, Signal::TERM);
@@ -91,8 +98,8 @@ impl Supervisor {
         true
     }
 
-    fn report_exit(&mut self, slot: u32, ended: &Ended, now: u64) {
-        let Some(task) = self.tasks.get(slot) else { return };
+    fn report_exit(&mut self, slot: u32, leader_exit: &LeaderExit, now: u64) {
+        let Some(task) = self.tasks.get_mut(slot) else { return };
         let Some(process) = &mut task.process else { return };
         if let Some(guard) = process.guard.take() {
             guard.release();
@@ -102,23 +109,23 @@ impl Supervisor {
         let exit = exit.unwrap_or(Exit::Signal(0));
         // Released first, so that the next task can start while the exit is reported.
         self.spawners.release(task.cpu_millis);
-        self.finish(slot, exit, ended.at, now);
+        self.finish(slot, exit, leader_exit.at, now);
     }
 
     /// Removes a task whose processes are all gone, and reports its exit.
     pub(crate) fn finish(&mut self, slot: u32, exit: Exit, at_us: u64, now: u64) {
         let Some(task) = self.tasks.remove(slot) else { return };
         let Some(mut process) = task.process else { return };
-        let by = self.flush_by(now);
-        process.output.finish(|event| self.outgoing.push_lazily(event, by));
+        let flush_by = self.flush_by(now);
+        process.output.finish(|event| self.outgoing.push_lazily(event, flush_by));
         let end = TaskEnd::Exited(Exited {
             fence: task.fence,
             exit,
             cause: process.cause(),
-            took_us: process.took_us(at_us),
-            dropped: process.output.omitted(),
+            duration_us: process.duration_us(at_us),
+            omitted: process.output.omitted(),
         });
-        self.report_end_by(end, by);
+        self.report_end_by(end, flush_by);
         if self.tasks.is_empty() {
             self.sweep_orphans();
         }
@@ -131,19 +138,20 @@ impl Supervisor {
         if roots.is_empty() {
             return Vec::new();
         }
-        let Some(task) = self.tasks.get(slot) else { return Vec::new() };
+        let Some(task) = self.tasks.get_mut(slot) else { return Vec::new() };
         let fence = task.fence;
         let Some(group) = task.process.as_ref().map(pid_of) else { return Vec::new() };
-        let mut found = Vec::new();
+        let mut survivors = Vec::new();
         for root in roots {
-            let whole = self.fence_of(root) == Some(fence);
+            let owns_tree = self.fence_of(root) == Some(fence);
             let members = procfs::tree(root).into_iter().filter_map(procfs::stat);
-            found.extend(members.filter(|info| {
-                let own = whole || info.group == group || self.fence_of(info.pid) == Some(fence);
-                own && !info.zombie
+            survivors.extend(members.filter(|stat| {
+                let is_member =
+                    owns_tree || stat.group == group || self.fence_of(stat.pid) == Some(fence);
+                is_member && !stat.zombie
             }));
         }
-        found
+        survivors
     }
 
     /// Kills orphans whose trial has ended; if no task is left, all orphans. An orphan that left
@@ -154,16 +162,16 @@ impl Supervisor {
             return;
         }
         let groups: HashSet<u32> =
-            self.tasks.each().filter_map(|task| task.process.as_ref()).map(pid_of).collect();
+            self.tasks.iter().filter_map(|task| task.process.as_ref()).map(pid_of).collect();
         for root in roots {
             let members: Vec<ProcessStat> =
                 procfs::tree(root).into_iter().filter_map(procfs::stat).collect();
-            let lives = members.iter().any(|info| groups.contains(&info.group));
+            let in_running_group = members.iter().any(|stat| groups.contains(&stat.group));
             let ended = match self.fence_of(root) {
                 Some(fence) => self.tasks.slot_of(fence).is_none(),
                 None => self.tasks.is_empty(),
             };
-            if ended && !lives {
+            if ended && !in_running_group {
                 members.iter().for_each(|member| procfs::kill(member.pid));
             }
         }
@@ -172,8 +180,10 @@ impl Supervisor {
     fn orphan_roots(&mut self) -> Vec<u32> {
         // Lazy, because there are usually no orphans.
         let leaders = LazyCell::new(|| {
-            let processes = self.tasks.each().filter_map(|task| task.process.as_ref());
-            let tasks = processes.flat_map(|one| [Some(pid_of(one)), one.guard_pid()]).flatten();
+            let processes = self.tasks.iter().filter_map(|task| task.process.as_ref());
+            let tasks = processes
+                .flat_map(|process| [Some(pid_of(process)), process.guard_pid()])
+                .flatten();
             tasks.chain(self.spawners.fork_servers().pids()).collect::<HashSet<u32>>()
         });
         self.orphans.roots(|pid| leaders.contains(&pid))
@@ -188,7 +198,7 @@ impl Supervisor {
     }
 
     fn process(&mut self, slot: u32) -> Option<&mut Process> {
-        self.tasks.get(slot)?.process.as_mut()
+        self.tasks.get_mut(slot)?.process.as_mut()
     }
 }
 

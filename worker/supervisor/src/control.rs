@@ -1,37 +1,38 @@
 //! The control connection to the daemon, and what happens while there is none.
 
+use std::os::fd::OwnedFd;
+
 use rustix::io::Errno;
 use rustix::net::SocketFlags;
 use rustix::net::sockopt::socket_peercred;
-use std::os::fd::OwnedFd;
 
 use crate::event_loop::Supervisor;
 use crate::limits::EXCLUSIVE_GRACE_US;
-use crate::protocol::{Cause, Event, Exited, Frames, ListedTask, OnClose};
+use crate::protocol::{Event, ExitCause, Exited, FrameReader, ListedTask, OnClose};
 
 impl Supervisor {
     /// Handles a closed control socket. Returns whether the supervisor continues without a daemon.
-    pub(crate) fn lose_control(&mut self, now: u64) -> bool {
+    pub(crate) fn on_disconnect(&mut self, now: u64) -> bool {
         let OnClose::Keep { for_us } = self.on_close else { return false };
-        if self.listener.is_none() || self.closing {
+        if self.listener.is_none() || self.shutting_down {
             return false;
         }
         self.drop_control();
-        self.gives_up_at = Some(now.saturating_add(for_us));
+        self.reconnect_deadline = Some(now.saturating_add(for_us));
         true
     }
 
     /// Whether a next daemon would find nothing here.
-    pub(crate) fn has_nothing_left(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.tasks.is_empty() && self.unacknowledged.is_empty()
     }
 
     /// Discards unread requests: the next daemon gets the list of tasks and decides again.
     fn drop_control(&mut self) {
         self.control = None;
-        self.frames = Frames::default();
-        self.greeted = false;
-        self.outgoing.lost();
+        self.frames = FrameReader::default();
+        self.hello_received = false;
+        self.outgoing.on_disconnect();
     }
 
     /// Accepts a new daemon and drops the connection of the old one, if there is one: the list that
@@ -45,7 +46,7 @@ impl Supervisor {
                 Err(Errno::INTR | Errno::CONNABORTED) => continue,
                 Err(_) => return,
             };
-            if !is_ours(&control) || self.closing {
+            if !is_trusted(&control) || self.shutting_down {
                 continue;
             }
             if !self.watch_control(&control) {
@@ -53,39 +54,39 @@ impl Supervisor {
             }
             self.drop_control();
             self.control = Some(control);
-            self.is_listed = false;
-            self.gives_up_at = None;
+            self.has_task_list = false;
+            self.reconnect_deadline = None;
         }
     }
 
     /// Whether events may be sent: a new daemon needs the list of tasks before anything else.
     pub(crate) fn can_send(&self) -> bool {
-        self.control.is_some() && self.is_listed
+        self.control.is_some() && self.has_task_list
     }
 
     /// Sends the tasks that have not ended, then the output that was buffered without a daemon,
     /// then the exits that no daemon has acknowledged.
-    pub(crate) fn list(&mut self) {
-        if !std::mem::replace(&mut self.is_listed, true) {
-            self.outgoing.lost();
+    pub(crate) fn send_task_list(&mut self) {
+        if !std::mem::replace(&mut self.has_task_list, true) {
+            self.outgoing.on_disconnect();
             self.outgoing.unblock();
-            self.welcome();
+            self.send_welcome();
         }
-        let held = self.tasks.each().map(|task| {
+        let tasks = self.tasks.iter().map(|task| {
             let process = task.process.as_ref();
-            let cause = process.map_or(Cause::Itself, |process| process.cause());
-            let began = process.map(|process| process.started(task.fence));
-            ListedTask { fence: task.fence, began, cause }
+            let cause = process.map_or(ExitCause::Natural, |process| process.cause());
+            let started = process.map(|process| process.started(task.fence));
+            ListedTask { fence: task.fence, started, cause }
         });
-        let held = Event::Listed(held.collect());
-        self.outgoing.push(&held);
+        let tasks = Event::TaskList(tasks.collect());
+        self.outgoing.push(&tasks);
         self.outgoing.push_backlog();
         for exited in self.unacknowledged.values() {
             self.outgoing.push(&exited.event());
         }
     }
 
-    pub(crate) fn welcome(&mut self) {
+    pub(crate) fn send_welcome(&mut self) {
         self.outgoing.push(&Event::Welcome { pid: std::process::id() });
     }
 
@@ -94,8 +95,8 @@ impl Supervisor {
         self.report_end_by(end, 0);
     }
 
-    pub(crate) fn report_end_by(&mut self, end: TaskEnd, by: u64) {
-        self.outgoing.push_lazily(&end.event(), by);
+    pub(crate) fn report_end_by(&mut self, end: TaskEnd, flush_by: u64) {
+        self.outgoing.push_lazily(&end.event(), flush_by);
         if self.on_close != OnClose::Kill {
             self.unacknowledged.insert(end.fence(), end);
         }
@@ -104,17 +105,17 @@ impl Supervisor {
     /// Stops exclusive tasks at their deadline: after it the coordinator may grant them to another
     /// worker.
     pub(crate) fn stop_overdue(&mut self, now: u64) {
-        let is_over = || self.spawners.deadline().is_some_and(|at| at <= now);
-        if !self.tasks.has_exclusive() || !is_over() {
+        let deadline_passed = || self.spawners.deadline().is_some_and(|at| at <= now);
+        if !self.tasks.has_exclusive() || !deadline_passed() {
             return;
         }
-        for slot in self.tasks.exclusive() {
-            let Some(task) = self.tasks.get(slot) else { continue };
+        for slot in self.tasks.exclusive_slots() {
+            let Some(task) = self.tasks.get_mut(slot) else { continue };
             let Some(process) = &mut task.process else { continue };
-            process.stop(Cause::Deadline, now.saturating_add(EXCLUSIVE_GRACE_US));
-            if process.ended().is_none() {
+            process.stop(ExitCause::Deadline, now.saturating_add(EXCLUSIVE_GRACE_US));
+            if process.leader_exit().is_none() {
                 let due = task.due();
-                self.tasks.set_alarm(slot, due);
+                self.tasks.set_timer(slot, due);
             }
         }
     }
@@ -124,32 +125,34 @@ impl Supervisor {
 #[derive(Clone, Copy, Debug)]
 pub enum TaskEnd {
     Exited(Exited),
-    NeverBegan { fence: u64 },
-    NotStarted { fence: u64, step: crate::protocol::StartStep, errno: i32 },
+    Dequeued { fence: u64 },
+    SpawnFailed { fence: u64, step: crate::protocol::SpawnStage, errno: i32 },
 }
 
 impl TaskEnd {
     fn fence(&self) -> u64 {
         match self {
             TaskEnd::Exited(exited) => exited.fence,
-            TaskEnd::NeverBegan { fence } | TaskEnd::NotStarted { fence, .. } => *fence,
+            TaskEnd::Dequeued { fence } | TaskEnd::SpawnFailed { fence, .. } => *fence,
         }
     }
 
     fn event(&self) -> Event<'static> {
         match *self {
             TaskEnd::Exited(exited) => Event::Exited(exited),
-            TaskEnd::NeverBegan { fence } => Event::NeverBegan { fence },
-            TaskEnd::NotStarted { fence, step, errno } => Event::NotStarted { fence, step, errno },
+            TaskEnd::Dequeued { fence } => Event::Dequeued { fence },
+            TaskEnd::SpawnFailed { fence, step, errno } => {
+                Event::SpawnFailed { fence, stage: step, errno }
+            }
         }
     }
 }
 
 /// Whether the peer runs as the user of this supervisor, or as root, which may have started it for
 /// another user. Connections of others are refused.
-fn is_ours(control: &OwnedFd) -> bool {
-    let is_ours = |uid: rustix::process::Uid| uid.is_root() || uid == rustix::process::geteuid();
-    socket_peercred(control).is_ok_and(|peer| is_ours(peer.uid))
+fn is_trusted(control: &OwnedFd) -> bool {
+    let is_trusted = |uid: rustix::process::Uid| uid.is_root() || uid == rustix::process::geteuid();
+    socket_peercred(control).is_ok_and(|peer| is_trusted(peer.uid))
 }
 
 #[cfg(test)]
@@ -168,11 +171,11 @@ mod tests {
         let mut supervisor = Supervisor::new(control.into(), Some(listener.into()), None).unwrap();
         supervisor.on_close = OnClose::Keep { for_us: 5 };
         drop(first);
-        assert!(supervisor.lose_control(10));
-        assert_eq!(supervisor.gives_up_at, Some(15));
+        assert!(supervisor.on_disconnect(10));
+        assert_eq!(supervisor.reconnect_deadline, Some(15));
         let _next = UnixStream::connect_addr(&address).unwrap();
         supervisor.accept();
         assert!(supervisor.control.is_some());
-        assert_eq!(supervisor.gives_up_at, None);
+        assert_eq!(supervisor.reconnect_deadline, None);
     }
 }

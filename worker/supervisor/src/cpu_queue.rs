@@ -25,14 +25,14 @@ impl CpuQueue {
         self.capacity_millis = capacity_millis;
     }
 
-    pub fn wait(&mut self, job: Job) {
+    pub fn push(&mut self, job: Job) {
         self.waiting_millis += u64::from(job.cpu_millis);
         self.waiting.push_back(job);
     }
 
     /// Takes the next job that can start, and its CPUs.
-    pub fn next(&mut self) -> Option<Job> {
-        let job = self.remove(self.first_that_fits()?)?;
+    pub fn pop(&mut self) -> Option<Job> {
+        let job = self.remove_at(self.first_that_fits()?)?;
         self.used_millis += u64::from(job.cpu_millis);
         Some(job)
     }
@@ -57,9 +57,9 @@ impl CpuQueue {
     }
 
     /// Removes a queued job; false if it has started.
-    pub fn dequeue(&mut self, slot: u32) -> bool {
+    pub fn remove_slot(&mut self, slot: u32) -> bool {
         let index = self.waiting.iter().position(|job| job.slot == slot);
-        index.and_then(|index| self.remove(index)).is_some()
+        index.and_then(|index| self.remove_at(index)).is_some()
     }
 
     /// Removes all queued jobs and returns their slots.
@@ -70,11 +70,11 @@ impl CpuQueue {
 
     /// Whether the queue is long enough to keep every CPU busy while exits are delayed.
     pub fn is_saturated(&self) -> bool {
-        let enough = SATURATED_ROUNDS * u64::from(self.capacity_millis);
-        self.waiting_millis > 0 && self.waiting_millis >= enough
+        let threshold = SATURATED_ROUNDS * u64::from(self.capacity_millis);
+        self.waiting_millis > 0 && self.waiting_millis >= threshold
     }
 
-    fn remove(&mut self, index: usize) -> Option<Job> {
+    fn remove_at(&mut self, index: usize) -> Option<Job> {
         let job = self.waiting.remove(index)?;
         self.waiting_millis -= u64::from(job.cpu_millis);
         Some(job)
@@ -87,27 +87,27 @@ mod tests {
 
     use super::*;
     use crate::environment::Environments;
-    use crate::packed::{Packed, PackedView};
+    use crate::packed::{PackedStrings, PackedView};
 
     /// Two CPUs and a queue of jobs with these needs; slots count from 0.
-    fn with(needs: &[u32]) -> CpuQueue {
+    fn queue_with(requests: &[u32]) -> CpuQueue {
         let mut environments = Environments::default();
         environments.define(1, None, PackedView::default());
         let mut cpu_queue = CpuQueue::new(2_000);
-        for (slot, need) in needs.iter().enumerate() {
+        for (slot, cpu_millis) in requests.iter().enumerate() {
             let environment = Arc::clone(environments.get(1).unwrap());
-            let packed = Packed::new;
-            cpu_queue.wait(Job {
+            let packed = PackedStrings::new;
+            cpu_queue.push(Job {
                 slot: slot as u32,
-                cpu_millis: *need,
+                cpu_millis: *cpu_millis,
                 exit_wait_us: 0,
                 guarded: None,
                 token: 0,
                 environment,
                 additions: packed(),
                 directory: packed(),
-                words: packed(),
-                kind: None,
+                argv: packed(),
+                fork_key: None,
                 lock: None,
             });
         }
@@ -115,55 +115,55 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(cpu_queue: &mut CpuQueue, begin: &[u32]) {
+    fn assert_starts(cpu_queue: &mut CpuQueue, expected: &[u32]) {
         let spawned: Vec<u32> =
-            std::iter::from_fn(|| cpu_queue.next()).map(|job| job.slot).collect();
-        assert_eq!(spawned, begin);
+            std::iter::from_fn(|| cpu_queue.pop()).map(|job| job.slot).collect();
+        assert_eq!(spawned, expected);
     }
 
     #[test]
     fn a_job_that_does_not_fit_blocks_all_that_need_cpus() {
-        let mut cpu_queue = with(&[1_000, 500, 1_000, 0, 250, 9_000]);
-        check(&mut cpu_queue, &[0, 1, 3]);
+        let mut cpu_queue = queue_with(&[1_000, 500, 1_000, 0, 250, 9_000]);
+        assert_starts(&mut cpu_queue, &[0, 1, 3]);
         cpu_queue.release(500);
-        check(&mut cpu_queue, &[2]);
+        assert_starts(&mut cpu_queue, &[2]);
         cpu_queue.release(1_000);
-        check(&mut cpu_queue, &[4]);
+        assert_starts(&mut cpu_queue, &[4]);
         cpu_queue.release(1_000);
-        check(&mut cpu_queue, &[]);
+        assert_starts(&mut cpu_queue, &[]);
         cpu_queue.release(250);
-        check(&mut cpu_queue, &[5]);
+        assert_starts(&mut cpu_queue, &[5]);
         cpu_queue.release(9_000);
         assert_eq!((cpu_queue.used_millis, cpu_queue.waiting_millis), (0, 0));
     }
 
     #[test]
     fn a_changed_number_of_cpus_applies_to_later_starts() {
-        let mut cpu_queue = with(&[2_000, 9_000, 1_000, 1_000]);
-        check(&mut cpu_queue, &[0]);
+        let mut cpu_queue = queue_with(&[2_000, 9_000, 1_000, 1_000]);
+        assert_starts(&mut cpu_queue, &[0]);
         cpu_queue.resize(1_000);
         cpu_queue.release(2_000);
-        check(&mut cpu_queue, &[1]);
+        assert_starts(&mut cpu_queue, &[1]);
         cpu_queue.resize(10_000);
-        check(&mut cpu_queue, &[2]);
+        assert_starts(&mut cpu_queue, &[2]);
         cpu_queue.release(9_000);
-        check(&mut cpu_queue, &[3]);
+        assert_starts(&mut cpu_queue, &[3]);
     }
 
     #[test]
     fn a_dequeued_job_never_starts_and_blocks_no_other() {
-        let mut cpu_queue = with(&[1_000, 2_000, 1_000, 1_000]);
-        check(&mut cpu_queue, &[0]);
+        let mut cpu_queue = queue_with(&[1_000, 2_000, 1_000, 1_000]);
+        assert_starts(&mut cpu_queue, &[0]);
         assert!(!cpu_queue.is_saturated(), "two rounds wait");
         cpu_queue.resize(1_000);
         assert!(cpu_queue.is_saturated(), "four rounds wait");
         cpu_queue.resize(2_000);
-        assert!(!cpu_queue.dequeue(0), "it has begun");
-        assert!(cpu_queue.dequeue(1));
-        assert!(!cpu_queue.dequeue(1));
-        check(&mut cpu_queue, &[2]);
+        assert!(!cpu_queue.remove_slot(0), "it has started");
+        assert!(cpu_queue.remove_slot(1));
+        assert!(!cpu_queue.remove_slot(1));
+        assert_starts(&mut cpu_queue, &[2]);
         assert_eq!(cpu_queue.dequeue_all(), [3]);
         cpu_queue.release(1_000);
-        check(&mut cpu_queue, &[]);
+        assert_starts(&mut cpu_queue, &[]);
     }
 }

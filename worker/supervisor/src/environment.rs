@@ -1,22 +1,22 @@
-//! Environments that many tasks share, each under a number.
+//! Environments that many tasks share, each under an id.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use crate::packed::{Packed, PackedView};
+use crate::packed::{PackedStrings, PackedView};
 
 /// Variable in the environment of every task process: the supervisor's mark, by which processes are
 /// found that left their process group.
-pub const MARK_NAME: &str = "DAGMAR_SUPERVISOR";
+pub const MARK_VARIABLE: &str = "DAGMAR_SUPERVISOR";
 /// Variable in the environment of every process of one trial: its fence.
-pub const FENCE_NAME: &str = "DAGMAR_FENCE";
+pub const FENCE_VARIABLE: &str = "DAGMAR_FENCE";
 
-const PATH_IF_UNSET: &[u8] = b"/usr/local/bin:/usr/bin:/bin";
+const DEFAULT_PATH: &[u8] = b"/usr/local/bin:/usr/bin:/bin";
 
 /// Environment variables with unique names.
 #[derive(Debug)]
 pub struct Environment {
-    entries: Packed,
+    entries: PackedStrings,
     path: Vec<u8>,
 }
 
@@ -26,12 +26,13 @@ impl Environment {
     }
 
     /// The entries with changes: `name=value` sets a variable, `name` removes one.
-    pub fn changed(&self, changes: PackedView<'_>) -> Packed {
-        let mut packed = Packed::new();
+    pub fn with_changes(&self, changes: PackedView<'_>) -> PackedStrings {
+        let mut packed = PackedStrings::new();
         let is_changed = |name| changes.iter().any(|change| name_of(change.to_bytes()) == name);
-        let kept = self.entries().iter().filter(|entry| !is_changed(name_of(entry.to_bytes())));
+        let unchanged =
+            self.entries().iter().filter(|entry| !is_changed(name_of(entry.to_bytes())));
         let set = changes.iter().filter(|change| change.to_bytes().contains(&b'='));
-        for entry in kept.chain(set) {
+        for entry in unchanged.chain(set) {
             packed.push(entry.to_bytes());
         }
         packed
@@ -43,11 +44,11 @@ impl Environment {
     }
 }
 
-/// Environments by number.
+/// Environments by id.
 #[derive(Debug, Default)]
 pub struct Environments {
     mark: Vec<u8>,
-    known: HashMap<u32, Arc<Environment>>,
+    by_id: HashMap<u32, Arc<Environment>>,
 }
 
 impl Environments {
@@ -60,24 +61,24 @@ impl Environments {
         &self.mark
     }
 
-    pub fn get(&self, number: u32) -> Option<&Arc<Environment>> {
-        self.known.get(&number)
+    pub fn get(&self, id: u32) -> Option<&Arc<Environment>> {
+        self.by_id.get(&id)
     }
 
-    pub fn forget(&mut self, number: u32) {
-        self.known.remove(&number);
+    pub fn remove(&mut self, id: u32) {
+        self.by_id.remove(&id);
     }
 
     /// Defines an environment. A later entry overrides an earlier one of the same name, and all of
-    /// them override those of `over`.
-    pub fn define(&mut self, number: u32, over: Option<u32>, entries: PackedView<'_>) {
-        let base = over.and_then(|over| self.known.get(&over)).cloned();
-        let mut packed = Packed::new();
-        let mut names: HashSet<&[u8]> = HashSet::from([MARK_NAME.as_bytes()]);
-        let _ = packed.push_entry(MARK_NAME, &self.mark);
-        let mut own: Vec<_> = entries.iter().map(|entry| entry.to_bytes()).collect();
-        own.reverse();
-        for entry in own {
+    /// them override those of `base_id`.
+    pub fn define(&mut self, id: u32, base_id: Option<u32>, entries: PackedView<'_>) {
+        let base = base_id.and_then(|base_id| self.by_id.get(&base_id)).cloned();
+        let mut packed = PackedStrings::new();
+        let mut names: HashSet<&[u8]> = HashSet::from([MARK_VARIABLE.as_bytes()]);
+        let _ = packed.push_entry(MARK_VARIABLE, &self.mark);
+        let mut overrides: Vec<_> = entries.iter().map(|entry| entry.to_bytes()).collect();
+        overrides.reverse();
+        for entry in overrides {
             if names.insert(name_of(entry)) {
                 packed.push(entry);
             }
@@ -89,8 +90,8 @@ impl Environments {
                 packed.push(entry);
             }
         }
-        let path = packed.view().value_of("PATH").unwrap_or(PATH_IF_UNSET).to_vec();
-        self.known.insert(number, Arc::new(Environment { entries: packed, path }));
+        let path = packed.view().value_of("PATH").unwrap_or(DEFAULT_PATH).to_vec();
+        self.by_id.insert(id, Arc::new(Environment { entries: packed, path }));
     }
 }
 
@@ -103,20 +104,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_entries_and_those_of_the_task_override_the_base() {
+    fn later_entries_and_task_entries_override_the_base() {
         let mut environments = Environments::default();
         environments.set_mark(b"m");
-        let mut base = Packed::new();
+        let mut base = PackedStrings::new();
         for entry in ["A=1", "B=2", "PATH=/x", "DAGMAR_SUPERVISOR=forged", "B=3"] {
             base.push(entry.as_bytes());
         }
         environments.define(1, None, base.view());
-        let mut own = Packed::new();
-        own.push(b"A=4=5");
-        environments.define(2, Some(1), own.view());
-        environments.forget(1);
+        let mut overrides = PackedStrings::new();
+        overrides.push(b"A=4=5");
+        environments.define(2, Some(1), overrides.view());
+        environments.remove(1);
         let environment = environments.get(2).unwrap();
-        for (name, value) in [("A", "4=5"), ("B", "3"), ("PATH", "/x"), (MARK_NAME, "m")] {
+        for (name, value) in [("A", "4=5"), ("B", "3"), ("PATH", "/x"), (MARK_VARIABLE, "m")] {
             let found = environment.entries().value_of(name);
             assert_eq!(found, Some(value.as_bytes()), "{name}");
         }

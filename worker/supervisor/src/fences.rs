@@ -6,9 +6,9 @@ use crate::limits::FENCE_RANGES_MAX;
 
 /// First and last fence of each range; ranges neither touch nor overlap.
 #[derive(Debug, Default)]
-pub struct Started(BTreeMap<u64, u64>);
+pub struct FenceSet(BTreeMap<u64, u64>);
 
-impl Started {
+impl FenceSet {
     /// Adds a fence; false if it was there already.
     pub fn insert(&mut self, fence: u64) -> bool {
         let below = self.0.range(..=fence).next_back().map(|(first, last)| (*first, *last));
@@ -25,14 +25,14 @@ impl Started {
         };
         self.0.insert(first, last);
         if self.0.len() > FENCE_RANGES_MAX {
-            self.join_lowest();
+            self.merge_lowest();
         }
         true
     }
 
     /// Merges the two lowest ranges: fences only grow, so the lowest are the least likely to be
     /// requested again.
-    fn join_lowest(&mut self) {
+    fn merge_lowest(&mut self) {
         let Some((lowest, _)) = self.0.pop_first() else { return };
         if let Some((_, last)) = self.0.pop_first() {
             self.0.insert(lowest, last);
@@ -47,21 +47,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agrees_with_a_plain_set() {
-        let (mut started, mut plain) = (Started::default(), BTreeSet::new());
+    fn matches_a_btree_set() {
+        let (mut started, mut model) = (FenceSet::default(), BTreeSet::new());
         let mut seed = 3_u64;
         for _ in 0..5_000 {
             seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
             let fence = (seed >> 33) % 3_000;
-            assert_eq!(started.insert(fence), plain.insert(fence), "{fence}");
+            assert_eq!(started.insert(fence), model.insert(fence), "{fence}");
         }
         assert!(started.insert(u64::MAX));
         assert!(!started.insert(u64::MAX));
     }
 
     #[test]
-    fn forgets_no_start_when_it_is_full() {
-        let mut started = Started::default();
+    fn a_full_set_forgets_no_fence() {
+        let mut started = FenceSet::default();
         for fence in 0..FENCE_RANGES_MAX as u64 + 10 {
             assert!(started.insert(fence * 2));
         }

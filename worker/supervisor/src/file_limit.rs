@@ -9,25 +9,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::process::{Pid, Resource, Rlimit};
 
 /// Files that spawn threads and the loop may open before the limit is checked again.
-const SPARE: u64 = 32;
+const HEADROOM: u64 = 32;
 
 pub struct FileLimit {
-    first: Rlimit,
+    original: Rlimit,
     raised: AtomicBool,
 }
 
 impl FileLimit {
-    pub fn of_this_process() -> Self {
-        let first = rustix::process::getrlimit(Resource::Nofile);
-        FileLimit { first, raised: AtomicBool::new(false) }
+    pub fn current() -> Self {
+        let original = rustix::process::getrlimit(Resource::Nofile);
+        FileLimit { original, raised: AtomicBool::new(false) }
     }
 
     /// Raises the limit when the number of `newest` comes close to it.
     pub fn ensure_capacity(&self, newest: &OwnedFd) {
         let number = u64::from(newest.as_raw_fd().unsigned_abs());
-        let short = self.first.current.is_some_and(|max| number + SPARE >= max);
-        if short && !self.raised.swap(true, Ordering::Relaxed) {
-            let raised = Rlimit { current: self.first.maximum, ..self.first };
+        let is_near_limit = self.original.current.is_some_and(|max| number + HEADROOM >= max);
+        if is_near_limit && !self.raised.swap(true, Ordering::Relaxed) {
+            let raised = Rlimit { current: self.original.maximum, ..self.original };
             // Raising the soft limit needs no privilege; if it fails, a start that finds no file
             // reports it.
             let _ = rustix::process::setrlimit(Resource::Nofile, raised);
@@ -38,7 +38,7 @@ impl FileLimit {
     pub fn restore_for(&self, pid: Pid) {
         if self.raised.load(Ordering::Relaxed) {
             // Fails if the process has ended or changed its user; then it keeps the raised limit.
-            let _ = rustix::process::prlimit(Some(pid), Resource::Nofile, self.first);
+            let _ = rustix::process::prlimit(Some(pid), Resource::Nofile, self.original);
         }
     }
 }

@@ -16,8 +16,8 @@ use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, Signal, WaitOptions};
 
-use crate::limits::{GUARD_EVERY_US, GUARD_SEARCH_US, SHUTDOWN_TIMEOUT_US};
-use crate::packed::{Packed, PackedView};
+use crate::limits::{GUARD_POLL_INTERVAL_US, GUARD_SEARCH_US, SHUTDOWN_TIMEOUT_US};
+use crate::packed::{PackedStrings, PackedView};
 use crate::{clock, procfs, sys};
 
 /// The second argument of a supervisor that is a guard; mark and fence follow.
@@ -38,17 +38,17 @@ impl Guard {
     ) -> Result<Self, i32> {
         let pipe = rustix::pipe::pipe_with(PipeFlags::CLOEXEC);
         let (read, write) = pipe.map_err(Errno::raw_os_error)?;
-        let mut words = Packed::new();
+        let mut argv = PackedStrings::new();
         let fence = fence.to_string();
         let argument = crate::ARGUMENT.as_bytes();
         for word in [b"dagmar-guard", argument, ARGUMENT.as_bytes(), mark, fence.as_bytes()] {
-            words.push(word);
+            argv.push(word);
         }
         let pid = sys::spawn(
             attributes,
-            &sys::Spawn {
+            &sys::SpawnArgs {
                 program: c"/proc/self/exe",
-                words: words.view(),
+                argv: argv.view(),
                 // Without marks, so that the guard does not find itself.
                 environment: [PackedView::default(); 2],
                 directory: c"/",
@@ -61,10 +61,10 @@ impl Guard {
     /// Names the process to guard. A guard that was killed does not read it; the supervisor still
     /// enforces the deadline.
     pub fn watch(&self, leader: u32) {
-        let ticks = procfs::stat(leader).map_or(0, |info| info.start_ticks);
-        let mut name = Vec::from(leader.to_le_bytes());
-        name.extend(ticks.to_le_bytes());
-        let _ = rustix::io::write(&self.pipe, &name);
+        let ticks = procfs::stat(leader).map_or(0, |stat| stat.start_ticks);
+        let mut message = Vec::from(leader.to_le_bytes());
+        message.extend(ticks.to_le_bytes());
+        let _ = rustix::io::write(&self.pipe, &message);
     }
 
     pub fn pid(&self) -> u32 {
@@ -79,7 +79,7 @@ impl Guard {
 }
 
 /// The trial under guard, identified by mark and fence.
-struct Guarded {
+struct GuardedTrial {
     mark: Vec<u8>,
     fence: u64,
     /// Pid and start time of its main process; None before it has started.
@@ -93,33 +93,33 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let mut input = Vec::new();
     // Both the end of the stream and an error mean that the supervisor is gone.
     let _ = std::io::stdin().read_to_end(&mut input);
-    let guarded = Guarded { mark, fence, leader: leader_in(&input) };
-    let began = clock::boot_us();
+    let guarded = GuardedTrial { mark, fence, leader: parse_leader(&input) };
+    let started_at = clock::boot_us();
     loop {
-        let left = guarded.kill();
-        let looked = clock::boot_us().saturating_sub(began);
-        if looked >= SHUTDOWN_TIMEOUT_US || !left && looked >= GUARD_SEARCH_US {
+        let found_any = guarded.kill();
+        let elapsed_us = clock::boot_us().saturating_sub(started_at);
+        if elapsed_us >= SHUTDOWN_TIMEOUT_US || !found_any && elapsed_us >= GUARD_SEARCH_US {
             return ExitCode::SUCCESS;
         }
-        std::thread::sleep(Duration::from_micros(GUARD_EVERY_US));
+        std::thread::sleep(Duration::from_micros(GUARD_POLL_INTERVAL_US));
     }
 }
 
-fn leader_in(input: &[u8]) -> Option<(u32, u64)> {
+fn parse_leader(input: &[u8]) -> Option<(u32, u64)> {
     let (pid, rest) = input.split_first_chunk()?;
     let (ticks, _) = rest.split_first_chunk()?;
     Some((u32::from_le_bytes(*pid), u64::from_le_bytes(*ticks)))
 }
 
-impl Guarded {
+impl GuardedTrial {
     /// Kills all processes of the trial; false if there were none.
     fn kill(&self) -> bool {
-        let mut left = false;
+        let mut found_any = false;
         if let Some((pid, ticks)) = self.leader
             && let Some(group) = procfs::to_pid(pid)
-            && procfs::stat(pid).is_some_and(|info| info.start_ticks == ticks && !info.zombie)
+            && procfs::stat(pid).is_some_and(|stat| stat.start_ticks == ticks && !stat.zombie)
         {
-            left = true;
+            found_any = true;
             let _ = rustix::process::kill_process_group(group, Signal::KILL);
         }
         for root in procfs::all_pids() {
@@ -127,9 +127,9 @@ impl Guarded {
             if marks.fence != Some(self.fence) || marks.supervisor.as_ref() != Some(&self.mark) {
                 continue;
             }
-            left = true;
+            found_any = true;
             procfs::tree(root).into_iter().for_each(procfs::kill);
         }
-        left
+        found_any
     }
 }

@@ -2,7 +2,7 @@
 
 /// Spawn threads beyond one per CPU, which start tasks while the others wait for exits. Further
 /// jobs wait in the queue.
-pub const SPAWN_THREADS_SPARE: usize = 2;
+pub const EXTRA_SPAWN_THREADS: usize = 2;
 
 /// Longest frame of the protocol; a longer one ends the connection.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
@@ -19,9 +19,9 @@ pub const UNREAD_BYTES_MAX: usize = 512 << 10;
 /// before writing to disk. Output beyond it is marked as missing in the log.
 pub const UNSTORED_BYTES_MAX: usize = 2 << 20;
 
-/// Bytes read from one pipe in one turn of the loop, so that a loud task does not starve the
+/// Bytes read from one pipe per iteration of the loop, so that a noisy task does not starve the
 /// others.
-pub const TURN_BYTES_MAX: usize = 256 << 10;
+pub const PIPE_READ_BYTES_MAX: usize = 256 << 10;
 
 /// Bytes requested by one read: the capacity of a pipe unless the task enlarged it.
 pub const READ_BYTES: usize = 64 << 10;
@@ -30,7 +30,7 @@ pub const READ_BYTES: usize = 64 << 10;
 pub const DRAIN_BYTES_MAX: usize = 1 << 20;
 
 /// Output at the end of a task that is kept after a stream has reached its limit.
-pub const RECENT_BYTES: usize = 1 << 20;
+pub const TAIL_BYTES: usize = 1 << 20;
 
 /// How long a spawn thread waits for the process that it started. Most tasks end sooner, so the
 /// loop never wakes for them. A stop request takes effect only after this time.
@@ -52,17 +52,17 @@ pub const SATURATED_ROUNDS: u64 = 3;
 pub const LINGER_US: u64 = 250_000;
 
 /// Interval of checks whether the rest of a process group has ended after TERM.
-pub const SURVIVORS_EVERY_US: u64 = 20_000;
+pub const SURVIVOR_POLL_INTERVAL_US: u64 = 20_000;
 
 /// Interval of checks whether killed processes are gone.
-pub const KILLED_EVERY_US: u64 = 2_000;
+pub const KILL_POLL_INTERVAL_US: u64 = 2_000;
 
 /// How long killed processes are waited for. One that is still there hangs in the kernel, and its
 /// trial is reported anyway.
 pub const KILL_TIMEOUT_US: u64 = 5_000_000;
 
 /// Interval of the search for orphans while tasks run.
-pub const ORPHANS_EVERY_US: u64 = 1_000_000;
+pub const ORPHAN_SWEEP_INTERVAL_US: u64 = 1_000_000;
 
 /// Concurrent fork servers. Tasks that need another one start cold until one exits, which each does
 /// after a minute without tasks.
@@ -70,20 +70,20 @@ pub const FORK_SERVERS_MAX: usize = 4;
 
 /// Fork keys remembered because their server could not fork. Above this number they are forgotten,
 /// and get a new server.
-pub const KINDS_MAX: usize = 64;
+pub const FORK_KEYS_MAX: usize = 64;
 
 /// How long a fork server may take to respond before it is killed. Its forks keep running.
 pub const FORK_SERVER_TIMEOUT_US: u64 = 5_000_000;
 
 /// Time that must be left before the deadline for an exclusive task to be started.
-pub const EXCLUSIVE_LEFT_US: u64 = 1_000_000;
+pub const EXCLUSIVE_MARGIN_US: u64 = 1_000_000;
 
 /// Time between TERM and KILL of an exclusive task at its deadline, whatever its own grace: the
 /// deadline leaves 7 s for this, for pauses and for differences between clocks.
 pub const EXCLUSIVE_GRACE_US: u64 = 2_000_000;
 
 /// Interval of a guard's checks whether the processes that it killed are gone.
-pub const GUARD_EVERY_US: u64 = 2_000;
+pub const GUARD_POLL_INTERVAL_US: u64 = 2_000;
 
 /// How long a guard keeps searching after its last kill, to find a process that was between fork
 /// and exec.
@@ -98,13 +98,13 @@ pub const FENCE_RANGES_MAX: usize = 65_536;
 
 /// The deadline of exclusive tasks in a local run, where worker and only coordinator share a
 /// process.
-pub const NEVER: u64 = u64::MAX;
+pub const NO_DEADLINE: u64 = u64::MAX;
 
 /// Longest sleep of the loop.
-pub const TURN_EVERY_US: u64 = 3_600_000_000;
+pub const POLL_TIMEOUT_MAX_US: u64 = 3_600_000_000;
 
 /// How long tasks wait for a fork server's imports before they start cold.
-pub const IMPORTS_AWAITED_US: u64 = 100_000;
+pub const IMPORT_WAIT_US: u64 = 100_000;
 
 /// A fork key that failed gets a new server after this long without a task.
-pub const COLD_FOR_US: u64 = 60_000_000;
+pub const COLD_KEY_TTL_US: u64 = 60_000_000;

@@ -21,8 +21,8 @@ pub struct Lock {
 impl Lock {
     /// None unless the list has a path and a holder.
     pub fn new(list: PackedView<'_>) -> Option<Self> {
-        let mut texts = list.iter();
-        let (path, holder) = (texts.next()?.to_owned(), texts.next()?.to_owned());
+        let mut strings = list.iter();
+        let (path, holder) = (strings.next()?.to_owned(), strings.next()?.to_owned());
         Some(Lock { path, holder })
     }
 
@@ -32,8 +32,8 @@ impl Lock {
     }
 
     /// Takes the lock if it is free.
-    pub fn try_take(&self, file: &OwnedFd) -> Result<bool, Errno> {
-        match self.take_by(file, FlockOperation::NonBlockingLockExclusive) {
+    pub fn try_acquire(&self, file: &OwnedFd) -> Result<bool, Errno> {
+        match self.acquire_with(file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(true),
             Err(Errno::WOULDBLOCK) => Ok(false),
             Err(errno) => Err(errno),
@@ -41,11 +41,11 @@ impl Lock {
     }
 
     /// Waits for the lock.
-    pub fn take(&self, file: &OwnedFd) -> Result<(), Errno> {
-        self.take_by(file, FlockOperation::LockExclusive)
+    pub fn acquire(&self, file: &OwnedFd) -> Result<(), Errno> {
+        self.acquire_with(file, FlockOperation::LockExclusive)
     }
 
-    fn take_by(&self, file: &OwnedFd, operation: FlockOperation) -> Result<(), Errno> {
+    fn acquire_with(&self, file: &OwnedFd, operation: FlockOperation) -> Result<(), Errno> {
         rustix::io::retry_on_intr(|| rustix::fs::flock(file, operation))?;
         // The holder's name is only informational; the lock is held even if this write fails.
         let _ = rustix::fs::ftruncate(file, 0);

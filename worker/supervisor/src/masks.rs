@@ -22,73 +22,78 @@ pub struct Masks {
     /// Longest first, so that a secret is fully masked even if another one is its prefix.
     forms: Vec<Vec<u8>>,
     /// Whether a form starts with this byte.
-    begins: [bool; 256],
+    first_bytes: [bool; 256],
     /// A bit for each two bytes with which a form starts, so that other text costs the same however
     /// many forms there are.
     pairs: Vec<u64>,
     /// For each stream, a suffix that may be the start of a secret.
-    held: [Vec<u8>; 2],
+    pending: [Vec<u8>; 2],
 }
 
 impl Masks {
     /// None if there is nothing to mask.
     pub fn new(secrets: PackedView<'_>) -> Option<Masks> {
-        Masks::of(secrets.iter().map(|secret| secret.to_bytes()))
+        Masks::from_secrets(secrets.iter().map(|secret| secret.to_bytes()))
     }
 
-    pub fn of<'a>(secrets: impl Iterator<Item = &'a [u8]>) -> Option<Masks> {
+    pub fn from_secrets<'a>(secrets: impl Iterator<Item = &'a [u8]>) -> Option<Masks> {
         let mut forms: Vec<Vec<u8>> =
             secrets.filter(|secret| secret.len() >= LENGTH_MIN).flat_map(forms::forms_of).collect();
         forms.sort_unstable_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
         forms.dedup();
-        let (mut begins, mut pairs) = ([false; 256], vec![0; PAIRS / 64]);
+        let (mut first_bytes, mut pairs) = ([false; 256], vec![0; PAIRS / 64]);
         for form in &forms {
             let pair = pair_of(form[0], form[1]);
-            begins[usize::from(form[0])] = true;
+            first_bytes[usize::from(form[0])] = true;
             pairs[pair / 64] |= 1 << (pair % 64);
         }
-        (!forms.is_empty()).then(|| Masks { forms, begins, pairs, held: Default::default() })
+        (!forms.is_empty()).then(|| Masks {
+            forms,
+            first_bytes,
+            pairs,
+            pending: Default::default(),
+        })
     }
 
     /// Whether a form may match at the start of a non-empty text.
-    fn may_begin(&self, text: &[u8]) -> bool {
+    fn may_match(&self, text: &[u8]) -> bool {
         let has = |pair: usize| self.pairs[pair / 64] >> (pair % 64) & 1 == 1;
-        self.begins[usize::from(text[0])]
+        self.first_bytes[usize::from(text[0])]
             && text.get(1).is_none_or(|second| has(pair_of(text[0], *second)))
     }
 
     /// Returns the next output of a stream without secrets. What may be the beginning of one is
     /// held back until more is known.
-    pub fn take(&mut self, stream: usize, bytes: &[u8]) -> Vec<u8> {
-        let mut all = std::mem::take(&mut self.held[stream]);
-        all.extend_from_slice(bytes);
-        let (masked, rest) = self.masked(&all, false);
-        self.held[stream] = all[rest..].to_vec();
+    pub fn mask_chunk(&mut self, stream: usize, bytes: &[u8]) -> Vec<u8> {
+        let mut input = std::mem::take(&mut self.pending[stream]);
+        input.extend_from_slice(bytes);
+        let (masked, consumed) = self.mask_prefix(&input, false);
+        self.pending[stream] = input[consumed..].to_vec();
         masked
     }
 
     /// Returns the bytes of a stream that were held back, at its end.
     pub fn finish(&mut self, stream: usize) -> Vec<u8> {
-        let held = std::mem::take(&mut self.held[stream]);
-        self.masked(&held, true).0
+        let pending = std::mem::take(&mut self.pending[stream]);
+        self.mask_prefix(&pending, true).0
     }
 
     /// Masks a whole text.
-    pub fn whole(&self, text: &[u8]) -> Vec<u8> {
-        self.masked(text, true).0
+    pub fn mask_bytes(&self, text: &[u8]) -> Vec<u8> {
+        self.mask_prefix(text, true).0
     }
 
-    /// Like [`whole`](Self::whole), for a string.
-    pub fn text(&self, text: &str) -> String {
-        String::from_utf8_lossy(&self.whole(text.as_bytes())).into_owned()
+    /// Like [`mask_bytes`](Self::mask_bytes), for a string.
+    pub fn mask_str(&self, text: &str) -> String {
+        String::from_utf8_lossy(&self.mask_bytes(text.as_bytes())).into_owned()
     }
 
-    /// Returns the masked bytes, and how many bytes of `all` were consumed.
-    fn masked(&self, all: &[u8], is_end: bool) -> (Vec<u8>, usize) {
-        let (mut masked, mut copied, mut at) = (Vec::with_capacity(all.len()), 0, 0);
-        while at < all.len() {
-            let rest = &all[at..];
-            if !self.may_begin(rest) {
+    /// Returns the masked bytes, and how many bytes of `input` were consumed.
+    fn mask_prefix(&self, input: &[u8], is_end: bool) -> (Vec<u8>, usize) {
+        let (mut masked, mut copied, mut at) = (Vec::with_capacity(input.len()), 0, 0);
+        while at < input.len() {
+            let rest = &input[at..];
+            if !self.may_match(rest) {
                 at += 1;
                 continue;
             }
@@ -100,7 +105,7 @@ impl Masks {
             }
             match self.forms.iter().find(|form| rest.starts_with(form)) {
                 Some(form) => {
-                    masked.extend_from_slice(&all[copied..at]);
+                    masked.extend_from_slice(&input[copied..at]);
                     masked.extend_from_slice(MASK);
                     at += form.len();
                     copied = at;
@@ -108,7 +113,7 @@ impl Masks {
                 None => at += 1,
             }
         }
-        masked.extend_from_slice(&all[copied..at]);
+        masked.extend_from_slice(&input[copied..at]);
         (masked, at)
     }
 }
@@ -120,23 +125,23 @@ mod tests {
     const SECRET: &str = "pa ss/wörd\"1";
 
     fn masks(secrets: &[&str]) -> Masks {
-        Masks::of(secrets.iter().map(|secret| secret.as_bytes())).unwrap()
+        Masks::from_secrets(secrets.iter().map(|secret| secret.as_bytes())).unwrap()
     }
 
     #[track_caller]
     fn check(secrets: &[&str], text: &str, expected: &str) {
-        let masked = masks(secrets).whole(text.as_bytes());
+        let masked = masks(secrets).mask_bytes(text.as_bytes());
         assert_eq!(String::from_utf8_lossy(&masked), expected);
-        // Split at each place, into three writes.
+        // Split at every offset, into three writes.
         for first in 0..text.len() {
             for second in first..text.len() {
                 let mut masks = masks(secrets);
                 let bytes = text.as_bytes();
-                let mut found = masks.take(1, &bytes[..first]);
-                found.extend(masks.take(1, &bytes[first..second]));
-                found.extend(masks.take(1, &bytes[second..]));
-                found.extend(masks.finish(1));
-                assert_eq!(String::from_utf8_lossy(&found), expected, "{first}, {second}");
+                let mut actual = masks.mask_chunk(1, &bytes[..first]);
+                actual.extend(masks.mask_chunk(1, &bytes[first..second]));
+                actual.extend(masks.mask_chunk(1, &bytes[second..]));
+                actual.extend(masks.finish(1));
+                assert_eq!(String::from_utf8_lossy(&actual), expected, "{first}, {second}");
             }
         }
     }
@@ -147,7 +152,7 @@ mod tests {
         let secret = "1234567890".repeat(8);
         let text = "MTIzNDU2Nzg5MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDEyMzQ1Njc4OTAxMjM0NTY3\n\
                     ODkwMTIzNDU2Nzg5MDEyMzQ1Njc4OTA=\n";
-        let masked = masks(&[&secret]).whole(text.as_bytes());
+        let masked = masks(&[&secret]).mask_bytes(text.as_bytes());
         let masked = String::from_utf8_lossy(&masked);
         assert!(masked.starts_with("***") && masked.len() < 8, "{masked}");
     }
@@ -160,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_masked_in_the_forms_of_programs() {
+    fn url_and_json_encodings_of_a_secret_are_masked() {
         check(&[SECRET], "x=pa%20ss%2Fw%C3%B6rd%221;", "x=***;");
         check(&[SECRET], "x=pa+ss%2fw%c3%b6rd%221;", "x=***;");
         check(&[SECRET], r#"{"x": "pa ss/wörd\"1"}"#, r#"{"x": "***"}"#);
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_masked_as_programs_quote_it() {
+    fn quoted_and_escaped_forms_of_a_secret_are_masked() {
         let masks = masks(&["it's $5 \"a\\b\" & <é>(x)!"]);
         for printed in [
             r#"+ curl -H 'it'\''s $5 "a\b" & <é>(x)!'"#,
@@ -183,10 +188,10 @@ mod tests {
             r"<p>it&#39;s $5 &#34;a\b&#34; &amp; &lt;é&gt;(x)!</p>",
             r"?k=it's%20%245%20%22a%5Cb%22%20%26%20%3C%C3%A9%3E(x)!&",
         ] {
-            let masked = masks.whole(printed.as_bytes());
+            let masked = masks.mask_bytes(printed.as_bytes());
             let masked = String::from_utf8_lossy(&masked);
-            let is_left = ["it", "5", "(x)"].iter().any(|part| masked.contains(part));
-            assert!(masked.contains("***") && !is_left, "{printed}: {masked}");
+            let has_leaked = ["it", "5", "(x)"].iter().any(|part| masked.contains(part));
+            assert!(masked.contains("***") && !has_leaked, "{printed}: {masked}");
         }
         check(&["BEGIN\nKEY\n"], r"K=$'BEGIN\nKEY\n'", "K=$'***'");
     }
@@ -198,8 +203,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_secret_is_left_in_base64() {
-        // `user:` and `hunter22secret` in one text, at each of the three places in a group.
+    fn base64_of_a_secret_is_masked_at_every_offset() {
+        // `user:` and `hunter22secret` in one text, at each of the three offsets in a group.
         check(&["hunter22secret"], "dTpodW50ZXIyMnNlY3JldA==", "dTp***A==");
         check(&["hunter22secret"], "dXM6aHVudGVyMjJzZWNyZXQ=", "dXM6***Q=");
         check(&["hunter22secret"], "aHVudGVyMjJzZWNyZXQ=", "***Q=");
@@ -212,6 +217,6 @@ mod tests {
             "> BEGIN KEY\n> abcdefgh\n> ab",
             "> ***\n> ***\n> ab",
         );
-        assert!(Masks::of([&b"abc"[..], b""].into_iter()).is_none());
+        assert!(Masks::from_secrets([&b"abc"[..], b""].into_iter()).is_none());
     }
 }

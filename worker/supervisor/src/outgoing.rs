@@ -33,19 +33,19 @@ impl Outgoing {
         self.due = Some(0);
     }
 
-    /// Adds an event that may wait until `by` for others.
-    pub fn push_lazily(&mut self, event: &Event<'_>, by: u64) {
+    /// Adds an event that may wait until `flush_by` for others.
+    pub fn push_lazily(&mut self, event: &Event<'_>, flush_by: u64) {
         self.batch.push(event);
-        self.leave_by(by);
+        self.schedule_flush(flush_by);
     }
 
-    fn leave_by(&mut self, by: u64) {
-        self.due = Some(self.due.map_or(by, |due| due.min(by)));
+    fn schedule_flush(&mut self, flush_by: u64) {
+        self.due = Some(self.due.map_or(flush_by, |due| due.min(flush_by)));
     }
 
     pub fn is_full(&self) -> bool {
-        let waits = self.batch.bytes().len() + self.backlog.bytes().len() - self.sent;
-        waits >= OUTGOING_BYTES_MAX
+        let pending_bytes = self.batch.bytes().len() + self.backlog.bytes().len() - self.sent;
+        pending_bytes >= OUTGOING_BYTES_MAX
     }
 
     pub fn is_empty(&self) -> bool {
@@ -54,7 +54,7 @@ impl Outgoing {
 
     /// Handles a lost connection: keeps the latest output for the next daemon, and drops the other
     /// events, which the list of tasks replaces.
-    pub fn lost(&mut self) {
+    pub fn on_disconnect(&mut self) {
         self.recent_bytes = 0;
         let sent = std::mem::take(&mut self.recent);
         for mut batch in sent.into_iter().chain([std::mem::take(&mut self.batch)]) {

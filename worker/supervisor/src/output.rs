@@ -1,4 +1,4 @@
-//! The output of one task: all of it while it is short, else its beginning and its end.
+//! The output of one task: all of it while it is short, else its head and its tail.
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -7,9 +7,9 @@ use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 
 use crate::clock;
-use crate::limits::{READ_BYTES, RECENT_BYTES};
+use crate::limits::{READ_BYTES, TAIL_BYTES};
 use crate::masks::Masks;
-use crate::protocol::{Event, OutputHead, Stream};
+use crate::protocol::{Event, OutputHeader, Stream};
 
 /// The reading end of a task's stdout or stderr.
 pub struct Pipe {
@@ -41,12 +41,12 @@ impl Pipe {
         self.file.is_none()
     }
 
-    /// Passes about `budget` bytes on to `take`.
+    /// Passes about `budget` bytes on to `consume`.
     pub fn read(
         &mut self,
         mut budget: usize,
         buffer: &mut Vec<u8>,
-        mut take: impl FnMut(&[u8]),
+        mut consume: impl FnMut(&[u8]),
     ) -> ReadResult {
         while budget > 0 {
             let Some(file) = &self.file else { return ReadResult::Closed };
@@ -54,7 +54,7 @@ impl Pipe {
             buffer.reserve(READ_BYTES);
             match rustix::io::read(file, spare_capacity(buffer)) {
                 Ok(length @ 1..) => {
-                    take(buffer);
+                    consume(buffer);
                     budget = budget.saturating_sub(length);
                 }
                 Err(Errno::AGAIN) => return ReadResult::Empty,
@@ -72,7 +72,7 @@ impl Pipe {
 /// Sends the output of a task as it is read, until a stream reaches its limit. From then on the
 /// newest output of both streams is held back until it is certain whether it belongs to the end.
 /// Holding back both keeps them in the order in which they were read.
-pub struct Output {
+pub struct TaskOutput {
     fence: u64,
     /// Bytes of each stream that are sent before any are left out.
     limit: u64,
@@ -80,32 +80,32 @@ pub struct Output {
     omitted: [u64; 2],
     /// Bytes of both streams that were sent.
     position: u64,
-    recent: VecDeque<Piece>,
-    recent_bytes: usize,
+    tail: VecDeque<Chunk>,
+    tail_bytes: usize,
     masks: Option<Masks>,
 }
 
-struct Piece {
-    head: OutputHead,
+struct Chunk {
+    header: OutputHeader,
     bytes: Vec<u8>,
 }
 
-impl Piece {
-    /// Memory, so that many small pieces are bounded too.
-    fn weight(&self) -> usize {
-        size_of::<Piece>() + self.bytes.len()
+impl Chunk {
+    /// Memory, so that many small chunks are bounded too.
+    fn memory_size(&self) -> usize {
+        size_of::<Chunk>() + self.bytes.len()
     }
 
     fn event(&self) -> Event<'_> {
-        Event::Output { head: self.head, bytes: &self.bytes }
+        Event::Output { header: self.header, bytes: &self.bytes }
     }
 }
 
-impl Output {
+impl TaskOutput {
     pub fn new(fence: u64, limit: u64, masks: Option<Masks>) -> Self {
         let (sent, omitted, position) = ([0; 2], [0; 2], 0);
-        let (recent, recent_bytes) = (VecDeque::new(), 0);
-        Output { fence, limit, sent, omitted, position, recent, recent_bytes, masks }
+        let (tail, tail_bytes) = (VecDeque::new(), 0);
+        TaskOutput { fence, limit, sent, omitted, position, tail, tail_bytes, masks }
     }
 
     /// Bytes of both streams that were read and left out.
@@ -113,40 +113,40 @@ impl Output {
         self.omitted.iter().sum()
     }
 
-    pub fn take(&mut self, stream: Stream, bytes: &[u8], send: impl FnMut(&Event<'_>)) {
+    pub fn push(&mut self, stream: Stream, bytes: &[u8], send: impl FnMut(&Event<'_>)) {
         // Secrets are masked first, so that none is in what is kept, sent or left for later.
         match &mut self.masks {
-            None => self.pass(stream, bytes, send),
+            None => self.push_masked(stream, bytes, send),
             Some(masks) => {
-                let masked = masks.take(stream as usize, bytes);
+                let masked = masks.mask_chunk(stream as usize, bytes);
                 if !masked.is_empty() {
-                    self.pass(stream, &masked, send);
+                    self.push_masked(stream, &masked, send);
                 }
             }
         }
     }
 
-    fn pass(&mut self, stream: Stream, bytes: &[u8], mut send: impl FnMut(&Event<'_>)) {
+    fn push_masked(&mut self, stream: Stream, bytes: &[u8], mut send: impl FnMut(&Event<'_>)) {
         let (fence, at_us) = (self.fence, clock::wall_us());
-        let mut head = OutputHead { fence, stream, at_us, omitted: 0, position: 0 };
-        if self.recent.is_empty() && self.fits(stream, bytes) {
+        let mut header = OutputHeader { fence, stream, at_us, omitted: 0, position: 0 };
+        if self.tail.is_empty() && self.fits(stream, bytes) {
             self.sent[stream as usize] += bytes.len() as u64;
-            self.assign_position(&mut head, bytes);
-            return send(&Event::Output { head, bytes });
+            self.assign_position(&mut header, bytes);
+            return send(&Event::Output { header, bytes });
         }
-        let piece = Piece { head, bytes: bytes.to_vec() };
-        self.recent_bytes += piece.weight();
-        self.recent.push_back(piece);
-        while let Some(oldest) = self.recent.front().map(Piece::weight)
-            && self.recent_bytes - oldest >= RECENT_BYTES
-            && let Some(mut piece) = self.recent.pop_front()
+        let chunk = Chunk { header, bytes: bytes.to_vec() };
+        self.tail_bytes += chunk.memory_size();
+        self.tail.push_back(chunk);
+        while let Some(oldest) = self.tail.front().map(Chunk::memory_size)
+            && self.tail_bytes - oldest >= TAIL_BYTES
+            && let Some(mut chunk) = self.tail.pop_front()
         {
-            self.recent_bytes -= oldest;
-            let (stream, length) = (piece.head.stream, piece.bytes.len() as u64);
-            if self.fits(stream, &piece.bytes) {
+            self.tail_bytes -= oldest;
+            let (stream, length) = (chunk.header.stream, chunk.bytes.len() as u64);
+            if self.fits(stream, &chunk.bytes) {
                 self.sent[stream as usize] += length;
-                self.assign_position(&mut piece.head, &piece.bytes);
-                send(&piece.event());
+                self.assign_position(&mut chunk.header, &chunk.bytes);
+                send(&chunk.event());
             } else {
                 self.omitted[stream as usize] += length;
             }
@@ -157,23 +157,23 @@ impl Output {
     pub fn finish(&mut self, mut send: impl FnMut(&Event<'_>)) {
         if let Some(mut masks) = self.masks.take() {
             for stream in [Stream::Stdout, Stream::Stderr] {
-                let held = masks.finish(stream as usize);
-                if !held.is_empty() {
-                    self.pass(stream, &held, &mut send);
+                let pending = masks.finish(stream as usize);
+                if !pending.is_empty() {
+                    self.push_masked(stream, &pending, &mut send);
                 }
             }
         }
         let mut omitted = self.omitted;
-        for mut piece in std::mem::take(&mut self.recent) {
-            piece.head.omitted = std::mem::take(&mut omitted[piece.head.stream as usize]);
-            self.assign_position(&mut piece.head, &piece.bytes);
-            send(&piece.event());
+        for mut chunk in std::mem::take(&mut self.tail) {
+            chunk.header.omitted = std::mem::take(&mut omitted[chunk.header.stream as usize]);
+            self.assign_position(&mut chunk.header, &chunk.bytes);
+            send(&chunk.event());
         }
     }
 
-    /// Gives a piece that is sent now its position.
-    fn assign_position(&mut self, head: &mut OutputHead, bytes: &[u8]) {
-        head.position = self.position;
+    /// Gives a chunk that is sent now its position.
+    fn assign_position(&mut self, header: &mut OutputHeader, bytes: &[u8]) {
+        header.position = self.position;
         self.position += bytes.len() as u64;
     }
 
@@ -188,28 +188,28 @@ impl Output {
 mod tests {
     use super::*;
 
-    /// One sent piece: stream, gap before it, bytes.
+    /// One sent chunk: stream, gap before it, bytes.
     type Sent = (Stream, u64, Vec<u8>);
 
-    /// Sends pieces through an output with a limit of 1,000 bytes a stream. Returns what comes out,
+    /// Sends chunks through an output with a limit of 1,000 bytes a stream. Returns what comes out,
     /// and how many bytes are left out.
-    fn sent(pieces: impl Iterator<Item = (Stream, Vec<u8>)>) -> (Vec<Sent>, u64) {
-        let (mut output, mut sent) = (Output::new(7, 1_000, None), Vec::new());
+    fn sent(chunks: impl Iterator<Item = (Stream, Vec<u8>)>) -> (Vec<Sent>, u64) {
+        let (mut output, mut sent) = (TaskOutput::new(7, 1_000, None), Vec::new());
         let mut send = |event: &Event<'_>| {
-            let Event::Output { head, bytes } = event else { panic!("{event:?}") };
+            let Event::Output { header: head, bytes } = event else { panic!("{event:?}") };
             sent.push((head.stream, head.omitted, bytes.to_vec()));
         };
-        pieces.for_each(|(stream, bytes)| output.take(stream, &bytes, &mut send));
+        chunks.for_each(|(stream, bytes)| output.push(stream, &bytes, &mut send));
         output.finish(&mut send);
         (sent, output.omitted())
     }
 
-    fn number(piece: &[u8]) -> u32 {
-        u32::from_le_bytes(*piece.first_chunk().unwrap())
+    fn number(chunk: &[u8]) -> u32 {
+        u32::from_le_bytes(*chunk.first_chunk().unwrap())
     }
 
     #[test]
-    fn nothing_is_left_out_while_the_end_holds_the_rest() {
+    fn nothing_is_omitted_while_the_rest_fits_in_the_tail() {
         let (sent, omitted) =
             sent((0..5_000_u32).map(|number| (Stream::Stdout, number.to_le_bytes().into())));
         assert!(sent.iter().map(|(_, _, bytes)| number(bytes)).eq(0..5_000));
@@ -217,8 +217,8 @@ mod tests {
     }
 
     #[test]
-    fn a_loud_stream_keeps_both_ends_and_the_other_stream_everything() {
-        let count = 3 * RECENT_BYTES as u32 / 1_000;
+    fn a_noisy_stream_keeps_head_and_tail_and_the_other_stream_is_complete() {
+        let count = 3 * TAIL_BYTES as u32 / 1_000;
         let (sent, omitted) = sent((0..count).map(|number| {
             let (stream, length) =
                 if number % 50 == 1 { (Stream::Stderr, 4) } else { (Stream::Stdout, 1_000) };
@@ -234,6 +234,6 @@ mod tests {
         let gaps: Vec<u64> = sent.iter().map(|(_, gap, _)| *gap).filter(|gap| *gap > 0).collect();
         assert_eq!(gaps, [omitted]);
         assert_eq!(numbers.len() as u64 + omitted / 1_000, u64::from(count));
-        assert!(omitted < 2_200 * 1_000, "the end is about {RECENT_BYTES} bytes long: {omitted}");
+        assert!(omitted < 2_200 * 1_000, "the end is about {TAIL_BYTES} bytes long: {omitted}");
     }
 }

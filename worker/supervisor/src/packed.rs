@@ -5,11 +5,11 @@ use std::ffi::CStr;
 
 /// An owned list of NUL-terminated strings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Packed(Vec<u8>);
+pub struct PackedStrings(Vec<u8>);
 
-impl Packed {
+impl PackedStrings {
     pub fn new() -> Self {
-        Packed::default()
+        PackedStrings::default()
     }
 
     pub fn clear(&mut self) {
@@ -28,7 +28,7 @@ impl Packed {
 
     /// Adds `name=value`; false if it cannot be an environment variable.
     pub fn push_entry(&mut self, name: &str, value: &[u8]) -> bool {
-        if !can_be_name(name) || value.contains(&0) {
+        if !is_valid_name(name) || value.contains(&0) {
             return false;
         }
         self.0.extend_from_slice(name.as_bytes());
@@ -44,7 +44,7 @@ impl Packed {
 }
 
 /// Whether the kernel accepts a variable of this name; shells are stricter.
-pub fn can_be_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && !name.bytes().any(|byte| byte == b'=' || byte == 0)
 }
 
@@ -66,8 +66,8 @@ impl<'a> PackedView<'a> {
         self.0.is_empty()
     }
 
-    pub fn to_packed(self) -> Packed {
-        Packed(self.0.to_vec())
+    pub fn to_packed(self) -> PackedStrings {
+        PackedStrings(self.0.to_vec())
     }
 
     pub fn iter(self) -> impl Iterator<Item = &'a CStr> {
@@ -99,19 +99,19 @@ mod tests {
 
     #[test]
     fn strings_survive_a_round_trip() {
-        let mut packed = Packed::new();
+        let mut packed = PackedStrings::new();
         for text in ["", "one", "", "två\n"] {
             assert!(packed.push(text.as_bytes()));
         }
         assert!(!packed.push(b"a\0b"));
-        let texts: Vec<_> = packed.view().iter().map(|text| text.to_str().unwrap()).collect();
-        assert_eq!(texts, ["", "one", "", "två\n"]);
+        let strings: Vec<_> = packed.view().iter().map(|text| text.to_str().unwrap()).collect();
+        assert_eq!(strings, ["", "one", "", "två\n"]);
         assert!(PackedView::from_bytes(b"open").is_none());
     }
 
     #[test]
-    fn the_last_entry_of_a_name_counts() {
-        let mut packed = Packed::new();
+    fn the_last_entry_of_a_name_wins() {
+        let mut packed = PackedStrings::new();
         assert!(packed.push_entry("A", b"1"));
         assert!(packed.push_entry("AB", b"2"));
         assert!(packed.push_entry("A", b"3"));

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use rustix::process::{Pid, Signal, WaitOptions};
 
-use crate::environment::{FENCE_NAME, MARK_NAME};
+use crate::environment::{FENCE_VARIABLE, MARK_VARIABLE};
 use crate::packed::PackedView;
 
 /// One process as /proc/PID/stat shows it.
@@ -62,9 +62,9 @@ pub fn marks_of(pid: u32) -> Marks {
     let Ok(bytes) = fs::read(format!("/proc/{pid}/environ")) else { return Marks::default() };
     let end = bytes.iter().rposition(|byte| *byte == 0).map_or(0, |last| last + 1);
     let Some(view) = PackedView::from_bytes(&bytes[..end]) else { return Marks::default() };
-    let fence = view.value_of(FENCE_NAME).and_then(|text| std::str::from_utf8(text).ok());
+    let fence = view.value_of(FENCE_VARIABLE).and_then(|text| std::str::from_utf8(text).ok());
     Marks {
-        supervisor: view.value_of(MARK_NAME).map(<[u8]>::to_vec),
+        supervisor: view.value_of(MARK_VARIABLE).map(<[u8]>::to_vec),
         fence: fence.and_then(|text| text.parse().ok()),
     }
 }
@@ -74,49 +74,49 @@ pub fn marks_of(pid: u32) -> Marks {
 /// The main thread becomes their parent and starts no process itself, so its list of children holds
 /// orphans only. One system call reads it, and usually it is empty.
 pub struct Orphans {
-    main: u32,
-    list: Option<File>,
+    main_pid: u32,
+    children_file: Option<File>,
 }
 
 impl Orphans {
-    pub fn of_this_process() -> Self {
-        Orphans::of(std::process::id())
+    pub fn current() -> Self {
+        Orphans::new(std::process::id())
     }
 
-    pub fn of(main: u32) -> Self {
+    pub fn new(main_pid: u32) -> Self {
         // Without CONFIG_PROC_CHILDREN the file does not exist, and all of /proc is searched.
-        let list = File::open(format!("/proc/{main}/task/{main}/children")).ok();
-        Orphans { main, list }
+        let children_file = File::open(format!("/proc/{main_pid}/task/{main_pid}/children")).ok();
+        Orphans { main_pid, children_file }
     }
 
     /// Whether there are certainly no orphans; those that have ended and are not reaped count too.
-    pub fn are_none(&self) -> bool {
-        let list = self.list.as_ref();
+    pub fn is_empty(&self) -> bool {
+        let list = self.children_file.as_ref();
         list.is_some_and(|list| matches!(list.read_at(&mut [0; 64], 0), Ok(0)))
     }
 
-    /// Reaps orphans that have ended and returns the others. `leader` recognises processes that
+    /// Reaps orphans that have ended and returns the others. `is_leader` recognises processes that
     /// were started here: forks whose server is gone, and all if there is no list.
-    pub fn roots(&self, leader: impl Fn(u32) -> bool) -> Vec<u32> {
-        let roots = match &self.list {
-            Some(list) => read_list(list),
-            None => children_by_search(self.main),
+    pub fn roots(&self, is_leader: impl Fn(u32) -> bool) -> Vec<u32> {
+        let roots = match &self.children_file {
+            Some(list) => read_pids(list),
+            None => scan_for_children(self.main_pid),
         };
-        let mine = |pid: &u32| !leader(*pid) && !reap(*pid);
-        roots.into_iter().filter(mine).collect()
+        let is_live_orphan = |pid: &u32| !is_leader(*pid) && !reap(*pid);
+        roots.into_iter().filter(is_live_orphan).collect()
     }
 }
 
 /// The process `root` and all its descendants, `root` first.
 pub fn tree(root: u32) -> Vec<u32> {
     let mut seen = HashSet::from([root]);
-    let mut all = vec![root];
+    let mut pids = vec![root];
     let mut next = 0;
-    while let Some(pid) = all.get(next).copied() {
+    while let Some(pid) = pids.get(next).copied() {
         next += 1;
-        all.extend(children(pid).into_iter().filter(|child| seen.insert(*child)));
+        pids.extend(children(pid).into_iter().filter(|child| seen.insert(*child)));
     }
-    all
+    pids
 }
 
 /// All descendants of this process, found by searching /proc.
@@ -125,13 +125,13 @@ pub fn descendants() -> Vec<u32> {
     for info in all_pids().filter_map(stat) {
         by_parent.entry(info.parent).or_default().push(info.pid);
     }
-    let mut all = by_parent.remove(&std::process::id()).unwrap_or_default();
+    let mut pids = by_parent.remove(&std::process::id()).unwrap_or_default();
     let mut next = 0;
-    while let Some(pid) = all.get(next).copied() {
+    while let Some(pid) = pids.get(next).copied() {
         next += 1;
-        all.extend(by_parent.remove(&pid).unwrap_or_default());
+        pids.extend(by_parent.remove(&pid).unwrap_or_default());
     }
-    all
+    pids
 }
 
 /// The name of a process that removes a container after the death of its client. It ends by itself
@@ -140,10 +140,11 @@ pub const REAPER_NAME: &str = "dagmar-keeper";
 
 fn is_reaper(pid: u32) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let program = |pid: &str| fs::read_link(format!("/proc/{pid}/exe"));
+    let executable = |pid: &str| fs::read_link(format!("/proc/{pid}/exe"));
     // Any process can take the name, but only ours is this program.
     line.strip_prefix(REAPER_NAME.as_bytes()).is_some_and(|rest| rest.starts_with(b"\0"))
-        && program(&pid.to_string()).is_ok_and(|its| program("self").is_ok_and(|ours| its == ours))
+        && executable(&pid.to_string())
+            .is_ok_and(|theirs| executable("self").is_ok_and(|ours| theirs == ours))
 }
 
 pub fn kill(pid: u32) {
@@ -168,26 +169,26 @@ fn reap(pid: u32) -> bool {
 
 fn children(pid: u32) -> Vec<u32> {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
-    let mut all = Vec::new();
+    let mut pids = Vec::new();
     for thread in threads.flatten() {
         match File::open(thread.path().join("children")) {
-            Ok(list) => all.extend(read_list(&list)),
-            Err(_) => return children_by_search(pid),
+            Ok(list) => pids.extend(read_pids(&list)),
+            Err(_) => return scan_for_children(pid),
         }
     }
-    all
+    pids
 }
 
-fn children_by_search(parent: u32) -> Vec<u32> {
+fn scan_for_children(parent: u32) -> Vec<u32> {
     let info = all_pids().filter_map(stat);
     info.filter(|info| info.parent == parent).map(|info| info.pid).collect()
 }
 
-fn read_list(list: &File) -> Vec<u32> {
+fn read_pids(list: &File) -> Vec<u32> {
     let mut text = Vec::new();
-    let mut piece = [0; 4096];
-    while let Ok(length @ 1..) = list.read_at(&mut piece, text.len() as u64) {
-        text.extend_from_slice(&piece[..length]);
+    let mut buffer = [0; 4096];
+    while let Ok(length @ 1..) = list.read_at(&mut buffer, text.len() as u64) {
+        text.extend_from_slice(&buffer[..length]);
         if length < 1024 {
             break;
         }
@@ -207,8 +208,8 @@ mod tests {
     fn procfs_reports_the_parent_group_and_marks_of_a_child() {
         let mut child = Command::new("sleep")
             .arg("100")
-            .env(MARK_NAME, "here")
-            .env(FENCE_NAME, "42")
+            .env(MARK_VARIABLE, "here")
+            .env(FENCE_VARIABLE, "42")
             .stdin(Stdio::null())
             .spawn()
             .unwrap();

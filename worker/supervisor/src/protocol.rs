@@ -12,7 +12,7 @@ mod frames;
 mod tests;
 
 pub use encode::{EventBatch, RequestBatch};
-pub use frames::Frames;
+pub use frames::FrameReader;
 
 use crate::packed::PackedView;
 
@@ -34,15 +34,15 @@ pub enum Request<'a> {
         cpu_millis: u32,
         mark: &'a [u8],
     },
-    /// Defines variables that many tasks share, under a number; `entries` override those of `over`.
-    Environment {
-        number: u32,
-        over: Option<u32>,
+    /// Defines variables that many tasks share, under an id; `entries` override those of `base_id`.
+    DefineEnvironment {
+        id: u32,
+        base_id: Option<u32>,
         entries: PackedView<'a>,
     },
     /// Drops an environment that no later spawn will use.
-    Forget {
-        number: u32,
+    RemoveEnvironment {
+        id: u32,
     },
     /// The next spawn with this fence waits until it holds a lock. `lock` is a list of two: the
     /// file to lock, and the text that the file then contains, which names the holder.
@@ -56,12 +56,12 @@ pub enum Request<'a> {
         values: PackedView<'a>,
     },
     /// The next spawn with this fence may be forked from a fork server. `environment` with
-    /// `changes` is the server's whole environment; `words` is its command line.
+    /// `changes` is the server's whole environment; `argv` is its command line.
     Fork {
         fence: u64,
         environment: u32,
         changes: PackedView<'a>,
-        words: PackedView<'a>,
+        argv: PackedView<'a>,
     },
     Spawn(Spawn<'a>),
     /// Sends TERM, then KILL after the grace.
@@ -77,10 +77,10 @@ pub enum Request<'a> {
     Recall {
         fence: u64,
     },
-    /// Asks for `Listed`, which is followed by all exits that were not acknowledged. A daemon that
+    /// Requests `TaskList`, which is followed by all unacknowledged exits. A daemon that
     /// connects to a running supervisor gets no events before it asks.
     List,
-    /// The end of this trial is stored safely; later daemons need not hear of it.
+    /// The end of this trial is stored safely; it is not reported to later daemons.
     Acknowledge {
         fence: u64,
     },
@@ -115,7 +115,7 @@ pub struct Spawn<'a> {
     /// The working directory, as a list of one.
     pub directory: PackedView<'a>,
     /// The program and its arguments.
-    pub words: PackedView<'a>,
+    pub argv: PackedView<'a>,
     pub time_limit_us: Option<u64>,
     /// Time between TERM and KILL when the time limit is reached.
     pub grace_us: u64,
@@ -131,49 +131,49 @@ pub struct Spawn<'a> {
 /// A message from the supervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event<'a> {
-    /// The answer to `Hello`.
+    /// The response to `Hello`.
     Welcome {
         pid: u32,
     },
     Started(Started),
     Output {
-        head: OutputHead,
+        header: OutputHeader,
         bytes: &'a [u8],
     },
     Exited(Exited),
     /// The process could not be started.
-    NotStarted {
+    SpawnFailed {
         fence: u64,
-        step: StartStep,
+        stage: SpawnStage,
         errno: i32,
     },
     /// The task was stopped or killed while it was queued; it never had a process.
-    NeverBegan {
+    Dequeued {
         fence: u64,
     },
     /// Nothing was started: `started` if the fence had been started before, else because its
     /// environment is unknown or the supervisor is shutting down.
-    Refused {
+    Rejected {
         fence: u64,
         started: bool,
     },
-    Listed(Vec<ListedTask>),
+    TaskList(Vec<ListedTask>),
     /// Tasks that could be forked start cold from now on.
-    StartsCold {
-        why: &'a str,
+    ForkUnavailable {
+        reason: &'a str,
     },
 }
 
-/// Origin of a piece of output.
+/// Origin of a chunk of output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OutputHead {
+pub struct OutputHeader {
     pub fence: u64,
     pub stream: Stream,
     /// When it was read, in microseconds since 1970.
     pub at_us: i64,
-    /// Bytes of this stream that were left out right before this piece.
+    /// Bytes of this stream that were left out right before this chunk.
     pub omitted: u64,
-    /// Bytes of both streams sent before this piece. The next daemon uses it to recognise pieces
+    /// Bytes of both streams sent before this chunk. The next daemon uses it to recognise chunks
     /// that are resent because its predecessor may not have stored them.
     pub position: u64,
 }
@@ -192,10 +192,10 @@ pub struct Started {
 pub struct Exited {
     pub fence: u64,
     pub exit: Exit,
-    pub cause: Cause,
-    pub took_us: u64,
+    pub cause: ExitCause,
+    pub duration_us: u64,
     /// Bytes of both streams that were read and left out.
-    pub dropped: u64,
+    pub omitted: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,8 +206,8 @@ pub enum Exit {
 
 /// Why a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
-    Itself,
+pub enum ExitCause {
+    Natural,
     TimeLimit,
     Stopped,
     Killed,
@@ -223,9 +223,9 @@ pub enum Stream {
     Stderr,
 }
 
-/// The step at which a start failed.
+/// The stage at which a spawn failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StartStep {
+pub enum SpawnStage {
     Pipes,
     Directory,
     Program,
@@ -239,14 +239,14 @@ pub enum StartStep {
 pub struct ListedTask {
     pub fence: u64,
     /// None while the task is queued.
-    pub began: Option<Started>,
-    /// Why the task is being stopped; `Itself` if it is not.
-    pub cause: Cause,
+    pub started: Option<Started>,
+    /// Why the task is being stopped; `Natural` if it is not.
+    pub cause: ExitCause,
 }
 
 /// Bytes that are not a message of this protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Malformed {
+pub enum MalformedFrame {
     TooLong {
         bytes: usize,
     },
@@ -262,26 +262,28 @@ pub enum Malformed {
     },
 }
 
-impl std::fmt::Display for Malformed {
+impl std::fmt::Display for MalformedFrame {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Malformed::TooLong { bytes } => write!(f, "a frame of {bytes} bytes"),
-            Malformed::Version { found } => {
+            MalformedFrame::TooLong { bytes } => write!(f, "a frame of {bytes} bytes"),
+            MalformedFrame::Version { found } => {
                 write!(f, "version {found}; this program speaks {VERSION_MIN} to {VERSION}")
             }
-            Malformed::Kind { found } => write!(f, "an unknown message of kind {found}"),
-            Malformed::Fields { kind } => write!(f, "a message of kind {kind} with other fields"),
+            MalformedFrame::Kind { found } => write!(f, "an unknown message of kind {found}"),
+            MalformedFrame::Fields { kind } => {
+                write!(f, "a message of kind {kind} with other fields")
+            }
         }
     }
 }
 
-impl std::error::Error for Malformed {}
+impl std::error::Error for MalformedFrame {}
 
 /// Message kinds: requests are below 128, events above.
 mod kind {
     pub const HELLO: u8 = 1;
-    pub const ENVIRONMENT: u8 = 2;
-    pub const FORGET: u8 = 3;
+    pub const DEFINE_ENVIRONMENT: u8 = 2;
+    pub const REMOVE_ENVIRONMENT: u8 = 3;
     pub const SPAWN: u8 = 4;
     pub const STOP: u8 = 5;
     pub const KILL: u8 = 6;
@@ -297,9 +299,9 @@ mod kind {
     pub const STARTED: u8 = 130;
     pub const OUTPUT: u8 = 131;
     pub const EXITED: u8 = 132;
-    pub const NOT_STARTED: u8 = 133;
-    pub const NEVER_BEGAN: u8 = 134;
-    pub const REFUSED: u8 = 135;
-    pub const LISTED: u8 = 136;
-    pub const STARTS_COLD: u8 = 137;
+    pub const SPAWN_FAILED: u8 = 133;
+    pub const DEQUEUED: u8 = 134;
+    pub const REJECTED: u8 = 135;
+    pub const TASK_LIST: u8 = 136;
+    pub const FORK_UNAVAILABLE: u8 = 137;
 }

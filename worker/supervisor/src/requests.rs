@@ -10,8 +10,8 @@ use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
 use crate::masks::Masks;
-use crate::protocol::{Cause, Event, OnClose, Request, Spawn};
-use crate::spawn::{Job, NotStarted};
+use crate::protocol::{Event, ExitCause, OnClose, Request, Spawn};
+use crate::spawn::{Job, SpawnError};
 use crate::task::{StopRequest, Task};
 
 impl Supervisor {
@@ -30,14 +30,14 @@ impl Supervisor {
             // Moved out, because requests borrow from the buffer while they change `self`.
             let mut frames = std::mem::take(&mut self.frames);
             let result = loop {
-                match frames.next_body().map(|body| body.map(Request::read)) {
+                match frames.next_body().map(|body| body.map(Request::decode)) {
                     Ok(None) => break Ok(()),
                     Ok(Some(Ok(request))) => match self.handle_request(request, now) {
                         Ok(()) => {}
                         Err(()) => break Err(()),
                     },
-                    Ok(Some(Err(malformed))) | Err(malformed) => {
-                        eprintln!("supervisor: the daemon sent {malformed}; killing all tasks");
+                    Ok(Some(Err(error))) | Err(error) => {
+                        eprintln!("supervisor: the daemon sent {error}; killing all tasks");
                         break Err(());
                     }
                 }
@@ -48,7 +48,7 @@ impl Supervisor {
     }
 
     fn handle_request(&mut self, request: Request<'_>, now: u64) -> Result<(), ()> {
-        if self.greeted == matches!(request, Request::Hello { .. }) {
+        if self.hello_received == matches!(request, Request::Hello { .. }) {
             eprintln!(
                 "supervisor: hello must be the first request, and only that; killing all tasks"
             );
@@ -56,7 +56,7 @@ impl Supervisor {
         }
         match request {
             Request::Hello { on_close, cpu_millis, mark } => {
-                self.greeted = true;
+                self.hello_received = true;
                 self.on_close = on_close;
                 self.outgoing.outlives_daemon = on_close != OnClose::Kill;
                 self.spawners.resize(cpu_millis);
@@ -64,27 +64,27 @@ impl Supervisor {
                 if self.environments.mark().is_empty() {
                     self.environments.set_mark(mark);
                 }
-                if self.is_listed {
-                    self.welcome();
+                if self.has_task_list {
+                    self.send_welcome();
                     // Before anything starts: a task may kill this process at once. An error shows
                     // again at the next flush.
                     let _ = self.flush(now);
                 }
             }
-            Request::Environment { number, over, entries } => {
-                self.environments.define(number, over, entries);
+            Request::DefineEnvironment { id, base_id, entries } => {
+                self.environments.define(id, base_id, entries);
             }
-            Request::Forget { number } => self.environments.forget(number),
+            Request::RemoveEnvironment { id } => self.environments.remove(id),
             Request::Lock { fence, lock } => {
                 self.locks.extend(Lock::new(lock).map(|lock| (fence, lock)));
             }
             Request::Secrets { fence, values } => {
                 self.masks.extend(Masks::new(values).map(|masks| (fence, masks)));
             }
-            Request::Fork { fence, environment, changes, words } => {
-                self.kinds.extend(self.environments.get(environment).map(|environment| {
-                    let (changes, words) = (changes.to_packed(), words.to_packed());
-                    (fence, ForkKey { environment: Arc::clone(environment), changes, words })
+            Request::Fork { fence, environment, changes, argv } => {
+                self.fork_keys.extend(self.environments.get(environment).map(|environment| {
+                    let (changes, argv) = (changes.to_packed(), argv.to_packed());
+                    (fence, ForkKey { environment: Arc::clone(environment), changes, argv })
                 }));
             }
             Request::Spawn(spawn) => self.start(&spawn),
@@ -95,16 +95,16 @@ impl Supervisor {
             Request::Recall { fence } => {
                 let slot = self.tasks.slot_of(fence);
                 if let Some(slot) = slot.filter(|slot| self.spawners.dequeue(*slot)) {
-                    self.never_began(slot);
+                    self.report_dequeued(slot);
                 }
             }
-            Request::List => self.list(),
+            Request::List => self.send_task_list(),
             Request::Acknowledge { fence } => {
                 self.unacknowledged.remove(&fence);
             }
-            Request::Deadline { at_us } => self.spawners.extend(at_us),
+            Request::Deadline { at_us } => self.spawners.extend_deadline(at_us),
             Request::Shutdown { grace_us } => {
-                self.closing = true;
+                self.shutting_down = true;
                 self.drop_queued();
                 for slot in self.tasks.slots() {
                     self.request_stop(slot, StopRequest::Shutdown { grace_us }, now);
@@ -117,15 +117,15 @@ impl Supervisor {
     fn start(&mut self, spawn: &Spawn<'_>) {
         let lock = self.locks.remove(&spawn.fence);
         let masks = self.masks.remove(&spawn.fence);
-        let kind = self.kinds.remove(&spawn.fence);
+        let fork_key = self.fork_keys.remove(&spawn.fence);
         let environment = self.environments.get(spawn.environment);
-        let Some(environment) = environment.filter(|_| !self.closing) else {
-            self.outgoing.push(&Event::Refused { fence: spawn.fence, started: false });
+        let Some(environment) = environment.filter(|_| !self.shutting_down) else {
+            self.outgoing.push(&Event::Rejected { fence: spawn.fence, started: false });
             return;
         };
         let environment = Arc::clone(environment);
-        if !self.started.insert(spawn.fence) {
-            self.outgoing.push(&Event::Refused { fence: spawn.fence, started: true });
+        if !self.started_fences.insert(spawn.fence) {
+            self.outgoing.push(&Event::Rejected { fence: spawn.fence, started: true });
             return;
         }
         let slot = self.tasks.insert(Task::new(spawn, masks));
@@ -138,14 +138,14 @@ impl Supervisor {
             environment,
             additions: spawn.additions.to_packed(),
             directory: spawn.directory.to_packed(),
-            words: spawn.words.to_packed(),
-            kind,
+            argv: spawn.argv.to_packed(),
+            fork_key,
             lock: None,
         };
         let Some(lock) = lock else { return self.spawners.push(job) };
         if let Err(error) = self.spawners.push_locked(job, lock) {
             let errno = Errno::from_io_error(&error).unwrap_or(Errno::AGAIN);
-            self.not_started(slot, NotStarted::unlocked(errno));
+            self.report_spawn_failure(slot, SpawnError::lock_failed(errno));
         }
     }
 
@@ -159,21 +159,21 @@ impl Supervisor {
     /// Drops all queued jobs.
     fn drop_queued(&mut self) {
         for slot in self.spawners.dequeue_all() {
-            self.never_began(slot);
+            self.report_dequeued(slot);
         }
     }
 
-    pub(crate) fn never_began(&mut self, slot: u32) {
+    pub(crate) fn report_dequeued(&mut self, slot: u32) {
         if let Some(task) = self.tasks.remove(slot) {
-            self.report_end(TaskEnd::NeverBegan { fence: task.fence });
+            self.report_end(TaskEnd::Dequeued { fence: task.fence });
         }
     }
 
     pub(crate) fn request_stop(&mut self, slot: u32, stop_request: StopRequest, now: u64) {
-        let Some(task) = self.tasks.get(slot) else { return };
+        let Some(task) = self.tasks.get_mut(slot) else { return };
         let Some(process) = &mut task.process else {
             if self.spawners.dequeue(slot) {
-                self.never_began(slot);
+                self.report_dequeued(slot);
             } else {
                 task.stop_request = Some(stop_request);
             }
@@ -181,24 +181,24 @@ impl Supervisor {
         };
         match stop_request {
             StopRequest::Stop { grace_us } => {
-                process.stop(Cause::Stopped, now.saturating_add(grace_us));
+                process.stop(ExitCause::Stopped, now.saturating_add(grace_us));
             }
             StopRequest::Shutdown { grace_us } => {
-                process.stop(Cause::Shutdown, now.saturating_add(grace_us));
+                process.stop(ExitCause::Shutdown, now.saturating_add(grace_us));
             }
             StopRequest::Kill => {
                 process.kill();
-                if process.ended().is_some() {
+                if process.leader_exit().is_some() {
                     // The main process has ended; the rest of its group gets no more time.
-                    process.kill_rest(now);
+                    process.kill_survivors(now);
                     self.clean_up(slot, now);
                     return;
                 }
             }
         }
-        if process.ended().is_none() {
+        if process.leader_exit().is_none() {
             let due = task.due();
-            self.tasks.set_alarm(slot, due);
+            self.tasks.set_timer(slot, due);
         }
     }
 }

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use rustix::process::WaitOptions;
 
-use crate::clock;
 use crate::event_loop::Supervisor;
-use crate::limits::{KILLED_EVERY_US, SHUTDOWN_TIMEOUT_US};
-use crate::procfs;
+use crate::limits::{KILL_POLL_INTERVAL_US, SHUTDOWN_TIMEOUT_US};
+use crate::{clock, procfs};
 
 /// Queued jobs never start. Those that are being started are found when everything is killed.
 pub fn cancel_queued(supervisor: &mut Supervisor) {
@@ -20,14 +19,14 @@ pub fn cancel_queued(supervisor: &mut Supervisor) {
 /// the supervisor, so that the next round finds them.
 pub fn kill_everything(supervisor: &mut Supervisor) {
     let give_up_at = clock::boot_us() + SHUTDOWN_TIMEOUT_US;
-    supervisor.closing = true;
-    for task in supervisor.tasks.each() {
+    supervisor.shutting_down = true;
+    for task in supervisor.tasks.iter() {
         if let Some(process) = &task.process {
             // Process groups first: a fork cannot escape a signal to its group.
             process.signal(rustix::process::Signal::KILL);
         }
     }
-    supervisor.spawners.fork_servers().end();
+    supervisor.spawners.fork_servers().stop_all();
     loop {
         supervisor.collect_spawned(clock::boot_us());
         // Checked first, so that a shutdown with nothing left costs no search of /proc.
@@ -35,7 +34,7 @@ pub fn kill_everything(supervisor: &mut Supervisor) {
             return;
         }
         procfs::descendants().into_iter().for_each(procfs::kill);
-        std::thread::sleep(Duration::from_micros(KILLED_EVERY_US));
+        std::thread::sleep(Duration::from_micros(KILL_POLL_INTERVAL_US));
     }
 }
 

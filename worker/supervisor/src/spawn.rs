@@ -1,13 +1,12 @@
 //! Start of one process, from the request to its exec.
 
 use std::ffi::{CStr, CString, OsStr};
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::fs::{Access, Mode, OFlags};
@@ -15,15 +14,14 @@ use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions};
 
-use crate::clock;
 use crate::environment::Environment;
 use crate::event_loop::FORK_SERVER;
 use crate::file_limit::FileLimit;
 use crate::fork_servers::{self, Fork, ForkKey, ForkServer, ForkServers};
 use crate::guard::Guard;
-use crate::packed::{Packed, PackedView};
-use crate::protocol::StartStep;
-use crate::sys;
+use crate::packed::{PackedStrings, PackedView};
+use crate::protocol::SpawnStage;
+use crate::{clock, sys};
 
 /// The delay before retrying when no file descriptor is available.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -39,11 +37,11 @@ pub struct Job {
     /// The epoll token that reports its exit.
     pub token: u64,
     pub environment: Arc<Environment>,
-    pub additions: Packed,
-    pub directory: Packed,
-    pub words: Packed,
+    pub additions: PackedStrings,
+    pub directory: PackedStrings,
+    pub argv: PackedStrings,
     /// Set if the task can be forked from a fork server.
-    pub kind: Option<ForkKey>,
+    pub fork_key: Option<ForkKey>,
     /// The lock that the task holds.
     pub lock: Option<Arc<OwnedFd>>,
 }
@@ -55,7 +53,7 @@ pub struct Spawned {
     /// The reading ends of its stdout and stderr.
     pub pipes: [OwnedFd; 2],
     /// Bytes that were read from the pipes already.
-    pub early: [Vec<u8>; 2],
+    pub early_output: [Vec<u8>; 2],
     pub guard: Option<Guard>,
     /// For a process that was forked.
     pub fork: Option<Fork>,
@@ -66,8 +64,8 @@ pub struct Spawned {
 
 /// Why a process could not be started.
 #[derive(Clone, Copy, Debug)]
-pub struct NotStarted {
-    pub step: StartStep,
+pub struct SpawnError {
+    pub stage: SpawnStage,
     pub errno: i32,
 }
 
@@ -75,7 +73,7 @@ pub struct NotStarted {
 pub struct SpawnContext {
     null: OwnedFd,
     attributes: sys::Attributes,
-    files: FileLimit,
+    file_limit: FileLimit,
     /// Reports the exit of fork servers.
     epoll: Arc<OwnedFd>,
     pub fork_servers: ForkServers,
@@ -87,22 +85,28 @@ impl SpawnContext {
         let Some(attributes) = sys::Attributes::new() else {
             return Err(io::ErrorKind::OutOfMemory.into());
         };
-        let files = FileLimit::of_this_process();
-        Ok(SpawnContext { null, attributes, files, epoll, fork_servers: ForkServers::default() })
+        let file_limit = FileLimit::current();
+        Ok(SpawnContext {
+            null,
+            attributes,
+            file_limit,
+            epoll,
+            fork_servers: ForkServers::default(),
+        })
     }
 
-    pub fn spawn(&self, job: &Job, parent: Option<Arc<ForkServer>>) -> Result<Spawned, NotStarted> {
+    pub fn spawn(&self, job: &Job, server: Option<Arc<ForkServer>>) -> Result<Spawned, SpawnError> {
         let Some(directory) = job.directory.view().iter().next() else {
-            return Err(NotStarted { step: StartStep::Directory, errno: libc::ENOENT });
+            return Err(SpawnError { stage: SpawnStage::Directory, errno: libc::ENOENT });
         };
-        let (stdout, stdout_end) = pipe().map_err(no_files)?;
-        let (stderr, stderr_end) = pipe().map_err(no_files)?;
-        self.files.ensure_capacity(&stderr_end);
+        let (stdout, stdout_end) = pipe().map_err(pipe_error)?;
+        let (stderr, stderr_end) = pipe().map_err(pipe_error)?;
+        self.file_limit.ensure_capacity(&stderr_end);
         let mut files = vec![self.null.as_fd(), stdout_end.as_fd(), stderr_end.as_fd()];
         files.extend(job.lock.as_ref().map(|lock| lock.as_fd()));
-        let guard = self.guard(job)?;
+        let guard = self.start_guard(job)?;
         let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
-        let fork = parent.and_then(|parent| self.fork_servers.fork(job, directory, &files, parent));
+        let fork = server.and_then(|server| self.fork_servers.fork(job, directory, &files, server));
         let started = match &fork {
             Some(fork) => Ok(fork.pid),
             None => self.exec(job, directory, &files),
@@ -114,106 +118,106 @@ impl SpawnContext {
                 return Err(spawn_error(directory, errno));
             }
         };
-        self.files.restore_for(pid);
+        self.file_limit.restore_for(pid);
         if let Some(guard) = &guard {
             guard.watch(pid.as_raw_nonzero().get().unsigned_abs());
         }
         drop((stdout_end, stderr_end));
-        match handle(pid) {
+        match open_pidfd(pid) {
             Ok(pidfd) => {
-                let (pipes, early) = ([stdout, stderr], Default::default());
+                let (pipes, early_output) = ([stdout, stderr], Default::default());
                 let lock = job.lock.clone();
-                Ok(Spawned { pid, pidfd, pipes, early, guard, fork, lock, wall_us, boot_us })
+                Ok(Spawned { pid, pidfd, pipes, early_output, guard, fork, lock, wall_us, boot_us })
             }
-            Err(errno) => Err(give_up(pid, fork, guard, errno)),
+            Err(errno) => Err(abort_spawn(pid, fork, guard, errno)),
         }
     }
 
     /// Starts the guard first, so that the task is never without one.
-    fn guard(&self, job: &Job) -> Result<Option<Guard>, NotStarted> {
+    fn start_guard(&self, job: &Job) -> Result<Option<Guard>, SpawnError> {
         let Some((mark, fence)) = &job.guarded else { return Ok(None) };
         let guard = Guard::start(&self.attributes, mark, *fence, self.null.as_fd());
-        guard.map(Some).map_err(|errno| NotStarted { step: StartStep::Guard, errno })
+        guard.map(Some).map_err(|errno| SpawnError { stage: SpawnStage::Guard, errno })
     }
 
     /// The server from which the task can be forked. Waits briefly for one that is starting.
-    pub fn parent(&self, job: &Job) -> Option<Arc<ForkServer>> {
-        let (kind, directory) = (job.kind.as_ref()?, job.directory.view().iter().next()?);
-        self.fork_servers.find(kind, || self.start_fork_server(job, kind, directory))
+    pub fn fork_server_for(&self, job: &Job) -> Option<Arc<ForkServer>> {
+        let (fork_key, directory) = (job.fork_key.as_ref()?, job.directory.view().iter().next()?);
+        self.fork_servers.find(fork_key, || self.start_fork_server(job, fork_key, directory))
     }
 
     fn start_fork_server(
         &self,
         job: &Job,
-        kind: &ForkKey,
+        fork_key: &ForkKey,
         directory: &CStr,
     ) -> Result<ForkServer, i32> {
-        let Some(word) = kind.words.view().iter().next() else { return Err(libc::ENOENT) };
-        let program = find(word, job.environment.path(), directory)?;
-        let (control, theirs) = fork_servers::pair().map_err(Errno::raw_os_error)?;
-        let environment = fork_servers::environment_of(kind);
+        let Some(argv0) = fork_key.argv.view().iter().next() else { return Err(libc::ENOENT) };
+        let program = find_executable(argv0, job.environment.path(), directory)?;
+        let (control, child_end) = fork_servers::socket_pair().map_err(Errno::raw_os_error)?;
+        let environment = fork_servers::environment_of(fork_key);
         let null = self.null.as_fd();
-        let spawn = sys::Spawn {
+        let spawn = sys::SpawnArgs {
             program: &program,
-            words: kind.words.view(),
+            argv: fork_key.argv.view(),
             environment: [environment.view(), PackedView::default()],
             directory,
-            files: &[null, null, null, theirs.as_fd()],
+            files: &[null, null, null, child_end.as_fd()],
         };
         let pid = sys::spawn(&self.attributes, &spawn)?;
-        self.files.restore_for(pid);
-        let parent = ForkServer::new(pid, control, &environment).map_err(Errno::raw_os_error)?;
+        self.file_limit.restore_for(pid);
+        let server = ForkServer::new(pid, control, &environment).map_err(Errno::raw_os_error)?;
         let (data, once) = (EventData::new_u64(FORK_SERVER), EventFlags::IN | EventFlags::ONESHOT);
-        epoll::add(&*self.epoll, parent.pidfd(), data, once).map_err(Errno::raw_os_error)?;
-        Ok(parent)
+        epoll::add(&*self.epoll, server.pidfd(), data, once).map_err(Errno::raw_os_error)?;
+        Ok(server)
     }
 
     fn exec(&self, job: &Job, directory: &CStr, files: &[BorrowedFd<'_>]) -> Result<Pid, i32> {
-        let Some(word) = job.words.view().iter().next() else { return Err(libc::ENOENT) };
-        let program = find(word, job.environment.path(), directory)?;
-        let start = |program: &CStr, words: PackedView<'_>| {
+        let Some(argv0) = job.argv.view().iter().next() else { return Err(libc::ENOENT) };
+        let program = find_executable(argv0, job.environment.path(), directory)?;
+        let start = |program: &CStr, argv: PackedView<'_>| {
             let environment = [job.environment.entries(), job.additions.view()];
-            let spawn = sys::Spawn { program, words, environment, directory, files };
+            let spawn = sys::SpawnArgs { program, argv, environment, directory, files };
             sys::spawn(&self.attributes, &spawn)
         };
-        match start(&program, job.words.view()) {
+        match start(&program, job.argv.view()) {
             // A script without a `#!` line is run by sh, as execvp does.
             Err(libc::ENOEXEC) => {
-                let mut words = Packed::new();
-                words.push(b"/bin/sh");
-                words.push(program.to_bytes());
-                for word in job.words.view().iter().skip(1) {
-                    words.push(word.to_bytes());
+                let mut argv = PackedStrings::new();
+                argv.push(b"/bin/sh");
+                argv.push(program.to_bytes());
+                for argv0 in job.argv.view().iter().skip(1) {
+                    argv.push(argv0.to_bytes());
                 }
-                start(c"/bin/sh", words.view())
+                start(c"/bin/sh", argv.view())
             }
             result => result,
         }
     }
 }
 
-fn spawn_error(directory: &CStr, errno: i32) -> NotStarted {
-    let step = if Path::new(OsStr::from_bytes(directory.to_bytes())).is_dir() {
-        StartStep::Program
+fn spawn_error(directory: &CStr, errno: i32) -> SpawnError {
+    let stage = if Path::new(OsStr::from_bytes(directory.to_bytes())).is_dir() {
+        SpawnStage::Program
     } else {
-        StartStep::Directory
+        SpawnStage::Directory
     };
-    NotStarted { step, errno }
+    SpawnError { stage, errno }
 }
 
-impl NotStarted {
-    pub fn unlocked(errno: Errno) -> Self {
-        NotStarted { step: StartStep::Lock, errno: errno.raw_os_error() }
+impl SpawnError {
+    pub fn lock_failed(errno: Errno) -> Self {
+        SpawnError { stage: SpawnStage::Lock, errno: errno.raw_os_error() }
     }
 }
 
-fn no_files(errno: Errno) -> NotStarted {
-    NotStarted { step: StartStep::Pipes, errno: errno.raw_os_error() }
+fn pipe_error(errno: Errno) -> SpawnError {
+    SpawnError { stage: SpawnStage::Pipes, errno: errno.raw_os_error() }
 }
 
 /// Opens a pidfd, retrying while descriptors are exhausted: the task has already started, other
 /// tasks free theirs when they exit, and this one has just closed two.
-fn handle(pid: Pid) -> Result<OwnedFd, Errno> {
+fn open_pidfd(pid: Pid) -> Result<OwnedFd, Errno> {
     loop {
         match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
             Err(Errno::MFILE | Errno::NFILE | Errno::NOMEM) => thread::sleep(POLL_INTERVAL),
@@ -223,24 +227,24 @@ fn handle(pid: Pid) -> Result<OwnedFd, Errno> {
 }
 
 /// Kills and reaps a process whose exit could not be observed.
-pub fn give_up(pid: Pid, fork: Option<Fork>, guard: Option<Guard>, errno: Errno) -> NotStarted {
+pub fn abort_spawn(pid: Pid, fork: Option<Fork>, guard: Option<Guard>, errno: Errno) -> SpawnError {
     guard.into_iter().for_each(Guard::release);
     let _ = rustix::process::kill_process_group(pid, Signal::KILL);
-    if fork.is_none_or(|fork| fork.exit().is_err()) {
+    if fork.is_none_or(|fork| fork.wait().is_err()) {
         let _ = rustix::process::waitpid(Some(pid), WaitOptions::empty());
     }
-    no_files(errno)
+    pipe_error(errno)
 }
 
 /// Finds a program like execvp, but in the PATH of the task: the first file that can be executed,
 /// or else EACCES if there was one that cannot.
-fn find(word: &CStr, path: &[u8], directory: &CStr) -> Result<CString, i32> {
-    let name = word.to_bytes();
+fn find_executable(argv0: &CStr, path: &[u8], directory: &CStr) -> Result<CString, i32> {
+    let name = argv0.to_bytes();
     if name.is_empty() {
         return Err(libc::ENOENT);
     }
     if name.contains(&b'/') {
-        return Ok(word.to_owned());
+        return Ok(argv0.to_owned());
     }
     let mut errno = libc::ENOENT;
     for entry in path.split(|byte| *byte == b':') {
@@ -276,18 +280,18 @@ fn pipe() -> Result<(OwnedFd, OwnedFd), Errno> {
 mod tests {
     use super::*;
 
-    fn found(name: &str, path: &str) -> Result<String, i32> {
+    fn resolve(name: &str, path: &str) -> Result<String, i32> {
         let name = CString::new(name).unwrap();
-        find(&name, path.as_bytes(), c"/usr").map(|path| path.into_string().unwrap())
+        find_executable(&name, path.as_bytes(), c"/usr").map(|path| path.into_string().unwrap())
     }
 
     #[test]
-    fn programs_are_found_as_execvp_finds_them() {
-        assert_eq!(found("sh", "/nowhere:/bin"), Ok("/bin/sh".into()));
-        assert_eq!(found("env", "bin"), Ok("/usr/bin/env".into()));
-        assert_eq!(found("./x", "/bin"), Ok("./x".into()));
-        assert_eq!(found("no-such-program", "/bin:/usr/bin"), Err(libc::ENOENT));
-        assert_eq!(found("bin", "/usr"), Err(libc::EACCES), "a directory is no program");
-        assert_eq!(found("", "/bin"), Err(libc::ENOENT));
+    fn executables_are_resolved_like_execvp() {
+        assert_eq!(resolve("sh", "/nowhere:/bin"), Ok("/bin/sh".into()));
+        assert_eq!(resolve("env", "bin"), Ok("/usr/bin/env".into()));
+        assert_eq!(resolve("./x", "/bin"), Ok("./x".into()));
+        assert_eq!(resolve("no-such-program", "/bin:/usr/bin"), Err(libc::ENOENT));
+        assert_eq!(resolve("bin", "/usr"), Err(libc::EACCES), "a directory is no program");
+        assert_eq!(resolve("", "/bin"), Err(libc::ENOENT));
     }
 }

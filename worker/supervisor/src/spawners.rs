@@ -12,14 +12,14 @@ use rustix::io::Errno;
 use crate::clock;
 use crate::cpu_queue::CpuQueue;
 use crate::fork_servers::{ForkServers, reap};
-use crate::limits::{EXCLUSIVE_LEFT_US, READ_BYTES, SPAWN_THREADS_SPARE};
+use crate::limits::{EXCLUSIVE_MARGIN_US, EXTRA_SPAWN_THREADS, READ_BYTES};
 use crate::locks::Lock;
 use crate::procfs::Orphans;
 use crate::protocol::Exit;
-use crate::spawn::{Job, NotStarted, SpawnContext, Spawned, give_up};
+use crate::spawn::{Job, SpawnContext, SpawnError, Spawned, abort_spawn};
 
 /// Result of a job.
-pub enum Outcome {
+pub enum JobOutcome {
     /// The process runs; epoll reports its exit.
     Running(Spawned),
     /// The process has ended, its streams are closed, and it left no other process.
@@ -28,17 +28,17 @@ pub enum Outcome {
         exit: Exit,
         at_us: u64,
     },
-    NotStarted(NotStarted),
-    /// The deadline of an exclusive task was too close when its turn came.
-    TooLate,
+    SpawnFailed(SpawnError),
+    /// The deadline of an exclusive task was too close when it reached the front of the queue.
+    DeadlineTooClose,
 }
 
-pub struct Finished {
+pub struct FinishedJob {
     pub slot: u32,
-    pub outcome: Outcome,
+    pub outcome: JobOutcome,
 }
 
-pub struct Spawners {
+pub struct SpawnPool {
     shared: Arc<Shared>,
 }
 
@@ -57,25 +57,25 @@ struct Queue {
     /// Idle threads.
     idle: usize,
     /// Jobs that a thread is starting, and results that the loop has not taken.
-    taken: usize,
-    finished: Vec<Finished>,
+    in_flight: usize,
+    finished: Vec<FinishedJob>,
     /// Jobs that wait for their lock, each with the number of the thread that waits for it.
-    locking: Vec<(u64, Job)>,
+    lock_waiters: Vec<(u64, Job)>,
     /// The number of the last such thread.
-    last_locking: u64,
+    last_waiter_id: u64,
     /// Deadline of exclusive tasks.
     deadline: Option<u64>,
 }
 
-impl Spawners {
+impl SpawnPool {
     pub fn start(epoll: Arc<OwnedFd>, waker: Arc<OwnedFd>) -> io::Result<Self> {
         let queue = Queue {
             cpu_queue: CpuQueue::new(0),
             idle: 0,
-            taken: 0,
+            in_flight: 0,
             finished: Vec::new(),
-            locking: Vec::new(),
-            last_locking: 0,
+            lock_waiters: Vec::new(),
+            last_waiter_id: 0,
             deadline: None,
         };
         let shared = Arc::new(Shared {
@@ -84,45 +84,45 @@ impl Spawners {
             context: SpawnContext::new(epoll.clone())?,
             epoll,
             waker,
-            orphans: Orphans::of_this_process(),
+            orphans: Orphans::current(),
         });
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        for number in 0..cpus + SPAWN_THREADS_SPARE {
+        for number in 0..cpus + EXTRA_SPAWN_THREADS {
             let shared = shared.clone();
             std::thread::Builder::new()
                 .name(format!("spawn-{number}"))
                 .stack_size(128 << 10)
                 .spawn(move || shared.serve())?;
         }
-        Ok(Spawners { shared })
+        Ok(SpawnPool { shared })
     }
 
     /// Sets the number of CPUs, which may differ between daemons.
     pub fn resize(&self, capacity_millis: u32) {
-        self.change(|queue| queue.cpu_queue.resize(capacity_millis));
+        self.update(|queue| queue.cpu_queue.resize(capacity_millis));
     }
 
     pub fn push(&self, job: Job) {
-        self.change(|queue| queue.cpu_queue.wait(job));
+        self.update(|queue| queue.cpu_queue.push(job));
     }
 
     /// Queues a job once it has its lock. It takes no CPU while it waits.
     pub fn push_locked(&self, mut job: Job, lock: Lock) -> io::Result<()> {
         let file = lock.open()?;
-        if lock.try_take(&file)? {
+        if lock.try_acquire(&file)? {
             job.lock = Some(Arc::new(file));
             self.push(job);
             return Ok(());
         }
         let mut queue = lock_queue(&self.shared.queue);
-        queue.last_locking += 1;
-        let number = queue.last_locking;
+        queue.last_waiter_id += 1;
+        let waiter_id = queue.last_waiter_id;
         let shared = self.shared.clone();
         std::thread::Builder::new()
             .name("lock".to_owned())
             .stack_size(64 << 10)
-            .spawn(move || shared.wait_for_lock(number, &lock, file))?;
-        queue.locking.push((number, job));
+            .spawn(move || shared.wait_for_lock(waiter_id, &lock, file))?;
+        queue.lock_waiters.push((waiter_id, job));
         Ok(())
     }
 
@@ -132,16 +132,16 @@ impl Spawners {
 
     /// Releases the CPUs of a task whose exit the event loop handled.
     pub fn release(&self, cpu_millis: u32) {
-        self.change(|queue| queue.cpu_queue.release(cpu_millis));
+        self.update(|queue| queue.cpu_queue.release(cpu_millis));
     }
 
     /// Removes a queued job; false if it has started.
     pub fn dequeue(&self, slot: u32) -> bool {
         // The job may have blocked smaller ones, so a thread is woken.
-        self.change(|queue| {
-            let waiting = queue.locking.len();
-            queue.locking.retain(|(_, job)| job.slot != slot);
-            queue.locking.len() < waiting || queue.cpu_queue.dequeue(slot)
+        self.update(|queue| {
+            let waiting = queue.lock_waiters.len();
+            queue.lock_waiters.retain(|(_, job)| job.slot != slot);
+            queue.lock_waiters.len() < waiting || queue.cpu_queue.remove_slot(slot)
         })
     }
 
@@ -149,12 +149,12 @@ impl Spawners {
     pub fn dequeue_all(&self) -> Vec<u32> {
         let mut queue = lock_queue(&self.shared.queue);
         let mut slots = queue.cpu_queue.dequeue_all();
-        slots.extend(queue.locking.drain(..).map(|(_, job)| job.slot));
+        slots.extend(queue.lock_waiters.drain(..).map(|(_, job)| job.slot));
         slots
     }
 
     /// Extends the deadline of exclusive tasks; an earlier one is ignored.
-    pub fn extend(&self, deadline: u64) {
+    pub fn extend_deadline(&self, deadline: u64) {
         let mut queue = lock_queue(&self.shared.queue);
         queue.deadline = queue.deadline.max(Some(deadline));
     }
@@ -163,16 +163,16 @@ impl Spawners {
         lock_queue(&self.shared.queue).deadline
     }
 
-    pub fn finished(&self, into: &mut Vec<Finished>) {
+    pub fn take_finished(&self, into: &mut Vec<FinishedJob>) {
         let mut queue = lock_queue(&self.shared.queue);
-        queue.taken -= queue.finished.len();
+        queue.in_flight -= queue.finished.len();
         into.append(&mut queue.finished);
     }
 
     /// Whether a result is available or will be soon.
     pub fn is_busy(&self) -> bool {
         let queue = lock_queue(&self.shared.queue);
-        queue.taken > 0 || queue.cpu_queue.has_next()
+        queue.in_flight > 0 || queue.cpu_queue.has_next()
     }
 
     /// Whether exits can be delayed without leaving a CPU idle.
@@ -180,11 +180,11 @@ impl Spawners {
         lock_queue(&self.shared.queue).cpu_queue.is_saturated()
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
         let mut queue = lock_queue(&self.shared.queue);
-        let changed = change(&mut queue);
+        let result = change(&mut queue);
         self.shared.wake_one(&queue);
-        changed
+        result
     }
 }
 
@@ -193,13 +193,13 @@ impl Shared {
         let mut scratch = Vec::with_capacity(READ_BYTES);
         let mut queue = lock_queue(&self.queue);
         loop {
-            let Some(job) = queue.cpu_queue.next() else {
+            let Some(job) = queue.cpu_queue.pop() else {
                 queue.idle += 1;
                 queue = self.ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
                 queue.idle -= 1;
                 continue;
             };
-            queue.taken += 1;
+            queue.in_flight += 1;
             // If no thread is idle, waiting here would delay the next job.
             let exit_wait_us = if queue.idle > 0 { job.exit_wait_us } else { 0 };
             self.wake_one(&queue);
@@ -212,26 +212,27 @@ impl Shared {
 
     /// Blocks until the lock is free. If its job was taken back meanwhile, the lock is released at
     /// once. An error, such as a lack of memory for locks, is reported by the start that fails.
-    fn wait_for_lock(&self, number: u64, lock: &Lock, file: OwnedFd) {
-        let taken = lock.take(&file);
+    fn wait_for_lock(&self, waiter_id: u64, lock: &Lock, file: OwnedFd) {
+        let acquired = lock.acquire(&file);
         let mut queue = lock_queue(&self.queue);
-        let Some(index) = queue.locking.iter().position(|(waiting, _)| *waiting == number) else {
+        let Some(index) = queue.lock_waiters.iter().position(|(waiting, _)| *waiting == waiter_id)
+        else {
             return;
         };
-        let (_, mut job) = queue.locking.swap_remove(index);
-        match taken {
+        let (_, mut job) = queue.lock_waiters.swap_remove(index);
+        match acquired {
             Ok(()) => {
                 job.lock = Some(Arc::new(file));
-                queue.cpu_queue.wait(job);
+                queue.cpu_queue.push(job);
                 self.wake_one(&queue);
             }
             Err(errno) => {
-                queue.taken += 1;
-                let outcome = Outcome::NotStarted(NotStarted::unlocked(errno));
-                queue.finished.push(Finished { slot: job.slot, outcome });
+                queue.in_flight += 1;
+                let outcome = JobOutcome::SpawnFailed(SpawnError::lock_failed(errno));
+                queue.finished.push(FinishedJob { slot: job.slot, outcome });
             }
         }
-        // The loop may sleep without a timeout, since it has heard of no other change.
+        // The loop may sleep without a timeout, since nothing else has woken it.
         self.wake_loop();
     }
 
@@ -246,17 +247,17 @@ impl Shared {
         }
     }
 
-    fn execute(&self, job: &Job, exit_wait_us: u64, scratch: &mut Vec<u8>) -> Outcome {
-        let parent = self.context.parent(job);
-        if job.guarded.is_some() && !may_begin_exclusive(lock_queue(&self.queue).deadline) {
-            return Outcome::TooLate;
+    fn execute(&self, job: &Job, exit_wait_us: u64, scratch: &mut Vec<u8>) -> JobOutcome {
+        let server = self.context.fork_server_for(job);
+        if job.guarded.is_some() && !may_start_exclusive(lock_queue(&self.queue).deadline) {
+            return JobOutcome::DeadlineTooClose;
         }
-        let spawned = match self.context.spawn(job, parent) {
+        let spawned = match self.context.spawn(job, server) {
             Ok(spawned) => spawned,
-            Err(failure) => return Outcome::NotStarted(failure),
+            Err(failure) => return JobOutcome::SpawnFailed(failure),
         };
         match exit_wait_us {
-            0 => Outcome::Running(spawned),
+            0 => JobOutcome::Running(spawned),
             _ => self.await_exit(spawned, exit_wait_us, scratch),
         }
     }
@@ -268,67 +269,70 @@ impl Shared {
         mut spawned: Spawned,
         exit_wait_us: u64,
         scratch: &mut Vec<u8>,
-    ) -> Outcome {
-        if !ends_within(&spawned.pidfd, exit_wait_us) {
-            return Outcome::Running(spawned);
+    ) -> JobOutcome {
+        if !exits_within(&spawned.pidfd, exit_wait_us) {
+            return JobOutcome::Running(spawned);
         }
         let at_us = clock::boot_us();
         let mut closed = true;
-        for (pipe, early) in spawned.pipes.iter().zip(&mut spawned.early) {
-            closed &= read_to_end(pipe, early, scratch);
+        for (pipe, early_output) in spawned.pipes.iter().zip(&mut spawned.early_output) {
+            closed &= read_to_end(pipe, early_output, scratch);
         }
         // Processes that it left behind were reparented, so they are in the list of orphans.
-        let is_over = closed && self.orphans.are_none();
-        let exit = if is_over { reap(&spawned.pidfd, spawned.fork.as_ref()) } else { None };
+        let is_complete = closed && self.orphans.is_empty();
+        let exit = if is_complete { reap(&spawned.pidfd, spawned.fork.as_ref()) } else { None };
         match exit {
-            Some(exit) => Outcome::Exited { spawned, exit, at_us },
-            None => Outcome::Running(spawned),
+            Some(exit) => JobOutcome::Exited { spawned, exit, at_us },
+            None => JobOutcome::Running(spawned),
         }
     }
 
-    /// Runs under the lock, so that the loop never hears of an exit before the start.
-    fn finish(&self, queue: &mut Queue, job: &Job, outcome: Outcome) {
+    /// Runs under the lock, so that the loop never sees an exit before the start.
+    fn finish(&self, queue: &mut Queue, job: &Job, outcome: JobOutcome) {
         let outcome = match outcome {
-            Outcome::Running(spawned) => self.watch(spawned, job.token),
+            JobOutcome::Running(spawned) => self.watch(spawned, job.token),
             other => other,
         };
-        let is_running = matches!(outcome, Outcome::Running(_));
+        let is_running = matches!(outcome, JobOutcome::Running(_));
         if !is_running {
             queue.cpu_queue.release(job.cpu_millis);
         }
-        queue.finished.push(Finished { slot: job.slot, outcome });
+        queue.finished.push(FinishedJob { slot: job.slot, outcome });
         // Otherwise the loop's timer fires before a CPU becomes idle.
         if !is_running && !queue.cpu_queue.is_saturated() {
             self.wake_loop();
         }
     }
 
-    fn watch(&self, spawned: Spawned, token: u64) -> Outcome {
+    fn watch(&self, spawned: Spawned, token: u64) -> JobOutcome {
         let data = epoll::EventData::new_u64(token);
         let once = epoll::EventFlags::IN | epoll::EventFlags::ONESHOT;
         match epoll::add(&*self.epoll, &spawned.pidfd, data, once) {
-            Ok(()) => Outcome::Running(spawned),
-            Err(errno) => {
-                Outcome::NotStarted(give_up(spawned.pid, spawned.fork, spawned.guard, errno))
-            }
+            Ok(()) => JobOutcome::Running(spawned),
+            Err(errno) => JobOutcome::SpawnFailed(abort_spawn(
+                spawned.pid,
+                spawned.fork,
+                spawned.guard,
+                errno,
+            )),
         }
     }
 }
 
 /// Whether enough time is left for an exclusive task to be useful and to be stopped.
-fn may_begin_exclusive(deadline: Option<u64>) -> bool {
-    deadline.is_some_and(|at| clock::boot_us().saturating_add(EXCLUSIVE_LEFT_US) <= at)
+fn may_start_exclusive(deadline: Option<u64>) -> bool {
+    deadline.is_some_and(|at| clock::boot_us().saturating_add(EXCLUSIVE_MARGIN_US) <= at)
 }
 
-fn ends_within(pidfd: &OwnedFd, wait_us: u64) -> bool {
+fn exits_within(pidfd: &OwnedFd, wait_us: u64) -> bool {
     let until = clock::boot_us() + wait_us;
     loop {
-        let left = until.saturating_sub(clock::boot_us());
-        let left = Timespec {
-            tv_sec: (left / 1_000_000) as i64,
-            tv_nsec: (left % 1_000_000 * 1_000) as i64,
+        let remaining = until.saturating_sub(clock::boot_us());
+        let remaining = Timespec {
+            tv_sec: (remaining / 1_000_000) as i64,
+            tv_nsec: (remaining % 1_000_000 * 1_000) as i64,
         };
-        match poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&left)) {
+        match poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&remaining)) {
             Err(Errno::INTR) => {}
             ready => return ready.is_ok_and(|ready| ready > 0),
         }
@@ -336,12 +340,12 @@ fn ends_within(pidfd: &OwnedFd, wait_us: u64) -> bool {
 }
 
 /// Reads at most a pipe's capacity; true once all writers have closed it.
-fn read_to_end(pipe: &OwnedFd, early: &mut Vec<u8>, scratch: &mut Vec<u8>) -> bool {
-    while early.len() < READ_BYTES {
+fn read_to_end(pipe: &OwnedFd, early_output: &mut Vec<u8>, scratch: &mut Vec<u8>) -> bool {
+    while early_output.len() < READ_BYTES {
         scratch.clear();
         match rustix::io::read(pipe.as_fd(), spare_capacity(scratch)) {
             Ok(0) => return true,
-            Ok(_) => early.extend_from_slice(scratch),
+            Ok(_) => early_output.extend_from_slice(scratch),
             Err(Errno::INTR) => {}
             Err(_) => return false,
         }

@@ -54,9 +54,9 @@ impl Drop for Attributes {
 }
 
 /// Arguments of posix_spawn.
-pub struct Spawn<'a> {
+pub struct SpawnArgs<'a> {
     pub program: &'a CStr,
-    pub words: PackedView<'a>,
+    pub argv: PackedView<'a>,
     /// Two lists that together form the environment.
     pub environment: [PackedView<'a>; 2],
     pub directory: &'a CStr,
@@ -65,10 +65,10 @@ pub struct Spawn<'a> {
 }
 
 /// Starts a process, and waits until it is in its exec. The error is an errno.
-pub fn spawn(attributes: &Attributes, spawn: &Spawn<'_>) -> Result<Pid, i32> {
-    let words = pointers(&[spawn.words]);
+pub fn spawn(attributes: &Attributes, spawn: &SpawnArgs<'_>) -> Result<Pid, i32> {
+    let argv = pointers(&[spawn.argv]);
     let environment = pointers(&spawn.environment);
-    let mut actions = Actions::new()?;
+    let mut actions = FileActions::new()?;
     for (target_fd, file) in spawn.files.iter().enumerate() {
         actions.duplicate(*file, target_fd as c_int)?;
     }
@@ -82,7 +82,7 @@ pub fn spawn(attributes: &Attributes, spawn: &Spawn<'_>) -> Result<Pid, i32> {
             spawn.program.as_ptr(),
             &actions.0,
             &attributes.0,
-            words.as_ptr().cast(),
+            argv.as_ptr().cast(),
             environment.as_ptr().cast(),
         )
     };
@@ -102,41 +102,41 @@ fn pointers(lists: &[PackedView<'_>]) -> Vec<*const c_char> {
 }
 
 /// Steps of the new process before its exec.
-struct Actions(libc::posix_spawn_file_actions_t);
+struct FileActions(libc::posix_spawn_file_actions_t);
 
-impl Actions {
+impl FileActions {
     fn new() -> Result<Self, i32> {
         let mut raw = MaybeUninit::uninit();
         // SAFETY: init fills `raw` or fails.
         unsafe {
-            succeeded(libc::posix_spawn_file_actions_init(raw.as_mut_ptr()))?;
-            Ok(Actions(raw.assume_init()))
+            check_errno(libc::posix_spawn_file_actions_init(raw.as_mut_ptr()))?;
+            Ok(FileActions(raw.assume_init()))
         }
     }
 
     fn duplicate(&mut self, file: BorrowedFd<'_>, target_fd: c_int) -> Result<(), i32> {
         // SAFETY: initialised in `new`.
-        succeeded(unsafe {
+        check_errno(unsafe {
             libc::posix_spawn_file_actions_adddup2(&mut self.0, file.as_raw_fd(), target_fd)
         })
     }
 
     fn change_directory(&mut self, directory: &CStr) -> Result<(), i32> {
         // SAFETY: initialised in `new`; the path is copied.
-        succeeded(unsafe {
+        check_errno(unsafe {
             libc::posix_spawn_file_actions_addchdir_np(&mut self.0, directory.as_ptr())
         })
     }
 }
 
-impl Drop for Actions {
+impl Drop for FileActions {
     fn drop(&mut self) {
         // SAFETY: initialised in `new`, and dropped once.
         unsafe { libc::posix_spawn_file_actions_destroy(&mut self.0) };
     }
 }
 
-fn succeeded(errno: c_int) -> Result<(), i32> {
+fn check_errno(errno: c_int) -> Result<(), i32> {
     if errno == 0 { Ok(()) } else { Err(errno) }
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! waiting ──► running ──► stopping (TERM, until its grace is over) ──► killed
 //!    │           └────────────┴─────────────┬───────────────────────────┘
-//!    └─► never began, not started           ▼
+//!    └─► dequeued, spawn failed             ▼
 //!                             ended: its leader is a zombie, which keeps pid and group
 //!                             its own, until its streams are closed and nothing is left
 //! ```
@@ -17,8 +17,8 @@ use crate::fork_servers::Fork;
 use crate::guard::Guard;
 use crate::limits::LINGER_US;
 use crate::masks::Masks;
-use crate::output::{Output, Pipe};
-use crate::protocol::{Cause, Exit, Spawn, Started};
+use crate::output::{Pipe, TaskOutput};
+use crate::protocol::{Exit, ExitCause, Spawn, Started};
 use crate::spawn::Spawned;
 
 pub struct Task {
@@ -34,7 +34,7 @@ pub struct Task {
     /// The secrets in its output, until the process starts.
     masks: Option<Masks>,
     /// When the task's timer expires.
-    pub alarm: Option<u64>,
+    pub timer: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +48,7 @@ pub struct Process {
     pub pid: Pid,
     pub pidfd: OwnedFd,
     pub pipes: [Pipe; 2],
-    pub output: Output,
+    pub output: TaskOutput,
     /// Whether epoll watches its pipes.
     pub watched: bool,
     pub guard: Option<Guard>,
@@ -56,23 +56,23 @@ pub struct Process {
     pub fork: Option<Fork>,
     /// Held until all processes of the task have ended.
     _lock: Option<Arc<OwnedFd>>,
-    began_wall: i64,
-    began: u64,
-    cause: Cause,
+    started_wall_us: i64,
+    started_at: u64,
+    cause: ExitCause,
     limit_at: Option<u64>,
     /// End of the grace, once the task was asked to stop.
     kill_at: Option<u64>,
-    ended: Option<Ended>,
+    leader_exit: Option<LeaderExit>,
 }
 
 /// State after the main process has ended.
 #[derive(Clone, Copy, Debug)]
-pub struct Ended {
+pub struct LeaderExit {
     pub at: u64,
     /// Whether survivors outside the process group were sent TERM.
-    pub asked_rest: bool,
+    pub survivors_terminated: bool,
     /// When the survivors were killed.
-    pub killed: Option<u64>,
+    pub survivors_killed_at: Option<u64>,
 }
 
 impl Task {
@@ -87,27 +87,27 @@ impl Task {
             stop_request: None,
             process: None,
             masks,
-            alarm: None,
+            timer: None,
         }
     }
 
-    pub fn begin(&mut self, spawned: Spawned) -> &mut Process {
+    pub fn start(&mut self, spawned: Spawned) -> &mut Process {
         let [stdout, stderr] = spawned.pipes;
         self.process.insert(Process {
             pid: spawned.pid,
             pidfd: spawned.pidfd,
             pipes: [Pipe::new(stdout), Pipe::new(stderr)],
-            output: Output::new(self.fence, self.output_max, self.masks.take()),
+            output: TaskOutput::new(self.fence, self.output_max, self.masks.take()),
             watched: false,
             guard: spawned.guard,
             fork: spawned.fork,
             _lock: spawned.lock,
-            began_wall: spawned.wall_us,
-            began: spawned.boot_us,
-            cause: Cause::Itself,
+            started_wall_us: spawned.wall_us,
+            started_at: spawned.boot_us,
+            cause: ExitCause::Natural,
             limit_at: self.time_limit_us.map(|limit| spawned.boot_us.saturating_add(limit)),
             kill_at: None,
-            ended: None,
+            leader_exit: None,
         })
     }
 
@@ -115,7 +115,7 @@ impl Task {
     pub fn on_timer(&mut self, now: u64) {
         let grace_us = self.grace_us;
         let Some(process) = &mut self.process else { return };
-        if process.ended.is_some() {
+        if process.leader_exit.is_some() {
             return;
         }
         if process.kill_at.is_some_and(|at| at <= now) {
@@ -123,37 +123,37 @@ impl Task {
             process.signal(Signal::KILL);
         } else if process.limit_at.is_some_and(|at| at <= now) {
             process.limit_at = None;
-            process.stop(Cause::TimeLimit, now.saturating_add(grace_us));
+            process.stop(ExitCause::TimeLimit, now.saturating_add(grace_us));
         }
     }
 
     /// When the timer must expire; None once the main process has ended.
     pub fn due(&self) -> Option<u64> {
         let process = self.process.as_ref()?;
-        if process.ended.is_some() { None } else { process.kill_at.or(process.limit_at) }
+        if process.leader_exit.is_some() { None } else { process.kill_at.or(process.limit_at) }
     }
 }
 
 impl Process {
     /// Sends TERM now, and KILL at `kill_at`. The first cause and the earliest KILL count.
-    pub fn stop(&mut self, cause: Cause, kill_at: u64) {
-        if self.ended.is_some() {
+    pub fn stop(&mut self, cause: ExitCause, kill_at: u64) {
+        if self.leader_exit.is_some() {
             return;
         }
-        if self.cause == Cause::Itself {
+        if self.cause == ExitCause::Natural {
             self.cause = cause;
             self.signal(Signal::TERM);
             // A process stopped by SIGSTOP handles TERM only after it continues.
             self.signal(Signal::CONT);
         }
-        if self.cause != Cause::Killed {
+        if self.cause != ExitCause::Killed {
             self.kill_at = Some(self.kill_at.map_or(kill_at, |at| at.min(kill_at)));
         }
     }
 
     pub fn kill(&mut self) {
-        if self.ended.is_none() {
-            self.cause = Cause::Killed;
+        if self.leader_exit.is_none() {
+            self.cause = ExitCause::Killed;
             self.kill_at = None;
         }
         self.signal(Signal::KILL);
@@ -167,50 +167,57 @@ impl Process {
         let _ = rustix::process::kill_process_group(self.pid, signal);
     }
 
-    pub fn end(&mut self, now: u64) {
-        if self.ended.is_none() {
-            self.ended = Some(Ended { at: now, asked_rest: false, killed: None });
+    pub fn record_leader_exit(&mut self, now: u64) {
+        if self.leader_exit.is_none() {
+            self.leader_exit = Some(LeaderExit {
+                at: now,
+                survivors_terminated: false,
+                survivors_killed_at: None,
+            });
         }
     }
 
-    pub fn ended(&self) -> Option<Ended> {
-        self.ended
+    pub fn leader_exit(&self) -> Option<LeaderExit> {
+        self.leader_exit
     }
 
     /// True the first time, if the group was sent TERM: then survivors outside the group need it
     /// too.
-    pub fn must_terminate_rest(&mut self) -> bool {
-        let Some(ended) = &mut self.ended else { return false };
-        !std::mem::replace(&mut ended.asked_rest, true) && self.is_stopping()
+    pub fn mark_survivors_terminated(&mut self) -> bool {
+        let Some(leader_exit) = &mut self.leader_exit else { return false };
+        !std::mem::replace(&mut leader_exit.survivors_terminated, true) && self.is_stopping()
     }
 
     /// Kills the rest of the process group, and remembers when it first did.
-    pub fn kill_rest(&mut self, now: u64) {
+    pub fn kill_survivors(&mut self, now: u64) {
         self.signal(Signal::KILL);
-        if let Some(ended) = &mut self.ended {
-            ended.killed.get_or_insert(now);
+        if let Some(leader_exit) = &mut self.leader_exit {
+            leader_exit.survivors_killed_at.get_or_insert(now);
         }
     }
 
     /// Until when the rest of the group may run after the main process: the end of the grace if the
     /// task was asked to stop, else a moment.
-    pub fn rest_until(&self, ended: &Ended) -> u64 {
+    pub fn survivor_deadline(&self, leader_exit: &LeaderExit) -> u64 {
         if self.is_stopping() {
-            self.kill_at.unwrap_or(ended.at)
+            self.kill_at.unwrap_or(leader_exit.at)
         } else {
-            ended.at.saturating_add(LINGER_US)
+            leader_exit.at.saturating_add(LINGER_US)
         }
     }
 
     pub fn is_stopping(&self) -> bool {
-        matches!(self.cause, Cause::Stopped | Cause::TimeLimit | Cause::Shutdown | Cause::Deadline)
+        matches!(
+            self.cause,
+            ExitCause::Stopped | ExitCause::TimeLimit | ExitCause::Shutdown | ExitCause::Deadline
+        )
     }
 
-    pub fn is_quiet(&self) -> bool {
+    pub fn streams_closed(&self) -> bool {
         self.pipes.iter().all(Pipe::is_closed)
     }
 
-    pub fn cause(&self) -> Cause {
+    pub fn cause(&self) -> ExitCause {
         self.cause
     }
 
@@ -220,11 +227,11 @@ impl Process {
 
     pub fn started(&self, fence: u64) -> Started {
         let pid = self.pid.as_raw_nonzero().get().unsigned_abs();
-        Started { fence, pid, wall_us: self.began_wall, boot_us: self.began }
+        Started { fence, pid, wall_us: self.started_wall_us, boot_us: self.started_at }
     }
 
-    pub fn took_us(&self, ended_at: u64) -> u64 {
-        ended_at.saturating_sub(self.began)
+    pub fn duration_us(&self, ended_at: u64) -> u64 {
+        ended_at.saturating_sub(self.started_at)
     }
 }
 

@@ -9,7 +9,7 @@ pub struct TaskTable {
     slots: Vec<Option<Task>>,
     free: Vec<u32>,
     by_fence: HashMap<u64, u32>,
-    alarms: BTreeSet<(u64, u32)>,
+    timers: BTreeSet<(u64, u32)>,
     exclusive: BTreeSet<u32>,
 }
 
@@ -32,7 +32,7 @@ impl TaskTable {
     }
 
     pub fn remove(&mut self, slot: u32) -> Option<Task> {
-        self.set_alarm(slot, None);
+        self.set_timer(slot, None);
         let task = self.slots.get_mut(slot as usize)?.take()?;
         self.by_fence.remove(&task.fence);
         self.exclusive.remove(&slot);
@@ -40,7 +40,7 @@ impl TaskTable {
         Some(task)
     }
 
-    pub fn get(&mut self, slot: u32) -> Option<&mut Task> {
+    pub fn get_mut(&mut self, slot: u32) -> Option<&mut Task> {
         self.slots.get_mut(slot as usize)?.as_mut()
     }
 
@@ -52,7 +52,7 @@ impl TaskTable {
         self.by_fence.is_empty()
     }
 
-    pub fn each(&self) -> impl Iterator<Item = &Task> {
+    pub fn iter(&self) -> impl Iterator<Item = &Task> {
         self.slots.iter().flatten()
     }
 
@@ -60,7 +60,7 @@ impl TaskTable {
         !self.exclusive.is_empty()
     }
 
-    pub fn exclusive(&self) -> Vec<u32> {
+    pub fn exclusive_slots(&self) -> Vec<u32> {
         self.exclusive.iter().copied().collect()
     }
 
@@ -68,31 +68,31 @@ impl TaskTable {
         self.by_fence.values().copied().collect()
     }
 
-    pub fn set_alarm(&mut self, slot: u32, at: Option<u64>) {
+    pub fn set_timer(&mut self, slot: u32, at: Option<u64>) {
         let Some(Some(task)) = self.slots.get_mut(slot as usize) else { return };
-        if task.alarm == at {
+        if task.timer == at {
             return;
         }
-        if let Some(old) = task.alarm {
-            self.alarms.remove(&(old, slot));
+        if let Some(old) = task.timer {
+            self.timers.remove(&(old, slot));
         }
         if let Some(at) = at {
-            self.alarms.insert((at, slot));
+            self.timers.insert((at, slot));
         }
-        task.alarm = at;
+        task.timer = at;
     }
 
-    pub fn next_alarm(&self) -> Option<u64> {
-        self.alarms.first().map(|(at, _)| *at)
+    pub fn next_timer(&self) -> Option<u64> {
+        self.timers.first().map(|(at, _)| *at)
     }
 
     /// Takes one task whose timer has expired.
-    pub fn take_due(&mut self, now: u64) -> Option<u32> {
-        let (at, slot) = *self.alarms.first()?;
+    pub fn pop_expired(&mut self, now: u64) -> Option<u32> {
+        let (at, slot) = *self.timers.first()?;
         if at > now {
             return None;
         }
-        self.set_alarm(slot, None);
+        self.set_timer(slot, None);
         Some(slot)
     }
 }

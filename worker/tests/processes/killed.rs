@@ -6,34 +6,34 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::Ending;
+use dagmar_common::lease::TrialStatus;
 use dagmar_supervisor::procfs;
-use dagmar_worker::executor::Report;
-use dagmar_worker::executor::process::{Processes, sweep};
+use dagmar_worker::executor::TrialReport;
+use dagmar_worker::executor::process::{TrialRunner, sweep};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::world::{
-    Nameless, PATIENCE, World, alive, config, eventually, nobody_is_left, script, signal,
-    supervisor_in,
+use crate::fixture::{
+    Fixture, TIMEOUT, UnmarkedSleep, config, eventually, live_pids, script, signal, supervisor_in,
+    wait_for_no_processes,
 };
 
-/// First argument of a worker that will be killed: `__victim ROOT SIGN`.
+/// First argument of a worker that will be killed: `__victim ROOT MARKER`.
 pub const VICTIM: &str = "__victim";
 
 /// Three CPUs for the process trees, two for short tasks.
 const CPU_MILLIS: u32 = 5_000;
 
 /// A tree of five processes that leave their group, ignore TERM and become orphans.
-const HIDING: &str = "(setsid sh -c '(setsid sleep 1000 &); trap \"\" TERM; sleep 1000' &); \
+const ESCAPING_TREE: &str = "(setsid sh -c '(setsid sleep 1000 &); trap \"\" TERM; sleep 1000' &); \
                       sleep 1000 & exec sleep 1000";
 
 pub fn victim(arguments: &[String]) -> ExitCode {
-    let [root, sign] = arguments else { return ExitCode::FAILURE };
-    let config = config(Path::new(root), sign);
-    let (tell, reports) = std::sync::mpsc::channel();
-    let Ok(processes) = Processes::start(&config, CPU_MILLIS, move |reports| {
-        let _ = tell.send(reports);
+    let [root, marker] = arguments else { return ExitCode::FAILURE };
+    let config = config(Path::new(root), marker);
+    let (sender, reports) = std::sync::mpsc::channel();
+    let Ok(processes) = TrialRunner::start(&config, CPU_MILLIS, move |reports| {
+        let _ = sender.send(reports);
     }) else {
         return ExitCode::FAILURE;
     };
@@ -42,14 +42,14 @@ pub fn victim(arguments: &[String]) -> ExitCode {
         fence += 1;
         processes.run(&[script(fence, text)]);
     };
-    (0..3).for_each(|_| run(HIDING));
+    (0..3).for_each(|_| run(ESCAPING_TREE));
     // Some of these run, the others are queued at the supervisor.
     (0..12).for_each(|_| run("true"));
     println!("up");
     let _ = std::io::stdout().flush();
     for reports in reports {
         for report in reports {
-            if matches!(report, Report::Finished(_)) {
+            if matches!(report, TrialReport::Finished(_)) {
                 run("sh -c 'sleep 0.01' & sleep 0.005");
             }
         }
@@ -65,21 +65,21 @@ struct Victim {
 
 impl Victim {
     fn start(name: &str) -> Self {
-        let sign = format!("{name}-{}", std::process::id());
+        let marker = format!("{name}-{}", std::process::id());
         let root = TempDir::new().unwrap();
         std::fs::create_dir(root.path().join("here")).unwrap();
         let child = Command::new("/proc/self/exe")
-            .args([VICTIM, root.path().to_str().unwrap(), &sign])
+            .args([VICTIM, root.path().to_str().unwrap(), &marker])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        Victim { child, root, sign }
+        Victim { child, root, sign: marker }
     }
 
-    fn wait_until_hidden(&self) {
+    fn wait_for_trees(&self) {
         // Three trees of five processes each.
-        eventually("the trees have grown", || alive(&self.sign).len() >= 15);
+        eventually("the trees have grown", || live_pids(&self.sign).len() >= 15);
     }
 }
 
@@ -96,101 +96,101 @@ pub fn a_killed_worker_leaves_no_process() {
     let mut round = 0_u64;
     while round < 10 || Instant::now() < until {
         let mut victim = Victim::start(&format!("worker-{round}"));
-        let moment = round.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
+        let delay = round.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
         std::thread::sleep(Duration::from_micros(
-            moment % [2_000, 20_000, 150_000][round as usize % 3],
+            delay % [2_000, 20_000, 150_000][round as usize % 3],
         ));
         if round % 10 == 9 {
-            victim.wait_until_hidden();
+            victim.wait_for_trees();
         }
         victim.child.kill().unwrap();
         victim.child.wait().unwrap();
-        nobody_is_left(&victim.sign);
+        wait_for_no_processes(&victim.sign);
         round += 1;
     }
     println!("{round} workers killed");
 }
 
 pub fn a_killed_supervisor_leaves_no_process() {
-    let mut world = World::new();
-    let (leader, daemon) = (Nameless::new(1), Nameless::new(2));
-    world.run(&[
-        script(1, HIDING),
-        script(2, HIDING),
+    let mut fixture = Fixture::new();
+    let (leader, daemon) = (UnmarkedSleep::new(1), UnmarkedSleep::new(2));
+    fixture.run(&[
+        script(1, ESCAPING_TREE),
+        script(2, ESCAPING_TREE),
         script(3, &format!("exec env -i {leader}")),
         script(4, &format!("(env -i setsid {daemon} &); sleep 1000")),
     ]);
-    (1..=4).for_each(|fence| world.begun(fence));
-    eventually("the nameless ones run", || leader.runs() && daemon.runs());
-    eventually("the trees have grown", || world.alive().len() >= 12);
-    procfs::kill(world.supervisor());
-    assert!((1..=4).all(|fence| world.returned(fence)));
-    assert!(!leader.runs(), "known by its pid and start");
-    assert!(!daemon.runs(), "known because this process inherited it");
-    world.wait(|report| matches!(report, Report::SupervisorLost { .. }).then_some(()));
-    assert_eq!(world.alive(), [0_u32; 0], "gone before it was told");
-    world.run(&[script(5, "true")]);
-    assert!(!world.returned(5));
+    (1..=4).for_each(|fence| fixture.wait_until_started(fence));
+    eventually("the unmarked processes run", || leader.is_running() && daemon.is_running());
+    eventually("the trees have grown", || fixture.live_pids().len() >= 12);
+    procfs::kill(fixture.supervisor());
+    assert!((1..=4).all(|fence| fixture.returned(fence)));
+    assert!(!leader.is_running(), "known by its pid and start");
+    assert!(!daemon.is_running(), "known because this process inherited it");
+    fixture.wait(|report| matches!(report, TrialReport::SupervisorLost { .. }).then_some(()));
+    assert_eq!(fixture.live_pids(), [0_u32; 0], "all are gone before the report");
+    fixture.run(&[script(5, "true")]);
+    assert!(!fixture.returned(5));
 }
 
-/// Stopped by SIGSTOP, as by accident: an end of the worker is one of the supervisor all the same.
+/// A supervisor that was stopped by SIGSTOP still exits with its worker.
 pub fn a_stopped_supervisor_ends_with_its_worker() {
-    let mut world = World::new();
-    world.run(&[script(1, "exec sleep 1000")]);
-    world.begun(1);
-    signal(world.supervisor(), Signal::STOP);
-    let (tell, ended) = std::sync::mpsc::channel();
-    let processes = world.processes.take();
+    let mut fixture = Fixture::new();
+    fixture.run(&[script(1, "exec sleep 1000")]);
+    fixture.wait_until_started(1);
+    signal(fixture.supervisor(), Signal::STOP);
+    let (sender, ended) = std::sync::mpsc::channel();
+    let processes = fixture.processes.take();
     std::thread::spawn(move || {
         drop(processes);
-        let _ = tell.send(());
+        let _ = sender.send(());
     });
-    ended.recv_timeout(PATIENCE).expect("the worker ends");
-    world.nobody_is_left();
+    ended.recv_timeout(TIMEOUT).expect("the worker ends");
+    fixture.wait_for_no_processes();
 }
 
 /// A terminal, or a `kill` of a whole group, sends signals to everybody.
 pub fn a_supervisor_survives_every_signal_but_kill() {
-    let mut world = World::new();
-    world.run(&[script(1, "until [ -e go ]; do sleep 0.01; done")]);
-    world.begun(1);
-    let supervisor = world.supervisor();
+    let mut fixture = Fixture::new();
+    fixture.run(&[script(1, "until [ -e go ]; do sleep 0.01; done")]);
+    fixture.wait_until_started(1);
+    let supervisor = fixture.supervisor();
     let harmless = |signal: &Signal| ![Signal::KILL, Signal::STOP].contains(signal);
-    (1..=31).filter_map(Signal::from_named_raw).filter(harmless).for_each(|one| {
-        signal(supervisor, one);
+    (1..=31).filter_map(Signal::from_named_raw).filter(harmless).for_each(|number| {
+        signal(supervisor, number);
     });
-    std::fs::write(world.file("go"), "").unwrap();
-    assert_eq!(world.outcome(1).ending, Ending::Succeeded);
-    assert_eq!(world.script(2, "true").ending, Ending::Succeeded);
+    std::fs::write(fixture.file("go"), "").unwrap();
+    assert_eq!(fixture.outcome(1).status, TrialStatus::Succeeded);
+    assert_eq!(fixture.script(2, "true").status, TrialStatus::Succeeded);
 }
 
-pub fn a_sweep_kills_what_both_left() {
+pub fn a_sweep_kills_the_orphans_of_a_dead_worker_and_supervisor() {
     let mut victim = Victim::start("both");
-    victim.wait_until_hidden();
+    victim.wait_for_trees();
     let supervisor = supervisor_in(procfs::tree(victim.child.id()));
     // Stopped first, so that the supervisor cannot kill its tasks.
     signal(supervisor, Signal::STOP);
     victim.child.kill().unwrap();
     victim.child.wait().unwrap();
     procfs::kill(supervisor);
-    assert!(!alive(&victim.sign).is_empty());
+    assert!(!live_pids(&victim.sign).is_empty());
     assert!(sweep(victim.root.path()).unwrap() >= 15);
-    assert!(alive(&victim.sign).is_empty());
+    assert!(live_pids(&victim.sign).is_empty());
     assert_eq!(sweep(victim.root.path()).unwrap(), 0);
 }
 
 pub fn a_shutdown_returns_running_trials() {
-    let mut world = World::new();
-    world.run(&[script(1, "trap 'echo bye > bye; exit' TERM; touch up; sleep 1000 & wait")]);
-    world.run(&[script(2, "exit 5")]);
-    assert!(matches!(world.outcome(2).ending, Ending::Failed(_)));
-    let up = world.file("up");
+    let mut fixture = Fixture::new();
+    fixture.run(&[script(1, "trap 'echo bye > bye; exit' TERM; touch up; sleep 1000 & wait")]);
+    fixture.run(&[script(2, "exit 5")]);
+    assert!(matches!(fixture.outcome(2).status, TrialStatus::Failed(_)));
+    let up = fixture.file("up");
     eventually("it is up", || up.exists());
-    world.executor().shut_down();
-    assert!(world.returned(1));
-    assert_eq!(std::fs::read_to_string(world.file("bye")).unwrap(), "bye\n");
-    assert_eq!(world.alive(), [0_u32; 0]);
-    world.executor().cancel(&[Fence(1)]);
-    world.run(&[script(3, "true")]);
-    assert!(!world.returned(3));
+    fixture.executor().shut_down();
+    assert!(fixture.returned(1));
+    assert_eq!(std::fs::read_to_string(fixture.file("bye")).unwrap(), "bye\n");
+    assert_eq!(fixture.live_pids(), [0_u32; 0]);
+    fixture.executor().cancel(&[Fence(1)]);
+    fixture.run(&[script(3, "true")]);
+    assert!(!fixture.returned(3));
 }

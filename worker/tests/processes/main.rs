@@ -4,13 +4,13 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-mod exporting;
-mod kept;
+mod adoption;
+mod basic;
+mod exports;
+mod fixture;
 mod killed;
 mod misbehaving;
-mod ordinary;
-mod waiting;
-mod world;
+mod queueing;
 
 use std::process::ExitCode;
 use std::sync::{PoisonError, RwLock};
@@ -38,57 +38,57 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.first().map(String::as_str) {
         Some(dagmar_supervisor::ARGUMENT) => return dagmar_supervisor::main(),
-        Some(kept::DAEMON) => return kept::daemon(&arguments[1..]),
+        Some(adoption::DAEMON) => return adoption::daemon(&arguments[1..]),
         Some(killed::VICTIM) => return killed::victim(&arguments[1..]),
         _ => {}
     }
     let concurrent = trials![read:
-        ordinary::commands_are_run,
-        ordinary::a_script_stops_at_its_first_failing_line,
-        ordinary::the_environment_is_what_was_promised,
-        ordinary::outputs_come_from_their_file,
-        ordinary::bad_outputs_fail_the_trial,
-        exporting::a_script_leaves_what_it_exports,
-        exporting::a_script_is_asked_however_it_ends,
-        exporting::a_script_has_its_own_trap_too,
-        exporting::a_script_says_what_it_always_said,
-        exporting::a_script_that_cannot_tell_runs_all_the_same,
-        ordinary::a_failed_start_says_why,
-        ordinary::logs_are_read_live_and_after,
-        ordinary::a_fence_is_started_once,
-        ordinary::many_at_once_are_all_told,
-        ordinary::a_time_limit_ends_a_trial,
-        ordinary::a_cancelled_trial_may_tidy_up,
-        ordinary::a_cancel_takes_back_what_waits,
-        waiting::no_more_run_at_once_than_there_are_cpus,
-        waiting::queued_trials_start_in_order,
-        waiting::a_queued_trial_can_be_taken_back_before_its_time_runs,
-        waiting::a_shutdown_starts_no_queued_trial,
+        basic::commands_are_run,
+        basic::a_script_stops_at_its_first_failing_line,
+        basic::a_task_gets_the_documented_environment,
+        basic::outputs_come_from_their_file,
+        basic::bad_outputs_fail_the_trial,
+        exports::exported_variables_become_outputs,
+        exports::exports_are_collected_however_a_script_exits,
+        exports::exports_are_collected_alongside_the_traps_of_a_script,
+        exports::the_preamble_changes_neither_output_nor_exit_status,
+        exports::a_script_runs_even_if_its_exports_cannot_be_written,
+        basic::a_failed_start_reports_its_reason,
+        basic::logs_are_readable_during_and_after_a_trial,
+        basic::a_fence_is_started_once,
+        basic::every_concurrent_trial_is_reported,
+        basic::a_time_limit_ends_a_trial,
+        basic::a_cancelled_trial_gets_its_grace_period,
+        basic::a_cancel_dequeues_waiting_trials,
+        queueing::concurrency_is_limited_by_cpus,
+        queueing::queued_trials_start_in_order,
+        queueing::a_queued_trial_can_be_cancelled_and_uses_no_time_limit,
+        queueing::a_shutdown_starts_no_queued_trial,
         misbehaving::a_task_that_ignores_term_is_killed,
         misbehaving::no_process_outlives_its_trial,
-        misbehaving::an_exit_is_told_when_the_last_process_is_gone,
-        misbehaving::a_held_pipe_holds_up_nothing,
-        misbehaving::a_reader_of_its_output_may_finish,
-        misbehaving::long_output_keeps_its_beginning_and_its_end,
-        misbehaving::closed_streams_are_fine,
+        misbehaving::an_exit_is_reported_after_the_last_process_is_gone,
+        misbehaving::an_inherited_pipe_does_not_delay_the_outcome,
+        misbehaving::output_of_a_lingering_child_is_captured,
+        misbehaving::long_output_keeps_its_head_and_tail,
+        misbehaving::a_task_may_close_its_streams,
         misbehaving::a_working_directory_may_vanish,
-        misbehaving::a_fork_bomb_is_ended,
+        misbehaving::a_fork_bomb_is_killed,
         killed::a_killed_worker_leaves_no_process,
         killed::a_killed_supervisor_leaves_no_process,
         killed::a_stopped_supervisor_ends_with_its_worker,
         killed::a_supervisor_survives_every_signal_but_kill,
-        killed::a_sweep_kills_what_both_left,
+        killed::a_sweep_kills_the_orphans_of_a_dead_worker_and_supervisor,
         killed::a_shutdown_returns_running_trials,
-        kept::a_killed_daemon_is_followed_by_another,
-        kept::a_second_daemon_takes_over_from_the_first,
-        kept::half_a_request_dies_with_its_daemon,
-        kept::queued_tasks_are_listed_too,
-        kept::without_any_daemon_all_ends_in_time,
-        kept::an_exclusive_task_lives_under_its_deadline,
-        kept::an_exclusive_trial_is_returned_at_its_deadline,
-        kept::an_exclusive_task_does_not_outlive_both,
+        adoption::a_new_daemon_adopts_the_tasks_of_a_killed_one,
+        adoption::a_second_daemon_takes_over_from_the_first,
+        adoption::a_partial_request_is_discarded_on_disconnect,
+        adoption::queued_tasks_are_listed_too,
+        adoption::the_supervisor_exits_if_no_daemon_reconnects,
+        adoption::an_exclusive_task_runs_only_before_its_deadline,
+        adoption::an_exclusive_trial_is_returned_at_its_deadline,
+        adoption::the_guard_kills_an_exclusive_task_if_daemon_and_supervisor_die,
     ];
-    let exclusive = trials![write: ordinary::files_are_raised_for_us_alone];
+    let exclusive = trials![write: basic::the_file_limit_is_raised_only_for_the_supervisor];
     let mut options = Arguments::from_args();
     options.test_threads.get_or_insert(DEFAULT_THREADS);
     libtest_mimic::run(&options, concurrent.into_iter().chain(exclusive).collect()).exit_code()

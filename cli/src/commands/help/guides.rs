@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::process::{Command, Stdio};
 
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 use flate2::read::ZlibDecoder;
 
 use crate::session::stdout;
@@ -13,22 +13,22 @@ use crate::session::stdout;
 const PACKED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/docs"));
 
 /// The text of each guide, by name.
-pub type Pages = BTreeMap<String, String>;
+pub type Guides = BTreeMap<String, String>;
 
-pub fn load() -> Result<Pages, Error> {
+pub fn load() -> Result<Guides, Error> {
     serde_json::from_reader(ZlibDecoder::new(PACKED))
         .map_err(|error| Error::new(Code::Internal, format!("the guides are damaged: {error}")))
 }
 
-pub fn index(pages: &Pages) -> String {
-    list(pages.iter().map(|(name, text)| (&**name, title(text))))
+pub fn index(guides: &Guides) -> String {
+    list(guides.iter().map(|(name, text)| (&**name, title(text))))
 }
 
 /// The sections that mention a word, each with its guide.
-pub fn sections_about(pages: &Pages, word: &str) -> Result<String, Error> {
+pub fn sections_about(guides: &Guides, word: &str) -> Result<String, Error> {
     let folded = word.to_lowercase();
     let mut found = Vec::new();
-    for (name, text) in pages {
+    for (name, text) in guides {
         let mut section = title(text);
         for line in text.lines() {
             section = line.strip_prefix("## ").unwrap_or(section);
@@ -38,7 +38,7 @@ pub fn sections_about(pages: &Pages, word: &str) -> Result<String, Error> {
         }
     }
     if found.is_empty() {
-        let message = format!("there is no help about {}", shown(word));
+        let message = format!("there is no help about {}", sanitize(word));
         return Err(
             Error::new(Code::NotFound, message).with_help("dagmar help guides    lists all guides")
         );
@@ -51,7 +51,7 @@ fn title(text: &str) -> &str {
 }
 
 fn list<'t>(rows: impl Iterator<Item = (&'t str, &'t str)>) -> String {
-    rows.map(|(page, about)| format!("{page:18}{about}\n")).collect()
+    rows.map(|(name, about)| format!("{name:18}{about}\n")).collect()
 }
 
 /// Shows text in the user's pager if stdout is a terminal.
@@ -71,11 +71,11 @@ pub fn show(text: &str) -> Result<(), std::io::Error> {
     }
     let mut child = command.spawn()?;
     let written = child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(text.as_bytes()));
-    let ended = child.wait()?;
+    let status = child.wait()?;
     match written {
         // The user quit the pager before the end.
-        Err(error) if error.kind() == ErrorKind::BrokenPipe && ended.success() => Ok(()),
-        Ok(()) if ended.success() => Ok(()),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe && status.success() => Ok(()),
+        Ok(()) if status.success() => Ok(()),
         _ => std::io::stdout().write_all(text.as_bytes()),
     }
 }

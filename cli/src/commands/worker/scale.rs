@@ -13,8 +13,8 @@ use dagmar_standalone::signals;
 use dagmar_worker::resources;
 
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::session::{Session, nearest, stdout};
+use crate::failure::CommandResult;
+use crate::session::{Session, connect_or_local, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct ScaleArguments {
@@ -37,23 +37,23 @@ pub struct ScaleArguments {
     #[arg(long, value_name = "ADDRESS")]
     pub join: Option<String>,
     /// A worker ends when it had nothing to do for this time
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = resources::duration)]
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = resources::parse_duration)]
     pub idle: Span,
     /// A worker takes no more steps after this time
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = resources::duration)]
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = resources::parse_duration)]
     pub lifetime: Span,
     /// Give back a job that has not started after this time, and submit another one later; unless
     /// given, it may wait for ever
-    #[arg(long, value_name = "TIME", value_parser = resources::duration)]
+    #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub start_within: Option<Span>,
     /// A label of these workers, which steps can require; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = resources::label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = resources::parse_label)]
     pub label: Vec<(String, String)>,
     /// A secret that each of these workers has, as a variable or as a file; may be repeated
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
     /// An amount that each of these workers has, besides cpus, memory and gpus; may be repeated
-    #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::resource)]
+    #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::parse_resource)]
     pub resource: Vec<(String, u64)>,
     /// The program `dagmar` on the hosts of workers; by default at the same place as here
     #[arg(long, value_name = "FILE")]
@@ -65,7 +65,7 @@ pub struct ScaleArguments {
     #[arg(long, value_name = "WORD", default_value = "dagmar", value_parser = pool_name)]
     pub pool: String,
     /// The time between two looks at the queue
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = resources::duration)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = resources::parse_duration)]
     pub every: Span,
     /// Look once, and return when the jobs are submitted
     #[arg(long)]
@@ -88,13 +88,13 @@ fn pool_name(text: &str) -> Result<String, String> {
 }
 
 /// Starts workers until it receives a signal. Running workers exit on their own.
-pub fn perform(
+pub fn execute(
     session: &Session,
     on: Option<&str>,
     token_file: Option<&Path>,
     arguments: &ScaleArguments,
-) -> Done {
-    let (places, client) = nearest(on, token_file)?;
+) -> CommandResult {
+    let (places, client) = connect_or_local(on, token_file)?;
     let mut autoscaler = Autoscaler::new(
         client,
         arguments.with.clone(),

@@ -2,15 +2,15 @@
 
 use dagmar_common::context::Submitter;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::{Counts, RunHold};
+use dagmar_common::record::{NodeCounts, RunHold};
+use dagmar_fixtures::{NOON, summary};
 
 use super::*;
 use crate::render::text::width;
-use dagmar_fixtures::{NOON, summary};
 
 fn rows() -> Vec<RunSummary> {
     let mut running = summary("train-881", RunStatus::Running);
-    running.counts = Counts { waiting: 13, active: 5, succeeded: 37, ..Counts::default() };
+    running.counts = NodeCounts { waiting: 13, active: 5, succeeded: 37, ..NodeCounts::default() };
     let mut cancelled = summary("score-77", RunStatus::Cancelled);
     cancelled.reason = "cancelled by anna, who had started it with the wrong data".to_owned();
     vec![
@@ -52,14 +52,14 @@ fn a_list_names_the_pipeline_of_every_run() {
 }
 
 #[test]
-fn no_id_and_no_state_is_cut_at_any_width() {
+fn ids_and_states_are_never_truncated() {
     for columns in 20..100 {
         for has_symbols in [true, false] {
             let screen = Screen { width: columns, has_symbols, ..Screen::plain() };
             let lines = table(&rows(), now(), &screen);
             let text = lines.join("\n");
-            for whole in ["greedy-yonath-1608", "interrupted", "cancelled", "train-881"] {
-                assert!(text.contains(whole), "{columns}: {text}");
+            for expected in ["greedy-yonath-1608", "interrupted", "cancelled", "train-881"] {
+                assert!(text.contains(expected), "{columns}: {text}");
             }
             if columns >= 37 {
                 let widest = lines.iter().map(|line| width(line)).max();
@@ -71,12 +71,12 @@ fn no_id_and_no_state_is_cut_at_any_width() {
 
 #[test]
 fn the_steps_of_a_run_are_a_table() {
-    let mut steps = Steps::of(RunState::Running, false);
+    let mut steps = StepTable::new(RunState::Running, false);
     for entry in dagmar_fixtures::entries() {
-        steps.take(&entry);
+        steps.push(&entry);
     }
     assert_eq!(
-        steps.lines(Some(&Names::of(&dagmar_fixtures::graph())), &Screen::plain()).join("\n"),
+        steps.lines(Some(&StepIndex::of(&dagmar_fixtures::graph())), &Screen::plain()).join("\n"),
         "\
 STEP                STATE      ATTEMPT  TOOK  WHY
 extract             ✓ done     1        0.2s
@@ -89,9 +89,9 @@ total               – skipped  -        -     upstream failed: square"
 
 #[test]
 fn many_steps_are_counted() {
-    let mut steps = Steps::of(RunState::Running, false);
+    let mut steps = StepTable::new(RunState::Running, false);
     for number in 0..STEPS_MAX + 7 {
-        steps.take(&RunLogEntry::Node(dagmar_fixtures::node(
+        steps.push(&RunLogEntry::Node(dagmar_fixtures::node(
             &format!("s{number}"),
             NodeStatus::Succeeded,
         )));
@@ -102,15 +102,15 @@ fn many_steps_are_counted() {
 }
 
 #[test]
-fn a_run_has_a_head() {
+fn the_header_shows_the_inputs_of_a_run() {
     let parameters = [("n".into(), Value::infer("5")), ("who".into(), Value::text("anna"))];
     let submitter = Submitter { name: "anna".to_owned(), role: "operator".to_owned() };
     let origin = Origin {
         submitter: Some(&submitter),
         parameters: &parameters,
-        code: &[dagmar_fixtures::code(), dagmar_fixtures::code()],
+        code: &[dagmar_fixtures::code_identity(), dagmar_fixtures::code_identity()],
     };
-    let lines = head(&summary("etl-2041", RunStatus::Failed), &origin, &Screen::plain());
+    let lines = header(&summary("etl-2041", RunStatus::Failed), &origin, &Screen::plain());
     let graph = format!("{:.12}", dagmar_fixtures::summary("x", RunStatus::Failed).graph);
     assert_eq!(
         lines.join("\n"),
@@ -130,15 +130,15 @@ etl-2041  ✗ failed
 }
 
 #[test]
-fn a_long_table_keeps_what_failed_and_what_runs() {
-    let mut steps = Steps::of(RunState::Running, false);
+fn a_long_table_keeps_failed_and_running_steps() {
+    let mut steps = StepTable::new(RunState::Running, false);
     for number in 0..STEPS_MAX + 5 {
         let status = match number {
             203 => NodeStatus::Failed,
             204 => NodeStatus::Leased,
             _ => NodeStatus::Succeeded,
         };
-        steps.take(&RunLogEntry::Node(dagmar_fixtures::node(&format!("s{number}"), status)));
+        steps.push(&RunLogEntry::Node(dagmar_fixtures::node(&format!("s{number}"), status)));
     }
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), 1 + STEPS_MAX + 1);

@@ -3,7 +3,7 @@
 use dagmar_common::error::Error;
 use dagmar_common::member::Role;
 use dagmar_common::time::Span;
-use dagmar_proto::convert::{duration, role_number};
+use dagmar_proto::convert::{duration, role_to_wire};
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_client::AccessServiceClient;
 
@@ -13,25 +13,20 @@ impl Client {
     pub fn remove_member(&self, name: &str) -> Result<(), Error> {
         let request = v1::RemoveMemberRequest { name: name.to_owned() };
         let mut service = AccessServiceClient::new(self.connection());
-        self.ask(|_| async move { service.remove_member(request).await }).map(|_| ())
+        self.call(|_| async move { service.remove_member(request).await }).map(|_| ())
     }
 
-    /// Creates a join token for `uses` members, or an API token for `program`.
+    /// Creates a join token for `max_uses` members, or an API token for `client_name`.
     pub fn create_token(
         &self,
         role: Role,
-        lifetime: Span,
-        (uses, program): (u32, Option<&str>),
+        ttl: Span,
+        (max_uses, client_name): (u32, Option<&str>),
     ) -> Result<v1::CreateTokenResponse, Error> {
-        let (lifetime, program) =
-            (Some(duration(lifetime)), program.unwrap_or_default().to_owned());
-        let request = v1::CreateTokenRequest {
-            role: role_number(role),
-            ttl: lifetime,
-            max_uses: uses,
-            client_name: program,
-        };
+        let (ttl, client_name) = (Some(duration(ttl)), client_name.unwrap_or_default().to_owned());
+        let request =
+            v1::CreateTokenRequest { role: role_to_wire(role), ttl, max_uses, client_name };
         let mut service = AccessServiceClient::new(self.connection());
-        self.ask(|_| async move { service.create_token(request).await })
+        self.call(|_| async move { service.create_token(request).await })
     }
 }

@@ -5,91 +5,90 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use tonic::{Response, Status, Streaming};
-
-use crate::connection::{self, Connection};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::NodeStatus;
-use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery};
-use dagmar_proto::convert::is_broken;
+use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange, WatchDetail};
+use dagmar_proto::convert::is_transport_error;
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
+use tonic::{Response, Status, Streaming};
 
-use super::{Server, WAITING_MAX};
+use super::{STREAM_BUFFER_MAX, Server};
 use crate::Client;
+use crate::connection::{self, Connection};
 
 type Service = RunServiceClient<Connection>;
-type Opened<M> = Result<Response<Streaming<M>>, Status>;
+type OpenResult<M> = Result<Response<Streaming<M>>, Status>;
 
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The total backoff. A coordinator needs seconds to restart, and its host a minute.
-const PATIENCE: Duration = Duration::from_secs(120);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The backoff between attempts to reach a coordinator.
 #[derive(Debug)]
-pub struct Pauses {
+pub struct ReconnectBackoff {
     next: Duration,
-    left: Duration,
+    remaining: Duration,
 }
 
-impl Pauses {
+impl ReconnectBackoff {
     /// No retries for the owner of a local run: once it is gone, it does not come back.
-    fn of(server: &Server) -> Pauses {
-        let left = match server {
-            Server::Coordinator(..) => PATIENCE,
+    fn for_server(server: &Server) -> ReconnectBackoff {
+        let remaining = match server {
+            Server::Coordinator(..) => RECONNECT_TIMEOUT,
             Server::Owner { .. } => Duration::ZERO,
         };
-        Pauses { next: PAUSE_FIRST, left }
+        ReconnectBackoff { next: BACKOFF_INITIAL, remaining }
     }
 }
 
-impl Iterator for Pauses {
+impl Iterator for ReconnectBackoff {
     type Item = Duration;
 
     fn next(&mut self) -> Option<Duration> {
-        let pause = self.next.min(self.left);
-        self.left -= pause;
-        self.next = (pause * 2).min(PAUSE_MAX);
-        (!pause.is_zero()).then_some(pause)
+        let delay = self.next.min(self.remaining);
+        self.remaining -= delay;
+        self.next = (delay * 2).min(BACKOFF_MAX);
+        (!delay.is_zero()).then_some(delay)
     }
 }
 
 /// A consumer of a stream, which tracks its position so that a new stream can resume there.
-pub trait Follower: Send + 'static {
+pub trait ResumableStream: Send + 'static {
     type Message: Send + 'static;
-    type News: Send + 'static;
+    type Item: Send + 'static;
     /// Whether to notify the user of outages. One of several followers is enough.
-    const TELLS: bool;
+    const REPORTS_OUTAGES: bool;
 
-    fn open(&mut self, service: Service) -> impl Future<Output = Opened<Self::Message>>;
+    fn open(&mut self, service: Service) -> impl Future<Output = OpenResult<Self::Message>>;
 
     /// `None` if the message is a duplicate or invalid.
-    fn take(&mut self, message: Self::Message) -> Option<Self::News>;
+    fn on_message(&mut self, message: Self::Message) -> Option<Self::Item>;
 
     /// Whether the stream is complete if it ends now.
-    fn is_over(&self) -> bool;
+    fn is_complete(&self) -> bool;
 
-    fn failed(&self, error: Error) -> Option<Self::News>;
+    fn on_error(&self, error: Error) -> Option<Self::Item>;
 }
 
 impl Client {
-    /// Retries up to `most` times while the coordinator is unreachable. The request must be
+    /// Retries up to `max_retries` times while the coordinator is unreachable. The request must be
     /// idempotent.
     pub(super) fn call_with_retries<M>(
         &self,
-        most: usize,
-        mut ask: impl FnMut() -> Result<M, Error>,
+        max_retries: usize,
+        mut call: impl FnMut() -> Result<M, Error>,
     ) -> Result<M, Error> {
-        let mut pauses = Pauses::of(&self.asked.server).take(most);
+        let mut delays = ReconnectBackoff::for_server(&self.target.server).take(max_retries);
         loop {
-            match ask() {
-                Err(error) if error.code == Code::Unreachable => match pauses.next() {
-                    Some(pause) => std::thread::sleep(pause),
+            match call() {
+                Err(error) if error.code == Code::Unreachable => match delays.next() {
+                    Some(delay) => std::thread::sleep(delay),
                     None => return Err(error),
                 },
-                answer => return answer,
+                response => return response,
             }
             // A coordinator that is cut off from the others keeps its connections.
             self.reconnect_to_leader();
@@ -98,23 +97,24 @@ impl Client {
 
     /// Forwards a stream from a dedicated thread. If the server is permanently gone, the channel
     /// closes early, and readers notice that the last message is missing.
-    pub(super) fn follow<F: Follower>(&self, mut follower: F) -> Result<Receiver<F::News>, Error> {
-        let stream = match self.ask(|service| follower.open(service)) {
+    pub(super) fn follow<F: ResumableStream>(
+        &self,
+        mut follower: F,
+    ) -> Result<Receiver<F::Item>, Error> {
+        let stream = match self.call(|service| follower.open(service)) {
             // A coordinator may die right after it has accepted the run.
-            Err(error) if error.code == Code::Unreachable => {
-                self.open_again(&mut follower, error)?
-            }
+            Err(error) if error.code == Code::Unreachable => self.reopen(&mut follower, error)?,
             opened => opened?,
         };
-        if let Server::Coordinator(places, credentials) = &self.asked.server {
+        if let Server::Coordinator(addresses, credentials) = &self.target.server {
             // Learn the other coordinators now, so that the stream can fail over to them.
-            let (places, credentials) = (places.clone(), credentials.clone());
+            let (addresses, credentials) = (addresses.clone(), credentials.clone());
             let connection = self.connection();
             self.runtime.spawn(async move {
-                connection::learn(&places, &credentials, connection).await;
+                connection::discover_members(&addresses, &credentials, connection).await;
             });
         }
-        let (sender, receiver) = bounded(WAITING_MAX);
+        let (sender, receiver) = bounded(STREAM_BUFFER_MAX);
         let client = self.clone();
         let pump = move || client.pump(&mut follower, stream, &sender);
         let spawned = std::thread::Builder::new().name("visitor".to_owned()).spawn(pump);
@@ -126,58 +126,62 @@ impl Client {
 
     /// Waits for a coordinator and reopens the stream. The owner of a local run does not come back,
     /// so its `error` is returned.
-    fn open_again<F: Follower>(
+    fn reopen<F: ResumableStream>(
         &self,
         follower: &mut F,
         error: Error,
     ) -> Result<Streaming<F::Message>, Error> {
-        let Server::Coordinator(places, _) = &self.asked.server else { return Err(error) };
-        let is_alone = places.all().len() == 1;
-        self.tell::<F>(match is_alone {
-            true => "the coordinator is away; the run goes on, and this command waits",
-            false => "a coordinator is gone; the run goes on with the others",
+        let Server::Coordinator(addresses, _) = &self.target.server else { return Err(error) };
+        let is_single_node = addresses.all().len() == 1;
+        self.report_outage::<F>(if is_single_node {
+            "the coordinator is away; the run goes on, and this command waits"
+        } else {
+            "a coordinator is gone; the run goes on with the others"
         });
         let stream =
-            self.call_with_retries(usize::MAX, || self.ask(|service| follower.open(service)))?;
-        if is_alone {
-            self.tell::<F>("the coordinator is back");
+            self.call_with_retries(usize::MAX, || self.call(|service| follower.open(service)))?;
+        if is_single_node {
+            self.report_outage::<F>("the coordinator is back");
         }
         Ok(stream)
     }
 
-    fn tell<F: Follower>(&self, notice: &str) {
-        if F::TELLS {
-            self.notices.info(notice);
+    fn report_outage<F: ResumableStream>(&self, message: &str) {
+        if F::REPORTS_OUTAGES {
+            self.notices.info(message);
         }
     }
 
-    fn pump<F: Follower>(
+    fn pump<F: ResumableStream>(
         &self,
         follower: &mut F,
         mut stream: Streaming<F::Message>,
-        sender: &Sender<F::News>,
+        sender: &Sender<F::Item>,
     ) {
         loop {
-            let (error, is_away) = match self.runtime.block_on(stream.message()) {
-                Ok(Some(message)) => match follower.take(message).map(|news| sender.send(news)) {
-                    None | Some(Ok(())) => continue,
-                    Some(Err(_)) => return,
-                },
-                Ok(None) if follower.is_over() => return,
+            let (error, is_disconnected) = match self.runtime.block_on(stream.message()) {
+                Ok(Some(message)) => {
+                    match follower.on_message(message).map(|item| sender.send(item)) {
+                        None | Some(Ok(())) => continue,
+                        Some(Err(_)) => return,
+                    }
+                }
+                Ok(None) if follower.is_complete() => return,
                 Ok(None) => (Error::new(Code::Unreachable, "the stream ended early"), true),
                 Err(status) => {
-                    let error = self.asked.told(&status);
+                    let error = self.target.to_error(&status);
                     // A coordinator that shuts down gracefully reports `Interrupted`.
-                    let is_away = is_broken(&status) || error.code == Code::Interrupted;
-                    (error, is_away)
+                    let is_disconnected =
+                        is_transport_error(&status) || error.code == Code::Interrupted;
+                    (error, is_disconnected)
                 }
             };
-            let again = if is_away { self.open_again(follower, error) } else { Err(error) };
-            match again {
+            let reopened = if is_disconnected { self.reopen(follower, error) } else { Err(error) };
+            match reopened {
                 Ok(next) => stream = next,
                 Err(error) => {
                     // The reader may have gone away.
-                    let _ = follower.failed(error).map(|news| sender.send(news));
+                    let _ = follower.on_error(error).map(|item| sender.send(item));
                     return;
                 }
             }
@@ -186,75 +190,75 @@ impl Client {
 }
 
 /// A follower of the changes of a run.
-pub struct Changes {
+pub struct ChangeStream {
     run: RunId,
-    detail: Detail,
+    detail: WatchDetail,
     /// The highest log index of a delivered change; `None` means changes from now on.
     last: Option<LogIndex>,
     /// The changes already delivered for that index.
-    told: Vec<(Arc<str>, NodeStatus, u32)>,
+    delivered: Vec<(Arc<str>, NodeStatus, u32)>,
     has_ended: bool,
 }
 
-impl Changes {
+impl ChangeStream {
     /// Follows from the start of the run, or from now on.
-    pub fn of(run: &RunId, detail: Detail, from_begin: bool) -> Changes {
-        let last = from_begin.then_some(LogIndex(0));
-        Changes { run: run.clone(), detail, last, told: Vec::new(), has_ended: false }
+    pub fn new(run: &RunId, detail: WatchDetail, from_start: bool) -> ChangeStream {
+        let last = from_start.then_some(LogIndex(0));
+        ChangeStream { run: run.clone(), detail, last, delivered: Vec::new(), has_ended: false }
     }
 }
 
-impl Follower for Changes {
+impl ResumableStream for ChangeStream {
     type Message = v1::WatchRunResponse;
-    type News = Change;
-    const TELLS: bool = true;
+    type Item = RunChange;
+    const REPORTS_OUTAGES: bool = true;
 
-    async fn open(&mut self, mut service: Service) -> Opened<Self::Message> {
+    async fn open(&mut self, mut service: Service) -> OpenResult<Self::Message> {
         let request = v1::WatchRunRequest {
             run_id: self.run.as_str().to_owned(),
-            all_changes: self.detail == Detail::Everything,
+            all_changes: self.detail == WatchDetail::AllChanges,
             // Other changes of the last entry may not have arrived yet.
             after_index: self.last.map(|last| last.0),
         };
         service.watch_run(request).await
     }
 
-    fn take(&mut self, message: v1::WatchRunResponse) -> Option<Change> {
-        let change = Change::try_from(message).ok()?;
-        self.has_ended |= matches!(change, Change::Ended { .. });
-        if let Change::Step(step) = &change {
-            let one = (step.path.clone(), step.status, step.attempt);
-            if self.last == Some(step.index) && self.told.contains(&one) {
+    fn on_message(&mut self, message: v1::WatchRunResponse) -> Option<RunChange> {
+        let change = RunChange::try_from(message).ok()?;
+        self.has_ended |= matches!(change, RunChange::Ended { .. });
+        if let RunChange::Step(step) = &change {
+            let key = (step.path.clone(), step.status, step.attempt);
+            if self.last == Some(step.index) && self.delivered.contains(&key) {
                 return None;
             }
             if self.last < Some(step.index) {
                 self.last = Some(step.index);
-                self.told.clear();
+                self.delivered.clear();
             }
-            self.told.push(one);
+            self.delivered.push(key);
         }
         Some(change)
     }
 
-    fn is_over(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.has_ended
     }
 
-    fn failed(&self, _: Error) -> Option<Change> {
+    fn on_error(&self, _: Error) -> Option<RunChange> {
         None
     }
 }
 
 /// A follower of a run's output. Each new stream replays it from the start.
-pub struct Output {
+pub struct OutputStream {
     run: RunId,
-    question: LogQuery,
-    heard: BTreeMap<Attempt, DeliveredOutput>,
+    query: LogQuery,
+    delivered: BTreeMap<AttemptKey, DeliveredOutput>,
     /// What the current stream has yet to repeat of the output already delivered.
-    known: BTreeMap<Attempt, DeliveredOutput>,
+    to_skip: BTreeMap<AttemptKey, DeliveredOutput>,
 }
 
-type Attempt = (Arc<str>, u32);
+type AttemptKey = (Arc<str>, u32);
 
 /// The delivered output of one attempt: bytes, and end markers. There can be several of those,
 /// since a lost attempt and its replacement have the same number.
@@ -264,101 +268,104 @@ struct DeliveredOutput {
     ends: u32,
 }
 
-impl Output {
-    pub fn of(run: &RunId, question: LogQuery) -> Output {
-        let (heard, known) = (BTreeMap::new(), BTreeMap::new());
-        Output { run: run.clone(), question, heard, known }
+impl OutputStream {
+    pub fn new(run: &RunId, query: LogQuery) -> OutputStream {
+        let (delivered, to_skip) = (BTreeMap::new(), BTreeMap::new());
+        OutputStream { run: run.clone(), query, delivered, to_skip }
     }
 
-    /// The part of a piece that is new.
-    fn news(&mut self, mut piece: LogFragment) -> Option<LogFragment> {
-        let attempt = (piece.path.clone(), piece.attempt);
-        let known = self.known.entry(attempt.clone()).or_default();
-        let repeated = known.bytes.min(piece.bytes.len());
-        known.bytes -= repeated;
-        piece.bytes.drain(..repeated);
+    /// The part of a fragment that is new.
+    fn deduplicate(&mut self, mut fragment: LogFragment) -> Option<LogFragment> {
+        let attempt = (fragment.path.clone(), fragment.attempt);
+        let to_skip = self.to_skip.entry(attempt.clone()).or_default();
+        let repeated = to_skip.bytes.min(fragment.bytes.len());
+        to_skip.bytes -= repeated;
+        fragment.bytes.drain(..repeated);
         if repeated > 0 {
-            piece.omitted = 0;
+            fragment.omitted_bytes = 0;
         }
-        if piece.end.is_some() && known.ends > 0 {
-            known.ends -= 1;
-            piece.end = None;
+        if fragment.end.is_some() && to_skip.ends > 0 {
+            to_skip.ends -= 1;
+            fragment.end = None;
         }
-        let heard = self.heard.entry(attempt).or_default();
-        heard.bytes += piece.bytes.len();
-        heard.ends += u32::from(piece.end.is_some());
-        (!piece.bytes.is_empty() || piece.end.is_some()).then_some(piece)
+        let delivered = self.delivered.entry(attempt).or_default();
+        delivered.bytes += fragment.bytes.len();
+        delivered.ends += u32::from(fragment.end.is_some());
+        (!fragment.bytes.is_empty() || fragment.end.is_some()).then_some(fragment)
     }
 }
 
-impl Follower for Output {
+impl ResumableStream for OutputStream {
     type Message = v1::ReadLogsResponse;
-    type News = Result<LogFragment, Error>;
-    const TELLS: bool = false;
+    type Item = Result<LogFragment, Error>;
+    const REPORTS_OUTAGES: bool = false;
 
-    async fn open(&mut self, mut service: Service) -> Opened<Self::Message> {
-        self.known = self.heard.clone();
+    async fn open(&mut self, mut service: Service) -> OpenResult<Self::Message> {
+        self.to_skip = self.delivered.clone();
         let request = v1::ReadLogsRequest {
             run_id: self.run.as_str().to_owned(),
-            path: self.question.path.as_deref().unwrap_or_default().to_owned(),
-            attempt: self.question.attempt.unwrap_or(0),
-            follow: self.question.follow,
-            stop_at_step_end: self.question.ends_with_step,
-            offset: self.question.from,
+            path: self.query.path.as_deref().unwrap_or_default().to_owned(),
+            attempt: self.query.attempt.unwrap_or(0),
+            follow: self.query.follow,
+            stop_at_step_end: self.query.stop_at_step_end,
+            offset: self.query.offset,
         };
         service.read_logs(request).await
     }
 
-    fn take(&mut self, message: v1::ReadLogsResponse) -> Option<Result<LogFragment, Error>> {
-        self.news(LogFragment::from(message)).map(Ok)
+    fn on_message(&mut self, message: v1::ReadLogsResponse) -> Option<Result<LogFragment, Error>> {
+        self.deduplicate(LogFragment::from(message)).map(Ok)
     }
 
     /// Only a complete stream ends without an error.
-    fn is_over(&self) -> bool {
+    fn is_complete(&self) -> bool {
         true
     }
 
-    fn failed(&self, error: Error) -> Option<Result<LogFragment, Error>> {
+    fn on_error(&self, error: Error) -> Option<Result<LogFragment, Error>> {
         Some(Err(error))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::record::follow::{LogEnd, Stream};
+    use dagmar_common::record::watch::{LogEnd, LogStream};
 
     use super::*;
 
     #[test]
     fn an_unreachable_coordinator_is_retried_for_two_minutes() {
-        let pauses = Pauses { next: PAUSE_FIRST, left: PATIENCE };
-        let pauses: Vec<Duration> = pauses.collect();
-        assert_eq!(pauses[..2], [PAUSE_FIRST, PAUSE_FIRST * 2]);
-        assert_eq!(pauses.iter().sum::<Duration>(), PATIENCE);
+        let delays = ReconnectBackoff { next: BACKOFF_INITIAL, remaining: RECONNECT_TIMEOUT };
+        let delays: Vec<Duration> = delays.collect();
+        assert_eq!(delays[..2], [BACKOFF_INITIAL, BACKOFF_INITIAL * 2]);
+        assert_eq!(delays.iter().sum::<Duration>(), RECONNECT_TIMEOUT);
     }
 
     #[test]
     fn replayed_output_is_delivered_once() {
-        let mut output = Output::of(&RunId::new("r"), LogQuery::default());
-        let told = |output: &mut Output, text: &str, is_last: bool| {
+        let mut output = OutputStream::new(&RunId::new("r"), LogQuery::default());
+        let deliver = |output: &mut OutputStream, text: &str, is_last: bool| {
             let end = is_last.then(LogEnd::default);
             let (path, bytes) = ("one".into(), text.as_bytes().to_vec());
-            let stream = Stream::Stdout;
-            let piece = LogFragment { path, attempt: 1, stream, at: None, omitted: 0, bytes, end };
-            let news = output.news(piece);
-            news.map(|it| (String::from_utf8(it.bytes).unwrap_or_default(), it.end.is_some()))
+            let stream = LogStream::Stdout;
+            let fragment =
+                LogFragment { path, attempt: 1, stream, at: None, omitted_bytes: 0, bytes, end };
+            let item = output.deduplicate(fragment);
+            item.map(|delivered| {
+                (String::from_utf8(delivered.bytes).unwrap_or_default(), delivered.end.is_some())
+            })
         };
-        assert_eq!(told(&mut output, "ab", false), Some(("ab".to_owned(), false)));
-        output.known = output.heard.clone();
-        assert_eq!(told(&mut output, "a", false), None);
-        assert_eq!(told(&mut output, "bc", true), Some(("c".to_owned(), true)));
-        output.known = output.heard.clone();
-        assert_eq!(told(&mut output, "abc", true), None);
+        assert_eq!(deliver(&mut output, "ab", false), Some(("ab".to_owned(), false)));
+        output.to_skip = output.delivered.clone();
+        assert_eq!(deliver(&mut output, "a", false), None);
+        assert_eq!(deliver(&mut output, "bc", true), Some(("c".to_owned(), true)));
+        output.to_skip = output.delivered.clone();
+        assert_eq!(deliver(&mut output, "abc", true), None);
     }
 
     #[test]
     fn replayed_changes_are_delivered_once() {
-        let mut changes = Changes::of(&RunId::new("r"), Detail::Steps, true);
+        let mut changes = ChangeStream::new(&RunId::new("r"), WatchDetail::Steps, true);
         let step = |path: &str, index: u64| v1::WatchRunResponse {
             change: Some(v1::watch_run_response::Change::Step(v1::StepChange {
                 time: Some(<_>::default()),
@@ -368,9 +375,9 @@ mod tests {
                 ..v1::StepChange::default()
             })),
         };
-        assert!(changes.take(step("a", 4)).is_some());
-        assert!(changes.take(step("a", 4)).is_none(), "told before the stream broke");
-        assert!(changes.take(step("b", 4)).is_some(), "of the same entry, and new");
-        assert!(changes.take(step("a", 5)).is_some());
+        assert!(changes.on_message(step("a", 4)).is_some());
+        assert!(changes.on_message(step("a", 4)).is_none(), "already delivered");
+        assert!(changes.on_message(step("b", 4)).is_some(), "a new change of the same entry");
+        assert!(changes.on_message(step("a", 5)).is_some());
     }
 }

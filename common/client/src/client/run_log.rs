@@ -6,31 +6,31 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::timeline::{Timeline, TimelineQuery};
 use dagmar_common::record::{RunLogEntry, RunRecord};
-use dagmar_proto::convert::{Malformed, timeline_back, timeline_request};
+use dagmar_proto::convert::{MalformedMessage, timeline_from_wire, timeline_request};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_client::DiagramServiceClient;
 
-use super::{ANSWER_BYTES_MAX, REPEATS, malformed};
+use super::{RESPONSE_BYTES_MAX, RETRIES_MAX, malformed_error};
 use crate::Client;
 
 impl Client {
     pub(super) fn read_run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let request = v1::GetRunRequest { run_id: run.as_str().to_owned() };
-        let stream = self.call_with_retries(REPEATS, || {
+        let stream = self.call_with_retries(RETRIES_MAX, || {
             let request = request.clone();
-            self.ask(|mut service| async move { service.get_run(request).await })
+            self.call(|mut service| async move { service.get_run(request).await })
         })?;
         let mut parts = self
             .messages(stream)
-            .map(|message| message?.part.ok_or_else(|| malformed(Malformed("part"))));
+            .map(|message| message?.part.ok_or_else(|| malformed_error(MalformedMessage("part"))));
         let Some(v1::get_run_response::Part::Record(record)) = parts.next().transpose()? else {
-            return Err(malformed(Malformed("record")));
+            return Err(malformed_error(MalformedMessage("record")));
         };
-        let record = RunRecord::try_from(record).map_err(malformed)?;
+        let record = RunRecord::try_from(record).map_err(malformed_error)?;
         let (mut graph, mut first) = (Vec::new(), None);
         while let Some(part) = parts.next().transpose()? {
             match part {
-                v1::get_run_response::Part::Graph(piece) => graph.extend_from_slice(&piece),
+                v1::get_run_response::Part::Graph(chunk) => graph.extend_from_slice(&chunk),
                 other => {
                     first = Some(other);
                     break;
@@ -39,11 +39,12 @@ impl Client {
         }
         let parts = first.map(Ok).into_iter().chain(parts);
         let entries = parts.flat_map(|part| match part {
-            Ok(v1::get_run_response::Part::Entries(several)) => {
-                let one = |entry: v1::RunLogEntry| RunLogEntry::try_from(entry).map_err(malformed);
-                several.entries.into_iter().map(one).collect()
+            Ok(v1::get_run_response::Part::Entries(batch)) => {
+                let decode =
+                    |entry: v1::RunLogEntry| RunLogEntry::try_from(entry).map_err(malformed_error);
+                batch.entries.into_iter().map(decode).collect()
             }
-            Ok(_) => vec![Err(malformed(Malformed("entries")))],
+            Ok(_) => vec![Err(malformed_error(MalformedMessage("entries")))],
             Err(error) => vec![Err(error)],
         });
         Ok(RunLog { record, graph: Bytes::from(graph), entries: Box::new(entries) })
@@ -53,22 +54,23 @@ impl Client {
     pub(super) fn read_timeline(
         &self,
         run: &RunId,
-        question: &TimelineQuery,
+        query: &TimelineQuery,
     ) -> Result<Timeline, Error> {
-        let mut whole = Timeline::default();
+        let mut timeline = Timeline::default();
         loop {
-            let (skip, most) = (question.skip + whole.rows.len(), question.most - whole.rows.len());
-            let question = TimelineQuery { skip, most, ..question.clone() };
-            let request = timeline_request(run, &question);
+            let (skip, limit) =
+                (query.offset + timeline.rows.len(), query.limit - timeline.rows.len());
+            let query = TimelineQuery { offset: skip, limit, ..query.clone() };
+            let request = timeline_request(run, &query);
             let mut service = DiagramServiceClient::new(self.connection())
-                .max_decoding_message_size(ANSWER_BYTES_MAX);
-            let answer = self.ask(|_| async move { service.get_timeline(request).await })?;
-            let page = timeline_back(answer).map_err(malformed)?;
+                .max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let response = self.call(|_| async move { service.get_timeline(request).await })?;
+            let page = timeline_from_wire(response).map_err(malformed_error)?;
             let is_last = page.rows.is_empty();
-            whole.total = page.total;
-            whole.rows.extend(page.rows);
-            if is_last || whole.rows.len() >= question.most.min(page.total as usize) {
-                return Ok(whole);
+            timeline.total = page.total;
+            timeline.rows.extend(page.rows);
+            if is_last || timeline.rows.len() >= query.limit.min(page.total as usize) {
+                return Ok(timeline);
             }
         }
     }

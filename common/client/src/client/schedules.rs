@@ -14,7 +14,7 @@ impl ScheduleService for Client {
     fn set_schedule(&self, request: ScheduleRequest) -> Result<ScheduleResponse, Error> {
         let schedule = v1::Schedule {
             name: request.name,
-            cron: request.schedule.times.as_str().to_owned(),
+            cron: request.schedule.cron.as_str().to_owned(),
             time_zone: request.schedule.time_zone.unwrap_or_default(),
             allow_overlap: request.policy.overlaps,
             skip_missed: request.policy.skips_missed,
@@ -24,7 +24,7 @@ impl ScheduleService for Client {
         };
         let mut service = ScheduleServiceClient::new(self.connection());
         let request = v1::SetScheduleRequest { schedule: Some(schedule) };
-        let response = self.ask(|_| async move { service.set_schedule(request).await })?;
+        let response = self.call(|_| async move { service.set_schedule(request).await })?;
         Ok(ScheduleResponse {
             next_time: response.next_run_time.as_ref().map(wall_time),
             hints: Vec::new(),
@@ -34,7 +34,8 @@ impl ScheduleService for Client {
     fn list_schedules(&self) -> Result<Vec<v1::ScheduleSummary>, Error> {
         let mut service = ScheduleServiceClient::new(self.connection());
         let request = v1::ListSchedulesRequest {};
-        self.ask(|_| async move { service.list_schedules(request).await }).map(|it| it.schedules)
+        self.call(|_| async move { service.list_schedules(request).await })
+            .map(|response| response.schedules)
     }
 
     fn remove_schedule(&self, selector: &ScheduleSelector) -> Result<String, Error> {
@@ -47,7 +48,7 @@ impl ScheduleService for Client {
         }
         let mut service = ScheduleServiceClient::new(self.connection());
         let request = v1::RemoveScheduleRequest { name: name.clone() };
-        self.ask(|_| async move { service.remove_schedule(request).await }).map(|_| name)
+        self.call(|_| async move { service.remove_schedule(request).await }).map(|_| name)
     }
 }
 
@@ -57,9 +58,10 @@ fn find_by_file(
     project: &str,
     file: &Path,
 ) -> Result<String, Error> {
-    let matches =
-        schedules.iter().filter(|it| it.project == project && Path::new(&it.file) == file);
-    let names: Vec<&str> = matches.map(|it| &*it.name).collect();
+    let matches = schedules
+        .iter()
+        .filter(|response| response.project == project && Path::new(&response.file) == file);
+    let names: Vec<&str> = matches.map(|response| &*response.name).collect();
     let (stem, file) = (file.file_stem().unwrap_or_default().to_string_lossy(), file.display());
     let (code, message) = match names[..] {
         [] => (Code::NotFound, format!("no schedule runs {file} of {project}")),

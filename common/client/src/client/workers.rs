@@ -12,7 +12,8 @@ impl WorkerRegistry for Client {
     fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
         let request = v1::ListWorkersRequest {};
-        self.ask(|_| async move { service.list_workers(request).await }).map(|it| it.workers)
+        self.call(|_| async move { service.list_workers(request).await })
+            .map(|response| response.workers)
     }
 
     fn queue(&self) -> Result<Vec<v1::QueuedSteps>, Error> {
@@ -22,26 +23,27 @@ impl WorkerRegistry for Client {
 
 impl Client {
     /// Like [`WorkerRegistry::queue`], optionally also grouped by time limit.
-    pub fn queue_by(&self, by_time_limit: bool) -> Result<Vec<v1::QueuedSteps>, Error> {
+    pub fn queue_by(&self, group_by_time_limit: bool) -> Result<Vec<v1::QueuedSteps>, Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
-        let request = v1::GetQueueRequest { group_by_time_limit: by_time_limit };
-        self.ask(|_| async move { service.get_queue(request).await }).map(|it| it.groups)
+        let request = v1::GetQueueRequest { group_by_time_limit };
+        self.call(|_| async move { service.get_queue(request).await })
+            .map(|response| response.groups)
     }
 
     pub fn status(&self) -> Result<v1::GetStatusResponse, Error> {
         let mut service = ClusterServiceClient::new(self.connection());
-        self.ask(|_| async move { service.get_status(v1::GetStatusRequest {}).await })
+        self.call(|_| async move { service.get_status(v1::GetStatusRequest {}).await })
     }
 
-    pub fn drain_worker(&self, worker_id: &[u8], undo: bool) -> Result<(), Error> {
+    pub fn drain_worker(&self, worker_id: &[u8], undrain: bool) -> Result<(), Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
-        let request = v1::DrainWorkerRequest { worker_id: worker_id.to_vec(), undrain: undo };
-        self.ask(|_| async move { service.drain_worker(request).await }).map(|_| ())
+        let request = v1::DrainWorkerRequest { worker_id: worker_id.to_vec(), undrain };
+        self.call(|_| async move { service.drain_worker(request).await }).map(|_| ())
     }
 
     pub fn remove_worker(&self, worker_id: &[u8]) -> Result<(), Error> {
         let mut service = WorkerAdminServiceClient::new(self.connection());
         let request = v1::RemoveWorkerRequest { worker_id: worker_id.to_vec() };
-        self.ask(|_| async move { service.remove_worker(request).await }).map(|_| ())
+        self.call(|_| async move { service.remove_worker(request).await }).map(|_| ())
     }
 }

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 
 /// The default port of a coordinator.
-pub const PORT: u16 = 7420;
+pub const DEFAULT_PORT: u16 = 7420;
 
 /// A host and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,7 +17,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Parses `HOST`, `HOST:PORT` or `[IPV6]:PORT`, optionally prefixed with `http://`.
+    /// Parses `HOST`, `HOST:DEFAULT_PORT` or `[IPV6]:PORT`, optionally prefixed with `http://`.
     pub fn parse(text: &str) -> Result<Address, Error> {
         let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
         let (host, port) = match bare.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -31,13 +31,13 @@ impl Address {
             },
         };
         let is_host = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
-        let port = port.map_or(Some(PORT), |port| port.parse().ok());
+        let port = port.map_or(Some(DEFAULT_PORT), |port| port.parse().ok());
         match port {
             Some(port) if !host.is_empty() && host.bytes().all(is_host) => {
                 Ok(Address { host: host.to_owned(), port })
             }
-            _ => Err(Error::new(Code::Usage, format!("\"{}\" is no address", shown(text)))
-                .with_help(format!("HOST or HOST:PORT, such as 127.0.0.1:{PORT}"))),
+            _ => Err(Error::new(Code::Usage, format!("\"{}\" is no address", sanitize(text)))
+                .with_help(format!("HOST or HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}"))),
         }
     }
 
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn common_address_formats_are_parsed() {
-        let spelled = |text: &str| Address::parse(text).map(|address| address.to_string());
+        let normalize = |text: &str| Address::parse(text).map(|address| address.to_string());
         for (text, expected) in [
             ("10.0.0.7", "10.0.0.7:7420"),
             ("10.0.0.7:80", "10.0.0.7:80"),
@@ -72,11 +72,11 @@ mod tests {
             ("::1", "[::1]:7420"),
             ("[::1]:9", "[::1]:9"),
         ] {
-            assert_eq!(spelled(text).as_deref(), Ok(expected), "{text}");
+            assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");
         }
         for text in ["", ":7420", "a b", "host:", "host:70000", "host:port", "https://h", "[::1]x"]
         {
-            assert!(spelled(text).is_err(), "{text}");
+            assert!(normalize(text).is_err(), "{text}");
         }
     }
 

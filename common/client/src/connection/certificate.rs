@@ -12,39 +12,39 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{Places, private_file};
+use super::{AddressList, write_private_file};
 
 /// The name of the certificate file in a daemon's data directory.
-pub const CERTIFICATE: &str = "certificate.pem";
+pub const CERTIFICATE_FILE: &str = "certificate.pem";
 /// The prefix of the file's first line, which PEM parsers skip.
-const ADDRESS: &str = "address: ";
+const ADDRESS_PREFIX: &str = "address: ";
 /// The age at which a certificate is renewed.
-const RENEWED_AFTER: Span = Span::from_secs(30 * 24 * 3_600);
+const RENEWAL_AGE: Span = Span::from_secs(30 * 24 * 3_600);
 
 /// A certificate chain and its private key.
 #[derive(Debug)]
-pub struct Certificate {
+pub struct MemberCertificate {
     /// The known addresses of the cluster's coordinators.
-    pub places: Option<Places>,
+    pub addresses: Option<AddressList>,
     /// The member's own certificate, then those of its CAs.
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
-    pub facts: Facts,
+    pub claims: CertificateClaims,
 }
 
 /// The identity and validity period in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertificateClaims {
     /// `None` if the certificate was not issued for Dagmar.
     pub member: Option<MemberName>,
-    pub from: WallTime,
-    pub until: WallTime,
+    pub not_before: WallTime,
+    pub not_after: WallTime,
 }
 
-impl Certificate {
-    pub fn read(path: &Path) -> Result<Certificate, Error> {
+impl MemberCertificate {
+    pub fn read(path: &Path) -> Result<MemberCertificate, Error> {
         let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
-        Certificate::parse(&text).ok_or_else(|| {
+        MemberCertificate::parse(&text).ok_or_else(|| {
             let message = format!("{} is no certificate with its key", path.display());
             Error::new(Code::Damaged, message)
                 .with_detail("the file has the certificate, its authority and the key, in PEM")
@@ -52,32 +52,41 @@ impl Certificate {
         })
     }
 
-    fn parse(text: &str) -> Option<Certificate> {
+    fn parse(text: &str) -> Option<MemberCertificate> {
         let pem = text.as_bytes();
         let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>().ok()?;
-        let places = text.lines().next().and_then(|line| line.strip_prefix(ADDRESS));
-        Some(Certificate {
-            places: places.and_then(|places| Places::parse(places).ok()),
-            facts: Facts::of(chain.first()?)?,
+        let addresses = text.lines().next().and_then(|line| line.strip_prefix(ADDRESS_PREFIX));
+        Some(MemberCertificate {
+            addresses: addresses.and_then(|addresses| AddressList::parse(addresses).ok()),
+            claims: CertificateClaims::from_der(chain.first()?)?,
             key: PrivateKeyDer::from_pem_slice(pem).ok()?,
             chain,
         })
     }
 
     /// Writes a signed certificate and its key to a private file.
-    pub fn write(path: &Path, places: &Places, signed: [&str; 2], key: &str) -> Result<(), Error> {
+    pub fn write(
+        path: &Path,
+        addresses: &AddressList,
+        signed: [&str; 2],
+        key: &str,
+    ) -> Result<(), Error> {
         let [certificate, authority] = signed;
-        let text = format!("{ADDRESS}{}\n{certificate}{authority}{key}", places.list());
-        if Certificate::parse(&text).is_none() {
+        let text = format!(
+            "{ADDRESS_PREFIX}{}\n{certificate}{authority}{key}",
+            addresses.to_comma_separated()
+        );
+        if MemberCertificate::parse(&text).is_none() {
             let message = "the coordinator's answer is no certificate";
             return Err(Error::new(Code::Newer, message));
         }
-        private_file(path, &text)
+        write_private_file(path, &text)
     }
 
     /// Whether it was signed by an external CA, which is then also responsible for renewing it.
     pub fn is_externally_issued(&self) -> bool {
-        let authority = self.chain.last().and_then(|authority| Facts::of(authority));
+        let authority =
+            self.chain.last().and_then(|authority| CertificateClaims::from_der(authority));
         authority.is_none_or(|authority| authority.member.is_none())
     }
 
@@ -87,23 +96,32 @@ impl Certificate {
     }
 
     /// Replaces the file with a renewed certificate for the same key.
-    pub fn replace(&self, path: &Path, places: &Places, signed: [&str; 2]) -> Result<(), Error> {
-        Certificate::write(path, places, signed, &self.key_pair()?.serialize_pem())
+    pub fn replace(
+        &self,
+        path: &Path,
+        addresses: &AddressList,
+        signed: [&str; 2],
+    ) -> Result<(), Error> {
+        MemberCertificate::write(path, addresses, signed, &self.key_pair()?.serialize_pem())
     }
 
     /// Adds new coordinator addresses to the file at `path`, so that the next connection does not
     /// depend on any one of them.
-    pub fn remember(path: &Path, places: &Places) -> Result<(), Error> {
-        let known = Certificate::read(path)?.places.map_or_else(Vec::new, |known| known.all());
-        if places.all().iter().all(|place| known.contains(place)) {
+    pub fn save_addresses(path: &Path, addresses: &AddressList) -> Result<(), Error> {
+        let saved =
+            MemberCertificate::read(path)?.addresses.map_or_else(Vec::new, |saved| saved.all());
+        if addresses.all().iter().all(|address| saved.contains(address)) {
             return Ok(());
         }
         let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
         let pem = match text.split_once('\n') {
-            Some((first, rest)) if first.starts_with(ADDRESS) => rest,
+            Some((first, rest)) if first.starts_with(ADDRESS_PREFIX) => rest,
             _ => &text,
         };
-        private_file(path, &format!("{ADDRESS}{}\n{pem}", places.list()))
+        write_private_file(
+            path,
+            &format!("{ADDRESS_PREFIX}{}\n{pem}", addresses.to_comma_separated()),
+        )
     }
 
     fn key_pair(&self) -> Result<KeyPair, Error> {
@@ -122,9 +140,9 @@ pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, Error> {
     Ok(request.der().to_vec())
 }
 
-impl Facts {
+impl CertificateClaims {
     /// `None` if the bytes are not an X.509 certificate.
-    pub fn of(der: &[u8]) -> Option<Facts> {
+    pub fn from_der(der: &[u8]) -> Option<CertificateClaims> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let names = certificate.subject_alternative_name().ok().flatten();
         let mut names = names.iter().flat_map(|names| &names.value.general_names);
@@ -134,20 +152,21 @@ impl Facts {
         });
         let validity = certificate.validity();
         let time = |seconds: i64| WallTime(seconds.saturating_mul(1_000_000));
-        let (from, until) = (validity.not_before.timestamp(), validity.not_after.timestamp());
-        Some(Facts { member, from: time(from), until: time(until) })
+        let (not_before, not_after) =
+            (validity.not_before.timestamp(), validity.not_after.timestamp());
+        Some(CertificateClaims { member, not_before: time(not_before), not_after: time(not_after) })
     }
 
     /// Whether the certificate is due for renewal.
-    pub fn is_due(&self, now: WallTime) -> bool {
-        now.since(self.from) > RENEWED_AFTER
+    pub fn is_due_for_renewal(&self, now: WallTime) -> bool {
+        now.since(self.not_before) > RENEWAL_AGE
     }
 
     /// Rejects a certificate that has expired by this machine's clock. The start of its validity is
     /// not checked: it has been signed, so that time has passed.
-    pub fn check(&self, now: WallTime) -> Result<(), Error> {
-        if now > self.until {
-            let message = format!("the certificate ended at {}", self.until.rfc3339());
+    pub fn check_expiry(&self, now: WallTime) -> Result<(), Error> {
+        if now > self.not_after {
+            let message = format!("the certificate ended at {}", self.not_after.rfc3339());
             return Err(Error::new(Code::Forbidden, message)
                 .with_detail(format!("this machine's clock says {}", now.rfc3339()))
                 .with_help(
@@ -158,14 +177,14 @@ impl Facts {
     }
 }
 
-pub(super) fn clock_is_off(now: WallTime, ended: WallTime) -> Error {
+pub(super) fn clock_skew_error(now: WallTime, expired_at: WallTime) -> Error {
     let message = format!("the clock of this machine is off: it says {}", now.rfc3339());
     Error::new(Code::Forbidden, message)
-        .with_detail(format!("the coordinator's certificate ended at {}", ended.rfc3339()))
+        .with_detail(format!("the coordinator's certificate ended at {}", expired_at.rfc3339()))
         .with_help("timedatectl set-ntp true    then the same again")
 }
 
 pub fn now() -> WallTime {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    WallTime(i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    WallTime(i64::try_from(since_epoch.as_micros()).unwrap_or(i64::MAX))
 }

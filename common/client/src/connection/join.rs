@@ -5,14 +5,14 @@ use std::path::Path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::Role;
-use rcgen::KeyPair;
-
-use super::certificate::{Certificate, now, signing_request};
-use super::tls::{self, Trust};
-use super::{Connection, Places, authorized, channel, silent};
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_client::AccessServiceClient;
+use rcgen::KeyPair;
+
+use super::certificate::{MemberCertificate, now, signing_request};
+use super::tls::{self, Trust};
+use super::{AddressList, Connection, authorized, join_channel, unresponsive_error};
 
 const PREFIX: &str = "dagmar1.";
 const PARTS: usize = 7;
@@ -22,7 +22,7 @@ const PARTS: usize = 7;
 #[derive(Clone)]
 pub struct JoinToken {
     text: String,
-    authority: String,
+    authority_hash: String,
 }
 
 impl JoinToken {
@@ -35,7 +35,7 @@ impl JoinToken {
                 return Err(Error::new(Code::Forbidden, "a part of the token is missing")
                     .with_help("copy the whole line that `dagmar token create` printed"));
             }
-            Ok(JoinToken { text: text.to_owned(), authority: parts[1].to_owned() })
+            Ok(JoinToken { text: text.to_owned(), authority_hash: parts[1].to_owned() })
         })
     }
 
@@ -45,22 +45,22 @@ impl JoinToken {
 
     /// The role that the token claims to grant.
     pub fn role(&self) -> Option<Role> {
-        Role::from_word(self.text.split('.').nth(2)?)
+        Role::parse(self.text.split('.').nth(2)?)
     }
 
     /// Whether the certificate belongs to the token's cluster.
-    pub fn is_for(&self, certificate: &Certificate) -> bool {
+    pub fn is_for(&self, certificate: &MemberCertificate) -> bool {
         let mut authorities = certificate.chain.iter().skip(1);
-        authorities.any(|authority| tls::authority_hash(authority) == self.authority)
+        authorities.any(|authority| tls::authority_hash(authority) == self.authority_hash)
     }
 }
 
 /// A new member's key. Retries must use the same one, because a token use is bound to a key.
-pub struct NewKey(KeyPair);
+pub struct MemberKey(KeyPair);
 
-impl NewKey {
-    pub fn generate() -> Result<NewKey, Error> {
-        KeyPair::generate().map(NewKey).map_err(|error| {
+impl MemberKey {
+    pub fn generate() -> Result<MemberKey, Error> {
+        KeyPair::generate().map(MemberKey).map_err(|error| {
             Error::new(Code::Internal, format!("no key can be made here: {error}"))
         })
     }
@@ -68,12 +68,12 @@ impl NewKey {
 
 /// Joins the cluster and writes the certificate to `path`.
 pub async fn join(
-    places: &Places,
+    addresses: &AddressList,
     token: &JoinToken,
-    (key, name): (&NewKey, &str),
+    (key, name): (&MemberKey, &str),
     path: &Path,
 ) -> Result<(), Error> {
-    let connection = connect(places, token).await?;
+    let connection = connect(addresses, token).await?;
     let request = v1::JoinRequest {
         token: token.text.clone(),
         signing_request: signing_request(&key.0)?,
@@ -82,39 +82,39 @@ pub async fn join(
     let signed = AccessServiceClient::new(connection).join(request).await;
     let signed = signed.map_err(|status| from_status(&status))?.into_inner();
     let signed = [&*signed.certificate, &*signed.ca_certificate];
-    Certificate::write(path, places, signed, &key.0.serialize_pem())
+    MemberCertificate::write(path, addresses, signed, &key.0.serialize_pem())
 }
 
 /// Connects to the first address that responds, or returns the first address's error.
-async fn connect(places: &Places, token: &JoinToken) -> Result<Connection, Error> {
-    let mut first = None;
-    for address in places.all() {
-        let config = tls::config(Trust::Hash(token.authority.clone()), &address, None)?;
-        match channel(&address, config).await {
+async fn connect(addresses: &AddressList, token: &JoinToken) -> Result<Connection, Error> {
+    let mut first_error = None;
+    for address in addresses.all() {
+        let config = tls::config(Trust::Hash(token.authority_hash.clone()), &address, None)?;
+        match join_channel(&address, config).await {
             Ok(channel) => {
-                places.prefer(&address);
+                addresses.prefer(&address);
                 return Ok(authorized(channel, None));
             }
-            Err(error) => first = first.or(Some(error)),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(first.unwrap_or_else(|| silent(&places.first())))
+    Err(first_error.unwrap_or_else(|| unresponsive_error(&addresses.first())))
 }
 
 /// Renews the certificate at `path` if it is due, keeping its key.
 pub async fn renew_if_due(
-    places: &Places,
+    addresses: &AddressList,
     path: &Path,
     connection: Connection,
 ) -> Result<(), Error> {
-    let current = Certificate::read(path)?;
-    if current.is_externally_issued() || !current.facts.is_due(now()) {
+    let current = MemberCertificate::read(path)?;
+    if current.is_externally_issued() || !current.claims.is_due_for_renewal(now()) {
         return Ok(());
     }
     let request = v1::RenewCertificateRequest { signing_request: current.signing_request()? };
     let signed = AccessServiceClient::new(connection).renew_certificate(request).await;
     let signed = signed.map_err(|status| from_status(&status))?.into_inner();
-    current.replace(path, places, [&signed.certificate, &signed.ca_certificate])
+    current.replace(path, addresses, [&signed.certificate, &signed.ca_certificate])
 }
 
 #[cfg(test)]
@@ -125,8 +125,8 @@ mod tests {
     fn truncated_tokens_are_rejected() {
         assert!(JoinToken::parse("0123abcd").is_none());
         assert!(JoinToken::parse("dagmar1.a.worker.17.1.n.m\n").is_some_and(|token| token.is_ok()));
-        for cut in ["dagmar1.", "dagmar1.a.worker.17.1.n", "dagmar1.a.worker.17.1.n."] {
-            assert!(JoinToken::parse(cut).is_some_and(|token| token.is_err()), "{cut}");
+        for truncated in ["dagmar1.", "dagmar1.a.worker.17.1.n", "dagmar1.a.worker.17.1.n."] {
+            assert!(JoinToken::parse(truncated).is_some_and(|token| token.is_err()), "{truncated}");
         }
     }
 }

@@ -15,23 +15,25 @@ use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature};
-use tokio_rustls::rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature,
+    verify_tls13_signature,
+};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore,
     SignatureScheme,
 };
 
-use super::certificate::clock_is_off;
-use super::{Address, Certificate, nobody, silent};
+use super::certificate::clock_skew_error;
+use super::{Address, MemberCertificate, connect_error, unresponsive_error};
 
 /// The name in every coordinator's certificate. A fixed name suffices because a cluster's CA issues
 /// it to nobody else, and addresses change.
 pub const SERVER_NAME: &str = "coordinator.dagmar";
 
-const CONNECTED_WITHIN: Duration = Duration::from_millis(2_500);
-const GREETED_WITHIN: Duration = Duration::from_millis(2_000);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2_000);
 
 /// Installs the process-wide crypto provider. Call it before the first use of TLS.
 pub fn install_crypto_provider() {
@@ -56,7 +58,7 @@ pub fn authority_hash(certificate: &[u8]) -> String {
 pub fn config(
     trust: Trust,
     address: &Address,
-    certificate: Option<Certificate>,
+    certificate: Option<MemberCertificate>,
 ) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = Verifier {
@@ -72,7 +74,7 @@ pub fn config(
     let config = config.with_safe_default_protocol_versions().map_err(unusable)?;
     let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match certificate {
-        Some(Certificate { chain, key, .. }) => {
+        Some(MemberCertificate { chain, key, .. }) => {
             config.with_client_auth_cert(chain, key).map_err(unusable)?
         }
         None => config.with_no_client_auth(),
@@ -83,29 +85,29 @@ pub fn config(
 
 /// Connects, or fails within five seconds.
 pub async fn open(address: &Address, config: ClientConfig) -> Result<TlsStream<TcpStream>, Error> {
-    let connected = timeout(CONNECTED_WITHIN, TcpStream::connect((&*address.host, address.port)));
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((&*address.host, address.port)));
     let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let stream = connected.map_err(|error| nobody(address, &error))?;
+    let stream = connected.map_err(|error| connect_error(address, &error))?;
     // Otherwise each small message waits for the previous one to be acknowledged.
-    stream.set_nodelay(true).map_err(|error| nobody(address, &error))?;
+    stream.set_nodelay(true).map_err(|error| connect_error(address, &error))?;
     let Ok(name) = ServerName::try_from(SERVER_NAME) else { unreachable!("a plain name") };
-    let greeted =
-        timeout(GREETED_WITHIN, TlsConnector::from(Arc::new(config)).connect(name, stream));
-    match greeted.await {
-        Ok(greeted) => greeted.map_err(|error| refused(address, &error)),
-        Err(_) => Err(silent(address)),
+    let handshake =
+        timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream));
+    match handshake.await {
+        Ok(handshake) => handshake.map_err(|error| handshake_error(address, &error)),
+        Err(_) => Err(unresponsive_error(address)),
     }
 }
 
 /// Explains a failed handshake.
-fn refused(address: &Address, error: &io::Error) -> Error {
+fn handshake_error(address: &Address, error: &io::Error) -> Error {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
     let time = |time: &UnixTime| WallTime((time.as_secs() as i64).saturating_mul(1_000_000));
     match cause {
         Some(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
             time: now,
             not_after,
-        })) => clock_is_off(time(now), time(not_after))
+        })) => clock_skew_error(time(now), time(not_after))
             .with_help("start the coordinator again if the clock is right: it then has a new one"),
         Some(TlsError::InvalidCertificate(_)) => {
             let message = format!("the coordinator at {address} belongs to another cluster");
@@ -134,15 +136,18 @@ struct Verifier {
 }
 
 impl Verifier {
-    fn roots(&self, shown: &[CertificateDer<'_>]) -> RootCertStore {
+    fn roots(&self, intermediates: &[CertificateDer<'_>]) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         match &self.trust {
-            Trust::Authorities(all) => {
-                roots.add_parsable_certificates(all.iter().cloned());
+            Trust::Authorities(authorities) => {
+                roots.add_parsable_certificates(authorities.iter().cloned());
             }
             Trust::Hash(hash) => {
-                let named = shown.iter().filter(|it| authority_hash(it) == *hash);
-                roots.add_parsable_certificates(named.map(|it| it.clone().into_owned()));
+                let matching =
+                    intermediates.iter().filter(|certificate| authority_hash(certificate) == *hash);
+                roots.add_parsable_certificates(
+                    matching.map(|certificate| certificate.clone().into_owned()),
+                );
             }
         }
         roots
@@ -153,12 +158,12 @@ impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        shown: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
-        let roots = self.roots(shown);
+        let roots = self.roots(intermediates);
         if roots.is_empty() {
             return Err(CertificateError::UnknownIssuer.into());
         }
@@ -166,14 +171,15 @@ impl ServerCertVerifier for Verifier {
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
         let verifier = verifier.build().map_err(|error| TlsError::General(error.to_string()))?;
         let verify = |name: &ServerName<'_>| {
-            let at = |time| verifier.verify_server_cert(certificate, shown, name, ocsp, time);
-            match at(now) {
+            let verify_at =
+                |time| verifier.verify_server_cert(certificate, intermediates, name, ocsp, time);
+            match verify_at(now) {
                 // The certificate has been signed, so "not yet valid" means that our clock is
                 // behind.
                 Err(TlsError::InvalidCertificate(CertificateError::NotValidYetContext {
                     not_before,
                     ..
-                })) => at(not_before),
+                })) => verify_at(not_before),
                 verified => verified,
             }
         };

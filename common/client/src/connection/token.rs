@@ -11,10 +11,10 @@ use aws_lc_rs::hmac;
 use dagmar_common::error::{Code, Error};
 use tonic::metadata::{Ascii, MetadataValue};
 
-use super::{Address, nobody};
+use super::{Address, connect_error};
 
 /// Names a token file, which takes precedence over the default location.
-const VARIABLE: &str = "DAGMAR_TOKEN_FILE";
+const TOKEN_FILE_VARIABLE: &str = "DAGMAR_TOKEN_FILE";
 
 /// The prefix of API tokens, which clients send with HTTP calls.
 pub const API_TOKEN_PREFIX: &str = "dagmar-program";
@@ -24,27 +24,27 @@ const TEXT_BYTES_MAX: u64 = 64 << 10;
 
 /// The bearer token of a coordinator's local callers.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(MetadataValue<Ascii>);
+pub struct LocalToken(MetadataValue<Ascii>);
 
-impl fmt::Debug for Token {
+impl fmt::Debug for LocalToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token")
     }
 }
 
-impl Token {
+impl LocalToken {
     /// A token of visible ASCII characters; None for anything else.
-    pub fn new(text: &str) -> Option<Token> {
+    pub fn new(text: &str) -> Option<LocalToken> {
         let text = text.trim();
         let is_token = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
         let header = is_token.then(|| MetadataValue::try_from(format!("Bearer {text}")))?;
         let mut header = header.ok()?;
         header.set_sensitive(true);
-        Some(Token(header))
+        Some(LocalToken(header))
     }
 
-    pub fn read(path: &Path) -> Result<Token, Error> {
-        Token::new(&read_text(path)?).ok_or_else(|| {
+    pub fn read(path: &Path) -> Result<LocalToken, Error> {
+        LocalToken::new(&read_token_text(path)?).ok_or_else(|| {
             Error::new(Code::Forbidden, format!("{} holds no token", path.display()))
                 .with_help("the file `token` in the coordinator's data directory")
         })
@@ -52,24 +52,24 @@ impl Token {
 
     /// The token for a coordinator on this machine: from the named file, or else from where the
     /// coordinator writes it for its own user.
-    pub fn find(address: &Address, named: Option<&Path>) -> Result<Token, Error> {
+    pub fn find(address: &Address, explicit: Option<&Path>) -> Result<LocalToken, Error> {
         if !address.is_loopback() {
-            return Err(no_certificate(address));
+            return Err(no_certificate_error(address));
         }
-        if let Some(path) = named_file(named) {
-            return Token::read(&path);
+        if let Some(path) = explicit_token_file(explicit) {
+            return LocalToken::read(&path);
         }
         let path = token_file(address.port)?;
         if path.exists() {
-            return Token::read(&path);
+            return LocalToken::read(&path);
         }
         // Without a coordinator, a token would not help.
         TcpStream::connect((&*address.host, address.port))
-            .map_err(|error| nobody(address, &error))?;
+            .map_err(|error| connect_error(address, &error))?;
         Err(Error::new(Code::Forbidden, format!("there is no token for {address}"))
             .with_detail("no coordinator of this user serves there, and no token file is named")
             .with_help("--token-file FILE    with the file `token` of the coordinator's data")
-            .with_help(format!("{VARIABLE}=FILE    for all commands")))
+            .with_help(format!("{TOKEN_FILE_VARIABLE}=FILE    for all commands")))
     }
 
     pub(super) fn as_header(&self) -> MetadataValue<Ascii> {
@@ -78,18 +78,18 @@ impl Token {
 
     /// The response to a challenge, which only a holder of the token can compute. It covers the
     /// address that was called, so that an impostor cannot relay the challenge to the coordinator.
-    pub fn proof(&self, question: &[u8], address: SocketAddr) -> String {
+    pub fn proof(&self, challenge: &[u8], address: SocketAddr) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_encoded_bytes());
         let mut context = hmac::Context::with_key(&key);
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         context.update(address.to_string().as_bytes());
         context.update(b" ");
-        context.update(question);
+        context.update(challenge);
         context.sign().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// Compares a call's header with this token, in constant time.
-    pub fn is(&self, theirs: &[u8]) -> bool {
+    pub fn matches(&self, theirs: &[u8]) -> bool {
         let ours = self.0.as_encoded_bytes();
         let differences = ours.iter().zip(theirs).fold(0, |sum, (a, b)| sum | (a ^ b));
         ours.len() == theirs.len() && differences == 0
@@ -97,12 +97,14 @@ impl Token {
 }
 
 /// The token file named by the caller or by the environment.
-pub fn named_file(named: Option<&Path>) -> Option<PathBuf> {
-    named.map(Path::to_owned).or_else(|| std::env::var_os(VARIABLE).map(PathBuf::from))
+pub fn explicit_token_file(explicit: Option<&Path>) -> Option<PathBuf> {
+    explicit
+        .map(Path::to_owned)
+        .or_else(|| std::env::var_os(TOKEN_FILE_VARIABLE).map(PathBuf::from))
 }
 
 /// The error for a caller that has not joined a remote cluster.
-pub fn no_certificate(address: &Address) -> Error {
+pub fn no_certificate_error(address: &Address) -> Error {
     Error::new(Code::Forbidden, format!("there is no certificate for {address}"))
         .with_detail("coordinators on other machines know their members by certificates")
         .with_help(
@@ -111,13 +113,12 @@ pub fn no_certificate(address: &Address) -> Error {
 }
 
 /// The text of a token file; `-` means standard input, so that a token needs no file.
-pub fn read_text(path: &Path) -> Result<String, Error> {
+pub fn read_token_text(path: &Path) -> Result<String, Error> {
     let mut text = String::new();
-    let read = match path == Path::new("-") {
-        true => std::io::stdin().take(TEXT_BYTES_MAX).read_to_string(&mut text),
-        false => {
-            File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX).read_to_string(&mut text))
-        }
+    let read = if path == Path::new("-") {
+        std::io::stdin().take(TEXT_BYTES_MAX).read_to_string(&mut text)
+    } else {
+        File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX).read_to_string(&mut text))
     };
     read.map_err(|error| Error::storage("read", path, &error))?;
     if text.starts_with(API_TOKEN_PREFIX) {
@@ -138,27 +139,29 @@ pub fn token_file(port: u16) -> Result<PathBuf, Error> {
 
 /// The private directory of this user for sockets and tokens.
 pub fn runtime_directory() -> Result<PathBuf, Error> {
-    let us = rustix::process::geteuid().as_raw();
-    let given = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let given = given.filter(|dir| dir.is_absolute() && dir.is_dir()).map(|dir| dir.join("dagmar"));
+    let uid = rustix::process::geteuid().as_raw();
+    let configured = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+    let configured =
+        configured.filter(|dir| dir.is_absolute() && dir.is_dir()).map(|dir| dir.join("dagmar"));
     // A runtime directory that is not writable is skipped.
-    if let Some(dir) = given.filter(|dir| make_private(dir, us).is_ok()) {
+    if let Some(dir) = configured.filter(|dir| make_private(dir, uid).is_ok()) {
         return Ok(dir);
     }
-    let dir = PathBuf::from(format!("/tmp/dagmar-{us}"));
-    make_private(&dir, us)?;
+    let dir = PathBuf::from(format!("/tmp/dagmar-{uid}"));
+    make_private(&dir, uid)?;
     Ok(dir)
 }
 
 /// Creates a private directory, or checks that an existing one is private and ours.
-fn make_private(dir: &Path, us: u32) -> Result<(), Error> {
+fn make_private(dir: &Path, uid: u32) -> Result<(), Error> {
     match std::fs::DirBuilder::new().mode(0o700).create(dir) {
         Ok(()) => return Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
         Err(error) => return Err(Error::storage("make", dir, &error)),
     }
-    let found = std::fs::symlink_metadata(dir).map_err(|e| Error::storage("look at", dir, &e))?;
-    if found.is_dir() && found.uid() == us && found.mode() & 0o077 == 0 {
+    let metadata =
+        std::fs::symlink_metadata(dir).map_err(|e| Error::storage("look at", dir, &e))?;
+    if metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0 {
         return Ok(());
     }
     let name = dir.display();
@@ -174,12 +177,12 @@ mod tests {
 
     #[test]
     fn only_the_same_token_is_accepted() {
-        let token = Token::new("abc\n").unwrap();
-        assert!(token.is(b"Bearer abc"));
+        let token = LocalToken::new("abc\n").unwrap();
+        assert!(token.matches(b"Bearer abc"));
         for other in ["Bearer abd", "Bearer ab", "Bearer abcd", "abc", ""] {
-            assert!(!token.is(other.as_bytes()), "{other}");
+            assert!(!token.matches(other.as_bytes()), "{other}");
         }
         assert_eq!(format!("{token:?}"), "Token");
-        assert!(Token::new(" ").is_none() && Token::new("a b").is_none());
+        assert!(LocalToken::new(" ").is_none() && LocalToken::new("a b").is_none());
     }
 }

@@ -3,17 +3,15 @@
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::ids::NodeNo;
 
-use super::cycle;
-use super::finalizers;
 use super::links::{self, Link, Links};
-use super::names::Names;
-use super::{node_at, output_conflicts};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use super::symbols::SymbolTable;
+use super::{cycle, finalizers, node_at, output_conflicts};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{SectionSpec, StepSpec};
 
 /// The role of each step in its section.
-pub(super) struct Plan {
+pub(super) struct ChainPlan {
     /// True for the head of a chain, for each declared step.
     pub heads: Vec<bool>,
     /// True for each node that can never run.
@@ -23,9 +21,9 @@ pub(super) struct Plan {
 
 pub(super) fn plan<'t>(
     spec: &SectionSpec<'t>,
-    names: &mut Names<'t>,
+    names: &mut SymbolTable<'t>,
     report: &mut Report<'_>,
-) -> Plan {
+) -> ChainPlan {
     let links = links::resolve(spec, names, report);
     let start = spec.start_at.map(|start| (start, find_start(spec, start, names, report)));
     let steps = &spec.steps;
@@ -36,64 +34,66 @@ pub(super) fn plan<'t>(
     let heads: Vec<bool> = steps
         .iter()
         .enumerate()
-        .map(|(place, step)| {
-            let begins = match start {
-                Some((_, start)) => start == Some(node_at(place)),
-                None => reached[place].is_none(),
+        .map(|(index, step)| {
+            let is_start = match start {
+                Some((_, start)) => start == Some(node_at(index)),
+                None => reached[index].is_none(),
             };
-            let decides_alone = step.states().next().is_some() && reached[place].is_none();
-            let heads = begins || step.needs.is_some() || step.closes() || decides_alone;
+            let depends_on_states_only = step.states().next().is_some() && reached[index].is_none();
+            let heads =
+                is_start || step.needs.is_some() || step.is_finalizer() || depends_on_states_only;
             !step.kind.is_terminal() && heads
         })
         .collect();
-    let order = cycle::order(&links);
+    let order = cycle::topological_order(&links);
     cycle::report(steps, &links, &order, report);
     let start = start.and_then(|(_, start)| start);
     // A `start_at` on a cycle has a predecessor too, but the cycle was already reported.
     let free_start = start.filter(|start| order.contains(start));
     report_reached_heads(steps, free_start, &links, report);
     finalizers::check(steps, &links, report);
-    let chains = chains(steps, &heads, &links, &order, report);
+    let chains = assign_chains(steps, &heads, &links, &order, report);
     let unreachable = if spec.start_at.is_none() || start.is_some() {
-        report_unreached(steps, &chains, &links, &order, report)
+        report_unreachable(steps, &chains, &links, &order, report)
     } else {
-        vec![false; links.nodes()]
+        vec![false; links.node_count()]
     };
-    let excludes = |one: NodeNo, other: NodeNo| chains[one.0 as usize] == chains[other.0 as usize];
-    output_conflicts::check(steps, &links, &order, excludes, report);
+    let are_exclusive = |a: NodeNo, b: NodeNo| chains[a.0 as usize] == chains[b.0 as usize];
+    output_conflicts::check(steps, &links, &order, are_exclusive, report);
     let edges = links.all().iter().map(|link| (link.from, link.kind, link.to)).collect();
-    Plan { heads, unreachable, edges }
+    ChainPlan { heads, unreachable, edges }
 }
 
 fn find_start(
     spec: &SectionSpec<'_>,
     start: Spanned<&str>,
-    names: &mut Names<'_>,
+    names: &mut SymbolTable<'_>,
     report: &mut Report<'_>,
 ) -> Option<NodeNo> {
     let steps = &spec.steps;
     let declared = steps.iter().position(|step| step.name.value == start.value);
-    let Some(place) = declared else {
+    let Some(index) = declared else {
         names.report_unknown("`start_at` names", start, report);
         return None;
     };
-    if steps[place].kind.is_terminal() {
-        let message = format!("`start_at` names the terminal `{}`", shown(start.value));
+    if steps[index].kind.is_terminal() {
+        let message = format!("`start_at` names the terminal `{}`", sanitize(start.value));
         let diagnostic = PendingDiagnostic::error(Code::StartAt, start.span, message);
         report.add(diagnostic.help("nothing would run; name the first step"));
         return None;
     }
-    if steps[place].closes() {
-        let message = format!("`{}` runs at the end and cannot be `start_at`", shown(start.value));
+    if steps[index].is_finalizer() {
+        let message =
+            format!("`{}` runs at the end and cannot be `start_at`", sanitize(start.value));
         report.add(PendingDiagnostic::error(Code::Closing, start.span, message));
         return None;
     }
-    if let Some(needs) = &steps[place].needs {
-        let message = format!("`{}` is `start_at` and cannot have `needs`", shown(start.value));
+    if let Some(needs) = &steps[index].needs {
+        let message = format!("`{}` is `start_at` and cannot have `needs`", sanitize(start.value));
         let diagnostic = PendingDiagnostic::error(Code::StartAt, needs.key, message);
         report.add(diagnostic.note(start.span, "it starts the section"));
     }
-    Some(node_at(place))
+    Some(node_at(index))
 }
 
 /// Reports heads that are the target of `next` or `on_failure`: only `start_at` or `needs` may
@@ -106,19 +106,19 @@ fn report_reached_heads(
 ) {
     for link in links.all().iter().filter(|link| is_chain_link(link)) {
         let Some(step) = steps.get(link.to.0 as usize) else { continue };
-        if step.closes() {
+        if step.is_finalizer() {
             continue;
         }
-        let (name, way) = (shown(step.name.value), word(link.kind));
-        let from = shown(steps[link.from.0 as usize].name.value);
+        let (name, keyword) = (sanitize(step.name.value), edge_keyword(link.kind));
+        let from = sanitize(steps[link.from.0 as usize].name.value);
         if let Some(needs) = &step.needs {
             let message =
-                format!("`{name}` has `needs` and is reached by `{way}` of `{from}`, too");
+                format!("`{name}` has `needs` and is reached by `{keyword}` of `{from}`, too");
             let diagnostic = PendingDiagnostic::error(Code::NeedsAndNext, link.span, message);
-            let help = format!("leave out `{way}`, and let `{name}` need `{from}`");
+            let help = format!("leave out `{keyword}`, and let `{name}` need `{from}`");
             report.add(diagnostic.note(needs.key, "its needs").help(help));
         } else if start == Some(link.to) && link.from != link.to {
-            let message = format!("`{name}` is `start_at` and cannot be reached by `{way}`");
+            let message = format!("`{name}` is `start_at` and cannot be reached by `{keyword}`");
             report.add(PendingDiagnostic::error(Code::StartAt, link.span, message));
         }
     }
@@ -134,25 +134,25 @@ enum Chain {
     Unknown,
 }
 
-fn chains(
+fn assign_chains(
     steps: &[StepSpec<'_>],
     heads: &[bool],
     links: &Links,
     order: &[NodeNo],
     report: &mut Report<'_>,
 ) -> Vec<Chain> {
-    let mut chains = vec![Chain::Unknown; links.nodes()];
+    let mut chains = vec![Chain::Unknown; links.node_count()];
     for node in order {
         chains[node.0 as usize] = Chain::Dead;
     }
-    let mut through: Vec<Option<Link>> = vec![None; links.nodes()];
+    let mut entry_links: Vec<Option<Link>> = vec![None; links.node_count()];
     for node in order {
-        let place = node.0 as usize;
-        if heads.get(place) == Some(&true) {
-            chains[place] = Chain::Of(*node);
+        let index = node.0 as usize;
+        if heads.get(index) == Some(&true) {
+            chains[index] = Chain::Of(*node);
         }
-        let chain = chains[place];
-        for link in links.of(*node).iter().filter(|link| is_chain_link(link)) {
+        let chain = chains[index];
+        for link in links.outgoing(*node).iter().filter(|link| is_chain_link(link)) {
             let target = link.to.0 as usize;
             let Some(step) = steps.get(target).filter(|step| !step.kind.is_terminal()) else {
                 continue;
@@ -160,10 +160,10 @@ fn chains(
             if heads[target] || chain == Chain::Dead || chains[target] == chain {
                 continue;
             }
-            match (chains[target], through[target]) {
+            match (chains[target], entry_links[target]) {
                 (Chain::Dead, _) => {
                     chains[target] = chain;
-                    through[target] = Some(*link);
+                    entry_links[target] = Some(*link);
                 }
                 (Chain::Of(_), Some(first)) => report_two_chains(steps, step, first, *link, report),
                 _ => {}
@@ -181,8 +181,8 @@ fn report_two_chains(
     report: &mut Report<'_>,
 ) {
     let (first, second) = if one.from < other.from { (one, other) } else { (other, one) };
-    let name_of = |link: Link| shown(steps[link.from.0 as usize].name.value);
-    let (a, b, step) = (name_of(first), name_of(second), shown(step.name.value));
+    let name_of = |link: Link| sanitize(steps[link.from.0 as usize].name.value);
+    let (a, b, step) = (name_of(first), name_of(second), sanitize(step.name.value));
     let message = format!("`{step}` is reached from `{a}` and `{b}`, which can both run");
     let diagnostic = PendingDiagnostic::error(Code::TwoChains, second.span, message);
     let help = match (first.kind, second.kind) {
@@ -195,7 +195,7 @@ fn report_two_chains(
 }
 
 /// Finds the nodes that can never run, and warns about each.
-fn report_unreached(
+fn report_unreachable(
     steps: &[StepSpec<'_>],
     chains: &[Chain],
     links: &Links,
@@ -203,24 +203,25 @@ fn report_unreached(
     report: &mut Report<'_>,
 ) -> Vec<bool> {
     // For each step, the unreachable step that blocks it, if any.
-    let mut blocked_by: Vec<Option<NodeNo>> = vec![None; links.nodes()];
-    let mut never = vec![false; links.nodes()];
+    let mut blocked_by: Vec<Option<NodeNo>> = vec![None; links.node_count()];
+    let mut unreachable = vec![false; links.node_count()];
     for node in order {
-        let place = node.0 as usize;
-        let Some(step) = steps.get(place).filter(|step| !step.kind.is_terminal()) else { continue };
-        let head_never = match chains[place] {
-            Chain::Of(head) if head != *node => never[head.0 as usize],
+        let index = node.0 as usize;
+        let Some(step) = steps.get(index).filter(|step| !step.kind.is_terminal()) else { continue };
+        let is_head_unreachable = match chains[index] {
+            Chain::Of(head) if head != *node => unreachable[head.0 as usize],
             _ => false,
         };
-        let waits_only = step.closes() || step.states().next().is_some();
-        let needs_never = step.needs.is_some() && blocked_by[place].is_some() && !waits_only;
-        never[place] = chains[place] == Chain::Dead || needs_never || head_never;
-        if !never[place] {
+        let waits_only = step.is_finalizer() || step.states().next().is_some();
+        let needs_unreachable = step.needs.is_some() && blocked_by[index].is_some() && !waits_only;
+        unreachable[index] =
+            chains[index] == Chain::Dead || needs_unreachable || is_head_unreachable;
+        if !unreachable[index] {
             continue;
         }
-        let why = match blocked_by[place] {
+        let reason = match blocked_by[index] {
             Some(other) => {
-                let other = shown(steps[other.0 as usize].name.value);
+                let other = sanitize(steps[other.0 as usize].name.value);
                 match step.needs {
                     Some(_) => format!("it needs `{other}`, which never runs"),
                     None => format!("only `{other}` leads to it, which never runs"),
@@ -228,13 +229,13 @@ fn report_unreached(
             }
             None => "nothing reaches it from `start_at`".to_owned(),
         };
-        let message = format!("`{}` never runs: {why}", shown(step.name.value));
+        let message = format!("`{}` never runs: {reason}", sanitize(step.name.value));
         report.add(PendingDiagnostic::warning(Code::Unreached, step.name.span, message));
-        for link in links.of(*node) {
+        for link in links.outgoing(*node) {
             blocked_by[link.to.0 as usize].get_or_insert(*node);
         }
     }
-    never
+    unreachable
 }
 
 /// True for the links that make chains: `next` and `on_failure`.
@@ -242,7 +243,7 @@ pub(super) fn is_chain_link(link: &Link) -> bool {
     matches!(link.kind, EdgeKind::Next | EdgeKind::OnFailure)
 }
 
-pub(super) fn word(kind: EdgeKind) -> &'static str {
+pub(super) fn edge_keyword(kind: EdgeKind) -> &'static str {
     match kind {
         EdgeKind::Next => "next",
         EdgeKind::OnFailure => "on_failure",

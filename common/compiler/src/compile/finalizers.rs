@@ -1,10 +1,10 @@
-//! Validation of closing steps (finalizers), and of cleanup steps that should be closing steps.
+//! Validation of finalizers, and of cleanup steps that should be finalizers.
 
 use dagmar_common::graph::EdgeKind;
 
-use super::chains::{is_chain_link, word};
+use super::chains::{edge_keyword, is_chain_link};
 use super::links::{Link, Links};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::spec::StepSpec;
 
 pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
@@ -14,19 +14,19 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
         else {
             continue;
         };
-        let (from_name, to_name) = (shown(from.name.value), shown(to.name.value));
-        let way = word(link.kind);
-        let (message, help) = match (from.closes(), to.closes()) {
+        let (from_name, to_name) = (sanitize(from.name.value), sanitize(to.name.value));
+        let keyword = edge_keyword(link.kind);
+        let (message, help) = match (from.is_finalizer(), to.is_finalizer()) {
             (_, true) if is_chain_link(link) => (
                 format!(
-                    "`{to_name}` runs at the end by itself; `{way}` of `{from_name}` cannot \
+                    "`{to_name}` runs at the end by itself; `{keyword}` of `{from_name}` cannot \
                      lead to it"
                 ),
                 "leave it out: an `on_failure` to a clean-up would turn a broken run green",
             ),
             (true, _) if is_chain_link(link) && !to.kind.is_terminal() => (
                 format!(
-                    "`{from_name}` runs at the end; its `{way}` can only be `success` or `fail`"
+                    "`{from_name}` runs at the end; its `{keyword}` can only be `success` or `fail`"
                 ),
                 "let the other step need this one, and run at the end as well",
             ),
@@ -43,15 +43,18 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
 
 /// Warns if `next` and `on_failure` lead to the same step, because that masks the failure.
 fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
-    let follows = |one: &&Link| one.kind == EdgeKind::OnFailure;
-    for handler in links.all().iter().filter(follows) {
+    let is_handler = |link: &&Link| link.kind == EdgeKind::OnFailure;
+    for handler in links.all().iter().filter(is_handler) {
         let Some(to) = steps.get(handler.to.0 as usize) else { continue };
-        let leads_here = |link: &Link| link.kind == EdgeKind::Next && link.to == handler.to;
-        if to.kind.is_terminal() || to.closes() || !links.of(handler.from).iter().any(leads_here) {
+        let has_same_target = |link: &Link| link.kind == EdgeKind::Next && link.to == handler.to;
+        if to.kind.is_terminal()
+            || to.is_finalizer()
+            || !links.outgoing(handler.from).iter().any(has_same_target)
+        {
             continue;
         }
-        let (from, to) = (&steps[handler.from.0 as usize], shown(to.name.value));
-        let from = shown(from.name.value);
+        let (from, to) = (&steps[handler.from.0 as usize], sanitize(to.name.value));
+        let from = sanitize(from.name.value);
         let message =
             format!("a failure of `{from}` counts as handled by `{to}`, which always runs");
         let diagnostic = PendingDiagnostic::warning(Code::MaskedFailure, handler.span, message);

@@ -3,9 +3,9 @@
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::ids::NodeNo;
 
-use super::names::Names;
 use super::node_at;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use super::symbols::SymbolTable;
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::{Span, Spanned};
 use crate::spec::{SectionSpec, StepSpec};
 
@@ -24,17 +24,17 @@ pub(super) struct Link {
 }
 
 impl Links {
-    pub fn of(&self, node: NodeNo) -> &[Link] {
-        let place = node.0 as usize;
-        let start = if place == 0 { 0 } else { self.ends[place - 1] };
-        &self.links[start..self.ends[place]]
+    pub fn outgoing(&self, node: NodeNo) -> &[Link] {
+        let index = node.0 as usize;
+        let start = if index == 0 { 0 } else { self.ends[index - 1] };
+        &self.links[start..self.ends[index]]
     }
 
     pub fn all(&self) -> &[Link] {
         &self.links
     }
 
-    pub fn nodes(&self) -> usize {
+    pub fn node_count(&self) -> usize {
         self.ends.len()
     }
 }
@@ -42,12 +42,12 @@ impl Links {
 /// Resolves all references of a section. Unknown names are reported and left out.
 pub(super) fn resolve<'t>(
     spec: &SectionSpec<'t>,
-    names: &mut Names<'t>,
+    names: &mut SymbolTable<'t>,
     report: &mut Report<'_>,
 ) -> Links {
     let mut links = Vec::new();
-    for (place, step) in spec.steps.iter().enumerate() {
-        let from = node_at(place);
+    for (index, step) in spec.steps.iter().enumerate() {
+        let from = node_at(index);
         for (kind, key, reference) in [
             (EdgeKind::Next, "next", step.next),
             (EdgeKind::OnFailure, "on_failure", step.on_failure),
@@ -56,13 +56,13 @@ pub(super) fn resolve<'t>(
             match names.find(reference.value) {
                 Some(to) => links.push(Link { from, kind, to, span: reference.span }),
                 None => {
-                    let what = format!("`{key}` of `{}` names", shown(step.name.value));
-                    names.report_unknown(&what, reference, report);
+                    let referrer = format!("`{key}` of `{}` names", sanitize(step.name.value));
+                    names.report_unknown(&referrer, reference, report);
                 }
             }
         }
-        resolve_needs(spec, step, node_at(place), names, &mut links, report);
-        resolve_states(spec, step, node_at(place), names, &mut links, report);
+        resolve_needs(spec, step, node_at(index), names, &mut links, report);
+        resolve_states(spec, step, node_at(index), names, &mut links, report);
     }
     // All implied terminals are known now. The sort is stable, so the links of a node keep their
     // order.
@@ -82,7 +82,7 @@ fn resolve_needs<'t>(
     spec: &SectionSpec<'t>,
     step: &StepSpec<'t>,
     node: NodeNo,
-    names: &mut Names<'t>,
+    names: &mut SymbolTable<'t>,
     links: &mut Vec<Link>,
     report: &mut Report<'_>,
 ) {
@@ -90,11 +90,11 @@ fn resolve_needs<'t>(
     // A set per step keeps a fan-in of 200,000 links linear.
     let mut seen = std::collections::HashMap::with_capacity(needs.names.len());
     for need in &needs.names {
-        let (name, span) = (shown(step.name.value), need.span);
+        let (name, span) = (sanitize(step.name.value), need.span);
         let is_terminal_word = matches!(need.value, "success" | "fail");
         let from = if is_terminal_word { None } else { names.find(need.value) };
         if let Some(first) = seen.insert(need.value, span) {
-            let message = format!("step `{name}` needs `{}` twice", shown(need.value));
+            let message = format!("step `{name}` needs `{}` twice", sanitize(need.value));
             report.add(
                 PendingDiagnostic::error(Code::Needs, span, message).note(first, "first here"),
             );
@@ -111,8 +111,8 @@ fn resolve_needs<'t>(
                 report_needed_terminal(&name, *need, report);
             }
             Some(from) => {
-                // A closing step waits for its dependencies, but runs whatever their final state.
-                let kind = if step.closes() { EdgeKind::State } else { EdgeKind::Needs };
+                // A finalizer waits for its dependencies, but runs whatever their final state.
+                let kind = if step.is_finalizer() { EdgeKind::State } else { EdgeKind::Needs };
                 links.push(Link { from, kind, to: node, span });
             }
             None if is_terminal_word => report_needed_terminal(&name, *need, report),
@@ -126,7 +126,7 @@ fn resolve_states<'t>(
     spec: &SectionSpec<'t>,
     step: &StepSpec<'t>,
     node: NodeNo,
-    names: &mut Names<'t>,
+    names: &mut SymbolTable<'t>,
     links: &mut Vec<Link>,
     report: &mut Report<'_>,
 ) {
@@ -137,15 +137,15 @@ fn resolve_states<'t>(
             let found = spec.steps.get(from.0 as usize);
             found.is_some_and(|found| !found.kind.is_terminal())
         };
-        let what = format!("`when` of `{}` names", shown(step.name.value));
+        let referrer = format!("`when` of `{}` names", sanitize(step.name.value));
         match names.declared(name).filter(is_step) {
-            None => names.report_unknown(&what, Spanned { value: name, span }, report),
+            None => names.report_unknown(&referrer, Spanned { value: name, span }, report),
             Some(from) if from == node => {
-                let message = format!("{what} its own state");
+                let message = format!("{referrer} its own state");
                 report.add(PendingDiagnostic::error(Code::Condition, span, message));
             }
             Some(from) => {
-                // A closing step may also list it in `needs`.
+                // A finalizer may also list it in `needs`.
                 let is_known =
                     |link: &Link| (link.from, link.kind, link.to) == (from, EdgeKind::State, node);
                 if !links.iter().rev().take_while(|link| link.to == node).any(is_known) {
@@ -157,7 +157,7 @@ fn resolve_states<'t>(
 }
 
 fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'_>) {
-    let message = format!("step `{step}` needs the terminal `{}`", shown(need.value));
+    let message = format!("step `{step}` needs the terminal `{}`", sanitize(need.value));
     let diagnostic = PendingDiagnostic::error(Code::Needs, need.span, message);
     report.add(diagnostic.help("a terminal ends the section; name the step before it"));
 }

@@ -4,12 +4,12 @@ use std::collections::HashMap;
 
 use dagmar_common::graph::ParameterKind;
 
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
 
 /// Warns about maps over a parameter whose declared type is not a list.
-pub(super) fn lists<'s>(
+pub(super) fn check_map_inputs<'s>(
     section: &'s SectionSpec<'_>,
     parameters: &HashMap<&str, &ParameterSpec<'_>>,
     bound: &mut Vec<&'s str>,
@@ -25,7 +25,7 @@ pub(super) fn lists<'s>(
         }
         for branch in &composite.branches {
             if let BodySpec::Section(section) = &branch.body {
-                lists(section, parameters, bound, report);
+                check_map_inputs(section, parameters, bound, report);
             }
         }
         bound.truncate(depth);
@@ -44,8 +44,8 @@ fn check_list(
     if matches!(declared.kind, ParameterKind::List | ParameterKind::Any) {
         return;
     }
-    let (shown, kind) = (shown(name.value), describe_kind(declared.kind));
-    let message = format!("`iterate_on` wants a list, and `{shown}` is {kind}");
+    let (display_name, kind) = (sanitize(name.value), describe_kind(declared.kind));
+    let message = format!("`iterate_on` wants a list, and `{display_name}` is {kind}");
     let diagnostic = PendingDiagnostic::warning(Code::NoList, name.span, message);
     let help = "unless a step before writes a list under this name, the map fails";
     report.add(diagnostic.note(declared.name.span, "declared here").help(help));

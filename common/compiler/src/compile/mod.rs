@@ -5,22 +5,22 @@ mod cycle;
 mod finalizers;
 mod links;
 mod lint;
-mod names;
 mod output_conflicts;
+mod symbols;
 
 use std::collections::HashMap;
 
 use dagmar_common::graph::{
-    Branch, Closing, Composite, CompositeMode, Condition, Graph, NodeKind, Parameter, Section,
-    SectionBuilder, Task, share,
+    Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
+    Section, SectionBuilder, Task, propagate_between_tasks,
 };
 use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
+use symbols::SymbolTable;
 
 use crate::diagnostic::{Code, PendingDiagnostic, Report};
 use crate::spec::{
     BodySpec, CompositeSpec, ConditionSpec, ModeSpec, PipelineSpec, SectionSpec, StepKind, StepSpec,
 };
-use names::Names;
 
 /// Compiles a pipeline. The graph is meaningless if any error was reported.
 pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph {
@@ -34,7 +34,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         tasks: HashMap::new(),
     };
     let by_name = spec.parameters.iter().map(|parameter| (parameter.name.value, parameter));
-    lint::lists(&spec.root, &by_name.collect(), &mut Vec::new(), report);
+    lint::check_map_inputs(&spec.root, &by_name.collect(), &mut Vec::new(), report);
     for parameter in spec.parameters {
         lowering.graph.parameters.push(Parameter {
             name: parameter.name.value.to_owned(),
@@ -44,7 +44,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         });
     }
     lowering.section(spec.root, report);
-    share(&mut lowering.graph.tasks);
+    propagate_between_tasks(&mut lowering.graph.tasks);
     lowering.graph.finish()
 }
 
@@ -66,14 +66,14 @@ impl Lowering {
             let message = "there is nothing to run: every step here is a terminal";
             report.add(PendingDiagnostic::error(Code::Empty, spec.span, message));
         }
-        let mut names = Names::of(&spec.steps, report);
+        let mut names = SymbolTable::of(&spec.steps, report);
         let plan = chains::plan(&spec, &mut names, report);
         let conditions = spec.steps.iter().enumerate().filter_map(|(index, step)| {
-            let mut condition = condition(number, node_at(index), step, &names)?;
+            let mut condition = lower_condition(number, node_at(index), step, &names)?;
             if plan.unreachable[index] {
                 // A condition on states would override the edges. Without them, the join skips the
                 // step.
-                condition.states.clear();
+                condition.referenced_steps.clear();
             }
             Some(condition)
         });
@@ -106,23 +106,23 @@ impl Lowering {
             }
             StepKind::Success => NodeKind::Success,
             StepKind::Fail => NodeKind::Fail,
-            StepKind::Stub | StepKind::Broken => NodeKind::Stub,
+            StepKind::Stub | StepKind::Invalid => NodeKind::Stub,
         }
     }
 
     fn task(&mut self, task: Task) -> TaskNo {
-        index(&mut self.tasks, &mut self.graph.tasks, task)
+        intern_task(&mut self.tasks, &mut self.graph.tasks, task)
     }
 
     /// Merges in a pipeline from another file, and returns the new number of its root. Its
     /// parameters become parameters of the run, unless this pipeline declares them too.
     fn graft(&mut self, mut graph: Graph) -> SectionNo {
         for parameter in std::mem::take(&mut graph.parameters) {
-            if !self.graph.parameters.iter().any(|known| known.name == parameter.name) {
+            if !self.graph.parameters.iter().any(|existing| existing.name == parameter.name) {
                 self.graph.parameters.push(parameter);
             }
         }
-        self.graph.graft(graph, |tasks, task| index(&mut self.tasks, tasks, task))
+        self.graph.graft(graph, |tasks, task| intern_task(&mut self.tasks, tasks, task))
     }
 
     /// Composites are numbered in pre-order.
@@ -139,39 +139,46 @@ impl Lowering {
             };
             branches.push(Branch { name: branch.name.to_owned(), body });
         }
-        let mode = mode(spec.mode, branches);
+        let mode = lower_mode(spec.mode, branches);
         self.graph.composites[number.0 as usize] = Composite { mode, fail_fast: spec.fail_fast };
         number
     }
 }
 
-fn index(known: &mut HashMap<Task, TaskNo>, tasks: &mut Vec<Task>, task: Task) -> TaskNo {
-    *known.entry(task).or_insert_with_key(|task| {
+fn intern_task(interned: &mut HashMap<Task, TaskNo>, tasks: &mut Vec<Task>, task: Task) -> TaskNo {
+    *interned.entry(task).or_insert_with_key(|task| {
         tasks.push(task.clone());
         TaskNo(tasks.len() as u32 - 1)
     })
 }
 
-fn condition(
+fn lower_condition(
     section: SectionNo,
     node: NodeNo,
     step: &StepSpec<'_>,
-    names: &Names<'_>,
+    names: &SymbolTable<'_>,
 ) -> Option<Condition> {
     let ConditionSpec { when, references, .. } = &**step.condition.as_ref()?;
     let mut states: Vec<NodeNo> = step.states().filter_map(|name| names.declared(name)).collect();
     states.sort_unstable();
-    let closing = match (references.always, references.failure) {
-        (true, _) => Some(Closing::Always),
-        (false, true) => Some(Closing::Failure),
+    let finalizer = match (references.calls_always, references.calls_failure) {
+        (true, _) => Some(FinalizerKind::Always),
+        (false, true) => Some(FinalizerKind::OnFailure),
         (false, false) => None,
     };
-    let ends_section = closing.is_some() && step.needs.is_none();
-    Some(Condition { section, node, when: when.clone(), states, closing, ends_section })
+    let ends_section = finalizer.is_some() && step.needs.is_none();
+    Some(Condition {
+        section,
+        node,
+        when: when.clone(),
+        referenced_steps: states,
+        finalizer,
+        ends_section,
+    })
 }
 
-fn mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
-    // A generated section does not exist yet.
+fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
+    // A dynamic section does not exist yet.
     let body = branches.first().map_or(SectionNo(0), |branch| branch.body);
     match spec {
         ModeSpec::Map { iterate_on, iterate_as, index_as, max_parallel } => {
@@ -180,10 +187,17 @@ fn mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
             CompositeMode::Map { body, iterate_on, iterate_as, index_as, max_parallel, reducer }
         }
         ModeSpec::Parallel { max_parallel } => CompositeMode::Parallel { branches, max_parallel },
-        ModeSpec::Nested { with } => CompositeMode::Nested { body, with },
-        ModeSpec::Written { parameter, with, data_folder, secrets, executor } => {
+        ModeSpec::Nested { arguments: with } => CompositeMode::Nested { body, arguments: with },
+        ModeSpec::Dynamic { parameter, arguments: with, data_folder, secrets, executor } => {
             let sections = Vec::new();
-            CompositeMode::Written { parameter, with, data_folder, secrets, executor, sections }
+            CompositeMode::Dynamic {
+                parameter,
+                arguments: with,
+                data_folder,
+                secrets,
+                executor,
+                sections,
+            }
         }
         ModeSpec::Conditional { parameter, has_default } => {
             CompositeMode::Conditional { parameter, branches, has_default }

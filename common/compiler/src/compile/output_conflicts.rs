@@ -6,7 +6,7 @@ use dagmar_common::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, CompositeSpec, ModeSpec, StepKind, StepSpec};
 
@@ -16,14 +16,14 @@ pub(super) fn check(
     steps: &[StepSpec<'_>],
     links: &Links,
     order: &[NodeNo],
-    exclude: impl Fn(NodeNo, NodeNo) -> bool,
+    are_exclusive: impl Fn(NodeNo, NodeNo) -> bool,
     report: &mut Report<'_>,
 ) {
     let mut writers: BTreeMap<&str, BTreeSet<NodeNo>> = BTreeMap::new();
     // A step with a condition may be one arm of an either/or.
     for (index, step) in steps.iter().enumerate().filter(|(_, step)| step.condition.is_none()) {
         let mut names = BTreeSet::new();
-        returned(&step.kind, &mut names);
+        collect_returned(&step.kind, &mut names);
         names.into_iter().for_each(|name| {
             writers.entry(name).or_default().insert(node_at(index));
         });
@@ -32,18 +32,18 @@ pub(super) fn check(
     if writers.is_empty() {
         return;
     }
-    let mut positions = vec![0; links.nodes()];
+    let mut positions = vec![0; links.node_count()];
     order.iter().enumerate().for_each(|(index, node)| positions[node.0 as usize] = index);
     for (name, nodes) in writers {
         let mut nodes: Vec<NodeNo> = nodes.into_iter().collect();
         nodes.sort_by_key(|node| positions[node.0 as usize]);
-        let allows_unknown = |pair: &&[NodeNo]| {
-            !exclude(pair[0], pair[1]) && !leads_to(links, &positions, pair[0], pair[1])
+        let conflicts = |pair: &&[NodeNo]| {
+            !are_exclusive(pair[0], pair[1]) && !leads_to(links, &positions, pair[0], pair[1])
         };
-        let Some(pair) = nodes.windows(2).find(allows_unknown) else { continue };
-        let (one, other) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
+        let Some(pair) = nodes.windows(2).find(conflicts) else { continue };
+        let (earlier, later) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
         let name_of = |node: NodeNo| steps[node.0 as usize].name;
-        warn(name, name_of(one), name_of(other), report);
+        warn(name, name_of(earlier), name_of(later), report);
     }
 }
 
@@ -56,40 +56,40 @@ pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<
     for branch in &composite.branches {
         let BodySpec::Section(section) = &branch.body else { continue };
         let mut names = BTreeSet::new();
-        section.steps.iter().for_each(|step| returned(&step.kind, &mut names));
-        let here = Spanned { value: branch.name, span: section.span };
+        section.steps.iter().for_each(|step| collect_returned(&step.kind, &mut names));
+        let current = Spanned { value: branch.name, span: section.span };
         for name in names {
             match writers.get(name) {
-                Some(first) => warn(name, *first, here, report),
+                Some(first) => warn(name, *first, current, report),
                 None => {
-                    writers.insert(name, here);
+                    writers.insert(name, current);
                 }
             }
         }
     }
 }
 
-fn warn(name: &str, one: Spanned<&str>, other: Spanned<&str>, report: &mut Report<'_>) {
-    let (first, second) = (shown(one.value), shown(other.value));
+fn warn(name: &str, earlier: Spanned<&str>, later: Spanned<&str>, report: &mut Report<'_>) {
+    let (first, second) = (sanitize(earlier.value), sanitize(later.value));
     let message = format!(
         "`{first}` and `{second}` both return `{}`, and neither comes after the other",
-        shown(name)
+        sanitize(name)
     );
-    let diagnostic = PendingDiagnostic::warning(Code::ConflictingReturns, other.span, message);
+    let diagnostic = PendingDiagnostic::warning(Code::ConflictingReturns, later.span, message);
     let help = "later steps see only one of the values; return two names to keep both";
-    report.add(diagnostic.note(one.span, "the other one").help(help));
+    report.add(diagnostic.note(earlier.span, "the other one").help(help));
 }
 
 /// Whether there is a path from `from` to `to`. `positions` gives each step's topological index.
 fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> bool {
-    let (mut open, mut seen) = (vec![from], BTreeSet::new());
-    while let Some(node) = open.pop() {
-        for link in links.of(node) {
+    let (mut stack, mut seen) = (vec![from], BTreeSet::new());
+    while let Some(node) = stack.pop() {
+        for link in links.outgoing(node) {
             if link.to == to {
                 return true;
             }
             if positions[link.to.0 as usize] < positions[to.0 as usize] && seen.insert(link.to) {
-                open.push(link.to);
+                stack.push(link.to);
             }
         }
     }
@@ -97,18 +97,18 @@ fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> boo
 }
 
 /// Adds the names that a step returns, including those of nested steps.
-fn returned<'s>(kind: &'s StepKind<'_>, names: &mut BTreeSet<&'s str>) {
+fn collect_returned<'s>(kind: &'s StepKind<'_>, names: &mut BTreeSet<&'s str>) {
     match kind {
-        StepKind::Task(task) => names.extend(task.returns.iter().map(|one| one.name.as_str())),
+        StepKind::Task(task) => names.extend(task.returns.iter().map(|value| value.name.as_str())),
         StepKind::Composite(composite) => {
             for branch in &composite.branches {
                 match &branch.body {
                     BodySpec::Section(section) => {
-                        section.steps.iter().for_each(|step| returned(&step.kind, names));
+                        section.steps.iter().for_each(|step| collect_returned(&step.kind, names));
                     }
                     BodySpec::File(graph) => {
                         let tasks = graph.tasks.iter().flat_map(|task| &task.returns);
-                        names.extend(tasks.map(|one| one.name.as_str()));
+                        names.extend(tasks.map(|value| value.name.as_str()));
                     }
                 }
             }

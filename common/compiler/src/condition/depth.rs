@@ -44,15 +44,21 @@ fn children(parent: &IdedExpr) -> Vec<&IdedExpr> {
         Expr::Select(select) => vec![&*select.operand],
         Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
         Expr::List(list) => list.elements.iter().collect(),
-        Expr::Map(map) => map.entries.iter().flat_map(parts).collect(),
-        Expr::Struct(fields) => fields.entries.iter().flat_map(parts).collect(),
-        Expr::Comprehension(each) => {
-            vec![&each.iter_range, &each.accu_init, &each.loop_cond, &each.loop_step, &each.result]
+        Expr::Map(map) => map.entries.iter().flat_map(entry_children).collect(),
+        Expr::Struct(fields) => fields.entries.iter().flat_map(entry_children).collect(),
+        Expr::Comprehension(comprehension) => {
+            vec![
+                &comprehension.iter_range,
+                &comprehension.accu_init,
+                &comprehension.loop_cond,
+                &comprehension.loop_step,
+                &comprehension.result,
+            ]
         }
     }
 }
 
-fn parts(entry: &IdedEntryExpr) -> Vec<&IdedExpr> {
+fn entry_children(entry: &IdedEntryExpr) -> Vec<&IdedExpr> {
     match &entry.expr {
         EntryExpr::StructField(field) => vec![&field.value],
         EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
@@ -62,10 +68,10 @@ fn parts(entry: &IdedEntryExpr) -> Vec<&IdedExpr> {
 #[cfg(test)]
 mod tests {
     use dagmar_common::limits::CONDITION_BYTES_MAX;
-    use dagmar_common::view::Scope;
+    use dagmar_common::scope::Scope;
 
     use super::*;
-    use crate::condition::{Bindings, Conditions, parse};
+    use crate::condition::{ConditionBindings, ConditionEvaluator, parse};
 
     /// Each kind of nesting as a repeated prefix, a core, and a repeated suffix.
     const NESTINGS: [(&str, &str, &str); 20] = [
@@ -92,12 +98,12 @@ mod tests {
         ("(')'+", "''", ")"),
     ];
 
-    fn nested((before, core, behind): (&str, &str, &str), levels: usize) -> String {
-        format!("{}{core}{}", before.repeat(levels), behind.repeat(levels))
+    fn nested((prefix, core, suffix): (&str, &str, &str), levels: usize) -> String {
+        format!("{}{core}{}", prefix.repeat(levels), suffix.repeat(levels))
     }
 
-    fn max_levels((before, core, behind): (&str, &str, &str)) -> usize {
-        (CONDITION_BYTES_MAX - core.len()) / (before.len() + behind.len())
+    fn max_levels((prefix, core, suffix): (&str, &str, &str)) -> usize {
+        (CONDITION_BYTES_MAX - core.len()) / (prefix.len() + suffix.len())
     }
 
     /// The stack of the caller must not matter.
@@ -110,8 +116,8 @@ mod tests {
         with_small_stack(|| {
             for nesting in NESTINGS {
                 for levels in [usize::from(DEPTH_MAX) + 2, max_levels(nesting)] {
-                    let describe_errors = parse(&nested(nesting, levels)).err();
-                    assert_eq!(describe_errors, Some(too_deep()), "{levels} of {nesting:?}");
+                    let error = parse(&nested(nesting, levels)).err();
+                    assert_eq!(error, Some(too_deep()), "{levels} of {nesting:?}");
                 }
             }
             // The worst case: the longest chain inside the most brackets.
@@ -122,41 +128,44 @@ mod tests {
 
     #[test]
     fn the_deepest_expressions_that_are_accepted_can_be_evaluated() {
-        let bindings = Bindings { parameters: &Scope::default(), states: &[], fails: false };
+        let bindings =
+            ConditionBindings { parameters: &Scope::default(), states: &[], has_failure: false };
         with_small_stack(|| {
             for nesting in NESTINGS {
                 let levels: Vec<usize> = (1..=usize::from(DEPTH_MAX) + 2).collect();
-                let max = levels.partition_point(|it| parse(&nested(nesting, *it)).is_ok());
+                let max = levels.partition_point(|depth| parse(&nested(nesting, *depth)).is_ok());
                 assert!(max >= 30, "{max} of {nesting:?}");
-                let decided = Conditions::default().decide(&nested(nesting, max), &bindings);
-                assert_ne!(decided, Err(too_deep()), "{nesting:?}");
+                let result =
+                    ConditionEvaluator::default().evaluate(&nested(nesting, max), &bindings);
+                assert_ne!(result, Err(too_deep()), "{nesting:?}");
             }
             // The value is much deeper than the expression.
             let wrap = format!(".map(x,{})", nested(("[", "x", "]"), 45));
             let deep = format!("[1]{}.map(x,x==x)==[true]", wrap.repeat(40));
-            assert_eq!(Conditions::default().decide(&deep, &bindings), Ok(true));
+            assert_eq!(ConditionEvaluator::default().evaluate(&deep, &bindings), Ok(true));
         });
     }
 
     #[test]
-    fn deep_texts_with_syntax_errors_are_refused() {
+    fn deep_expressions_with_syntax_errors_are_rejected() {
         with_small_stack(|| {
-            for piece in ["(", "[", "{", "a(", "a[", "1?", "1+", "a.", "[0]", "!-", "-!(", ")("] {
-                let text = piece.repeat((CONDITION_BYTES_MAX - 1) / piece.len()) + "(";
-                assert!(parse(&text).is_err(), "{piece}");
+            for token in ["(", "[", "{", "a(", "a[", "1?", "1+", "a.", "[0]", "!-", "-!(", ")("] {
+                let text = token.repeat((CONDITION_BYTES_MAX - 1) / token.len()) + "(";
+                assert!(parse(&text).is_err(), "{token}");
             }
         });
     }
 
     #[test]
     fn long_expressions_that_are_not_deep_are_accepted() {
-        let bindings = Bindings { parameters: &Scope::default(), states: &[], fails: false };
-        let decide = |text: String| Conditions::default().decide(&text, &bindings);
-        assert_eq!(decide(["1==1"; 600].join("&&")), Ok(true));
-        assert_eq!(decide(format!("0 in [{}0]", "-1,".repeat(1_000))), Ok(true));
-        assert_eq!(decide(format!("'{}' != ''", "([{?".repeat(500))), Ok(true));
-        assert_eq!(decide("!".repeat(2_000) + "true"), Ok(true));
+        let bindings =
+            ConditionBindings { parameters: &Scope::default(), states: &[], has_failure: false };
+        let evaluate = |text: String| ConditionEvaluator::default().evaluate(&text, &bindings);
+        assert_eq!(evaluate(["1==1"; 600].join("&&")), Ok(true));
+        assert_eq!(evaluate(format!("0 in [{}0]", "-1,".repeat(1_000))), Ok(true));
+        assert_eq!(evaluate(format!("'{}' != ''", "([{?".repeat(500))), Ok(true));
+        assert_eq!(evaluate("!".repeat(2_000) + "true"), Ok(true));
         let too_long = format!("'{}' != ''", "x".repeat(CONDITION_BYTES_MAX));
-        assert_eq!(decide(too_long), Err("it is longer than 4096 bytes".to_owned()));
+        assert_eq!(evaluate(too_long), Err("it is longer than 4096 bytes".to_owned()));
     }
 }

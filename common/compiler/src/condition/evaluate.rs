@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cel::objects::Key;
 use cel::{Context, Env, ExecutionError, Value};
 use dagmar_common::record::NodeStatus;
-use dagmar_common::view::Scope;
+use dagmar_common::scope::Scope;
 
 use super::{PARAMETERS, Parsed, STEPS, depth, operators, parse};
 
@@ -16,29 +16,33 @@ const LISTED_NAMES_MAX: usize = 8;
 
 /// The variables that are visible to an expression.
 #[derive(Clone, Debug)]
-pub struct Bindings<'a> {
+pub struct ConditionBindings<'a> {
     pub parameters: &'a Scope,
     pub states: &'a [(String, NodeStatus)],
     /// The value of `failure()`.
-    pub fails: bool,
+    pub has_failure: bool,
 }
 
 /// Evaluates expressions, and caches the parsed programs.
-pub struct Conditions {
+pub struct ConditionEvaluator {
     programs: HashMap<String, Parsed>,
     /// CEL's standard functions, which are expensive to build.
     functions: Arc<Env>,
 }
 
-impl Default for Conditions {
+impl Default for ConditionEvaluator {
     fn default() -> Self {
-        Conditions { programs: HashMap::new(), functions: Arc::new(Env::stdlib()) }
+        ConditionEvaluator { programs: HashMap::new(), functions: Arc::new(Env::stdlib()) }
     }
 }
 
-impl Conditions {
+impl ConditionEvaluator {
     /// Evaluates an expression, or explains why that failed.
-    pub fn decide(&mut self, when: &str, bindings: &Bindings<'_>) -> Result<bool, String> {
+    pub fn evaluate(
+        &mut self,
+        when: &str,
+        bindings: &ConditionBindings<'_>,
+    ) -> Result<bool, String> {
         if !self.programs.contains_key(when) {
             if self.programs.len() == PROGRAM_CACHE_SIZE {
                 self.programs.clear();
@@ -51,16 +55,16 @@ impl Conditions {
 
 fn evaluate(
     parsed: &Parsed,
-    bindings: &Bindings<'_>,
+    bindings: &ConditionBindings<'_>,
     functions: &Arc<Env>,
 ) -> Result<bool, String> {
     let references = &parsed.references;
     let mut parameters: HashMap<Key, Value> = HashMap::new();
     let mut add = |name: &str, value: &dagmar_common::value::Value| {
-        let value = value_of(&value.to_json());
+        let value = to_cel_value(&value.to_json());
         parameters.insert(Key::from(name.to_owned()), value);
     };
-    if references.is_all {
+    if references.uses_all_parameters {
         bindings.parameters.flatten().iter().for_each(|(name, value)| add(name, value));
     }
     for name in &references.parameters {
@@ -69,7 +73,7 @@ fn evaluate(
         }
     }
     let states = bindings.states.iter().map(|(name, status)| {
-        let state = Value::from(word(*status));
+        let state = Value::from(state_name(*status));
         let fields: HashMap<Key, Value> = HashMap::from([(Key::from("state".to_owned()), state)]);
         (Key::from(name.clone()), Value::Map(fields.into()))
     });
@@ -77,16 +81,16 @@ fn evaluate(
     let mut context = Context::with_env(functions.clone());
     context.add_variable_from_value(PARAMETERS, Value::Map(parameters.into()));
     context.add_variable_from_value(STEPS, Value::Map(states.into()));
-    let fails = bindings.fails;
-    let added = context.add_function("failure", move || fails);
+    let has_failure = bindings.has_failure;
+    let added = context.add_function("failure", move || has_failure);
     let added = added.and_then(|()| context.add_function("always", || true));
     let added = added.and_then(|()| operators::add_functions(&mut context));
     added.map_err(|error| error.to_string())?;
     match context.resolve(&parsed.expression) {
-        Ok(Value::Bool(holds)) => Ok(holds),
+        Ok(Value::Bool(value)) => Ok(value),
         Ok(other) => Err(format!("its value is {}, not true or false", other.type_of())),
         Err(ExecutionError::NoSuchKey(name)) if references.parameters.contains(&**name) => {
-            Err(no_parameter(&name, bindings.parameters))
+            Err(unknown_parameter_message(&name, bindings.parameters))
         }
         // The functions in `operators` return user-facing messages.
         Err(ExecutionError::FunctionError { function, message }) if function.starts_with('@') => {
@@ -97,7 +101,7 @@ fn evaluate(
 }
 
 /// The value of `steps.NAME.state` for a status.
-fn word(status: NodeStatus) -> &'static str {
+fn state_name(status: NodeStatus) -> &'static str {
     match status {
         NodeStatus::Succeeded => "succeeded",
         NodeStatus::Failed => "failed",
@@ -107,7 +111,7 @@ fn word(status: NodeStatus) -> &'static str {
     }
 }
 
-fn no_parameter(name: &str, parameters: &Scope) -> String {
+fn unknown_parameter_message(name: &str, parameters: &Scope) -> String {
     let all = parameters.flatten();
     let mut names: Vec<String> =
         all.keys().take(LISTED_NAMES_MAX).map(|name| format!("`{name}`")).collect();
@@ -121,7 +125,7 @@ fn no_parameter(name: &str, parameters: &Scope) -> String {
     }
 }
 
-fn value_of(json: &serde_json::Value) -> Value {
+fn to_cel_value(json: &serde_json::Value) -> Value {
     match json {
         serde_json::Value::Null => Value::Null,
         serde_json::Value::Bool(flag) => Value::Bool(*flag),
@@ -132,10 +136,10 @@ fn value_of(json: &serde_json::Value) -> Value {
         },
         serde_json::Value::String(text) => Value::from(text.as_str()),
         serde_json::Value::Array(items) => {
-            Value::List(items.iter().map(value_of).collect::<Vec<_>>().into())
+            Value::List(items.iter().map(to_cel_value).collect::<Vec<_>>().into())
         }
         serde_json::Value::Object(fields) => {
-            let field = |(name, value)| (Key::from(String::clone(name)), value_of(value));
+            let field = |(name, value)| (Key::from(String::clone(name)), to_cel_value(value));
             Value::Map(fields.iter().map(field).collect::<HashMap<Key, Value>>().into())
         }
     }
@@ -164,13 +168,14 @@ mod tests {
             ("rows", r#"[{"k": 1}, {"k": 2}]"#),
         ]);
         let states = [("load data".to_owned(), NodeStatus::Failed)];
-        let bindings = Bindings { parameters: &parameters, states: &states, fails: true };
-        let found = Conditions::default().decide(when, &bindings);
-        assert_eq!(found.as_ref().map(|holds| *holds).map_err(String::as_str), expected, "{when}");
+        let bindings =
+            ConditionBindings { parameters: &parameters, states: &states, has_failure: true };
+        let found = ConditionEvaluator::default().evaluate(when, &bindings);
+        assert_eq!(found.as_ref().map(|value| *value).map_err(String::as_str), expected, "{when}");
     }
 
     #[test]
-    fn expressions_have_values() {
+    fn expressions_are_evaluated() {
         check("params.n > 3", Ok(true));
         check("params.n > 4.5", Ok(false));
         check("params.rate < 1", Ok(true));
@@ -194,50 +199,54 @@ mod tests {
     fn loops_over_long_lists_are_bounded() {
         let list = format!("[{}0]", "1, ".repeat(1_999));
         let parameters = scope(&[("xs", &list)]);
-        let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
-        let mut conditions = Conditions::default();
-        assert_eq!(conditions.decide("params.xs.exists(x, x == 0)", &bindings), Ok(true));
+        let bindings =
+            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let mut conditions = ConditionEvaluator::default();
+        assert_eq!(conditions.evaluate("params.xs.exists(x, x == 0)", &bindings), Ok(true));
         let nested = "params.xs.all(x, params.xs.all(y, x + y >= 0))";
-        assert!(conditions.decide(nested, &bindings).is_err());
+        assert!(conditions.evaluate(nested, &bindings).is_err());
         let mapped = "size(params.xs.map(x, x + 1).filter(x, x > 0)) == 2000";
-        assert_eq!(conditions.decide(mapped, &bindings), Ok(true));
+        assert_eq!(conditions.evaluate(mapped, &bindings), Ok(true));
     }
 
     #[test]
-    fn sums_of_lists_and_texts_are_bounded() {
+    fn concatenation_is_bounded() {
         let parameters = Scope::default();
-        let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
+        let bindings =
+            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
         let mut bomb = "d.size() > 0".to_owned();
         for (variable, part) in "dcba".chars().zip(["c", "b", "a", "\"x\""]) {
             let sum = vec![part; 32].join("+");
             bomb = format!("[{sum}].all({variable}, {bomb})");
         }
-        let decided = Conditions::default().decide(&bomb, &bindings);
-        assert_eq!(decided, Err("it would take more than 1000000 steps".to_owned()));
+        let result = ConditionEvaluator::default().evaluate(&bomb, &bindings);
+        assert_eq!(result, Err("it would take more than 1000000 steps".to_owned()));
     }
 
     #[test]
     fn copies_of_values_are_bounded() {
         let (list, text) = (format!("[{}0]", "1, ".repeat(99)), "x".repeat(1 << 20));
         let parameters = scope(&[("xs", &list), ("text", &text)]);
-        let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
-        let decide = |when: &str| Conditions::default().decide(when, &bindings);
+        let bindings =
+            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let evaluate = |when: &str| ConditionEvaluator::default().evaluate(when, &bindings);
         let doubled = |pair: &str| format!("size([params.text]{}) == 1", pair.repeat(40));
         let repeated = "size(params.xs.map(x, params.text)) > 0".to_owned();
         for bomb in [doubled(".map(x, [x, x])"), doubled(".map(x, {1: x, 2: x})"), repeated] {
-            let describe_errors = "it would copy more than 64 MiB of values".to_owned();
-            assert_eq!(decide(&bomb), Err(describe_errors), "{bomb}");
+            let expected = "it would copy more than 64 MiB of values".to_owned();
+            assert_eq!(evaluate(&bomb), Err(expected), "{bomb}");
         }
-        assert_eq!(decide("params.xs.all(x, type(x) in [int, double])"), Ok(true));
+        assert_eq!(evaluate("params.xs.all(x, type(x) in [int, double])"), Ok(true));
     }
 
     #[test]
     fn ten_thousand_conditions_evaluate_quickly() {
         let parameters = scope(&[("n", "4")]);
-        let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
-        let mut conditions = Conditions::default();
-        let holds =
-            (0..10_000).filter(|_| conditions.decide("params.n > 3", &bindings) == Ok(true));
-        assert_eq!(holds.count(), 10_000);
+        let bindings =
+            ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
+        let mut conditions = ConditionEvaluator::default();
+        let successes =
+            (0..10_000).filter(|_| conditions.evaluate("params.n > 3", &bindings) == Ok(true));
+        assert_eq!(successes.count(), 10_000);
     }
 }

@@ -5,16 +5,15 @@ mod evaluate;
 mod operators;
 mod syntax;
 
-pub use depth::CONDITION_THREAD_STACK_BYTES;
-pub use evaluate::{Bindings, Conditions};
-
 use std::collections::BTreeSet;
 
 use cel::common::ast::operators::INDEX;
 use cel::common::ast::{EntryExpr, Expr, IdedExpr, LiteralValue};
 use cel::parser::{ParseErrors, Parser};
-use dagmar_common::error::shown;
+use dagmar_common::error::sanitize;
 use dagmar_common::limits::CONDITION_BYTES_MAX;
+pub use depth::CONDITION_THREAD_STACK_BYTES;
+pub use evaluate::{ConditionBindings, ConditionEvaluator};
 
 /// The root variables of an expression.
 const PARAMETERS: &str = "params";
@@ -29,11 +28,11 @@ const TYPES: [&str; 10] =
 pub(crate) struct References {
     /// Steps whose states are referenced.
     pub steps: BTreeSet<String>,
-    /// Parameters by name; `params` as a whole sets `is_all`.
+    /// Parameters by name; `params` itself sets `uses_all_parameters`.
     pub parameters: BTreeSet<String>,
-    pub is_all: bool,
-    pub failure: bool,
-    pub always: bool,
+    pub uses_all_parameters: bool,
+    pub calls_failure: bool,
+    pub calls_always: bool,
 }
 
 /// A validated expression.
@@ -47,7 +46,7 @@ pub fn check_conditions<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<
     let texts: BTreeSet<&str> = texts.into_iter().collect();
     texts.into_iter().try_for_each(|text| match parse(text) {
         Ok(_) => Ok(()),
-        Err(why) => Err(format!("`when: {}`: {why}", shown(text))),
+        Err(reason) => Err(format!("`when: {}`: {reason}", sanitize(text))),
     })
 }
 
@@ -59,14 +58,15 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
         let parser = Parser::new().max_recursion_depth(depth::DEPTH_MAX);
         let expression = parser.parse(text).map_err(|errors| describe_errors(text, &errors))?;
         depth::check(&expression)?;
-        let mut search = Search { references: References::default(), bound: Vec::new() };
-        search.walk(&expression)?;
+        let mut collector =
+            ReferenceCollector { references: References::default(), bound: Vec::new() };
+        collector.walk(&expression)?;
         match &expression.expr {
             Expr::Literal(LiteralValue::Boolean(_)) => {}
             Expr::Literal(_) => return Err("its value is never true or false".to_owned()),
             _ => {}
         }
-        Ok(Parsed { references: search.references, expression: operators::rewrite(&expression) })
+        Ok(Parsed { references: collector.references, expression: operators::rewrite(&expression) })
     })
 }
 
@@ -75,27 +75,30 @@ fn describe_errors(text: &str, errors: &ParseErrors) -> String {
     if errors.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
         return depth::too_deep();
     }
-    let places = errors.errors.iter().map(|error| error.pos);
-    syntax::describe_error(text, places.filter(|place| place.0 > 0).min().unwrap_or((1, 1)))
+    let positions = errors.errors.iter().map(|error| error.pos);
+    syntax::describe_error(
+        text,
+        positions.filter(|position| position.0 > 0).min().unwrap_or((1, 1)),
+    )
 }
 
-struct Search<'a> {
+struct ReferenceCollector<'a> {
     references: References,
     /// The loop variables in scope.
     bound: Vec<&'a str>,
 }
 
-impl<'a> Search<'a> {
+impl<'a> ReferenceCollector<'a> {
     fn walk(&mut self, expression: &'a IdedExpr) -> Result<(), String> {
         match &expression.expr {
             Expr::Unspecified | Expr::Literal(_) => Ok(()),
-            Expr::Ident(name) => self.name(name),
+            Expr::Ident(name) => self.visit_identifier(name),
             Expr::Select(select) => match member(expression) {
                 Some((PARAMETERS, name)) => {
                     self.references.parameters.insert(name.to_owned());
                     Ok(())
                 }
-                Some((STEPS, name)) => Err(only_states(name)),
+                Some((STEPS, name)) => Err(only_states_message(name)),
                 _ if select.field == "state" && !select.test => match member(&select.operand) {
                     Some((STEPS, name)) => {
                         self.references.steps.insert(name.to_owned());
@@ -111,41 +114,42 @@ impl<'a> Search<'a> {
                         self.references.parameters.insert(name.to_owned());
                         return Ok(());
                     }
-                    Some((STEPS, name)) => return Err(only_states(name)),
+                    Some((STEPS, name)) => return Err(only_states_message(name)),
                     _ => {}
                 }
                 let is_plain = call.target.is_none() && call.args.is_empty();
                 if is_plain && !["failure", "always"].contains(&&*call.func_name) {
-                    return Err(no_function(&call.func_name));
+                    return Err(unknown_function_message(&call.func_name));
                 }
                 if ["_==_", "_!=_"].contains(&&*call.func_name) {
                     check_state(&call.args)?;
                 }
-                self.references.failure |= is_plain && call.func_name == "failure";
-                self.references.always |= is_plain && call.func_name == "always";
+                self.references.calls_failure |= is_plain && call.func_name == "failure";
+                self.references.calls_always |= is_plain && call.func_name == "always";
                 call.target.iter().try_for_each(|target| self.walk(target))?;
                 call.args.iter().try_for_each(|argument| self.walk(argument))
             }
             Expr::List(list) => list.elements.iter().try_for_each(|element| self.walk(element)),
-            Expr::Map(map) => map.entries.iter().try_for_each(|entry| self.entry(&entry.expr)),
+            Expr::Map(map) => map.entries.iter().try_for_each(|entry| self.walk_entry(&entry.expr)),
             Expr::Struct(fields) => {
-                fields.entries.iter().try_for_each(|entry| self.entry(&entry.expr))
+                fields.entries.iter().try_for_each(|entry| self.walk_entry(&entry.expr))
             }
-            Expr::Comprehension(each) => {
-                self.walk(&each.iter_range)?;
-                self.walk(&each.accu_init)?;
-                let outside = self.bound.len();
-                self.bound.extend([each.iter_var.as_str(), &each.accu_var]);
-                self.bound.extend(each.iter_var2.as_deref());
-                let inside = [&each.loop_cond, &each.loop_step, &each.result];
+            Expr::Comprehension(comprehension) => {
+                self.walk(&comprehension.iter_range)?;
+                self.walk(&comprehension.accu_init)?;
+                let outer_len = self.bound.len();
+                self.bound.extend([comprehension.iter_var.as_str(), &comprehension.accu_var]);
+                self.bound.extend(comprehension.iter_var2.as_deref());
+                let inside =
+                    [&comprehension.loop_cond, &comprehension.loop_step, &comprehension.result];
                 let walked = inside.into_iter().try_for_each(|part| self.walk(part));
-                self.bound.truncate(outside);
+                self.bound.truncate(outer_len);
                 walked
             }
         }
     }
 
-    fn entry(&mut self, entry: &'a EntryExpr) -> Result<(), String> {
+    fn walk_entry(&mut self, entry: &'a EntryExpr) -> Result<(), String> {
         match entry {
             EntryExpr::StructField(field) => self.walk(&field.value),
             EntryExpr::MapEntry(entry) => {
@@ -155,26 +159,26 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn name(&mut self, name: &str) -> Result<(), String> {
+    fn visit_identifier(&mut self, name: &str) -> Result<(), String> {
         if name.starts_with('@') || self.bound.contains(&name) || TYPES.contains(&name) {
             return Ok(());
         }
         match name {
             PARAMETERS => {
-                self.references.is_all = true;
+                self.references.uses_all_parameters = true;
                 Ok(())
             }
             STEPS => Err("only `steps.NAME.state` can be asked for".to_owned()),
             "True" | "False" => Err(format!("`{name}` is written `{}`", name.to_lowercase())),
             "None" => Err("`None` is written `null`".to_owned()),
-            "success" => Err(no_function(name)),
+            "success" => Err(unknown_function_message(name)),
             "always" | "failure" => Err(format!("`{name}` is written `{name}()`")),
             _ => Err(format!("there is no `{name}`; a parameter is `params.{name}`")),
         }
     }
 }
 
-fn no_function(name: &str) -> String {
+fn unknown_function_message(name: &str) -> String {
     format!(
         "there is no function `{name}()`, only `failure()` and `always()`; a step without `when` \
          runs after success"
@@ -191,8 +195,8 @@ fn member(expression: &IdedExpr) -> Option<(&str, &str)> {
     match &expression.expr {
         Expr::Select(select) => Some((base(&select.operand)?, &select.field)),
         Expr::Call(call) if call.func_name == INDEX => match &call.args[..] {
-            [of, name] => match &name.expr {
-                Expr::Literal(LiteralValue::String(name)) => Some((base(of)?, name.inner())),
+            [operand, name] => match &name.expr {
+                Expr::Literal(LiteralValue::String(name)) => Some((base(operand)?, name.inner())),
                 _ => None,
             },
             _ => None,
@@ -220,7 +224,7 @@ fn check_state(sides: &[IdedExpr]) -> Result<(), String> {
     }
 }
 
-fn only_states(name: &str) -> String {
+fn only_states_message(name: &str) -> String {
     format!("`steps` has nothing but states: write `steps.{name}.state`")
 }
 
@@ -236,11 +240,11 @@ mod tests {
                 let steps = references.steps.iter().map(|name| format!("step {name}"));
                 let names = references.parameters.iter().map(|name| format!("parameter {name}"));
                 let flags = [
-                    (references.is_all, "all parameters"),
-                    (references.failure, "failure"),
-                    (references.always, "always"),
+                    (references.uses_all_parameters, "all parameters"),
+                    (references.calls_failure, "failure"),
+                    (references.calls_always, "always"),
                 ];
-                let flags = flags.into_iter().filter(|(holds, _)| *holds);
+                let flags = flags.into_iter().filter(|(is_set, _)| *is_set);
                 let flags = flags.map(|(_, flag)| flag.to_owned());
                 steps.chain(names).chain(flags).collect::<Vec<_>>().join(", ")
             }

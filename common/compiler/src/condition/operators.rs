@@ -21,10 +21,10 @@ type RawFunction = Box<
 
 /// Each operator with the name of its replacement function, which expressions cannot call directly.
 const OPERATORS: [(&str, &str, Function); 4] = [
-    (ADD, "@add", |one, other| one + other),
-    (SUBSTRACT, "@subtract", |one, other| one - other),
-    (MULTIPLY, "@multiply", |one, other| one * other),
-    (DIVIDE, "@divide", |one, other| one / other),
+    (ADD, "@add", |left, right| left + right),
+    (SUBSTRACT, "@subtract", |left, right| left - right),
+    (MULTIPLY, "@multiply", |left, right| left * right),
+    (DIVIDE, "@divide", |left, right| left / right),
 ];
 
 /// The function that wraps the list of each loop.
@@ -42,25 +42,25 @@ const VALUE_BYTES: usize = 32;
 
 /// Registers, for one evaluation, the functions that [`rewrite`] inserts.
 pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<(), DeclarationError> {
-    let taken = Arc::new(AtomicU64::new(0));
-    let count = move |items: usize| {
-        let before = taken.fetch_add(items as u64, Ordering::Relaxed);
+    let used = Arc::new(AtomicU64::new(0));
+    let charge = move |items: usize| {
+        let before = used.fetch_add(items as u64, Ordering::Relaxed);
         let is_over = before.saturating_add(items as u64) > STEPS_MAX;
-        let why = || format!("it would take more than {STEPS_MAX} steps");
-        if is_over { Err(ExecutionError::function_error(EACH, why())) } else { Ok(()) }
+        let reason = || format!("it would take more than {STEPS_MAX} steps");
+        if is_over { Err(ExecutionError::function_error(EACH, reason())) } else { Ok(()) }
     };
     OPERATORS.into_iter().try_for_each(|(_, name, function)| {
-        let count = count.clone();
-        context.add_function(name, move |one: Value, other: Value| match (one, other) {
-            (Value::Int(one), Value::Float(other)) => function((one as f64).into(), other.into()),
-            (Value::Float(one), Value::Int(other)) => function(one.into(), (other as f64).into()),
-            (one, other) => {
-                count(length(&one) + length(&other))?;
-                function(one, other)
+        let charge = charge.clone();
+        context.add_function(name, move |left: Value, right: Value| match (left, right) {
+            (Value::Int(left), Value::Float(right)) => function((left as f64).into(), right.into()),
+            (Value::Float(left), Value::Int(right)) => function(left.into(), (right as f64).into()),
+            (left, right) => {
+                charge(length(&left) + length(&right))?;
+                function(left, right)
             }
         })
     })?;
-    context.add_function(EACH, move |items: Value| count(length(&items)).map(|()| items))?;
+    context.add_function(EACH, move |items: Value| charge(length(&items)).map(|()| items))?;
     context.add_function(COPY, count_copies())
 }
 
@@ -70,8 +70,9 @@ fn count_copies() -> RawFunction {
         let value = call.args.pop().ok_or(ExecutionError::invalid_argument_count(1, 0))?;
         let bytes = size(value.as_ref());
         if copied.fetch_add(bytes, Ordering::Relaxed) + bytes > COPIED_BYTES_MAX {
-            let why = format!("it would copy more than {} MiB of values", COPIED_BYTES_MAX >> 20);
-            return Err(ExecutionError::function_error(COPY, why));
+            let reason =
+                format!("it would copy more than {} MiB of values", COPIED_BYTES_MAX >> 20);
+            return Err(ExecutionError::function_error(COPY, reason));
         }
         Ok(value)
     })
@@ -114,8 +115,11 @@ fn replace(expression: &mut IdedExpr) {
         Expr::Unspecified | Expr::Literal(_) | Expr::Ident(_) => {}
         Expr::Select(select) => replace(&mut select.operand),
         Expr::Call(call) => {
-            let is_sign = |(sign, ..): &&(&str, &str, Function)| call.func_name == *sign;
-            if let Some((_, name, _)) = OPERATORS.iter().find(is_sign).filter(|_| !collects(call)) {
+            let is_operator =
+                |(operator, ..): &&(&str, &str, Function)| call.func_name == *operator;
+            if let Some((_, name, _)) =
+                OPERATORS.iter().find(is_operator).filter(|_| !appends_to_accumulator(call))
+            {
                 call.func_name = (*name).to_owned();
             }
             call.target.iter_mut().for_each(|target| replace(target));
@@ -126,11 +130,15 @@ fn replace(expression: &mut IdedExpr) {
         Expr::Struct(fields) => {
             fields.entries.iter_mut().for_each(|entry| replace_in(&mut entry.expr));
         }
-        Expr::Comprehension(each) => {
-            let parts = [&mut each.iter_range, &mut each.accu_init, &mut each.loop_cond];
+        Expr::Comprehension(comprehension) => {
+            let parts = [
+                &mut comprehension.iter_range,
+                &mut comprehension.accu_init,
+                &mut comprehension.loop_cond,
+            ];
             parts.into_iter().for_each(replace);
-            [&mut each.loop_step, &mut each.result].into_iter().for_each(replace);
-            wrap(&mut each.iter_range, EACH);
+            [&mut comprehension.loop_step, &mut comprehension.result].into_iter().for_each(replace);
+            wrap(&mut comprehension.iter_range, EACH);
         }
     }
 }
@@ -151,7 +159,7 @@ fn wrap(expression: &mut IdedExpr, function: &str) {
 
 /// Whether this call appends to a loop's accumulator, which expressions cannot name. CEL does that
 /// without copying.
-fn collects(call: &CallExpr) -> bool {
+fn appends_to_accumulator(call: &CallExpr) -> bool {
     let first = call.args.first().map(|first| &first.expr);
     matches!(first, Some(Expr::Ident(name)) if name.starts_with('@'))
 }

@@ -12,26 +12,29 @@ const CEL_EQUIVALENTS: [(&str, &str); 7] = [
 ];
 
 /// The maximum number of characters that a message quotes from an expression.
-const SHOWN_MAX: usize = 30;
+const QUOTED_CHARS_MAX: usize = 30;
 
 /// Explains a syntax error at the given 1-based line and column.
 pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> String {
     let before: usize =
         text.split_inclusive('\n').take(line as usize - 1).map(|line| line.chars().count()).sum();
-    let place = text.char_indices().nth(before + column as usize - 1);
-    let (read, rest) = text.split_at(place.map_or(text.len(), |(place, _)| place));
+    let position = text.char_indices().nth(before + column as usize - 1);
+    let (parsed, rest) = text.split_at(position.map_or(text.len(), |(position, _)| position));
     let rest = rest.trim();
     // The parser accepts `not` as an identifier, and fails at the next word.
-    let around = [first_word(rest), read.split_whitespace().next_back().unwrap_or_default()];
-    if let Some((word, sign)) = CEL_EQUIVALENTS.iter().find(|(word, _)| around.contains(word)) {
-        return format!("`{word}` is written `{sign}`");
+    let adjacent_words =
+        [first_word(rest), parsed.split_whitespace().next_back().unwrap_or_default()];
+    if let Some((word, operator)) =
+        CEL_EQUIVALENTS.iter().find(|(word, _)| adjacent_words.contains(word))
+    {
+        return format!("`{word}` is written `{operator}`");
     }
     if rest.starts_with(['\'', '"']) {
         return "a text in it has no closing quote".to_owned();
     }
     if !rest.is_empty() {
-        let shown: String = rest.chars().take(SHOWN_MAX).collect();
-        return format!("it cannot be read from `{shown}` on");
+        let excerpt: String = rest.chars().take(QUOTED_CHARS_MAX).collect();
+        return format!("it cannot be read from `{excerpt}` on");
     }
     let count = |symbols: [char; 3]| text.matches(symbols).count();
     if count(['(', '[', '{']) > count([')', ']', '}']) {
@@ -44,7 +47,7 @@ pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> Stri
 /// The word or operator at the start of a text.
 fn first_word(text: &str) -> &str {
     let is_word = text.starts_with(char::is_alphanumeric);
-    let end = text.find(|one: char| one.is_whitespace() || one.is_alphanumeric() != is_word);
+    let end = text.find(|c: char| c.is_whitespace() || c.is_alphanumeric() != is_word);
     &text[..end.unwrap_or(text.len())]
 }
 

@@ -8,8 +8,10 @@ use dagmar_common::graph::{
 };
 use dagmar_common::plugin::Plugin;
 
-use super::{Configuration, DO_NOTHING, Executor, ExportTarget, Local, Patch, PatchCommand};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use super::{
+    Configuration, DO_NOTHING, Executor, ExportTarget, LocalSettings, Patch, PatchCommand,
+};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Span;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{ModeSpec, StepKind};
@@ -17,8 +19,8 @@ use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
 impl Configuration {
-    /// The part of a configuration that applies to generated sections.
-    pub(crate) fn of_section(
+    /// The part of a configuration that applies to dynamic sections.
+    pub(crate) fn for_dynamic_section(
         secrets: SecretSource,
         data_folder: Option<String>,
         executor: Option<Plugin>,
@@ -42,18 +44,21 @@ impl Configuration {
     /// Warns about patches that match no task of the pipeline.
     pub(crate) fn check_patches(&self, graph: &Graph, report: &mut Report<'_>) {
         let Some(Executor::Mocked(patches)) = &self.executor else { return };
-        let is_task = |section: &Section, no| matches!(section.kind(no), NodeKind::Task(_));
+        let is_task = |section: &Section, node| matches!(section.kind(node), NodeKind::Task(_));
         let tasks: BTreeSet<&str> = graph
             .sections
             .iter()
             .flat_map(|section| {
-                section.nodes().filter(|no| is_task(section, *no)).map(|no| section.name(no))
+                section
+                    .nodes()
+                    .filter(|node| is_task(section, *node))
+                    .map(|node| section.name(node))
             })
             .collect();
         for name in patches.keys().filter(|name| !tasks.contains(name.as_str())) {
             let message = format!(
                 "the configuration has a patch for `{}`, which is no task here",
-                shown(name)
+                sanitize(name)
             );
             let help = did_you_mean(name, tasks.iter().copied());
             let diagnostic =
@@ -72,17 +77,20 @@ impl Configuration {
     ) {
         match kind {
             StepKind::Task(task) => {
-                task.surroundings.executor = self.executor_plugin().cloned();
+                task.environment.executor = self.executor_plugin().cloned();
                 if let Some(Executor::Mocked(patches)) = &self.executor {
                     mock(task, patches.get(name));
                 }
-                if let Some(Executor::Local(Local { containers: Some(all), .. })) = &self.executor {
-                    all.apply(&mut task.surroundings, fields.get("overrides"), report);
+                if let Some(Executor::Local(LocalSettings {
+                    containers: Some(containers), ..
+                })) = &self.executor
+                {
+                    containers.apply(&mut task.environment, fields.get("overrides"), report);
                 }
                 if let Some(Executor::ExportTarget(engine)) = &self.executor
                     && let ExportTarget::Argo(argo) = &**engine
                 {
-                    argo.choose(&mut task.surroundings, fields.get("overrides"), report);
+                    argo.select_override(&mut task.environment, fields.get("overrides"), report);
                 }
                 // Steps on a cluster share no directory, so their files must be copied.
                 let is_local = report.capacity.is_some();
@@ -109,11 +117,11 @@ impl Configuration {
     }
 }
 
-impl Local {
+impl LocalSettings {
     /// Whether the branches of a step run concurrently; the step's own override takes precedence.
     fn is_parallel(&self, field: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
-        let own = selected_override(field, "local", &self.overrides, report);
-        own.and_then(|(_, own)| *own).or(self.enable_parallel)
+        let selected = selected_override(field, "local", &self.overrides, report);
+        selected.and_then(|(_, selected)| *selected).or(self.enable_parallel)
     }
 }
 
@@ -131,7 +139,7 @@ pub(super) fn selected_override<'a, T>(
     let choice = Field { key, value }.text(report)?;
     let found = overrides.get_key_value(choice.value);
     if found.is_none() {
-        let message = format!("the configuration has no override `{}`", shown(choice.value));
+        let message = format!("the configuration has no override `{}`", sanitize(choice.value));
         let known: Vec<&str> = overrides.keys().map(String::as_str).collect();
         let help = if known.is_empty() {
             "write it under `overrides` in the `config` of the executor".to_owned()
@@ -163,7 +171,7 @@ impl PatchCommand {
     /// A command of the same type as `old`, if the text is valid for that type.
     fn replacing(&self, old: &TaskCommand) -> TaskCommand {
         let text = match self {
-            PatchCommand::Words(words) => return TaskCommand::Words(words.clone()),
+            PatchCommand::Words(words) => return TaskCommand::Argv(words.clone()),
             PatchCommand::Text(text) => text.clone(),
         };
         match old {

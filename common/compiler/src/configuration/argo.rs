@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::context::ExecutorConfig;
-use dagmar_common::graph::{Environment, Task};
+use dagmar_common::graph::{Task, TaskEnvironment};
 use serde_json::{Map as Members, Value as Json};
 
 use super::apply::selected_override;
@@ -24,7 +24,7 @@ const OVERRIDE_VARIABLE: &str = "ARGO_OVERRIDE";
 
 /// Settings for Argo Workflows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Argo {
+pub struct ArgoSettings {
     /// The image in which steps run.
     pub image: String,
     pub dagmar_image: String,
@@ -84,7 +84,7 @@ const OVERRIDE_TEMPLATE: [(&str, &str); 3] = [
 const OVERRIDE_CONTAINER: [(&str, &str); 3] =
     [("image", "image"), ("image_pull_policy", "imagePullPolicy"), ("resources", "resources")];
 
-pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Argo> {
+pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<ArgoSettings> {
     let options = service.options(keys::ARGO, report);
     let get = |name: &str| {
         let found: Option<Field<'_>> = options.as_ref().and_then(|options| options.get(name));
@@ -104,30 +104,30 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     let output_file = text("output_file").unwrap_or_else(|| OUTPUT_FILE.to_owned());
     let inputs = get("expose_parameters_as_inputs");
     let has_inputs = inputs.and_then(|field| field.boolean(report)) != Some(false);
-    let metadata = members(&get, &METADATA.map(|name| (name, name)), report);
-    let mut spec = members(&get, &SPEC, report);
+    let metadata = read_members(&get, &METADATA.map(|name| (name, name)), report);
+    let mut spec = read_members(&get, &SPEC, report);
     // Magnus uses 0 for no limit, but Argo would then start no pods.
     spec.retain(|field, value| field != "parallelism" || *value != 0);
-    let container = members(&get, &CONTAINER, report);
+    let container = read_members(&get, &CONTAINER, report);
     let overrides = get("overrides").and_then(|field| field.map(report));
     let overrides = overrides.into_iter().flat_map(Map::iter).filter_map(|(key, value)| {
-        let own = Field { key, value };
-        if own.is_empty() {
+        let entry = Field { key, value };
+        if entry.is_empty() {
             return Some((key.value.to_owned(), Override::default()));
         }
-        let fields = Fields::read(own.map(report)?, keys::ARGO_OVERRIDE, "an override", report);
+        let fields = Fields::read(entry.map(report)?, keys::ARGO_OVERRIDE, "an override", report);
         let get = |name: &str| fields.get(name).filter(|field| !field.is_empty());
-        let template = members(&get, &OVERRIDE_TEMPLATE, report);
-        let container = members(&get, &OVERRIDE_CONTAINER, report);
+        let template = read_members(&get, &OVERRIDE_TEMPLATE, report);
+        let container = read_members(&get, &OVERRIDE_CONTAINER, report);
         Some((key.value.to_owned(), Override { template, container }))
     });
     let overrides = overrides.collect();
-    let secrets = rows(get("secrets_from_k8s"), keys::ARGO_SECRET, report).into_iter();
+    let secrets = read_rows(get("secrets_from_k8s"), keys::ARGO_SECRET, report).into_iter();
     let secrets = secrets.map(|[variable, name, key]| Secret { variable, name, key }).collect();
-    let claims = rows(get("persistent_volumes"), keys::ARGO_VOLUME, report).into_iter();
+    let claims = read_rows(get("persistent_volumes"), keys::ARGO_VOLUME, report).into_iter();
     let claims = claims.map(|[name, path]| (name, path)).collect();
     let image = image.text(report)?.value.to_owned();
-    Some(Argo {
+    Some(ArgoSettings {
         image,
         dagmar_image,
         name,
@@ -144,19 +144,19 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
 }
 
 /// Options under their Kubernetes and Argo field names.
-fn members<'t>(
+fn read_members<'t>(
     get: &dyn Fn(&str) -> Option<Field<'t>>,
     names: &[(&str, &str)],
     report: &mut Report<'_>,
 ) -> Members<String, Json> {
-    let one = |(option, field): &(&str, &str)| {
+    let member = |(option, field): &(&str, &str)| {
         Some(((*field).to_owned(), kubernetes::read(get(option)?, report)?))
     };
-    names.iter().filter_map(one).collect()
+    names.iter().filter_map(member).collect()
 }
 
 /// Reads a list of mappings that have a string for each of these keys.
-fn rows<const N: usize>(
+fn read_rows<const N: usize>(
     field: Option<Field<'_>>,
     keys: keys::Keys,
     report: &mut Report<'_>,
@@ -165,13 +165,13 @@ fn rows<const N: usize>(
         return Vec::new();
     };
     let mut row = |value| {
-        let own = Field { key: field.key, value };
-        let fields = Fields::read(own.map(report)?, keys, "an entry", report);
+        let entry = Field { key: field.key, value };
+        let fields = Fields::read(entry.map(report)?, keys, "an entry", report);
         let mut texts = Vec::new();
         for name in keys.known {
             let Some(found) = fields.get(name) else {
                 let message = format!("an entry of `{}` has no `{name}`", field.key.value);
-                report.add(PendingDiagnostic::error(Code::MissingKey, own.place(), message));
+                report.add(PendingDiagnostic::error(Code::MissingKey, entry.span(), message));
                 return None;
             };
             texts.push(found.text(report)?.value.to_owned());
@@ -181,28 +181,28 @@ fn rows<const N: usize>(
     list.iter().filter_map(&mut row).collect()
 }
 
-impl Argo {
+impl ArgoSettings {
     /// Records in a task which override its step selects.
-    pub(super) fn choose(
+    pub(super) fn select_override(
         &self,
-        surroundings: &mut Environment,
+        environment: &mut TaskEnvironment,
         field: Option<Field<'_>>,
         report: &mut Report<'_>,
     ) {
         if let Some((name, _)) = selected_override(field, "argo", &self.overrides, report) {
-            surroundings.env.push((OVERRIDE_VARIABLE.to_owned(), name.clone()));
-            surroundings.env.sort();
+            environment.env.push((OVERRIDE_VARIABLE.to_owned(), name.clone()));
+            environment.env.sort();
         }
     }
 
     /// The override that a task selects.
     pub fn override_for(&self, task: &Task) -> Option<&Override> {
-        let (_, name) = task.surroundings.env.iter().find(|(name, _)| name == OVERRIDE_VARIABLE)?;
+        let (_, name) = task.environment.env.iter().find(|(name, _)| name == OVERRIDE_VARIABLE)?;
         self.overrides.get(name)
     }
 
     /// The executor as run logs show it.
-    pub(super) fn record(&self) -> ExecutorConfig {
+    pub(super) fn to_config(&self) -> ExecutorConfig {
         ExecutorConfig {
             kind: "argo".to_owned(),
             pod_image: self.image.clone().into(),

@@ -2,8 +2,8 @@
 
 use serde_json::Value as Json;
 
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
-use crate::spec::fields::{Field, found};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
+use crate::spec::fields::{Field, describe_value};
 use crate::yaml::to_value;
 
 /// These fields are 32-bit integers.
@@ -36,7 +36,7 @@ pub fn quantity(amount: &Json) -> Option<f64> {
     let Some(text) = amount.as_str() else { return amount.as_f64() };
     let with_unit = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
     let (number, size) = with_unit.unwrap_or((text, 1.0));
-    number.parse::<f64>().ok().map(|number| number * size).filter(|it| it.is_finite())
+    number.parse::<f64>().ok().map(|number| number * size).filter(|value| value.is_finite())
 }
 
 /// Reads an option by its name.
@@ -47,8 +47,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
         "labels" | "annotations" | "node_selector" => labels(field, report),
         "resources" => mapping(field, resources, report),
         "tolerations" => {
-            let all = field.list(report)?.iter().map(|value| Field { key: field.key, value });
-            Some(all.filter_map(|one| mapping(one, toleration, report)).collect())
+            let entries = field.list(report)?.iter().map(|value| Field { key: field.key, value });
+            Some(entries.filter_map(|entry| mapping(entry, toleration, report)).collect())
         }
         _ => text(field, report),
     }
@@ -60,17 +60,17 @@ fn mapping(
     read: fn(Field<'_>, &mut Report<'_>) -> Option<Json>,
     report: &mut Report<'_>,
 ) -> Option<Json> {
-    let all = field.map(report)?.iter().map(|(key, value)| Field { key, value });
-    let all = all.filter(|one| !one.is_empty());
-    Some(all.filter_map(|one| Some((one.key.value, read(one, report)?))).collect())
+    let entries = field.map(report)?.iter().map(|(key, value)| Field { key, value });
+    let entries = entries.filter(|entry| !entry.is_empty());
+    Some(entries.filter_map(|entry| Some((entry.key.value, read(entry, report)?))).collect())
 }
 
 /// Reads labels. Role labels often have no value, which means the empty string.
 fn labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    let all = field.map(report)?.iter().map(|(key, value)| Field { key, value });
+    let entries = field.map(report)?.iter().map(|(key, value)| Field { key, value });
     let mut value =
-        |one: Field<'_>| if one.is_empty() { Some("".into()) } else { text(one, report) };
-    Some(all.filter_map(|one| Some((one.key.value, value(one)?))).collect())
+        |entry: Field<'_>| if entry.is_empty() { Some("".into()) } else { text(entry, report) };
+    Some(entries.filter_map(|entry| Some((entry.key.value, value(entry)?))).collect())
 }
 
 fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
@@ -78,14 +78,14 @@ fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
 }
 
 fn toleration(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    match known(field, &TOLERATION, report)? {
+    match check_key(field, &TOLERATION, report)? {
         "tolerationSeconds" => field.unsigned(0, NUMBER_MAX, report).map(Json::from),
         _ => text(field, report),
     }
 }
 
 fn resources(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    match known(field, &RESOURCES, report)? {
+    match check_key(field, &RESOURCES, report)? {
         "claims" => field.list(report).and_then(|_| Some(to_value(field.value, report)?.to_json())),
         _ => mapping(field, amount, report),
     }
@@ -96,19 +96,19 @@ fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     if quantity(&amount).is_some() {
         return Some(amount);
     }
-    let (name, found) = (shown(field.key.value), found(field.value));
+    let (name, found) = (sanitize(field.key.value), describe_value(field.value));
     let message = format!("`{name}` wants an amount as Kubernetes writes it, found {found}");
-    let diagnostic = PendingDiagnostic::error(Code::Number, field.place(), message);
+    let diagnostic = PendingDiagnostic::error(Code::Number, field.span(), message);
     report.add(diagnostic.help("such as `cpu: 250m` or `memory: 2Gi`"));
     None
 }
 
 /// The key of a field, if it is one of these.
-fn known<'t>(field: Field<'t>, keys: &[&str], report: &mut Report<'_>) -> Option<&'t str> {
+fn check_key<'t>(field: Field<'t>, keys: &[&str], report: &mut Report<'_>) -> Option<&'t str> {
     if keys.contains(&field.key.value) {
         return Some(field.key.value);
     }
-    let message = format!("Kubernetes has no key `{}` here", shown(field.key.value));
+    let message = format!("Kubernetes has no key `{}` here", sanitize(field.key.value));
     let diagnostic = PendingDiagnostic::error(Code::UnknownKey, field.key.span, message);
     report.add(diagnostic.help(format!("keys: {}", keys.join(", "))));
     None

@@ -12,20 +12,20 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+pub use argo::ArgoSettings;
+use containers::ContainerSettings;
 use dagmar_common::context::{
     ExecutorConfig, NotifierConfig, RunContext, SecretsConfig, ServiceAddress, StoreConfig,
     TrackerConfig,
 };
 use dagmar_common::graph::{Return, SecretSource};
 use dagmar_common::plugin::Plugin;
+pub use kubernetes::quantity as kubernetes_quantity;
+pub use step_functions::StepFunctionsSettings;
+pub(crate) use template::placeholders;
 
 use crate::diagnostic::{Diagnostics, Report};
 use crate::source::Source;
-pub use argo::Argo;
-use containers::Containers;
-pub use kubernetes::quantity as kubernetes_quantity;
-pub use step_functions::StepFunctions;
-pub(crate) use template::placeholders;
 
 /// The services that configuration files select. Unspecified services use Dagmar's built-ins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct Configuration {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Executor {
-    Local(Local),
+    Local(LocalSettings),
     /// Another engine orchestrates the steps.
     ExportTarget(Box<ExportTarget>),
     /// Steps do nothing and succeed, except those with a patch.
@@ -53,8 +53,8 @@ enum Executor {
 /// An engine that a configuration selects, with its settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExportTarget {
-    Argo(Argo),
-    StepFunctions(StepFunctions),
+    Argo(ArgoSettings),
+    StepFunctions(StepFunctionsSettings),
 }
 
 impl ExportTarget {
@@ -84,13 +84,13 @@ impl ExportTarget {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Local {
+struct LocalSettings {
     /// False: branches and items run one at a time.
     enable_parallel: Option<bool>,
     /// The same setting for each named override.
     overrides: BTreeMap<String, Option<bool>>,
     /// The containers in which tasks run.
-    containers: Option<Box<Containers>>,
+    containers: Option<Box<ContainerSettings>>,
 }
 
 /// A command that a step runs instead of its own.
@@ -113,7 +113,7 @@ struct Store {
     /// The type as the file names it.
     kind: String,
     /// The directory that receives a copy when a run ends.
-    folder: Option<String>,
+    location: Option<String>,
     /// The database or plugin that receives a copy.
     target: Option<ServiceAddress>,
 }
@@ -126,7 +126,7 @@ enum Tracker {
     Server {
         url: String,
         /// Enables MLflow's autologging.
-        is_automatic: bool,
+        autolog: bool,
     },
 }
 
@@ -148,14 +148,14 @@ pub fn read_configuration(
         let source = Source::new(name, text);
         let mut report = Report::new(&source);
         services::read(text, variables, &mut configuration, &mut report);
-        diagnostics = diagnostics.and(report.finish());
+        diagnostics = diagnostics.merge(report.finish());
     }
     (configuration, diagnostics)
 }
 
 impl Configuration {
     /// The external engine that orchestrates the steps, if any.
-    pub fn elsewhere(&self) -> Option<&ExportTarget> {
+    pub fn export_target(&self) -> Option<&ExportTarget> {
         match &self.executor {
             Some(Executor::ExportTarget(engine)) => Some(engine),
             _ => None,
@@ -164,9 +164,9 @@ impl Configuration {
 
     /// The URL of the store that pods share; defaults to the run log store.
     pub fn shared_store(&self) -> Option<&str> {
-        let named = self.elsewhere().and_then(|engine| engine.store());
+        let named = self.export_target().and_then(|engine| engine.store());
         let logs =
-            || self.run_log_store.as_ref()?.folder.as_deref().filter(|it| it.contains("://"));
+            || self.run_log_store.as_ref()?.location.as_deref().filter(|url| url.contains("://"));
         named.or_else(logs)
     }
 
@@ -179,13 +179,15 @@ impl Configuration {
         };
         let executor = match &self.executor {
             None => local("local", None),
-            Some(Executor::Local(Local { enable_parallel, containers, .. })) => match containers {
-                Some(containers) => ExecutorConfig {
-                    docker_image: containers.image.clone(),
-                    ..local(containers::NAME, *enable_parallel)
-                },
-                None => local("local", *enable_parallel),
-            },
+            Some(Executor::Local(LocalSettings { enable_parallel, containers, .. })) => {
+                match containers {
+                    Some(containers) => ExecutorConfig {
+                        docker_image: containers.image.clone(),
+                        ..local(containers::NAME, *enable_parallel)
+                    },
+                    None => local("local", *enable_parallel),
+                }
+            }
             Some(Executor::Plugin(plugin)) => ExecutorConfig {
                 plugin_config_json: Some(plugin.config().to_string()),
                 ..local(&plugin.type_name(), None)
@@ -195,12 +197,12 @@ impl Configuration {
                 ..local("mocked", None)
             },
             Some(Executor::ExportTarget(engine)) => match &**engine {
-                ExportTarget::Argo(argo) => argo.record(),
-                ExportTarget::StepFunctions(settings) => settings.record(),
+                ExportTarget::Argo(argo) => argo.to_config(),
+                ExportTarget::StepFunctions(settings) => settings.to_config(),
             },
         };
         let store = |store: &Option<Store>| match store {
-            Some(store) => store.record(),
+            Some(store) => store.to_config(),
             None => StoreConfig { kind: "file-system".to_owned(), ..StoreConfig::default() },
         };
         let (kind, location) = match self.secrets.clone().unwrap_or_default() {
@@ -216,8 +218,8 @@ impl Configuration {
             run_log_store: Some(store(&self.run_log_store)),
             catalog: Some(store(&self.catalog)),
             secrets: Some(SecretsConfig { kind: kind.to_owned(), location }),
-            tracker: self.tracker.as_ref().map(Tracker::record),
-            notifier: self.notifier.as_ref().map(Notifier::record),
+            tracker: self.tracker.as_ref().map(Tracker::to_config),
+            notifier: self.notifier.as_ref().map(Notifier::to_config),
             ..RunContext::default()
         }
     }
@@ -226,7 +228,7 @@ impl Configuration {
     pub fn explain(&self) -> Vec<(&'static str, String)> {
         let executor = match &self.executor {
             None => "each step runs as a process, as many at once as there are cpus".to_owned(),
-            Some(Executor::Local(Local { containers: Some(containers), .. })) => {
+            Some(Executor::Local(LocalSettings { containers: Some(containers), .. })) => {
                 let image = containers.image.as_deref().unwrap_or("the image that they name");
                 format!("{}: tasks run in containers of {image}", containers::NAME)
             }
@@ -239,7 +241,7 @@ impl Configuration {
                 format!("{}: `dagmar run` writes the pipeline to {file}", engine.name())
             }
             Some(Executor::Plugin(plugin)) => {
-                format!("the plugin {} decides how each task starts", plugin.program())
+                format!("the plugin {} decides how each task starts", plugin.binary_name())
             }
             Some(Executor::Mocked(patches)) if patches.is_empty() => {
                 "mocked: no step runs, all succeed".to_owned()
@@ -249,8 +251,8 @@ impl Configuration {
                 format!("mocked: no step runs but {}, with other commands", names.join(", "))
             }
         };
-        let copies = |store: &Option<Store>, own: &str, path: &str| {
-            let copy = store.as_ref().and_then(|store| match (&store.target, &store.folder) {
+        let copies = |store: &Option<Store>, primary: &str, path: &str| {
+            let copy = store.as_ref().and_then(|store| match (&store.target, &store.location) {
                 (Some(ServiceAddress::Name(name)), _) => {
                     Some(format!("a copy in the cluster's store `{name}`"))
                 }
@@ -259,9 +261,9 @@ impl Configuration {
                     Some(format!("tables in the database that `{name}` names"))
                 }
                 (Some(ServiceAddress::Plugin(plugin)), _) => Some(format!("a copy to {plugin}")),
-                (None, folder) => folder.as_ref().map(|at| format!("a copy in {at}/{path}")),
+                (None, folder) => folder.as_ref().map(|dir| format!("a copy in {dir}/{path}")),
             });
-            copy.map_or_else(|| own.to_owned(), |copy| format!("{own}, and {copy}"))
+            copy.map_or_else(|| primary.to_owned(), |copy| format!("{primary}, and {copy}"))
         };
         let catalog = match &self.catalog {
             Some(store) if store.kind == DO_NOTHING => {
@@ -280,7 +282,9 @@ impl Configuration {
             }
             Some(SecretSource::Files { folder }) => format!("in the files of {folder}"),
             Some(SecretSource::Command { text }) => format!("printed by `{text}`"),
-            Some(SecretSource::Plugin(plugin)) => format!("from the plugin {}", plugin.program()),
+            Some(SecretSource::Plugin(plugin)) => {
+                format!("from the plugin {}", plugin.binary_name())
+            }
             Some(SecretSource::Aws { .. }) => "in AWS Secrets Manager".to_owned(),
         };
         let metrics = match &self.tracker {
@@ -288,7 +292,7 @@ impl Configuration {
             Some(Tracker::Server { url, .. }) => format!("in the run log, and at {url}"),
             None => "in the run log".to_owned(),
         };
-        let notices = match &self.notifier {
+        let notifications = match &self.notifier {
             None => "nobody is told when a run has ended".to_owned(),
             Some(notifier) => notifier.explain(),
         };
@@ -298,33 +302,33 @@ impl Configuration {
             ("catalog", catalog),
             ("secrets", secrets),
             ("metrics", metrics),
-            ("notices", notices),
+            ("notices", notifications),
         ]
     }
 }
 
 impl Store {
-    fn record(&self) -> StoreConfig {
+    fn to_config(&self) -> StoreConfig {
         StoreConfig {
             kind: self.kind.clone(),
-            location: self.folder.clone(),
+            location: self.location.clone(),
             target: self.target.clone().map(Into::into),
         }
     }
 }
 
 impl Tracker {
-    fn record(&self) -> TrackerConfig {
+    fn to_config(&self) -> TrackerConfig {
         let (address, autolog) = match self.clone() {
             Tracker::Named(name) => (ServiceAddress::Name(name), false),
-            Tracker::Server { url, is_automatic } => (ServiceAddress::Url(url), is_automatic),
+            Tracker::Server { url, autolog: is_enabled } => (ServiceAddress::Url(url), is_enabled),
         };
         TrackerConfig { target: Some(address.into()), autolog, mlflow_run_id: None }
     }
 }
 
 impl Notifier {
-    fn record(&self) -> NotifierConfig {
+    fn to_config(&self) -> NotifierConfig {
         NotifierConfig {
             target: Some(self.address.clone().into()),
             failures_only: self.failures_only,
@@ -338,8 +342,8 @@ impl Notifier {
             ServiceAddress::UrlVariable(name) => format!("the URL in `{name}`"),
             ServiceAddress::Plugin(plugin) => plugin.clone(),
         };
-        let what = if self.failures_only { "has failed" } else { "has ended" };
-        format!("{recipient} is told when a run {what}")
+        let event = if self.failures_only { "has failed" } else { "has ended" };
+        format!("{recipient} is told when a run {event}")
     }
 }
 

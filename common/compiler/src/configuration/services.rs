@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::template::{fill, first_name};
+use super::template::{first_placeholder, substitute};
 use super::{
     CATALOG_LOCATION, Configuration, DATABASE, DO_NOTHING, Executor, ExportTarget, LOG_FOLDER,
-    Local, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo, containers,
+    LocalSettings, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo, containers,
     step_functions,
 };
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{keys, plugin, returns, secrets};
@@ -26,8 +26,8 @@ const REPLACED_TYPES: [(&[&str], &str); 4] = [
     (&["db"], "use `type: database` with a `url`"),
 ];
 
-/// Services that a `name` selects on a cluster, with their default types.
-const NAMED: [(&[&str], &str); 3] = [
+/// Services that a `read_service_name` selects on a cluster, with their default types.
+const NAMED_SERVICES: [(&[&str], &str); 3] = [
     (&["notifier"], "webhook"),
     (&["experiment-tracker", "experiment_tracker"], "mlflow"),
     (&["run-log-store", "run_log_store", "catalog"], NAMED_STORE),
@@ -51,12 +51,12 @@ pub(super) fn read(
     report: &mut Report<'_>,
 ) {
     let Some(mut tree) = yaml::load(text, report) else { return };
-    tree.rewrite(|text| fill(text, variables));
+    tree.rewrite(|text| substitute(text, variables));
     let root = tree.root();
     let mut map = match root.view() {
         View::Map(map) => map,
         View::Scalar(scalar) if scalar.is_null() => return,
-        View::Broken => return,
+        View::Invalid => return,
         View::List(_) | View::Scalar(_) => {
             let message = format!("a configuration is a mapping, found {}", root.kind());
             let diagnostic = PendingDiagnostic::error(Code::WrongType, root.span(), message);
@@ -75,20 +75,20 @@ pub(super) fn read(
         field.filter(|field| !field.is_empty()).and_then(|field| Service::read(field, report))
     };
     if let Some(found) = service(&["pipeline-executor", "pipeline_executor", "executor"], report) {
-        let executor = executor(&found, report);
+        let executor = read_executor(&found, report);
         configuration.executor = configuration.executor.take().or(executor);
     }
     if let Some(found) = service(&["run-log-store", "run_log_store"], report) {
         let kinds = &["file-system", "buffered", "chunked-fs", DATABASE];
-        let store = store(&found, kinds, (LOG_FOLDER, ".run_log_store"), report);
+        let store = read_store(&found, kinds, (LOG_FOLDER, ".run_log_store"), report);
         configuration.run_log_store = configuration.run_log_store.take().or(store);
     }
     if let Some(found) = service(&["catalog"], report) {
         let kinds = &["file-system", DO_NOTHING];
-        let store = store(&found, kinds, (CATALOG_LOCATION, ".catalog"), report);
+        let store = read_store(&found, kinds, (CATALOG_LOCATION, ".catalog"), report);
         if configuration.catalog.is_none() {
             configuration.catalog = store;
-            configuration.data_folder = data_folder(&found, report);
+            configuration.data_folder = read_data_folder(&found, report);
         }
     }
     if let Some(found) = service(&["secrets"], report) {
@@ -96,11 +96,11 @@ pub(super) fn read(
         configuration.secrets = configuration.secrets.take().or(source);
     }
     if let Some(found) = service(&["experiment-tracker", "experiment_tracker"], report) {
-        let tracker = tracker(&found, report);
+        let tracker = read_tracker(&found, report);
         configuration.tracker = configuration.tracker.take().or(tracker);
     }
     if let Some(found) = service(&["notifier"], report) {
-        let notifier = notifier(&found, report);
+        let notifier = read_notifier(&found, report);
         configuration.notifier = configuration.notifier.take().or(notifier);
     }
     if let Some(found) = service(&["pickler"], report) {
@@ -112,7 +112,8 @@ impl<'t> Service<'t> {
     fn read(block: Field<'t>, report: &mut Report<'_>) -> Option<Self> {
         let fields = Fields::read(block.map(report)?, keys::SERVICE, "a service", report);
         let Some(kind) = fields.get("type") else {
-            let named = NAMED.iter().find(|(services, _)| services.contains(&block.key.value));
+            let named =
+                NAMED_SERVICES.iter().find(|(services, _)| services.contains(&block.key.value));
             if let (Some((_, kind)), Some(name)) = (named, fields.get("name")) {
                 let kind = Spanned { value: *kind, span: name.key.span };
                 return Some(Service { kind, options: Some(block), block });
@@ -136,9 +137,9 @@ impl<'t> Service<'t> {
         if let Some(known) = known.iter().find(|known| **known == self.kind.value) {
             return Some(*known);
         }
-        let (service, kind) = (self.block.key.value, shown(self.kind.value));
-        let elsewhere = REPLACED_TYPES.iter().find(|(kinds, _)| kinds.contains(&self.kind.value));
-        let (message, help) = match elsewhere {
+        let (service, kind) = (self.block.key.value, sanitize(self.kind.value));
+        let replacement = REPLACED_TYPES.iter().find(|(kinds, _)| kinds.contains(&self.kind.value));
+        let (message, help) = match replacement {
             Some((_, help)) => {
                 (format!("Dagmar has no {service} of `type: {kind}`"), (*help).to_owned())
             }
@@ -153,7 +154,7 @@ impl<'t> Service<'t> {
     }
 }
 
-fn executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Executor> {
+fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Executor> {
     if plugin::is_plugin(service.kind) {
         let options = plugin::options(service.block, report);
         return plugin::read(service.kind, &options, report).map(Executor::Plugin);
@@ -176,37 +177,37 @@ fn executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Executor> 
             let patches = patches.filter(|patches| !patches.is_empty());
             let Some(patches) = patches else { return Some(Executor::Mocked(BTreeMap::new())) };
             let patches = patches.map(report)?.iter().filter_map(|(key, value)| {
-                let patch = patch(Field { key, value }, report)?;
+                let patch = read_patch(Field { key, value }, report)?;
                 Some((key.value.to_owned(), patch))
             });
             Some(Executor::Mocked(patches.collect()))
         }
         _ => {
             let Some(options) = service.options(keys::LOCAL, report) else {
-                return Some(Executor::Local(Local::default()));
+                return Some(Executor::Local(LocalSettings::default()));
             };
-            let enable_parallel = is_parallel(&options, report);
+            let enable_parallel = read_enable_parallel(&options, report);
             let overrides = options.get("overrides").filter(|field| !field.is_empty());
             let overrides = overrides.and_then(|field| field.map(report));
             let overrides = overrides.into_iter().flat_map(Map::iter).filter_map(|(key, value)| {
                 let options = Field { key, value }.map(report)?;
                 let options = Fields::read(options, keys::LOCAL, "an override", report);
-                Some((key.value.to_owned(), is_parallel(&options, report)))
+                Some((key.value.to_owned(), read_enable_parallel(&options, report)))
             });
             let overrides = overrides.collect();
-            Some(Executor::Local(Local { enable_parallel, overrides, containers: None }))
+            Some(Executor::Local(LocalSettings { enable_parallel, overrides, containers: None }))
         }
     }
 }
 
-pub(super) fn is_parallel(options: &Fields<'_>, report: &mut Report<'_>) -> Option<bool> {
+pub(super) fn read_enable_parallel(options: &Fields<'_>, report: &mut Report<'_>) -> Option<bool> {
     options.get("enable_parallel").and_then(|field| field.boolean(report))
 }
 
-fn patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
+fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
     let fields = Fields::read(field.map(report)?, keys::PATCH, "a patch", report);
     let Some(command) = fields.get("command") else {
-        let message = format!("the patch of `{}` has no `command`", shown(field.key.value));
+        let message = format!("the patch of `{}` has no `command`", sanitize(field.key.value));
         report.add(PendingDiagnostic::error(Code::MissingKey, field.key.span, message));
         return None;
     };
@@ -223,37 +224,41 @@ fn patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
 }
 
 /// Types of stores that are buckets.
-const BUCKETS: [&str; 4] = ["s3", "minio", "chunked-s3", "chunked-minio"];
+const BUCKET_TYPES: [&str; 4] = ["s3", "minio", "chunked-s3", "chunked-minio"];
 /// runnable's default endpoint for `type: minio`.
-const MINIO: &str = "http://localhost:9002";
+const MINIO_DEFAULT_ENDPOINT: &str = "http://localhost:9002";
 
 /// Reads a store. Only `type: file-system` has a directory that scripts can inspect.
-fn store(
+fn read_store(
     service: &Service<'_>,
     kinds: &[&'static str],
     (option, default): (&str, &str),
     report: &mut Report<'_>,
 ) -> Option<Store> {
-    let at =
-        |target| Store { kind: service.kind.value.to_owned(), folder: None, target: Some(target) };
+    let with_target = |target| Store {
+        kind: service.kind.value.to_owned(),
+        location: None,
+        target: Some(target),
+    };
     if plugin::is_plugin(service.kind) {
         let options = plugin::options(service.block, report);
-        return Some(at(ServiceAddress::Plugin(
+        return Some(with_target(ServiceAddress::Plugin(
             plugin::read(service.kind, &options, report)?.to_string(),
         )));
     }
     if service.kind.value == NAMED_STORE
-        && let Some(name) = name(service.options(keys::NAMED_STORE, report).as_ref(), &[], report)
+        && let Some(name) =
+            read_service_name(service.options(keys::NAMED_STORE, report).as_ref(), &[], report)
     {
-        return Some(at(ServiceAddress::Name(name)));
+        return Some(with_target(ServiceAddress::Name(name)));
     }
-    let kind = service.check_kind(&[kinds, &BUCKETS].concat(), report)?;
-    if BUCKETS.contains(&kind) {
-        let folder = Some(bucket(service, kind, report)?);
-        return Some(Store { kind: kind.to_owned(), folder, target: None });
+    let kind = service.check_kind(&[kinds, &BUCKET_TYPES].concat(), report)?;
+    if BUCKET_TYPES.contains(&kind) {
+        let folder = Some(read_bucket_url(service, kind, report)?);
+        return Some(Store { kind: kind.to_owned(), location: folder, target: None });
     }
     if kind == DATABASE {
-        return database(service, report).map(at);
+        return read_database(service, report).map(with_target);
     }
     let folder = service.options(keys::STORE, report).and_then(|options| options.get(option));
     let folder = match folder {
@@ -261,13 +266,13 @@ fn store(
         None => default.to_owned(),
     };
     let folder = (kind == "file-system").then_some(folder);
-    Some(Store { kind: kind.to_owned(), folder, target: None })
+    Some(Store { kind: kind.to_owned(), location: folder, target: None })
 }
 
 /// Reads the address of a database: its URL, or the variable that holds it.
-fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAddress> {
+fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAddress> {
     let options = service.options(keys::DATABASE, report);
-    if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
+    if let Some(name) = read_service_name(options.as_ref(), &["url", "url_variable"], report) {
         return Some(ServiceAddress::Name(name));
     }
     let mut text = |key: &str| options.as_ref()?.get(key)?.text(report);
@@ -278,7 +283,7 @@ fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAdd
             if schemes.iter().any(|scheme| url.value.starts_with(scheme)) {
                 return Some(ServiceAddress::Url(url.value.to_owned()));
             }
-            let message = format!("`{}` is no address of a database", shown(url.value));
+            let message = format!("`{}` is no address of a database", sanitize(url.value));
             let diagnostic = PendingDiagnostic::error(Code::Service, url.span, message);
             report.add(diagnostic.help("`url: sqlite:runs.db` or `url: postgres://HOST/NAME`"));
             None
@@ -295,19 +300,19 @@ fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAdd
 }
 
 /// Reads the base directory of catalog patterns.
-fn data_folder(service: &Service<'_>, report: &mut Report<'_>) -> Option<String> {
+fn read_data_folder(service: &Service<'_>, report: &mut Report<'_>) -> Option<String> {
     let options = service.options?.map(report)?;
     let (key, value) = options.iter().find(|(key, _)| key.value == "compute_data_folder")?;
     read_folder(Field { key, value }, report)
 }
 
 /// Reads an experiment tracker; None for one that does nothing.
-fn tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracker> {
+fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracker> {
     if service.check_kind(&[DO_NOTHING, "mlflow"], report)? == DO_NOTHING {
         return None;
     }
     let options = service.options(keys::TRACKER, report);
-    if let Some(name) = name(options.as_ref(), &["server_url", "autolog"], report) {
+    if let Some(name) = read_service_name(options.as_ref(), &["server_url", "autolog"], report) {
         return Some(Tracker::Named(name));
     }
     let Some(url) = options.as_ref().and_then(|options| options.get("server_url")) else {
@@ -316,19 +321,19 @@ fn tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracker> {
         report.add(diagnostic.help("such as `server_url: http://127.0.0.1:5000`"));
         return None;
     };
-    let url = http_url(url.text(report)?, "MLflow", report)?;
+    let url = check_http_url(url.text(report)?, "MLflow", report)?;
     let autolog = options.and_then(|options| options.get("autolog"));
-    let is_automatic = autolog.and_then(|autolog| autolog.boolean(report)) == Some(true);
-    Some(Tracker::Server { url, is_automatic })
+    let is_autolog = autolog.and_then(|autolog| autolog.boolean(report)) == Some(true);
+    Some(Tracker::Server { url, autolog: is_autolog })
 }
 
-fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> {
+fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> {
     if plugin::is_plugin(service.kind) {
         let options = plugin::options(service.block, report);
         let when = options.iter().copied().rfind(|option| option.key.value == "when");
         let address =
             ServiceAddress::Plugin(plugin::read(service.kind, &options, report)?.to_string());
-        return Some(Notifier { address, failures_only: failures_only(when, report)? });
+        return Some(Notifier { address, failures_only: read_failures_only(when, report)? });
     }
     if service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
         return None;
@@ -336,13 +341,13 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
     let options = service.options(keys::NOTIFIER, report);
     let mut text = |key: &str| options.as_ref()?.get(key)?.text(report);
     let (url, variable) = (text("url"), text("url_variable"));
-    let failures_only = failures_only(options.and_then(|it| it.get("when")), report)?;
-    if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
+    let failures_only = read_failures_only(options.and_then(|fields| fields.get("when")), report)?;
+    if let Some(name) = read_service_name(options.as_ref(), &["url", "url_variable"], report) {
         return Some(Notifier { address: ServiceAddress::Name(name), failures_only });
     }
     let address = match (url, variable) {
         (_, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
-        (Some(url), None) => ServiceAddress::Url(http_url(url, "a webhook", report)?),
+        (Some(url), None) => ServiceAddress::Url(check_http_url(url, "a webhook", report)?),
         (None, None) => {
             let message = "the notifier has no `url`";
             let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
@@ -355,11 +360,11 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
     Some(Notifier { address, failures_only })
 }
 
-fn failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
+fn read_failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
     let Some(when) = when else { return Some(false) };
     let when = when.text(report)?;
     if !["always", "failure"].contains(&when.value) {
-        let message = format!("`when: {}` is unknown", shown(when.value));
+        let message = format!("`when: {}` is unknown", sanitize(when.value));
         let diagnostic = PendingDiagnostic::error(Code::Service, when.span, message);
         report.add(diagnostic.help("`when: failure` or `when: always`"));
         return None;
@@ -368,7 +373,11 @@ fn failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<boo
 }
 
 /// Reads the name of an operator-defined service, which replaces the options in `others`.
-fn name(options: Option<&Fields<'_>>, others: &[&str], report: &mut Report<'_>) -> Option<String> {
+fn read_service_name(
+    options: Option<&Fields<'_>>,
+    others: &[&str],
+    report: &mut Report<'_>,
+) -> Option<String> {
     let options = options?;
     let name = options.get("name")?.text(report)?;
     for other in others.iter().filter_map(|other| options.get(other)) {
@@ -380,7 +389,7 @@ fn name(options: Option<&Fields<'_>>, others: &[&str], report: &mut Report<'_>) 
 }
 
 /// Validates the URL of an HTTP server.
-fn http_url(url: Spanned<&str>, of: &str, report: &mut Report<'_>) -> Option<String> {
+fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) -> Option<String> {
     let help = if ["http://", "https://"].iter().any(|scheme| url.value.starts_with(scheme)) {
         // The two parsers that the HTTP client applies, in its order.
         match url::Url::parse(url.value).map(|parsed| parsed.as_str().parse::<http::Uri>()) {
@@ -391,25 +400,26 @@ fn http_url(url: Spanned<&str>, of: &str, report: &mut Report<'_>) -> Option<Str
     } else {
         "it begins with http:// or https://".to_owned()
     };
-    let message = format!("`{}` is no address of {of}", shown(url.value));
+    let message = format!("`{}` is no address of {service}", sanitize(url.value));
     report.add(PendingDiagnostic::error(Code::Service, url.span, message).help(help));
     None
 }
 
 /// The URL of a bucket.
-fn bucket(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -> Option<String> {
+fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -> Option<String> {
     let options = service.options(keys::BUCKET, report);
     let mut text = |names: &[&str]| {
         let field = names.iter().find_map(|name| options.as_ref()?.get(name));
         field.and_then(|field| read_folder(field, report))
     };
     let (name, prefix) = (text(&["bucket", "s3_bucket"]), text(&["prefix"]));
-    let endpoint = text(&["endpoint_url"]).or(kind.ends_with("minio").then(|| MINIO.to_owned()));
-    let given = options.as_ref().and_then(|options| options.get("endpoint_url"));
-    if let Some(url) = given.and_then(|field| field.text(report))
-        && first_name(url.value).is_none()
+    let endpoint = text(&["endpoint_url"])
+        .or(kind.ends_with("minio").then(|| MINIO_DEFAULT_ENDPOINT.to_owned()));
+    let endpoint_field = options.as_ref().and_then(|options| options.get("endpoint_url"));
+    if let Some(url) = endpoint_field.and_then(|field| field.text(report))
+        && first_placeholder(url.value).is_none()
     {
-        http_url(url, "an object store", report)?;
+        check_http_url(url, "an object store", report)?;
     }
     let Some(name) = name else {
         let message = format!("`type: {kind}` needs a `bucket`");
@@ -423,7 +433,7 @@ fn bucket(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -> Option<
 
 fn read_folder(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let folder = field.text(report)?;
-    if let Some(name) = first_name(folder.value) {
+    if let Some(name) = first_placeholder(folder.value) {
         let message = format!("`${name}` has no value");
         let help = format!("export DAGMAR_VAR_{name}=…");
         report.add(PendingDiagnostic::error(Code::Template, folder.span, message).help(help));

@@ -11,7 +11,7 @@ use crate::yaml::View;
 
 /// Settings for AWS Step Functions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StepFunctions {
+pub struct StepFunctionsSettings {
     pub cluster: String,
     /// The ECS task definition in which steps run.
     pub task_definition: String,
@@ -24,7 +24,10 @@ pub struct StepFunctions {
     pub network: Members<String, Json>,
 }
 
-pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<StepFunctions> {
+pub(super) fn read(
+    service: &Service<'_>,
+    report: &mut Report<'_>,
+) -> Option<StepFunctionsSettings> {
     let options = service.options(keys::STEP_FUNCTIONS, report);
     let get = |name: &str| {
         let found: Option<Field<'_>> = options.as_ref().and_then(|options| options.get(name));
@@ -45,14 +48,14 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Ste
     let output_file = text("output_file", "state-machine.json")?;
     let store = get("store").and_then(|field| Some(field.text(report)?.value.to_owned()));
     let network = [
-        ("Subnets", get("subnets").and_then(|field| texts(field, report))),
-        ("SecurityGroups", get("security_groups").and_then(|field| texts(field, report))),
-        ("AssignPublicIp", get("assign_public_ip").and_then(|field| switch(field, report))),
+        ("Subnets", get("subnets").and_then(|field| read_strings(field, report))),
+        ("SecurityGroups", get("security_groups").and_then(|field| read_strings(field, report))),
+        ("AssignPublicIp", get("assign_public_ip").and_then(|field| read_toggle(field, report))),
     ];
     let network = network.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
     let network = network.collect();
     let (cluster, task_definition) = (cluster?, task_definition?);
-    Some(StepFunctions {
+    Some(StepFunctionsSettings {
         cluster,
         task_definition,
         container,
@@ -63,13 +66,13 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Ste
     })
 }
 
-fn texts(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    let all = field.list(report)?.iter().map(|value| Field { key: field.key, value });
-    all.map(|one| Some(one.text(report)?.value)).collect()
+fn read_strings(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    let items = field.list(report)?.iter().map(|value| Field { key: field.key, value });
+    items.map(|item| Some(item.text(report)?.value)).collect()
 }
 
 /// Reads `true` or `false`, or AWS's equivalents.
-fn switch(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+fn read_toggle(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     if let View::Scalar(scalar) = field.value.view()
         && ["ENABLED", "DISABLED"].contains(&scalar.text)
     {
@@ -78,9 +81,9 @@ fn switch(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     Some(if field.boolean(report)? { "ENABLED" } else { "DISABLED" }.into())
 }
 
-impl StepFunctions {
+impl StepFunctionsSettings {
     /// The executor as run logs show it.
-    pub(super) fn record(&self) -> ExecutorConfig {
+    pub(super) fn to_config(&self) -> ExecutorConfig {
         ExecutorConfig {
             kind: "step-functions".to_owned(),
             task_definition: Some(self.task_definition.clone()),

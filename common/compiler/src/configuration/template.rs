@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 /// Replaces all names that have a value; `$$` stands for `$`, and everything else stays. None if
 /// there is nothing to replace.
-pub(super) fn fill(text: &str, variables: &BTreeMap<String, String>) -> Option<String> {
+pub(super) fn substitute(text: &str, variables: &BTreeMap<String, String>) -> Option<String> {
     text.contains('$').then(|| {
         replace(text, |name| variables.get(name).map(|value| Cow::Borrowed(value.as_str())))
     })
 }
 
 /// The first name that has no value.
-pub(super) fn first_name(text: &str) -> Option<String> {
+pub(super) fn first_placeholder(text: &str) -> Option<String> {
     let mut first = None;
     replace(text, |name| {
         first.get_or_insert_with(|| name.to_owned());
@@ -36,36 +36,36 @@ fn replace<'v>(text: &str, mut value_of: impl FnMut(&str) -> Option<Cow<'v, str>
     let mut rest = text;
     while let Some(start) = rest.find('$') {
         filled.push_str(&rest[..start]);
-        let behind = &rest[start + 1..];
-        if let Some(text) = behind.strip_prefix('$') {
+        let after = &rest[start + 1..];
+        if let Some(text) = after.strip_prefix('$') {
             filled.push('$');
             rest = text;
             continue;
         }
-        let (name, length) = match behind.strip_prefix('{') {
+        let (name, length) = match after.strip_prefix('{') {
             Some(inner) => {
                 let name = name_at(inner);
                 let is_closed = inner[name.len()..].starts_with('}');
                 if is_closed { (name, name.len() + 2) } else { ("", 0) }
             }
-            None => (name_at(behind), name_at(behind).len()),
+            None => (name_at(after), name_at(after).len()),
         };
         match Some(name).filter(|name| !name.is_empty()).and_then(&mut value_of) {
             Some(value) => filled.push_str(&value),
             None => filled.push_str(&rest[start..start + 1 + length]),
         }
-        rest = &behind[length..];
+        rest = &after[length..];
     }
     filled + rest
 }
 
 /// The name at the start of a text; empty if there is none.
 fn name_at(text: &str) -> &str {
-    let is_inner = |one: char| one.is_ascii_alphanumeric() || one == '_';
-    if text.starts_with(|one: char| one.is_ascii_digit()) {
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    if text.starts_with(|c: char| c.is_ascii_digit()) {
         return "";
     }
-    let end = text.find(|one| !is_inner(one)).unwrap_or(text.len());
+    let end = text.find(|c| !is_name_char(c)).unwrap_or(text.len());
     &text[..end]
 }
 
@@ -77,12 +77,12 @@ mod tests {
     fn names_with_a_value_are_replaced() {
         let variables = BTreeMap::from([("image".to_owned(), "a:1".to_owned())]);
         let check = |text: &str, expected: Option<&str>| {
-            assert_eq!(fill(text, &variables).as_deref(), expected, "{text}");
+            assert_eq!(substitute(text, &variables).as_deref(), expected, "{text}");
         };
         check("image", None);
         check("$image/${image}!", Some("a:1/a:1!"));
         check("$images $1 ${image $$image $", Some("$images $1 ${image $image $"));
-        assert_eq!(first_name("a $1 ${b}c $d").as_deref(), Some("b"));
-        assert_eq!(first_name("a $ 1"), None);
+        assert_eq!(first_placeholder("a $1 ${b}c $d").as_deref(), Some("b"));
+        assert_eq!(first_placeholder("a $ 1"), None);
     }
 }

@@ -11,19 +11,19 @@ use crate::{Code, compile_file};
 fn read(files: &[&str]) -> Result<Configuration, Vec<String>> {
     let files: Vec<_> = files.iter().map(|text| ("c.yaml".to_owned(), (*text).into())).collect();
     let variables = BTreeMap::from([("place".to_owned(), "/mnt/x".to_owned())]);
-    let (configuration, found) = read_configuration(&files, &variables);
-    if !found.has_errors() {
+    let (configuration, diagnostics) = read_configuration(&files, &variables);
+    if !diagnostics.has_errors() {
         return Ok(configuration);
     }
-    let line = |one: &crate::Diagnostic| {
-        let help = one.help.as_deref().unwrap_or_default();
-        format!("{} {} ({help})", one.code, one.message)
+    let line = |diagnostic: &crate::Diagnostic| {
+        let help = diagnostic.help.as_deref().unwrap_or_default();
+        format!("{} {} ({help})", diagnostic.code, diagnostic.message)
     };
-    Err(found.iter().map(line).collect())
+    Err(diagnostics.iter().map(line).collect())
 }
 
 fn graph(configuration: &str, pipeline: &str) -> Graph {
-    let configuration = read(&[configuration]).expect("it is sound");
+    let configuration = read(&[configuration]).expect("a valid configuration");
     let capacity = Some(LocalCapacity::default());
     let compiled = compile_file("p.yaml", pipeline, capacity, Arc::new(configuration));
     compiled.graph.unwrap_or_else(|| panic!("{}", compiled.diagnostics.render(false)))
@@ -58,7 +58,7 @@ defaults:
 }
 
 #[test]
-fn patterns_are_relative_to_the_folder_of_the_catalog() {
+fn patterns_are_relative_to_the_data_folder() {
     for kind in ["file-system", "s3, bucket: b"] {
         let configuration = format!("catalog: {{type: {kind}, compute_data_folder: data}}");
         let pipeline = "steps: {a: {command: x, catalog: {put: [o.csv]}}, \
@@ -73,16 +73,17 @@ fn patterns_are_relative_to_the_folder_of_the_catalog() {
 fn buckets_are_urls_in_the_run_log() {
     let text = "catalog: {type: minio, bucket: b}\n\
                 run-log-store: {type: chunked-s3, config: {s3_bucket: logs, prefix: /a/b/}}\n";
-    let context = read(&[text]).expect("it is right").run_context();
-    let places = [context.catalog, context.run_log_store].map(|it| it.unwrap().location.unwrap());
-    assert_eq!(places, ["s3://b?endpoint=http://localhost:9002", "s3://logs/a/b"]);
+    let context = read(&[text]).expect("a valid configuration").run_context();
+    let locations =
+        [context.catalog, context.run_log_store].map(|store| store.unwrap().location.unwrap());
+    assert_eq!(locations, ["s3://b?endpoint=http://localhost:9002", "s3://logs/a/b"]);
 }
 
 #[test]
 fn unsupported_services_are_rejected_with_a_replacement() {
     #[track_caller]
     fn check(text: &str, expected: &str) {
-        let found = read(&[text]).expect_err("it is refused");
+        let found = read(&[text]).expect_err("an invalid configuration");
         assert!(found.len() == 1 && found[0].starts_with(expected), "{found:?}");
     }
     check("executor: {type: kfp}", "E0152 Dagmar has no executor of `type: kfp` (use `type: loc");
@@ -136,44 +137,47 @@ dag:
 #[test]
 fn an_unused_patch_is_reported() {
     let configuration = read(&["executor: {type: mocked, patches: {laod: {command: x}}}"]);
-    let configuration = Arc::new(configuration.expect("it is sound"));
+    let configuration = Arc::new(configuration.expect("a valid configuration"));
     let pipeline = "steps: {load: {command: y}}";
     let found = compile_file("p.yaml", pipeline, None, configuration).diagnostics;
     assert!(!found.has_errors());
-    let found = found.iter().map(|one| (one.code, one.message.clone(), one.help.clone()));
+    let found = found
+        .iter()
+        .map(|diagnostic| (diagnostic.code, diagnostic.message.clone(), diagnostic.help.clone()));
     let message = "the configuration has a patch for `laod`, which is no task here".to_owned();
     let help = Some("did you mean `load`?".to_owned());
     assert_eq!(found.collect::<Vec<_>>(), [(Code::UnusedPatch, message, help)]);
 }
 
 #[test]
-fn enable_parallel_and_overrides_decide_about_branches() {
-    let pipeline = |own: &str| {
+fn enable_parallel_and_overrides_limit_concurrent_branches() {
+    let pipeline = |step_keys: &str| {
         format!(
             "
 steps:
   each:
     type: parallel
-    {own}
+    {step_keys}
     branches: {{a: {{steps: {{x: {{type: stub}}}}}}, b: {{steps: {{y: {{type: stub}}}}}}}}
 "
         )
     };
-    let at_once = |configuration: &str, own: &str| match graph(configuration, &pipeline(own))
-        .composites[0]
-        .mode
-    {
-        CompositeMode::Parallel { max_parallel, .. } => max_parallel,
-        _ => panic!("it is no parallel step"),
-    };
+    let max_parallel_of =
+        |configuration: &str, step_keys: &str| match graph(configuration, &pipeline(step_keys))
+            .composites[0]
+            .mode
+        {
+            CompositeMode::Parallel { max_parallel, .. } => max_parallel,
+            _ => panic!("expected a parallel step"),
+        };
     let off = "executor: {type: local, config: {enable_parallel: false}}";
-    assert_eq!(at_once("", ""), None);
-    assert_eq!(at_once(off, ""), Some(1));
-    assert_eq!(at_once(off, "max_parallel: 3"), Some(3));
+    assert_eq!(max_parallel_of("", ""), None);
+    assert_eq!(max_parallel_of(off, ""), Some(1));
+    assert_eq!(max_parallel_of(off, "max_parallel: 3"), Some(3));
     let slow = "executor: {type: local, overrides: {slow: {enable_parallel: false}}}";
-    assert_eq!(at_once(slow, ""), None);
-    assert_eq!(at_once(slow, "overrides: {local: slow, argo: other}"), Some(1));
-    let configuration = Arc::new(read(&[slow]).expect("it is sound"));
+    assert_eq!(max_parallel_of(slow, ""), None);
+    assert_eq!(max_parallel_of(slow, "overrides: {local: slow, argo: other}"), Some(1));
+    let configuration = Arc::new(read(&[slow]).expect("a valid configuration"));
     let text = pipeline("overrides: {local: fast}");
     let found = compile_file("p.yaml", &text, None, configuration).diagnostics.render(false);
     assert!(found.contains("has no override `fast`") && found.contains("slow"), "{found}");

@@ -2,7 +2,7 @@
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
 use super::files::{find, map_of, maps_in, syntax_errors, text_of, walk, with_root};
-use super::{Conversion, Note};
+use super::{Conversion, ConversionNote};
 use crate::diagnostic::Report;
 use crate::source::{Source, Spanned};
 use crate::spec::keys;
@@ -48,32 +48,35 @@ const REPLACED: [(&str, &str); 12] = [
 /// Renames and moves runnable's options.
 pub fn translate(conversion: &mut Conversion) {
     let original = conversion.text.clone();
-    respell_overrides(conversion);
+    rename_override_options(conversion);
     for (old, new) in MOVED {
         let (text, mut edits) = (&conversion.text, None);
-        with_root(text, |root| edits = options(root).and_then(|it| moved(text, it, old, new)));
+        with_root(text, |root| {
+            edits = options(root).and_then(|config| move_option(text, config, old, new))
+        });
         if let Some(edits) = edits {
             conversion.text = apply(text, edits);
             let text = format!("`{old}` is called `{new}`");
-            conversion.translated.push(Note { lines: Vec::new(), text });
+            conversion.translated.push(ConversionNote { lines: Vec::new(), text });
         }
     }
     comment_out_unsupported(conversion, &original);
 }
 
 /// Writes `node_selector` for `nodeSelector`, and so on.
-fn respell_overrides(conversion: &mut Conversion) {
+fn rename_override_options(conversion: &mut Conversion) {
     let (old, mut edits) = (&conversion.text, Vec::new());
     with_root(old, |root| {
         let overrides = options(root).and_then(|options| map_of(find(options, "overrides")?.1));
-        for own in overrides.map_or_else(Vec::new, maps_in) {
-            for new in keys::ARGO_OVERRIDE.known.iter().filter(|new| find(own, new).is_none()) {
-                let Some((key, _)) = option(own, new) else { continue };
+        for settings in overrides.map_or_else(Vec::new, maps_in) {
+            for new in keys::ARGO_OVERRIDE.known.iter().filter(|new| find(settings, new).is_none())
+            {
+                let Some((key, _)) = option(settings, new) else { continue };
                 let range = key.span.start as usize..key.span.end as usize;
-                edits.push(Edit { range, new: (*new).to_owned() });
-                let lines = vec![Source::new("", old).place(key.span.start).0];
+                edits.push(Edit { range, replacement: (*new).to_owned() });
+                let lines = vec![Source::new("", old).line_and_column(key.span.start).0];
                 let text = format!("`{}` is called `{new}`", key.value);
-                conversion.translated.push(Note { lines, text });
+                conversion.translated.push(ConversionNote { lines, text });
             }
         }
     });
@@ -82,25 +85,27 @@ fn respell_overrides(conversion: &mut Conversion) {
 
 /// Comments out the options that must be migrated by hand, and names their replacements.
 fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
-    let (old, before) = (&conversion.text, unsupported_options(original));
-    let left = unsupported_options(old);
-    let mut edits: Vec<_> = left.iter().filter_map(|it| comment_out(old, it.entry)).collect();
+    let (old, original_options) = (&conversion.text, unsupported_options(original));
+    let remaining = unsupported_options(old);
+    let mut edits: Vec<_> =
+        remaining.iter().filter_map(|item| comment_out(old, item.entry)).collect();
     // An alias can point into a group that is commented out as a whole.
     edits.sort_by_key(|edit| edit.range.start);
     edits.dedup_by(|inner, outer| inner.range.start < outer.range.end);
     let new = apply(old, edits);
     // An alias may need an anchor in these lines.
     let is_readable = syntax_errors("", &new).is_none();
-    for unsupported in left {
+    for unsupported in remaining {
         let name = unsupported.path.rsplit('.').next().unwrap_or_default();
-        let replaced = REPLACED.iter().find(|it| is_same(it.0, name));
-        let how = replaced.map_or("docs/argo.md lists the settings", |it| it.1);
+        let replaced = REPLACED.iter().find(|item| is_same_option(item.0, name));
+        let help = replaced.map_or("docs/argo.md lists the settings", |item| item.1);
         let is_comment = is_readable && comment_out(old, unsupported.entry).is_some();
         let done = if is_comment { ", and is a comment now" } else { "" };
-        let places = before.iter().filter(|it| it.path == unsupported.path);
-        let lines = places.map(|it| Source::new("", original).place(it.key).0).collect();
-        let text = format!("`{name}` is no option here{done}: {how}");
-        conversion.left.push(Note { lines, text });
+        let occurrences = original_options.iter().filter(|item| item.path == unsupported.path);
+        let lines =
+            occurrences.map(|item| Source::new("", original).line_and_column(item.key).0).collect();
+        let text = format!("`{name}` is no option here{done}: {help}");
+        conversion.unresolved.push(ConversionNote { lines, text });
     }
     if is_readable {
         conversion.text = new;
@@ -124,9 +129,9 @@ fn unsupported_options(text: &str) -> Vec<UnsupportedOption> {
         // The whole workflow can have a `parallelism`.
         found.retain(|unsupported| unsupported.path != ".parallelism");
         let overrides = find(options, "overrides").and_then(|(_, all)| map_of(all));
-        for (name, own) in overrides.into_iter().flat_map(Map::iter) {
-            let Some(own) = map_of(own) else { continue };
-            collect_unsupported(own, name.value, None, &mut found);
+        for (name, settings) in overrides.into_iter().flat_map(Map::iter) {
+            let Some(settings) = map_of(settings) else { continue };
+            collect_unsupported(settings, name.value, None, &mut found);
         }
     });
     found
@@ -141,35 +146,37 @@ fn collect_unsupported(
     for (key, value) in map.iter() {
         let path = format!("{path}.{}", key.value);
         let entry = group.unwrap_or(key.span.start as usize);
-        let is_group = GROUPS.iter().any(|name| is_same(name, key.value));
+        let is_group = GROUPS.iter().any(|name| is_same_option(name, key.value));
         if let Some(inner) = map_of(value).filter(|_| is_group) {
             collect_unsupported(inner, &path, Some(entry), found);
-        } else if group.is_some() || REPLACED.iter().any(|it| is_same(it.0, key.value)) {
+        } else if group.is_some()
+            || REPLACED.iter().any(|replaced| is_same_option(replaced.0, key.value))
+        {
             found.push(UnsupportedOption { path, key: key.span.start, entry });
         }
     }
 }
 
 /// Whether runnable treats both names as one option, like `nodeSelector` and `node_selector`.
-fn is_same(one: &str, other: &str) -> bool {
-    one.replace('_', "").eq_ignore_ascii_case(&other.replace('_', ""))
+fn is_same_option(a: &str, b: &str) -> bool {
+    a.replace('_', "").eq_ignore_ascii_case(&b.replace('_', ""))
 }
 
 /// An option in any of its spellings.
 fn option<'t>(map: Map<'t>, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> {
-    map.iter().find(|(key, _)| is_same(key.value, name))
+    map.iter().find(|(key, _)| is_same_option(key.value, name))
 }
 
 /// Adds the shared store as a variable, like the image in the old files. Their volume is not used
 /// as the default, because it is rarely mounted on the machine that compiles the pipeline.
-pub fn ask_for_store(conversion: &mut Conversion) {
+pub fn add_store_placeholder(conversion: &mut Conversion) {
     let (old, mut edit) = (&conversion.text, None);
     with_root(old, |root| {
         let options = options(root).filter(|options| find(*options, "store").is_none());
         let image = options.and_then(|options| find(options, "image"));
         edit = image.and_then(|(key, _)| add_before(old, key.span.start as usize, "store: $store"));
     });
-    let how = match edit {
+    let help = match edit {
         Some(_) => {
             "replace `$store` in the new file, or set DAGMAR_VAR_store: `s3://BUCKET/PREFIX`, or \
              `file:///DIRECTORY` on a volume that the pods and this machine have at the same place"
@@ -177,8 +184,8 @@ pub fn ask_for_store(conversion: &mut Conversion) {
         None => "write `run_log_store: {type: s3, bucket: NAME}`",
     };
     conversion.text = apply(old, edit.into_iter().collect());
-    let text = format!("steps in containers share a store, and the file names none; {how}");
-    conversion.left.push(Note { lines: Vec::new(), text });
+    let text = format!("steps in containers share a store, and the file names none; {help}");
+    conversion.unresolved.push(ConversionNote { lines: Vec::new(), text });
 }
 
 /// The `config` of an executor of `type: argo`.
@@ -193,25 +200,25 @@ fn options(root: Yaml<'_>) -> Option<Map<'_>> {
 }
 
 /// The edits that move an option up and remove the mappings left empty.
-fn moved(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>> {
+fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>> {
     let mut names = old.split('.');
     let top = option(options, names.next()?).filter(|_| find(options, new).is_none())?;
-    let (mut gone, mut last) = (top, top);
+    let (mut removed, mut last) = (top, top);
     for name in names {
-        let holder = map_of(last.1)?;
-        let entry = option(holder, name)?;
+        let parent = map_of(last.1)?;
+        let entry = option(parent, name)?;
         // An alias points to an earlier node, which other aliases may need.
         if entry.0.span.start < last.0.span.start {
             return None;
         }
         last = entry;
-        gone = if holder.iter().count() > 1 { entry } else { gone };
+        removed = if parent.iter().count() > 1 { entry } else { removed };
     }
-    let value = if old == VOLUMES { volumes(text, last.1) } else { spelled(text, last.1) }?;
+    let value = if old == VOLUMES { volumes(text, last.1) } else { inline_value(text, last.1) }?;
     let at = top.0.span.start as usize;
     // Before the old entry, so that the two edits never overlap.
     let added = add_before(text, at, &format!("{new}: {value}"))?;
-    Some(vec![remove(text, gone.0.span.start as usize, gone.1.span().end as usize), added])
+    Some(vec![remove(text, removed.0.span.start as usize, removed.1.span().end as usize), added])
 }
 
 /// Converts runnable's volumes to `persistent_volumes`. None if a claim is read-only.
@@ -221,17 +228,19 @@ fn volumes(text: &str, list: Yaml<'_>) -> Option<String> {
     for volume in list.iter() {
         let volume = map_of(volume)?;
         let claim = map_of(option(volume, "persistent_volume_claim")?.1)?;
-        if option(claim, "read_only").is_some_and(|(_, it)| !is_same(text_of(it), "false")) {
+        if option(claim, "read_only")
+            .is_some_and(|(_, flag)| !is_same_option(text_of(flag), "false"))
+        {
             return None;
         }
-        let name = spelled(text, option(claim, "claim_name")?.1)?;
-        let path = spelled(text, option(volume, "mount_path")?.1)?;
+        let name = inline_value(text, option(claim, "claim_name")?.1)?;
+        let path = inline_value(text, option(volume, "mount_path")?.1)?;
         all.push(format!("{{name: {name}, mount_path: {path}}}"));
     }
     Some(format!("[{}]", all.join(", ")))
 }
 
 /// A value on one line.
-fn spelled(text: &str, value: Yaml<'_>) -> Option<String> {
-    Some(to_value(value, &mut Report::new(&Source::new("", text)))?.spelled().to_owned())
+fn inline_value(text: &str, value: Yaml<'_>) -> Option<String> {
+    Some(to_value(value, &mut Report::new(&Source::new("", text)))?.raw_json().to_owned())
 }

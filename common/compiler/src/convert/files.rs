@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::PythonFunction;
 
 use super::edits::{Edit, add, apply, remove, unwrap};
-use super::{Conversion, Note, argo};
+use super::{Conversion, ConversionNote, argo};
 use crate::compile_file;
 use crate::configuration::{Configuration, placeholders, read_configuration};
 use crate::diagnostic::{Diagnostics, Report, Severity};
@@ -18,24 +18,30 @@ struct Rule {
     edits: fn(&str, Map<'_>) -> Vec<Edit>,
 }
 
-const PIPELINES: [Rule; 8] = [
-    Rule { summary: "`as-is` is called `stub`", edits: stubs },
-    Rule { summary: "a function has `command_type: python`", edits: functions },
-    Rule { summary: "`dag:` is not needed, and its keys stand at the top", edits: without_dag },
+const PIPELINE_RULES: [Rule; 8] = [
+    Rule { summary: "`as-is` is called `stub`", edits: rename_as_is },
+    Rule { summary: "a function has `command_type: python`", edits: add_python_command_type },
+    Rule { summary: "`dag:` is not needed, and its keys stand at the top", edits: unwrap_dag },
     Rule {
         summary: "`dag:` is not needed, and its keys stand at the top; with `import_as`, functions \
                find the API under its old names, until they import `dagmar`",
-        edits: with_import_as,
+        edits: unwrap_dag_with_import_as,
     },
-    Rule { summary: "`max_attempts` is called `retry`", edits: attempts },
-    Rule { summary: "`max_time` of a step is called `timeout`", edits: timeouts },
-    Rule { summary: "`max_time` of a pipeline or a branch is called `time_limit`", edits: limits },
-    Rule { summary: "`type: task` is the default", edits: tasks },
+    Rule { summary: "`max_attempts` is called `retry`", edits: rename_max_attempts },
+    Rule { summary: "`max_time` of a step is called `timeout`", edits: rename_step_max_time },
+    Rule {
+        summary: "`max_time` of a pipeline or a branch is called `time_limit`",
+        edits: rename_section_max_time,
+    },
+    Rule { summary: "`type: task` is the default", edits: remove_default_type },
 ];
 
-const CONFIGURATIONS: [Rule; 2] = [
-    Rule { summary: "services have names with `_`, and all executors are one", edits: services },
-    Rule { summary: "secrets come from `type: env`", edits: secrets },
+const CONFIGURATION_RULES: [Rule; 2] = [
+    Rule {
+        summary: "services have names with `_`, and all executors are one",
+        edits: rename_services,
+    },
+    Rule { summary: "secrets come from `type: env`", edits: rename_env_secrets },
 ];
 
 /// Options that Dagmar accepts and ignores.
@@ -47,47 +53,48 @@ const IGNORED_OPTIONS: [(&str, &str); 3] = [
 
 /// Whether the document has one of these top-level keys.
 pub fn has_key(text: &str, names: &[&str]) -> bool {
-    let mut has_one = false;
+    let mut is_found = false;
     with_root(text, |root| {
-        has_one = map_of(root).is_some_and(|root| names.iter().any(|it| find(root, it).is_some()));
+        is_found =
+            map_of(root).is_some_and(|root| names.iter().any(|name| find(root, name).is_some()));
     });
-    has_one
+    is_found
 }
 
 /// The errors in a text that is not valid YAML.
-pub fn syntax_errors(path: &str, text: &str) -> Option<Vec<Note>> {
+pub fn syntax_errors(path: &str, text: &str) -> Option<Vec<ConversionNote>> {
     let source = Source::new(path, text);
     let mut report = Report::new(&source);
     yaml::load(text, &mut report);
-    let found = report.finish();
-    found.has_errors().then(|| notes(&found))
+    let diagnostics = report.finish();
+    diagnostics.has_errors().then(|| notes(&diagnostics))
 }
 
 /// Converts a pipeline. A file with errors is left unchanged, and the errors are reported.
-pub fn pipeline(path: &str, text: &str) -> Conversion {
+pub fn convert_pipeline(path: &str, text: &str) -> Conversion {
     let compile = |text: &str| {
         let configuration = Arc::new(Configuration::default());
         compile_file(path, text, None, configuration)
     };
     let before = compile(text);
     let mut conversion = Conversion { text: text.to_owned(), ..Conversion::default() };
-    conversion.left = notes(&before.diagnostics);
+    conversion.unresolved = notes(&before.diagnostics);
     if before.graph.is_some() {
-        let is_same = |new: &str| {
+        let is_equivalent = |new: &str| {
             let after = compile(new);
             after.graph == before.graph && after.schedule == before.schedule
         };
-        conversion.follow(&PIPELINES, &is_same);
+        conversion.apply_rules(&PIPELINE_RULES, &is_equivalent);
         if has_key(&conversion.text, &["dag"]) {
             let text = "`dag:` stays, since other keys stand beside it".to_owned();
-            conversion.left.push(Note { lines: Vec::new(), text });
+            conversion.unresolved.push(ConversionNote { lines: Vec::new(), text });
         }
     }
     conversion
 }
 
 /// Converts a configuration file.
-pub fn configuration(path: &str, text: &str) -> Conversion {
+pub fn convert_configuration(path: &str, text: &str) -> Conversion {
     let read = |text: &str| {
         let files = [(path.to_owned(), text.to_owned())];
         // The values come from the environment at run time.
@@ -99,37 +106,38 @@ pub fn configuration(path: &str, text: &str) -> Conversion {
     if syntax_errors(path, &conversion.text).is_some() {
         conversion = unchanged;
     }
-    let (before, found) = read(&conversion.text);
-    let mut left = notes(&found);
+    let (before, diagnostics) = read(&conversion.text);
+    let mut unresolved = notes(&diagnostics);
     if conversion.text != text {
         // Notes refer to lines of the original file.
-        left.iter_mut().for_each(|note| note.lines.clear());
+        unresolved.iter_mut().for_each(|note| note.lines.clear());
     }
-    conversion.left.extend(left);
-    conversion.follow(&CONFIGURATIONS, &|new| {
-        let (after, still) = read(new);
-        after == before && still.count(Severity::Error) == found.count(Severity::Error)
+    conversion.unresolved.extend(unresolved);
+    conversion.apply_rules(&CONFIGURATION_RULES, &|new| {
+        let (after, diagnostics_after) = read(new);
+        after == before
+            && diagnostics_after.count(Severity::Error) == diagnostics.count(Severity::Error)
     });
-    if before.elsewhere().is_some() && before.shared_store().is_none() {
-        argo::ask_for_store(&mut conversion);
+    if before.export_target().is_some() && before.shared_store().is_none() {
+        argo::add_store_placeholder(&mut conversion);
     }
-    for (option, why) in IGNORED_OPTIONS {
+    for (option, reason) in IGNORED_OPTIONS {
         let mut lines = Vec::new();
         with_root(text, |root| {
             walk(root, &mut |map| lines.extend(find(map, option).map(|(key, _)| key.span.start)));
         });
         let source = Source::new(path, text);
         if !lines.is_empty() {
-            let lines = lines.into_iter().map(|start| source.place(start).0).collect();
-            let text = format!("`{option}` has no effect: {why}");
-            conversion.left.push(Note { lines, text });
+            let lines = lines.into_iter().map(|start| source.line_and_column(start).0).collect();
+            let text = format!("`{option}` has no effect: {reason}");
+            conversion.unresolved.push(ConversionNote { lines, text });
         }
     }
     conversion
 }
 
 impl Conversion {
-    fn follow(&mut self, rules: &[Rule], is_same: &dyn Fn(&str) -> bool) {
+    fn apply_rules(&mut self, rules: &[Rule], is_equivalent: &dyn Fn(&str) -> bool) {
         for rule in rules {
             let mut edits = Vec::new();
             with_root(&self.text, |root| {
@@ -141,40 +149,41 @@ impl Conversion {
                 continue;
             }
             let new = apply(&self.text, edits);
-            if is_same(&new) {
+            if is_equivalent(&new) {
                 self.text = new;
-                self.translated.push(Note { lines: Vec::new(), text: rule.summary.to_owned() });
+                self.translated
+                    .push(ConversionNote { lines: Vec::new(), text: rule.summary.to_owned() });
             }
         }
     }
 }
 
 /// Errors and warnings with their help texts.
-fn notes(found: &Diagnostics) -> Vec<Note> {
-    let note = |one: &crate::Diagnostic| {
-        let help = one.help.iter().map(|help| format!("; {help}")).collect::<String>();
-        let lines = one.place.iter().map(|place| place.line).collect();
-        Note { lines, text: format!("{}{help}", one.message) }
+fn notes(diagnostics: &Diagnostics) -> Vec<ConversionNote> {
+    let note = |diagnostic: &crate::Diagnostic| {
+        let help = diagnostic.help.iter().map(|help| format!("; {help}")).collect::<String>();
+        let lines = diagnostic.location.iter().map(|location| location.line).collect();
+        ConversionNote { lines, text: format!("{}{help}", diagnostic.message) }
     };
-    found.iter().map(note).collect()
+    diagnostics.iter().map(note).collect()
 }
 
-/// Parses a document and calls `look` with its root.
-pub fn with_root(text: &str, look: impl FnOnce(Yaml<'_>)) {
+/// Parses a document and calls `visit` with its root.
+pub fn with_root(text: &str, visit: impl FnOnce(Yaml<'_>)) {
     let source = Source::new("", text);
     if let Some(tree) = yaml::load(text, &mut Report::new(&source)) {
-        look(tree.root());
+        visit(tree.root());
     }
 }
 
-pub fn walk<'t>(node: Yaml<'t>, look: &mut impl FnMut(Map<'t>)) {
+pub fn walk<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
     match node.view() {
         View::Map(map) => {
-            look(map);
-            map.iter().for_each(|(_, value)| walk(value, look));
+            visit(map);
+            map.iter().for_each(|(_, value)| walk(value, visit));
         }
-        View::List(list) => list.iter().for_each(|item| walk(item, look)),
-        View::Scalar(_) | View::Broken => {}
+        View::List(list) => list.iter().for_each(|item| walk(item, visit)),
+        View::Scalar(_) | View::Invalid => {}
     }
 }
 
@@ -199,17 +208,17 @@ fn pipeline_of(root: Map<'_>) -> Map<'_> {
 
 /// All mappings with `steps`: the pipeline, its sections and branches.
 fn groups(root: Map<'_>) -> Vec<Map<'_>> {
-    let mut open = vec![pipeline_of(root)];
+    let mut stack = vec![pipeline_of(root)];
     let mut groups = Vec::new();
-    while let Some(group) = open.pop() {
+    while let Some(group) = stack.pop() {
         groups.push(group);
         let inside = |map, name| find(map, name).and_then(|(_, value)| map_of(value));
         let steps: Vec<Map<'_>> = inside(group, "steps").map_or_else(Vec::new, maps_in);
         for step in steps {
-            open.extend(inside(step, "branch"));
-            open.extend(inside(step, "branches").map_or_else(Vec::new, maps_in));
+            stack.extend(inside(step, "branch"));
+            stack.extend(inside(step, "branches").map_or_else(Vec::new, maps_in));
         }
-        open.extend(inside(group, "sections").map_or_else(Vec::new, maps_in));
+        stack.extend(inside(group, "sections").map_or_else(Vec::new, maps_in));
     }
     groups
 }
@@ -232,7 +241,7 @@ fn steps(root: Map<'_>) -> Vec<Map<'_>> {
 }
 
 fn replace(span: Span, new: &str) -> Edit {
-    Edit { range: span.start as usize..span.end as usize, new: new.to_owned() }
+    Edit { range: span.start as usize..span.end as usize, replacement: new.to_owned() }
 }
 
 /// Renames a key in all these mappings, unless the new name is taken.
@@ -241,13 +250,13 @@ fn rename(maps: Vec<Map<'_>>, old: &str, new: &str) -> Vec<Edit> {
     maps.filter_map(|map| Some(replace(find(map, old)?.0.span, new))).collect()
 }
 
-fn stubs(_: &str, root: Map<'_>) -> Vec<Edit> {
+fn rename_as_is(_: &str, root: Map<'_>) -> Vec<Edit> {
     let types = steps(root).into_iter().filter_map(|step| find(step, "type"));
     let old = types.filter(|(_, kind)| text_of(*kind) == "as-is");
     old.map(|(_, kind)| replace(kind.span(), "stub")).collect()
 }
 
-fn functions(text: &str, root: Map<'_>) -> Vec<Edit> {
+fn add_python_command_type(text: &str, root: Map<'_>) -> Vec<Edit> {
     if find(root, "dag").is_none() {
         return Vec::new();
     }
@@ -260,7 +269,7 @@ fn functions(text: &str, root: Map<'_>) -> Vec<Edit> {
     typed.collect()
 }
 
-fn without_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
+fn unwrap_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
     let others = root.iter().any(|(key, _)| !["dag", "parameters"].contains(&key.value));
     let Some((key, dag)) = find(root, "dag").filter(|_| !others) else { return Vec::new() };
     let first = map_of(dag).and_then(|dag| dag.iter().next());
@@ -268,27 +277,27 @@ fn without_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
     inner.and_then(|inner| unwrap(text, key.span.start as usize, inner)).unwrap_or_default()
 }
 
-fn with_import_as(text: &str, root: Map<'_>) -> Vec<Edit> {
-    let mut edits = without_dag(text, root);
+fn unwrap_dag_with_import_as(text: &str, root: Map<'_>) -> Vec<Edit> {
+    let mut edits = unwrap_dag(text, root);
     if let Some(first) = edits.first_mut() {
-        first.new = "import_as: [magnus, runnable]\n".to_owned();
+        first.replacement = "import_as: [magnus, runnable]\n".to_owned();
     }
     edits
 }
 
-fn attempts(_: &str, root: Map<'_>) -> Vec<Edit> {
+fn rename_max_attempts(_: &str, root: Map<'_>) -> Vec<Edit> {
     rename(steps(root), "max_attempts", "retry")
 }
 
-fn timeouts(_: &str, root: Map<'_>) -> Vec<Edit> {
+fn rename_step_max_time(_: &str, root: Map<'_>) -> Vec<Edit> {
     rename(steps(root), "max_time", "timeout")
 }
 
-fn limits(_: &str, root: Map<'_>) -> Vec<Edit> {
+fn rename_section_max_time(_: &str, root: Map<'_>) -> Vec<Edit> {
     rename(groups(root), "max_time", "time_limit")
 }
 
-fn tasks(text: &str, root: Map<'_>) -> Vec<Edit> {
+fn remove_default_type(text: &str, root: Map<'_>) -> Vec<Edit> {
     let types = steps(root).into_iter().filter_map(|step| find(step, "type"));
     let plain = types.filter(|(_, kind)| text_of(*kind) == "task");
     let removed =
@@ -296,7 +305,7 @@ fn tasks(text: &str, root: Map<'_>) -> Vec<Edit> {
     removed.collect()
 }
 
-fn services(_: &str, root: Map<'_>) -> Vec<Edit> {
+fn rename_services(_: &str, root: Map<'_>) -> Vec<Edit> {
     let names = [
         ("pipeline-executor", "executor"),
         ("pipeline_executor", "executor"),
@@ -306,7 +315,7 @@ fn services(_: &str, root: Map<'_>) -> Vec<Edit> {
     names.iter().flat_map(|(old, new)| rename(vec![root], old, new)).collect()
 }
 
-fn secrets(_: &str, root: Map<'_>) -> Vec<Edit> {
+fn rename_env_secrets(_: &str, root: Map<'_>) -> Vec<Edit> {
     let kind = find(root, "secrets").and_then(|(_, secrets)| find(map_of(secrets)?, "type"));
     let old = kind.filter(|(_, kind)| text_of(*kind).starts_with("env-secrets"));
     old.map(|(_, kind)| replace(kind.span(), "env")).into_iter().collect()

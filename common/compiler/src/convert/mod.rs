@@ -4,14 +4,14 @@
 mod argo;
 mod edits;
 mod files;
-mod programs;
+mod python;
 #[cfg(test)]
 mod tests;
 
 use std::path::Path;
 
-use files::{configuration, has_key, pipeline, syntax_errors};
-use programs::program;
+use files::{convert_configuration, convert_pipeline, has_key, syntax_errors};
+use python::convert_python;
 
 use crate::spec::keys;
 
@@ -19,33 +19,38 @@ use crate::spec::keys;
 /// keys.
 pub fn convert(path: &Path, text: &str) -> Conversion {
     let name = path.display().to_string();
-    if path.extension().is_some_and(|ending| ending == "py") {
-        program(text)
+    if path.extension().is_some_and(|extension| extension == "py") {
+        convert_python(text)
     } else if has_key(text, &["dag", "steps"]) {
-        pipeline(&name, text)
+        convert_pipeline(&name, text)
     } else if has_key(text, keys::CONFIGURATION.known) || has_key(text, &["defaults"]) {
-        configuration(&name, text)
-    } else if let Some(left) = syntax_errors(&name, text) {
-        Conversion { text: text.to_owned(), left, is_unreadable: true, ..Conversion::default() }
+        convert_configuration(&name, text)
+    } else if let Some(unresolved) = syntax_errors(&name, text) {
+        Conversion {
+            text: text.to_owned(),
+            unresolved,
+            is_unreadable: true,
+            ..Conversion::default()
+        }
     } else {
         let summary = "no pipeline and no configuration; a file of parameters works as it is";
-        let left = vec![Note { lines: Vec::new(), text: summary.to_owned() }];
-        Conversion { text: text.to_owned(), left, ..Conversion::default() }
+        let unresolved = vec![ConversionNote { lines: Vec::new(), text: summary.to_owned() }];
+        Conversion { text: text.to_owned(), unresolved, ..Conversion::default() }
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Conversion {
     pub text: String,
-    pub translated: Vec<Note>,
+    pub translated: Vec<ConversionNote>,
     /// Issues that the user must resolve, each with the reason.
-    pub left: Vec<Note>,
+    pub unresolved: Vec<ConversionNote>,
     /// The file is not valid YAML, so its kind is unknown.
     pub is_unreadable: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct ConversionNote {
     /// 1-based lines of the original file.
     pub lines: Vec<usize>,
     pub text: String,

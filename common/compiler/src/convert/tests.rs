@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use super::files::{configuration, pipeline};
-use super::programs::program;
-use super::{Conversion, Note, convert};
+use super::files::{convert_configuration, convert_pipeline};
+use super::python::convert_python;
+use super::{Conversion, ConversionNote, convert};
 
-fn note_texts(notes: &[Note]) -> Vec<&str> {
+fn note_texts(notes: &[ConversionNote]) -> Vec<&str> {
     notes.iter().map(|note| &*note.text).collect()
 }
 
@@ -76,14 +76,14 @@ steps:
 
 #[test]
 fn a_pipeline_keeps_its_comments_and_its_meaning() {
-    let Conversion { text, translated, left, .. } = pipeline("p.yaml", PIPELINE);
+    let Conversion { text, translated, unresolved, .. } = convert_pipeline("p.yaml", PIPELINE);
     assert_eq!(text, CONVERTED);
-    assert_eq!((translated.len(), note_texts(&left)), (7, vec![]));
-    assert_eq!(pipeline("p.yaml", CONVERTED).text, CONVERTED);
+    assert_eq!((translated.len(), note_texts(&unresolved)), (7, vec![]));
+    assert_eq!(convert_pipeline("p.yaml", CONVERTED).text, CONVERTED);
 }
 
 #[test]
-fn anchors_beside_a_pipeline_stay_there() {
+fn anchors_next_to_dag_are_preserved() {
     let text = "\
 branch: &branch
   steps: {a: {type: task, command: a b}}
@@ -91,19 +91,26 @@ dag:
   steps:
     both: {type: parallel, branches: {one: *branch, two: *branch}}
 ";
-    let conversion = pipeline("p.yaml", text);
+    let conversion = convert_pipeline("p.yaml", text);
     assert_eq!(conversion.text, text.replace("type: task, ", ""));
-    assert_eq!(note_texts(&conversion.left), ["`dag:` stays, since other keys stand beside it"]);
+    assert_eq!(
+        note_texts(&conversion.unresolved),
+        ["`dag:` stays, since other keys stand beside it"]
+    );
 }
 
 #[test]
 fn a_pipeline_with_errors_is_not_converted() {
     let text =
         "dag:\n  start_at: a\n  steps:\n    a: {type: as-is}\n    b: {type: task, comand: c}\n";
-    let conversion = pipeline("p.yaml", text);
+    let conversion = convert_pipeline("p.yaml", text);
     assert_eq!((&*conversion.text, &conversion.translated[..]), (text, &[][..]));
-    assert!(note_texts(&conversion.left)[0].contains("comand"), "{:?}", conversion.left);
-    assert_eq!(conversion.left[0].lines, [5]);
+    assert!(
+        note_texts(&conversion.unresolved)[0].contains("comand"),
+        "{:?}",
+        conversion.unresolved
+    );
+    assert_eq!(conversion.unresolved[0].lines, [5]);
 }
 
 #[test]
@@ -116,7 +123,7 @@ secrets:
   type: env-secrets
 pickler: {type: pickle}
 ";
-    let Conversion { text, translated, left, .. } = configuration("c.yaml", text);
+    let Conversion { text, translated, unresolved, .. } = convert_configuration("c.yaml", text);
     let expected = "\
 run_log_store: {type: file-system} # here
 executor:
@@ -127,23 +134,29 @@ pickler: {type: pickle}
 ";
     assert_eq!(text, expected);
     assert_eq!(translated.len(), 2);
-    let left = note_texts(&left);
-    assert!(left.iter().any(|it| it.contains("dagmar run --on")), "{left:?}");
-    assert!(left.contains(&"`pickler` has no effect: objects are always pickled"), "{left:?}");
+    let unresolved = note_texts(&unresolved);
+    assert!(unresolved.iter().any(|note| note.contains("dagmar run --on")), "{unresolved:?}");
+    assert!(
+        unresolved.contains(&"`pickler` has no effect: objects are always pickled"),
+        "{unresolved:?}"
+    );
 }
 
 #[test]
 fn invalid_yaml_is_not_mistaken_for_a_parameters_file() {
     let conversion = convert(Path::new("broken.yaml"), "not: yaml: [\n");
     assert!(conversion.is_unreadable);
-    assert_eq!(conversion.left[0].lines, [1], "{conversion:?}");
+    assert_eq!(conversion.unresolved[0].lines, [1], "{conversion:?}");
     let parameters = convert(Path::new("parameters.yaml"), "x: 1\n");
     assert!(!parameters.is_unreadable);
-    assert!(note_texts(&parameters.left)[0].contains("a file of parameters"), "{parameters:?}");
+    assert!(
+        note_texts(&parameters.unresolved)[0].contains("a file of parameters"),
+        "{parameters:?}"
+    );
 }
 
 #[test]
-fn imports_in_strings_stay() {
+fn imports_in_strings_are_not_rewritten() {
     let text = r#"'\''
 from magnus import Task
 '''
@@ -157,7 +170,7 @@ def f():
     """
     import magnus
 "#;
-    let Conversion { text: new, translated, .. } = program(text);
+    let Conversion { text: new, translated, .. } = convert_python(text);
     assert_eq!(translated[0].lines, [2, 6, 12], "{new}");
 }
 
@@ -184,7 +197,7 @@ def f():
 import runnable.sdk
 import runnable.sdk as sdk
 ";
-    let Conversion { text, translated, left, .. } = program(text);
+    let Conversion { text, translated, unresolved, .. } = convert_python(text);
     let expected = "\
 from dagmar import (
     Pipeline,  # all of it
@@ -209,6 +222,6 @@ import dagmar.sdk as sdk
 ";
     assert_eq!(text, expected);
     assert_eq!(translated[0].lines, [1, 5, 6, 7, 13, 14, 16, 18, 19]);
-    assert_eq!(left.iter().map(|note| note.lines[0]).collect::<Vec<_>>(), [8, 9, 13, 14, 16]);
-    assert_eq!(left[0].text, "`dagmar` has no `BaseNode`");
+    assert_eq!(unresolved.iter().map(|note| note.lines[0]).collect::<Vec<_>>(), [8, 9, 13, 14, 16]);
+    assert_eq!(unresolved[0].text, "`dagmar` has no `BaseNode`");
 }

@@ -78,7 +78,7 @@ codes! {
     Variable = "E0135",
     /// A condition has a syntax error, or refers to something that does not exist.
     Condition = "E0150",
-    /// A closing step is reached, needed or followed by a step that is not closing.
+    /// A finalizer is reached, needed or followed by a step that is not a finalizer.
     Closing = "E0151",
     /// A configuration selects a service that Dagmar does not have.
     Service = "E0152",

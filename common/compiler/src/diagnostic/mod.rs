@@ -4,22 +4,21 @@ mod code;
 pub(crate) mod origin;
 mod render;
 
-pub use code::Code;
-
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub(crate) use dagmar_common::error::shown;
+pub use code::Code;
+pub(crate) use dagmar_common::error::sanitize;
 use dagmar_common::graph::LocalCapacity;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_STEPS_MAX;
+use origin::Origins;
 
 use crate::configuration::Configuration;
-use crate::nesting::Files;
+use crate::nesting::FileStack;
 use crate::source::{Source, Span};
 use crate::spec::implicit::ImplicitRequests;
-use origin::Origins;
 
 /// The maximum number of diagnostics for one text; further ones are only counted.
 pub const DIAGNOSTICS_MAX: usize = 1_000;
@@ -42,7 +41,7 @@ pub struct Diagnostic {
     /// One sentence that names the error.
     pub message: String,
     /// The location in the text; None for a command-line argument, for example.
-    pub place: Option<Place>,
+    pub location: Option<SourceLocation>,
     /// A suggested fix.
     pub help: Option<String>,
     excerpts: Vec<Excerpt>,
@@ -50,7 +49,7 @@ pub struct Diagnostic {
 
 /// A location in a file. Line and column are 1-based; columns count characters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct SourceLocation {
     pub file: String,
     pub line: usize,
     pub column: usize,
@@ -74,18 +73,18 @@ struct Mark {
 /// All diagnostics: errors first, then warnings, each in the order of the text.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Diagnostics {
-    found: Vec<Diagnostic>,
+    items: Vec<Diagnostic>,
     /// The number of errors and warnings beyond [`DIAGNOSTICS_MAX`].
     omitted: [usize; 2],
 }
 
 impl Diagnostics {
     pub fn iter(&self) -> std::slice::Iter<'_, Diagnostic> {
-        self.found.iter()
+        self.items.iter()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.found.is_empty()
+        self.items.is_empty()
     }
 
     pub fn has_errors(&self) -> bool {
@@ -99,7 +98,7 @@ impl Diagnostics {
     }
 
     /// An error about a file that cannot be read as text.
-    pub fn of_file(code: Code, message: String, help: &str) -> Self {
+    pub fn file_error(code: Code, message: String, help: &str) -> Self {
         let source = Source::new("", "");
         let mut report = Report::new(&source);
         report.add(
@@ -110,12 +109,12 @@ impl Diagnostics {
 
     /// Combines two lists.
     #[must_use]
-    pub fn and(mut self, other: Diagnostics) -> Diagnostics {
-        self.found.extend(other.found);
+    pub fn merge(mut self, other: Diagnostics) -> Diagnostics {
+        self.items.extend(other.items);
         for (mine, theirs) in self.omitted.iter_mut().zip(other.omitted) {
             *mine += theirs;
         }
-        self.found.sort_by_key(|diagnostic| diagnostic.severity);
+        self.items.sort_by_key(|diagnostic| diagnostic.severity);
         self
     }
 }
@@ -189,22 +188,22 @@ pub(crate) struct Report<'a> {
     /// The resources of the worker that will run the pipeline, if there is only one.
     pub capacity: Option<LocalCapacity>,
     /// The stack of files being compiled; None if nested files are not allowed.
-    pub files: Option<Files>,
-    /// The text is a generated section.
-    pub is_written: bool,
+    pub files: Option<FileStack>,
+    /// The text is a dynamic section.
+    pub is_dynamic: bool,
     /// The configuration of the run.
     pub configuration: Arc<Configuration>,
     /// The remaining budget of steps.
-    pub steps_left: usize,
+    pub step_budget: usize,
     /// The lines of the program that generated the text.
     pub origins: Origins,
     /// Diagnostics of nested files.
     pub nested: Diagnostics,
     /// The nested files that were read, with the digest of each.
-    pub read: BTreeMap<String, Digest>,
+    pub nested_files: BTreeMap<String, Digest>,
     /// The secrets and files that Python modules request, cached by path.
-    pub asked: BTreeMap<PathBuf, ImplicitRequests>,
-    found: Vec<(u32, Diagnostic)>,
+    pub implicit_requests: BTreeMap<PathBuf, ImplicitRequests>,
+    diagnostics: Vec<(u32, Diagnostic)>,
     omitted: [usize; 2],
     /// Diagnostics reported so far. The content of an anchor is read again for each alias, but its
     /// errors are reported once.
@@ -213,19 +212,19 @@ pub(crate) struct Report<'a> {
 
 impl<'a> Report<'a> {
     pub fn new(source: &'a Source<'a>) -> Self {
-        let (found, seen) = (Vec::new(), HashSet::new());
+        let (diagnostics, seen) = (Vec::new(), HashSet::new());
         Report {
             source,
             capacity: None,
             files: None,
-            is_written: false,
+            is_dynamic: false,
             configuration: Arc::default(),
-            steps_left: PIPELINE_STEPS_MAX,
+            step_budget: PIPELINE_STEPS_MAX,
             origins: Origins::default(),
             nested: Diagnostics::default(),
-            read: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            found,
+            nested_files: BTreeMap::new(),
+            implicit_requests: BTreeMap::new(),
+            diagnostics,
             omitted: [0; 2],
             seen,
         }
@@ -242,69 +241,74 @@ impl<'a> Report<'a> {
         let mut marks = Vec::new();
         marks.extend(pending.span.map(|span| (span, None, true)));
         marks.extend(pending.notes.into_iter().map(|(span, label)| (span, Some(label), false)));
-        let (place, excerpts) = self.locate(pending.span, marks);
+        let (location, excerpts) = self.locate(pending.span, marks);
         let diagnostic = Diagnostic {
             severity: pending.severity,
             code: pending.code,
             message: pending.message,
-            place,
+            location,
             help: pending.help,
             excerpts,
         };
-        self.found.push((pending.span.map_or(0, |span| span.start), diagnostic));
+        self.diagnostics.push((pending.span.map_or(0, |span| span.start), diagnostic));
     }
 
     /// The location of a span, mapped to the generating program if there is one.
-    pub fn place_of(&self, span: Span) -> Place {
-        let (place, _) = self.locate(Some(span), Vec::new());
-        place.unwrap_or_else(|| self.source.place_of(span))
+    pub fn location_of(&self, span: Span) -> SourceLocation {
+        let (location, _) = self.locate(Some(span), Vec::new());
+        location.unwrap_or_else(|| self.source.location_of(span))
     }
 
     /// Resolves location and excerpts, mapped to the generating program if there is one.
-    fn locate(&self, span: Option<Span>, marks: Vec<Marked>) -> (Option<Place>, Vec<Excerpt>) {
+    fn locate(
+        &self,
+        span: Option<Span>,
+        marks: Vec<LabeledSpan>,
+    ) -> (Option<SourceLocation>, Vec<Excerpt>) {
         let Some(origin) = span.and_then(|span| self.origins.find(self.source, span)) else {
-            let place = span.map(|span| self.source.place_of(span));
-            return (place, excerpts(self.source, marks));
+            let location = span.map(|span| self.source.location_of(span));
+            return (location, excerpts(self.source, marks));
         };
         let text = origin.text();
         let program = Source::new(&origin.file, &text);
         let line = program.line_range(origin.line);
         let indent = text[line.clone()].len() - text[line.clone()].trim_start().len();
         let line = Span::new(line.start + indent..line.end);
-        let place = Place { file: origin.file.clone(), line: origin.line, column: indent + 1 };
-        (Some(place), excerpts(&program, vec![(line, None, true)]))
+        let location =
+            SourceLocation { file: origin.file.clone(), line: origin.line, column: indent + 1 };
+        (Some(location), excerpts(&program, vec![(line, None, true)]))
     }
 
     /// Charges steps to the budget; false if it is exhausted.
-    pub fn take_steps(&mut self, steps: usize) -> bool {
-        let left = self.steps_left.checked_sub(steps);
-        self.steps_left = left.unwrap_or(0);
-        left.is_some()
+    pub fn charge_steps(&mut self, steps: usize) -> bool {
+        let remaining = self.step_budget.checked_sub(steps);
+        self.step_budget = remaining.unwrap_or(0);
+        remaining.is_some()
     }
 
     /// True if no more diagnostics are kept, so that expensive suggestions can be skipped.
     pub fn is_full(&self) -> bool {
-        self.found.len() >= DIAGNOSTICS_MAX
+        self.diagnostics.len() >= DIAGNOSTICS_MAX
     }
 
     pub fn has_errors(&self) -> bool {
         self.omitted[Severity::Error as usize] > 0
             || self.nested.has_errors()
-            || self.found.iter().any(|(_, diagnostic)| diagnostic.severity == Severity::Error)
+            || self.diagnostics.iter().any(|(_, diagnostic)| diagnostic.severity == Severity::Error)
     }
 
     pub fn finish(mut self) -> Diagnostics {
-        self.found.sort_by_key(|(offset, diagnostic)| (diagnostic.severity, *offset));
-        let found = self.found.into_iter().map(|(_, diagnostic)| diagnostic).collect();
-        Diagnostics { found, omitted: self.omitted }.and(self.nested)
+        self.diagnostics.sort_by_key(|(offset, diagnostic)| (diagnostic.severity, *offset));
+        let diagnostics = self.diagnostics.into_iter().map(|(_, diagnostic)| diagnostic).collect();
+        Diagnostics { items: diagnostics, omitted: self.omitted }.merge(self.nested)
     }
 }
 
 /// A span with its label, and whether it is the primary one.
-type Marked = (Span, Option<String>, bool);
+type LabeledSpan = (Span, Option<String>, bool);
 
 /// Copies the lines around the marks. Marks close to each other share an excerpt.
-fn excerpts(source: &Source<'_>, marks: Vec<Marked>) -> Vec<Excerpt> {
+fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
     let mut all: Vec<Excerpt> = Vec::new();
     for (span, label, is_primary) in marks {
         let line = source.line_of(span.start);
@@ -357,9 +361,9 @@ mod tests {
     fn codes_are_unique_and_in_order() {
         let numbers: Vec<_> = Code::ALL.iter().map(|code| code.as_str()).collect();
         assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
-        let page = include_str!("../../../../docs/errors.md");
+        let docs = include_str!("../../../../docs/errors.md");
         let missing: Vec<_> =
-            numbers.iter().filter(|number| !page.contains(&format!("| {number} |"))).collect();
+            numbers.iter().filter(|number| !docs.contains(&format!("| {number} |"))).collect();
         assert!(missing.is_empty(), "docs/errors.md lacks {missing:?}");
     }
 
@@ -367,11 +371,11 @@ mod tests {
     fn diagnostics_beyond_the_limit_are_counted() {
         let source = Source::new("f", "a\n");
         let mut report = Report::new(&source);
-        for place in 0..DIAGNOSTICS_MAX + 5 {
+        for index in 0..DIAGNOSTICS_MAX + 5 {
             report.add(PendingDiagnostic::error(
                 Code::Syntax,
                 Span::default(),
-                format!("no {place}"),
+                format!("no {index}"),
             ));
         }
         let diagnostics = report.finish();

@@ -31,11 +31,11 @@ impl Origins {
     /// Finds the line that generated the text at `span`. The name of a step precedes its mapping on
     /// the same line.
     pub fn find(&self, source: &Source<'_>, span: Span) -> Option<&Origin> {
-        let holds = |(mapping, _): &&(Span, Origin)| {
+        let contains = |(mapping, _): &&(Span, Origin)| {
             let line = source.line_range(source.line_of(mapping.start));
             line.start <= span.start as usize && span.start < mapping.end
         };
-        self.0.iter().find(holds).map(|(_, origin)| origin)
+        self.0.iter().find(contains).map(|(_, origin)| origin)
     }
 }
 

@@ -2,8 +2,7 @@
 
 use annotate_snippets::renderer::DecorStyle;
 use annotate_snippets::{AnnotationKind, Group, Level, Origin, Renderer, Snippet};
-
-use dagmar_common::error::visible;
+use dagmar_common::error::escape_invisible;
 
 use super::{Diagnostic, Diagnostics, Severity};
 
@@ -22,37 +21,39 @@ impl Diagnostics {
                 Severity::Error => "error[E0000]: ",
                 Severity::Warning => "warning[E0000]: ",
             };
-            let message = wrapped(&diagnostic.message, head.len());
-            let help = diagnostic.help.as_ref().map(|help| wrapped(help, "    = help: ".len()));
+            let message = wrap(&diagnostic.message, head.len());
+            let help = diagnostic.help.as_ref().map(|help| wrap(help, "    = help: ".len()));
             let group = diagnostic.group(&message, help.as_deref());
             out.push_str(&renderer.render(&[group]));
             out.push_str("\n\n");
         }
-        if let Some(closing) = self.closing() {
-            out.push_str(&closing);
+        if let Some(summary) = self.summary() {
+            out.push_str(&summary);
             out.push('\n');
         }
         out
     }
 
     /// The summary line: `3 errors, nothing submitted.`
-    pub fn closing(&self) -> Option<String> {
+    pub fn summary(&self) -> Option<String> {
         let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
         let counted = match (errors, warnings) {
             (0, 0) => return None,
-            (0, _) => counted(warnings, "warning"),
-            (_, 0) => counted(errors, "error"),
-            (_, _) => format!("{} and {}", counted(errors, "error"), counted(warnings, "warning")),
+            (0, _) => pluralize(warnings, "warning"),
+            (_, 0) => pluralize(errors, "error"),
+            (_, _) => {
+                format!("{} and {}", pluralize(errors, "error"), pluralize(warnings, "warning"))
+            }
         };
-        let all = errors + warnings;
-        let shown = if all > SHOWN_MAX { format!(" ({SHOWN_MAX} shown)") } else { String::new() };
+        let total = errors + warnings;
+        let shown = if total > SHOWN_MAX { format!(" ({SHOWN_MAX} shown)") } else { String::new() };
         let rest = if errors > 0 { ", nothing submitted." } else { "." };
         Some(format!("{counted}{shown}{rest}"))
     }
 }
 
 /// Wraps text at spaces. Words longer than a line are not broken.
-fn wrapped(text: &str, indent: usize) -> String {
+fn wrap(text: &str, indent: usize) -> String {
     let mut out = String::new();
     let mut width = indent;
     for word in text.split(' ') {
@@ -70,8 +71,8 @@ fn wrapped(text: &str, indent: usize) -> String {
     out
 }
 
-fn counted(count: usize, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 impl Diagnostic {
@@ -82,11 +83,11 @@ impl Diagnostic {
         };
         let title = level.primary_title(message).id(self.code.as_str());
         let mut group = Group::with_title(title);
-        if let Some(place) = &self.place {
+        if let Some(location) = &self.location {
             for excerpt in &self.excerpts {
                 let mut snippet = Snippet::source(excerpt.text.as_str())
                     .line_start(excerpt.first_line)
-                    .path(visible(&place.file));
+                    .path(escape_invisible(&location.file));
                 for mark in &excerpt.marks {
                     let kind = if mark.is_primary {
                         AnnotationKind::Primary
@@ -99,8 +100,8 @@ impl Diagnostic {
                 group = group.element(snippet);
             }
             if self.excerpts.is_empty() {
-                let origin = Origin::path(visible(&place.file)).line(place.line);
-                group = group.element(origin.char_column(place.column));
+                let origin = Origin::path(escape_invisible(&location.file)).line(location.line);
+                group = group.element(origin.char_column(location.column));
             }
         }
         match help {

@@ -12,24 +12,24 @@ use dagmar_common::graph::{Parameter, ParameterKind};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
-use crate::diagnostic::{Code, Diagnostics, PendingDiagnostic, Place, Report, shown};
+use crate::diagnostic::{Code, Diagnostics, PendingDiagnostic, Report, SourceLocation, sanitize};
 use crate::source::{Source, Span};
 use crate::spec::describe_kind;
 use crate::suggest::did_you_mean;
 
 /// The declared parameters of a pipeline.
 #[derive(Clone, Debug, Default)]
-pub struct Declarations {
+pub struct ParameterDeclarations {
     pub parameters: Vec<Parameter>,
     /// The location of each declaration; empty if unknown.
-    pub places: Vec<Place>,
+    pub locations: Vec<SourceLocation>,
     /// False if errors in the file may hide some declarations.
     pub is_exhaustive: bool,
 }
 
 /// The values that a user gave for one run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Given<'a> {
+pub struct ParameterSources<'a> {
     /// Name and text of a parameters file, in YAML or JSON.
     pub file: Option<(&'a str, &'a str)>,
     /// The environment of the process; variables that are not parameters are ignored.
@@ -39,7 +39,7 @@ pub struct Given<'a> {
     /// Values from a program, which keep their types.
     pub values: Option<&'a Map<String, Json>>,
     /// Whether missing values may be supplied later, when a run starts.
-    pub is_for_later: bool,
+    pub allows_missing: bool,
 }
 
 /// The result of merging all values.
@@ -50,13 +50,16 @@ pub struct InitialParameters {
     pub diagnostics: Diagnostics,
 }
 
-pub fn initial_values(declarations: &Declarations, given: &Given<'_>) -> InitialParameters {
-    let Declarations { parameters, places, is_exhaustive } = declarations;
+pub fn initial_values(
+    declarations: &ParameterDeclarations,
+    inputs: &ParameterSources<'_>,
+) -> InitialParameters {
+    let ParameterDeclarations { parameters, locations, is_exhaustive } = declarations;
     let positions = parameters.iter().enumerate();
     let positions = positions.map(|(position, parameter)| (parameter.name.as_str(), position));
     let (positions, is_exhaustive) = (positions.collect(), *is_exhaustive);
-    let declared = &Declared { parameters, places, is_exhaustive, positions };
-    let (file_name, file_text) = given.file.unwrap_or_default();
+    let declared = &DeclarationIndex { parameters, locations, is_exhaustive, positions };
+    let (file_name, file_text) = inputs.file.unwrap_or_default();
     let source = Source::new(file_name, file_text);
     let mut report = Report::new(&source);
     let mut values: BTreeMap<Arc<str>, Value> = BTreeMap::new();
@@ -65,40 +68,41 @@ pub fn initial_values(declarations: &Declarations, given: &Given<'_>) -> Initial
             values.insert(parameter.name.as_str().into(), default.clone());
         }
     }
-    if given.file.is_some() {
+    if inputs.file.is_some() {
         sources::from_file(&source, declared, &mut values, &mut report);
     }
-    sources::from_environment(given.environment, declared, &mut values, &mut report);
-    sources::from_arguments(given.arguments, declared, &mut values, &mut report);
-    sources::from_program(given.values, declared, &mut values, &mut report);
+    sources::from_environment(inputs.environment, declared, &mut values, &mut report);
+    sources::from_arguments(inputs.arguments, declared, &mut values, &mut report);
+    sources::from_program(inputs.values, declared, &mut values, &mut report);
     // A parameter with an invalid value is not also reported as missing.
     let had_errors = report.has_errors();
-    for parameter in parameters.iter().filter(|_| !had_errors && !given.is_for_later) {
+    for parameter in parameters.iter().filter(|_| !had_errors && !inputs.allows_missing) {
         if !values.contains_key(parameter.name.as_str()) {
             let name = &parameter.name;
-            let message = format!("parameter {name} has no value{}", declared.place_of(name));
+            let message =
+                format!("parameter {name} has no value{}", declared.describe_declaration(name));
             let help = format!("give it with `-p {name}=…`, or declare a default");
             let diagnostic =
                 PendingDiagnostic::error(Code::ParameterMissing, Span::default(), message);
             report.add(diagnostic.without_location().help(help));
         }
     }
-    let is_sound = !report.has_errors();
+    let is_valid = !report.has_errors();
     InitialParameters {
-        values: is_sound.then(|| values.into_iter().collect()),
+        values: is_valid.then(|| values.into_iter().collect()),
         diagnostics: report.finish(),
     }
 }
 
 /// The declarations, by name.
-struct Declared<'a> {
+struct DeclarationIndex<'a> {
     parameters: &'a [Parameter],
-    places: &'a [Place],
+    locations: &'a [SourceLocation],
     is_exhaustive: bool,
     positions: HashMap<&'a str, usize>,
 }
 
-impl<'a> Declared<'a> {
+impl<'a> DeclarationIndex<'a> {
     fn find(&self, name: &str) -> Option<&'a Parameter> {
         self.positions.get(name).map(|position| &self.parameters[*position])
     }
@@ -108,7 +112,7 @@ impl<'a> Declared<'a> {
     }
 
     /// Warns about a name that the pipeline does not declare, if it declares any.
-    fn check_is_known(&self, name: &str, report: &mut Report<'_>) {
+    fn warn_if_undeclared(&self, name: &str, report: &mut Report<'_>) {
         if self.is_exhaustive && !self.parameters.is_empty() && self.find(name).is_none() {
             let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
             let message = format!("the pipeline declares no parameter {name}");
@@ -119,19 +123,21 @@ impl<'a> Declared<'a> {
     }
 
     /// A remark on the declaration: ` (declared pipeline.yaml:4, default 4)`
-    fn place_of(&self, name: &str) -> String {
+    fn describe_declaration(&self, name: &str) -> String {
         let Some(position) = self.positions.get(name).copied() else { return String::new() };
-        let place = self.places.get(position);
-        let place = place.map(|place| format!("declared {}:{}", place.file, place.line));
+        let location = self.locations.get(position);
+        let location =
+            location.map(|location| format!("declared {}:{}", location.file, location.line));
         let default = self.parameters[position].default.as_ref();
-        let default = default.map(|value| format!("default {}", shown(value.spelled())));
-        let known: Vec<_> = place.into_iter().chain(default).collect();
-        if known.is_empty() { String::new() } else { format!(" ({})", known.join(", ")) }
+        let default = default.map(|value| format!("default {}", sanitize(value.raw_json())));
+        let details: Vec<_> = location.into_iter().chain(default).collect();
+        if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) }
     }
 
     /// The message `parameter n wants an integer, got "abc" (declared pipeline.yaml:4, default 4)`
     fn mismatch(&self, name: &str, found: &str) -> String {
-        let (expected, place) = (describe_kind(self.kind_of(name)), self.place_of(name));
-        format!("parameter {name} wants {expected}, got {found}{place}")
+        let (expected, location) =
+            (describe_kind(self.kind_of(name)), self.describe_declaration(name));
+        format!("parameter {name} wants {expected}, got {found}{location}")
     }
 }

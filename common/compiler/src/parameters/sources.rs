@@ -7,8 +7,8 @@ use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
-use super::Declared;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use super::DeclarationIndex;
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::{Source, Span};
 use crate::spec::read_typed;
 use crate::yaml::{self, View, to_value};
@@ -18,7 +18,7 @@ type Values = BTreeMap<Arc<str>, Value>;
 /// Reads a mapping from names to values, in YAML or JSON.
 pub(super) fn from_file(
     source: &Source<'_>,
-    declared: &Declared<'_>,
+    declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
 ) {
@@ -26,7 +26,7 @@ pub(super) fn from_file(
     let root = tree.root();
     let map = match root.view() {
         View::Map(map) => map,
-        View::Broken => return,
+        View::Invalid => return,
         View::Scalar(scalar) if scalar.is_null() => return,
         View::List(_) | View::Scalar(_) => {
             let found = root.kind();
@@ -39,7 +39,7 @@ pub(super) fn from_file(
     let json: Map<String, Json> = serde_json::from_str(source.text).unwrap_or_default();
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
-            let message = format!("`{}` cannot be the name of a parameter", shown(name.value));
+            let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
             report.add(PendingDiagnostic::error(Code::Declaration, name.span, message));
             continue;
         }
@@ -49,7 +49,7 @@ pub(super) fn from_file(
         if let Some(typed) = typed {
             values.insert(name.value.into(), typed);
         } else {
-            let message = declared.mismatch(name.value, &shown(found.spelled()));
+            let message = declared.mismatch(name.value, &sanitize(found.raw_json()));
             report.add(PendingDiagnostic::error(Code::ParameterType, value.span(), message));
         }
     }
@@ -58,7 +58,7 @@ pub(super) fn from_file(
 /// Reads `DAGMAR_PRM_name`, and the variables of Magnus and runnable, whose names are lowercased.
 pub(super) fn from_environment(
     environment: &[(String, String)],
-    declared: &Declared<'_>,
+    declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
 ) {
@@ -67,12 +67,12 @@ pub(super) fn from_environment(
             let is_known = |name: &str| declared.find(name).is_some();
             let name = parameter::name_after_prefix(prefix, variable, is_known);
             let Some(name) = name.filter(|name| parameter::is_name(name)) else { continue };
-            match declared.kind_of(&name).read_variable(text) {
+            match declared.kind_of(&name).parse_variable(text) {
                 Some(value) => {
                     values.insert(name.into(), value);
                 }
                 None => {
-                    let message = declared.mismatch(&name, &format!("\"{}\"", shown(text)));
+                    let message = declared.mismatch(&name, &format!("\"{}\"", sanitize(text)));
                     let help = format!("it comes from the environment variable {variable}");
                     report_argument(Code::ParameterType, message, Some(help), report);
                 }
@@ -84,7 +84,7 @@ pub(super) fn from_environment(
 /// Reads `name=value` arguments; a name may occur only once.
 pub(super) fn from_arguments(
     arguments: &[String],
-    declared: &Declared<'_>,
+    declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
 ) {
@@ -92,25 +92,25 @@ pub(super) fn from_arguments(
     for argument in arguments {
         let pair = argument.split_once('=');
         let Some((name, text)) = pair.filter(|(name, _)| parameter::is_name(name)) else {
-            let message = format!("-p {}: expected name=value", shown(argument));
+            let message = format!("-p {}: expected name=value", sanitize(argument));
             let help = (pair.is_none() && parameter::is_name(argument))
                 .then(|| format!("such as `-p {argument}=1`"));
             report_argument(Code::ParameterArgument, message, help, report);
             continue;
         };
         if let Some(first) = seen.insert(name, text) {
-            let (first, text) = (shown(first), shown(text));
+            let (first, text) = (sanitize(first), sanitize(text));
             let message = format!("-p {name} is given twice: {name}={first} and {name}={text}");
             report_argument(Code::ParameterArgument, message, None, report);
             continue;
         }
-        declared.check_is_known(name, report);
-        match declared.kind_of(name).read(text) {
+        declared.warn_if_undeclared(name, report);
+        match declared.kind_of(name).parse(text) {
             Some(value) => {
                 values.insert(name.into(), value);
             }
             None => {
-                let message = declared.mismatch(name, &format!("\"{}\"", shown(text)));
+                let message = declared.mismatch(name, &format!("\"{}\"", sanitize(text)));
                 report_argument(Code::ParameterType, message, None, report);
             }
         }
@@ -119,29 +119,29 @@ pub(super) fn from_arguments(
 
 /// Takes typed values from a program. The only coercion is from a number to a string.
 pub(super) fn from_program(
-    given: Option<&Map<String, Json>>,
-    declared: &Declared<'_>,
+    supplied: Option<&Map<String, Json>>,
+    declared: &DeclarationIndex<'_>,
     values: &mut Values,
     report: &mut Report<'_>,
 ) {
-    for (name, json) in given.into_iter().flatten() {
+    for (name, json) in supplied.into_iter().flatten() {
         if !parameter::is_name(name) {
-            let message = format!("`{}` cannot be the name of a parameter", shown(name));
+            let message = format!("`{}` cannot be the name of a parameter", sanitize(name));
             let help = Some(parameter::NAME_RULE.to_owned());
             report_argument(Code::ParameterArgument, message, help, report);
             continue;
         }
-        declared.check_is_known(name, report);
+        declared.warn_if_undeclared(name, report);
         let (kind, value) = (declared.kind_of(name), Value::from_json(json));
         let typed = match json {
-            _ if kind.fits(&value) => Some(value.clone()),
-            Json::Number(number) => kind.read(&number.to_string()),
+            _ if kind.accepts(&value) => Some(value.clone()),
+            Json::Number(number) => kind.parse(&number.to_string()),
             _ => None,
         };
         match typed {
             Some(typed) => _ = values.insert(name.as_str().into(), typed),
             None => {
-                let message = declared.mismatch(name, &shown(value.spelled()));
+                let message = declared.mismatch(name, &sanitize(value.raw_json()));
                 report_argument(Code::ParameterType, message, None, report);
             }
         }

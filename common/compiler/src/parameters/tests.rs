@@ -1,6 +1,6 @@
 //! Tests of parameters: sources, precedence, errors.
 
-use super::{Given, InitialParameters, initial_values};
+use super::{InitialParameters, ParameterSources, initial_values};
 use crate::compile;
 
 const PIPELINE: &str = "\
@@ -25,39 +25,49 @@ fn initial(
     let environment: Vec<_> =
         environment.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect();
     let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_string()).collect();
-    let given = Given {
+    let sources = ParameterSources {
         file: (!file.is_empty()).then_some(("values.yaml", file)),
         environment: &environment,
         arguments: &arguments,
-        ..Given::default()
+        ..ParameterSources::default()
     };
-    initial_values(&compiled.declarations.unwrap(), &given)
+    initial_values(&compiled.declarations.unwrap(), &sources)
 }
 
-/// Checks all values, written `name=spelled`, in order.
+/// Checks all values, written `name=json`, in order.
 #[track_caller]
 fn check(file: &str, environment: &[(&str, &str)], arguments: &[&str], expected: &[&str]) {
     let initial = initial(PIPELINE, file, environment, arguments);
     let Some(values) = initial.values else { panic!("{}", initial.diagnostics.render(false)) };
     let found: Vec<_> =
-        values.iter().map(|(name, value)| format!("{name}={}", value.spelled())).collect();
+        values.iter().map(|(name, value)| format!("{name}={}", value.raw_json())).collect();
     assert_eq!(found, expected);
 }
 
 /// Checks code, message, help and location of each diagnostic.
 #[track_caller]
-fn refused(file: &str, environment: &[(&str, &str)], arguments: &[&str], expected: &[&str]) {
+fn assert_rejected(
+    file: &str,
+    environment: &[(&str, &str)],
+    arguments: &[&str],
+    expected: &[&str],
+) {
     let initial = initial(PIPELINE, file, environment, arguments);
     assert_eq!(initial.values, None);
     let found: Vec<_> = initial
         .diagnostics
         .iter()
         .map(|diagnostic| {
-            let place = diagnostic.place.as_ref();
-            let place = place.map(|at| format!("{}:{}:{} ", at.file, at.line, at.column));
+            let location = diagnostic.location.as_ref();
+            let location = location.map(|at| format!("{}:{}:{} ", at.file, at.line, at.column));
             let help =
                 diagnostic.help.as_ref().map(|help| format!(" ({help})")).unwrap_or_default();
-            format!("{}{} {}{help}", place.unwrap_or_default(), diagnostic.code, diagnostic.message)
+            format!(
+                "{}{} {}{help}",
+                location.unwrap_or_default(),
+                diagnostic.code,
+                diagnostic.message
+            )
         })
         .collect();
     assert_eq!(found, expected);
@@ -147,14 +157,14 @@ fn a_file_may_be_json_and_hold_more_than_is_declared() {
 }
 
 #[test]
-fn a_value_of_another_type_names_both_and_the_declaration() {
-    refused(
+fn a_type_mismatch_names_both_types_and_the_declaration() {
+    assert_rejected(
         "",
         &[],
         &["n=abc", "name=x"],
         &["E0131 parameter n wants an integer, got \"abc\" (declared pipeline.yaml:2, default 4)"],
     );
-    refused(
+    assert_rejected(
         "",
         &[("DAGMAR_PRM_flag", "yes")],
         &["n=2.5", "list={}", "name=x"],
@@ -165,7 +175,7 @@ fn a_value_of_another_type_names_both_and_the_declaration() {
             "E0131 parameter list wants a list, got \"{}\" (declared pipeline.yaml:6, default [1])",
         ],
     );
-    refused(
+    assert_rejected(
         "name: [5]\nn: [1]\n",
         &[],
         &[],
@@ -178,8 +188,8 @@ fn a_value_of_another_type_names_both_and_the_declaration() {
 }
 
 #[test]
-fn arguments_have_a_name_and_a_value_once() {
-    refused(
+fn malformed_and_repeated_arguments_are_rejected() {
+    assert_rejected(
         "",
         &[],
         &["x", "=v", "a b=1", "name=1", "name=2"],
@@ -194,7 +204,7 @@ fn arguments_have_a_name_and_a_value_once() {
 
 #[test]
 fn a_declared_parameter_without_a_default_must_be_given() {
-    refused(
+    assert_rejected(
         "",
         &[],
         &[],
@@ -224,21 +234,21 @@ warning[E0204]: the pipeline declares no parameter nme
 fn a_parameters_file_in_json_is_read_as_json() {
     let value =
         |file| initial("steps: {a: {type: stub}}\n", file, &[], &[]).values.unwrap()[0].1.clone();
-    assert_eq!(value(r#"{"a": 1e5}"#).spelled(), "1e+5");
-    assert_eq!(value(r#"{"a": 1.10}"#).spelled(), "1.10");
-    assert_eq!(value(r#"{"a": [1e5, "1e5"]}"#).spelled(), r#"[1e+5, "1e5"]"#);
-    assert_eq!(value("a: 1e5\n").spelled(), r#""1e5""#);
+    assert_eq!(value(r#"{"a": 1e5}"#).raw_json(), "1e+5");
+    assert_eq!(value(r#"{"a": 1.10}"#).raw_json(), "1.10");
+    assert_eq!(value(r#"{"a": [1e5, "1e5"]}"#).raw_json(), r#"[1e+5, "1e5"]"#);
+    assert_eq!(value("a: 1e5\n").raw_json(), r#""1e5""#);
 }
 
 #[test]
-fn a_parameters_file_that_is_not_a_mapping_is_refused() {
-    refused(
+fn a_parameters_file_that_is_not_a_mapping_is_rejected() {
+    assert_rejected(
         "- 1\n",
         &[],
         &[],
         &["values.yaml:1:1 E0104 a parameters file is a mapping from names, found a list"],
     );
-    refused(
+    assert_rejected(
         "a: 1\na: 2\n\"b c\": 1\n",
         &[],
         &["name=x"],
@@ -255,9 +265,9 @@ fn values_are_checked_even_if_the_pipeline_has_errors() {
     let compiled = compile("pipeline.yaml", text);
     assert!(compiled.graph.is_none());
     let arguments = ["n=abc".to_owned(), "m=1".to_owned(), "o".to_owned()];
-    let given = Given { arguments: &arguments, ..Given::default() };
-    let found = initial_values(&compiled.declarations.unwrap(), &given).diagnostics;
-    let codes: Vec<_> = found.iter().map(|one| one.code.as_str()).collect();
+    let sources = ParameterSources { arguments: &arguments, ..ParameterSources::default() };
+    let found = initial_values(&compiled.declarations.unwrap(), &sources).diagnostics;
+    let codes: Vec<_> = found.iter().map(|diagnostic| diagnostic.code.as_str()).collect();
     // Parameters that may be declared in an unreadable part are not reported as undeclared.
     assert_eq!(codes, ["E0131", "E0132"]);
     assert!(compile("pipeline.yaml", "steps: [").declarations.is_none());

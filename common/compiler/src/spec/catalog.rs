@@ -1,36 +1,37 @@
 //! The `catalog` key of a task: the artifacts that it gets and puts.
 
-use dagmar_common::data::Pattern;
+use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::Catalog;
 
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::yaml::View;
 
 pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     if let View::List(_) = field.value.view() {
         let message = "`catalog` wants a mapping, found a list";
         let help = "`put: [a.csv]` in it hands files on to later steps, `get: [a.csv]` takes them";
-        report.add(PendingDiagnostic::error(Code::WrongType, field.place(), message).help(help));
+        report.add(PendingDiagnostic::error(Code::WrongType, field.span(), message).help(help));
         return Catalog::default();
     }
     let Some(map) = field.map(report) else { return Catalog::default() };
     let fields = Fields::read(map, keys::CATALOG, "`catalog`", report);
-    let own = fields.get("compute_data_folder").and_then(|field| field.text(report));
+    let step_folder = fields.get("compute_data_folder").and_then(|field| field.text(report));
     let configuration = report.configuration.clone();
-    let folder = own.map(|own| own.value).or(configuration.data_folder.as_deref());
+    let folder =
+        step_folder.map(|step_folder| step_folder.value).or(configuration.data_folder.as_deref());
     let mut patterns = |key: &str| {
         let field = fields.get(key);
         field.map_or_else(Vec::new, |field| read_patterns(field, folder, report))
     };
     let (get, put) = (patterns("get"), patterns("put"));
     let mut flag = |key: &str| fields.get(key).and_then(|field| field.boolean(report));
-    let (optional, copies) = (flag("optional"), flag("store_copy"));
+    let (optional, store_copy) = (flag("optional"), flag("store_copy"));
     if get.is_empty() && put.is_empty() {
         return Catalog::default();
     }
-    let (is_optional, is_hash_only) = (optional == Some(true), copies == Some(false));
+    let (is_optional, is_hash_only) = (optional == Some(true), store_copy == Some(false));
     Catalog { get, put, is_optional, is_hash_only, ..Catalog::default() }
 }
 
@@ -43,9 +44,9 @@ pub(crate) fn patterns(field: Field<'_>, report: &mut Report<'_>) -> Vec<String>
 fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>) -> Vec<String> {
     if let View::Scalar(scalar) = field.value.view() {
         let message = format!("`{}` wants a list, found {}", field.key.value, scalar.kind());
-        let diagnostic = PendingDiagnostic::error(Code::WrongType, field.place(), message);
+        let diagnostic = PendingDiagnostic::error(Code::WrongType, field.span(), message);
         let example = if scalar.is_null() { "data/*.csv" } else { scalar.text };
-        let help = format!("write `{}: [\"{}\"]`", field.key.value, shown(example));
+        let help = format!("write `{}: [\"{}\"]`", field.key.value, sanitize(example));
         report.add(diagnostic.help(help));
         return Vec::new();
     }
@@ -60,10 +61,10 @@ fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>
             }
             _ => text.value.to_owned(),
         };
-        match Pattern::check(&pattern) {
+        match PathPattern::validate(&pattern) {
             Ok(()) => patterns.push(pattern),
-            Err(why) => {
-                let message = format!("`{}` chooses no files: {why}", shown(&pattern));
+            Err(reason) => {
+                let message = format!("`{}` chooses no files: {reason}", sanitize(&pattern));
                 let help = "names of files and folders, such as `data/*.csv`, `models` or \
                             `**/*.json`, below the directory in which the step runs";
                 report.add(

@@ -1,13 +1,12 @@
 //! The command of a task: a script for a shell, a program with arguments, or a Python function.
 
 use dagmar_common::graph::{Function, PythonFunction, Shell, TaskCommand};
-use dagmar_common::limits::{COMMAND_BYTES_MAX, COMMAND_WORD_BYTES_MAX, SCRIPT_BYTES_MAX};
+use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIPT_BYTES_MAX};
 
 use super::defaults::{Defaults, names_interpreter};
 use super::fields::{Field, Fields};
-use super::keys;
-use super::notebook;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use super::{keys, notebook};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::{Span, Spanned};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -21,7 +20,7 @@ pub(crate) fn read(
     let kind = step.get("command_type");
     let kind = kind.map(|kind| read_type(kind, report));
     let Some(field) = step.get("command") else {
-        let message = format!("step `{}` has no `command`", shown(name.value));
+        let message = format!("step `{}` has no `command`", sanitize(name.value));
         let diagnostic = PendingDiagnostic::error(Code::MissingKey, name.span, message);
         step.report_missing(
             "command",
@@ -55,7 +54,7 @@ pub(crate) fn read(
         );
     }
     let command = read_command(field, &defaults.shell, report)?;
-    if let (TaskCommand::Words(_), Some(shell)) = (&command, step.get("shell")) {
+    if let (TaskCommand::Argv(_), Some(shell)) = (&command, step.get("shell")) {
         let message = "a `command` that is a list runs without a shell";
         let diagnostic = PendingDiagnostic::error(Code::SynonymousKeys, shell.key.span, message);
         report.add(diagnostic.note(field.key.span, "the list").help("write the command as text"));
@@ -92,7 +91,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
         report.add(diagnostic.help("there are `shell`, `python` and `notebook`"));
         return None;
     }
-    let message = format!("unknown command type `{}`", shown(name));
+    let message = format!("unknown command type `{}`", sanitize(name));
     let known = keys::PLANNED_COMMAND_TYPES.iter().copied().chain(COMMAND_TYPES);
     let help = did_you_mean(name, known).unwrap_or("write `command_type: shell`".to_owned());
     report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
@@ -113,9 +112,9 @@ pub(super) fn read_reducer(
 ) -> Option<Function> {
     let text = field.text(report)?;
     let path = text.value.trim();
-    let is_function = PythonFunction::is_path(path) || PythonFunction::is_name(path);
-    if !(is_function || is_lambda(path)) || path.len() > COMMAND_WORD_BYTES_MAX {
-        let message = format!("`{}` names no Python function", shown(path));
+    let is_function = PythonFunction::is_path(path) || PythonFunction::is_identifier(path);
+    if !(is_function || is_lambda(path)) || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
+        let message = format!("`{}` names no Python function", sanitize(path));
         let help = "write `max`, `statistics.mean`, `module.function` or `\"lambda *x: sum(x)\"`";
         report.add(PendingDiagnostic::error(Code::Command, text.span, message).help(help));
         return None;
@@ -127,14 +126,14 @@ fn is_lambda(text: &str) -> bool {
     PythonFunction::is_lambda(text) && !text.contains('\0')
 }
 
-fn python(path: &str, defaults: &Defaults<'_>, reduces: bool) -> Function {
+fn python(path: &str, defaults: &Defaults<'_>, is_reducer: bool) -> Function {
     Function::Process(TaskCommand::Python(PythonFunction {
         path: path.to_owned(),
         interpreter: defaults.python.clone(),
         import_as: defaults.import_as.clone(),
-        reduces,
-        is_cold: defaults.is_cold,
-        ahead: defaults.ahead.clone(),
+        is_reducer,
+        cold_start: defaults.cold_start,
+        preload: defaults.preload.clone(),
     }))
 }
 
@@ -154,8 +153,8 @@ fn read_function(
             "write `module.function`; a command for a shell has `command_type: shell`",
         ),
     };
-    if !is_function || path.len() > COMMAND_WORD_BYTES_MAX {
-        let message = format!("`{}` names no Python function", shown(path));
+    if !is_function || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
+        let message = format!("`{}` names no Python function", sanitize(path));
         report.add(PendingDiagnostic::error(Code::Command, text.span, message).help(help));
         return None;
     }
@@ -171,10 +170,10 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
         report.add(PendingDiagnostic::error(Code::Command, span, message));
     };
     match field.value.view() {
-        View::Broken => None,
+        View::Invalid => None,
         View::Map(_) => field.reject("text for a shell or a list of words", report),
         View::Scalar(scalar) if scalar.is_null() || scalar.text.trim().is_empty() => {
-            reject(field.place(), "`command` must not be empty".to_owned(), report);
+            reject(field.span(), "`command` must not be empty".to_owned(), report);
             None
         }
         View::Scalar(scalar) => {
@@ -185,44 +184,44 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
             Some(TaskCommand::Script { text: scalar.text.to_owned(), shell: shell.clone() })
         }
         View::List(list) => {
-            let mut words = Vec::new();
-            let mut is_whole = true;
-            for (place, word) in list.iter().enumerate() {
+            let mut argv = Vec::new();
+            let mut is_valid = true;
+            for (index, word) in list.iter().enumerate() {
                 let error = match word.view() {
                     View::Scalar(scalar) if !scalar.is_null() => {
-                        words.push(scalar.text.to_owned());
-                        let what = format!("word {} of `command`", place + 1);
-                        validate_text(&what, scalar.text, COMMAND_WORD_BYTES_MAX)
+                        argv.push(scalar.text.to_owned());
+                        let subject = format!("word {} of `command`", index + 1);
+                        validate_text(&subject, scalar.text, COMMAND_ARGUMENT_BYTES_MAX)
                     }
-                    View::Broken => Some(String::new()),
+                    View::Invalid => Some(String::new()),
                     _ => Some(format!("words of `command` are text, found {}", word.kind())),
                 };
                 if let Some(error) = error {
-                    is_whole = false;
+                    is_valid = false;
                     if !error.is_empty() {
                         reject(word.span(), error, report);
                     }
                 }
             }
-            if list.is_empty() || is_whole && words[0].is_empty() {
-                reject(field.place(), "`command` must name a program".to_owned(), report);
+            if list.is_empty() || is_valid && argv[0].is_empty() {
+                reject(field.span(), "`command` must name a program".to_owned(), report);
                 return None;
             }
-            let bytes: usize = words.iter().map(String::len).sum();
+            let bytes: usize = argv.iter().map(String::len).sum();
             if bytes > COMMAND_BYTES_MAX {
                 let message = format!("`command` is {bytes} bytes long; limit {COMMAND_BYTES_MAX}");
                 reject(field.key.span, message, report);
                 return None;
             }
-            is_whole.then_some(TaskCommand::Words(words))
+            is_valid.then_some(TaskCommand::Argv(argv))
         }
     }
 }
 
-fn validate_text(what: &str, text: &str, max: usize) -> Option<String> {
+fn validate_text(subject: &str, text: &str, max: usize) -> Option<String> {
     if text.contains('\0') {
-        return Some(format!("{what} holds a NUL character"));
+        return Some(format!("{subject} holds a NUL character"));
     }
     let bytes = text.len();
-    (bytes > max).then(|| format!("{what} is {bytes} bytes long; limit {max}"))
+    (bytes > max).then(|| format!("{subject} is {bytes} bytes long; limit {max}"))
 }

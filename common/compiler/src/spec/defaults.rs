@@ -1,14 +1,14 @@
 //! Task settings that steps inherit from their file: `env`, `working_dir`, `shell`, `python`.
 
 use dagmar_common::graph::{
-    Environment, PythonFunction, SecretSource, Shell, is_env_name, is_image,
+    PythonFunction, SecretSource, Shell, TaskEnvironment, is_env_name, is_image,
 };
 use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
 
 use super::fields::{Field, Fields};
 use super::python;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::yaml::{Map, View};
 
 /// Defaults of the file for its tasks.
@@ -16,16 +16,16 @@ use crate::yaml::{Map, View};
 pub(crate) struct Defaults<'t> {
     /// True if the file has a `dag:`; then a command without a type can be a Python function.
     pub is_magnus: bool,
-    pub surroundings: Environment,
+    pub environment: TaskEnvironment,
     pub shell: Shell,
     /// The interpreter of Python functions, or the directory of its virtual environment.
     pub python: Option<String>,
     /// Module aliases under which Python functions can import the Dagmar API.
     pub import_as: Vec<String>,
     /// Each Python function gets a fresh interpreter instead of a fork.
-    pub is_cold: bool,
+    pub cold_start: bool,
     /// Modules that are imported before Python functions are forked.
-    pub ahead: Vec<String>,
+    pub preload: Vec<String>,
     /// The time limit of the enclosing branches, which caps that of each task.
     pub time_limit: Option<Span>,
     /// Where the secrets of tasks are looked up.
@@ -33,7 +33,7 @@ pub(crate) struct Defaults<'t> {
     /// The sections that steps can use by name.
     pub sections: Option<Map<'t>>,
     /// The names of the sections that enclose the current step.
-    pub using: Vec<&'t str>,
+    pub section_stack: Vec<&'t str>,
 }
 
 impl Defaults<'_> {
@@ -44,69 +44,69 @@ impl Defaults<'_> {
     }
 
     /// Returns these defaults for the tasks of a branch with this time limit.
-    pub fn within(&self, limit: Option<Span>) -> Self {
-        let time_limit = shorter(self.time_limit, limit);
+    pub fn with_time_limit(&self, limit: Option<Span>) -> Self {
+        let time_limit = min_time_limit(self.time_limit, limit);
         Defaults { time_limit, ..self.clone() }
     }
 
     /// Returns these defaults overridden by the keys of a step or a file.
-    pub fn with(&self, fields: &Fields<'_>, report: &mut Report<'_>) -> Self {
-        let mut all = self.clone();
+    pub fn with_overrides(&self, fields: &Fields<'_>, report: &mut Report<'_>) -> Self {
+        let mut merged = self.clone();
         if let Some(field) = fields.get("env") {
-            read_env(field, &mut all.surroundings.env, report);
+            read_env(field, &mut merged.environment.env, report);
         }
         if let Some(path) = fields.get("working_dir").and_then(|field| read_path(field, report)) {
-            all.surroundings.working_dir = Some(path);
+            merged.environment.working_dir = Some(path);
         }
         if let Some(field) = fields.get("container") {
-            all.surroundings.container = read_image(field, report);
+            merged.environment.container = read_image(field, report);
         }
         if let Some(field) = fields.get("python") {
-            (all.python, all.surroundings.python) = match field.value.view() {
+            (merged.python, merged.environment.python) = match field.value.view() {
                 View::Map(_) => (None, python::read(field, report)),
                 _ if !names_interpreter(field) => (None, None),
-                _ => (read_path(field, report).or(all.python), None),
+                _ => (read_path(field, report).or(merged.python), None),
             };
         }
         let names = fields.get("import_as");
         if let Some(names) =
-            names.and_then(|names| read_names(names, PythonFunction::is_name, report))
+            names.and_then(|names| read_names(names, PythonFunction::is_identifier, report))
         {
-            all.import_as = names;
+            merged.import_as = names;
         }
         if let Some(warm) = fields.get("warm") {
             match warm.value.view() {
                 View::List(_) => {
                     let modules = read_names(warm, PythonFunction::is_module, report);
-                    (all.is_cold, all.ahead) = (false, modules.unwrap_or_default());
+                    (merged.cold_start, merged.preload) = (false, modules.unwrap_or_default());
                 }
-                _ => all.is_cold = warm.boolean(report) == Some(false),
+                _ => merged.cold_start = warm.boolean(report) == Some(false),
             }
         }
         if let Some(shell) = fields.get("shell").and_then(|field| read_shell(field, report)) {
-            all.shell = shell;
+            merged.shell = shell;
         }
-        all
+        merged
     }
 }
 
 /// The shorter of two optional time limits.
-pub(super) fn shorter(one: Option<Span>, other: Option<Span>) -> Option<Span> {
-    one.into_iter().chain(other).min()
+pub(super) fn min_time_limit(a: Option<Span>, b: Option<Span>) -> Option<Span> {
+    a.into_iter().chain(b).min()
 }
 
 fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Report<'_>) {
     let Some(map) = field.map(report) else { return };
     for (name, value) in map.iter() {
         if !is_env_name(name.value) || name.value.contains('\0') {
-            let message = format!("`env` cannot set `{}`", shown(name.value));
+            let message = format!("`env` cannot set `{}`", sanitize(name.value));
             let help = "names have no `=`; parameters and the variables of Dagmar are not set here";
             report.add(PendingDiagnostic::error(Code::Variable, name.span, message).help(help));
             continue;
         }
         let text = match value.view() {
             View::Scalar(scalar) if scalar.text.contains('\0') => {
-                let message = format!("`{}` holds a NUL character", shown(name.value));
+                let message = format!("`{}` holds a NUL character", sanitize(name.value));
                 report.add(PendingDiagnostic::error(Code::Variable, scalar.span, message));
                 continue;
             }
@@ -116,9 +116,9 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
                 continue;
             }
         };
-        match env.binary_search_by(|(known, _)| known.as_str().cmp(name.value)) {
-            Ok(place) => env[place].1 = text,
-            Err(place) => env.insert(place, (name.value.to_owned(), text)),
+        match env.binary_search_by(|(existing, _)| existing.as_str().cmp(name.value)) {
+            Ok(index) => env[index].1 = text,
+            Err(index) => env.insert(index, (name.value.to_owned(), text)),
         }
     }
     let bytes: usize = env.iter().map(|(name, value)| name.len() + value.len()).sum();
@@ -132,7 +132,7 @@ pub(super) fn read_path(field: Field<'_>, report: &mut Report<'_>) -> Option<Str
     let path = field.text(report)?;
     if path.value.is_empty() || path.value.contains('\0') {
         let message = format!("`{}` is empty or holds a NUL character", field.key.value);
-        report.add(PendingDiagnostic::error(Code::Command, field.place(), message));
+        report.add(PendingDiagnostic::error(Code::Command, field.span(), message));
         return None;
     }
     Some(path.value.to_owned())
@@ -147,7 +147,7 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     }
     let image = field.text(report)?;
     if !is_image(image.value) {
-        let message = format!("`{}` cannot be the name of an image", shown(image.value));
+        let message = format!("`{}` cannot be the name of an image", sanitize(image.value));
         let diagnostic = PendingDiagnostic::error(Code::Command, image.span, message);
         report.add(
             diagnostic.help("such as `python:3.12-slim` or `registry.example.com/team/tool:4`"),
@@ -179,7 +179,8 @@ fn read_names(
     for value in items {
         let name = Field { key: field.key, value }.text(report)?;
         if !is_name(name.value) {
-            let message = format!("`{}` cannot be the name of a Python module", shown(name.value));
+            let message =
+                format!("`{}` cannot be the name of a Python module", sanitize(name.value));
             report.add(
                 PendingDiagnostic::error(Code::Command, name.span, message)
                     .help("such as `magnus`"),
@@ -198,18 +199,18 @@ fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
         let words = words?;
         if words.first().is_none_or(String::is_empty) {
             let message = "`shell` must name a program";
-            report.add(PendingDiagnostic::error(Code::Command, field.place(), message));
+            report.add(PendingDiagnostic::error(Code::Command, field.span(), message));
             return None;
         }
-        return Some(Shell::Program(words));
+        return Some(Shell::Custom(words));
     }
     let name = field.text(report)?;
     match name.value {
         "sh" => Some(Shell::Sh),
         "bash" => Some(Shell::Bash),
-        "sh-last-line" => Some(Shell::ShLastLine),
+        "sh-last-line" => Some(Shell::ShNoErrexit),
         other => {
-            let message = format!("unknown shell `{}`", shown(other));
+            let message = format!("unknown shell `{}`", sanitize(other));
             let help = "shells: sh, bash, sh-last-line; others as a list, such as `[zsh, -ec]`";
             report.add(PendingDiagnostic::error(Code::Command, name.span, message).help(help));
             None

@@ -3,7 +3,7 @@
 use dagmar_common::limits::TIME_LIMIT_MAX;
 use dagmar_common::time::Span;
 
-use super::fields::{Field, found};
+use super::fields::{Field, describe_value};
 use crate::diagnostic::{Code, PendingDiagnostic, Report};
 use crate::yaml::View;
 
@@ -13,7 +13,7 @@ impl Field<'_> {
     /// Reads a duration above zero and up to [`TIME_LIMIT_MAX`].
     pub fn duration(self, report: &mut Report<'_>) -> Option<Span> {
         let parsed = match self.value.view() {
-            View::Broken => return None,
+            View::Invalid => return None,
             View::Scalar(scalar) if !scalar.is_null() => Span::parse(scalar.text),
             _ => None,
         };
@@ -23,12 +23,12 @@ impl Field<'_> {
             Some(Span(0)) => format!("`{key}` must be longer than 0"),
             Some(_) => {
                 let days = TIME_LIMIT_MAX.0 / DAY_MICROS;
-                format!("`{key}` is longer than {days} days: {}", found(self.value))
+                format!("`{key}` is longer than {days} days: {}", describe_value(self.value))
             }
-            None => format!("`{key}` wants a length of time, found {}", found(self.value)),
+            None => format!("`{key}` wants a length of time, found {}", describe_value(self.value)),
         };
         report.add(
-            PendingDiagnostic::error(Code::Duration, self.place(), message)
+            PendingDiagnostic::error(Code::Duration, self.span(), message)
                 .help("write `90s`, `5m`, `2h`, `1d` or `500ms`; a bare number is seconds"),
         );
         None

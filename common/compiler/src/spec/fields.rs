@@ -1,7 +1,7 @@
 //! Reading of mappings whose keys are checked against a table.
 
 use super::keys::{self, Keys};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::{Span, Spanned};
 use crate::suggest::{did_you_mean, nearest};
 use crate::yaml::{List, Map, View, Yaml};
@@ -37,9 +37,9 @@ impl<'t> Fields<'t> {
 
     /// True if an unknown key was reported with the suggestion `name`.
     pub fn has_misspelling_of(&self, name: &str) -> bool {
-        let meant = |key: &str| nearest(key, self.keys.known.iter().copied());
-        let mut refused = self.map.iter().filter(|(key, _)| is_rejected(key.value, self.keys));
-        refused.any(|(key, _)| meant(key.value) == Some(name))
+        let suggestion_for = |key: &str| nearest(key, self.keys.known.iter().copied());
+        let mut rejected = self.map.iter().filter(|(key, _)| is_rejected(key.value, self.keys));
+        rejected.any(|(key, _)| suggestion_for(key.value) == Some(name))
     }
 
     /// Reports that `name` is missing, unless it is misspelt, which was reported already.
@@ -65,15 +65,15 @@ impl<'t> Fields<'t> {
     }
 
     /// Returns whichever of two synonymous keys is present.
-    pub fn either(&self, one: &str, other: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
-        match (self.get(one), self.get(other)) {
+    pub fn either(&self, key: &str, synonym: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
+        match (self.get(key), self.get(synonym)) {
             (Some(first), Some(second)) => {
                 let (first, second) = if first.key.span < second.key.span {
                     (first, second)
                 } else {
                     (second, first)
                 };
-                let message = format!("`{one}` and `{other}` mean the same");
+                let message = format!("`{key}` and `{synonym}` mean the same");
                 let diagnostic =
                     PendingDiagnostic::error(Code::SynonymousKeys, second.key.span, message);
                 report.add(diagnostic.note(first.key.span, "and here").help("keep one of them"));
@@ -92,7 +92,7 @@ impl<'t> Field<'t> {
             View::Scalar(scalar) if !scalar.is_null() => {
                 Some(Spanned { value: scalar.text, span: scalar.span })
             }
-            View::Broken => None,
+            View::Invalid => None,
             View::Scalar(_) => {
                 report.add(PendingDiagnostic::error(
                     Code::WrongType,
@@ -137,7 +137,7 @@ impl<'t> Field<'t> {
     /// Reads an integer in `min..=max`.
     pub fn unsigned(self, min: u64, max: u64, report: &mut Report<'_>) -> Option<u64> {
         let number = match self.value.view() {
-            View::Broken => return None,
+            View::Invalid => return None,
             View::Scalar(scalar) => scalar.unsigned(),
             View::List(_) | View::Map(_) => None,
         };
@@ -147,7 +147,7 @@ impl<'t> Field<'t> {
         let message = format!(
             "`{}` wants a whole number from {min} to {max}, found {}",
             self.key.value,
-            found(self.value)
+            describe_value(self.value)
         );
         report.add(PendingDiagnostic::error(Code::Number, self.value.span(), message));
         None
@@ -155,34 +155,34 @@ impl<'t> Field<'t> {
 
     /// Reports what is expected here, unless the value itself was reported before.
     pub fn reject<T>(self, expected: &str, report: &mut Report<'_>) -> Option<T> {
-        if !matches!(self.value.view(), View::Broken) {
+        if !matches!(self.value.view(), View::Invalid) {
             let found = self.value.kind();
             let message = format!("`{}` wants {expected}, found {found}", self.key.value);
-            report.add(PendingDiagnostic::error(Code::WrongType, self.place(), message));
+            report.add(PendingDiagnostic::error(Code::WrongType, self.span(), message));
         }
         None
     }
 
     /// The position of the value, or of its key if the value is empty.
-    pub fn place(self) -> Span {
+    pub fn span(self) -> Span {
         let span = self.value.span();
         if span.start == span.end { self.key.span } else { span }
     }
 }
 
 /// Describes a value for a message: a scalar by its text, others by their kind.
-pub(crate) fn found(value: Yaml<'_>) -> String {
+pub(crate) fn describe_value(value: Yaml<'_>) -> String {
     match value.view() {
         View::Scalar(scalar) if scalar.is_null() => "nothing".to_owned(),
-        View::Scalar(scalar) if scalar.is_plain => format!("`{}`", shown(scalar.text)),
-        View::Scalar(scalar) => format!("\"{}\"", shown(scalar.text)),
+        View::Scalar(scalar) if scalar.is_plain => format!("`{}`", sanitize(scalar.text)),
+        View::Scalar(scalar) => format!("\"{}\"", sanitize(scalar.text)),
         _ => value.kind().to_owned(),
     }
 }
 
 fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'_>) {
     let name = key.value;
-    if keys.later.contains(&name) {
+    if keys.planned.contains(&name) {
         let message = format!("`{name}` is not supported yet");
         report.add(PendingDiagnostic::error(Code::NotImplemented, key.span, message));
         return;
@@ -190,9 +190,9 @@ fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'
     if keys.allows_unknown {
         return;
     }
-    let message = format!("unknown key `{}` in {owner}", shown(name));
+    let message = format!("unknown key `{}` in {owner}", sanitize(name));
     let diagnostic = PendingDiagnostic::error(Code::UnknownKey, key.span, message);
-    let known = keys.known.iter().chain(keys.later).copied();
+    let known = keys.known.iter().chain(keys.planned).copied();
     if report.is_full() {
         report.add(diagnostic);
         return;
@@ -203,8 +203,8 @@ fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'
         format!("`{name}` belongs to a task; put it into the steps of the branch")
     } else if let Some((other, _)) = other {
         format!("`{name}` belongs to a step of `type: {other}`")
-    } else if let Some(meant) = did_you_mean(name, known) {
-        meant
+    } else if let Some(suggestion) = did_you_mean(name, known) {
+        suggestion
     } else {
         format!("keys here: {}; keys of your own begin with `x-`", keys.known.join(", "))
     };

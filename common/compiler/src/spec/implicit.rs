@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::data::Pattern;
+use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::{Function, PythonFunction, SecretSource, TaskCommand, is_env_name};
 
 use super::defaults::Defaults;
@@ -37,67 +37,70 @@ pub(super) fn read(
     defaults: &Defaults<'_>,
     report: &mut Report<'_>,
 ) -> ImplicitRequests {
-    let (surroundings, source) = (&defaults.surroundings, &defaults.secrets);
+    let (environment, source) = (&defaults.environment, &defaults.secrets);
     let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
     let Function::Process(command) = function else { return ImplicitRequests::default() };
-    let own = Path::new(surroundings.working_dir.as_deref().unwrap_or_default());
-    let beside = surroundings.env.iter().filter(|(name, _)| name == PYTHON_PATH);
-    let beside = beside.flat_map(|(_, paths)| paths.split(':')).map(|path| own.join(path));
-    let folders: Vec<PathBuf> = std::iter::once(own.to_owned()).chain(beside).collect();
+    let working_dir = Path::new(environment.working_dir.as_deref().unwrap_or_default());
+    let python_path = environment.env.iter().filter(|(name, _)| name == PYTHON_PATH);
+    let python_path =
+        python_path.flat_map(|(_, paths)| paths.split(':')).map(|path| working_dir.join(path));
+    let dirs: Vec<PathBuf> = std::iter::once(working_dir.to_owned()).chain(python_path).collect();
     let first = match command {
         _ if report.files.is_none() => None,
         TaskCommand::Python(function) if is_magnus(&function.import_as) => {
             let path = function.path.replace(':', ".");
-            folders.iter().find_map(|folder| module(folder, &path))
+            dirs.iter().find_map(|dir| module(dir, &path))
         }
         TaskCommand::Notebook(notebook) if is_magnus(&notebook.import_as) => {
-            Some(own.join(&notebook.path))
+            Some(working_dir.join(&notebook.path))
         }
         _ => None,
     };
     let Some(first) = first else { return ImplicitRequests::default() };
-    if let Some(known) = report.asked.get(&first) {
-        return known.clone();
+    if let Some(cached) = report.implicit_requests.get(&first) {
+        return cached.clone();
     }
-    let mut asked = ImplicitRequests::default();
-    let (mut seen, mut left) = (BTreeSet::from([first.clone()]), VecDeque::from([first.clone()]));
-    while let Some(path) = left.pop_front() {
+    let mut requests = ImplicitRequests::default();
+    let (mut seen, mut queue) = (BTreeSet::from([first.clone()]), VecDeque::from([first.clone()]));
+    while let Some(path) = queue.pop_front() {
         let Ok(mut text) = read_file(&path) else { continue };
-        if path.extension().is_some_and(|ending| ending == "ipynb") {
+        if path.extension().is_some_and(|extension| extension == "ipynb") {
             // Each line of a cell is a JSON string.
             text = text.replace("\\\"", "'").replace("\\n", "\n").replace('"', "\n");
         }
-        asked.add(&text, source);
+        requests.add(&text, source);
         for name in imports(&text) {
             let found = match name.strip_prefix('.') {
-                None => folders.iter().find_map(|folder| module(folder, &name)),
+                None => dirs.iter().find_map(|dir| module(dir, &name)),
                 Some(rest) => {
-                    let above = rest.len() - rest.trim_start_matches('.').len();
-                    let package = path.ancestors().nth(above + 1);
-                    package.and_then(|folder| module(folder, rest.trim_start_matches('.')))
+                    let levels_up = rest.len() - rest.trim_start_matches('.').len();
+                    let package = path.ancestors().nth(levels_up + 1);
+                    package.and_then(|dir| module(dir, rest.trim_start_matches('.')))
                 }
             };
             let new = found.filter(|path| seen.len() < MODULES_MAX && seen.insert(path.clone()));
-            left.extend(new);
+            queue.extend(new);
         }
     }
-    report.asked.insert(first, asked.clone());
-    asked
+    report.implicit_requests.insert(first, requests.clone());
+    requests
 }
 
 impl ImplicitRequests {
     fn add(&mut self, text: &str, source: &SecretSource) {
         for name in calls(text, "get_secret", "secret_name") {
             match name {
-                Some(name) => {
-                    self.secrets.extend(Some(name).filter(|it| is_env_name(it)).map(str::to_owned))
-                }
+                Some(name) => self.secrets.extend(
+                    Some(name).filter(|candidate| is_env_name(candidate)).map(str::to_owned),
+                ),
                 // The code computes the name, usually from string literals near the call. Querying
                 // an external source for each of them would be slow.
-                None if source.is_asked() => {}
+                None if source.is_external() => {}
                 None => {
                     let texts = text.split(['"', '\'']);
-                    let names = texts.filter(|it| PythonFunction::is_name(it) && is_env_name(it));
+                    let names = texts.filter(|candidate| {
+                        PythonFunction::is_identifier(candidate) && is_env_name(candidate)
+                    });
                     let names = names.filter(|name| !LOGIN_VARIABLES.contains(name));
                     self.secrets.extend(names.map(str::to_owned));
                 }
@@ -105,14 +108,18 @@ impl ImplicitRequests {
         }
         let patterns = calls(text, "get_from_catalog", "name");
         let patterns = patterns.into_iter().map(|pattern| pattern.unwrap_or("**"));
-        self.files.extend(patterns.filter(|it| Pattern::check(it).is_ok()).map(str::to_owned));
+        self.files.extend(
+            patterns
+                .filter(|candidate| PathPattern::validate(candidate).is_ok())
+                .map(str::to_owned),
+        );
     }
 }
 
 /// The first argument of each call of a function; None if it is not a string literal. An aliased
 /// import counts as such a call.
 fn calls<'t>(text: &'t str, function: &str, argument: &str) -> Vec<Option<&'t str>> {
-    let is_word = |one: char| one.is_alphanumeric() || one == '_';
+    let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let uses = text.match_indices(function);
     let uses = uses.filter(|(at, _)| !text[..*at].ends_with(is_word));
     let calls = uses.filter_map(|(at, _)| {
@@ -130,8 +137,8 @@ fn literal<'t>(text: &'t str, argument: &str) -> Option<&'t str> {
     let text = named.unwrap_or(text).trim_start();
     let quote = text.chars().next().filter(|first| ['"', '\''].contains(first))?;
     let (inside, rest) = text[1..].split_once(quote)?;
-    let is_whole = rest.trim_start().starts_with([',', ')']) && !inside.contains(['\\', '\n']);
-    is_whole.then_some(inside)
+    let is_valid = rest.trim_start().starts_with([',', ')']) && !inside.contains(['\\', '\n']);
+    is_valid.then_some(inside)
 }
 
 /// The names of all modules that a text may import, relative ones with their dots.
@@ -140,9 +147,9 @@ fn imports(text: &str) -> Vec<String> {
     for line in text.split_inclusive('\n') {
         let rest = text[start..].trim_start_matches([' ', '\t']);
         start += line.len();
-        let first_words = |names: &str, before: &str| -> Vec<String> {
+        let first_words = |names: &str, prefix: &str| -> Vec<String> {
             let names = names.split(',').filter_map(|name| name.split_whitespace().next());
-            names.map(|name| format!("{before}{name}")).collect()
+            names.map(|name| format!("{prefix}{name}")).collect()
         };
         if let Some(names) = rest.strip_prefix("import ") {
             found.extend(first_words(names.lines().next().unwrap_or_default(), ""));
@@ -154,27 +161,27 @@ fn imports(text: &str) -> Vec<String> {
                 Some(names) => names.split(')').next(),
                 None => names.lines().next(),
             };
-            let before =
+            let prefix =
                 if module.ends_with('.') { module.to_owned() } else { format!("{module}.") };
-            found.extend(first_words(names.unwrap_or_default(), &before));
+            found.extend(first_words(names.unwrap_or_default(), &prefix));
         }
     }
     found
 }
 
 /// The file of a module in a directory. `name` may end with attributes of the module.
-fn module(folder: &Path, name: &str) -> Option<PathBuf> {
+fn module(dir: &Path, name: &str) -> Option<PathBuf> {
     let name = name.trim_end_matches(".*");
     if !PythonFunction::is_module(name) {
         return None;
     }
-    let mut path = folder.join(name.replace('.', "/"));
+    let mut path = dir.join(name.replace('.', "/"));
     loop {
         let files = [path.with_extension("py"), path.join("__init__.py")];
         if let Some(file) = files.into_iter().find(|file| file.is_file()) {
             return Some(file);
         }
-        if !path.pop() || path == folder {
+        if !path.pop() || path == dir {
             return None;
         }
     }
@@ -187,15 +194,18 @@ mod tests {
     use dagmar_common::graph::Notebook;
 
     use super::*;
-    use crate::nesting::Files;
+    use crate::nesting::FileStack;
     use crate::source::Source;
 
     #[track_caller]
     fn check(text: &str, secrets: &[&str], files: &[&str]) {
-        let mut asked = ImplicitRequests::default();
-        asked.add(text, &SecretSource::default());
+        let mut requests = ImplicitRequests::default();
+        requests.add(text, &SecretSource::default());
         let texts = |found: &BTreeSet<String>| found.iter().cloned().collect::<Vec<_>>();
-        assert_eq!((texts(&asked.secrets), texts(&asked.files)), (owned(secrets), owned(files)));
+        assert_eq!(
+            (texts(&requests.secrets), texts(&requests.files)),
+            (owned(secrets), owned(files))
+        );
     }
 
     fn owned(texts: &[&str]) -> Vec<String> {
@@ -222,22 +232,22 @@ mod tests {
     #[test]
     fn a_notebook_inherits_the_requests_of_its_imports() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path();
-        fs::create_dir_all(folder.join("lib")).unwrap();
+        let dir = dir.path();
+        fs::create_dir_all(dir.join("lib")).unwrap();
         let cell = r#"{"source": ["from lib import helpers\n", "x = get_secret(\"A\")\n"]}"#;
-        fs::write(folder.join("n.ipynb"), cell).unwrap();
-        fs::write(folder.join("lib/helpers.py"), "from . import other\n").unwrap();
-        fs::write(folder.join("lib/other.py"), "get_secret('B')").unwrap();
+        fs::write(dir.join("n.ipynb"), cell).unwrap();
+        fs::write(dir.join("lib/helpers.py"), "from . import other\n").unwrap();
+        fs::write(dir.join("lib/other.py"), "get_secret('B')").unwrap();
         let mut defaults = Defaults::magnus();
-        defaults.surroundings.working_dir = Some(folder.display().to_string());
+        defaults.environment.working_dir = Some(dir.display().to_string());
         let import_as = defaults.import_as.clone();
         let notebook = Notebook { path: "n.ipynb".to_owned(), import_as, ..Notebook::default() };
         let source = Source::new("p.yaml", "");
         let mut report = Report::new(&source);
-        report.files = Some(Files::of("p.yaml"));
+        report.files = Some(FileStack::of("p.yaml"));
         let function = Function::Process(TaskCommand::Notebook(notebook));
-        let asked = read(&function, &defaults, &mut report);
-        assert_eq!(asked.secrets.into_iter().collect::<Vec<_>>(), ["A", "B"]);
+        let requests = read(&function, &defaults, &mut report);
+        assert_eq!(requests.secrets.into_iter().collect::<Vec<_>>(), ["A", "B"]);
     }
 
     #[test]

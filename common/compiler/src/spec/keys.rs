@@ -5,7 +5,7 @@
 pub(crate) struct Keys {
     pub known: &'static [&'static str],
     /// Keys that are planned, and rejected with a message that says so.
-    pub later: &'static [&'static str],
+    pub planned: &'static [&'static str],
     pub allows_unknown: bool,
 }
 
@@ -30,7 +30,7 @@ pub(crate) const PIPELINE: Keys = Keys {
         "import_as",
         "warm",
     ],
-    later: &[
+    planned: &[
         "catalog",
         "mutex",
         "slots",
@@ -49,7 +49,7 @@ pub(crate) const PIPELINE: Keys = Keys {
 /// The keys of a graph inside another, such as the body of a map.
 pub(crate) const SECTION: Keys = Keys {
     known: &["name", "description", "start_at", "steps", "fail_fast", "max_time", "time_limit"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
@@ -97,7 +97,7 @@ pub(crate) const TASK: Keys = Keys {
         "output_cell_tag",
         "optional_ploomber_args",
     ],
-    later: PLANNED_STEP_KEYS,
+    planned: PLANNED_STEP_KEYS,
     allows_unknown: false,
 };
 
@@ -117,7 +117,7 @@ pub(crate) const MAP: Keys = Keys {
         "branch",
         "reducer",
     ],
-    later: PLANNED_STEP_KEYS,
+    planned: PLANNED_STEP_KEYS,
     allows_unknown: false,
 };
 
@@ -133,7 +133,7 @@ pub(crate) const PARALLEL: Keys = Keys {
         "branches",
         "max_parallel",
     ],
-    later: PLANNED_STEP_KEYS,
+    planned: PLANNED_STEP_KEYS,
     allows_unknown: false,
 };
 
@@ -150,7 +150,7 @@ pub(crate) const FILE: Keys = Keys {
         "dag_definition",
         "with",
     ],
-    later: PLANNED_STEP_KEYS,
+    planned: PLANNED_STEP_KEYS,
     allows_unknown: false,
 };
 
@@ -168,7 +168,7 @@ pub(crate) const USE: Keys = Keys {
         "from",
         "with",
     ],
-    later: PLANNED_STEP_KEYS,
+    planned: PLANNED_STEP_KEYS,
     allows_unknown: false,
 };
 
@@ -185,7 +185,7 @@ pub(crate) const CONDITIONAL: Keys = Keys {
         "branches",
         "default",
     ],
-    later: PLANNED_STEP_KEYS,
+    planned: PLANNED_STEP_KEYS,
     allows_unknown: false,
 };
 
@@ -203,7 +203,7 @@ pub(crate) const LOOP: Keys = Keys {
         "break_on",
         "index_as",
     ],
-    later: PLANNED_STEP_KEYS,
+    planned: PLANNED_STEP_KEYS,
     allows_unknown: false,
 };
 
@@ -247,35 +247,35 @@ pub(crate) const NON_STEP_TABLES: &[Keys] = &[
 /// A stub ignores most keys, but rejects those that would change whether it runs.
 pub(crate) const STUB: Keys = Keys {
     known: &["type", "next", "on_failure", "needs", "when", "enabled"],
-    later: &[],
+    planned: &[],
     allows_unknown: true,
 };
 
 pub(crate) const APPROVAL: Keys = Keys {
     known: &["type", "next", "on_failure", "needs", "when", "enabled", "message"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
-pub(crate) const TERMINAL: Keys = Keys { known: &["type"], later: &[], allows_unknown: false };
+pub(crate) const TERMINAL: Keys = Keys { known: &["type"], planned: &[], allows_unknown: false };
 
 /// The keys of step types that are not supported yet: only links to other steps are read.
-pub(crate) const UNSUPPORTED_STEP: Keys = Keys { known: &[], later: &[], allows_unknown: true };
+pub(crate) const UNSUPPORTED_STEP: Keys = Keys { known: &[], planned: &[], allows_unknown: true };
 
 pub(crate) const RETRY: Keys =
-    Keys { known: &["max_attempts", "backoff", "on"], later: &[], allows_unknown: false };
+    Keys { known: &["max_attempts", "backoff", "on"], planned: &[], allows_unknown: false };
 
 pub(crate) const BACKOFF: Keys =
-    Keys { known: &["first", "most"], later: &[], allows_unknown: false };
+    Keys { known: &["first", "most"], planned: &[], allows_unknown: false };
 
 /// Other keys are operator-defined resources.
 pub(crate) const RESOURCES: Keys =
-    Keys { known: &["cpus", "memory", "gpus"], later: &[], allows_unknown: true };
+    Keys { known: &["cpus", "memory", "gpus"], planned: &[], allows_unknown: true };
 
 /// The source of secrets, as a file or a configuration of Magnus describes it.
 pub(crate) const SECRETS: Keys = Keys {
     known: &["type", "config", "prefix", "suffix", "location", "command", "region"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
@@ -296,17 +296,17 @@ pub(crate) const CONFIGURATION: Keys = Keys {
         "notifier",
         "pickler",
     ],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
 /// One service. Its options are either under `config` or next to the type.
 pub(crate) const SERVICE: Keys =
-    Keys { known: &["type", "config"], later: &[], allows_unknown: true };
+    Keys { known: &["type", "config"], planned: &[], allows_unknown: true };
 
 pub(crate) const LOCAL: Keys = Keys {
     known: &["type", "enable_parallel", "overrides", "object_serialisation"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
@@ -334,7 +334,7 @@ pub(crate) const ARGO: Keys = Keys {
         "persistent_volumes",
         "overrides",
     ],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
@@ -347,7 +347,7 @@ pub(crate) const ARGO_OVERRIDE: Keys = Keys {
         "tolerations",
         "service_account_name",
     ],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
@@ -364,18 +364,18 @@ pub(crate) const STEP_FUNCTIONS: Keys = Keys {
         "security_groups",
         "assign_public_ip",
     ],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
 pub(crate) const ARGO_SECRET: Keys = Keys {
     known: &["environment_variable", "secret_name", "secret_key"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
 pub(crate) const ARGO_VOLUME: Keys =
-    Keys { known: &["name", "mount_path"], later: &[], allows_unknown: false };
+    Keys { known: &["name", "mount_path"], planned: &[], allows_unknown: false };
 
 pub(crate) const LOCAL_CONTAINER: Keys = Keys {
     known: &[
@@ -388,62 +388,62 @@ pub(crate) const LOCAL_CONTAINER: Keys = Keys {
         // Containers are always removed.
         "auto_remove_container",
     ],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
 /// Magnus and runnable allow all other options here.
 pub(crate) const MOCKED: Keys =
-    Keys { known: &["type", "patches"], later: &[], allows_unknown: true };
+    Keys { known: &["type", "patches"], planned: &[], allows_unknown: true };
 
 pub(crate) const PATCH: Keys =
-    Keys { known: &["command", "returns"], later: &[], allows_unknown: true };
+    Keys { known: &["command", "returns"], planned: &[], allows_unknown: true };
 
 pub(crate) const STORE: Keys = Keys {
     known: &["type", "log_folder", "catalog_location", "compute_data_folder"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
 pub(crate) const NAMED_STORE: Keys =
-    Keys { known: &["name", "compute_data_folder"], later: &[], allows_unknown: false };
+    Keys { known: &["name", "compute_data_folder"], planned: &[], allows_unknown: false };
 
 pub(crate) const DATABASE: Keys =
-    Keys { known: &["type", "name", "url", "url_variable"], later: &[], allows_unknown: false };
+    Keys { known: &["type", "name", "url", "url_variable"], planned: &[], allows_unknown: false };
 
 /// Credentials come from the environment, to keep them out of files.
 pub(crate) const BUCKET: Keys = Keys {
     known: &["type", "bucket", "s3_bucket", "prefix", "endpoint_url", "compute_data_folder"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
 pub(crate) const TRACKER: Keys =
-    Keys { known: &["type", "name", "server_url", "autolog"], later: &[], allows_unknown: false };
+    Keys { known: &["type", "name", "server_url", "autolog"], planned: &[], allows_unknown: false };
 
 pub(crate) const NOTIFIER: Keys = Keys {
     known: &["type", "name", "url", "url_variable", "when"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
 pub(crate) const RETURN: Keys =
-    Keys { known: &["name", "kind", "type"], later: &[], allows_unknown: false };
+    Keys { known: &["name", "kind", "type"], planned: &[], allows_unknown: false };
 
 pub(crate) const PYTHON: Keys =
-    Keys { known: &["version", "requirements", "lockfile"], later: &[], allows_unknown: false };
+    Keys { known: &["version", "requirements", "lockfile"], planned: &[], allows_unknown: false };
 
 pub(crate) const CATALOG: Keys = Keys {
     known: &["get", "put", "optional", "store_copy", "compute_data_folder"],
-    later: &[],
+    planned: &[],
     allows_unknown: false,
 };
 
 pub(crate) const PARAMETER: Keys =
-    Keys { known: &["type", "default", "description"], later: &[], allows_unknown: false };
+    Keys { known: &["type", "default", "description"], planned: &[], allows_unknown: false };
 
 pub(crate) const SCHEDULE: Keys =
-    Keys { known: &["cron", "time_zone"], later: &[], allows_unknown: false };
+    Keys { known: &["cron", "time_zone"], planned: &[], allows_unknown: false };
 
 pub(crate) const TYPES: &[&str] = &[
     "task",

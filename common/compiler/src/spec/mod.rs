@@ -21,13 +21,12 @@ mod schedule;
 pub(crate) mod secrets;
 mod step;
 
-pub(crate) use parameter::{ParameterSpec, describe_kind, read_typed};
-pub(crate) use pipeline::{read, report_empty};
-
-use dagmar_common::graph::{Given, Graph, SecretSource, Task};
+use dagmar_common::graph::{Graph, SecretSource, SectionArgument, Task};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time;
+pub(crate) use parameter::{ParameterSpec, describe_kind, read_typed};
+pub(crate) use pipeline::{read, report_empty};
 
 use crate::condition::References;
 use crate::source::{Span, Spanned};
@@ -90,7 +89,7 @@ pub(crate) enum StepKind<'t> {
     Fail,
     /// A step with a reported error. Its name is kept, so that references to it are not errors as
     /// well.
-    Broken,
+    Invalid,
 }
 
 /// A step that contains sections.
@@ -129,12 +128,12 @@ pub(crate) enum ModeSpec<'t> {
         max_parallel: Option<u32>,
     },
     Nested {
-        with: Vec<Given>,
+        arguments: Vec<SectionArgument>,
     },
     /// The only mode without a branch: a step generates the section.
-    Written {
+    Dynamic {
         parameter: String,
-        with: Vec<Given>,
+        arguments: Vec<SectionArgument>,
         data_folder: Option<String>,
         executor: Option<Plugin>,
         secrets: SecretSource,
@@ -151,10 +150,10 @@ pub(crate) enum ModeSpec<'t> {
 }
 
 impl StepSpec<'_> {
-    /// True for a closing step: its condition calls `failure()` or `always()`.
-    pub fn closes(&self) -> bool {
+    /// True for a finalizer: its condition calls `failure()` or `always()`.
+    pub fn is_finalizer(&self) -> bool {
         let references = self.condition.as_ref().map(|condition| &condition.references);
-        references.is_some_and(|references| references.failure || references.always)
+        references.is_some_and(|references| references.calls_failure || references.calls_always)
     }
 
     /// The steps whose states its condition refers to.

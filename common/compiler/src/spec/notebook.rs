@@ -1,12 +1,12 @@
 //! A notebook as the command of a task, with the keys that Magnus has for it.
 
-use dagmar_common::data::Pattern;
+use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::{Function, Notebook, TaskCommand};
-use dagmar_common::limits::COMMAND_WORD_BYTES_MAX;
+use dagmar_common::limits::COMMAND_ARGUMENT_BYTES_MAX;
 
 use super::defaults::Defaults;
 use super::fields::{Field, Fields};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 
 const SUFFIX: &str = ".ipynb";
 const OUTPUT_TAG: &str = "magnus_output";
@@ -19,20 +19,22 @@ pub(crate) fn read(
 ) -> Option<Function> {
     let path = field.text(report)?;
     let stem = path.value.trim().strip_suffix(SUFFIX).filter(|stem| !stem.is_empty());
-    let Some(stem) = stem.filter(|stem| stem.len() < COMMAND_WORD_BYTES_MAX / 2) else {
-        let message = format!("`{}` is no notebook", shown(path.value));
+    let Some(stem) = stem.filter(|stem| stem.len() < COMMAND_ARGUMENT_BYTES_MAX / 2) else {
+        let message = format!("`{}` is no notebook", sanitize(path.value));
         let diagnostic = PendingDiagnostic::error(Code::Command, path.span, message);
         report.add(diagnostic.help("the name of a notebook ends with `.ipynb`"));
         return None;
     };
     let mut text = |key: &str| step.get(key).and_then(|field| field.text(report));
     let (output, tag) = (text("notebook_output_path"), text("output_cell_tag"));
-    let output_path = output.map_or_else(|| format!("{stem}_out{SUFFIX}"), |it| it.value.into());
+    let output_path =
+        output.map_or_else(|| format!("{stem}_out{SUFFIX}"), |configured| configured.value.into());
     // The executed notebook is stored like any other artifact.
-    if let Err(why) = Pattern::check(&output_path) {
-        let message = format!("`{}` cannot hold the executed notebook: {why}", shown(&output_path));
-        let place = output.map_or(path.span, |output| output.span);
-        report.add(PendingDiagnostic::error(Code::CatalogPath, place, message));
+    if let Err(reason) = PathPattern::validate(&output_path) {
+        let message =
+            format!("`{}` cannot hold the executed notebook: {reason}", sanitize(&output_path));
+        let span = output.map_or(path.span, |output| output.span);
+        report.add(PendingDiagnostic::error(Code::CatalogPath, span, message));
         return None;
     }
     Some(Function::Process(TaskCommand::Notebook(Notebook {

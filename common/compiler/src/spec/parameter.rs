@@ -6,7 +6,7 @@ use dagmar_common::value::Value;
 
 use super::fields::{Field, Fields};
 use super::{confusables, keys};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::{did_you_mean, nearest};
 use crate::yaml::{Map, View, Yaml, to_value};
@@ -54,8 +54,8 @@ pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
 /// scalars: `1.10` can be a string, and `1e5` a number.
 pub(crate) fn read_typed(kind: ParameterKind, yaml: Yaml<'_>, value: Value) -> Option<Value> {
     match yaml.view() {
-        _ if kind.fits(&value) => Some(value),
-        View::Scalar(scalar) if scalar.is_plain && !scalar.is_null() => kind.read(scalar.text),
+        _ if kind.accepts(&value) => Some(value),
+        View::Scalar(scalar) if scalar.is_plain && !scalar.is_null() => kind.parse(scalar.text),
         _ => None,
     }
 }
@@ -65,12 +65,12 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
     let mut parameters = Vec::with_capacity(map.len());
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
-            let message = format!("`{}` cannot be the name of a parameter", shown(name.value));
+            let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
             let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
             report.add(diagnostic.help(parameter::NAME_RULE));
             continue;
         }
-        if parameter::is_hidden(name.value) {
+        if parameter::is_reserved(name.value) {
             let message = format!("tasks do not see `{}` under its plain name", name.value);
             let help = format!("they see `DAGMAR_PRM_{}`, and all in the file", name.value);
             let diagnostic = PendingDiagnostic::warning(Code::HiddenParameter, name.span, message);
@@ -96,15 +96,15 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
 /// True for a declaration, false for a mapping that is itself the value.
 fn is_declaration(map: Map<'_>) -> bool {
     let mut is_empty = true;
-    let mut has_only_ours = true;
+    let mut has_only_known_keys = true;
     for (key, value) in map.iter() {
         is_empty = false;
-        has_only_ours &= keys::PARAMETER.known.contains(&key.value);
+        has_only_known_keys &= keys::PARAMETER.known.contains(&key.value);
         if key.value == "default" || key.value == "type" && is_kind(value) {
             return true;
         }
     }
-    has_only_ours && !is_empty
+    has_only_known_keys && !is_empty
 }
 
 /// True if a mapping has almost the keys of a declaration, which suggests a typo.
@@ -145,7 +145,7 @@ fn read_declaration<'t>(
             if typed.is_none() {
                 let (name, expected, found) = (name.value, describe_kind(kind), field.value.kind());
                 let message = format!("parameter {name} wants {expected}, its default is {found}");
-                report.add(PendingDiagnostic::error(Code::ParameterType, field.place(), message));
+                report.add(PendingDiagnostic::error(Code::ParameterType, field.span(), message));
                 return None;
             }
             typed
@@ -166,7 +166,7 @@ pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<Par
     if let Some((_, kind)) = KINDS.iter().find(|(known, _)| *known == word.value) {
         return Some(*kind);
     }
-    let message = format!("unknown type `{}` of a parameter", shown(word.value));
+    let message = format!("unknown type `{}` of a parameter", sanitize(word.value));
     let help = did_you_mean(word.value, KINDS.iter().map(|(known, _)| *known));
     let all = "types: any, boolean, integer, number, text, list, object".to_owned();
     let diagnostic = PendingDiagnostic::error(Code::Declaration, word.span, message);

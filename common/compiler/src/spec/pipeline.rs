@@ -6,7 +6,7 @@ use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 use super::defaults::Defaults;
 use super::fields::{Field, Fields};
 use super::{PipelineSpec, SectionSpec, confusables, keys, parameter, schedule, secrets, step};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::{Span, Spanned};
 use crate::suggest::nearest;
 use crate::yaml::{Map, View, Yaml};
@@ -15,7 +15,7 @@ use crate::yaml::{Map, View, Yaml};
 pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<PipelineSpec<'t>> {
     let top = match root.view() {
         View::Map(map) if !map.is_empty() => map,
-        View::Broken => return None,
+        View::Invalid => return None,
         View::Scalar(scalar) if !scalar.is_null() => return reject_root(root, report),
         View::List(_) => return reject_root(root, report),
         View::Map(_) | View::Scalar(_) => {
@@ -65,7 +65,7 @@ fn reject_root<T>(root: Yaml<'_>, report: &mut Report<'_>) -> Option<T> {
 }
 
 fn read_pipeline<'t>(
-    place: Span,
+    span: Span,
     fields: &Fields<'t>,
     parameters: Option<Field<'t>>,
     is_magnus: bool,
@@ -82,22 +82,22 @@ fn read_pipeline<'t>(
     let schedule = fields.get("schedule").and_then(|field| schedule::read(field, report));
     let sections = fields.get("sections").and_then(|field| field.map(report));
     let defaults = if is_magnus { Defaults::magnus() } else { Defaults::default() };
-    let own = fields.get("secrets");
-    if let Some(own) = own.filter(|_| report.is_written) {
+    let own_secrets = fields.get("secrets");
+    if let Some(own_secrets) = own_secrets.filter(|_| report.is_dynamic) {
         let message = "a section has the source of secrets that its pipeline names";
-        let diagnostic = PendingDiagnostic::error(Code::UnknownKey, own.key.span, message);
+        let diagnostic = PendingDiagnostic::error(Code::UnknownKey, own_secrets.key.span, message);
         report.add(diagnostic.help("leave `secrets` out here, or move it into the pipeline file"));
     }
-    let own = own.and_then(|field| secrets::read_source(field, report));
-    let secrets = report.configuration.secrets().or(own).unwrap_or_default();
-    let defaults = Defaults { sections, secrets, ..defaults }.with(fields, report);
-    let root = read_section(place, fields, &defaults, report)?;
+    let own_secrets = own_secrets.and_then(|field| secrets::read_source(field, report));
+    let secrets = report.configuration.secrets().or(own_secrets).unwrap_or_default();
+    let defaults = Defaults { sections, secrets, ..defaults }.with_overrides(fields, report);
+    let root = read_section(span, fields, &defaults, report)?;
     Some(PipelineSpec { name, description, parameters, time_limit, schedule, root })
 }
 
-/// Reads a section. A missing `steps` is reported at `place`.
+/// Reads a section. A missing `steps` is reported at `span`.
 pub(crate) fn read_section<'t>(
-    place: Span,
+    span: Span,
     fields: &Fields<'t>,
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
@@ -106,7 +106,7 @@ pub(crate) fn read_section<'t>(
     let fail_fast = fields.get("fail_fast").and_then(|field| field.boolean(report));
     let Some(field) = fields.get("steps") else {
         let diagnostic =
-            PendingDiagnostic::error(Code::MissingKey, place, "there are no `steps` here");
+            PendingDiagnostic::error(Code::MissingKey, span, "there are no `steps` here");
         fields.report_missing("steps", diagnostic, report);
         return None;
     };
@@ -126,9 +126,9 @@ pub(crate) fn read_section<'t>(
             report.add(PendingDiagnostic::error(Code::Empty, field.key.span, "`steps` is empty"));
             return None;
         }
-        View::Scalar(_) | View::Broken => return field.reject("a mapping", report),
+        View::Scalar(_) | View::Invalid => return field.reject("a mapping", report),
     };
-    if !report.take_steps(map.len()) {
+    if !report.charge_steps(map.len()) {
         let max = PIPELINE_STEPS_MAX;
         let message = format!("more than {max} steps, with sections and nested files expanded");
         report.add(PendingDiagnostic::error(Code::TooLarge, field.key.span, message));
@@ -137,7 +137,7 @@ pub(crate) fn read_section<'t>(
     let mut steps = Vec::with_capacity(map.len());
     for (name, value) in map.iter() {
         if name.value.starts_with("x-") {
-            warn_of_note(name, value, report);
+            warn_of_step_like_annotation(name, value, report);
             continue;
         }
         check_name(name, report);
@@ -148,9 +148,9 @@ pub(crate) fn read_section<'t>(
 }
 
 /// Warns about an annotation (`x-…`) among the steps that looks like a step.
-fn warn_of_note(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
+fn warn_of_step_like_annotation(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
     if matches!(value.view(), View::Map(_)) && !value.has_anchor() {
-        let message = format!("`{}` is a note, not a step", shown(name.value));
+        let message = format!("`{}` is a note, not a step", sanitize(name.value));
         let diagnostic = PendingDiagnostic::warning(Code::Note, name.span, message);
         report.add(diagnostic.help("keys that begin with `x-` are free; steps have other names"));
     }
@@ -158,7 +158,7 @@ fn warn_of_note(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
 
 fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
     let Err(error) = check_step_name(name.value) else { return };
-    let text = shown(name.value);
+    let text = sanitize(name.value);
     let (message, help) = match error {
         StepNameError::Empty => ("a step has no name".to_owned(), None),
         StepNameError::TooLong => {
@@ -166,16 +166,16 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
             let message = format!("this name is {bytes} bytes long; limit {STEP_NAME_BYTES_MAX}");
             (message, None)
         }
-        StepNameError::Separator(symbol) => (
-            format!("`{symbol}` is not allowed in the name `{text}`"),
+        StepNameError::Separator(c) => (
+            format!("`{c}` is not allowed in the name `{text}`"),
             Some(format!("such as `{}`", text.replace(['.', '%'], "_"))),
         ),
-        StepNameError::Control(symbol) => {
-            let number = symbol as u32;
+        StepNameError::Control(c) => {
+            let number = c as u32;
             (format!("the control character U+{number:04X} is not allowed in a name"), None)
         }
-        StepNameError::Bidirectional(symbol) => {
-            let number = symbol as u32;
+        StepNameError::Bidirectional(c) => {
+            let number = c as u32;
             (format!("the bidirectional control U+{number:04X} is not allowed in a name"), None)
         }
     };
@@ -192,11 +192,11 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
         }
         let known = keys::PIPELINE.known.iter().copied().chain(["dag"]);
         let help = match nearest(name, known) {
-            Some(meant) if meant == name => "move it into `dag`".to_owned(),
-            Some(meant) => format!("did you mean `{meant}`?"),
+            Some(suggestion) if suggestion == name => "move it into `dag`".to_owned(),
+            Some(suggestion) => format!("did you mean `{suggestion}`?"),
             None => continue,
         };
-        let message = format!("`{}` beside `dag` is not read", shown(name));
+        let message = format!("`{}` beside `dag` is not read", sanitize(name));
         report.add(PendingDiagnostic::warning(Code::BesideDag, key.span, message).help(help));
     }
 }

@@ -4,10 +4,10 @@ use dagmar_common::graph::{
     self, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, amount_of, is_resource_name, parse_bytes,
 };
 use dagmar_common::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
-use dagmar_common::record::words::format_amount;
+use dagmar_common::record::display::format_amount;
 
-use super::fields::{Field, Fields, found};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use super::fields::{Field, Fields, describe_value};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::yaml::View;
 
 /// Resource names that users may try, with the correct ones.
@@ -69,14 +69,14 @@ pub(crate) fn read_amounts(
 fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
     let name = field.key.value;
     let lower = name.to_ascii_lowercase();
-    if let Some((_, meant)) = RESOURCE_ALIASES.iter().find(|(word, _)| *word == lower) {
-        let message = format!("unknown key `{}` in `resources`", shown(name));
+    if let Some((_, suggestion)) = RESOURCE_ALIASES.iter().find(|(word, _)| *word == lower) {
+        let message = format!("unknown key `{}` in `resources`", sanitize(name));
         let diagnostic = PendingDiagnostic::error(Code::UnknownKey, field.key.span, message);
-        report.add(diagnostic.help(format!("did you mean `{meant}`?")));
+        report.add(diagnostic.help(format!("did you mean `{suggestion}`?")));
         return false;
     }
     if !is_resource_name(name) {
-        let message = format!("`{}` cannot be the name of a resource", shown(name));
+        let message = format!("`{}` cannot be the name of a resource", sanitize(name));
         let diagnostic = PendingDiagnostic::error(Code::UnknownKey, field.key.span, message);
         report.add(diagnostic.help(RESOURCE_NAME_RULE));
         return false;
@@ -87,28 +87,29 @@ fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
 /// Warns if the pipeline runs locally and this machine has less than `amount`.
 fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>) {
     let name = field.key.value;
-    let Some(here) = report.capacity.as_ref().map(|capacity| amount_of(&capacity.amounts, name))
+    let Some(available) =
+        report.capacity.as_ref().map(|capacity| amount_of(&capacity.amounts, name))
     else {
         return;
     };
-    if here < amount {
-        let (asked, here) = (format_amount(name, amount), format_amount(name, here));
-        let message = format!("this asks for {asked}, and there is {here} here");
-        let diagnostic = PendingDiagnostic::warning(Code::ExceedsCapacity, field.place(), message);
+    if available < amount {
+        let (requested, available) = (format_amount(name, amount), format_amount(name, available));
+        let message = format!("this asks for {requested}, and there is {available} here");
+        let diagnostic = PendingDiagnostic::warning(Code::ExceedsCapacity, field.span(), message);
         report.add(diagnostic.help("no worker can run it, so it waits; ask for less"));
     }
 }
 
 fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {
     let bytes = match field.value.view() {
-        View::Broken => return None,
+        View::Invalid => return None,
         View::Scalar(scalar) => parse_bytes(scalar.text),
         View::List(_) | View::Map(_) => None,
     };
     if bytes.is_none() {
-        let found = found(field.value);
+        let found = describe_value(field.value);
         let message = format!("`memory` wants a size such as `4GB`, found {found}");
-        let diagnostic = PendingDiagnostic::error(Code::Number, field.place(), message);
+        let diagnostic = PendingDiagnostic::error(Code::Number, field.span(), message);
         report.add(diagnostic.help("units: MB, GB, TB, or MiB, GiB, TiB for powers of 1024"));
     }
     bytes
@@ -120,9 +121,9 @@ fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
     };
     let number = scalar.text.parse().ok().filter(|number: &i32| number.abs() <= PRIORITY_MAX);
     if number.is_none() {
-        let found = found(field.value);
+        let found = describe_value(field.value);
         let message = format!("`priority` wants a whole number, found {found}");
-        let diagnostic = PendingDiagnostic::error(Code::Number, field.place(), message);
+        let diagnostic = PendingDiagnostic::error(Code::Number, field.span(), message);
         let help = format!("from -{PRIORITY_MAX} to {PRIORITY_MAX}; higher ones run first");
         report.add(diagnostic.help(help));
     }
@@ -133,8 +134,8 @@ fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<
     let Some(map) = field.map(report) else { return };
     for (key, value) in map.iter() {
         let Some(text) = Field { key, value }.text(report) else { continue };
-        if !is_resource_name(key.value) || !graph::is_value(text.value) {
-            let message = format!("`{}` cannot be a label", shown(key.value));
+        if !is_resource_name(key.value) || !graph::is_label_value(text.value) {
+            let message = format!("`{}` cannot be a label", sanitize(key.value));
             let diagnostic = PendingDiagnostic::error(Code::UnknownKey, key.span, message);
             report.add(diagnostic.help(RESOURCE_NAME_RULE));
             continue;

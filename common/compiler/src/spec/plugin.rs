@@ -4,7 +4,7 @@ use dagmar_common::plugin::Plugin;
 use serde_json::Map;
 
 use super::fields::Field;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::yaml::to_value;
 
@@ -15,11 +15,12 @@ pub(crate) fn is_plugin(kind: Spanned<&str>) -> bool {
 /// The options of a plugin: those next to its type, then those under `config`.
 pub(crate) fn options<'t>(block: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> {
     let mut fields = |field: Field<'t>| {
-        let all = field.map(report).into_iter().flat_map(|map| map.iter());
-        all.map(|(key, value)| Field { key, value }).collect::<Vec<_>>()
+        let entries = field.map(report).into_iter().flat_map(|map| map.iter());
+        entries.map(|(key, value)| Field { key, value }).collect::<Vec<_>>()
     };
     let mut options = fields(block);
-    let config = options.iter().copied().find(|it| it.key.value == "config" && !it.is_empty());
+    let config =
+        options.iter().copied().find(|field| field.key.value == "config" && !field.is_empty());
     options.retain(|field| !["type", "config"].contains(&field.key.value));
     options.extend(config.into_iter().flat_map(fields));
     options
@@ -36,10 +37,11 @@ pub(crate) fn read(
         config.insert(key.value.to_owned(), to_value(*value, report)?.to_json());
     }
     let plugin = Plugin::new(kind.value.strip_prefix(Plugin::PREFIX)?, &config.into());
-    let reject = |why: &_| {
-        let message = format!("`{}` is not a valid plugin", shown(kind.value));
+    let reject = |reason: &_| {
+        let message = format!("`{}` is not a valid plugin", sanitize(kind.value));
         report.add(
-            PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(format!("{why}")),
+            PendingDiagnostic::error(Code::UnknownType, kind.span, message)
+                .help(format!("{reason}")),
         );
     };
     plugin.inspect_err(reject).ok()

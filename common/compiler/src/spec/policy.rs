@@ -2,12 +2,12 @@
 
 use dagmar_common::graph::{self, Backoff, ExecutionGuarantees, Placement, Resources};
 use dagmar_common::limits::{ATTEMPTS_MAX, BACKOFF_CAP_DEFAULT, TASK_CPUS_MAX};
-use dagmar_common::record::words::format_cpus;
+use dagmar_common::record::display::format_cpus;
 use dagmar_common::time::Span;
 
-use super::fields::{Field, Fields, found};
+use super::fields::{Field, Fields, describe_value};
 use super::{keys, placement};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::yaml::View;
 
 #[derive(Clone, Debug)]
@@ -18,7 +18,7 @@ pub(crate) struct Policy {
     pub time_limit: Option<Span>,
     pub resources: Resources,
     pub placement: Placement,
-    pub care: ExecutionGuarantees,
+    pub guarantees: ExecutionGuarantees,
     pub mutex: Option<String>,
 }
 
@@ -30,17 +30,17 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
         time_limit: None,
         resources: Resources::default(),
         placement: Placement::default(),
-        care: ExecutionGuarantees::default(),
+        guarantees: ExecutionGuarantees::default(),
         mutex: step.get("mutex").and_then(|field| read_mutex(field, report)),
     };
     let retry = step.get("retry");
-    let inside = retry.and_then(|retry| read_retry(retry, &mut policy, report));
+    let nested = retry.and_then(|retry| read_retry(retry, &mut policy, report));
     if let Some(attempts) = step.get("max_attempts") {
-        if let Some(inside) = inside {
+        if let Some(nested) = nested {
             let message = "`max_attempts` stands in the step and in its `retry`";
             let diagnostic =
                 PendingDiagnostic::error(Code::SynonymousKeys, attempts.key.span, message);
-            report.add(diagnostic.note(inside.key.span, "and here").help("keep one of them"));
+            report.add(diagnostic.note(nested.key.span, "and here").help("keep one of them"));
         } else if let Some(number) = read_attempts(attempts, report) {
             policy.max_attempts = number;
         }
@@ -54,10 +54,10 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
     placement::read(step, &mut policy.placement, report);
     let exclusive = step.get("exclusive").and_then(|field| field.boolean(report));
     let idempotent = step.get("idempotent").and_then(|field| field.boolean(report));
-    policy.care = ExecutionGuarantees {
+    policy.guarantees = ExecutionGuarantees {
         // While a lost process may still be running, no other may acquire its mutex.
         exclusive: exclusive == Some(true) || policy.mutex.is_some(),
-        once: idempotent == Some(false),
+        at_most_once: idempotent == Some(false),
     };
     policy
 }
@@ -65,7 +65,7 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
 fn read_mutex(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let name = field.text(report)?;
     if !graph::is_mutex_name(name.value) {
-        let message = format!("`{}` cannot be the name of a mutex", shown(name.value));
+        let message = format!("`{}` cannot be the name of a mutex", sanitize(name.value));
         let diagnostic = PendingDiagnostic::error(Code::MutexName, name.span, message);
         report.add(diagnostic.help(graph::MUTEX_NAME_RULE));
         return None;
@@ -120,11 +120,11 @@ fn read_attempts(field: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
 /// Reads `5s`, which doubles up to a default, or `{first: 5s, most: 1m}`.
 fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     let View::Map(map) = field.value.view() else {
-        let first = field.duration(report)?;
-        return Some(Backoff { first, most: BACKOFF_CAP_DEFAULT.max(first) });
+        let initial = field.duration(report)?;
+        return Some(Backoff { initial, max: BACKOFF_CAP_DEFAULT.max(initial) });
     };
     let fields = Fields::read(map, keys::BACKOFF, "`backoff`", report);
-    let Some(first) = fields.get("first") else {
+    let Some(initial) = fields.get("first") else {
         let message = "`backoff` has no `first`, the wait before the second attempt";
         fields.report_missing(
             "first",
@@ -133,17 +133,17 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
         );
         return None;
     };
-    let first = first.duration(report);
+    let initial = initial.duration(report);
     let Some(field) = fields.get("most") else {
-        return first.map(|first| Backoff { first, most: BACKOFF_CAP_DEFAULT.max(first) });
+        return initial.map(|initial| Backoff { initial, max: BACKOFF_CAP_DEFAULT.max(initial) });
     };
-    let (most, first) = (field.duration(report)?, first?);
-    if most < first {
+    let (max, initial) = (field.duration(report)?, initial?);
+    if max < initial {
         let message = "`most` is shorter than `first`";
         report.add(PendingDiagnostic::error(Code::Duration, field.value.span(), message));
         return None;
     }
-    Some(Backoff { first, most })
+    Some(Backoff { initial, max })
 }
 
 fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>) {
@@ -152,7 +152,7 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
     placement::read_amounts(&fields, &mut policy.placement, report);
     let Some(cpus) = fields.get("cpus") else { return };
     let millis = match cpus.value.view() {
-        View::Broken => return,
+        View::Invalid => return,
         View::Scalar(scalar) => parse_cpus(scalar.text),
         View::List(_) | View::Map(_) => None,
     };
@@ -161,10 +161,11 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
             policy.resources.cpu_millis = millis;
             let capacity = report.capacity.as_ref().map(|capacity| capacity.cpu_millis);
             if let Some(capacity) = capacity.filter(|capacity| *capacity < millis) {
-                let (asked, capacity) = (format_cpus(millis.into()), format_cpus(capacity.into()));
-                let message = format!("this asks for {asked}, and there are {capacity} here");
+                let (requested, capacity) =
+                    (format_cpus(millis.into()), format_cpus(capacity.into()));
+                let message = format!("this asks for {requested}, and there are {capacity} here");
                 let diagnostic =
-                    PendingDiagnostic::warning(Code::ExceedsCapacity, cpus.place(), message);
+                    PendingDiagnostic::warning(Code::ExceedsCapacity, cpus.span(), message);
                 let help =
                     format!("no worker can run it, so it waits; ask for {capacity} or fewer");
                 report.add(diagnostic.help(help));
@@ -172,9 +173,9 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
         }
         _ => {
             let max = TASK_CPUS_MAX;
-            let found = found(cpus.value);
+            let found = describe_value(cpus.value);
             let message = format!("`cpus` wants a number from 0.001 to {max}, found {found}");
-            let diagnostic = PendingDiagnostic::error(Code::Number, cpus.place(), message);
+            let diagnostic = PendingDiagnostic::error(Code::Number, cpus.span(), message);
             report.add(diagnostic.help("write `2`, or `0.5` for half of one"));
         }
     }
@@ -182,12 +183,12 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
 
 /// Reads a number of CPUs with at most three decimals as milli-cpus.
 fn parse_cpus(text: &str) -> Option<u32> {
-    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
+    let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
     let all_digits = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
-    if whole.is_empty() || part.len() > 3 || !all_digits(whole) || !all_digits(part) {
+    if integer.is_empty() || fraction.len() > 3 || !all_digits(integer) || !all_digits(fraction) {
         return None;
     }
-    format!("{whole}{part:0<3}").parse().ok()
+    format!("{integer}{fraction:0<3}").parse().ok()
 }
 
 #[cfg(test)]

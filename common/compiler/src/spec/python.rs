@@ -5,7 +5,7 @@ use dagmar_common::graph::PythonEnvironment;
 use super::defaults::read_path;
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::yaml::View;
 
 pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEnvironment> {
@@ -13,7 +13,7 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
     let mut environment = PythonEnvironment::default();
     if let Some(version) = fields.get("version").and_then(|field| field.text(report)) {
         if !PythonEnvironment::is_version(version.value) {
-            let message = format!("`{}` is no version of Python", shown(version.value));
+            let message = format!("`{}` is no version of Python", sanitize(version.value));
             let diagnostic = PendingDiagnostic::error(Code::Command, version.span, message);
             report.add(diagnostic.help("write it in quotes, such as `version: \"3.12\"`"));
             return None;

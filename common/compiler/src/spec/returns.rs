@@ -2,61 +2,60 @@
 
 use std::collections::HashMap;
 
-use dagmar_common::data;
 use dagmar_common::graph::{
     Function, ParameterKind, PythonFunction, Return, ReturnKind, TaskCommand,
 };
-use dagmar_common::parameter as names;
+use dagmar_common::{artifact, parameter as names};
 
 use super::fields::{Field, Fields};
 use super::{keys, parameter};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::{Span, Spanned};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
 pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Vec<Return> {
     let Some(list) = field.list(report) else { return Vec::new() };
-    let (mut returns, mut firsts) = (Vec::new(), HashMap::new());
+    let (mut returns, mut first_seen) = (Vec::new(), HashMap::new());
     for item in list.iter() {
         let item = Field { key: field.key, value: item };
-        let Some((name, read)) = read_one(item, report) else { continue };
-        if check_name(name, &mut firsts, report) {
-            returns.push(read);
+        let Some((name, value)) = read_return(item, report) else { continue };
+        if check_name(name, &mut first_seen, report) {
+            returns.push(value);
         }
     }
     returns
 }
 
 /// The files that carry returned objects. Only a Python function can return one.
-pub(crate) fn objects_of(
+pub(crate) fn object_patterns(
     returns: &[Return],
     field: Option<Field<'_>>,
     function: &Function,
     report: &mut Report<'_>,
 ) -> Vec<String> {
     let (mut files, Some(field)) = (Vec::new(), field) else { return Vec::new() };
-    for Return { name, .. } in returns.iter().filter(|one| one.kind == ReturnKind::Object) {
+    for Return { name, .. } in returns.iter().filter(|value| value.kind == ReturnKind::Object) {
         let is_python = matches!(
             function,
             Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_))
         );
         if !is_python {
-            let message = format!("`{}` is an object, which a shell cannot return", shown(name));
+            let message = format!("`{}` is an object, which a shell cannot return", sanitize(name));
             let diagnostic = PendingDiagnostic::error(Code::WrongType, field.key.span, message);
             report.add(diagnostic.help("write it to a file, and name that under `catalog`"));
-        } else if !PythonFunction::is_name(name) {
-            let message = format!("`{}` cannot be the name of an argument", shown(name));
+        } else if !PythonFunction::is_identifier(name) {
+            let message = format!("`{}` cannot be the name of an argument", sanitize(name));
             report.add(PendingDiagnostic::error(Code::Declaration, field.key.span, message));
         } else {
-            files.push(data::object(name));
+            files.push(artifact::object_dir(name));
         }
     }
     files
 }
 
 /// Reads `rows`, or `{name: rows, kind: json, type: integer}`.
-fn read_one<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<&'t str>, Return)> {
+fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<&'t str>, Return)> {
     let View::Map(map) = item.value.view() else {
         return item.text(report).map(|name| (name, Return::json(name.value)));
     };
@@ -79,16 +78,16 @@ fn read_one<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<&'t
         None => ParameterKind::Any,
     };
     let name = name.text(report)?;
-    Some((name, Return { kind: kind?, declared, ..Return::json(name.value) }))
+    Some((name, Return { kind: kind?, declared_type: declared, ..Return::json(name.value) }))
 }
 
 fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     let kind = field.text(report)?;
     let known = [ReturnKind::Json, ReturnKind::Metric, ReturnKind::Object];
-    if let Some(known) = known.into_iter().find(|known| known.word() == kind.value) {
+    if let Some(known) = known.into_iter().find(|known| known.as_str() == kind.value) {
         return Some(known);
     }
-    let message = format!("unknown kind `{}`", shown(kind.value));
+    let message = format!("unknown kind `{}`", sanitize(kind.value));
     let help = did_you_mean(kind.value, ["json", "object", "metric"]);
     let help = help.unwrap_or_else(|| "leave it out for a value that JSON can hold".to_owned());
     report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
@@ -97,17 +96,17 @@ fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
 
 fn check_name<'t>(
     name: Spanned<&'t str>,
-    firsts: &mut HashMap<&'t str, Span>,
+    first_seen: &mut HashMap<&'t str, Span>,
     report: &mut Report<'_>,
 ) -> bool {
     if !names::is_name(name.value) {
-        let message = format!("`{}` cannot be the name of a parameter", shown(name.value));
+        let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
         let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
         report.add(diagnostic.help(names::NAME_RULE));
         return false;
     }
-    if let Some(first) = firsts.insert(name.value, name.span) {
-        let message = format!("`returns` names `{}` twice", shown(name.value));
+    if let Some(first) = first_seen.insert(name.value, name.span) {
+        let message = format!("`returns` names `{}` twice", sanitize(name.value));
         let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
         report.add(diagnostic.note(first, "first here"));
         return false;

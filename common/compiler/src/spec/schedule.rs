@@ -5,7 +5,7 @@ use jiff::tz::TimeZone;
 
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::yaml::View;
 
 /// Reads `0 6 * * MON-FRI`, or a mapping that also has a time zone.
@@ -33,7 +33,7 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
     };
     let text = cron.text(report)?;
     match text.value.parse::<CronExpression>() {
-        Ok(times) => Some(Schedule { times, time_zone }),
+        Ok(times) => Some(Schedule { cron: times, time_zone }),
         Err(error) => {
             let diagnostic = PendingDiagnostic::error(Code::Schedule, text.span, error.to_string());
             report.add(diagnostic.help("such as `0 6 * * MON-FRI`, at 6:00 on working days"));
@@ -48,7 +48,7 @@ fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     // The canonical name, because systemd is case-sensitive.
     let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
     if name.is_none() {
-        let message = format!("there is no time zone `{}`", shown(text.value));
+        let message = format!("there is no time zone `{}`", sanitize(text.value));
         let diagnostic = PendingDiagnostic::error(Code::Schedule, text.span, message);
         report.add(diagnostic.help("a name such as `Europe/Oslo` or `UTC`"));
     }

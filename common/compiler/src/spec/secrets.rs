@@ -6,7 +6,7 @@ use dagmar_common::graph::{SecretSource, Secrets, is_env_name};
 
 use super::fields::{Field, Fields};
 use super::{keys, plugin};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -28,7 +28,7 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
     for value in list.iter() {
         let Some(name) = (Field { key: field.key, value }).text(report) else { continue };
         if !is_env_name(name.value) {
-            let message = format!("`{}` cannot be the name of a secret", shown(name.value));
+            let message = format!("`{}` cannot be the name of a secret", sanitize(name.value));
             let help = "the step finds it under this name in its environment, such as `API_TOKEN`";
             report.add(PendingDiagnostic::error(Code::Variable, name.span, message).help(help));
             continue;
@@ -43,11 +43,11 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
 /// The secrets of a task that declares `names`, and whose code requests others at run time.
 pub(super) fn of_task(
     names: Vec<String>,
-    asked: BTreeSet<String>,
+    on_demand: BTreeSet<String>,
     source: &SecretSource,
 ) -> Secrets {
-    let asked = asked.into_iter().filter(|name| !names.contains(name)).collect();
-    let secrets = Secrets { names, asked, ..Secrets::default() };
+    let on_demand = on_demand.into_iter().filter(|name| !names.contains(name)).collect();
+    let secrets = Secrets { names, on_demand, ..Secrets::default() };
     if secrets.is_empty() { secrets } else { Secrets { source: source.clone(), ..secrets } }
 }
 
@@ -107,7 +107,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             Some(SecretSource::Aws { region, prefix, location })
         }
         None => {
-            let message = format!("unknown type of secrets `{}`", shown(kind.value));
+            let message = format!("unknown type of secrets `{}`", sanitize(kind.value));
             let help = did_you_mean(kind.value, TYPES.iter().map(|names| names[0]));
             let help = help.unwrap_or_else(|| format!("types: {KNOWN_TYPES}"));
             report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));

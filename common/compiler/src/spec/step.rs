@@ -3,13 +3,15 @@
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::limits::CONDITION_BYTES_MAX;
 
-use super::defaults::{Defaults, shorter};
+use super::defaults::{Defaults, min_time_limit};
 use super::fields::{Field, Fields};
 use super::keys::{self, Keys};
-use super::{ConditionSpec, NeedsSpec, StepKind, StepSpec};
-use super::{catalog, command, composite, implicit, policy, returns, secrets};
+use super::{
+    ConditionSpec, NeedsSpec, StepKind, StepSpec, catalog, command, composite, implicit, policy,
+    returns, secrets,
+};
 use crate::condition::{self, References};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::{View, Yaml};
@@ -21,13 +23,13 @@ pub(crate) fn read<'t>(
     report: &mut Report<'_>,
 ) -> StepSpec<'t> {
     let View::Map(map) = value.view() else {
-        if !matches!(value.view(), View::Broken) {
-            let (step, found) = (shown(name.value), value.kind());
+        if !matches!(value.view(), View::Invalid) {
+            let (step, found) = (sanitize(name.value), value.kind());
             let message = format!("step `{step}` wants a mapping, found {found}");
             let diagnostic = PendingDiagnostic::error(Code::WrongType, name.span, message);
             report.add(diagnostic.help("such as `{command: echo hello}`"));
         }
-        let kind = StepKind::Broken;
+        let kind = StepKind::Invalid;
         return StepSpec { name, kind, next: None, on_failure: None, needs: None, condition: None };
     };
     // The type is looked up first, because it decides which keys are allowed.
@@ -49,9 +51,8 @@ pub(crate) fn read<'t>(
         },
         condition: match kind {
             Some("success" | "fail") => None,
-            Some("approval") => {
-                read_condition(&fields, report).inspect(|it| forbid_closing(it, report))
-            }
+            Some("approval") => read_condition(&fields, report)
+                .inspect(|condition| reject_finalizer(condition, report)),
             _ => read_condition(&fields, report),
         },
         kind: match kind {
@@ -64,7 +65,7 @@ pub(crate) fn read<'t>(
                 let step = composite::CompositeReader { name, kind, fields: &fields, defaults };
                 composite::read(&step, report)
             }
-            None => StepKind::Broken,
+            None => StepKind::Invalid,
         },
     };
     let configuration = report.configuration.clone();
@@ -80,7 +81,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
     if let Some(known) = keys::TYPES.iter().find(|known| **known == name) {
         return Some(known);
     }
-    let message = format!("unknown type `{}`", shown(name));
+    let message = format!("unknown type `{}`", sanitize(name));
     let help = did_you_mean(name, keys::TYPES.iter().copied());
     let help = help.unwrap_or_else(|| format!("types: {}", keys::TYPES.join(", ")));
     report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
@@ -113,9 +114,9 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
             when: Some(text.value.to_owned()),
             references: parsed.references,
         }),
-        Err(why) => {
+        Err(reason) => {
             let diagnostic =
-                PendingDiagnostic::error(Code::Condition, text.span, format!("`when`: {why}"));
+                PendingDiagnostic::error(Code::Condition, text.span, format!("`when`: {reason}"));
             report.add(diagnostic.help("such as `when: params.n > 3` or `when: failure()`"));
             None
         }
@@ -131,8 +132,8 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
     }
 }
 
-fn forbid_closing(condition: &ConditionSpec, report: &mut Report<'_>) {
-    if condition.references.failure || condition.references.always {
+fn reject_finalizer(condition: &ConditionSpec, report: &mut Report<'_>) {
+    if condition.references.calls_failure || condition.references.calls_always {
         let message = "nobody is asked at the end of a run: `when` of an approval has no \
                        `failure()` and no `always()`";
         report.add(PendingDiagnostic::error(Code::Condition, condition.span, message));
@@ -152,11 +153,11 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
     let mut needs = NeedsSpec { key: field.key.span, names: Vec::new() };
     if let View::Scalar(scalar) = field.value.view() {
         let message = format!("`needs` wants a list, found {}", scalar.kind());
-        let diagnostic = PendingDiagnostic::error(Code::WrongType, field.place(), message);
+        let diagnostic = PendingDiagnostic::error(Code::WrongType, field.span(), message);
         let help = if scalar.is_null() {
             "a step that needs nothing says `needs: []`".to_owned()
         } else {
-            format!("write `needs: [{}]`", shown(scalar.text))
+            format!("write `needs: [{}]`", sanitize(scalar.text))
         };
         report.add(diagnostic.help(help));
         return needs;
@@ -183,40 +184,45 @@ fn read_task<'t>(
     report: &mut Report<'_>,
 ) -> StepKind<'t> {
     let policy = policy::read(fields, report);
-    let own = defaults.with(fields, report);
+    let settings = defaults.with_overrides(fields, report);
     let returns = fields.get("returns").map(|field| returns::read(field, report));
     let returns = returns.unwrap_or_default();
     let catalog = fields.get("catalog").map(|field| catalog::read(field, report));
     let mut catalog = catalog.unwrap_or_default();
     let names = fields.get("secrets").map(|field| secrets::read_names(field, report));
     let names = names.unwrap_or_default();
-    let Some(function) = command::read(name, fields, &own, report) else {
-        return StepKind::Broken;
+    let Some(function) = command::read(name, fields, &settings, report) else {
+        return StepKind::Invalid;
     };
-    let asked = implicit::read(&function, &own, report);
-    catalog.asked = asked.files.into_iter().collect();
-    let secrets = secrets::of_task(names, asked.secrets, &own.secrets);
+    let requests = implicit::read(&function, &settings, report);
+    catalog.on_demand = requests.files.into_iter().collect();
+    let secrets = secrets::of_task(names, requests.secrets, &settings.secrets);
     if let Function::Process(TaskCommand::Notebook(notebook)) = &function {
         catalog.put.push(notebook.output_path.clone());
     }
-    catalog.put.extend(returns::objects_of(&returns, fields.get("returns"), &function, report));
+    catalog.put.extend(returns::object_patterns(
+        &returns,
+        fields.get("returns"),
+        &function,
+        report,
+    ));
     let patterns = |key: &str, report: &mut Report<'_>| {
         fields.get(key).map_or_else(Vec::new, |field| catalog::patterns(field, report))
     };
-    let mut surroundings = own.surroundings;
+    let mut environment = settings.environment;
     // A container uses the Python of its image.
-    surroundings.python.take_if(|_| surroundings.container.is_some());
+    environment.python.take_if(|_| environment.container.is_some());
     StepKind::Task(Box::new(Task {
         function,
         max_attempts: policy.max_attempts,
         retry_on: policy.retry_on,
         backoff: policy.backoff,
-        time_limit: shorter(policy.time_limit, own.time_limit),
+        time_limit: min_time_limit(policy.time_limit, settings.time_limit),
         resources: policy.resources,
         placement: policy.placement,
-        care: policy.care,
+        guarantees: policy.guarantees,
         mutex: policy.mutex,
-        surroundings,
+        environment,
         returns,
         catalog,
         secrets,

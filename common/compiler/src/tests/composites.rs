@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use dagmar_common::graph::{CompositeMode, Function, Given, Graph, TaskCommand};
+use dagmar_common::graph::{CompositeMode, Function, Graph, SectionArgument, TaskCommand};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 
 use super::{check, format_section, graph};
@@ -44,7 +44,10 @@ fn a_map_can_reduce_its_lists() {
         let Function::Process(TaskCommand::Python(function)) = &graph.tasks[1].function else {
             panic!()
         };
-        assert_eq!((function.path.as_str(), function.reduces), (reducer.trim_matches('\''), true));
+        assert_eq!(
+            (function.path.as_str(), function.is_reducer),
+            (reducer.trim_matches('\''), true)
+        );
     }
     check(
         &map("max of them"),
@@ -97,19 +100,19 @@ fn missing_keys_of_a_composite_are_reported() {
 }
 
 #[test]
-fn a_section_is_written_once_and_used_often() {
+fn a_named_section_is_reusable() {
     let text = "sections:\n  report:\n    steps: {a: {command: 'echo $day'}}\nsteps:\n  \
         one: {type: section, use: report, with: {day: monday, n: 3}}\n  \
         two: {type: section, use: report, with: {day: $today, price: $5.00, word: $$x}}\n";
     let graph = graph(text);
     assert_eq!((graph.sections.len(), graph.tasks.len()), (3, 1));
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[0]), "two.dag.a");
-    let CompositeMode::Nested { with, .. } = mode(&graph, 1) else { panic!() };
+    let CompositeMode::Nested { arguments: with, .. } = mode(&graph, 1) else { panic!() };
     let with: Vec<String> = with
         .iter()
-        .map(|given| match given {
-            Given::Value { name, value } => format!("{name}={}", value.spelled()),
-            Given::Parameter { name, from } => format!("{name}<{from}"),
+        .map(|argument| match argument {
+            SectionArgument::Value { name, value } => format!("{name}={}", value.raw_json()),
+            SectionArgument::Parameter { name, from } => format!("{name}<{from}"),
         })
         .collect();
     assert_eq!(with, ["day<today", r#"price="$5.00""#, r#"word="$x""#]);
@@ -124,7 +127,7 @@ fn a_section_is_written_once_and_used_often() {
 }
 
 #[test]
-fn a_section_that_doubles_itself_is_bounded() {
+fn exponential_section_expansion_is_bounded() {
     let mut text = "sections:\n  s0: {steps: {a: {type: stub}, b: {type: stub}}}\n".to_owned();
     for level in 1..40 {
         let inner = format!("{{type: section, use: s{}}}", level - 1);
@@ -133,20 +136,20 @@ fn a_section_that_doubles_itself_is_bounded() {
     text += "steps: {all: {type: section, use: s39}}\n";
     let source = Source::new("p.yaml", &text);
     let mut report = Report::new(&source);
-    report.steps_left = 1_000;
+    report.step_budget = 1_000;
     compile_into(&source, &mut report);
     let found = report.finish().render(false);
     assert!(found.contains("E0107"), "{found}");
 }
 
 #[test]
-fn a_file_can_be_a_step_of_another() {
+fn pipeline_files_can_be_nested() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path();
-    fs::create_dir_all(folder.join("parts")).expect("makes a folder");
+    let root = dir.path();
+    fs::create_dir_all(root.join("parts")).expect("create the directory");
     let write = |name: &str, text: &str| {
-        let path = folder.join(name);
-        fs::write(&path, text).expect("writes");
+        let path = root.join(name);
+        fs::write(&path, text).expect("write the file");
         path.display().to_string()
     };
     let text = "dag:\n  steps:\n    load: {type: dag, dag_definition: parts/load.yaml}\n    \
@@ -163,7 +166,7 @@ fn a_file_can_be_a_step_of_another() {
     );
     let compiled = compile_file(&main, text, None, Arc::default());
     assert_eq!(compiled.diagnostics.render(false), "");
-    let graph = compiled.graph.expect("it compiles");
+    let graph = compiled.graph.expect("a valid pipeline");
     assert_eq!(graph.verify(), Ok(()));
     assert_eq!(graph.path(SectionNo(3), NodeNo(0), &[0, 0, 7]), "load.dag.a.dag.m.7.work");
     assert_eq!(graph.parameters[0].name, "day");

@@ -1,6 +1,6 @@
-//! Tests of `when`, `enabled`, and closing steps.
+//! Tests of `when`, `enabled`, and finalizers.
 
-use dagmar_common::graph::{Closing, Condition};
+use dagmar_common::graph::{Condition, FinalizerKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
 use super::{check, format_section, graph};
@@ -14,8 +14,8 @@ fn conditions_are_stored_in_a_separate_table() {
         section: SectionNo(section),
         node: NodeNo(0),
         when: when.map(str::to_owned),
-        states: Vec::new(),
-        closing: None,
+        referenced_steps: Vec::new(),
+        finalizer: None,
         ends_section: false,
     };
     assert_eq!(graph.conditions, [condition(0, Some("params.n > 3")), condition(1, None)]);
@@ -27,21 +27,28 @@ fn a_step_that_names_a_state_waits_for_it() {
         z: {type: stub, when: 'steps.b.state != \"succeeded\"'}\n";
     let graph = graph(text);
     assert_eq!(format_section(graph.root()), "*a~→b b~…z *z~");
-    assert_eq!(graph.conditions[0].states, [NodeNo(1)]);
+    assert_eq!(graph.conditions[0].referenced_steps, [NodeNo(1)]);
 }
 
 #[test]
-fn closing_steps_head_chains_of_their_own() {
+fn finalizers_start_their_own_chains() {
     let text = "start_at: a\nsteps:\n  a: {type: stub}\n  clean: {type: stub, when: always()}\n  \
         tell: {type: stub, when: failure() && params.tell, needs: [clean], next: fail}\n";
     let graph = graph(text);
     assert_eq!(format_section(graph.root()), "*a~ *clean~…tell *tell~→fail fail-");
-    let closing: Vec<_> = graph.conditions.iter().map(|it| (it.closing, it.ends_section)).collect();
-    assert_eq!(closing, [(Some(Closing::Always), true), (Some(Closing::Failure), false)]);
+    let finalizers: Vec<_> = graph
+        .conditions
+        .iter()
+        .map(|condition| (condition.finalizer, condition.ends_section))
+        .collect();
+    assert_eq!(
+        finalizers,
+        [(Some(FinalizerKind::Always), true), (Some(FinalizerKind::OnFailure), false)]
+    );
 }
 
 #[test]
-fn invalid_closing_steps_are_rejected() {
+fn invalid_finalizers_are_rejected() {
     check(
         "steps:\n  a: {type: stub, next: clean, on_failure: clean}\n  \
          clean: {type: stub, when: always(), next: report}\n  report: {type: stub}\n",
@@ -79,17 +86,17 @@ fn a_cleanup_that_masks_failures_gets_a_warning() {
 
 #[test]
 fn invalid_conditions_are_reported() {
-    let faulty = |when: &str, expected: &str| {
+    let assert_error = |when: &str, expected: &str| {
         let text = format!("steps:\n  a: {{type: stub, when: {when}}}\n  b: {{type: stub}}\n");
         check(&text, &[expected]);
     };
     let help = "(such as `when: params.n > 3` or `when: failure()`)";
-    faulty(
+    assert_error(
         "n > 3",
         &format!("2:25 E0150 `when`: there is no `n`; a parameter is `params.n` {help}"),
     );
-    faulty("steps.a.state == 'failed'", "2:19 E0150 `when` of `a` names its own state");
-    faulty(
+    assert_error("steps.a.state == 'failed'", "2:19 E0150 `when` of `a` names its own state");
+    assert_error(
         "steps.c.state == 'failed'",
         "2:19 E0110 `when` of `a` names `c`, which does not exist (steps here: a, b)",
     );
@@ -113,18 +120,19 @@ fn an_approval_is_requested_once_its_condition_is_true() {
         other => panic!("{other:?}"),
     };
     assert_eq!([0, 1, 2].map(message), ["really?", "", ""]);
-    let conditions = graph.conditions.iter().map(|one| (one.node.0, one.when.as_deref()));
+    let conditions =
+        graph.conditions.iter().map(|condition| (condition.node.0, condition.when.as_deref()));
     assert_eq!(conditions.collect::<Vec<_>>(), [(1, Some("params.n > 3")), (2, None)]);
     let bytes = dagmar_common::graph::encode(&graph);
     assert_eq!(dagmar_common::graph::decode(&bytes).as_ref(), Ok(&graph));
-    let closing = "steps:\n  a: {type: stub}\n  b: {type: approval, when: failure()}\n";
-    let why = "3:23 E0150 nobody is asked at the end of a run: `when` of an approval has no \
+    let finalizer = "steps:\n  a: {type: stub}\n  b: {type: approval, when: failure()}\n";
+    let expected = "3:23 E0150 nobody is asked at the end of a run: `when` of an approval has no \
                `failure()` and no `always()`";
-    check(closing, &[why]);
+    check(finalizer, &[expected]);
 }
 
 #[test]
-fn an_unreachable_step_does_not_decide_alone() {
+fn the_condition_of_an_unreachable_step_does_not_override_its_edges() {
     let text = "start_at: a
 steps:
   a: {type: stub}
@@ -137,6 +145,10 @@ steps:
 ";
     let graph = crate::compile("p.yaml", text).graph.expect("there are only warnings");
     assert_eq!(graph.verify(), Ok(()));
-    let alone = graph.conditions.iter().filter(|condition| !condition.states.is_empty());
-    assert_eq!(alone.map(|it| graph.root().name(it.node)).collect::<Vec<_>>(), ["head"]);
+    let with_states =
+        graph.conditions.iter().filter(|condition| !condition.referenced_steps.is_empty());
+    assert_eq!(
+        with_states.map(|condition| graph.root().name(condition.node)).collect::<Vec<_>>(),
+        ["head"]
+    );
 }

@@ -3,7 +3,7 @@
 use super::{check, graph, messages};
 
 #[test]
-fn nothing_to_read() {
+fn empty_and_malformed_pipelines_are_reported() {
     let help = "(such as `steps: {hello: {command: echo hello}}`)";
     for text in ["", "# only a comment\n", "---\n", "{}", "~"] {
         check(text, &[&format!("1:1 E0105 this file is empty: it has no `steps` {help}")]);
@@ -37,7 +37,7 @@ fn nothing_to_read() {
 }
 
 #[test]
-fn files_that_are_too_large_are_refused_before_parsing() {
+fn oversized_files_are_rejected_before_parsing() {
     let text = format!("steps: {{a: {{command: \"{}\"}}}}", "x".repeat(64 << 20));
     let found = messages(&text);
     let expected = "0:0 E0107 the file is larger than 64 MiB (larger pipelines come through the \
@@ -46,7 +46,7 @@ fn files_that_are_too_large_are_refused_before_parsing() {
 }
 
 #[test]
-fn errors_of_yaml_have_our_own_messages() {
+fn yaml_errors_have_readable_messages() {
     check(
         "steps:\n  a: {type: stub}\n---\nsteps: {}\n",
         &["3:1 E0106 a second YAML document begins here, but a file holds one pipeline \
@@ -85,7 +85,7 @@ fn an_anchor_is_read_for_each_alias_and_reported_once() {
 }
 
 #[test]
-fn names_of_steps() {
+fn step_names_are_validated() {
     let named = |name: &str| format!("steps: {{\"{name}\": {{type: stub}}}}\n");
     check(&named("a.b%c"), &["1:9 E0114 `.` is not allowed in the name `a.b%c` (such as `a_b_c`)"]);
     check(
@@ -133,7 +133,7 @@ fn references_to_unknown_steps_are_reported() {
 }
 
 #[test]
-fn needs() {
+fn invalid_needs_are_reported() {
     let of = |needs: &str| {
         format!(
             "steps:\n  a: {{type: stub, needs: {needs}}}\n  b: {{type: stub}}\n  \
@@ -161,7 +161,7 @@ fn needs() {
 }
 
 #[test]
-fn cycles_are_named_in_the_order_in_which_they_would_run() {
+fn cycles_are_listed_in_execution_order() {
     let help = "(leave out one of these references)";
     check(
         "steps:\n  a: {type: stub, needs: [c]}\n  b: {type: stub, needs: [a]}\n  \
@@ -208,7 +208,7 @@ fn a_step_belongs_to_one_chain() {
 }
 
 #[test]
-fn names_that_differ_in_unicode_form_only_are_refused() {
+fn names_that_differ_only_in_unicode_form_are_rejected() {
     check(
         "parameters: {\"caf\u{e9}\": 1, \"cafe\u{301}\": 2, caf: 3}\nsteps:\n  \
          \"\u{c5}\": {type: stub}\n  \"A\u{30a}\": {type: stub}\n  \"\u{212b}\": {type: stub}\n  \
@@ -245,7 +245,7 @@ fn nothing_may_lead_to_start_at() {
 }
 
 #[test]
-fn unreached_steps_get_a_warning() {
+fn unreachable_steps_get_a_warning() {
     check(
         "start_at: a\nsteps:\n  a: {type: stub}\n  q: {type: stub, next: r}\n  r: {type: stub}\n  \
          n: {type: stub, needs: [a, r], next: m}\n  m: {type: stub}\n  fail: {type: fail}\n",
@@ -259,7 +259,7 @@ fn unreached_steps_get_a_warning() {
 }
 
 #[test]
-fn an_unreached_step_may_lead_into_a_chain() {
+fn an_unreachable_step_may_lead_into_a_chain() {
     check(
         "start_at: a\nsteps:\n  a: {type: stub, next: b}\n  b: {type: stub}\n  \
          q: {type: stub, next: b}\n",
@@ -273,7 +273,7 @@ fn an_unreached_step_may_lead_into_a_chain() {
 }
 
 #[test]
-fn two_writers_of_one_name_get_a_warning_unless_one_comes_after_the_other() {
+fn unordered_steps_that_return_one_name_get_a_warning() {
     let step = |name: &str, rest: &str| format!("  {name}: {{command: ls, returns: [x]{rest}}}\n");
     let both = "both return `x`, and neither comes after the other (later steps see only one of \
         the values; return two names to keep both)";
@@ -295,7 +295,7 @@ fn two_writers_of_one_name_get_a_warning_unless_one_comes_after_the_other() {
 }
 
 #[test]
-fn terminals() {
+fn invalid_terminals_are_reported() {
     check(
         "steps:\n  a: {type: stub}\n  good: {type: success}\n  fine: {type: success, next: a}\n",
         &[
@@ -357,8 +357,8 @@ fn a_thousand_diagnostics_are_kept_and_all_are_counted() {
     let found = crate::compile("p.yaml", &text).diagnostics;
     assert_eq!(found.count(crate::Severity::Error), 3_000);
     assert_eq!(found.iter().count(), crate::DIAGNOSTICS_MAX);
-    let closing = "3000 errors (50 shown), nothing submitted.";
-    assert_eq!(found.closing().as_deref(), Some(closing));
+    let summary = "3000 errors (50 shown), nothing submitted.";
+    assert_eq!(found.summary().as_deref(), Some(summary));
     assert_eq!(messages("steps: {a: {type: stub}}\n"), [""; 0]);
 }
 

@@ -10,23 +10,24 @@ use crate::read_file;
 
 #[test]
 fn every_example_compiles_without_a_diagnostic() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     let mut names = Vec::new();
-    for entry in std::fs::read_dir(&folder).expect("there are examples") {
-        let path = entry.expect("is readable").path();
-        // Folders hold programs, not pipelines.
+    for entry in std::fs::read_dir(&dir).expect("list the examples") {
+        let path = entry.expect("read the directory entry").path();
+        // Directories hold programs, not pipelines.
         if path.is_dir() {
             continue;
         }
-        let text = read_file(&path).unwrap_or_else(|found| panic!("{}", found.render(false)));
+        let text =
+            read_file(&path).unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)));
         for task in &graph(&text).tasks {
             let Function::Process(TaskCommand::Script { text, .. }) = &task.function else {
                 continue;
             };
             let status = Process::new("/bin/sh").args(["-n", "-c", text]).status();
-            assert!(status.expect("there is a shell").success(), "{}: {text}", path.display());
+            assert!(status.expect("run /bin/sh").success(), "{}: {text}", path.display());
         }
-        names.push(path.file_name().expect("has a name").to_string_lossy().into_owned());
+        names.push(path.file_name().expect("a file name").to_string_lossy().into_owned());
     }
     names.sort();
     let expected = [

@@ -17,7 +17,7 @@ fn check_graph(text: &str, expected: &str) {
 }
 
 #[test]
-fn chains_and_needs() {
+fn chains_and_needs_become_edges() {
     check_graph("steps:\n  a: {command: x, next: b}\n  b: {command: y}\n", "*a→b b");
     // A diamond.
     check_graph(
@@ -39,7 +39,7 @@ fn chains_and_needs() {
     );
     // Both links lead to the same step, and step names are numbers.
     let text = "steps:\n  1: {type: stub, next: 2, on_failure: 2}\n  2: {type: stub}\n";
-    let compiled = compile("p.yaml", text).graph.expect("a warning hides no graph");
+    let compiled = compile("p.yaml", text).graph.expect("warnings do not prevent compilation");
     assert_eq!(format_section(compiled.root()), "*1~→2⇢2 2~");
 }
 
@@ -67,7 +67,7 @@ fn terminals_are_declared_or_implied_by_references() {
 }
 
 #[test]
-fn a_file_of_magnus() {
+fn a_magnus_pipeline_compiles() {
     let text = "branch: &b\n  start_at: w\n  steps:\n    w:\n      type: stub\n\
         \x20     next: success\n\
         \x20   success: {type: success}\n    fail: {type: fail}\n\
@@ -93,15 +93,15 @@ fn a_step_overrides_the_defaults_of_its_file() {
     let pairs = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
         pairs.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
     };
-    assert_eq!(task(0).surroundings.env, pairs(&[("A", "yes"), ("B", "1.10")]));
-    assert_eq!(task(0).surroundings.working_dir.as_deref(), Some("data"));
-    assert_eq!(task(1).surroundings.env, pairs(&[("A", "yes"), ("B", ""), ("C", "2")]));
-    assert_eq!(task(1).surroundings.working_dir.as_deref(), Some("/tmp"));
+    assert_eq!(task(0).environment.env, pairs(&[("A", "yes"), ("B", "1.10")]));
+    assert_eq!(task(0).environment.working_dir.as_deref(), Some("data"));
+    assert_eq!(task(1).environment.env, pairs(&[("A", "yes"), ("B", ""), ("C", "2")]));
+    assert_eq!(task(1).environment.working_dir.as_deref(), Some("/tmp"));
     let shell = |number| match &task(number).function {
         Function::Process(TaskCommand::Script { shell, .. }) => Some(shell.clone()),
         _ => None,
     };
-    let program = Shell::Program(vec!["python3".to_owned(), "-c".to_owned()]);
+    let program = Shell::Custom(vec!["python3".to_owned(), "-c".to_owned()]);
     let shells = [0, 1, 2, 3].map(shell);
     assert_eq!(shells, [Some(Shell::Bash), Some(Shell::Sh), None, Some(program)]);
 }
@@ -119,7 +119,7 @@ fn tasks_keep_every_key() {
         h: {command: pay, mutex: db}\n  \
         i: {command: fit, resources: {memory: 2GB, gpus: 1, old: 0}, requires: {zone: a}}\n";
     let graph = graph(text);
-    assert_eq!(graph.tasks.len(), 7, "equal tasks are one");
+    assert_eq!(graph.tasks.len(), 7, "equal tasks share one entry");
     let pair = |name: &str, amount| (name.to_owned(), amount);
     let placement = Placement {
         amounts: vec![pair("gpus", 1), pair("memory", 2_000_000_000)],
@@ -132,22 +132,22 @@ fn tasks_keep_every_key() {
         Function::Process(TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh })
     };
     assert_eq!(task(0).function, script("echo one\necho two\n"));
-    let backoff = Backoff { first: Span::from_secs(2), most: Span::from_secs(300) };
+    let backoff = Backoff { initial: Span::from_secs(2), max: Span::from_secs(300) };
     assert_eq!(task(0).backoff, Some(backoff));
     assert_eq!((task(0).max_attempts, task(0).time_limit), (3, Some(Span::from_secs(90))));
     assert_eq!(task(0).resources, Resources { cpu_millis: 500 });
     let words = ["/bin/echo", "1", "true", ""].map(str::to_owned).to_vec();
-    assert_eq!(task(1).function, Function::Process(TaskCommand::Words(words)));
+    assert_eq!(task(1).function, Function::Process(TaskCommand::Argv(words)));
     assert_eq!((task(1).max_attempts, task(1).time_limit), (2, Some(Span::from_millis(500))));
     assert_eq!(task(2).function, script("true"));
-    let backoff = Backoff { first: Span::from_secs(1), most: Span::from_secs(60) };
+    let backoff = Backoff { initial: Span::from_secs(1), max: Span::from_secs(60) };
     assert_eq!(task(2).backoff, Some(backoff));
-    assert_eq!(task(3).care, ExecutionGuarantees { exclusive: true, once: true });
-    assert!(task(4).care.is_none());
+    assert_eq!(task(3).guarantees, ExecutionGuarantees { exclusive: true, at_most_once: true });
+    assert!(task(4).guarantees.is_none());
     assert_eq!(
-        task(5).care,
-        ExecutionGuarantees { exclusive: true, once: false },
-        "a mutex needs it"
+        task(5).guarantees,
+        ExecutionGuarantees { exclusive: true, at_most_once: false },
+        "a mutex implies `exclusive`"
     );
     assert_eq!(task(5).mutex.as_deref(), Some("db"));
 }
@@ -168,7 +168,7 @@ fn nested_maps_are_numbered_in_preorder() {
     let CompositeMode::Map { body, iterate_on, iterate_as, index_as, max_parallel, .. } =
         &graph.composite(CompositeNo(0)).mode
     else {
-        panic!("a map")
+        panic!("expected a map")
     };
     assert_eq!((*body, iterate_on.as_str(), iterate_as.as_str()), (SectionNo(1), "rows", "row"));
     assert_eq!((index_as.as_deref(), *max_parallel), (Some("i"), Some(4)));
@@ -184,7 +184,7 @@ fn parameters_are_values_or_declarations() {
         .parameters
         .iter()
         .map(|parameter| {
-            let default = parameter.default.as_ref().map(Value::spelled);
+            let default = parameter.default.as_ref().map(Value::raw_json);
             (parameter.name.as_str(), parameter.kind, default)
         })
         .collect();

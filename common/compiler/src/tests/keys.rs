@@ -7,25 +7,25 @@ use dagmar_common::graph::LocalCapacity;
 use super::{check, graph};
 
 #[track_caller]
-fn task(keys: &str, expected: &[&str]) {
+fn check_task(keys: &str, expected: &[&str]) {
     check(&format!("steps:\n  a: {{command: x, {keys}}}\n"), expected);
 }
 
 #[test]
 fn unknown_keys_have_a_suggestion_or_a_list() {
-    task("retrys: 3", &["2:19 E0102 unknown key `retrys` in a task (did you mean `retry`?)"]);
+    check_task("retrys: 3", &["2:19 E0102 unknown key `retrys` in a task (did you mean `retry`?)"]);
     let keys = crate::spec::keys::TASK.known.join(", ");
     let expected = format!(
         "2:19 E0102 unknown key `colour` in a task (keys here: {keys}; keys of your own begin with \
          `x-`)"
     );
-    task("colour: blue", &[&expected]);
-    task(
+    check_task("colour: blue", &[&expected]);
+    check_task(
         "iterate_on: x",
         &["2:19 E0102 unknown key `iterate_on` in a task (`iterate_on` belongs to a step of \
            `type: map`)"],
     );
-    task(
+    check_task(
         "retry: {max_attempt: 3}, resources: {cpu: 1}",
         &[
             "2:27 E0102 unknown key `max_attempt` in `retry` (did you mean `max_attempts`?)",
@@ -57,7 +57,7 @@ fn annotation_keys_are_accepted() {
 }
 
 #[test]
-fn beside_dag_only_near_misses_are_named() {
+fn only_near_misses_next_to_dag_are_reported() {
     check(
         "shared: 1\nsteps: &s {}\nparamters: {n: 1}\ndescription: x\n\
          dag: {steps: {a: {type: stub}}}\n",
@@ -74,14 +74,14 @@ fn beside_dag_only_near_misses_are_named() {
 }
 
 #[test]
-fn planned_keys_are_refused_with_a_message() {
+fn planned_keys_are_rejected_with_a_message() {
     let keys = ["slots"];
     for key in keys {
         let expected = format!("2:19 E0118 `{key}` is not supported yet");
-        task(&format!("{key}: 1"), &[&expected]);
+        check_task(&format!("{key}: 1"), &[&expected]);
     }
     for kind in ["container", "torch"] {
-        task(
+        check_task(
             &format!("command_type: {kind}"),
             &[&format!(
                 "2:33 E0118 `command_type: {kind}` is not supported yet (there are `shell`, \
@@ -89,15 +89,21 @@ fn planned_keys_are_refused_with_a_message() {
             )],
         );
     }
-    task("command_type: shel", &["2:33 E0127 unknown command type `shel` (did you mean `shell`?)"]);
-    task("retry: {on: [0, 1]}", &["2:32 E0119 `on` wants a whole number from 1 to 255, found `0`"]);
+    check_task(
+        "command_type: shel",
+        &["2:33 E0127 unknown command type `shel` (did you mean `shell`?)"],
+    );
+    check_task(
+        "retry: {on: [0, 1]}",
+        &["2:32 E0119 `on` wants a whole number from 1 to 255, found `0`"],
+    );
 }
 
 #[test]
-fn resources_labels_and_priorities() {
-    task("resources: {memory: 1.5GB, gpus: 2, licences: 1, x-note: 0}", &[]);
-    task("requires: {zone: a, disk/kind: ssd}, priority: -5", &[]);
-    task(
+fn resources_labels_and_priorities_are_validated() {
+    check_task("resources: {memory: 1.5GB, gpus: 2, licences: 1, x-note: 0}", &[]);
+    check_task("requires: {zone: a, disk/kind: ssd}, priority: -5", &[]);
+    check_task(
         "resources: {memory: 10, gpu: 1, RAM: 1GB, a b: 1}",
         &[
             "2:39 E0119 `memory` wants a size such as `4GB`, found `10` (units: MB, GB, TB, or \
@@ -108,7 +114,7 @@ fn resources_labels_and_priorities() {
              `_`, `.` and `/`, at most 63 of them)",
         ],
     );
-    task(
+    check_task(
         "priority: high",
         &["2:29 E0119 `priority` wants a whole number, found `high` (from -1000000 to 1000000; \
            higher ones run first)"],
@@ -116,20 +122,20 @@ fn resources_labels_and_priorities() {
 }
 
 #[test]
-fn surroundings() {
+fn env_and_shell_are_validated() {
     let help = "(names have no `=`; parameters and the variables of Dagmar are not set here)";
     for name in ["A=B", "DAGMAR_RUN", "MAGNUS_PRM_x", "MAGNUS_RUN_ID"] {
         let expected = format!("2:25 E0135 `env` cannot set `{name}` {help}");
-        task(&format!("env: {{{name}: 1}}"), &[expected.as_str()]);
+        check_task(&format!("env: {{{name}: 1}}"), &[expected.as_str()]);
     }
-    task("env: {A: [1]}", &["2:28 E0104 `A` wants text, found a list"]);
-    task("env: 5", &["2:24 E0104 `env` wants a mapping, found an integer"]);
-    task(
+    check_task("env: {A: [1]}", &["2:28 E0104 `A` wants text, found a list"]);
+    check_task("env: 5", &["2:24 E0104 `env` wants a mapping, found an integer"]);
+    check_task(
         "shell: fish",
         &["2:26 E0123 unknown shell `fish` (shells: sh, bash, sh-last-line; others as a list, \
            such as `[zsh, -ec]`)"],
     );
-    task("shell: []", &["2:26 E0123 `shell` must name a program"]);
+    check_task("shell: []", &["2:26 E0123 `shell` must name a program"]);
     check(
         "steps: {a: {command: [x], shell: bash}}\n",
         &["1:27 E0124 a `command` that is a list runs without a shell (write the command as text)"],
@@ -137,41 +143,41 @@ fn surroundings() {
 }
 
 #[test]
-fn a_mutex_has_a_name() {
+fn mutex_names_are_validated() {
     let help = "letters, digits, `-`, `_`, `.`; first a letter or digit; at most 128 bytes";
     for name in ["a b", "../a", ".a", "a/b"] {
         let expected = format!("2:26 E0134 `{name}` cannot be the name of a mutex ({help})");
-        task(&format!("mutex: {name}"), &[expected.as_str()]);
+        check_task(&format!("mutex: {name}"), &[expected.as_str()]);
     }
-    task("mutex: []", &["2:26 E0104 `mutex` wants text, found a list"]);
+    check_task("mutex: []", &["2:26 E0104 `mutex` wants text, found a list"]);
 }
 
 #[test]
 fn exclusive_and_idempotent_are_booleans() {
-    task("exclusive: yes", &["2:30 E0104 `exclusive` wants true or false, found text"]);
-    task("idempotent: 0", &["2:31 E0104 `idempotent` wants true or false, found an integer"]);
+    check_task("exclusive: yes", &["2:30 E0104 `exclusive` wants true or false, found text"]);
+    check_task("idempotent: 0", &["2:31 E0104 `idempotent` wants true or false, found an integer"]);
 }
 
 #[test]
-fn numbers() {
-    for written in ["010", "-1", "0", "99999999999", "1e3", "\"3\"", "many"] {
-        let found = if written.starts_with('"') { written.into() } else { format!("`{written}`") };
-        task(
-            &format!("max_attempts: {written}"),
+fn numbers_are_range_checked() {
+    for input in ["010", "-1", "0", "99999999999", "1e3", "\"3\"", "many"] {
+        let found = if input.starts_with('"') { input.into() } else { format!("`{input}`") };
+        check_task(
+            &format!("max_attempts: {input}"),
             &[&format!(
                 "2:33 E0119 `max_attempts` wants a whole number from 1 to 100, found {found}"
             )],
         );
     }
-    task(
+    check_task(
         "max_attempts: [3]",
         &["2:33 E0119 `max_attempts` wants a whole number from 1 to 100, found a list"],
     );
-    for written in ["0", "1e6", "-1", "1000000", ".inf", "0.0001"] {
-        task(
-            &format!("resources: {{cpus: {written}}}"),
+    for input in ["0", "1e6", "-1", "1000000", ".inf", "0.0001"] {
+        check_task(
+            &format!("resources: {{cpus: {input}}}"),
             &[&format!(
-                "2:37 E0119 `cpus` wants a number from 0.001 to 10000, found `{written}` (write \
+                "2:37 E0119 `cpus` wants a number from 0.001 to 10000, found `{input}` (write \
                  `2`, or `0.5` for half of one)"
             )],
         );
@@ -179,44 +185,47 @@ fn numbers() {
 }
 
 #[test]
-fn durations() {
+fn durations_are_validated() {
     let help = "(write `90s`, `5m`, `2h`, `1d` or `500ms`; a bare number is seconds)";
-    for written in ["-3s", "1y", "soon", "1.5h"] {
-        let message = format!("`timeout` wants a length of time, found `{written}`");
-        task(&format!("timeout: {written}"), &[&format!("2:28 E0120 {message} {help}")]);
+    for input in ["-3s", "1y", "soon", "1.5h"] {
+        let message = format!("`timeout` wants a length of time, found `{input}`");
+        check_task(&format!("timeout: {input}"), &[&format!("2:28 E0120 {message} {help}")]);
     }
-    task("timeout: 0s", &[&format!("2:28 E0120 `timeout` must be longer than 0 {help}")]);
-    task(
+    check_task("timeout: 0s", &[&format!("2:28 E0120 `timeout` must be longer than 0 {help}")]);
+    check_task(
         "max_time: 99999d",
         &[&format!("2:29 E0120 `max_time` is longer than 366 days: `99999d` {help}")],
     );
-    task(
+    check_task(
         "timeout: 5, max_time: 5",
         &["2:31 E0124 `timeout` and `max_time` mean the same (keep one of them)"],
     );
 }
 
 #[test]
-fn retries() {
-    task("retry: 0", &["2:26 E0119 `retry` wants a whole number from 1 to 100, found `0`"]);
-    task("retry: often", &["2:26 E0104 `retry` wants a number or a mapping, found text"]);
+fn retry_policies_are_validated() {
+    check_task("retry: 0", &["2:26 E0119 `retry` wants a whole number from 1 to 100, found `0`"]);
+    check_task("retry: often", &["2:26 E0104 `retry` wants a number or a mapping, found text"]);
     let graph = graph("steps: {a: {command: x, retry: 3}}\n");
     assert_eq!(graph.tasks[0].max_attempts, 3, "as in Magnus 0.4");
-    task(
+    check_task(
         "retry: {max_attempts: 3}, max_attempts: 3",
         &["2:45 E0124 `max_attempts` stands in the step and in its `retry` (keep one of them)"],
     );
-    task(
+    check_task(
         "retry: {backoff: {most: 5}}",
         &["2:27 E0122 `backoff` has no `first`, the wait before the second attempt"],
     );
-    task("retry: {backoff: {first: 10, most: 5}}", &["2:54 E0120 `most` is shorter than `first`"]);
+    check_task(
+        "retry: {backoff: {first: 10, most: 5}}",
+        &["2:54 E0120 `most` is shorter than `first`"],
+    );
 }
 
 #[test]
-fn commands() {
-    let command = |written: &str, expected: &[&str]| {
-        check(&format!("steps:\n  a: {{command: {written}}}\n"), expected);
+fn commands_are_validated() {
+    let command = |input: &str, expected: &[&str]| {
+        check(&format!("steps:\n  a: {{command: {input}}}\n"), expected);
     };
     command("", &["2:7 E0123 `command` must not be empty"]);
     command("\"\"", &["2:16 E0123 `command` must not be empty"]);
@@ -263,7 +272,7 @@ fn commands() {
 }
 
 #[test]
-fn maps() {
+fn maps_are_validated() {
     check(
         "steps:\n  m: {type: map, next: z}\n  z: {type: stub}\n",
         &[
@@ -300,7 +309,7 @@ fn maps() {
 }
 
 #[test]
-fn declarations_of_parameters() {
+fn parameter_declarations_are_validated() {
     let declared = |text: &str, expected: &[&str]| {
         check(&format!("parameters:\n  {text}\nsteps: {{a: {{type: stub}}}}\n"), expected);
     };
@@ -365,7 +374,7 @@ fn steps_too_large_for_the_known_worker_get_a_warning() {
 }
 
 #[test]
-fn files_of_a_step_are_chosen_below_its_directory() {
+fn catalog_patterns_stay_in_the_working_directory() {
     let catalog = |keys: &str| {
         let text = format!("steps:\n  a: {{command: x, catalog: {{{keys}}}}}\n");
         graph(&text).tasks.remove(0).catalog
@@ -381,25 +390,25 @@ fn files_of_a_step_are_chosen_below_its_directory() {
         (&["data/x".to_owned()][..], true, true)
     );
     assert!(catalog("optional: true").is_empty() && catalog("").is_empty());
-    task(
+    check_task(
         "catalog: {put: a.csv}",
         &["2:34 E0104 `put` wants a list, found text (write `put: [\"a.csv\"]`)"],
     );
-    task(
+    check_task(
         "catalog: [a.csv]",
         &["2:28 E0104 `catalog` wants a mapping, found a list (`put: [a.csv]` in it hands files \
            on to later steps, `get: [a.csv]` takes them)"],
     );
     let help = "names of files and folders, such as `data/*.csv`, `models` or `**/*.json`, below \
                 the directory in which the step runs";
-    for (pattern, why) in [
+    for (pattern, reason) in [
         ("../a", "it leads out of the directory of the step"),
         ("/etc/passwd", "it leads out of the directory of the step"),
         ("a/../../b", "it leads out of the directory of the step"),
         ("'a[b'", "unclosed character class; missing ']'"),
     ] {
         let shown = pattern.trim_matches('\'');
-        let expected = format!("2:35 E0160 `{shown}` chooses no files: {why} ({help})");
-        task(&format!("catalog: {{put: [{pattern}]}}"), &[&expected]);
+        let expected = format!("2:35 E0160 `{shown}` chooses no files: {reason} ({help})");
+        check_task(&format!("catalog: {{put: [{pattern}]}}"), &[&expected]);
     }
 }

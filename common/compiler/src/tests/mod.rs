@@ -19,9 +19,9 @@ fn messages(text: &str) -> Vec<String> {
     let compiled = compile("p.yaml", text);
     assert_eq!(compiled.graph.is_none(), compiled.diagnostics.has_errors());
     let line = |diagnostic: &crate::Diagnostic| {
-        let place = diagnostic.place.as_ref().map_or((0, 0), |at| (at.line, at.column));
+        let location = diagnostic.location.as_ref().map_or((0, 0), |at| (at.line, at.column));
         let help = diagnostic.help.as_ref().map(|help| format!(" ({help})")).unwrap_or_default();
-        format!("{}:{} {} {}{help}", place.0, place.1, diagnostic.code, diagnostic.message)
+        format!("{}:{} {} {}{help}", location.0, location.1, diagnostic.code, diagnostic.message)
     };
     compiled.diagnostics.iter().map(line).collect()
 }

@@ -5,17 +5,18 @@ use dagmar_common::graph::{Function, ReturnKind, TaskCommand};
 use super::{check, graph};
 
 #[track_caller]
-fn task(keys: &str, expected: &[&str]) {
+fn check_task(keys: &str, expected: &[&str]) {
     check(&format!("steps:\n  a: {{command: x, {keys}}}\n"), expected);
 }
 
 #[test]
-fn python_functions() {
+fn python_functions_are_recognized_and_validated() {
     let function = |text: &str| {
         let graph = graph(text);
         match &graph.tasks[0].function {
             Function::Process(TaskCommand::Python(function)) => {
-                let kinds = graph.tasks[0].returns.iter().map(|one| (one.name.clone(), one.kind));
+                let kinds =
+                    graph.tasks[0].returns.iter().map(|value| (value.name.clone(), value.kind));
                 Some((function.path.clone(), function.interpreter.clone(), kinds.collect()))
             }
             _ => None,
@@ -38,15 +39,15 @@ fn python_functions() {
     let yaml =
         "steps: {a: {command_type: python, command: 'a-b.c:D.e', returns: [x, {name: y}]}}\n";
     assert_eq!(function(yaml), found("a-b.c:D.e", None, &["x", "y"]));
-    for wrong in ["print(1)", "hello", "a.b c", "a..b", ".a", "a.1", "a:b-c", "'a:'"] {
+    for invalid in ["print(1)", "hello", "a.b c", "a..b", ".a", "a.1", "a:b-c", "'a:'"] {
         let help = "(write `module.function`; a command for a shell has `command_type: shell`)";
-        let shown = wrong.trim_matches('\'');
+        let shown = invalid.trim_matches('\'');
         check(
-            &format!("steps: {{a: {{command_type: python, command: {wrong}}}}}\n"),
+            &format!("steps: {{a: {{command_type: python, command: {invalid}}}}}\n"),
             &[&format!("1:44 E0123 `{shown}` names no Python function {help}")],
         );
     }
-    task(
+    check_task(
         "returns: [a, a, {kind: json}, {name: b, kind: pickle}, b c]",
         &[
             "2:32 E0130 `returns` names `a` twice",
@@ -65,11 +66,11 @@ fn python_functions() {
     assert_eq!(names("dag: {import_as: [], steps: {a: {command: a.b}}}\n"), [""; 0]);
     let yaml = "import_as: magnus\nsteps: {a: {command_type: python, command: a.b}}\n";
     assert_eq!(names(yaml), magnus[..1]);
-    task(
+    check_task(
         "import_as: [a.b]",
         &["2:31 E0123 `a.b` cannot be the name of a Python module (such as `magnus`)"],
     );
-    task(
+    check_task(
         "python: .venv",
         &["2:19 E0124 `python` belongs to a Python function, and this is a command for a shell \
            (add `command_type: python`, or write the program into `command`)"],
@@ -77,10 +78,10 @@ fn python_functions() {
 }
 
 #[test]
-fn warm_functions() {
+fn warm_selects_forking_and_preloaded_modules() {
     let warm = |text: &str| match &graph(text).tasks[0].function {
         Function::Process(TaskCommand::Python(function)) => {
-            (!function.is_cold, function.ahead.clone())
+            (!function.cold_start, function.preload.clone())
         }
         _ => (false, Vec::new()),
     };
@@ -104,7 +105,7 @@ fn warm_functions() {
 }
 
 #[test]
-fn notebooks() {
+fn a_notebook_stores_its_executed_copy() {
     let all = graph(
         "dag:\n  steps:\n    a: {command_type: notebook, command: n/a.ipynb, next: b, \
          optional_ploomber_args: {x: 1}}\n    \
@@ -137,7 +138,7 @@ fn objects_are_passed_between_functions_as_files() {
     assert_eq!(catalog(0), (&[".dagmar/objects/x".to_owned()][..], &objects[..]));
     assert_eq!(catalog(1), (&[][..], &objects[..]));
     assert_eq!(catalog(2), (&[][..], &[][..]));
-    task(
+    check_task(
         "returns: [{name: x, kind: object}]",
         &["2:19 E0104 `x` is an object, which a shell cannot return (write it to a file, and \
              name that under `catalog`)"],
@@ -145,15 +146,15 @@ fn objects_are_passed_between_functions_as_files() {
 }
 
 #[test]
-fn secrets_are_names_and_one_source() {
-    use dagmar_common::graph::{SecretSource, Secrets, Task, share};
+fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
+    use dagmar_common::graph::{SecretSource, Secrets, Task, propagate_between_tasks};
     let dotenv = |file: &str| SecretSource::Dotenv { file: file.to_owned() };
     let secrets = |names: &[&str], masked: &[&str], source| Secrets {
-        asked: Vec::new(),
+        on_demand: Vec::new(),
         names: names.iter().map(|name| name.to_string()).collect(),
         masked: masked.iter().map(|name| name.to_string()).collect(),
         source,
-        others: Vec::new(),
+        other_sources: Vec::new(),
     };
     let both = graph(
         "secrets: {type: dotenv, config: {location: a.env}}\n\
@@ -163,19 +164,19 @@ fn secrets_are_names_and_one_source() {
     assert_eq!(both.tasks[1].secrets, secrets(&[], &["A", "B"], dotenv("a.env")));
     let mut tasks = [both.tasks[1].clone(), both.tasks[0].clone(), Task::default()];
     tasks[0].secrets = secrets(&["A"], &[], dotenv("b.env"));
-    share(&mut tasks);
+    propagate_between_tasks(&mut tasks);
     let others = |file: &str, names: &[&str]| {
         vec![(dotenv(file), names.iter().map(|name| name.to_string()).collect::<Vec<_>>())]
     };
-    assert_eq!(tasks[0].secrets.others, others("a.env", &["A", "B"]));
-    assert_eq!(tasks[1].secrets.others, others("b.env", &["A"]));
+    assert_eq!(tasks[0].secrets.other_sources, others("a.env", &["A", "B"]));
+    assert_eq!(tasks[1].secrets.other_sources, others("b.env", &["A"]));
     assert_eq!(tasks[2].secrets.masked, ["A"]);
-    assert_eq!(tasks[2].secrets.others, tasks[0].secrets.others);
+    assert_eq!(tasks[2].secrets.other_sources, tasks[0].secrets.other_sources);
     let none = graph("secrets: {type: files}\nsteps: {a: {command: x}}\n");
     assert_eq!(none.tasks[0].secrets, Secrets::default());
     let help = "(the step finds it under this name in its environment, such as `API_TOKEN`)";
     let expected = format!("2:29 E0135 `DAGMAR_RUN` cannot be the name of a secret {help}");
-    task("secrets: [DAGMAR_RUN]", &[&expected]);
+    check_task("secrets: [DAGMAR_RUN]", &[&expected]);
     check(
         "secrets: {type: vault}\nsteps: {a: {command: x}}\n",
         &["1:17 E0127 unknown type of secrets `vault` (types: env, dotenv, files, command, \
@@ -195,11 +196,11 @@ fn a_function_can_be_a_lambda() {
         panic!("{:?}", graph.tasks[0].function)
     };
     assert_eq!(function.path, "lambda x: {1: x}");
-    for wrong in ["x + 1", "lambda", "lambdas.all"] {
+    for invalid in ["x + 1", "lambda", "lambdas.all"] {
         check(
-            &format!("steps: {{a: {{command_type: python-lambda, command: {wrong}}}}}\n"),
+            &format!("steps: {{a: {{command_type: python-lambda, command: {invalid}}}}}\n"),
             &[&format!(
-                "1:51 E0123 `{wrong}` names no Python function (write `lambda x: {{\"y\": x + 1}}`)"
+                "1:51 E0123 `{invalid}` names no Python function (write `lambda x: {{\"y\": x + 1}}`)"
             )],
         );
     }

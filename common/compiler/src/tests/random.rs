@@ -17,7 +17,7 @@ impl Random {
 
 /// Compiles a text and returns whether it is valid.
 #[track_caller]
-fn holds(text: &str) -> bool {
+fn compiles(text: &str) -> bool {
     let compiled = compile("p.yaml", text);
     let _ = compiled.diagnostics.render(true);
     assert_eq!(compiled.graph.is_none(), compiled.diagnostics.has_errors(), "{text}");
@@ -27,7 +27,7 @@ fn holds(text: &str) -> bool {
 }
 
 #[test]
-fn random_links_compile_to_valid_graphs_or_are_refused() {
+fn random_links_compile_to_valid_graphs_or_are_rejected() {
     let mut random = Random(11);
     let names = ["a", "b", "c", "d", "e", "f", "success", "fail"];
     let mut compiled = 0;
@@ -52,15 +52,15 @@ fn random_links_compile_to_valid_graphs_or_are_refused() {
         if random.one_in(4) {
             text.push_str("  done: {type: success}\n");
         }
-        compiled += usize::from(holds(&text));
+        compiled += usize::from(compiles(&text));
     }
     assert!(compiled > 200, "{compiled} of 4000 compiled");
 }
 
 #[test]
-fn damaged_files_are_refused_or_compile() {
+fn corrupt_files_are_rejected_or_compile() {
     let mut random = Random(12);
-    let whole = "\
+    let original = "\
 name: x # y
 parameters: {n: &n 4, list: [1, 2.5, 'ä'], o: {type: integer, default: 3}}
 steps:
@@ -70,23 +70,23 @@ steps:
   h: {command: [sh, -c, 'exit 1'], next: fail}
   m: {type: map, iterate_on: list, iterate_as: i, branch: {steps: {w: *t}}}
 ";
-    assert!(holds(whole));
-    let (mut refused, mut compiled) = (0, 0);
+    assert!(compiles(original));
+    let (mut rejected, mut compiled) = (0, 0);
     for _ in 0..1_500 {
-        let mut bytes = whole.as_bytes().to_vec();
+        let mut bytes = original.as_bytes().to_vec();
         for _ in 0..=random.below(3) {
-            let place = random.below(bytes.len());
+            let index = random.below(bytes.len());
             match random.below(20) {
-                0..10 => bytes[place] = b" \n\t:-{}[],&*!|>'\"#%@0ax\x00\xff"[random.below(25)],
-                10..19 if bytes.len() > 1 => drop(bytes.remove(place)),
-                _ => bytes.truncate(place + 1),
+                0..10 => bytes[index] = b" \n\t:-{}[],&*!|>'\"#%@0ax\x00\xff"[random.below(25)],
+                10..19 if bytes.len() > 1 => drop(bytes.remove(index)),
+                _ => bytes.truncate(index + 1),
             }
         }
-        if holds(&String::from_utf8_lossy(&bytes)) {
+        if compiles(&String::from_utf8_lossy(&bytes)) {
             compiled += 1;
         } else {
-            refused += 1;
+            rejected += 1;
         }
     }
-    assert!(refused > 200 && compiled > 50, "{refused} refused, {compiled} compiled");
+    assert!(rejected > 200 && compiled > 50, "{rejected} rejected, {compiled} compiled");
 }

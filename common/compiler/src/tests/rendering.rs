@@ -11,7 +11,7 @@ fn check(text: &str, expected: &str) {
 }
 
 #[test]
-fn three_errors_and_a_warning() {
+fn errors_and_warnings_render_with_excerpts() {
     check(
         "\
 steps:

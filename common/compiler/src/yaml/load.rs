@@ -6,7 +6,7 @@ use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_YAML_NODES_MAX};
 use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::{Content, Node, NodeId, Tree};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, origin, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, origin, sanitize};
 use crate::source::Span;
 
 /// Mappings with more keys use a hash set to find duplicates.
@@ -18,7 +18,7 @@ pub(crate) fn load<'t>(text: &'t str, report: &mut Report<'_>) -> Option<Tree<'t
     load_with_limit(text, PIPELINE_YAML_NODES_MAX as u64, report)
 }
 
-fn load_with_limit<'t>(text: &'t str, max: u64, report: &mut Report<'_>) -> Option<Tree<'t>> {
+fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -> Option<Tree<'t>> {
     let options = granit_parser::options! {
         emit_comments: false,
         emit_unresolved_aliases: true,
@@ -28,7 +28,7 @@ fn load_with_limit<'t>(text: &'t str, max: u64, report: &mut Report<'_>) -> Opti
     };
     let mut loader = Loader {
         report,
-        max,
+        max_nodes,
         tree: Tree::default(),
         open: Vec::new(),
         anchors: HashMap::new(),
@@ -41,7 +41,7 @@ fn load_with_limit<'t>(text: &'t str, max: u64, report: &mut Report<'_>) -> Opti
             Ok((event, span)) => {
                 let range = span.byte_range().unwrap_or_default();
                 let tag = span.tag_span().and_then(|span| span.byte_range()).map(Span::new);
-                loader.take(event, Span::new(range), tag)
+                loader.handle_event(event, Span::new(range), tag)
             }
             Err(error) => {
                 loader.report_syntax(&error, text);
@@ -58,7 +58,7 @@ fn load_with_limit<'t>(text: &'t str, max: u64, report: &mut Report<'_>) -> Opti
 
 struct Loader<'l, 'r, 't> {
     report: &'l mut Report<'r>,
-    max: u64,
+    max_nodes: u64,
     tree: Tree<'t>,
     open: Vec<OpenCollection>,
     /// Finished nodes by the number of their anchor.
@@ -90,7 +90,7 @@ struct Subtree {
 
 impl<'t> Loader<'_, '_, 't> {
     /// Takes one event of the parser; false if reading cannot continue.
-    fn take(&mut self, event: Event<'t>, span: Span, tag_span: Option<Span>) -> bool {
+    fn handle_event(&mut self, event: Event<'t>, span: Span, tag_span: Option<Span>) -> bool {
         match event {
             Event::DocumentStart(..) => {
                 self.documents += 1;
@@ -121,10 +121,10 @@ impl<'t> Loader<'_, '_, 't> {
             Event::SequenceEnd | Event::MappingEnd => self.end(span),
             Event::Alias(anchor) => self.alias(anchor, span),
             Event::UnresolvedAlias(name) => {
-                let message = format!("`*{}` has no anchor before it", shown(&name));
-                let help = format!("mark the value it refers to with `&{}`", shown(&name));
+                let message = format!("`*{}` has no anchor before it", sanitize(&name));
+                let help = format!("mark the value it refers to with `&{}`", sanitize(&name));
                 self.report.add(PendingDiagnostic::error(Code::Alias, span, message).help(help));
-                self.leaf(Content::Broken, span, 0)
+                self.leaf(Content::Invalid, span, 0)
             }
             _ => true,
         }
@@ -132,7 +132,7 @@ impl<'t> Loader<'_, '_, 't> {
 
     fn leaf(&mut self, content: Content<'t>, span: Span, anchor: usize) -> bool {
         let id = self.push(Node { span, has_anchor: anchor != 0, content });
-        self.place(Subtree { id, size: 1, height: 1 }, 1, anchor, span)
+        self.attach(Subtree { id, size: 1, height: 1 }, 1, anchor, span)
     }
 
     fn begin(&mut self, start: Span, anchor: usize, is_map: bool) -> bool {
@@ -151,15 +151,15 @@ impl<'t> Loader<'_, '_, 't> {
         let Some(open) = self.open.pop() else { return true };
         let content =
             if open.is_map { self.mapping(&open.items) } else { Content::List(open.items) };
-        let whole_span = Span { start: open.start.start, end: span.end.max(open.start.end) };
-        self.note_origin(whole_span, &content);
-        let id = self.push(Node { span: whole_span, has_anchor: open.anchor != 0, content });
+        let full_span = Span { start: open.start.start, end: span.end.max(open.start.end) };
+        self.record_origin(full_span, &content);
+        let id = self.push(Node { span: full_span, has_anchor: open.anchor != 0, content });
         let subtree = Subtree { id, size: open.size, height: open.height };
-        self.place(subtree, 1, open.anchor, whole_span)
+        self.attach(subtree, 1, open.anchor, full_span)
     }
 
     /// Records the program line that generated a mapping, which is given in its first entry.
-    fn note_origin(&mut self, span: Span, content: &Content<'t>) {
+    fn record_origin(&mut self, span: Span, content: &Content<'t>) {
         let Content::Map(entries) = content else { return };
         let Some((key, value)) = entries.first() else { return };
         let text = |id: &NodeId| self.tree.nodes[id.0 as usize].content.text();
@@ -172,14 +172,14 @@ impl<'t> Loader<'_, '_, 't> {
         let Some(subtree) = self.anchors.get(&anchor).copied() else {
             let message = "this alias is inside its own anchor";
             self.report.add(PendingDiagnostic::error(Code::Alias, span, message));
-            return self.leaf(Content::Broken, span, 0);
+            return self.leaf(Content::Invalid, span, 0);
         };
-        self.place(subtree, subtree.size, 0, span)
+        self.attach(subtree, subtree.size, 0, span)
     }
 
     /// Adds a finished node to its parent. `added_nodes` is the number of nodes it adds to a walk
     /// over the tree, which for an alias includes all nodes of its anchor.
-    fn place(&mut self, subtree: Subtree, added_nodes: u64, anchor: usize, span: Span) -> bool {
+    fn attach(&mut self, subtree: Subtree, added_nodes: u64, anchor: usize, span: Span) -> bool {
         if anchor != 0 {
             self.anchors.insert(anchor, subtree);
         }
@@ -195,8 +195,8 @@ impl<'t> Loader<'_, '_, 't> {
         parent.size += subtree.size;
         parent.height = parent.height.max(subtree.height + 1);
         self.expanded += added_nodes;
-        if self.expanded > self.max {
-            let message = format!("more than {} YAML nodes, with aliases expanded", self.max);
+        if self.expanded > self.max_nodes {
+            let message = format!("more than {} YAML nodes, with aliases expanded", self.max_nodes);
             self.report.add(
                 PendingDiagnostic::error(Code::TooLarge, span, message)
                     .help("larger pipelines come through the API as a graph"),
@@ -222,7 +222,7 @@ impl<'t> Loader<'_, '_, 't> {
             match &node.content {
                 Content::Text { text, is_plain: true } if text == "<<" => merges.push(value),
                 Content::Text { .. } => entries.push((key, value)),
-                Content::Broken => {}
+                Content::Invalid => {}
                 Content::List(_) | Content::Map(_) => {
                     let message = "a key must be text";
                     self.report.add(PendingDiagnostic::error(Code::WrongType, node.span, message));
@@ -239,39 +239,39 @@ impl<'t> Loader<'_, '_, 't> {
     fn reject_duplicates(&mut self, entries: &mut Vec<(NodeId, NodeId)>) {
         let nodes = &self.tree.nodes;
         let key_of = |key: NodeId| nodes[key.0 as usize].content.text();
-        let mut later = Vec::new();
+        let mut duplicates = Vec::new();
         if entries.len() <= KEYS_COMPARED_MAX {
-            for (place, (key, _)) in entries.iter().enumerate() {
-                let earlier = &entries[..place];
+            for (index, (key, _)) in entries.iter().enumerate() {
+                let earlier = &entries[..index];
                 let first = earlier.iter().find(|(other, _)| key_of(*other) == key_of(*key));
-                later.extend(first.map(|(first, _)| (place, *first)));
+                duplicates.extend(first.map(|(first, _)| (index, *first)));
             }
         } else {
-            let mut firsts: HashMap<&str, NodeId> = HashMap::with_capacity(entries.len());
-            for (place, (key, _)) in entries.iter().enumerate() {
-                match firsts.entry(key_of(*key)) {
+            let mut first_seen: HashMap<&str, NodeId> = HashMap::with_capacity(entries.len());
+            for (index, (key, _)) in entries.iter().enumerate() {
+                match first_seen.entry(key_of(*key)) {
                     std::collections::hash_map::Entry::Occupied(first) => {
-                        later.push((place, *first.get()));
+                        duplicates.push((index, *first.get()));
                     }
-                    std::collections::hash_map::Entry::Vacant(free) => {
-                        free.insert(*key);
+                    std::collections::hash_map::Entry::Vacant(vacant) => {
+                        vacant.insert(*key);
                     }
                 }
             }
         }
-        for (place, first) in &later {
-            let key = entries[*place].0;
-            let message = format!("`{}` appears twice in one mapping", shown(key_of(key)));
+        for (index, first) in &duplicates {
+            let key = entries[*index].0;
+            let message = format!("`{}` appears twice in one mapping", sanitize(key_of(key)));
             let span = nodes[key.0 as usize].span;
             let diagnostic = PendingDiagnostic::error(Code::DuplicateKey, span, message);
             self.report.add(diagnostic.note(nodes[first.0 as usize].span, "first here"));
         }
-        let dropped: HashSet<usize> = later.into_iter().map(|(place, _)| place).collect();
+        let dropped: HashSet<usize> = duplicates.into_iter().map(|(index, _)| index).collect();
         if !dropped.is_empty() {
-            let mut place = 0;
+            let mut index = 0;
             entries.retain(|_| {
-                place += 1;
-                !dropped.contains(&(place - 1))
+                index += 1;
+                !dropped.contains(&(index - 1))
             });
         }
     }
@@ -284,7 +284,7 @@ impl<'t> Loader<'_, '_, 't> {
         let sources = match &node.content {
             Content::Map(_) => vec![value],
             Content::List(items) => items.clone(),
-            Content::Broken => return,
+            Content::Invalid => return,
             Content::Text { .. } => vec![value],
         };
         let mut known: HashSet<&str> =
@@ -299,7 +299,7 @@ impl<'t> Loader<'_, '_, 't> {
                         }
                     }
                 }
-                Content::Broken => {}
+                Content::Invalid => {}
                 Content::List(_) | Content::Text { .. } => {
                     let message = "`<<` merges a mapping or a list of mappings";
                     self.report.add(PendingDiagnostic::error(Code::WrongType, node.span, message));
@@ -316,7 +316,7 @@ impl<'t> Loader<'_, '_, 't> {
             Some(_) => true,
             None if tag.original() == "!" => false,
             None => {
-                let message = format!("the tag `{}` is not supported", shown(&tag.original()));
+                let message = format!("the tag `{}` is not supported", sanitize(&tag.original()));
                 let diagnostic =
                     PendingDiagnostic::error(Code::Tag, span.unwrap_or_default(), message);
                 self.report.add(diagnostic.help("write the plain value"));
@@ -365,17 +365,17 @@ mod tests {
     use crate::source::Source;
     use crate::yaml::scalar::to_value;
 
-    fn read(text: &str, max: u64) -> (Option<String>, Vec<String>) {
+    fn read(text: &str, max_nodes: u64) -> (Option<String>, Vec<String>) {
         let source = Source::new("f", text);
         let mut report = Report::new(&source);
-        let tree = load_with_limit(text, max, &mut report);
+        let tree = load_with_limit(text, max_nodes, &mut report);
         let value = tree.as_ref().and_then(|tree| to_value(tree.root(), &mut report));
         let found = report.finish();
         let found = found.iter().map(|diagnostic| {
-            let place = diagnostic.place.as_ref().map_or((0, 0), |at| (at.line, at.column));
-            format!("{}:{} {} {}", place.0, place.1, diagnostic.code, diagnostic.message)
+            let location = diagnostic.location.as_ref().map_or((0, 0), |at| (at.line, at.column));
+            format!("{}:{} {} {}", location.0, location.1, diagnostic.code, diagnostic.message)
         });
-        (value.map(|value| value.spelled().to_owned()), found.collect())
+        (value.map(|value| value.raw_json().to_owned()), found.collect())
     }
 
     #[track_caller]
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn refused(text: &str, expected: &[&str]) {
+    fn assert_rejected(text: &str, expected: &[&str]) {
         assert_eq!(read(text, 1_000).1, expected, "{text}");
     }
 
@@ -402,13 +402,13 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_bomb_is_refused() {
+    fn an_alias_bomb_is_rejected() {
         let mut text = "a: &a [x,x,x,x,x,x,x,x,x]\n".to_owned();
         for (last, next) in "abcdefgh".chars().zip("bcdefghi".chars()) {
-            let eight = format!("*{last},").repeat(9);
-            text.push_str(&format!("{next}: &{next} [{eight}]\n"));
+            let aliases = format!("*{last},").repeat(9);
+            text.push_str(&format!("{next}: &{next} [{aliases}]\n"));
         }
-        refused(&text, &["4:8 E0107 more than 1000 YAML nodes, with aliases expanded"]);
+        assert_rejected(&text, &["4:8 E0107 more than 1000 YAML nodes, with aliases expanded"]);
     }
 
     #[test]
@@ -432,19 +432,19 @@ mod tests {
 
     #[test]
     fn invalid_yaml_is_reported() {
-        refused("a: 1\na: 2\n", &["2:1 E0103 `a` appears twice in one mapping"]);
-        refused("a: *nope\n", &["1:4 E0108 `*nope` has no anchor before it"]);
-        refused("x: &a [*a]\n", &["1:8 E0108 this alias is inside its own anchor"]);
-        refused(
+        assert_rejected("a: 1\na: 2\n", &["2:1 E0103 `a` appears twice in one mapping"]);
+        assert_rejected("a: *nope\n", &["1:4 E0108 `*nope` has no anchor before it"]);
+        assert_rejected("x: &a [*a]\n", &["1:8 E0108 this alias is inside its own anchor"]);
+        assert_rejected(
             "x: !!python/object/apply:os.system [ls]\n",
             &["1:4 E0109 the tag `!!python/object/apply:os.system` is not supported"],
         );
-        refused("a:\n\tb: 1\n", &["2:1 E0101 tabs are not allowed for indentation"]);
-        refused(
+        assert_rejected("a:\n\tb: 1\n", &["2:1 E0101 tabs are not allowed for indentation"]);
+        assert_rejected(
             "a: 1\n---\nb: 2\n",
             &["2:1 E0106 a second YAML document begins here, but a file holds one pipeline"],
         );
-        refused("[a]: 1\n", &["1:1 E0104 a key must be text"]);
-        refused("a: \"\0\"\n", &["1:5 E0101 the control character U+0000 is not allowed"]);
+        assert_rejected("[a]: 1\n", &["1:1 E0104 a key must be text"]);
+        assert_rejected("a: \"\0\"\n", &["1:5 E0101 the control character U+0000 is not allowed"]);
     }
 }

@@ -4,11 +4,11 @@ mod load;
 mod scalar;
 mod write;
 
+use std::borrow::Cow;
+
 pub(crate) use load::load;
 pub(crate) use scalar::{Scalar, to_value};
 pub use write::write;
-
-use std::borrow::Cow;
 
 use crate::source::{Span, Spanned};
 
@@ -40,7 +40,7 @@ enum Content<'t> {
     /// Entries in the order of the text; keys are text and unique.
     Map(Vec<(NodeId, NodeId)>),
     /// A value with a reported error, which readers skip without another message.
-    Broken,
+    Invalid,
 }
 
 /// One node of a tree.
@@ -56,7 +56,7 @@ pub(crate) enum View<'t> {
     Scalar(Scalar<'t>),
     List(List<'t>),
     Map(Map<'t>),
-    Broken,
+    Invalid,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -107,7 +107,7 @@ impl<'t> Yaml<'t> {
             }
             Content::List(items) => View::List(List { tree, items }),
             Content::Map(entries) => View::Map(Map { tree, entries, span: node.span }),
-            Content::Broken => View::Broken,
+            Content::Invalid => View::Invalid,
         }
     }
 
@@ -117,7 +117,7 @@ impl<'t> Yaml<'t> {
             View::Scalar(scalar) => scalar.kind(),
             View::List(_) => "a list",
             View::Map(_) => "a mapping",
-            View::Broken => "something broken",
+            View::Invalid => "something broken",
         }
     }
 
@@ -158,7 +158,7 @@ impl Content<'_> {
     fn text(&self) -> &str {
         match self {
             Content::Text { text, .. } => text,
-            Content::List(_) | Content::Map(_) | Content::Broken => "",
+            Content::List(_) | Content::Map(_) | Content::Invalid => "",
         }
     }
 }

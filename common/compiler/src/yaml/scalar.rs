@@ -2,10 +2,9 @@
 
 use dagmar_common::value::Value;
 
+use super::{View, Yaml};
 use crate::diagnostic::{Code, PendingDiagnostic, Report};
 use crate::source::Span;
-
-use super::{View, Yaml};
 
 /// A scalar as it was written; quoted ones are always text.
 #[derive(Clone, Copy, Debug)]
@@ -74,14 +73,14 @@ impl<'t> Scalar<'t> {
 
     fn to_value(self) -> Result<Value, &'static str> {
         Ok(match self.scalar_type() {
-            ScalarType::Null => Value::from_spelled("null"),
-            ScalarType::Boolean(flag) => Value::from_spelled(if flag { "true" } else { "false" }),
+            ScalarType::Null => Value::from_raw_json("null"),
+            ScalarType::Boolean(flag) => Value::from_raw_json(if flag { "true" } else { "false" }),
             ScalarType::Text => Value::text(self.text),
             ScalarType::Integer => {
-                Value::from_spelled(integer(self.text).ok_or("is out of range")?)
+                Value::from_raw_json(integer(self.text).ok_or("is out of range")?)
             }
             ScalarType::Float => {
-                Value::from_spelled(decimal(self.text).ok_or("is not a finite number")?)
+                Value::from_raw_json(decimal(self.text).ok_or("is not a finite number")?)
             }
         })
     }
@@ -90,17 +89,17 @@ impl<'t> Scalar<'t> {
 /// Numbers with a leading zero are text: some parsers read `010` as eight, and it may be a postal
 /// code.
 fn is_integer(text: &str) -> bool {
-    let of = |digits: &str, is_digit: fn(&u8) -> bool| {
+    let consists_of = |digits: &str, is_digit: fn(&u8) -> bool| {
         !digits.is_empty() && digits.as_bytes().iter().all(is_digit)
     };
     if let Some(digits) = text.strip_prefix("0x") {
-        return of(digits, u8::is_ascii_hexdigit);
+        return consists_of(digits, u8::is_ascii_hexdigit);
     }
     if let Some(digits) = text.strip_prefix("0o") {
-        return of(digits, |byte| (b'0'..=b'7').contains(byte));
+        return consists_of(digits, |byte| (b'0'..=b'7').contains(byte));
     }
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
-    of(digits, u8::is_ascii_digit) && (digits.len() == 1 || !digits.starts_with('0'))
+    consists_of(digits, u8::is_ascii_digit) && (digits.len() == 1 || !digits.starts_with('0'))
 }
 
 fn is_float(text: &str) -> bool {
@@ -127,42 +126,44 @@ fn integer(text: &str) -> Option<String> {
 fn decimal(text: &str) -> Option<String> {
     let sign = if text.starts_with('-') { "-" } else { "" };
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
-    let (mantissa, power) = unsigned.split_at(unsigned.find(['e', 'E']).unwrap_or(unsigned.len()));
-    let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let (mantissa, exponent) =
+        unsigned.split_at(unsigned.find(['e', 'E']).unwrap_or(unsigned.len()));
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    let has_power = !power.is_empty();
-    let is_power = |power: &str| {
-        let digits = power[1..].strip_prefix(['-', '+']).unwrap_or_default();
+    let has_exponent = !exponent.is_empty();
+    let is_exponent = |exponent: &str| {
+        let digits = exponent[1..].strip_prefix(['-', '+']).unwrap_or_default();
         !digits.is_empty() && is_digits(digits)
     };
-    let is_decimal = (mantissa.contains('.') || has_power)
-        && !(whole.is_empty() && part.is_empty())
-        && !(whole.len() > 1 && whole.starts_with('0'))
-        && is_digits(whole)
-        && is_digits(part)
-        && (!has_power || is_power(power));
+    let is_decimal = (mantissa.contains('.') || has_exponent)
+        && !(integer.is_empty() && fraction.is_empty())
+        && !(integer.len() > 1 && integer.starts_with('0'))
+        && is_digits(integer)
+        && is_digits(fraction)
+        && (!has_exponent || is_exponent(exponent));
     fn or_zero(digits: &str) -> &str {
         if digits.is_empty() { "0" } else { digits }
     }
-    let point = if mantissa.contains('.') { format!(".{}", or_zero(part)) } else { String::new() };
-    is_decimal.then(|| format!("{sign}{}{point}{power}", or_zero(whole)))
+    let point =
+        if mantissa.contains('.') { format!(".{}", or_zero(fraction)) } else { String::new() };
+    is_decimal.then(|| format!("{sign}{}{point}{exponent}", or_zero(integer)))
 }
 
 /// Converts a node to a value. Reports an error and returns None if JSON cannot represent it.
 pub(crate) fn to_value(yaml: Yaml<'_>, report: &mut Report<'_>) -> Option<Value> {
     let mut json = String::new();
-    write_json(yaml, &mut json, report).then(|| Value::from_spelled(json))
+    write_json(yaml, &mut json, report).then(|| Value::from_raw_json(json))
 }
 
 /// Appends a node to `out`; false if JSON cannot represent a part of it.
 fn write_json(yaml: Yaml<'_>, out: &mut String, report: &mut Report<'_>) -> bool {
-    let mut is_whole = true;
+    let mut is_valid = true;
     match yaml.view() {
-        View::Broken => return false,
+        View::Invalid => return false,
         View::Scalar(scalar) => match scalar.to_value() {
-            Ok(value) => out.push_str(value.spelled()),
+            Ok(value) => out.push_str(value.raw_json()),
             Err(error) => {
-                let message = format!("`{}` {error}", crate::diagnostic::shown(scalar.text));
+                let message = format!("`{}` {error}", crate::diagnostic::sanitize(scalar.text));
                 let diagnostic = PendingDiagnostic::error(Code::Number, scalar.span, message);
                 report.add(diagnostic.help("write it in quotes if it is meant as text"));
                 return false;
@@ -170,24 +171,24 @@ fn write_json(yaml: Yaml<'_>, out: &mut String, report: &mut Report<'_>) -> bool
         },
         View::List(list) => {
             out.push('[');
-            for (place, item) in list.iter().enumerate() {
-                out.push_str(if place > 0 { ", " } else { "" });
-                is_whole &= write_json(item, out, report);
+            for (index, item) in list.iter().enumerate() {
+                out.push_str(if index > 0 { ", " } else { "" });
+                is_valid &= write_json(item, out, report);
             }
             out.push(']');
         }
         View::Map(map) => {
             out.push('{');
-            for (place, (key, value)) in map.iter().enumerate() {
-                out.push_str(if place > 0 { ", " } else { "" });
-                out.push_str(Value::text(key.value).spelled());
+            for (index, (key, value)) in map.iter().enumerate() {
+                out.push_str(if index > 0 { ", " } else { "" });
+                out.push_str(Value::text(key.value).raw_json());
                 out.push_str(": ");
-                is_whole &= write_json(value, out, report);
+                is_valid &= write_json(value, out, report);
             }
             out.push('}');
         }
     }
-    is_whole
+    is_valid
 }
 
 #[cfg(test)]
@@ -199,7 +200,7 @@ mod tests {
         let scalar = Scalar { text, is_plain: true, span: Span::default() };
         assert_eq!(scalar.kind(), kind, "{text}");
         let found = scalar.to_value();
-        assert_eq!(found.as_ref().map_or_else(|error| error, Value::spelled), json, "{text}");
+        assert_eq!(found.as_ref().map_or_else(|error| error, Value::raw_json), json, "{text}");
     }
 
     #[test]

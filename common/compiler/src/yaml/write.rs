@@ -54,15 +54,15 @@ fn inline(value: &Json) -> Option<String> {
     let is_flat = |value: &Json| !value.is_object() && !value.is_array();
     match value {
         Json::Array(list) if list.iter().all(is_flat) => {
-            let all: Vec<_> = list.iter().map(flow).collect();
-            Some(format!("[{}]", all.join(", ")))
+            let items: Vec<_> = list.iter().map(flow).collect();
+            Some(format!("[{}]", items.join(", ")))
         }
         Json::Object(map) if map.values().all(is_flat) => {
-            let one = |(key, value): (&String, &Json)| {
+            let entry = |(key, value): (&String, &Json)| {
                 format!("{}: {}", flow(&key.as_str().into()), flow(value))
             };
-            let all: Vec<_> = map.iter().map(one).collect();
-            Some(format!("{{{}}}", all.join(", ")))
+            let items: Vec<_> = map.iter().map(entry).collect();
+            Some(format!("{{{}}}", items.join(", ")))
         }
         Json::Array(_) | Json::Object(_) => None,
         value => Some(scalar(value)),
@@ -80,8 +80,8 @@ fn flow(value: &Json) -> String {
 /// Leaves a string unquoted if every parser reads it as the same string.
 fn scalar(value: &Json) -> String {
     let Json::String(text) = value else { return value.to_string() };
-    let is_plain = |one: char| one.is_ascii_alphanumeric() || "/._-=() ".contains(one);
-    let is_word = text.starts_with(|one: char| one.is_ascii_alphabetic() || one == '/')
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-=() ".contains(c);
+    let is_word = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/')
         && text.chars().all(is_plain)
         && !text.ends_with(' ');
     // Words that some parsers do not read as strings.

@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{Graph, Parameter, Task};
 use dagmar_common::ids::SectionNo;
-use dagmar_compiler::{Argo, PipelineElement, write_yaml};
+use dagmar_compiler::{ArgoSettings, PipelineElement, write_yaml};
 use serde_json::{Value as Json, json};
 
 use crate::{ExportRequest, Exporter, Limitation, Unsupported, as_text};
 
-impl Exporter for Argo {
+impl Exporter for ArgoSettings {
     fn render(&self, request: ExportRequest<'_>) -> String {
         workflow(self, request)
     }
@@ -31,24 +31,24 @@ impl Exporter for Argo {
     fn check_task(&self, task: &Task) -> Option<Limitation> {
         let has = |name: &String| self.secrets.iter().any(|secret| secret.variable == *name);
         (!task.secrets.variables().iter().all(has)).then_some(Limitation {
-            why: "needs a secret that no pod has",
+            reason: "needs a secret that no pod has",
             help: "secrets_from_k8s: …    in the options of the executor, with each of its secrets",
         })
     }
 
-    /// All closing steps share one pod.
+    /// All finalizers share one pod.
     fn check_graph(&self, graph: &Graph) -> Vec<Unsupported> {
         let pod = |task: &Task| {
-            (task.surroundings.container.clone(), task.mutex.clone(), self.override_for(task))
+            (task.environment.container.clone(), task.mutex.clone(), self.override_for(task))
         };
-        let first = closing(graph).next().map(|(_, task)| pod(task));
-        let others = closing(graph).filter(|(_, task)| Some(pod(task)) != first);
+        let first = finalizer_tasks(graph).next().map(|(_, task)| pod(task));
+        let others = finalizer_tasks(graph).filter(|(_, task)| Some(pod(task)) != first);
         let limitation = Limitation {
-            why: "wants another pod than the other closing steps",
+            reason: "wants another pod than the other closing steps",
             help: "the same `container`, `mutex` and `overrides` for all closing steps",
         };
         others
-            .map(|(path, _)| Unsupported { subject: PipelineElement::Step(path), limitation })
+            .map(|(path, _)| Unsupported { element: PipelineElement::Step(path), limitation })
             .collect()
     }
 
@@ -58,11 +58,11 @@ impl Exporter for Argo {
 }
 
 /// Writes a `Workflow`, or a `CronWorkflow` if the pipeline has a schedule.
-fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
+fn workflow(argo: &ArgoSettings, request: ExportRequest<'_>) -> String {
     let ExportRequest { graph, schedule, .. } = request;
     let mut writer = Writer { graph, argo, request, templates: Vec::new(), names: BTreeSet::new() };
     let steps = writer.section(SectionNo(0), "steps");
-    // A failed step must not end the workflow before the closing steps; the exit handler reports
+    // A failed step must not end the workflow before the finalizers; the exit handler reports
     // the result.
     let continue_on = json!({ "failed": true, "error": true });
     let all = json!({ "name": "steps", "template": steps, "continueOn": continue_on });
@@ -91,7 +91,7 @@ fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
         spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(configured).into();
     }
     spec["templates"] = writer.templates.into();
-    let name = argo.name.clone().unwrap_or_else(|| label(request.name));
+    let name = argo.name.clone().unwrap_or_else(|| dns_label(request.name));
     let mut metadata = argo.metadata.clone();
     let (kind, spec) = match schedule {
         None => {
@@ -100,7 +100,7 @@ fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
         }
         Some(schedule) => {
             metadata.insert("name".to_owned(), name.into());
-            let mut cron = json!({ "schedules": [schedule.times.with_sunday_as_zero()] });
+            let mut cron = json!({ "schedules": [schedule.cron.with_sunday_as_zero()] });
             if let Some(zone) = &schedule.time_zone {
                 cron["timezone"] = zone.as_str().into();
             }
@@ -109,19 +109,20 @@ fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
         }
     };
     let version = "argoproj.io/v1alpha1";
-    let whole = json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec });
-    write_yaml(&whole)
+    let document =
+        json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec });
+    write_yaml(&document)
 }
 
 /// The tasks that can run in the exit handler, with their paths. After a stop, these include the
-/// closing steps inside composites.
-fn closing(graph: &Graph) -> impl Iterator<Item = (String, &Task)> {
-    graph.steps().filter(|(path, _)| graph.closes(&path.replace(".*.", ".0.")))
+/// finalizers inside composites.
+fn finalizer_tasks(graph: &Graph) -> impl Iterator<Item = (String, &Task)> {
+    graph.steps().filter(|(path, _)| graph.is_in_finalizer(&path.replace(".*.", ".0.")))
 }
 
 struct Writer<'a> {
     graph: &'a Graph,
-    argo: &'a Argo,
+    argo: &'a ArgoSettings,
     request: ExportRequest<'a>,
     templates: Vec<Json>,
     /// Template names derived from steps. The names of all other templates contain no number.
@@ -130,7 +131,7 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     /// Returns a unique template name.
-    fn name(&mut self, mut candidate: String) -> String {
+    fn unique_name(&mut self, mut candidate: String) -> String {
         while !self.names.insert(candidate.clone()) {
             candidate.push_str("-x");
         }
@@ -143,7 +144,7 @@ impl Writer<'_> {
     }
 
     fn arguments(&self) -> Vec<Json> {
-        let one = |parameter: &Parameter| {
+        let argument = |parameter: &Parameter| {
             let mut input = json!({ "name": parameter.name });
             if let Some(default) = &parameter.default {
                 input["value"] = as_text(parameter.kind, default).into();
@@ -153,16 +154,15 @@ impl Writer<'_> {
             }
             input
         };
-        self.inputs().map(one).collect()
+        self.inputs().map(argument).collect()
     }
 }
 
 /// A name that Kubernetes accepts: lowercase letters, digits and dashes.
-fn label(name: &str) -> String {
+fn dns_label(name: &str) -> String {
     let stem = name.rsplit('/').next().unwrap_or_default();
     let stem = stem.strip_suffix(".yaml").or(stem.strip_suffix(".yml")).unwrap_or(stem);
-    let clean =
-        |one: char| if one.is_ascii_alphanumeric() { one.to_ascii_lowercase() } else { '-' };
+    let clean = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let clean: String = stem.chars().take(NAME_MAX).map(clean).collect();
     let clean = clean.trim_matches('-');
     if clean.is_empty() { "dagmar".to_owned() } else { clean.to_owned() }

@@ -5,17 +5,17 @@ use dagmar_common::ids::TaskNo;
 use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
-use super::{Writer, closing, resources};
+use super::{Writer, finalizer_tasks, resources};
 
 /// The volume for the `dagmar` binary and the files of a step.
 const VOLUME: &str = "dagmar";
 const MOUNT_PATH: &str = "/dagmar";
 /// The file in which `dagmar execute-step` writes the frames of a composite.
-const FRAMES: &str = "frames.json";
+const FRAMES_FILE: &str = "frames.json";
 /// The file whose text Argo shows next to a failed pod.
-const MESSAGE: &str = "message.txt";
+const MESSAGE_FILE: &str = "message.txt";
 /// The prefix of the annotations that carry parameter values.
-const INPUT: &str = "dagmar-parameter-";
+const INPUT_ANNOTATION_PREFIX: &str = "dagmar-parameter-";
 
 /// Variables that accompany the credentials of a store but are not secret.
 const PUBLIC_VARIABLES: [&str; 4] =
@@ -27,13 +27,13 @@ impl Writer<'_> {
         let task = self.graph.task(number).clone();
         let mut template = self.pod("", Some(&task));
         // Most tasks differ only in what `dagmar execute-step` looks up itself.
-        for known in &self.templates {
-            template["name"] = known["name"].clone();
-            if *known == template {
-                return known["name"].as_str().unwrap_or_default().to_owned();
+        for existing in &self.templates {
+            template["name"] = existing["name"].clone();
+            if *existing == template {
+                return existing["name"].as_str().unwrap_or_default().to_owned();
             }
         }
-        let name = self.name(format!("step-{}", number.0));
+        let name = self.unique_name(format!("step-{}", number.0));
         template["name"] = name.as_str().into();
         self.templates.push(template);
         name
@@ -43,9 +43,9 @@ impl Writer<'_> {
     pub fn open_template(&self) -> Json {
         let mut template = self.pod("open", Some(&Task::default()));
         if let Some(args) = template["container"]["args"].as_array_mut() {
-            args.splice(0..0, ["--frames".into(), FRAMES.into()]);
+            args.splice(0..0, ["--frames".into(), FRAMES_FILE.into()]);
         }
-        let path = format!("{MOUNT_PATH}/{FRAMES}");
+        let path = format!("{MOUNT_PATH}/{FRAMES_FILE}");
         let output = json!({ "name": "frames", "valueFrom": { "path": path } });
         template["outputs"] = json!({ "parameters": [output] });
         template
@@ -60,7 +60,7 @@ impl Writer<'_> {
         }
         // A failed step exits with 1, and finalizing a cancelled run with 3. Any other exit code is
         // a pod failure, and does not use up an attempt.
-        if task.is_none_or(|task| !task.care.once) {
+        if task.is_none_or(|task| !task.guarantees.at_most_once) {
             template["retryStrategy"] = json!({
                 "limit": "4",
                 "retryPolicy": "Always",
@@ -68,17 +68,20 @@ impl Writer<'_> {
                     "lastRetry.status == 'Error' || !(asInt(lastRetry.exitCode) in [1, 3])",
             });
         }
-        // The pod that finalizes the run executes all closing steps.
-        let tasks =
-            task.map_or_else(|| closing(self.graph).map(|(_, it)| it).collect(), |it| vec![it]);
+        // The pod that finalizes the run executes all finalizers.
+        let tasks = task.map_or_else(
+            || finalizer_tasks(self.graph).map(|(_, task)| task).collect(),
+            |task| vec![task],
+        );
         let task = tasks.first().copied();
         if let Some(mutex) = task.and_then(|task| task.mutex.as_ref()) {
             template["synchronization"] = json!({ "mutexes": [{ "name": mutex }] });
         }
         let own = json!({ "name": VOLUME, "mountPath": MOUNT_PATH });
         let claims = self.argo.claims.iter().enumerate();
-        let claims =
-            claims.map(|(place, (_, path))| json!({ "name": claim(place), "mountPath": path }));
+        let claims = claims.map(
+            |(index, (_, path))| json!({ "name": claim_volume_name(index), "mountPath": path }),
+        );
         let mounts: Vec<Json> = std::iter::once(own.clone()).chain(claims).collect();
         // The binary is copied from its own image, so that steps can use any image.
         template["initContainers"] = json!([{
@@ -87,12 +90,12 @@ impl Writer<'_> {
             "command": ["cp", "/usr/bin/dagmar", format!("{MOUNT_PATH}/dagmar")],
             "volumeMounts": [own],
         }]);
-        let own_image = task.and_then(|task| task.surroundings.container.as_ref());
+        let task_image = task.and_then(|task| task.environment.container.as_ref());
         let mut container = json!({
-            "image": own_image.unwrap_or(&self.argo.image),
+            "image": task_image.unwrap_or(&self.argo.image),
             "command": [format!("{MOUNT_PATH}/dagmar"), "execute-step"],
             "args": args,
-            "terminationMessagePath": format!("{MOUNT_PATH}/{MESSAGE}"),
+            "terminationMessagePath": format!("{MOUNT_PATH}/{MESSAGE_FILE}"),
             "workingDir": MOUNT_PATH,
             "env": self.environment(&tasks),
             "volumeMounts": mounts,
@@ -118,11 +121,13 @@ impl Writer<'_> {
 
     /// The resources of a pod: the defaults, then its override, then the step's own.
     fn resources(&self, task: Option<&Task>) -> Option<Json> {
-        let chosen = task.and_then(|task| self.argo.override_for(task));
-        let chosen = chosen.and_then(|chosen| chosen.container.get("resources"));
-        let own = task.and_then(resources::of_task);
-        let layers = [self.argo.container.get("resources"), chosen, own.as_ref()];
-        resources::merged(layers.into_iter().flatten())
+        let selected_override = task.and_then(|task| self.argo.override_for(task));
+        let selected_override = selected_override
+            .and_then(|selected_override| selected_override.container.get("resources"));
+        let task_resources = task.and_then(resources::of_task);
+        let layers =
+            [self.argo.container.get("resources"), selected_override, task_resources.as_ref()];
+        resources::merge(layers.into_iter().flatten())
     }
 
     /// The arguments of `dagmar execute-step`.
@@ -133,7 +138,7 @@ impl Writer<'_> {
         let secrets = self.argo.secrets.iter().map(|secret| &*secret.variable);
         let secrets = secrets.filter(|name| !PUBLIC_VARIABLES.contains(name));
         args.extend(secrets.flat_map(|name| ["--masked", name]));
-        args.extend(["--message", MESSAGE]);
+        args.extend(["--message", MESSAGE_FILE]);
         if has_step {
             args.extend(["--", "{{inputs.parameters.step}}"]);
         } else if self.graph.time_limit.is_some() {
@@ -146,11 +151,11 @@ impl Writer<'_> {
 
     /// The volumes of all pods.
     pub fn volumes(&self) -> Vec<Json> {
-        let own = json!({ "name": VOLUME, "emptyDir": {} });
-        let claims = self.argo.claims.iter().enumerate().map(|(place, (name, _))| {
-            json!({ "name": claim(place), "persistentVolumeClaim": { "claimName": name } })
+        let binary_volume = json!({ "name": VOLUME, "emptyDir": {} });
+        let claims = self.argo.claims.iter().enumerate().map(|(index, (name, _))| {
+            json!({ "name": claim_volume_name(index), "persistentVolumeClaim": { "claimName": name } })
         });
-        std::iter::once(own).chain(claims).collect()
+        std::iter::once(binary_volume).chain(claims).collect()
     }
 
     /// The parameter values. Kubernetes would expand `$$` and `$(NAME)` in them if they were set
@@ -158,32 +163,37 @@ impl Writer<'_> {
     fn annotations(&self) -> Json {
         let values =
             self.inputs().map(|input| format!("{{{{workflow.parameters.{}}}}}", input.name));
-        values.enumerate().map(|(place, value)| (format!("{INPUT}{place}"), value)).collect()
+        values
+            .enumerate()
+            .map(|(index, value)| (format!("{INPUT_ANNOTATION_PREFIX}{index}"), value))
+            .collect()
     }
 
     /// The workflow's parameters and secrets. Every pod gets all secrets in order to mask them;
     /// `dagmar execute-step` passes a declared secret only to the steps that declare it.
     fn environment(&self, tasks: &[&Task]) -> Vec<Json> {
-        let given = self.inputs().enumerate().map(|(place, input)| {
-            let field = json!({ "fieldPath": format!("metadata.annotations['{INPUT}{place}']") });
+        let parameters = self.inputs().enumerate().map(|(index, input)| {
+            let field = json!({ "fieldPath": format!("metadata.annotations['{INPUT_ANNOTATION_PREFIX}{index}']") });
             json!({ "name": variable(&input.name), "valueFrom": { "fieldRef": field } })
         });
-        let names = |task: &Task, name: &str| task.secrets.variables().iter().any(|it| it == name);
-        let is_for = |name: &str| {
-            tasks.iter().any(|task| names(task, name))
-                || !self.graph.tasks.iter().any(|task| names(task, name))
+        let declares = |task: &Task, name: &str| {
+            task.secrets.variables().iter().any(|declared| declared == name)
+        };
+        let is_required = |name: &str| {
+            tasks.iter().any(|task| declares(task, name))
+                || !self.graph.tasks.iter().any(|task| declares(task, name))
         };
         let secrets = self.argo.secrets.iter().map(|secret| {
             // A missing secret blocks only the pods whose steps need it.
-            let optional = !is_for(&secret.variable);
+            let optional = !is_required(&secret.variable);
             let reference = json!({ "name": secret.name, "key": secret.key, "optional": optional });
             json!({ "name": secret.variable, "valueFrom": { "secretKeyRef": reference } })
         });
-        given.chain(secrets).collect()
+        parameters.chain(secrets).collect()
     }
 }
 
 /// The name of a volume for a claim.
-fn claim(place: usize) -> String {
-    format!("claim-{place}")
+fn claim_volume_name(index: usize) -> String {
+    format!("claim-{index}")
 }

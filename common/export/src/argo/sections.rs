@@ -4,8 +4,8 @@ use dagmar_common::graph::{Composite, CompositeMode, EdgeKind, NodeKind, Section
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use serde_json::{Value as Json, json};
 
-use super::{Writer, label};
-use crate::escaped;
+use super::{Writer, dns_label};
+use crate::escape_name;
 
 /// The result that a task requires of a predecessor, as far as Argo can observe it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,9 +27,9 @@ impl Writer<'_> {
                 continue;
             }
             let path = if is_root {
-                escaped(section.name(node))
+                escape_name(section.name(node))
             } else {
-                format!("{{{{inputs.parameters.path}}}}.{}", escaped(section.name(node)))
+                format!("{{{{inputs.parameters.path}}}}.{}", escape_name(section.name(node)))
             };
             let (template, input) = match section.kind(node) {
                 NodeKind::Task(task) => (self.task(task), "step"),
@@ -71,7 +71,7 @@ impl Writer<'_> {
     /// Writes the template of a composite, whose input is its path, and returns its name.
     fn composite(&mut self, number: CompositeNo, step: &str) -> String {
         let composite = self.graph.composite(number).clone();
-        let name = self.name(format!("{}-{}", label(step), number.0));
+        let name = self.unique_name(format!("{}-{}", dns_label(step), number.0));
         let bodies = self.bodies(&composite, &name);
         let frame = |name: &str, body: &String, key: &str| {
             let path = format!("{{{{inputs.parameters.path}}}}.{key}");
@@ -82,19 +82,19 @@ impl Writer<'_> {
             })
         };
         let branches = composite.branches().iter().zip(&bodies).enumerate();
-        let branches = branches.map(|(place, (branch, body))| {
-            (place, frame(&format!("branch-{place}"), body, &escaped(&branch.name)))
+        let branches = branches.map(|(index, (branch, body))| {
+            (index, frame(&format!("branch-{index}"), body, &escape_name(&branch.name)))
         });
         let tasks = match &composite.mode {
             CompositeMode::Nested { .. } => vec![frame("dag", &bodies[0], "dag")],
-            // Generated sections were rejected earlier.
-            CompositeMode::Parallel { .. } | CompositeMode::Written { .. } => {
+            // Dynamic sections were rejected earlier.
+            CompositeMode::Parallel { .. } | CompositeMode::Dynamic { .. } => {
                 branches.map(|(_, branch)| branch).collect()
             }
             CompositeMode::Conditional { .. } => {
-                let chosen = branches.map(|(place, mut branch)| {
+                let chosen = branches.map(|(index, mut branch)| {
                     branch["depends"] = "open.Succeeded".into();
-                    branch["when"] = format!("'{FRAMES}' == '[{place}]'").into();
+                    branch["when"] = format!("'{FRAMES_OUTPUT}' == '[{index}]'").into();
                     branch
                 });
                 std::iter::once(self.open()).chain(chosen).collect()
@@ -102,7 +102,7 @@ impl Writer<'_> {
             CompositeMode::Map { .. } | CompositeMode::Loop { .. } => {
                 let mut each = frame("each", &bodies[0], "{{item}}");
                 each["depends"] = "open.Succeeded".into();
-                each["withParam"] = FRAMES.into();
+                each["withParam"] = FRAMES_OUTPUT.into();
                 let mut tasks = vec![self.open(), each];
                 if composite.is_loop() {
                     // The next iteration is another call of the same template.
@@ -111,12 +111,12 @@ impl Writer<'_> {
                         "name": "again",
                         "template": name,
                         "arguments": { "parameters": path },
-                        "depends": ended("each"),
-                        "when": format!("'{FRAMES}' != '[]'"),
+                        "depends": any_result("each"),
+                        "when": format!("'{FRAMES_OUTPUT}' != '[]'"),
                     }));
                 } else if let Some(reducer) = bodies.get(1) {
                     let mut all = frame("all", reducer, "all");
-                    all["depends"] = ended("each").into();
+                    all["depends"] = any_result("each").into();
                     tasks.push(all);
                 }
                 tasks
@@ -132,11 +132,11 @@ impl Writer<'_> {
 
     /// Writes the templates of the sections of a composite, and returns their names.
     fn bodies(&mut self, composite: &Composite, name: &str) -> Vec<String> {
-        let one = |body: SectionNo| {
-            let name = self.name(format!("{name}-{}", body.0));
+        let write_body = |body: SectionNo| {
+            let name = self.unique_name(format!("{name}-{}", body.0));
             self.section(body, &name)
         };
-        composite.sections().into_iter().map(one).collect()
+        composite.sections().into_iter().map(write_body).collect()
     }
 
     /// The task that determines which frames of a composite run.
@@ -150,91 +150,99 @@ impl Writer<'_> {
     }
 
     /// Whether a node is a task of the workflow. Stubs and terminals need no pod, and top-level
-    /// closing steps run in the exit handler.
+    /// finalizers run in the exit handler.
     fn has_pod(&self, section: SectionNo, node: NodeNo) -> bool {
-        let closes = || {
+        let is_finalizer = || {
             let condition = self.graph.condition(section, node);
-            condition.is_some_and(|condition| condition.closing.is_some())
+            condition.is_some_and(|condition| condition.finalizer.is_some())
         };
         let kind = self.graph.section(section).kind(node);
         matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_))
-            && !(section == SectionNo(0) && closes())
+            && !(section == SectionNo(0) && is_finalizer())
     }
 
     /// The dependencies of a node, as an Argo `depends` expression.
     fn depends(&self, number: SectionNo, node: NodeNo) -> String {
         let section = self.graph.section(number);
         let condition = self.graph.condition(number, node);
-        let decides_alone =
-            condition.is_some_and(|it| !it.states.is_empty() || it.closing.is_some());
+        let overrides_edges = condition
+            .is_some_and(|item| !item.referenced_steps.is_empty() || item.finalizer.is_some());
         let mut sources = Vec::new();
-        self.sources(number, node, None, &mut sources);
+        self.collect_predecessors(number, node, None, &mut sources);
         if condition.is_some_and(|condition| condition.ends_section) {
-            let closes =
-                |node| self.graph.condition(number, node).is_some_and(|it| it.ends_section);
-            let others = section.nodes().filter(|it| self.has_pod(number, *it) && !closes(*it));
+            let is_finalizer =
+                |node| self.graph.condition(number, node).is_some_and(|item| item.ends_section);
+            let others =
+                section.nodes().filter(|item| self.has_pod(number, *item) && !is_finalizer(*item));
             sources.extend(others.map(|other| (other, RequiredResult::Ended)));
         }
         sources.sort_by_key(|(source, _)| *source);
         sources.dedup();
         let is_chain = !section.is_head(node);
-        let ends = sources.into_iter().map(|(source, required)| {
+        let terms = sources.into_iter().map(|(source, required)| {
             let name = task_name(section, source);
-            match if decides_alone { RequiredResult::Ended } else { required } {
+            match if overrides_edges { RequiredResult::Ended } else { required } {
                 RequiredResult::Succeeded => format!("{name}.Succeeded"),
                 RequiredResult::Failed => format!("({name}.Failed || {name}.Errored)"),
-                RequiredResult::Ended => ended(&name),
+                RequiredResult::Ended => any_result(&name),
             }
         });
-        let ends: Vec<String> = ends.collect();
-        ends.join(if is_chain && !decides_alone { " || " } else { " && " })
+        let terms: Vec<String> = terms.collect();
+        terms.join(if is_chain && !overrides_edges { " || " } else { " && " })
     }
 
     /// Finds the tasks that precede a node, looking through stubs. `required` is set once a stub
     /// has been passed.
-    fn sources(
+    fn collect_predecessors(
         &self,
         number: SectionNo,
         node: NodeNo,
         required: Option<RequiredResult>,
-        found: &mut Vec<(NodeNo, RequiredResult)>,
+        predecessors: &mut Vec<(NodeNo, RequiredResult)>,
     ) {
         let section = self.graph.section(number);
         for source in section.nodes() {
             for (kind, _) in section.edges(source).iter().filter(|(_, target)| *target == node) {
                 if !self.has_pod(number, source) {
-                    self.sources(number, source, Some(RequiredResult::Ended), found);
+                    self.collect_predecessors(
+                        number,
+                        source,
+                        Some(RequiredResult::Ended),
+                        predecessors,
+                    );
                     continue;
                 }
-                let own = match (section.kind(source), kind) {
+                let by_edge = match (section.kind(source), kind) {
                     (NodeKind::Task(_), EdgeKind::Next | EdgeKind::Needs) => {
                         RequiredResult::Succeeded
                     }
                     (NodeKind::Task(_), EdgeKind::OnFailure) => RequiredResult::Failed,
                     _ => RequiredResult::Ended,
                 };
-                found.push((source, required.unwrap_or(own)));
+                predecessors.push((source, required.unwrap_or(by_edge)));
             }
         }
     }
 }
 
 /// The frames that the `open` task has determined.
-const FRAMES: &str = "{{tasks.open.outputs.parameters.frames}}";
+const FRAMES_OUTPUT: &str = "{{tasks.open.outputs.parameters.frames}}";
 
 /// An expression that is true when a task has ended with any result.
-fn ended(task: &str) -> String {
+fn any_result(task: &str) -> String {
     let states = ["Succeeded", "Failed", "Errored", "Skipped", "Omitted"];
     format!("({})", states.map(|state| format!("{task}.{state}")).join(" || "))
 }
 
 /// The name of a node in its template. Numbers disambiguate names that normalize to the same one.
 fn task_name(section: &Section, node: NodeNo) -> String {
-    let own = label(section.name(node));
-    let numbered = |node: NodeNo| format!("step-{}-{}", node.0, label(section.name(node)));
-    let is_like =
-        |it| label(section.name(it)) == own || own.starts_with("step-") && numbered(it) == own;
-    let is_taken = section.nodes().any(|it| it != node && is_like(it));
-    let starts_well = own.starts_with(|one: char| one.is_ascii_alphabetic());
-    if is_taken || !starts_well { numbered(node) } else { own }
+    let name = dns_label(section.name(node));
+    let numbered = |node: NodeNo| format!("step-{}-{}", node.0, dns_label(section.name(node)));
+    let collides = |other| {
+        dns_label(section.name(other)) == name
+            || name.starts_with("step-") && numbered(other) == name
+    };
+    let is_taken = section.nodes().any(|other| other != node && collides(other));
+    let starts_with_letter = name.starts_with(|c: char| c.is_ascii_alphabetic());
+    if is_taken || !starts_with_letter { numbered(node) } else { name }
 }

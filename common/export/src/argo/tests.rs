@@ -11,35 +11,37 @@ use crate::{ExportRequest, Unsupported, exporter};
 
 /// Compiles the steps of a pipeline, and returns its workflow.
 fn exported(steps: &str, options: &str) -> Json {
-    serde_saphyr::from_str(&written(steps, options).expect("Argo can say it")).expect("it is YAML")
+    serde_saphyr::from_str(&export_text(steps, options).expect("Argo supports the pipeline"))
+        .expect("valid YAML")
 }
 
-fn written(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
+fn export_text(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
     let text = format!("executor: {{type: argo, image: tools, {options}}}");
     let files = [("argo.yaml".to_owned(), text)];
     let (configuration, diagnostics) = read_configuration(&files, &BTreeMap::new());
     assert!(!diagnostics.has_errors(), "{}", diagnostics.render(false));
     let configuration = Arc::new(configuration);
     let compiled = compile_file("p.yaml", steps, None, configuration.clone());
-    let graph = compiled.graph.expect("the pipeline is right");
-    let sent = dagmar_common::graph::encode(&graph);
-    assert!(dagmar_common::graph::decode(&sent).is_ok(), "its pods can read it");
+    let graph = compiled.graph.expect("a valid pipeline");
+    let encoded = dagmar_common::graph::encode(&graph);
+    assert!(dagmar_common::graph::decode(&encoded).is_ok(), "the graph must decode in the pods");
     let (graph, schedule, plan) = (&graph, compiled.schedule.as_ref(), Digest([7; 32]));
-    let argo = exporter(configuration.elsewhere().expect("it selects Argo"));
+    let argo = exporter(configuration.export_target().expect("an export target"));
     argo.export(ExportRequest { graph, schedule, name: "p.yaml", store: "s3://runs", plan })
 }
 
 /// The tasks of the first section, with what they wait for.
-fn order(steps: &str) -> String {
+fn dependencies(steps: &str) -> String {
     let workflow = exported(steps, "");
-    let templates = workflow["spec"]["templates"].as_array().expect("it has templates");
-    let steps = templates.iter().find(|it| it["name"] == "steps").expect("it has steps");
-    let tasks = steps["dag"]["tasks"].as_array().expect("it has tasks");
-    let one = |task: &Json| {
+    let templates = workflow["spec"]["templates"].as_array().expect("a list of templates");
+    let steps =
+        templates.iter().find(|template| template["name"] == "steps").expect("a `steps` template");
+    let tasks = steps["dag"]["tasks"].as_array().expect("a list of tasks");
+    let describe = |task: &Json| {
         let depends = task["depends"].as_str().unwrap_or("-");
         format!("{}: {depends}", task["name"].as_str().unwrap_or_default())
     };
-    tasks.iter().map(one).collect::<Vec<_>>().join("\n")
+    tasks.iter().map(describe).collect::<Vec<_>>().join("\n")
 }
 
 #[test]
@@ -52,8 +54,8 @@ steps:
   c d: {command: x, next: b}
   tell: {command: x, when: always()}
 ";
-    let ended = "a: -\nb: a.Succeeded || c-d.Succeeded\nc-d: (a.Failed || a.Errored)";
-    assert_eq!(order(text), ended);
+    let expected = "a: -\nb: a.Succeeded || c-d.Succeeded\nc-d: (a.Failed || a.Errored)";
+    assert_eq!(dependencies(text), expected);
 }
 
 #[test]
@@ -70,17 +72,19 @@ steps:
         format!("({})", states.map(|state| format!("{name}.{state}")).join(" || "))
     };
     let expected = format!("a: -\nc: a.Succeeded && {}\nd: {}", any("a"), any("c"));
-    assert_eq!(order(text), expected);
+    assert_eq!(dependencies(text), expected);
 }
 
 #[test]
-fn a_step_chooses_settings_of_its_own() {
+fn a_step_selects_an_override() {
     let options = "node_selector: {disk: slow}, overrides: {big: {image: cuda, node_selector: \
                    {disk: fast}, resources: {limits: {memory: 1Gi}}}}";
     let steps = "steps: {a: {command: x, overrides: {argo: big}}, b: {command: x}}";
     let workflow = exported(steps, options);
-    let templates = workflow["spec"]["templates"].as_array().expect("it has templates");
-    let of = |name: &str| templates.iter().find(|it| it["name"] == name).expect("it is there");
+    let templates = workflow["spec"]["templates"].as_array().expect("a list of templates");
+    let of = |name: &str| {
+        templates.iter().find(|template| template["name"] == name).expect("the name exists")
+    };
     let (own, other) = (of("step-0"), of("step-1"));
     assert_eq!(
         (&own["container"]["image"], &own["nodeSelector"]["disk"]),
@@ -111,8 +115,8 @@ fn options_are_written_where_argo_reads_them() {
 }
 
 fn template(workflow: &Json, name: &str) -> Json {
-    let templates = workflow["spec"]["templates"].as_array().expect("it has templates");
-    templates.iter().find(|it| it["name"] == name).expect("it is there").clone()
+    let templates = workflow["spec"]["templates"].as_array().expect("a list of templates");
+    templates.iter().find(|template| template["name"] == name).expect("the name exists").clone()
 }
 
 #[test]
@@ -145,9 +149,11 @@ fn resources_are_merged_key_by_key_and_no_limit_is_below_its_request() {
 
 #[test]
 fn sunday_is_zero_for_argo() {
-    for (ours, theirs) in [("7", "0"), ("5-7", "0,5,6"), ("2,3-7/2", "0,2,3,5"), ("1-5", "1-5")] {
-        let steps = format!("schedule: 7 6 * * {ours}\nsteps: {{a: {{command: x}}}}");
-        assert_eq!(exported(&steps, "")["spec"]["schedules"][0], format!("7 6 * * {theirs}"));
+    for (weekdays, expected) in
+        [("7", "0"), ("5-7", "0,5,6"), ("2,3-7/2", "0,2,3,5"), ("1-5", "1-5")]
+    {
+        let steps = format!("schedule: 7 6 * * {weekdays}\nsteps: {{a: {{command: x}}}}");
+        assert_eq!(exported(&steps, "")["spec"]["schedules"][0], format!("7 6 * * {expected}"));
     }
 }
 
@@ -162,8 +168,8 @@ fn no_two_templates_or_tasks_have_the_same_name() {
     for steps in pipelines {
         let workflow = exported(&steps, "");
         for all in [&workflow["spec"]["templates"], &template(&workflow, "steps")["dag"]["tasks"]] {
-            let all = all.as_array().expect("it is a list");
-            let names: BTreeSet<_> = all.iter().map(|it| it["name"].as_str()).collect();
+            let all = all.as_array().expect("a list");
+            let names: BTreeSet<_> = all.iter().map(|template| template["name"].as_str()).collect();
             assert_eq!(names.len(), all.len(), "{steps}");
         }
     }
@@ -171,7 +177,7 @@ fn no_two_templates_or_tasks_have_the_same_name() {
 
 #[test]
 fn options_have_the_types_that_argo_reads() {
-    let wrong = [
+    let cases = [
         ("parallelism: '4'", "`parallelism` wants a whole number"),
         ("max_workflow_duration_in_seconds: 1h", "wants a whole number"),
         ("tolerations: {key: a}", "`tolerations` wants a list"),
@@ -180,7 +186,7 @@ fn options_have_the_types_that_argo_reads() {
         ("resources: {memory: 1Gi}", "Kubernetes has no key `memory` here"),
         ("resources: {limits: {memory: 1GB}}", "`memory` wants an amount"),
     ];
-    for (options, expected) in wrong {
+    for (options, expected) in cases {
         let text = format!("executor: {{type: argo, image: tools, {options}}}");
         let (_, diagnostics) =
             read_configuration(&[("argo.yaml".to_owned(), text)], &BTreeMap::new());
@@ -195,7 +201,7 @@ fn options_have_the_types_that_argo_reads() {
 }
 
 #[test]
-fn the_last_pod_suits_the_closing_steps_inside_of_composites() {
+fn the_exit_handler_uses_the_image_of_nested_finalizers() {
     let steps = "
 steps:
   each:
@@ -205,12 +211,12 @@ steps:
     branch: {steps: {a: {command: x}, destroy: {command: x, container: tf, when: always()}}}
 ";
     assert_eq!(template(&exported(steps, ""), "end")["container"]["image"], "tf");
-    let unsupported = written(&format!("{steps}  tell: {{command: x, when: always()}}"), "");
-    assert_eq!(unsupported.expect_err("they want two images")[0].subject.name(), "destroy");
+    let unsupported = export_text(&format!("{steps}  tell: {{command: x, when: always()}}"), "");
+    assert_eq!(unsupported.expect_err("conflicting images")[0].element.name(), "destroy");
 }
 
 #[test]
-fn the_shorter_of_two_time_limits_counts() {
+fn the_shorter_of_two_time_limits_applies() {
     for (limit, seconds) in [("10h", 600), ("1m", 60)] {
         let steps = format!("time_limit: {limit}\nsteps: {{a: {{command: x}}}}");
         let workflow = exported(&steps, "max_workflow_duration_in_seconds: 600");

@@ -4,9 +4,9 @@ use dagmar_common::graph::{Composite, CompositeMode};
 use dagmar_common::ids::CompositeNo;
 use serde_json::{Value as Json, json};
 
-use super::states::{path, quoted};
-use super::{PathContext, Writer, chain, inside};
-use crate::escaped;
+use super::states::{path_expression, quote};
+use super::{PathContext, Writer, chain, nest};
+use crate::escape_name;
 
 impl Writer<'_> {
     /// The machine of a composite.
@@ -14,21 +14,22 @@ impl Writer<'_> {
         let composite = self.graph.composite(number).clone();
         let bodies = composite.sections().into_iter();
         let bodies: Vec<_> = bodies.map(|body| self.section(body, &PathContext::Frame)).collect();
-        let own = self.enter(step, &path(step, context));
+        let entry = self.enter(step, &path_expression(step, context));
         match &composite.mode {
-            // Generated sections were rejected earlier.
+            // Dynamic sections were rejected earlier.
             CompositeMode::Nested { .. }
             | CompositeMode::Parallel { .. }
-            | CompositeMode::Written { .. } => {
+            | CompositeMode::Dynamic { .. } => {
                 let keys = composite.sections().into_iter().zip(0..);
-                let keys: Vec<_> =
-                    keys.map(|(body, frame)| composite.key(frame, body).into_owned()).collect();
+                let keys: Vec<_> = keys
+                    .map(|(body, frame)| composite.frame_key(frame, body).into_owned())
+                    .collect();
                 let frames = keys.iter().zip(bodies);
                 let frames =
-                    frames.map(|(key, body)| self.frame(step, &quoted(&escaped(key)), body));
+                    frames.map(|(key, body)| self.frame(step, &quote(&escape_name(key)), body));
                 let frames: Vec<Json> = frames.collect();
                 let all = json!({ "Type": "Parallel", "Branches": frames, "ResultPath": null });
-                chain(vec![own, (self.name(&format!("{step}: all")), all)])
+                chain(vec![entry, (self.unique_name(&format!("{step}: all")), all)])
             }
             CompositeMode::Map { max_parallel, .. } => {
                 let selected = json!({
@@ -44,17 +45,17 @@ impl Writer<'_> {
                     "ItemProcessor": bodies.next(),
                     "ResultPath": null,
                 });
-                let mut states = vec![own];
+                let mut states = vec![entry];
                 states.extend(self.open(step));
-                states.push((self.name(&format!("{step}: each")), each));
+                states.push((self.unique_name(&format!("{step}: each")), each));
                 if let Some(reducer) = bodies.next() {
-                    let all = inside(self.frame(step, &quoted("all"), reducer));
-                    states.push((self.name(&format!("{step}: all")), all));
+                    let all = nest(self.frame(step, &quote("all"), reducer));
+                    states.push((self.unique_name(&format!("{step}: all")), all));
                 }
                 chain(states)
             }
             CompositeMode::Conditional { .. } | CompositeMode::Loop { .. } => {
-                self.choice(&composite, step, own, bodies)
+                self.choice(&composite, step, entry, bodies)
             }
         }
     }
@@ -64,28 +65,28 @@ impl Writer<'_> {
         &mut self,
         composite: &Composite,
         step: &str,
-        own: (String, Json),
+        entry: (String, Json),
         bodies: Vec<Json>,
     ) -> Json {
-        let mut states = vec![own];
+        let mut states = vec![entry];
         states.extend(self.open(step));
-        let (open, choose) = (states[1].0.clone(), self.name(&format!("{step}: choose")));
-        let none = self.name(&format!("{step}: none"));
+        let (open, choose) = (states[1].0.clone(), self.unique_name(&format!("{step}: choose")));
+        let none = self.unique_name(&format!("{step}: none"));
         states.push((choose.clone(), json!({ "Type": "Choice", "Default": none })));
         let mut machine = chain(states);
         let frame = "$.open.frames[0]";
         let mut choices =
             vec![json!({ "Variable": "$.open.count", "NumericEquals": 0, "Next": none })];
-        for (place, body) in bodies.into_iter().enumerate() {
-            let name = self.name(&format!("{step}: frame"));
-            let (test, key, then) = match composite.branches().get(place) {
+        for (index, body) in bodies.into_iter().enumerate() {
+            let name = self.unique_name(&format!("{step}: frame"));
+            let (test, key, then) = match composite.branches().get(index) {
                 None => ("NumericGreaterThanEquals", frame.to_owned(), json!({ "Next": open })),
                 Some(branch) => {
-                    ("NumericEquals", quoted(&escaped(&branch.name)), json!({ "End": true }))
+                    ("NumericEquals", quote(&escape_name(&branch.name)), json!({ "End": true }))
                 }
             };
-            choices.push(json!({ "Variable": frame, test: place, "Next": name }));
-            let mut state = inside(self.frame(step, &key, body));
+            choices.push(json!({ "Variable": frame, test: index, "Next": name }));
+            let mut state = nest(self.frame(step, &key, body));
             for (field, value) in then.as_object().into_iter().flatten() {
                 state[field] = value.clone();
             }
@@ -102,18 +103,21 @@ impl Writer<'_> {
     /// The machine of a frame: its path, then its steps.
     fn frame(&mut self, step: &str, key: &str, body: Json) -> Json {
         let into = self.enter(step, &format!("States.Format('{{}}.{{}}', $.path, {key})"));
-        chain(vec![into, (self.name(&format!("{step}: steps")), inside(body))])
+        chain(vec![into, (self.unique_name(&format!("{step}: steps")), nest(body))])
     }
 
     /// A state that passes a path to the following states.
     fn enter(&mut self, step: &str, path: &str) -> (String, Json) {
         // A purely literal path is not an expression.
-        let (field, path) = match path.strip_prefix('\'').and_then(|it| it.strip_suffix('\'')) {
+        let (field, path) = match path.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
             Some(literal) => ("path", literal.to_owned()),
             None => ("path.$", path.to_owned()),
         };
         let inputs = json!({ "parameters.$": "$.parameters", field: path });
-        (self.name(&format!("{step}: path")), json!({ "Type": "Pass", "Parameters": inputs }))
+        (
+            self.unique_name(&format!("{step}: path")),
+            json!({ "Type": "Pass", "Parameters": inputs }),
+        )
     }
 
     /// The states that determine which frames run: a container writes them to the shared store, to
@@ -122,14 +126,14 @@ impl Writer<'_> {
         let inputs = json!({
             "parameters.$": "$.parameters", "path.$": "$.path", "answer.$": "States.UUID()",
         });
-        let begin = json!({ "Type": "Pass", "Parameters": inputs });
-        let mut ask = self.container(Some(("$.path".to_owned(), None)));
-        if let Some(ask) = ask.as_object_mut() {
-            ask.remove("End");
+        let prepare = json!({ "Type": "Pass", "Parameters": inputs });
+        let mut query = self.container(Some(("$.path".to_owned(), None)));
+        if let Some(query) = query.as_object_mut() {
+            query.remove("End");
         }
-        let place = self.request.store.strip_prefix("s3://").unwrap_or(self.request.store);
-        let place = place.split('?').next().unwrap_or_default();
-        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+        let location = self.request.store.strip_prefix("s3://").unwrap_or(self.request.store);
+        let location = location.split('?').next().unwrap_or_default();
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         let key = format!("States.Format('{prefix}frames/{{}}', $.answer)");
         let read = json!({
@@ -142,7 +146,8 @@ impl Writer<'_> {
             },
             "ResultPath": "$.open",
         });
-        let mut named = |what: &str, state| (self.name(&format!("{step}: {what}")), state);
-        [named("open", begin), named("ask", ask), named("frames", read)]
+        let mut named =
+            |suffix: &str, state| (self.unique_name(&format!("{step}: {suffix}")), state);
+        [named("open", prepare), named("ask", query), named("frames", read)]
     }
 }

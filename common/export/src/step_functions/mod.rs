@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{Composite, CompositeMode, Graph, Task};
 use dagmar_common::ids::SectionNo;
-use dagmar_compiler::StepFunctions;
+use dagmar_compiler::StepFunctionsSettings;
 use serde_json::{Map as Members, Value as Json, json};
 
 use crate::{ExportRequest, Exporter, Limitation, as_text};
@@ -23,7 +23,7 @@ use crate::{ExportRequest, Exporter, Limitation, as_text};
 /// the run.
 const TIMEOUT_MARGIN_SECONDS: u64 = 24 * 3_600;
 
-impl Exporter for StepFunctions {
+impl Exporter for StepFunctionsSettings {
     fn render(&self, request: ExportRequest<'_>) -> String {
         machine(self, request)
     }
@@ -34,11 +34,11 @@ impl Exporter for StepFunctions {
 
     fn check_task(&self, task: &Task) -> Option<Limitation> {
         let mutex = task.mutex.is_some().then_some(Limitation {
-            why: "excludes other steps by a `mutex`",
+            reason: "excludes other steps by a `mutex`",
             help: "needs: …    in place of `mutex`",
         });
-        mutex.or(task.surroundings.container.is_some().then_some(Limitation {
-            why: "names a container",
+        mutex.or(task.environment.container.is_some().then_some(Limitation {
+            reason: "names a container",
             help: "task_definition: …    with an image that has all tools",
         }))
     }
@@ -47,35 +47,35 @@ impl Exporter for StepFunctions {
         let is_fixed =
             matches!(composite.mode, CompositeMode::Nested { .. } | CompositeMode::Parallel { .. });
         (!is_fixed && !store.starts_with("s3://")).then_some(Limitation {
-            why: "needs a store in S3, where the machine reads which items or branches run",
+            reason: "needs a store in S3, where the machine reads which items or branches run",
             help: "store: s3://BUCKET/PREFIX    in the options of the executor",
         })
     }
 }
 
 /// Writes the definition of a state machine, in the Amazon States Language.
-fn machine(settings: &StepFunctions, request: ExportRequest<'_>) -> String {
+fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> String {
     let graph = request.graph;
     let mut writer = Writer { graph, settings, request, names: BTreeSet::new() };
-    let (defaults, given) = (writer.name("defaults"), writer.name("parameters"));
+    let (defaults, parameters) = (writer.unique_name("defaults"), writer.unique_name("parameters"));
     let steps = writer.section(SectionNo(0), &PathContext::Run);
-    let (all, end) = (writer.name("steps"), writer.name("end"));
-    let ended = writer.container(None);
-    let mut texts = Members::new();
+    let (all, end) = (writer.unique_name("steps"), writer.unique_name("end"));
+    let finalize = writer.container(None);
+    let mut default_values = Members::new();
     for parameter in &graph.parameters {
         // An execution that lacks a parameter without a default fails before its first container.
         if let Some(default) = &parameter.default {
-            texts.insert(parameter.name.clone(), as_text(parameter.kind, default).into());
+            default_values.insert(parameter.name.clone(), as_text(parameter.kind, default).into());
         }
     }
     let merged = "States.JsonMerge($.defaults, $.given, false)";
     let states = json!({
         &defaults: {
             "Type": "Pass",
-            "Parameters": { "defaults": texts, "given.$": "$" },
-            "Next": given,
+            "Parameters": { "defaults": default_values, "given.$": "$" },
+            "Next": parameters,
         },
-        &given: { "Type": "Pass", "Parameters": { "parameters.$": merged }, "Next": all },
+        &parameters: { "Type": "Pass", "Parameters": { "parameters.$": merged }, "Next": all },
         &all: {
             "Type": "Parallel",
             "Branches": [steps],
@@ -83,13 +83,13 @@ fn machine(settings: &StepFunctions, request: ExportRequest<'_>) -> String {
             "Catch": [{ "ErrorEquals": ["States.ALL"], "ResultPath": null, "Next": end }],
             "Next": end,
         },
-        &end: ended,
+        &end: finalize,
     });
-    let mut whole = json!({ "Comment": request.name, "StartAt": defaults, "States": states });
+    let mut document = json!({ "Comment": request.name, "StartAt": defaults, "States": states });
     if let Some(limit) = graph.time_limit {
-        whole["TimeoutSeconds"] = (limit.0.div_ceil(1_000_000) + TIMEOUT_MARGIN_SECONDS).into();
+        document["TimeoutSeconds"] = (limit.0.div_ceil(1_000_000) + TIMEOUT_MARGIN_SECONDS).into();
     }
-    format!("{whole:#}\n")
+    format!("{document:#}\n")
 }
 
 /// Where a section runs, which determines how its states compute step paths.
@@ -102,7 +102,7 @@ enum PathContext {
 
 struct Writer<'a> {
     graph: &'a Graph,
-    settings: &'a StepFunctions,
+    settings: &'a StepFunctionsSettings,
     request: ExportRequest<'a>,
     /// State names, which must be unique in the whole machine.
     names: BTreeSet<String>,
@@ -113,13 +113,13 @@ const NAME_MAX: usize = 80;
 
 impl Writer<'_> {
     /// Returns a unique state name.
-    fn name(&mut self, candidate: &str) -> String {
+    fn unique_name(&mut self, candidate: &str) -> String {
         let candidate: String = candidate.chars().take(NAME_MAX - 10).collect();
         let numbered = (2..).map(|number| format!("{candidate} {number}"));
         let mut names = std::iter::once(candidate.clone()).chain(numbered);
-        let free = names.find(|name| !self.names.contains(name)).unwrap_or_default();
-        self.names.insert(free.clone());
-        free
+        let unique = names.find(|name| !self.names.contains(name)).unwrap_or_default();
+        self.names.insert(unique.clone());
+        unique
     }
 }
 
@@ -127,8 +127,8 @@ impl Writer<'_> {
 fn chain(states: Vec<(String, Json)>) -> Json {
     let names: Vec<String> = states.iter().map(|(name, _)| name.clone()).collect();
     let mut linked = Members::new();
-    for (place, (name, mut state)) in states.into_iter().enumerate() {
-        match names.get(place + 1) {
+    for (index, (name, mut state)) in states.into_iter().enumerate() {
+        match names.get(index + 1) {
             Some(next) => state["Next"] = next.as_str().into(),
             None => state["End"] = true.into(),
         }
@@ -138,6 +138,6 @@ fn chain(states: Vec<(String, Json)>) -> Json {
 }
 
 /// A state that runs a machine and passes its own input through, whatever the result.
-fn inside(machine: Json) -> Json {
+fn nest(machine: Json) -> Json {
     json!({ "Type": "Parallel", "Branches": [machine], "ResultPath": null })
 }

@@ -5,8 +5,8 @@ use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
-use super::{PathContext, Writer, chain, inside};
-use crate::escaped;
+use super::{PathContext, Writer, chain, nest};
+use crate::escape_name;
 
 /// How often a lost container is restarted, as on Argo. After that its step fails.
 const RESTARTS_MAX: u32 = 4;
@@ -20,12 +20,12 @@ impl Writer<'_> {
             let branches: Vec<Json> = branches.collect();
             let names: Vec<&str> =
                 round.iter().map(|node| self.graph.section(number).name(*node)).collect();
-            let name = self.name(&format!("round of {}", names.join(", ")));
+            let name = self.unique_name(&format!("round of {}", names.join(", ")));
             let all = json!({ "Type": "Parallel", "Branches": branches, "ResultPath": null });
             rounds.push((name, all));
         }
         if rounds.is_empty() {
-            rounds.push((self.name("nothing"), json!({ "Type": "Pass" })));
+            rounds.push((self.unique_name("nothing"), json!({ "Type": "Pass" })));
         }
         chain(rounds)
     }
@@ -33,30 +33,33 @@ impl Writer<'_> {
     /// The steps of a section in rounds: each depends only on steps of earlier rounds.
     fn rounds(&self, number: SectionNo) -> Vec<Vec<NodeNo>> {
         let section = self.graph.section(number);
-        let mut place = vec![0_usize; section.len() as usize];
-        let closes =
-            |node| self.graph.condition(number, node).is_some_and(|it| it.closing.is_some());
+        let mut levels = vec![0_usize; section.len() as usize];
+        let is_finalizer = |node| {
+            self.graph
+                .condition(number, node)
+                .is_some_and(|condition| condition.finalizer.is_some())
+        };
         // Each pass moves steps after their dependencies. One pass per node is enough for a DAG.
         for _ in section.nodes() {
-            let before = place.clone();
+            let previous = levels.clone();
             for node in section.nodes() {
                 for target in section.edges(node).targets {
-                    let behind = place[node.0 as usize] + usize::from(is_step(section, node));
-                    place[target.0 as usize] = place[target.0 as usize].max(behind);
+                    let min_level = levels[node.0 as usize] + usize::from(is_step(section, node));
+                    levels[target.0 as usize] = levels[target.0 as usize].max(min_level);
                 }
             }
-            if place == before {
+            if levels == previous {
                 break;
             }
         }
-        let last = place.iter().max().map_or(0, |last| last + 1);
+        let last = levels.iter().max().map_or(0, |last| last + 1);
         let mut rounds = vec![Vec::new(); 2 * last];
         for node in section.nodes().filter(|node| is_step(section, *node)) {
-            match (closes(node), number == SectionNo(0)) {
-                // Top-level closing steps run when the run is finalized.
+            match (is_finalizer(node), number == SectionNo(0)) {
+                // Top-level finalizers run when the run is finalized.
                 (true, true) => {}
-                (true, false) => rounds[last + place[node.0 as usize]].push(node),
-                (false, _) => rounds[place[node.0 as usize]].push(node),
+                (true, false) => rounds[last + levels[node.0 as usize]].push(node),
+                (false, _) => rounds[levels[node.0 as usize]].push(node),
             }
         }
         rounds.retain(|round| !round.is_empty());
@@ -67,12 +70,13 @@ impl Writer<'_> {
     fn step(&mut self, number: SectionNo, node: NodeNo, context: &PathContext) -> Json {
         let section = self.graph.section(number);
         let (step, kind) = (section.name(node).to_owned(), section.kind(node));
-        let (name, ended) = (self.name(&step), self.name(&format!("{step} has ended")));
+        let (name, ended) =
+            (self.unique_name(&step), self.unique_name(&format!("{step} has ended")));
         let mut state = match kind {
-            NodeKind::Composite(composite) => inside(self.composite(composite, &step, context)),
+            NodeKind::Composite(composite) => nest(self.composite(composite, &step, context)),
             NodeKind::Task(task) => {
                 let task = self.graph.task(task).clone();
-                self.container(Some((path(&step, context), Some(&task))))
+                self.container(Some((path_expression(&step, context), Some(&task))))
             }
             // An approval is exported only if it is disabled.
             NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
@@ -92,36 +96,37 @@ impl Writer<'_> {
     /// run. Without a task it determines which frames of a composite run.
     pub fn container(&self, step: Option<(String, Option<&Task>)>) -> Json {
         let (store, plan) = (self.request.store, self.request.plan.to_string());
-        let words = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quoted);
-        let mut words = words.to_vec();
-        words.push("$$.Execution.Name".to_owned());
+        let args = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quote);
+        let mut args = args.to_vec();
+        args.push("$$.Execution.Name".to_owned());
         if self.graph.time_limit.is_some() {
-            words.extend([quoted("--began"), "$$.Execution.StartTime".to_owned()]);
+            args.extend([quote("--began"), "$$.Execution.StartTime".to_owned()]);
         }
         // A retry rule cannot match on the exit code, so a failed step exits with 0. Finalizing a
-        // failed run must not exit with 0, so a retry would run its closing steps again.
-        let is_repeated =
-            step.as_ref().is_some_and(|(_, task)| task.is_none_or(|it| !it.care.once));
-        if is_repeated {
-            words.push(quoted("--repeated"));
+        // failed run must not exit with 0, so a retry would run its finalizers again.
+        let is_retried = step
+            .as_ref()
+            .is_some_and(|(_, task)| task.is_none_or(|task| !task.guarantees.at_most_once));
+        if is_retried {
+            args.push(quote("--repeated"));
         }
         if let Some((path, task)) = &step {
             if task.is_none() {
-                words.extend([quoted("--frames-name"), "$.answer".to_owned()]);
+                args.extend([quote("--frames-name"), "$.answer".to_owned()]);
             }
-            words.extend([quoted("--"), path.clone()]);
+            args.extend([quote("--"), path.clone()]);
         }
-        let given = self.graph.parameters.iter().map(|input| {
+        let variables = self.graph.parameters.iter().map(|input| {
             let name = &input.name;
             let field = if name.contains('-') { format!("['{name}']") } else { format!(".{name}") };
             let value = format!("States.Format('{{}}', $.parameters{field})");
             json!({ "Name": variable(&input.name), "Value.$": value })
         });
-        let given: Vec<Json> = given.collect();
+        let variables: Vec<Json> = variables.collect();
         let mut container = json!({
             "Name": self.settings.container,
-            "Command.$": format!("States.Array({})", words.join(", ")),
-            "Environment": given,
+            "Command.$": format!("States.Array({})", args.join(", ")),
+            "Environment": variables,
         });
         if let Some(task) = step.and_then(|(_, task)| task) {
             if task.resources.cpu_millis != 1_000 {
@@ -149,7 +154,7 @@ impl Writer<'_> {
             "ResultPath": null,
             "End": true,
         });
-        if is_repeated {
+        if is_retried {
             state["Retry"] =
                 json!([{ "ErrorEquals": ["States.ALL"], "MaxAttempts": RESTARTS_MAX }]);
         }
@@ -158,16 +163,16 @@ impl Writer<'_> {
 }
 
 /// The path of a step, as an expression.
-pub fn path(step: &str, context: &PathContext) -> String {
-    let step = escaped(step);
+pub fn path_expression(step: &str, context: &PathContext) -> String {
+    let step = escape_name(step);
     match context {
-        PathContext::Run => quoted(&step),
-        PathContext::Frame => format!("States.Format({}, $.path)", quoted(&format!("{{}}.{step}"))),
+        PathContext::Run => quote(&step),
+        PathContext::Frame => format!("States.Format({}, $.path)", quote(&format!("{{}}.{step}"))),
     }
 }
 
 /// Quotes a string for use in an expression.
-pub fn quoted(text: &str) -> String {
+pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 

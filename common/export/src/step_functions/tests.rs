@@ -22,8 +22,8 @@ fn read(options: &str) -> (Configuration, Diagnostics) {
 fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<Unsupported>> {
     let (configuration, diagnostics) = read(options);
     assert!(!diagnostics.has_errors(), "{}", diagnostics.render(false));
-    let graph = compile("p.yaml", steps).graph.expect("the pipeline is right");
-    let engine = configuration.elsewhere().expect("it is selected");
+    let graph = compile("p.yaml", steps).graph.expect("a valid pipeline");
+    let engine = configuration.export_target().expect("an export target");
     let plan = Digest([7; 32]);
     exporter(engine).export(ExportRequest { graph: &graph, schedule: None, name: "p", store, plan })
 }
@@ -38,14 +38,14 @@ steps:
   e: {type: section, from: written}
   f: {command: x}
 ";
-    let unsupported = machine(steps).expect_err("it cannot be said");
-    let mut names: Vec<&str> = unsupported.iter().map(|one| one.subject.name()).collect();
+    let unsupported = machine(steps).expect_err("unsupported steps");
+    let mut names: Vec<&str> = unsupported.iter().map(|item| item.element.name()).collect();
     names.sort_unstable();
     assert_eq!(names, ["a", "c", "d", "e"]);
 }
 
 #[test]
-fn steps_run_in_rounds_and_closing_steps_at_the_end() {
+fn steps_run_in_rounds_and_finalizers_last() {
     let steps = "
 steps:
   a: {command: x}
@@ -55,47 +55,53 @@ steps:
   e: {command: x, needs: [c, d]}
   clean: {command: x, when: always()}
 ";
-    let text = machine(steps).expect("it can be said");
-    let machine: Json = serde_json::from_str(&text).expect("it is JSON");
+    let text = machine(steps).expect("Step Functions supports the pipeline");
+    let machine: Json = serde_json::from_str(&text).expect("valid JSON");
     let rounds = &machine["States"]["steps"]["Branches"][0]["States"];
-    let names: Vec<&String> = rounds.as_object().expect("they have names").keys().collect();
+    let names: Vec<&String> = rounds.as_object().expect("a map of states").keys().collect();
     assert_eq!(names, ["round of a, d", "round of c", "round of e"]);
 }
 
 #[test]
-fn a_lost_container_is_started_again_unless_its_step_must_not_run_twice() {
+fn a_lost_container_is_restarted_only_if_its_step_is_idempotent() {
     let text = machine("steps: {a: {command: x}, b: {command: x, idempotent: false}}");
-    let machine: Json = serde_json::from_str(&text.expect("it can be said")).expect("it is JSON");
+    let machine: Json = serde_json::from_str(&text.expect("Step Functions supports the pipeline"))
+        .expect("valid JSON");
     let round = &machine["States"]["steps"]["Branches"][0]["States"]["round of a, b"]["Branches"];
     let states = [&round[0]["States"]["a"], &round[1]["States"]["b"], &machine["States"]["end"]];
-    let repeats =
-        |it: &Json| (it["Retry"][0]["MaxAttempts"].as_u64(), it.to_string().contains("--repeated"));
+    let repeats = |state: &Json| {
+        (state["Retry"][0]["MaxAttempts"].as_u64(), state.to_string().contains("--repeated"))
+    };
     assert_eq!(states.map(repeats), [(Some(4), true), (None, false), (None, false)]);
 }
 
 #[test]
 fn a_parameter_that_cannot_be_an_input_is_rejected_with_its_location() {
     let text = "steps: {a: {command: x}}\nparameters: {my-p: 1, größe: 3}";
-    let unsupported = machine(text).expect_err("its value would be lost");
-    let describe =
-        |one: &Unsupported| Some((one.subject.clone(), one.subject.place("p.yaml", text)?.line));
+    let unsupported = machine(text).expect_err("an unsupported name");
+    let describe = |item: &Unsupported| {
+        Some((item.element.clone(), item.element.location("p.yaml", text)?.line))
+    };
     let expected = Some((PipelineElement::Parameter("größe".to_owned()), 2));
     assert_eq!(unsupported.iter().map(describe).collect::<Vec<_>>(), [expected]);
 }
 
 #[test]
-fn settings_that_cannot_work_are_refused() {
-    for wrong in ["subnets: subnet-1", "security_groups: [[a]]", "assign_public_ip: on-demand"] {
-        assert!(read(wrong).1.has_errors(), "{wrong}");
+fn invalid_settings_are_rejected() {
+    for invalid in ["subnets: subnet-1", "security_groups: [[a]]", "assign_public_ip: on-demand"] {
+        assert!(read(invalid).1.has_errors(), "{invalid}");
     }
-    let one = "steps: {a: {command: x}}";
-    for (given, word) in [("true", "ENABLED"), ("false", "DISABLED"), ("ENABLED", "ENABLED")] {
-        let options = format!("subnets: [s], assign_public_ip: {given}");
-        let text = machine_with(one, &options, "file:///shared").expect("it reads no frames");
-        assert!(text.contains(&format!("\"AssignPublicIp\": \"{word}\"")), "{text}");
+    let single_step = "steps: {a: {command: x}}";
+    for (input, expected) in [("true", "ENABLED"), ("false", "DISABLED"), ("ENABLED", "ENABLED")] {
+        let options = format!("subnets: [s], assign_public_ip: {input}");
+        let text =
+            machine_with(single_step, &options, "file:///shared").expect("no S3 store is needed");
+        assert!(text.contains(&format!("\"AssignPublicIp\": \"{expected}\"")), "{text}");
     }
-    let map =
-        format!("steps: {{m: {{type: map, iterate_on: xs, iterate_as: x, branch: {{{one}}}}}}}");
-    let unsupported = machine_with(&map, "", "file:///shared").expect_err("it has no bucket");
-    assert_eq!(unsupported[0].subject.name(), "m");
+    let map = format!(
+        "steps: {{m: {{type: map, iterate_on: xs, iterate_as: x, branch: {{{single_step}}}}}}}"
+    );
+    let unsupported =
+        machine_with(&map, "", "file:///shared").expect_err("a map needs an S3 store");
+    assert_eq!(unsupported[0].element.name(), "m");
 }

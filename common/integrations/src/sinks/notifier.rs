@@ -6,21 +6,24 @@ use dagmar_common::ids::RunId;
 use dagmar_common::plugin::Plugin;
 use dagmar_common::record::json::{JsonWriter, write_summary};
 use dagmar_common::record::{
-    NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, spread, words,
+    NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, display, unfold,
 };
-use dagmar_daemon::program;
+use dagmar_daemon::subprocess;
 use serde_json::{Value as Json, json};
 
 use super::{EndedRun, RunSink};
 use crate::plugin::{PluginCall, PluginOperation};
 use crate::{WebUrl, webhook};
 
-/// Failed steps that a notice names.
-const FAILED_MAX: usize = 10;
+/// How many failed steps a notification lists.
+const LISTED_FAILURES_MAX: usize = 10;
 
-/// Whether the notifier in the context of a run wants to know of an end with this status.
-pub fn is_wanted(status: RunStatus, context: &RunContext) -> bool {
-    context.notifier.as_ref().is_some_and(|it| !it.failures_only || status != RunStatus::Succeeded)
+/// Whether the run's notifier is configured to report this status.
+pub fn should_notify(status: RunStatus, context: &RunContext) -> bool {
+    context
+        .notifier
+        .as_ref()
+        .is_some_and(|notifier| !notifier.failures_only || status != RunStatus::Succeeded)
 }
 
 #[derive(Debug)]
@@ -36,7 +39,7 @@ impl RunSink for Notifier {
             0 => Vec::new(),
             _ => failed_steps((run.entries)())?,
         };
-        self.notify(&ended(&summary, &failed))
+        self.notify(&run_ended_message(&summary, &failed))
             .map_err(|error| error.with_help("dagmar lint -c FILE    shows the notifier"))
     }
 
@@ -48,51 +51,53 @@ impl RunSink for Notifier {
                     operation: PluginOperation::Notify,
                     params: event.clone(),
                 };
-                call.send(program::command).map(drop).map_err(|error| error.to_string())
+                call.send(subprocess::command).map(drop).map_err(|error| error.to_string())
             }
             // The address can be a secret, so the reason does not name it.
-            Notifier::Webhook(url) => webhook::tell(url.as_str(), &[], event)
-                .map_err(|why| format!("the webhook says: {why}")),
+            Notifier::Webhook(url) => webhook::send(url.as_str(), &[], event)
+                .map_err(|reason| format!("the webhook says: {reason}")),
         };
-        sent.map_err(|why| Error::new(Code::Unreachable, format!("a notification failed: {why}")))
+        sent.map_err(|reason| {
+            Error::new(Code::Unreachable, format!("a notification failed: {reason}"))
+        })
     }
 }
 
 /// The message that a step waits for an approval.
-pub fn approval(run: &RunId, path: &str, question: &str) -> Json {
+pub fn approval_message(run: &RunId, path: &str, prompt: &str) -> Json {
     let command = format!("dagmar approve {}", shell_quote(&format!("{run}/{path}")));
-    let text = match question {
+    let text = match prompt {
         "" => format!("{run} waits for an approval: {command}"),
-        question => format!("{run} asks: {question} ({command})"),
+        prompt => format!("{run} asks: {prompt} ({command})"),
     };
     json!({
         "event": "run.asks",
         "text": text,
         "run": { "run_id": run.as_str() },
         "step": path,
-        "question": question,
+        "question": prompt,
     })
 }
 
 /// The message of an event that belongs to no run.
-pub fn event(event: &str, text: &str) -> Json {
+pub fn event_message(event: &str, text: &str) -> Json {
     json!({ "event": event, "text": text })
 }
 
-/// The names of failed steps, except those that hold others.
+/// The paths of failed steps, except composites.
 pub fn failed_steps(
     entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
 ) -> Result<Vec<String>, Error> {
     let mut failed = Vec::new();
-    let is_failed = |node: &NodeRecord| node.status == NodeStatus::Failed && node.frames == 0;
+    let is_failed = |node: &NodeRecord| node.status == NodeStatus::Failed && node.frame_count == 0;
     for entry in entries {
-        if failed.len() == FAILED_MAX {
+        if failed.len() == LISTED_FAILURES_MAX {
             break;
         }
-        spread(entry?, &mut |entry| {
+        unfold(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = entry
                 && is_failed(&node)
-                && failed.len() < FAILED_MAX
+                && failed.len() < LISTED_FAILURES_MAX
             {
                 failed.push(node.path.to_string());
             }
@@ -102,11 +107,12 @@ pub fn failed_steps(
     Ok(failed)
 }
 
-/// The message that a run has ended. `text` is the field that chats show.
-pub fn ended(summary: &RunSummary, failed: &[String]) -> Json {
-    let mut text = format!("{} {}", summary.run_id, words::run_status_label(summary.status));
-    if let Some(ended) = summary.ended {
-        text += &format!(" after {}", words::format_span_short(ended.since(summary.submitted)));
+/// The message that a run has ended. Chat services display its `text` field.
+pub fn run_ended_message(summary: &RunSummary, failed: &[String]) -> Json {
+    let mut text = format!("{} {}", summary.run_id, display::run_status_label(summary.status));
+    if let Some(ended) = summary.ended_at {
+        text +=
+            &format!(" after {}", display::format_span_short(ended.since(summary.submitted_at)));
     }
     if !failed.is_empty() {
         text += &format!(": {}", failed.join(", "));

@@ -4,7 +4,7 @@ use std::path;
 
 use dagmar_common::error::Error;
 use dagmar_common::plugin::Plugin;
-use dagmar_daemon::program;
+use dagmar_daemon::subprocess;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -22,7 +22,7 @@ impl RunSink for RunLogPlugin {
         let params =
             json!({ "run_id": run.record.run_id.as_str(), "file": file.path().to_string_lossy() });
         PluginCall { plugin: &self.0, operation: PluginOperation::PutRunLog, params }
-            .send(program::command)?;
+            .send(subprocess::command)?;
         Ok(())
     }
 }
@@ -46,7 +46,7 @@ impl RunSink for CatalogPlugin {
         }
         let params = json!({ "run_id": run.record.run_id.as_str(), "artifacts": artifacts });
         PluginCall { plugin: &self.0, operation: PluginOperation::PutArtifacts, params }
-            .send(program::command)?;
+            .send(subprocess::command)?;
         Ok(())
     }
 }

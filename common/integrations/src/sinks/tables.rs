@@ -1,16 +1,16 @@
-//! Ended runs as tables of a database, so that people ask with SQL and draw their own dashboards.
+//! Writes ended runs to SQL tables, for ad hoc queries and dashboards.
 
-use dagmar_common::data::DataFile;
+use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::metrics;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::{NodeRecord, RunRecord, words};
+use dagmar_common::record::{NodeRecord, RunRecord, display};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 
 use super::{EndedRun, RunSink};
-use crate::sql::Kind::{Real, Text, Time, Whole};
-use crate::sql::{self, Database, Row, Table, Take};
+use crate::sql::ColumnType::{Integer, Real, Text, Time};
+use crate::sql::{self, Database, Row, RowSink, Table};
 
 /// The tables, as docs/configuration.md describes them. Columns are only ever added at the end.
 const TABLES: [Table; 6] = [
@@ -18,7 +18,7 @@ const TABLES: [Table; 6] = [
         name: "runs",
         columns: &[
             ("run", Text),
-            ("retries", Whole),
+            ("retries", Integer),
             ("pipeline", Text),
             ("tag", Text),
             ("status", Text),
@@ -36,7 +36,7 @@ const TABLES: [Table; 6] = [
             ("step", Text),
             ("status", Text),
             ("reason", Text),
-            ("attempts", Whole),
+            ("attempts", Integer),
         ],
     },
     Table {
@@ -44,7 +44,7 @@ const TABLES: [Table; 6] = [
         columns: &[
             ("run", Text),
             ("step", Text),
-            ("attempt", Whole),
+            ("attempt", Integer),
             ("status", Text),
             ("reason", Text),
             ("worker", Text),
@@ -62,7 +62,7 @@ const TABLES: [Table; 6] = [
             ("run", Text),
             ("step", Text),
             ("name", Text),
-            ("position", Whole),
+            ("position", Integer),
             ("value", Real),
             ("text", Text),
         ],
@@ -74,7 +74,7 @@ const TABLES: [Table; 6] = [
             ("step", Text),
             ("path", Text),
             ("sha256", Text),
-            ("bytes", Whole),
+            ("bytes", Integer),
         ],
     },
 ];
@@ -82,67 +82,68 @@ const TABLES: [Table; 6] = [
 impl RunSink for Database {
     fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
         let id = &run.record.run_id;
-        let rows = |table: &Table, take: Take<'_>| rows(run, table.name, take);
-        sql::replace(self, &TABLES, id.as_str(), &rows).map_err(|why| {
-            Error::new(Code::Unreachable, format!("the database does not take the run: {why}"))
+        let rows = |table: &Table, emit: RowSink<'_>| emit_rows(run, table.name, emit);
+        sql::replace(self, &TABLES, id.as_str(), &rows).map_err(|reason| {
+            Error::new(Code::Unreachable, format!("the database does not take the run: {reason}"))
                 .with_detail("its run log is complete all the same")
                 .with_help(format!("dagmar show {id}"))
         })
     }
 }
 
-fn rows(run: &EndedRun<'_>, table: &str, take: Take<'_>) -> Result<(), String> {
+fn emit_rows(run: &EndedRun<'_>, table: &str, emit: RowSink<'_>) -> Result<(), String> {
     match table {
-        "runs" => take(of_run(run.record, run.pipeline)),
-        "parameters" => of_parameters(run.record, take),
+        "runs" => emit(run_row(run.record, run.pipeline)),
+        "parameters" => emit_parameter_rows(run.record, emit),
         _ => {
-            let taken = run.each_node(|node| {
-                let mut rows = of_node(run.record.run_id.as_str(), node, table).into_iter();
-                rows.try_for_each(&mut *take).map_err(|why| Error::new(Code::Unreachable, why))
+            let result = run.for_each_node(|node| {
+                let mut rows = node_rows(run.record.run_id.as_str(), node, table).into_iter();
+                rows.try_for_each(&mut *emit)
+                    .map_err(|reason| Error::new(Code::Unreachable, reason))
             });
-            taken.map_err(|error| error.to_string())
+            result.map_err(|error| error.to_string())
         }
     }
 }
 
-fn of_run(record: &RunRecord, pipeline: &str) -> Row {
-    let took = record.ended.map(|ended| seconds(ended.0 - record.submitted.0));
+fn run_row(record: &RunRecord, pipeline: &str) -> Row {
+    let duration = record.ended_at.map(|ended| seconds(ended.0 - record.submitted_at.0));
     vec![
         text(record.run_id.as_str()),
         Some(record.generation.to_string()),
         text(pipeline),
         text(&record.tag),
-        text(words::run_status(record.status)),
+        text(display::run_status(record.status)),
         text(&record.reason),
-        Some(record.submitted.rfc3339()),
-        record.ended.map(WallTime::rfc3339),
-        took,
+        Some(record.submitted_at.rfc3339()),
+        record.ended_at.map(WallTime::rfc3339),
+        duration,
         Some(record.graph.to_string()),
     ]
 }
 
-fn of_parameters(record: &RunRecord, take: Take<'_>) -> Result<(), String> {
-    let find = |all: &[(std::sync::Arc<str>, Value)], name: &str| {
-        let found = all.iter().find(|(known, _)| **known == *name);
-        found.map(|(_, value)| value.bare())
+fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), String> {
+    let find = |values: &[(std::sync::Arc<str>, Value)], name: &str| {
+        let found = values.iter().find(|(known, _)| **known == *name);
+        found.map(|(_, value)| value.unquoted())
     };
-    let (start, end) = (&record.parameters_at_start, &record.parameters_at_end);
+    let (start, end) = (&record.initial_parameters, &record.final_parameters);
     let new = end.iter().filter(|(name, _)| find(start, name).is_none());
     for (name, _) in start.iter().chain(new).filter(|(name, _)| OutputKind::Parameter.matches(name))
     {
         let (run, name) = (record.run_id.as_str(), &**name);
-        take(vec![text(run), text(name), find(start, name), find(end, name)])?;
+        emit(vec![text(run), text(name), find(start, name), find(end, name)])?;
     }
     Ok(())
 }
 
 /// The rows that a step has in one table.
-fn of_node(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
+fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
     let head = || vec![text(run), text(&node.path)];
     let row = |values: Vec<Option<String>>| head().into_iter().chain(values).collect::<Row>();
     match table {
         "steps" => vec![row(vec![
-            text(words::node_status(node.status)),
+            text(display::node_status(node.status)),
             text(&node.reason),
             Some(node.attempts.len().to_string()),
         ])],
@@ -150,11 +151,11 @@ fn of_node(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
             let attempts = node.attempts.iter().map(|attempt| {
                 row(vec![
                     Some(attempt.number.to_string()),
-                    text(words::attempt_status(attempt.status)),
-                    attempt.reason.map(words::exit_reason),
+                    text(display::attempt_status(attempt.status)),
+                    attempt.reason.map(display::exit_reason),
                     text(&attempt.worker),
-                    (attempt.began.0 > 0).then(|| attempt.began.rfc3339()),
-                    Some(seconds(attempt.took.0 as i64)),
+                    (attempt.started_at.0 > 0).then(|| attempt.started_at.rfc3339()),
+                    Some(seconds(attempt.duration.0 as i64)),
                 ])
             });
             attempts.collect()
@@ -165,17 +166,20 @@ fn of_node(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
                 let points = metrics::points(value).into_iter();
                 Some(points.map(move |(position, value)| {
                     let number = value.as_f64().map(|number| number.to_string());
-                    let words = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                    let words = number.is_none().then_some(words);
-                    vec![text(name), position.map(|at| at.to_string()), number, words]
+                    let string = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                    let string = number.is_none().then_some(string);
+                    vec![text(name), position.map(|at| at.to_string()), number, string]
                 }))
             });
             metrics.flatten().map(row).collect()
         }
-        // A step that holds others hands on their files.
-        _ if node.frames > 0 => Vec::new(),
+        // A composite only re-exports the artifacts of its steps.
+        _ if node.frame_count > 0 => Vec::new(),
         _ => {
-            let files = node.outputs.iter().filter_map(|(name, value)| DataFile::read(name, value));
+            let files = node
+                .outputs
+                .iter()
+                .filter_map(|(name, value)| ArtifactFile::from_output(name, value));
             let files = files.map(|file| {
                 let (hash, bytes) = (file.blob.to_string(), file.size.to_string());
                 row(vec![text(&file.path), Some(hash), Some(bytes)])
@@ -185,7 +189,7 @@ fn of_node(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
     }
 }
 
-/// Empty texts are NULL.
+/// Empty strings are NULL.
 fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }

@@ -1,26 +1,25 @@
-//! MLflow, if the configuration of a run names a tracking server: its steps find a run of MLflow in
-//! their environment, and that gets the metrics of all steps when the run has ended.
+//! MLflow tracking. Steps find an MLflow run in their environment, and the metrics of all steps are
+//! logged to it when the run ends.
 
 use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunRecord, RunStatus};
 use dagmar_common::time::WallTime;
-use serde_json::Value as Json;
-
 use dagmar_daemon::clock;
+use serde_json::Value as Json;
 
 use super::{EndedRun, RunSink};
 use crate::WebUrl;
-use crate::destinations::Origin;
-use crate::mlflow::{Credentials, Ended, Mlflow, Point};
+use crate::destinations::DestinationOrigin;
+use crate::mlflow::{MlflowClient, MlflowCredentials, MlflowMetric, TerminalStatus};
 
 /// The experiment of runs without a tag.
-const EXPERIMENT: &str = "Default";
+const DEFAULT_EXPERIMENT: &str = "Default";
 
 /// Creates an MLflow run and records it in the context, unless the context has one. Returns the
 /// variables with which the MLflow client in a step finds it.
-pub fn begin(
+pub fn start_run(
     context: &mut RunContext,
     tag: &str,
     name: &str,
@@ -31,10 +30,12 @@ pub fn begin(
         return Ok(Vec::new());
     };
     let create = || {
-        let server = WebUrl::parse(&url).map_err(|why| unreachable(&why.to_string()))?;
-        Mlflow::at(&server, Credentials::FromEnvironment)
-            .and_then(|mlflow| mlflow.begin(experiment(tag), name, milliseconds(clock::now().wall)))
-            .map_err(|why| unreachable(&why))
+        let server = WebUrl::parse(&url).map_err(|reason| delivery_error(&reason.to_string()))?;
+        MlflowClient::new(&server, MlflowCredentials::FromEnvironment)
+            .and_then(|mlflow| {
+                mlflow.create_run(experiment(tag), name, milliseconds(clock::now().wall))
+            })
+            .map_err(|reason| delivery_error(&reason))
     };
     let run = tracker.mlflow_run_id.clone().map_or_else(create, Ok)?;
     tracker.mlflow_run_id = Some(run.clone());
@@ -53,69 +54,87 @@ pub fn begin(
 #[derive(Debug)]
 pub(crate) struct Tracker {
     pub url: WebUrl,
-    pub origin: Origin,
+    pub origin: DestinationOrigin,
 }
 
 impl RunSink for Tracker {
     fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
-        let begun = run.record.context.tracker.as_ref().and_then(|it| it.mlflow_run_id.as_deref());
-        let (credentials, begun) = match self.origin {
-            // A submitter must not choose the run of MLflow that the operator's credentials change.
-            Origin::Operator => (Credentials::FromEnvironment, None),
-            Origin::TrustedRun => (Credentials::FromEnvironment, begun),
-            Origin::Run => (Credentials::None, begun),
+        let existing_run = run
+            .record
+            .context
+            .tracker
+            .as_ref()
+            .and_then(|tracker| tracker.mlflow_run_id.as_deref());
+        let (credentials, existing_run) = match self.origin {
+            // A submitter must not choose the MLflow run that the operator's credentials change.
+            DestinationOrigin::Operator => (MlflowCredentials::FromEnvironment, None),
+            DestinationOrigin::TrustedRun => (MlflowCredentials::FromEnvironment, existing_run),
+            DestinationOrigin::Run => (MlflowCredentials::None, existing_run),
         };
-        let (mut points, mut others) = (Vec::new(), Vec::new());
-        run.each_node(|node| {
-            collect(node, &mut points, &mut others);
+        let (mut points, mut parameters) = (Vec::new(), Vec::new());
+        run.for_each_node(|node| {
+            collect_metrics(node, &mut points, &mut parameters);
             Ok(())
         })?;
-        Mlflow::at(&self.url, credentials)
-            .and_then(|mlflow| report(&mlflow, run.record, begun, &points, &others))
-            .map_err(|why| unreachable(&why))
+        MlflowClient::new(&self.url, credentials)
+            .and_then(|mlflow| report(&mlflow, run.record, existing_run, &points, &parameters))
+            .map_err(|reason| delivery_error(&reason))
     }
 }
 
 fn report(
-    mlflow: &Mlflow,
+    mlflow: &MlflowClient,
     record: &RunRecord,
-    begun: Option<&str>,
-    points: &[Point],
-    others: &[(String, String)],
+    existing_run: Option<&str>,
+    points: &[MlflowMetric],
+    parameters: &[(String, String)],
 ) -> Result<(), String> {
     let name = record.run_id.as_str();
-    let run = match begun {
+    let run = match existing_run {
         Some(run) => run.to_owned(),
-        // The tracker has a name, or did not answer when the run began.
-        None => mlflow.begin(experiment(&record.tag), name, milliseconds(record.submitted))?,
+        // The tracker is selected by name, or was unreachable when the run started.
+        None => {
+            mlflow.create_run(experiment(&record.tag), name, milliseconds(record.submitted_at))?
+        }
     };
-    // The run ends also if the server refuses a metric.
-    let logged = mlflow.log(&run, points).and_then(|()| mlflow.log_parameters(&run, others));
-    let ended = match record.status {
-        RunStatus::Succeeded => Ended::Finished,
-        RunStatus::Cancelled => Ended::Killed,
-        _ => Ended::Failed,
+    // Finish the run even if the server rejects a metric.
+    let logged =
+        mlflow.log_metrics(&run, points).and_then(|()| mlflow.log_parameters(&run, parameters));
+    let status = match record.status {
+        RunStatus::Succeeded => TerminalStatus::Finished,
+        RunStatus::Cancelled => TerminalStatus::Killed,
+        _ => TerminalStatus::Failed,
     };
-    mlflow.end(&run, name, ended, milliseconds(record.ended.unwrap_or(record.submitted)))?;
+    mlflow.finish_run(
+        &run,
+        name,
+        status,
+        milliseconds(record.ended_at.unwrap_or(record.submitted_at)),
+    )?;
     logged
 }
 
-/// Takes the metrics of a step: numbers are points, everything else is a parameter of MLflow.
-fn collect(node: &NodeRecord, points: &mut Vec<Point>, others: &mut Vec<(String, String)>) {
-    let at = node
-        .attempts
-        .last()
-        .map_or(0, |attempt| milliseconds(WallTime(attempt.began.0 + attempt.took.0 as i64)));
-    // Names of steps and keys of frames take turns; the items of a map make a series.
+/// Numeric metrics become MLflow metrics, and all others MLflow parameters.
+fn collect_metrics(
+    node: &NodeRecord,
+    points: &mut Vec<MlflowMetric>,
+    parameters: &mut Vec<(String, String)>,
+) {
+    let timestamp = node.attempts.last().map_or(0, |attempt| {
+        milliseconds(WallTime(attempt.started_at.0 + attempt.duration.0 as i64))
+    });
+    // Step names and frame keys alternate in a path. The items of a map form a series.
     let keys = node.path.split('.').skip(1).step_by(2);
     let item = keys.filter_map(|key| key.parse().ok()).last().unwrap_or(0);
     for (name, value) in &node.outputs {
         let Some(name) = OutputKind::Metric.name_in(name) else { continue };
         let mut add = |step: i64, value: &Json| match value.as_f64() {
-            Some(value) => points.push(Point { name: name.to_owned(), value, step, at }),
+            Some(value) => {
+                points.push(MlflowMetric { name: name.to_owned(), value, step, timestamp })
+            }
             None => {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                others.push((format!("{name}_{step}"), text));
+                parameters.push((format!("{name}_{step}"), text));
             }
         };
         match value.to_json() {
@@ -128,15 +147,15 @@ fn collect(node: &NodeRecord, points: &mut Vec<Point>, others: &mut Vec<(String,
 }
 
 fn experiment(tag: &str) -> &str {
-    if tag.is_empty() { EXPERIMENT } else { tag }
+    if tag.is_empty() { DEFAULT_EXPERIMENT } else { tag }
 }
 
 fn milliseconds(at: WallTime) -> i64 {
     at.0 / 1_000
 }
 
-fn unreachable(why: &str) -> Error {
-    Error::new(Code::Unreachable, format!("MLflow does not take the metrics: {why}"))
+fn delivery_error(reason: &str) -> Error {
+    Error::new(Code::Unreachable, format!("MLflow does not take the metrics: {reason}"))
         .with_detail("they are in the run log all the same")
         .with_help("dagmar show RUN")
 }

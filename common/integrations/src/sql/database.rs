@@ -3,11 +3,11 @@
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-use super::postgres::reason;
+use super::postgres::describe_error;
 
 const POSTGRES_PORT: u16 = 5432;
 
-/// A database, as the client that connects to it reads its URL.
+/// A database URL, parsed by the same client that connects to it.
 #[derive(Clone, Debug)]
 pub enum Database {
     /// The path of a file.
@@ -18,27 +18,27 @@ pub enum Database {
 /// The reason why a text is not the URL of a database.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidDatabase {
-    #[error("{}", reason(.0))]
+    #[error("{}", describe_error(.0))]
     Syntax(tokio_postgres::Error),
     #[error("it names no file and no host")]
-    Nowhere,
+    NoLocation,
 }
 
 impl Database {
     pub fn parse(url: &str) -> Result<Database, InvalidDatabase> {
         match url.strip_prefix("sqlite:") {
-            Some("") => return Err(InvalidDatabase::Nowhere),
+            Some("") => return Err(InvalidDatabase::NoLocation),
             Some(path) => return Ok(Database::Sqlite(path.to_owned())),
             None => {}
         }
         let config: Config = url.parse().map_err(InvalidDatabase::Syntax)?;
         if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-            return Err(InvalidDatabase::Nowhere);
+            return Err(InvalidDatabase::NoLocation);
         }
         Ok(Database::Postgres(Box::new(config)))
     }
 
-    /// A text that tells this database from others, without its password.
+    /// A unique key of this database, without the password.
     pub fn identity(&self) -> String {
         match self {
             Database::Sqlite(path) => format!("sqlite:{path}"),
@@ -67,17 +67,18 @@ impl Database {
     /// Whether this URL leads to the server of `allowed`, and agrees with the database, user and
     /// encryption that `allowed` gives.
     pub fn is_within(&self, allowed: &Database) -> bool {
-        let (Database::Postgres(own), Database::Postgres(other)) = (self, allowed) else {
+        let (Database::Postgres(config), Database::Postgres(allowed_config)) = (self, allowed)
+        else {
             return false;
         };
         self.server().is_some_and(|server| Some(server) == allowed.server())
             // Without a user, the client logs in as the user of this process.
-            && own.get_user().is_some_and(|user| !user.is_empty())
-            && other.get_user().is_none_or(|user| own.get_user() == Some(user))
-            && other.get_dbname().is_none_or(|name| own.get_dbname() == Some(name))
+            && config.get_user().is_some_and(|user| !user.is_empty())
+            && allowed_config.get_user().is_none_or(|user| config.get_user() == Some(user))
+            && allowed_config.get_dbname().is_none_or(|name| config.get_dbname() == Some(name))
             // Options can select another role or schema.
-            && own.get_options() == other.get_options()
-            && (other.get_ssl_mode() != SslMode::Require || own.get_ssl_mode() == SslMode::Require)
+            && config.get_options() == allowed_config.get_options()
+            && (allowed_config.get_ssl_mode() != SslMode::Require || config.get_ssl_mode() == SslMode::Require)
     }
 }
 

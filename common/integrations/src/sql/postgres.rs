@@ -1,4 +1,4 @@
-//! A server of Postgres.
+//! The Postgres backend.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,25 +13,30 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config, Error, NoTls, Transaction};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::{Kind, Row, Rows, Table};
+use super::{ColumnType, Row, RowSource, Table};
 
-/// The lock under which tables are made: two programs that make one at a time disturb each other.
-const LOCK: &str = "SELECT pg_advisory_xact_lock(7420)";
+/// Serializes table creation: concurrent `CREATE TABLE IF NOT EXISTS` statements can fail.
+const SCHEMA_LOCK: &str = "SELECT pg_advisory_xact_lock(7420)";
 
-/// A server that is silent for longer fails the write.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// So does one that answers, but is too slow for all rows.
-const DONE_WITHIN: Duration = Duration::from_secs(600);
+/// The time limit of one statement.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time limit of the whole write.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub fn replace(config: &Config, tables: &[Table], key: &str, rows: Rows<'_>) -> Result<(), String> {
+pub fn replace(
+    config: &Config,
+    tables: &[Table],
+    key: &str,
+    rows: RowSource<'_>,
+) -> Result<(), String> {
     let runtime = Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    let session = Session { runtime, deadline: Instant::now() + DONE_WITHIN };
+    let session = Session { runtime, deadline: Instant::now() + TOTAL_TIMEOUT };
     let mut client = session.connect(config)?;
-    let change = session.wait(client.transaction())?;
-    session.wait(change.batch_execute(LOCK))?;
-    tables.iter().try_for_each(|table| fill(&session, &change, table, key, rows))?;
-    session.wait(change.commit())
+    let transaction = session.block_on(client.transaction())?;
+    session.block_on(transaction.batch_execute(SCHEMA_LOCK))?;
+    tables.iter().try_for_each(|table| replace_rows(&session, &transaction, table, key, rows))?;
+    session.block_on(transaction.commit())
 }
 
 /// One connection with its time limits. Dropping it closes the socket.
@@ -44,27 +49,27 @@ impl Session {
     fn connect(&self, config: &Config) -> Result<Client, String> {
         // Only `sslmode=require` asks for encryption; the certificate then has to be valid.
         if config.get_ssl_mode() == SslMode::Require {
-            let (client, connection) = self.wait(config.connect(encryption()?))?;
+            let (client, connection) = self.block_on(config.connect(tls_connector()?))?;
             self.runtime.spawn(connection);
             return Ok(client);
         }
-        let (client, connection) = self.wait(config.connect(NoTls))?;
+        let (client, connection) = self.block_on(config.connect(NoTls))?;
         self.runtime.spawn(connection);
         Ok(client)
     }
 
-    fn wait<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
+    fn block_on<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
         if Instant::now() > self.deadline {
-            return Err(format!("not done within {} s", DONE_WITHIN.as_secs()));
+            return Err(format!("not done within {} s", TOTAL_TIMEOUT.as_secs()));
         }
-        match self.runtime.block_on(async { tokio::time::timeout(ANSWER_WITHIN, work).await }) {
-            Ok(answer) => answer.map_err(|error| reason(&error)),
-            Err(_) => Err(format!("no answer within {} s", ANSWER_WITHIN.as_secs())),
+        match self.runtime.block_on(async { tokio::time::timeout(STATEMENT_TIMEOUT, work).await }) {
+            Ok(result) => result.map_err(|error| describe_error(&error)),
+            Err(_) => Err(format!("no answer within {} s", STATEMENT_TIMEOUT.as_secs())),
         }
     }
 }
 
-fn encryption() -> Result<MakeRustlsConnect, String> {
+fn tls_connector() -> Result<MakeRustlsConnect, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let provider = Arc::new(aws_lc_rs::default_provider());
@@ -74,25 +79,25 @@ fn encryption() -> Result<MakeRustlsConnect, String> {
     Ok(MakeRustlsConnect::new(config.with_root_certificates(roots).with_no_client_auth()))
 }
 
-fn fill(
+fn replace_rows(
     session: &Session,
-    change: &Transaction<'_>,
+    transaction: &Transaction<'_>,
     table: &Table,
     key: &str,
-    rows: Rows<'_>,
+    rows: RowSource<'_>,
 ) -> Result<(), String> {
-    session.wait(change.batch_execute(&table.creation(kind)))?;
-    session.wait(change.batch_execute(&table.index()))?;
-    session.wait(change.execute(&table.deletion("$1"), &[&key]))?;
+    session.block_on(transaction.batch_execute(&table.create_statement(type_name)))?;
+    session.block_on(transaction.batch_execute(&table.index_statement()))?;
+    session.block_on(transaction.execute(&table.delete_statement("$1"), &[&key]))?;
     let names: Vec<_> = table.columns.iter().map(|(name, _)| format!("\"{name}\"")).collect();
     let copy = format!("COPY \"{}\" ({}) FROM STDIN", table.name, names.join(", "));
-    let mut copy = pin!(session.wait(change.copy_in::<_, Bytes>(&copy))?);
-    rows(table, &mut |row| session.wait(copy.feed(Bytes::from(line(row)))))?;
-    session.wait(copy.finish()).map(|_| ())
+    let mut copy = pin!(session.block_on(transaction.copy_in::<_, Bytes>(&copy))?);
+    rows(table, &mut |row| session.block_on(copy.feed(Bytes::from(copy_line(row)))))?;
+    session.block_on(copy.finish()).map(|_| ())
 }
 
 /// A row in the text form of `COPY`.
-fn line(row: Row) -> String {
+fn copy_line(row: Row) -> String {
     let field = |value: Option<String>| match value {
         None => "\\N".to_owned(),
         // Postgres stores no NUL characters.
@@ -107,10 +112,10 @@ fn line(row: Row) -> String {
     fields.join("\t") + "\n"
 }
 
-/// The words of the server, without the statement and its values.
-pub fn reason(error: &Error) -> String {
+/// The server's message, without the statement and its values.
+pub fn describe_error(error: &Error) -> String {
     match error.as_db_error() {
-        Some(said) => said.message().to_owned(),
+        Some(db_error) => db_error.message().to_owned(),
         None => {
             let source = std::error::Error::source(error);
             source.map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
@@ -118,12 +123,12 @@ pub fn reason(error: &Error) -> String {
     }
 }
 
-fn kind(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Text => "TEXT",
-        Kind::Whole => "BIGINT",
-        Kind::Real => "DOUBLE PRECISION",
-        Kind::Time => "TIMESTAMPTZ",
+fn type_name(column_type: ColumnType) -> &'static str {
+    match column_type {
+        ColumnType::Text => "TEXT",
+        ColumnType::Integer => "BIGINT",
+        ColumnType::Real => "DOUBLE PRECISION",
+        ColumnType::Time => "TIMESTAMPTZ",
     }
 }
 
@@ -132,8 +137,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_stay_whole_whatever_is_in_them() {
+    fn special_characters_in_rows_are_escaped() {
         let row = vec![Some("a\tb\\N\nc".to_owned()), None, Some(String::new())];
-        assert_eq!(line(row), "a\\tb\\\\N\\nc\t\\N\t\n");
+        assert_eq!(copy_line(row), "a\\tb\\\\N\\nc\t\\N\t\n");
     }
 }

@@ -1,42 +1,48 @@
-//! A file of SQLite.
+//! The SQLite backend.
 
 use std::time::Duration;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, params_from_iter};
 
-use super::{Kind, Rows, Table};
+use super::{ColumnType, RowSource, Table};
 
-/// The time for which other writers are waited for.
-const WAITS: Duration = Duration::from_secs(60);
+/// How long to wait for other writers.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub fn replace(path: &str, tables: &[Table], key: &str, rows: Rows<'_>) -> Result<(), String> {
-    let told = |error: rusqlite::Error| format!("{path}: {error}");
-    let mut database = Connection::open(path).map_err(told)?;
-    database.busy_timeout(WAITS).map_err(told)?;
-    let change = database.transaction_with_behavior(TransactionBehavior::Immediate);
-    let change = change.map_err(told)?;
+pub fn replace(path: &str, tables: &[Table], key: &str, rows: RowSource<'_>) -> Result<(), String> {
+    let describe = |error: rusqlite::Error| format!("{path}: {error}");
+    let mut database = Connection::open(path).map_err(describe)?;
+    database.busy_timeout(BUSY_TIMEOUT).map_err(describe)?;
+    let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate);
+    let transaction = transaction.map_err(describe)?;
     for table in tables {
-        fill(&change, table, key, rows).map_err(|why| format!("{path}: {why}"))?;
+        replace_rows(&transaction, table, key, rows)
+            .map_err(|reason| format!("{path}: {reason}"))?;
     }
-    change.commit().map_err(told)
+    transaction.commit().map_err(describe)
 }
 
-fn fill(change: &Transaction<'_>, table: &Table, key: &str, rows: Rows<'_>) -> Result<(), String> {
-    let told = |error: rusqlite::Error| error.to_string();
-    change.execute(&table.creation(kind), []).map_err(told)?;
-    change.execute(&table.index(), []).map_err(told)?;
-    change.execute(&table.deletion("?1"), [key]).map_err(told)?;
+fn replace_rows(
+    transaction: &Transaction<'_>,
+    table: &Table,
+    key: &str,
+    rows: RowSource<'_>,
+) -> Result<(), String> {
+    let describe = |error: rusqlite::Error| error.to_string();
+    transaction.execute(&table.create_statement(type_name), []).map_err(describe)?;
+    transaction.execute(&table.index_statement(), []).map_err(describe)?;
+    transaction.execute(&table.delete_statement("?1"), [key]).map_err(describe)?;
     let names: Vec<_> = table.columns.iter().map(|(name, _)| format!("\"{name}\"")).collect();
-    let (places, names) = (vec!["?"; names.len()].join(", "), names.join(", "));
-    let insertion = format!("INSERT INTO \"{}\" ({names}) VALUES ({places})", table.name);
-    let mut insertion = change.prepare(&insertion).map_err(told)?;
-    rows(table, &mut |row| insertion.execute(params_from_iter(row)).map(|_| ()).map_err(told))
+    let (placeholders, names) = (vec!["?"; names.len()].join(", "), names.join(", "));
+    let insert = format!("INSERT INTO \"{}\" ({names}) VALUES ({placeholders})", table.name);
+    let mut insert = transaction.prepare(&insert).map_err(describe)?;
+    rows(table, &mut |row| insert.execute(params_from_iter(row)).map(|_| ()).map_err(describe))
 }
 
-fn kind(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Text | Kind::Time => "TEXT",
-        Kind::Whole => "INTEGER",
-        Kind::Real => "REAL",
+fn type_name(column_type: ColumnType) -> &'static str {
+    match column_type {
+        ColumnType::Text | ColumnType::Time => "TEXT",
+        ColumnType::Integer => "INTEGER",
+        ColumnType::Real => "REAL",
     }
 }

@@ -3,73 +3,88 @@
 use std::io::{self, Write};
 
 use super::JsonWriter;
-use super::configuration::section;
-use crate::graph::{Branch, CompositeMode, Function, Given, Graph, NodeKind, TaskCommand};
+use super::configuration::write_section;
+use crate::graph::{
+    Branch, CompositeMode, Function, Graph, NodeKind, SectionArgument, TaskCommand,
+};
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 
-/// Writes the fields of a composite; `internal` is the path of its node.
-pub(super) fn composite<W: Write>(
+/// Writes the fields of a composite; `internal_name` is the path of its node.
+pub(super) fn write_composite<W: Write>(
     json: &mut JsonWriter<W>,
     graph: &Graph,
     number: CompositeNo,
-    internal: &str,
+    internal_name: &str,
 ) -> io::Result<()> {
     let composite = graph.composite(number);
     if composite.fail_fast {
         json.field("fail_fast", true)?;
     }
-    if let Some(most) = composite.max_parallel() {
-        json.field("max_parallel", most)?;
+    if let Some(max) = composite.max_parallel() {
+        json.field("max_parallel", max)?;
     }
     match &composite.mode {
         CompositeMode::Map { body, iterate_on, iterate_as, index_as, reducer, .. } => {
             json.text_field("iterate_on", iterate_on)?;
             json.text_field("iterate_as", iterate_as)?;
-            optional(json, "index_as", index_as.as_deref())?;
-            optional(json, "reducer", reducer.and_then(|section| reducer_of(graph, section)))?;
+            write_optional(json, "index_as", index_as.as_deref())?;
+            write_optional(
+                json,
+                "reducer",
+                reducer.and_then(|section| reducer_of(graph, section)),
+            )?;
             json.key("branch")?;
-            section(json, graph, *body, &format!("{internal}.map_variable_placeholder"))
+            write_section(json, graph, *body, &format!("{internal_name}.map_variable_placeholder"))
         }
-        CompositeMode::Parallel { branches, .. } => each(json, graph, branches, internal),
-        CompositeMode::Nested { body, with } => {
-            given(json, with)?;
+        CompositeMode::Parallel { branches, .. } => {
+            write_branches(json, graph, branches, internal_name)
+        }
+        CompositeMode::Nested { body, arguments: with } => {
+            write_arguments(json, with)?;
             json.key("branch")?;
-            section(json, graph, *body, &format!("{internal}.{}", composite.key(0, *body)))
+            write_section(
+                json,
+                graph,
+                *body,
+                &format!("{internal_name}.{}", composite.frame_key(0, *body)),
+            )
         }
-        CompositeMode::Written { parameter, with, sections, .. } => {
+        CompositeMode::Dynamic { parameter, arguments: with, sections, .. } => {
             json.text_field("from", parameter)?;
-            given(json, with)?;
+            write_arguments(json, with)?;
             json.object_field("branches")?;
-            for written in sections {
-                json.key(&written.source.to_string())?;
-                section(json, graph, written.body, &format!("{internal}.dag"))?;
+            for dynamic in sections {
+                json.key(&dynamic.source_digest.to_string())?;
+                write_section(json, graph, dynamic.body, &format!("{internal_name}.dag"))?;
             }
             json.end_object()
         }
         CompositeMode::Conditional { parameter, branches, has_default } => {
             json.text_field("parameter", parameter)?;
             json.field("has_default", has_default)?;
-            each(json, graph, branches, internal)
+            write_branches(json, graph, branches, internal_name)
         }
         CompositeMode::Loop { body, max_iterations, break_on, index_as } => {
             json.field("max_iterations", max_iterations)?;
-            optional(json, "break_on", break_on.as_deref())?;
-            optional(json, "index_as", index_as.as_deref())?;
+            write_optional(json, "break_on", break_on.as_deref())?;
+            write_optional(json, "index_as", index_as.as_deref())?;
             json.key("branch")?;
-            section(json, graph, *body, &format!("{internal}.loop_variable_placeholder"))
+            write_section(json, graph, *body, &format!("{internal_name}.loop_variable_placeholder"))
         }
     }
 }
 
-fn given<W: Write>(json: &mut JsonWriter<W>, with: &[Given]) -> io::Result<()> {
+fn write_arguments<W: Write>(json: &mut JsonWriter<W>, with: &[SectionArgument]) -> io::Result<()> {
     if with.is_empty() {
         return Ok(());
     }
     json.object_field("with")?;
-    for given in with {
-        match given {
-            Given::Value { name, value } => json.field(name, value.spelled())?,
-            Given::Parameter { name, from } => json.text_field(name, &format!("${from}"))?,
+    for argument in with {
+        match argument {
+            SectionArgument::Value { name, value } => json.field(name, value.raw_json())?,
+            SectionArgument::Parameter { name, from } => {
+                json.text_field(name, &format!("${from}"))?
+            }
         }
     }
     json.end_object()
@@ -84,20 +99,24 @@ fn reducer_of(graph: &Graph, section: SectionNo) -> Option<&str> {
     }
 }
 
-fn optional<W: Write>(json: &mut JsonWriter<W>, key: &str, text: Option<&str>) -> io::Result<()> {
+fn write_optional<W: Write>(
+    json: &mut JsonWriter<W>,
+    key: &str,
+    text: Option<&str>,
+) -> io::Result<()> {
     text.map_or(Ok(()), |text| json.text_field(key, text))
 }
 
-fn each<W: Write>(
+fn write_branches<W: Write>(
     json: &mut JsonWriter<W>,
     graph: &Graph,
     branches: &[Branch],
-    internal: &str,
+    internal_name: &str,
 ) -> io::Result<()> {
     json.object_field("branches")?;
     for Branch { name, body } in branches {
         json.key(name)?;
-        section(json, graph, *body, &format!("{internal}.{name}"))?;
+        write_section(json, graph, *body, &format!("{internal_name}.{name}"))?;
     }
     json.end_object()
 }

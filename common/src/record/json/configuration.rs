@@ -4,36 +4,39 @@ use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
-use super::composite::composite;
-use super::names::step_type;
-use super::{JsonWriter, Page};
+use super::composite::write_composite;
+use super::step_index::step_type;
+use super::{JsonWriter, RunLogHeader};
 use crate::context::{RunContext, ServiceAddress, StoreConfig};
 use crate::graph::{
-    Backoff, Condition, EdgeKind, Environment, Function, Graph, NodeKind, ParameterKind, Section,
-    Shell, Task, TaskCommand,
+    Backoff, Condition, EdgeKind, Function, Graph, NodeKind, ParameterKind, Section, Shell, Task,
+    TaskCommand, TaskEnvironment,
 };
 use crate::ids::{NodeNo, SectionNo};
 use crate::plugin::Plugin;
-use crate::record::words;
+use crate::record::display;
 
-pub(super) fn write<W: Write>(json: &mut JsonWriter<W>, page: Page<'_>) -> io::Result<()> {
-    let (record, context) = (page.record, &page.record.context);
+pub(super) fn write<W: Write>(
+    json: &mut JsonWriter<W>,
+    header: RunLogHeader<'_>,
+) -> io::Result<()> {
+    let (record, context) = (header.record, &header.record.context);
     json.object_field("run_config")?;
     // Up to `execution_plan`, these are the fields of Magnus in its order.
-    fields(json, &services(context))?;
+    write_fields(json, &services(context))?;
     json.text_field("pipeline_file", &context.pipeline_file)?;
     json.text_field("parameters_file", &context.parameters_file)?;
     json.text_field("configuration_file", &context.configuration_file)?;
     json.text_field("tag", &record.tag)?;
     json.text_field("run_id", record.run_id.as_str())?;
-    recorded(json, "variables", &json!({}))?;
+    write_field(json, "variables", &json!({}))?;
     json.field("use_cached", context.original_run_id.is_some())?;
     json.text_field("original_run_id", context.original_run_id())?;
     json.key("dag")?;
-    section(json, page.graph, SectionNo(0), "")?;
+    write_section(json, header.graph, SectionNo(0), "")?;
     json.text_field("dag_hash", &record.graph.to_string())?;
     json.text_field("execution_plan", "chained")?;
-    fields(json, &extensions(context))?;
+    write_fields(json, &extensions(context))?;
     json.end_object()
 }
 
@@ -69,7 +72,7 @@ fn services(context: &RunContext) -> Json {
         "executor": executor,
         "run_log_store": store("run_log_store", &context.run_log_store, "log_folder"),
         "secrets_handler":
-            secrets.map(|it| service("secrets", &it.kind, json!({ "location": it.location }))),
+            secrets.map(|secrets| service("secrets", &secrets.kind, json!({ "location": secrets.location }))),
         "catalog_handler": store("catalog", &context.catalog, "catalog_location"),
         "experiment_tracker": tracker,
     })
@@ -77,7 +80,7 @@ fn services(context: &RunContext) -> Json {
 
 fn service(service_type: &str, name: &str, options: Json) -> Json {
     let mut service = json!({ "service_name": name, "service_type": service_type });
-    present(&options).for_each(|(key, value)| service[key] = value.clone());
+    non_null_fields(&options).for_each(|(key, value)| service[key] = value.clone());
     service
 }
 
@@ -103,7 +106,7 @@ fn extensions(context: &RunContext) -> Json {
     });
     let nested = context.nested_files.iter().map(|(file, digest)| (file, digest.to_string()));
     json!({
-        "submitter": submitter.map(|it| json!({ "name": it.name, "role": text(&it.role) })),
+        "submitter": submitter.map(|submitter| json!({ "name": submitter.name, "role": text(&submitter.role) })),
         "program": text(&context.client),
         "host": text(&context.client_host),
         "notifier": notifier,
@@ -116,33 +119,33 @@ fn extensions(context: &RunContext) -> Json {
 }
 
 /// The fields of an object that are not null.
-fn present(object: &Json) -> impl Iterator<Item = (&String, &Json)> {
+fn non_null_fields(object: &Json) -> impl Iterator<Item = (&String, &Json)> {
     object.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null())
 }
 
-fn fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result<()> {
-    present(object).try_for_each(|(key, value)| recorded(json, key, value))
+fn write_fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result<()> {
+    non_null_fields(object).try_for_each(|(key, value)| write_field(json, key, value))
 }
 
 /// Writes a recorded value with the indentation of the document.
-fn recorded<W: Write>(json: &mut JsonWriter<W>, key: &str, value: &Json) -> io::Result<()> {
+fn write_field<W: Write>(json: &mut JsonWriter<W>, key: &str, value: &Json) -> io::Result<()> {
     json.key(key)?;
-    any(json, value)
+    write_value(json, value)
 }
 
-fn any<W: Write>(json: &mut JsonWriter<W>, value: &Json) -> io::Result<()> {
+fn write_value<W: Write>(json: &mut JsonWriter<W>, value: &Json) -> io::Result<()> {
     match value {
         Json::Object(fields) => {
             json.begin_object()?;
             for (key, value) in fields {
-                recorded(json, key, value)?;
+                write_field(json, key, value)?;
             }
             json.end_object()
         }
         Json::Array(items) => {
             json.begin_array()?;
             for item in items {
-                any(json, item)?;
+                write_value(json, item)?;
             }
             json.end_array()
         }
@@ -150,7 +153,7 @@ fn any<W: Write>(json: &mut JsonWriter<W>, value: &Json) -> io::Result<()> {
     }
 }
 
-pub(super) fn section<W: Write>(
+pub(super) fn write_section<W: Write>(
     json: &mut JsonWriter<W>,
     graph: &Graph,
     number: SectionNo,
@@ -159,7 +162,7 @@ pub(super) fn section<W: Write>(
     let Some(section) = graph.sections.get(number.0 as usize) else { return json.raw("null") };
     let is_root = number == SectionNo(0);
     json.begin_object()?;
-    json.text_field("start_at", first(section).map_or("", |node| section.name(node)))?;
+    json.text_field("start_at", start_node(section).map_or("", |node| section.name(node)))?;
     json.text_field("name", if is_root { &graph.name } else { "" })?;
     json.text_field("description", if is_root { &graph.description } else { "" })?;
     match graph.time_limit.filter(|_| is_root) {
@@ -171,14 +174,14 @@ pub(super) fn section<W: Write>(
     json.object_field("steps")?;
     for node in section.nodes() {
         let condition = graph.condition(number, node);
-        step(json, graph, section, node, (branch, condition), &needs[node.0 as usize])?;
+        write_step(json, graph, section, node, (branch, condition), &needs[node.0 as usize])?;
     }
     json.end_object()?;
     json.end_object()
 }
 
 /// The first declared head without incoming edges.
-fn first(section: &Section) -> Option<NodeNo> {
+fn start_node(section: &Section) -> Option<NodeNo> {
     section.nodes().find(|node| section.is_head(*node) && section.incoming(*node) == 0)
 }
 
@@ -195,32 +198,33 @@ fn needs(section: &Section) -> Vec<Vec<NodeNo>> {
     needs
 }
 
-fn step<W: Write>(
+fn write_step<W: Write>(
     json: &mut JsonWriter<W>,
     graph: &Graph,
-    section_of: &Section,
+    section: &Section,
     node: NodeNo,
     (branch, condition): (&str, Option<&Condition>),
     needs: &[NodeNo],
 ) -> io::Result<()> {
-    let (name, kind) = (section_of.name(node), section_of.kind(node));
-    let internal = if branch.is_empty() { name.to_owned() } else { format!("{branch}.{name}") };
+    let (name, kind) = (section.name(node), section.kind(node));
+    let internal_name =
+        if branch.is_empty() { name.to_owned() } else { format!("{branch}.{name}") };
     json.object_field(name)?;
     json.text_field("type", step_type(graph, kind))?;
     json.text_field("name", name)?;
-    json.text_field("internal_name", &internal)?;
+    json.text_field("internal_name", &internal_name)?;
     json.text_field("internal_branch_name", branch)?;
     json.field("is_composite", matches!(kind, NodeKind::Composite(_)))?;
     for (kind, key) in [(EdgeKind::Next, "next"), (EdgeKind::OnFailure, "on_failure")] {
-        let target = section_of.edges(node).iter().find(|(found, _)| *found == kind);
+        let target = section.edges(node).iter().find(|(found, _)| *found == kind);
         if let Some((_, target)) = target {
-            json.text_field(key, section_of.name(target))?;
+            json.text_field(key, section.name(target))?;
         }
     }
     if !needs.is_empty() {
         json.array_field("needs")?;
         for need in needs {
-            json.text(section_of.name(*need))?;
+            json.text(section.name(*need))?;
         }
         json.end_array()?;
     }
@@ -230,19 +234,19 @@ fn step<W: Write>(
         Some(None) => json.field("enabled", false)?,
     }
     match kind {
-        NodeKind::Task(number) => task(json, graph.task(number))?,
-        NodeKind::Composite(number) => composite(json, graph, number, &internal)?,
+        NodeKind::Task(number) => write_task(json, graph.task(number))?,
+        NodeKind::Composite(number) => write_composite(json, graph, number, &internal_name)?,
         NodeKind::Approval(number) => json.text_field("message", graph.approval_message(number))?,
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
     }
     json.end_object()
 }
 
-fn task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
+fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
     match &task.function {
-        Function::Process(TaskCommand::Words(words)) => {
+        Function::Process(TaskCommand::Argv(words)) => {
             json.text_field("command_type", "shell")?;
-            texts(json, "command", words)?;
+            write_strings(json, "command", words)?;
         }
         Function::Process(TaskCommand::Script { text, shell }) => {
             json.text_field("command_type", "shell")?;
@@ -250,8 +254,8 @@ fn task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
             match shell {
                 Shell::Sh => {}
                 Shell::Bash => json.text_field("shell", "bash")?,
-                Shell::ShLastLine => json.text_field("shell", "sh-last-line")?,
-                Shell::Program(words) => texts(json, "shell", words)?,
+                Shell::ShNoErrexit => json.text_field("shell", "sh-last-line")?,
+                Shell::Custom(words) => write_strings(json, "shell", words)?,
             }
         }
         Function::Process(TaskCommand::Notebook(notebook)) => {
@@ -270,35 +274,38 @@ fn task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
     }
     if !task.returns.is_empty() {
         json.array_field("returns")?;
-        for one in &task.returns {
+        for value in &task.returns {
             json.begin_object()?;
-            json.text_field("name", &one.name)?;
-            json.text_field("kind", one.kind.word())?;
-            if one.declared != ParameterKind::Any {
-                json.text_field("type", one.declared.word())?;
+            json.text_field("name", &value.name)?;
+            json.text_field("kind", value.kind.as_str())?;
+            if value.declared_type != ParameterKind::Any {
+                json.text_field("type", value.declared_type.as_str())?;
             }
             json.end_object()?;
         }
         json.end_array()?;
     }
-    environment(json, &task.surroundings)?;
+    write_environment(json, &task.environment)?;
     if !task.catalog.is_empty() {
         json.object_field("catalog")?;
-        texts(json, "get", &task.catalog.get)?;
-        texts(json, "put", &task.catalog.put)?;
+        write_strings(json, "get", &task.catalog.get)?;
+        write_strings(json, "put", &task.catalog.put)?;
         json.end_object()?;
     }
-    attempts(json, task)?;
+    write_retry_policy(json, task)?;
     if let Some(limit) = task.time_limit {
-        json.text_field("timeout", &words::format_span(limit))?;
+        json.text_field("timeout", &display::format_span(limit))?;
     }
     json.object_field("resources")?;
     json.field("cpus", f64::from(task.resources.cpu_millis) / 1_000.0)?;
     json.end_object()
 }
 
-fn environment<W: Write>(json: &mut JsonWriter<W>, own: &Environment) -> io::Result<()> {
-    let Environment { env, working_dir, container, python, executor } = own;
+fn write_environment<W: Write>(
+    json: &mut JsonWriter<W>,
+    environment: &TaskEnvironment,
+) -> io::Result<()> {
+    let TaskEnvironment { env, working_dir, container, python, executor } = environment;
     let executor = &executor.as_ref().map(Plugin::type_name);
     if !env.is_empty() {
         json.object_field("env")?;
@@ -317,29 +324,33 @@ fn environment<W: Write>(json: &mut JsonWriter<W>, own: &Environment) -> io::Res
     let Some(python) = python else { return Ok(()) };
     json.object_field("python_environment")?;
     json.text_field("version", &python.version)?;
-    texts(json, "packages", &python.packages)?;
+    write_strings(json, "packages", &python.packages)?;
     json.text_field("requirements", &python.requirements)?;
     json.text_field("lockfile", &python.lockfile)?;
     json.end_object()
 }
 
-fn attempts<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
+fn write_retry_policy<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
     json.field("max_attempts", task.max_attempts)?;
     if !task.retry_on.is_empty() {
         json.array_field("retry_on")?;
         task.retry_on.iter().try_for_each(|code| json.raw(code))?;
         json.end_array()?;
     }
-    if let Some(Backoff { first, most }) = task.backoff {
+    if let Some(Backoff { initial, max }) = task.backoff {
         json.object_field("backoff")?;
-        json.text_field("first", &words::format_span(first))?;
-        json.text_field("most", &words::format_span(most))?;
+        json.text_field("first", &display::format_span(initial))?;
+        json.text_field("most", &display::format_span(max))?;
         json.end_object()?;
     }
     Ok(())
 }
 
-fn texts<W: Write>(json: &mut JsonWriter<W>, key: &str, texts: &[String]) -> io::Result<()> {
+fn write_strings<W: Write>(
+    json: &mut JsonWriter<W>,
+    key: &str,
+    texts: &[String],
+) -> io::Result<()> {
     json.array_field(key)?;
     for text in texts {
         json.text(text)?;

@@ -2,8 +2,8 @@
 
 mod composite;
 mod configuration;
-mod names;
 mod step;
+mod step_index;
 mod summary;
 mod writer;
 
@@ -12,14 +12,14 @@ use std::io::{self, Write};
 pub use summary::write_summary;
 pub use writer::JsonWriter;
 
-pub use self::names::Names;
-use super::{CodeIdentity, Counts, NodeRecord, RunLogEntry, RunRecord, spread, words};
+pub use self::step_index::StepIndex;
+use super::{CodeIdentity, NodeCounts, NodeRecord, RunLogEntry, RunRecord, display, unfold};
 use crate::graph::Graph;
 use crate::time::WallTime;
 
 /// The data for the header and the trailer of a run log.
 #[derive(Clone, Copy, Debug)]
-pub struct Page<'a> {
+pub struct RunLogHeader<'a> {
     pub record: &'a RunRecord,
     pub graph: &'a Graph,
     pub code: &'a [CodeIdentity],
@@ -28,13 +28,13 @@ pub struct Page<'a> {
 /// Writes a run log entry by entry. Memory use depends on the nesting only, not on the length.
 pub struct RunLogWriter<'a, W> {
     json: JsonWriter<W>,
-    page: Page<'a>,
-    names: Names<'a>,
+    header: RunLogHeader<'a>,
+    names: StepIndex<'a>,
     /// Composites and frames whose JSON objects are still open, outermost first.
-    open: Vec<Open>,
+    open: Vec<OpenObject>,
 }
 
-enum Open {
+enum OpenObject {
     /// A composite whose `branches` are being written; its remaining fields follow them.
     Composite(NodeRecord),
     /// A frame whose `steps` are being written.
@@ -42,41 +42,41 @@ enum Open {
 }
 
 impl<'a, W: Write> RunLogWriter<'a, W> {
-    pub fn begin(out: W, page: Page<'a>) -> io::Result<Self> {
+    pub fn begin(out: W, header: RunLogHeader<'a>) -> io::Result<Self> {
         let mut json = JsonWriter::new(out);
-        let record = page.record;
+        let record = header.record;
         json.begin_object()?;
         json.text_field("run_id", record.run_id.as_str())?;
         json.text_field("dag_hash", &record.graph.to_string())?;
-        let earlier = record.context.original_run_id.as_deref();
-        json.field("use_cached", earlier.is_some())?;
+        let original_run_id = record.context.original_run_id.as_deref();
+        json.field("use_cached", original_run_id.is_some())?;
         json.text_field("tag", &record.tag)?;
-        json.text_field("original_run_id", earlier.unwrap_or_default())?;
-        json.text_field("status", words::run_state(record.state()))?;
+        json.text_field("original_run_id", original_run_id.unwrap_or_default())?;
+        json.text_field("status", display::run_state(record.state()))?;
         json.object_field("steps")?;
-        Ok(RunLogWriter { json, page, names: Names::of(page.graph), open: Vec::new() })
+        Ok(RunLogWriter { json, header, names: StepIndex::of(header.graph), open: Vec::new() })
     }
 
     pub fn entry(&mut self, entry: RunLogEntry) -> io::Result<()> {
-        spread(entry, &mut |entry| match entry {
+        unfold(entry, &mut |entry| match entry {
             RunLogEntry::Node(node) => self.node(node),
             RunLogEntry::Frame(frame) => self.frame(frame.path, &frame.label, frame.status),
-            RunLogEntry::Alike(_) => Ok(()),
+            RunLogEntry::Repeated(_) => Ok(()),
         })
     }
 
     pub fn finish(mut self) -> io::Result<W> {
         while self.close_last()? {}
         self.json.end_object()?;
-        let record = self.page.record;
-        step::values(&mut self.json, "parameters", &record.parameters_at_end)?;
-        configuration::write(&mut self.json, self.page)?;
+        let record = self.header.record;
+        step::write_parameters(&mut self.json, "parameters", &record.final_parameters)?;
+        configuration::write(&mut self.json, self.header)?;
         self.json.field("generation", record.generation)?;
         self.json.text_field("state", record.state().as_str())?;
         self.json.text_field("reason", &record.reason)?;
-        step::values(&mut self.json, "parameters_at_start", &record.parameters_at_start)?;
-        self.json.text_field("submitted", &words::format_time(record.submitted))?;
-        time(&mut self.json, "ended", record.ended)?;
+        step::write_parameters(&mut self.json, "parameters_at_start", &record.initial_parameters)?;
+        self.json.text_field("submitted", &display::format_time(record.submitted_at))?;
+        write_time(&mut self.json, "ended", record.ended_at)?;
         write_counts(&mut self.json, &record.counts)?;
         self.json.object_field("log_indices")?;
         self.json.field("first", record.first_index)?;
@@ -89,17 +89,17 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
     fn node(&mut self, node: NodeRecord) -> io::Result<()> {
         let parent = node.path.rsplit_once('.').map(|(parent, _)| parent);
         self.close_until(|open| match (open, parent) {
-            (Some(Open::Frame { path }), Some(parent)) => &**path == parent,
+            (Some(OpenObject::Frame { path }), Some(parent)) => &**path == parent,
             (None, None) => true,
             _ => false,
         })?;
-        step::head(&mut self.json, &node, &self.names, self.page)?;
-        if node.frames > 0 {
-            self.open.push(Open::Composite(node));
+        step::write_head(&mut self.json, &node, &self.names, self.header)?;
+        if node.frame_count > 0 {
+            self.open.push(OpenObject::Composite(node));
             return Ok(());
         }
         self.json.end_object()?;
-        step::tail(&mut self.json, &node)
+        step::write_tail(&mut self.json, &node)
     }
 
     fn frame(
@@ -110,20 +110,20 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
     ) -> io::Result<()> {
         let composite = path.rsplit_once('.').map(|(composite, _)| composite);
         self.close_until(|open| match (open, composite) {
-            (Some(Open::Composite(node)), Some(composite)) => &*node.path == composite,
+            (Some(OpenObject::Composite(node)), Some(composite)) => &*node.path == composite,
             _ => false,
         })?;
         self.json.object_field(&path)?;
         self.json.text_field("internal_name", &path)?;
-        self.json.text_field("status", words::node_status(status))?;
+        self.json.text_field("status", display::node_status(status))?;
         self.json.text_field("label", label)?;
         self.json.object_field("steps")?;
-        self.open.push(Open::Frame { path });
+        self.open.push(OpenObject::Frame { path });
         Ok(())
     }
 
     /// Closes open objects until `is_parent` holds for the innermost.
-    fn close_until(&mut self, is_parent: impl Fn(Option<&Open>) -> bool) -> io::Result<()> {
+    fn close_until(&mut self, is_parent: impl Fn(Option<&OpenObject>) -> bool) -> io::Result<()> {
         while !is_parent(self.open.last()) {
             if !self.close_last()? {
                 let message = "the story of the run names a step whose frame did not come before";
@@ -136,11 +136,11 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
     fn close_last(&mut self) -> io::Result<bool> {
         match self.open.pop() {
             None => return Ok(false),
-            Some(Open::Composite(node)) => {
+            Some(OpenObject::Composite(node)) => {
                 self.json.end_object()?;
-                step::tail(&mut self.json, &node)?;
+                step::write_tail(&mut self.json, &node)?;
             }
-            Some(Open::Frame { .. }) => {
+            Some(OpenObject::Frame { .. }) => {
                 self.json.end_object()?;
                 self.json.end_object()?;
             }
@@ -149,15 +149,19 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
     }
 }
 
-fn time<W: Write>(json: &mut JsonWriter<W>, name: &str, at: Option<WallTime>) -> io::Result<()> {
+fn write_time<W: Write>(
+    json: &mut JsonWriter<W>,
+    name: &str,
+    at: Option<WallTime>,
+) -> io::Result<()> {
     match at {
-        Some(at) => json.text_field(name, &words::format_time(at)),
+        Some(at) => json.text_field(name, &display::format_time(at)),
         None => json.field(name, "null"),
     }
 }
 
 /// Writes the field `counts`, which is the same in all JSON output.
-pub fn write_counts<W: Write>(json: &mut JsonWriter<W>, counts: &Counts) -> io::Result<()> {
+pub fn write_counts<W: Write>(json: &mut JsonWriter<W>, counts: &NodeCounts) -> io::Result<()> {
     json.object_field("counts")?;
     json.field("waiting", counts.waiting)?;
     json.field("active", counts.active)?;

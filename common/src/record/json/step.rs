@@ -3,59 +3,59 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use super::names::{Names, step_type};
-use super::{JsonWriter, Page, time};
-use crate::data::DataFile;
+use super::step_index::{StepIndex, step_type};
+use super::{JsonWriter, RunLogHeader, write_time};
+use crate::artifact::ArtifactFile;
 use crate::graph::{Function, NodeKind};
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
 use crate::output::OutputKind;
-use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, words};
+use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, display};
 use crate::time::WallTime;
 use crate::value::Value;
 
 /// Writes the step up to its field `branches`, which stays open.
-pub(super) fn head<W: Write>(
+pub(super) fn write_head<W: Write>(
     json: &mut JsonWriter<W>,
     node: &NodeRecord,
-    names: &Names<'_>,
-    page: Page<'_>,
+    names: &StepIndex<'_>,
+    header: RunLogHeader<'_>,
 ) -> io::Result<()> {
     let name = node.path.rsplit('.').next().unwrap_or_default();
     json.object_field(&node.path)?;
     json.text_field("name", name)?;
     json.text_field("internal_name", &node.path)?;
-    json.text_field("status", words::node_status(node.status))?;
+    json.text_field("status", display::node_status(node.status))?;
     let kind = names.kind(&node.path);
     let is_mocked = match kind {
-        Some(NodeKind::Task(task)) => page.graph.task(task).function == Function::Noop,
+        Some(NodeKind::Task(task)) => header.graph.task(task).function == Function::Noop,
         _ => false,
     };
-    let kind = kind.map_or("", |kind| step_type(page.graph, kind));
+    let kind = kind.map_or("", |kind| step_type(header.graph, kind));
     json.text_field("step_type", kind)?;
     json.text_field("message", &node.reason)?;
     json.field("mock", is_mocked)?;
     json.array_field("code_identities")?;
-    let code = node.attempts.first().and_then(|first| code_at(page.code, first.began));
+    let code = node.attempts.first().and_then(|first| code_at(header.code, first.started_at));
     if let Some(code) = code {
-        identity(json, code)?;
+        write_code_identity(json, code)?;
     }
     for (name, value) in &node.outputs {
         if let (Some(kind), Some(identifier)) =
             (OutputKind::CodeIdentity.name_in(name), value.as_text())
         {
-            identity(json, &CodeIdentity::found(kind, &identifier))?;
+            write_code_identity(json, &CodeIdentity::from_worker(kind, &identifier))?;
         }
     }
     json.end_array()?;
     json.array_field("attempts")?;
     for attempt in &node.attempts {
-        write_attempt(json, attempt, page)?;
+        write_attempt(json, attempt, header)?;
     }
     json.end_array()?;
     json.object_field("user_defined_metrics")?;
     for (name, value) in &node.outputs {
         if let Some(metric) = OutputKind::Metric.name_in(name) {
-            json.field(metric, value.spelled())?;
+            json.field(metric, value.raw_json())?;
         }
     }
     json.end_object()?;
@@ -63,42 +63,48 @@ pub(super) fn head<W: Write>(
 }
 
 /// Writes the fields after `branches` and closes the step.
-pub(super) fn tail<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) -> io::Result<()> {
+pub(super) fn write_tail<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) -> io::Result<()> {
     json.array_field("data_catalog")?;
-    let got = node.deciding().map_or(&[][..], |attempt| &attempt.parameters);
-    for (stage, entries) in [("get", got), ("put", &node.outputs)] {
-        for file in entries.iter().filter_map(|(name, value)| DataFile::read(name, value)) {
-            data(json, stage, &file)?;
+    let inputs = node.deciding_attempt().map_or(&[][..], |attempt| &attempt.parameters);
+    for (stage, entries) in [("get", inputs), ("put", &node.outputs)] {
+        for file in
+            entries.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value))
+        {
+            write_artifact(json, stage, &file)?;
         }
     }
     json.end_array()?;
     if let Some((_, files)) =
         node.outputs.iter().find(|(name, _)| OutputKind::UnstoredFiles.matches(name))
     {
-        json.field("left_behind", files.spelled())?;
+        json.field("left_behind", files.raw_json())?;
     }
     if let Some((_, cache_status)) =
         node.outputs.iter().find(|(name, _)| OutputKind::CacheStatus.matches(name))
     {
-        json.field("cache", cache_status.spelled())?;
+        json.field("cache", cache_status.raw_json())?;
     }
     if let Some(decision) = &node.approval {
         json.object_field("approval")?;
         json.field("approved", decision.is_approved)?;
-        json.text_field("by", &decision.by)?;
+        json.text_field("by", &decision.user)?;
         json.text_field("comment", &decision.comment)?;
-        time(json, "time", Some(decision.at))?;
+        write_time(json, "time", Some(decision.decided_at))?;
         json.end_object()?;
     }
-    values(json, "outputs", &node.outputs)?;
-    match node.ended {
+    write_parameters(json, "outputs", &node.outputs)?;
+    match node.end_index {
         Some(index) => json.field("ended_index", index)?,
         None => json.field("ended_index", "null")?,
     }
     json.end_object()
 }
 
-fn data<W: Write>(json: &mut JsonWriter<W>, stage: &str, file: &DataFile) -> io::Result<()> {
+fn write_artifact<W: Write>(
+    json: &mut JsonWriter<W>,
+    stage: &str,
+    file: &ArtifactFile,
+) -> io::Result<()> {
     json.begin_object()?;
     json.text_field("name", &file.path)?;
     json.text_field("data_hash", &file.blob.to_string())?;
@@ -109,25 +115,25 @@ fn data<W: Write>(json: &mut JsonWriter<W>, stage: &str, file: &DataFile) -> io:
 }
 
 /// Writes parameters as one object. Files are listed in the step's `data_catalog`.
-pub(super) fn values<W: Write>(
+pub(super) fn write_parameters<W: Write>(
     json: &mut JsonWriter<W>,
     name: &str,
     values: &[(Arc<str>, Value)],
 ) -> io::Result<()> {
     json.object_field(name)?;
     for (name, value) in values.iter().filter(|(name, _)| OutputKind::Parameter.matches(name)) {
-        json.field(name, value.spelled())?;
+        json.field(name, value.raw_json())?;
     }
     json.end_object()
 }
 
-/// The last identity recorded before `began`. Attempts older than all identities get the first one,
+/// The last identity recorded before `started_at`. Attempts older than all identities get the first one,
 /// because the identity is looked up while the first steps already run.
-fn code_at(code: &[CodeIdentity], began: WallTime) -> Option<&CodeIdentity> {
-    code.iter().rfind(|code| code.since <= began).or(code.first())
+fn code_at(code: &[CodeIdentity], started_at: WallTime) -> Option<&CodeIdentity> {
+    code.iter().rfind(|code| code.since <= started_at).or(code.first())
 }
 
-fn identity<W: Write>(json: &mut JsonWriter<W>, code: &CodeIdentity) -> io::Result<()> {
+fn write_code_identity<W: Write>(json: &mut JsonWriter<W>, code: &CodeIdentity) -> io::Result<()> {
     json.begin_object()?;
     json.text_field("code_identifier", &code.identifier)?;
     json.text_field("code_identifier_type", &code.kind)?;
@@ -140,38 +146,38 @@ fn identity<W: Write>(json: &mut JsonWriter<W>, code: &CodeIdentity) -> io::Resu
 fn write_attempt<W: Write>(
     json: &mut JsonWriter<W>,
     attempt: &AttemptRecord,
-    page: Page<'_>,
+    header: RunLogHeader<'_>,
 ) -> io::Result<()> {
     // The time 0 means that the start was never reported.
-    let has_start_time = attempt.began != WallTime(0);
+    let has_start_time = attempt.started_at != WallTime(0);
     let has_ended = attempt.status != AttemptStatus::Running;
     json.begin_object()?;
     json.field("attempt_number", attempt.number)?;
-    time(json, "start_time", has_start_time.then_some(attempt.began))?;
-    let end = (has_start_time && has_ended).then(|| attempt.began.plus(attempt.took));
-    time(json, "end_time", end)?;
-    json.text_field("duration", &words::format_span(attempt.took))?;
-    json.text_field("status", words::attempt_status(attempt.status))?;
-    json.text_field("message", &words::attempt_cause(attempt))?;
-    seen(json, attempt, page)?;
+    write_time(json, "start_time", has_start_time.then_some(attempt.started_at))?;
+    let end = (has_start_time && has_ended).then(|| attempt.started_at.plus(attempt.duration));
+    write_time(json, "end_time", end)?;
+    json.text_field("duration", &display::format_span(attempt.duration))?;
+    json.text_field("status", display::attempt_status(attempt.status))?;
+    json.text_field("message", &display::attempt_cause(attempt))?;
+    write_attempt_parameters(json, attempt, header)?;
     json.text_field("worker", &attempt.worker)?;
     json.text_field("last_lines", &attempt.last_lines)?;
     json.key("log")?;
     // The range of a truncated log is unknown.
-    match attempt.log.filter(|place| !place.is_cut()) {
+    match attempt.log.filter(|range| !range.is_truncated()) {
         None => json.raw("null")?,
         Some(log) => {
             json.begin_object()?;
             json.field("segment", log.segment)?;
             json.field("offset", log.offset)?;
             json.field("length", log.length)?;
-            json.field("dropped", log.dropped)?;
+            json.field("dropped", log.dropped_bytes)?;
             json.end_object()?;
         }
     }
-    json.field("granted_index", attempt.granted)?;
+    json.field("granted_index", attempt.grant_index)?;
     if has_ended {
-        json.field("recorded_index", attempt.recorded)?;
+        json.field("recorded_index", attempt.record_index)?;
     } else {
         json.field("recorded_index", "null")?;
     }
@@ -182,33 +188,36 @@ fn write_attempt<W: Write>(
 ///
 /// Long initial values are replaced by a note. They are at the top of the run log; a list of a
 /// million items would otherwise be repeated a million times.
-fn seen<W: Write>(
+fn write_attempt_parameters<W: Write>(
     json: &mut JsonWriter<W>,
     attempt: &AttemptRecord,
-    page: Page<'_>,
+    header: RunLogHeader<'_>,
 ) -> io::Result<()> {
-    let own = attempt.parameters.iter().filter(|(name, _)| !OutputKind::File.matches(name));
-    let (mut own, mut left_out) = (own.peekable(), Vec::new());
+    let overlay = attempt.parameters.iter().filter(|(name, _)| !OutputKind::File.matches(name));
+    let (mut overlay, mut omitted) = (overlay.peekable(), Vec::new());
     json.object_field("parameters")?;
-    for (name, value) in &page.record.parameters_at_start {
-        while let Some((own_name, own_value)) = own.next_if(|(own_name, _)| own_name < name) {
-            json.field(own_name, own_value.spelled())?;
+    for (name, value) in &header.record.initial_parameters {
+        while let Some((overlay_name, overlay_value)) =
+            overlay.next_if(|(overlay_name, _)| overlay_name < name)
+        {
+            json.field(overlay_name, overlay_value.raw_json())?;
         }
-        if let Some((_, own_value)) = own.next_if(|(own_name, _)| own_name == name) {
-            json.field(name, own_value.spelled())?;
-        } else if value.spelled().len() <= REPEATED_VALUE_BYTES_MAX {
-            json.field(name, value.spelled())?;
+        if let Some((_, overlay_value)) = overlay.next_if(|(overlay_name, _)| overlay_name == name)
+        {
+            json.field(name, overlay_value.raw_json())?;
+        } else if value.raw_json().len() <= REPEATED_VALUE_BYTES_MAX {
+            json.field(name, value.raw_json())?;
         } else {
-            left_out.push(name);
+            omitted.push(name);
         }
     }
-    for (name, value) in own {
-        json.field(name, value.spelled())?;
+    for (name, value) in overlay {
+        json.field(name, value.raw_json())?;
     }
     json.end_object()?;
-    if !left_out.is_empty() {
+    if !omitted.is_empty() {
         json.array_field("parameters_as_at_start")?;
-        for name in left_out {
+        for name in omitted {
             json.text(name)?;
         }
         json.end_array()?;

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use super::{JsonWriter, write_counts};
-use crate::record::{RunState, RunSummary, words};
+use crate::record::{RunState, RunSummary, display};
 
 /// Writes a summary. The graph and the counts of an interrupted run are only in its log, so they
 /// are null.
@@ -11,7 +11,7 @@ pub fn write_summary<W: Write>(json: &mut JsonWriter<W>, summary: &RunSummary) -
     let is_interrupted = summary.state() == RunState::Interrupted;
     json.begin_object()?;
     json.text_field("run_id", summary.run_id.as_str())?;
-    json.text_field("status", words::run_state(summary.state()))?;
+    json.text_field("status", display::run_state(summary.state()))?;
     json.text_field("state", summary.state().as_str())?;
     json.text_field("reason", &summary.reason)?;
     json.text_field("tag", &summary.tag)?;
@@ -22,8 +22,8 @@ pub fn write_summary<W: Write>(json: &mut JsonWriter<W>, summary: &RunSummary) -
         json.text_field("dag_hash", &summary.graph.to_string())?;
     }
     json.field("generation", summary.generation)?;
-    json.text_field("submitted", &summary.submitted.rfc3339())?;
-    match summary.ended {
+    json.text_field("submitted", &summary.submitted_at.rfc3339())?;
+    match summary.ended_at {
         Some(ended) => json.text_field("ended", &ended.rfc3339())?,
         None => json.field("ended", "null")?,
     }

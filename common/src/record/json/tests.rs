@@ -19,7 +19,7 @@ pub(in crate::record) fn graph() -> Graph {
         backoff: None,
         time_limit: None,
         resources: Resources::default(),
-        care: Default::default(),
+        guarantees: Default::default(),
         mutex: None,
         ..Task::default()
     };
@@ -48,7 +48,7 @@ pub(in crate::record) fn graph() -> Graph {
     }
 }
 
-fn page(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_json::Value> {
+fn render(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_json::Value> {
     let (record, graph, code) = (fixture::record(), graph(), [fixture::code()]);
     let interrupted = RunRecord {
         status: crate::record::RunStatus::Running,
@@ -56,8 +56,8 @@ fn page(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_jso
         ..record.clone()
     };
     let record = if is_interrupted { &interrupted } else { &record };
-    let page = Page { record, graph: &graph, code: &code };
-    let mut writer = RunLogWriter::begin(Vec::new(), page)?;
+    let header = RunLogHeader { record, graph: &graph, code: &code };
+    let mut writer = RunLogWriter::begin(Vec::new(), header)?;
     for entry in entries {
         writer.entry(entry)?;
     }
@@ -70,18 +70,18 @@ fn keys(value: &serde_json::Value) -> String {
 }
 
 #[test]
-fn the_run_log_has_the_keys_of_magnus_in_their_order_and_then_ours() {
-    let page = page(fixture::run_log(), false).unwrap();
+fn magnus_keys_come_first_and_in_their_order() {
+    let document = render(fixture::run_log(), false).unwrap();
     assert_eq!(
-        keys(&page),
+        keys(&document),
         "run_id dag_hash use_cached tag original_run_id status steps parameters run_config \
          generation state reason parameters_at_start submitted ended counts log_indices"
     );
-    assert_eq!(page["status"], "FAIL");
-    assert_eq!(page["parameters"]["n"], 5);
-    assert_eq!(keys(&page["steps"]), "extract m report");
+    assert_eq!(document["status"], "FAIL");
+    assert_eq!(document["parameters"]["n"], 5);
+    assert_eq!(keys(&document["steps"]), "extract m report");
 
-    let step = &page["steps"]["extract"];
+    let step = &document["steps"]["extract"];
     assert_eq!(
         keys(step),
         "name internal_name status step_type message mock code_identities attempts \
@@ -104,7 +104,7 @@ fn the_run_log_has_the_keys_of_magnus_in_their_order_and_then_ours() {
     assert_eq!(attempt["parameters"], serde_json::json!({"items": [1, 2], "n": 4, "x": 1}));
     assert_eq!(step["attempts"][1]["attempt_number"], 2);
 
-    let skipped = &page["steps"]["report"];
+    let skipped = &document["steps"]["report"];
     assert_eq!(skipped["status"], "SKIPPED");
     assert_eq!(skipped["message"], "upstream failed: m");
     assert_eq!(skipped["step_type"], "stub");
@@ -112,8 +112,8 @@ fn the_run_log_has_the_keys_of_magnus_in_their_order_and_then_ours() {
 
 #[test]
 fn map_items_are_listed_under_branches_with_their_text() {
-    let page = page(fixture::run_log(), false).unwrap();
-    let map = &page["steps"]["m"];
+    let document = render(fixture::run_log(), false).unwrap();
+    let map = &document["steps"]["m"];
     assert_eq!(map["step_type"], "map");
     assert_eq!(keys(&map["branches"]), "m.0 m.1");
     let branch = &map["branches"]["m.1"];
@@ -127,10 +127,10 @@ fn map_items_are_listed_under_branches_with_their_text() {
 
 #[test]
 fn the_configuration_contains_the_graph_as_a_dag() {
-    let page = page(Vec::new(), true).unwrap();
-    assert_eq!(page["status"], "INTERRUPTED");
-    assert_eq!(page["state"], "interrupted");
-    let configuration = &page["run_config"];
+    let document = render(Vec::new(), true).unwrap();
+    assert_eq!(document["status"], "INTERRUPTED");
+    assert_eq!(document["state"], "interrupted");
+    let configuration = &document["run_config"];
     assert_eq!(
         keys(configuration),
         "executor experiment_tracker pipeline_file parameters_file configuration_file tag run_id \
@@ -154,23 +154,23 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     let (mut record, graph) = (fixture::record(), graph());
     let long = crate::value::Value::text(&"x".repeat(5_000));
     let short = crate::value::Value::infer("4");
-    record.parameters_at_start = vec![("long".into(), long), ("n".into(), short)];
-    let page = Page { record: &record, graph: &graph, code: &[] };
-    let mut writer = RunLogWriter::begin(Vec::new(), page).unwrap();
+    record.initial_parameters = vec![("long".into(), long), ("n".into(), short)];
+    let document = RunLogHeader { record: &record, graph: &graph, code: &[] };
+    let mut writer = RunLogWriter::begin(Vec::new(), document).unwrap();
     for entry in fixture::run_log() {
         writer.entry(entry).unwrap();
     }
-    let page: serde_json::Value = serde_json::from_slice(&writer.finish().unwrap()).unwrap();
-    let attempt = &page["steps"]["extract"]["attempts"][0];
+    let document: serde_json::Value = serde_json::from_slice(&writer.finish().unwrap()).unwrap();
+    let attempt = &document["steps"]["extract"]["attempts"][0];
     assert_eq!(attempt["parameters"], serde_json::json!({"n": 4, "x": 1}));
     assert_eq!(attempt["parameters_as_at_start"], serde_json::json!(["long"]));
-    assert_eq!(page["steps"]["extract"]["code_identities"], serde_json::json!([]));
+    assert_eq!(document["steps"]["extract"]["code_identities"], serde_json::json!([]));
 }
 
 #[test]
 fn entries_out_of_order_are_rejected() {
     let mut run_log = fixture::run_log();
     run_log.remove(2);
-    let refused = page(run_log, false).unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
+    let error = render(run_log, false).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
 }

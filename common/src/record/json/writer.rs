@@ -34,20 +34,20 @@ impl<W: Write> JsonWriter<W> {
     }
 
     pub fn key(&mut self, name: &str) -> io::Result<()> {
-        self.place()?;
+        self.write_separator()?;
         serde_json::to_writer(&mut self.out, name)?;
         self.after_key = true;
         self.out.write_all(b": ")
     }
 
     pub fn text(&mut self, text: &str) -> io::Result<()> {
-        self.place()?;
+        self.write_separator()?;
         Ok(serde_json::to_writer(&mut self.out, text)?)
     }
 
     /// Writes a number, `true`, `null` or other text that is JSON already.
     pub fn raw(&mut self, json: impl std::fmt::Display) -> io::Result<()> {
-        self.place()?;
+        self.write_separator()?;
         write!(self.out, "{json}")
     }
 
@@ -78,34 +78,34 @@ impl<W: Write> JsonWriter<W> {
         Ok(self.out)
     }
 
-    fn begin(&mut self, mark: &[u8]) -> io::Result<()> {
-        self.place()?;
+    fn begin(&mut self, bracket: &[u8]) -> io::Result<()> {
+        self.write_separator()?;
         self.depth += 1;
         self.is_first = true;
-        self.out.write_all(mark)
+        self.out.write_all(bracket)
     }
 
-    fn end(&mut self, mark: &[u8]) -> io::Result<()> {
+    fn end(&mut self, bracket: &[u8]) -> io::Result<()> {
         self.depth -= 1;
         if !self.is_first {
-            self.line()?;
+            self.write_newline()?;
         }
         self.is_first = false;
-        self.out.write_all(mark)
+        self.out.write_all(bracket)
     }
 
     /// Writes the separator in front of the next key or value.
-    fn place(&mut self) -> io::Result<()> {
+    fn write_separator(&mut self) -> io::Result<()> {
         if std::mem::take(&mut self.after_key) || self.depth == 0 {
             return Ok(());
         }
         if !std::mem::take(&mut self.is_first) {
             self.out.write_all(b",")?;
         }
-        self.line()
+        self.write_newline()
     }
 
-    fn line(&mut self) -> io::Result<()> {
+    fn write_newline(&mut self) -> io::Result<()> {
         self.out.write_all(b"\n")?;
         for _ in 0..self.depth {
             self.out.write_all(b"    ")?;

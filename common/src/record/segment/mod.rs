@@ -5,27 +5,27 @@ use thiserror::Error;
 
 use super::{CodeIdentity, RunLogEntry, RunRecord};
 use crate::encoding::{self, EncodingError};
-use crate::envelope::{self, EnvelopeError, Kind};
+use crate::envelope::{self, EnvelopeError, EnvelopeKind};
 use crate::ids::Digest;
 use crate::limits::SEGMENT_BYTES_MAX;
 
 /// The table of contents of an archive.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Manifest {
+pub struct ArchiveManifest {
     pub record: RunRecord,
     /// The pipeline's name, or that of its file.
     pub pipeline: String,
     pub code: Vec<CodeIdentity>,
     /// The segments, in order.
-    pub segments: Vec<SegmentName>,
+    pub segments: Vec<SegmentInfo>,
     /// The workers' log segments to which the records refer.
     pub logs: Vec<String>,
     /// The version of the program that wrote the archive.
-    pub program: String,
+    pub binary_version: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct SegmentName {
+pub struct SegmentInfo {
     /// The digest of the whole file, envelope included.
     pub digest: Digest,
     pub bytes: u64,
@@ -34,11 +34,11 @@ pub struct SegmentName {
 
 /// Why stored bytes are not part of an archive.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Unreadable {
+pub enum ArchiveDecodeError {
     #[error(transparent)]
     Envelope(#[from] EnvelopeError),
     #[error("has digest {found:.12}, but {expected:.12} was written")]
-    OtherContent { expected: Digest, found: Digest },
+    DigestMismatch { expected: Digest, found: Digest },
     #[error("does not decode: {0}")]
     Encoding(#[from] EncodingError),
     #[error("has {count} folded frames that are out of bounds")]
@@ -48,14 +48,14 @@ pub enum Unreadable {
 const MANIFEST_VERSION: u16 = 1;
 const SEGMENT_VERSION: u16 = 1;
 
-pub fn seal_manifest(manifest: &Manifest) -> Vec<u8> {
+pub fn seal_manifest(manifest: &ArchiveManifest) -> Vec<u8> {
     let mut body = Vec::new();
     encoding::encode_into(manifest, &mut body);
-    envelope::seal(Kind::Manifest, MANIFEST_VERSION, &body)
+    envelope::seal(EnvelopeKind::Manifest, MANIFEST_VERSION, &body)
 }
 
-pub fn open_manifest(bytes: &[u8]) -> Result<Manifest, Unreadable> {
-    let (_, body) = envelope::open(Kind::Manifest, MANIFEST_VERSION, bytes)?;
+pub fn open_manifest(bytes: &[u8]) -> Result<ArchiveManifest, ArchiveDecodeError> {
+    let (_, body) = envelope::open(EnvelopeKind::Manifest, MANIFEST_VERSION, bytes)?;
     Ok(encoding::decode(body)?)
 }
 
@@ -65,10 +65,10 @@ pub fn encode_entry(entry: &RunLogEntry, out: &mut Vec<u8>) {
 }
 
 /// Decodes the first entry in `bytes` and returns it with its length.
-pub fn decode_entry(bytes: &[u8]) -> Result<(RunLogEntry, usize), Unreadable> {
+pub fn decode_entry(bytes: &[u8]) -> Result<(RunLogEntry, usize), ArchiveDecodeError> {
     match encoding::decode_first(bytes)? {
-        (RunLogEntry::Alike(alike), _) if !alike.is_sound() => {
-            Err(Unreadable::FoldedFrames { count: alike.count })
+        (RunLogEntry::Repeated(repeated), _) if !repeated.is_valid() => {
+            Err(ArchiveDecodeError::FoldedFrames { count: repeated.count })
         }
         decoded => Ok(decoded),
     }
@@ -86,10 +86,10 @@ impl SegmentWriter {
     /// Adds an entry. If it no longer fits into the current segment, returns that segment.
     ///
     /// An entry that is larger than a segment gets one of its own.
-    pub fn push(&mut self, entry: &RunLogEntry) -> Option<(SegmentName, Vec<u8>)> {
+    pub fn push(&mut self, entry: &RunLogEntry) -> Option<(SegmentInfo, Vec<u8>)> {
         self.scratch.clear();
         encode_entry(entry, &mut self.scratch);
-        let capacity = SEGMENT_BYTES_MAX - envelope::HEAD_BYTES;
+        let capacity = SEGMENT_BYTES_MAX - envelope::HEADER_BYTES;
         let is_full = self.entries > 0 && self.body.len() + self.scratch.len() > capacity;
         let full = if is_full { self.finish() } else { None };
         self.body.extend_from_slice(&self.scratch);
@@ -97,41 +97,41 @@ impl SegmentWriter {
         full
     }
 
-    pub fn finish(&mut self) -> Option<(SegmentName, Vec<u8>)> {
+    pub fn finish(&mut self) -> Option<(SegmentInfo, Vec<u8>)> {
         if self.entries == 0 {
             return None;
         }
-        let bytes = envelope::seal(Kind::Segment, SEGMENT_VERSION, &self.body);
+        let bytes = envelope::seal(EnvelopeKind::Segment, SEGMENT_VERSION, &self.body);
         let digest = Digest::of(&bytes);
-        let name = SegmentName { digest, bytes: bytes.len() as u64, entries: self.entries };
+        let info = SegmentInfo { digest, bytes: bytes.len() as u64, entries: self.entries };
         self.body.clear();
         self.entries = 0;
-        Some((name, bytes))
+        Some((info, bytes))
     }
 }
 
 /// Checks that `bytes` are the segment with this name, without decoding them.
-pub fn verify_segment(name: &SegmentName, bytes: &[u8]) -> Result<(), Unreadable> {
+pub fn verify_segment(info: &SegmentInfo, bytes: &[u8]) -> Result<(), ArchiveDecodeError> {
     let found = Digest::of(bytes);
-    if found == name.digest {
+    if found == info.digest {
         Ok(())
     } else {
-        Err(Unreadable::OtherContent { expected: name.digest, found })
+        Err(ArchiveDecodeError::DigestMismatch { expected: info.digest, found })
     }
 }
 
 /// Verifies a whole segment, then calls `visit` with each of its entries.
-pub fn read_segment<E: From<Unreadable>>(
-    name: &SegmentName,
+pub fn read_segment<E: From<ArchiveDecodeError>>(
+    info: &SegmentInfo,
     bytes: &[u8],
     visit: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
 ) -> Result<(), E> {
-    verify_segment(name, bytes)?;
-    let opened = envelope::open(Kind::Segment, SEGMENT_VERSION, bytes);
-    let (_, mut body) = opened.map_err(|error| E::from(Unreadable::from(error)))?;
+    verify_segment(info, bytes)?;
+    let opened = envelope::open(EnvelopeKind::Segment, SEGMENT_VERSION, bytes);
+    let (_, mut body) = opened.map_err(|error| E::from(ArchiveDecodeError::from(error)))?;
     while !body.is_empty() {
-        let (entry, taken) = decode_entry(body)?;
-        body = &body[taken..];
+        let (entry, length) = decode_entry(body)?;
+        body = &body[length..];
         visit(entry)?;
     }
     Ok(())

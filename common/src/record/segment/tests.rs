@@ -4,38 +4,39 @@ use std::sync::Arc;
 
 use super::*;
 use crate::limits::FOLDED_FRAMES_MAX;
-use crate::record::fixture;
-use crate::record::{Alike, Folder, FrameRecord, NodeRecord, NodeStatus, spread};
+use crate::record::{
+    FrameFolder, FrameRecord, NodeRecord, NodeStatus, RepeatedFrames, fixture, unfold,
+};
 
 #[test]
-fn a_manifest_survives_encoding_and_every_flipped_byte_is_detected() {
+fn a_manifest_round_trips_and_corruption_is_detected() {
     let manifest = fixture::manifest();
     let bytes = seal_manifest(&manifest);
     assert_eq!(open_manifest(&bytes), Ok(manifest));
-    for place in 0..bytes.len() {
+    for index in 0..bytes.len() {
         let mut damaged = bytes.clone();
-        damaged[place] ^= 0x41;
-        assert!(open_manifest(&damaged).is_err(), "byte {place}");
-        assert!(open_manifest(&bytes[..place]).is_err(), "cut at {place}");
+        damaged[index] ^= 0x41;
+        assert!(open_manifest(&damaged).is_err(), "byte {index}");
+        assert!(open_manifest(&bytes[..index]).is_err(), "cut at {index}");
     }
 }
 
 #[test]
-fn a_segment_survives_encoding_and_every_flipped_byte_is_detected() {
+fn a_segment_round_trips_and_corruption_is_detected() {
     let run_log = fixture::run_log();
-    let (name, bytes) = sealed(&run_log);
-    assert_eq!(read(&name, &bytes), Ok(run_log));
-    for place in 0..bytes.len() {
+    let (info, bytes) = sealed(&run_log);
+    assert_eq!(read(&info, &bytes), Ok(run_log));
+    for index in 0..bytes.len() {
         let mut damaged = bytes.clone();
-        damaged[place] ^= 0x41;
-        assert!(read(&name, &damaged).is_err(), "byte {place}");
-        assert!(read(&name, &bytes[..place]).is_err(), "cut at {place}");
+        damaged[index] ^= 0x41;
+        assert!(read(&info, &damaged).is_err(), "byte {index}");
+        assert!(read(&info, &bytes[..index]).is_err(), "cut at {index}");
     }
 }
 
 /// Reads a golden file, after writing it if `DAGMAR_WRITE_GOLDEN` is set.
-fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
-    let path = format!("{}/src/record/segment/golden/{name}", env!("CARGO_MANIFEST_DIR"));
+fn golden(file_name: &str, bytes: &[u8]) -> Vec<u8> {
+    let path = format!("{}/src/record/segment/golden/{file_name}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("DAGMAR_WRITE_GOLDEN").is_some() {
         std::fs::write(&path, bytes).unwrap();
     }
@@ -49,57 +50,57 @@ fn version_1_keeps_its_bytes() {
     if let Some(RunLogEntry::Node(node)) = run_log.first_mut() {
         node.exported = vec!["n".into()];
     }
-    let (name, bytes) = sealed(&run_log);
+    let (info, bytes) = sealed(&run_log);
     assert_eq!(bytes, golden("segment-v1.bin", &bytes));
-    assert_eq!(read(&name, &bytes), Ok(run_log));
+    assert_eq!(read(&info, &bytes), Ok(run_log));
     let bytes = seal_manifest(&fixture::manifest());
     assert_eq!(bytes, golden("manifest-v1.bin", &bytes));
 }
 
 /// A small entry must not expand into an unbounded run log, or into items without numbers.
 #[test]
-fn folded_frames_out_of_bounds_are_refused() {
-    let alike = |first: u32, count: u32, labels: usize| Alike {
+fn folded_frames_out_of_bounds_are_rejected() {
+    let repeated = |first: u32, count: u32, labels: usize| RepeatedFrames {
         composite: "m".into(),
-        first,
+        first_index: first,
         count,
         labels: vec!["x".into(); labels],
         status: NodeStatus::Succeeded,
         nodes: vec![fixture::plain_node("s")],
     };
-    for (alike, is_sound) in [
-        (alike(0, FOLDED_FRAMES_MAX, 0), true),
-        (alike(7, 2, 2), true),
-        (alike(0, FOLDED_FRAMES_MAX + 1, 0), false),
-        (alike(u32::MAX, 1, 0), true),
-        (alike(u32::MAX, 2, 0), false),
-        (alike(0, 3, 2), false),
+    for (repeated, is_valid) in [
+        (repeated(0, FOLDED_FRAMES_MAX, 0), true),
+        (repeated(7, 2, 2), true),
+        (repeated(0, FOLDED_FRAMES_MAX + 1, 0), false),
+        (repeated(u32::MAX, 1, 0), true),
+        (repeated(u32::MAX, 2, 0), false),
+        (repeated(0, 3, 2), false),
     ] {
-        let (name, bytes) = sealed(&[RunLogEntry::Alike(alike)]);
-        assert_eq!(read(&name, &bytes).is_ok(), is_sound);
+        let (info, bytes) = sealed(&[RunLogEntry::Repeated(repeated)]);
+        assert_eq!(read(&info, &bytes).is_ok(), is_valid);
     }
 }
 
 #[test]
 fn a_long_run_log_is_split_into_bounded_segments() {
     let mut writer = SegmentWriter::default();
-    let mut names = Vec::new();
+    let mut infos = Vec::new();
     let text: Arc<str> = "x".repeat(60 << 10).into();
-    for place in 0..200 {
-        let node = NodeRecord { reason: text.clone(), ..fixture::plain_node(&format!("s{place}")) };
-        names.extend(writer.push(&RunLogEntry::Node(node)).map(|(name, _)| name));
+    for index in 0..200 {
+        let node = NodeRecord { reason: text.clone(), ..fixture::plain_node(&format!("s{index}")) };
+        infos.extend(writer.push(&RunLogEntry::Node(node)).map(|(info, _)| info));
     }
-    names.extend(writer.finish().map(|(name, _)| name));
-    assert_eq!(names.len(), 3);
-    assert!(names.iter().all(|name| name.bytes <= SEGMENT_BYTES_MAX as u64));
-    assert_eq!(names.iter().map(|name| name.entries).sum::<u32>(), 200);
+    infos.extend(writer.finish().map(|(info, _)| info));
+    assert_eq!(infos.len(), 3);
+    assert!(infos.iter().all(|info| info.bytes <= SEGMENT_BYTES_MAX as u64));
+    assert_eq!(infos.iter().map(|info| info.entries).sum::<u32>(), 200);
     assert!(writer.finish().is_none());
 }
 
 #[test]
 fn equal_frames_are_folded_and_unfolded() {
     let mut run_log =
-        vec![RunLogEntry::Node(NodeRecord { frames: 10, ..fixture::plain_node("m") })];
+        vec![RunLogEntry::Node(NodeRecord { frame_count: 10, ..fixture::plain_node("m") })];
     for item in 0..10 {
         let status = if item == 6 { NodeStatus::Failed } else { NodeStatus::Succeeded };
         run_log.push(RunLogEntry::Frame(FrameRecord {
@@ -130,7 +131,7 @@ fn frames_with_composites_inside_are_not_folded() {
     };
     let node = |path: &str| RunLogEntry::Node(fixture::plain_node(path));
     let inner =
-        |path: &str| RunLogEntry::Node(NodeRecord { frames: 2, ..fixture::plain_node(path) });
+        |path: &str| RunLogEntry::Node(NodeRecord { frame_count: 2, ..fixture::plain_node(path) });
     let mut run_log = vec![inner("m")];
     for outer in ["m.0", "m.1"] {
         run_log.extend([frame(outer), node(&format!("{outer}.a")), inner(&format!("{outer}.n"))]);
@@ -159,7 +160,7 @@ fn frames_with_composites_inside_are_not_folded() {
     assert_eq!(unfolded(folded), run_log);
 }
 
-fn sealed(run_log: &[RunLogEntry]) -> (SegmentName, Vec<u8>) {
+fn sealed(run_log: &[RunLogEntry]) -> (SegmentInfo, Vec<u8>) {
     let mut writer = SegmentWriter::default();
     for entry in run_log {
         assert_eq!(writer.push(entry), None);
@@ -167,17 +168,17 @@ fn sealed(run_log: &[RunLogEntry]) -> (SegmentName, Vec<u8>) {
     writer.finish().unwrap()
 }
 
-fn read(name: &SegmentName, bytes: &[u8]) -> Result<Vec<RunLogEntry>, Unreadable> {
+fn read(info: &SegmentInfo, bytes: &[u8]) -> Result<Vec<RunLogEntry>, ArchiveDecodeError> {
     let mut entries = Vec::new();
-    read_segment(name, bytes, &mut |entry| {
+    read_segment(info, bytes, &mut |entry| {
         entries.push(entry);
-        Ok::<(), Unreadable>(())
+        Ok::<(), ArchiveDecodeError>(())
     })?;
     Ok(entries)
 }
 
 fn fold(run_log: &[RunLogEntry]) -> Vec<RunLogEntry> {
-    let (mut folder, mut folded) = (Folder::default(), Vec::new());
+    let (mut folder, mut folded) = (FrameFolder::default(), Vec::new());
     for entry in run_log {
         folder.push(entry.clone(), &mut folded);
     }
@@ -188,9 +189,9 @@ fn fold(run_log: &[RunLogEntry]) -> Vec<RunLogEntry> {
 fn unfolded(folded: Vec<RunLogEntry>) -> Vec<RunLogEntry> {
     let mut all = Vec::new();
     for entry in folded {
-        spread(entry, &mut |entry| {
+        unfold(entry, &mut |entry| {
             all.push(entry);
-            Ok::<(), Unreadable>(())
+            Ok::<(), ArchiveDecodeError>(())
         })
         .unwrap();
     }
@@ -201,7 +202,7 @@ fn shape(entry: &RunLogEntry) -> String {
     match entry {
         RunLogEntry::Node(node) => node.path.to_string(),
         RunLogEntry::Frame(frame) => format!("frame {}", frame.path),
-        RunLogEntry::Alike(Alike { composite, first, count, .. }) => {
+        RunLogEntry::Repeated(RepeatedFrames { composite, first_index: first, count, .. }) => {
             format!("{composite}[{first}..{}]", first + count)
         }
     }

@@ -6,7 +6,7 @@ use super::*;
 use crate::graph::{CompositeMode, Condition};
 use crate::record::ApprovalDecision;
 
-const NOON: i64 = 1_763_640_131_869_129;
+const SUBMIT_TIME: i64 = 1_763_640_131_869_129;
 
 /// Each row as `path status ready+began+ended`, in microseconds since the submission.
 fn rows(path: &str, statuses: &[NodeStatus]) -> Vec<String> {
@@ -14,14 +14,15 @@ fn rows(path: &str, statuses: &[NodeStatus]) -> Vec<String> {
 }
 
 fn rows_of(record: &RunRecord, path: &str, statuses: &[NodeStatus]) -> Vec<String> {
-    let question =
-        TimelineQuery { path: path.to_owned(), statuses: statuses.to_vec(), most: 10, skip: 0 };
+    let query =
+        TimelineQuery { path: path.to_owned(), statuses: statuses.to_vec(), limit: 10, offset: 0 };
     let entries = fixture::run_log().into_iter().map(Ok::<_, ()>);
-    let timeline = timeline(&graph(), record, entries, &question).unwrap();
-    let time = |at: Option<WallTime>| at.map_or("-".to_owned(), |at| (at.0 - NOON).to_string());
-    let row = |row: &Row| {
-        let times = [row.ready, row.began, row.ended].map(time).join(" ");
-        format!("{} {:?} {times} {}", row.path, row.status, row.counts.all())
+    let timeline = timeline(&graph(), record, entries, &query).unwrap();
+    let time =
+        |at: Option<WallTime>| at.map_or("-".to_owned(), |at| (at.0 - SUBMIT_TIME).to_string());
+    let row = |row: &TimelineRow| {
+        let times = [row.ready_at, row.started_at, row.ended_at].map(time).join(" ");
+        format!("{} {:?} {times} {}", row.path, row.status, row.counts.total())
     };
     timeline.rows.iter().map(row).collect()
 }
@@ -39,9 +40,9 @@ fn a_step_is_ready_when_everything_before_it_has_ended() {
 }
 
 #[test]
-fn attempts_before_a_retry_count_for_kept_steps_only() {
-    let submitted = WallTime(NOON + 5_000);
-    let rows = rows_of(&RunRecord { generation: 1, submitted, ..fixture::record() }, "", &[]);
+fn attempts_before_a_retry_count_for_reused_steps_only() {
+    let submitted_at = WallTime(SUBMIT_TIME + 5_000);
+    let rows = rows_of(&RunRecord { generation: 1, submitted_at, ..fixture::record() }, "", &[]);
     assert_eq!(rows[0], "extract Succeeded 5000 1000 10299 0");
     assert_eq!(rows[1], "m Failed - - - 2");
 }
@@ -51,7 +52,7 @@ fn rows_with(
     name: &str,
     (approval, ends_section): (Option<&str>, bool),
     change: impl Fn(&mut NodeRecord),
-) -> Vec<Row> {
+) -> Vec<TimelineRow> {
     let mut graph = graph();
     let section = graph.section(SectionNo(0));
     let node = section.nodes().find(|node| section.name(*node) == name).unwrap();
@@ -59,15 +60,15 @@ fn rows_with(
         section: SectionNo(0),
         node,
         when: None,
-        states: Vec::new(),
-        closing: None,
+        referenced_steps: Vec::new(),
+        finalizer: None,
         ends_section,
     }];
     if let Some(message) = approval {
         graph.approvals = vec![message.to_owned()];
-        let own = graph.root().kind(node);
+        let old_kind = graph.root().kind(node);
         let approval = NodeKind::Approval(crate::ids::ApprovalNo(0));
-        graph.sections[0].refer(|kind| if kind == own { approval } else { kind });
+        graph.sections[0].map_kinds(|kind| if kind == old_kind { approval } else { kind });
     }
     let mut run_log = fixture::run_log();
     for entry in &mut run_log {
@@ -77,48 +78,48 @@ fn rows_with(
             change(node);
         }
     }
-    let question = TimelineQuery { most: 10, ..TimelineQuery::default() };
+    let query = TimelineQuery { limit: 10, ..TimelineQuery::default() };
     let entries = run_log.into_iter().map(Ok::<_, ()>);
-    timeline(&graph, &fixture::record(), entries, &question).unwrap().rows
+    timeline(&graph, &fixture::record(), entries, &query).unwrap().rows
 }
 
 fn approved(at: WallTime) -> Option<Box<ApprovalDecision>> {
     let (by, comment) = ("anna".to_owned(), String::new());
-    Some(Box::new(ApprovalDecision { is_approved: true, by, comment, at }))
+    Some(Box::new(ApprovalDecision { is_approved: true, user: by, comment, decided_at: at }))
 }
 
 #[test]
-fn an_approval_took_until_its_decision() {
-    let answered = WallTime(NOON + 871);
+fn an_approval_ends_at_its_decision() {
+    let decided_at = WallTime(SUBMIT_TIME + 871);
     let rows = rows_with("extract", (Some("sure?"), false), |node| {
         node.attempts.clear();
-        node.approval = approved(answered);
+        node.approval = approved(decided_at);
     });
-    assert_eq!((rows[0].ended, rows[1].ready), (Some(answered), Some(answered)));
+    assert_eq!((rows[0].ended_at, rows[1].ready_at), (Some(decided_at), Some(decided_at)));
 }
 
 #[test]
-fn a_closing_step_is_ready_when_its_section_has_ended() {
+fn a_finalizer_is_ready_when_its_section_has_ended() {
     let rows = rows_with("report", (None, true), |node| {
-        let began = WallTime(NOON + 20_000);
+        let started_at = WallTime(SUBMIT_TIME + 20_000);
         node.status = NodeStatus::Succeeded;
-        node.attempts = vec![AttemptRecord { began, ..fixture::attempt(1, None) }];
+        node.attempts = vec![AttemptRecord { started_at, ..fixture::attempt(1, None) }];
     });
-    assert_eq!(rows[2].ready, Some(WallTime(NOON + 10_299)));
+    assert_eq!(rows[2].ready_at, Some(WallTime(SUBMIT_TIME + 10_299)));
 }
 
 #[test]
 fn an_unreported_start_defaults_to_the_ready_time() {
     let rows = rows_with("extract", (None, false), |node| {
         node.status = NodeStatus::Leased;
-        node.attempts.iter_mut().for_each(|attempt| attempt.began = WallTime::default());
+        node.attempts.iter_mut().for_each(|attempt| attempt.started_at = WallTime::default());
     });
-    let (row, submitted) = (&rows[0], Some(WallTime(NOON)));
-    assert_eq!((row.began, Some(row.attempts[0].began)), (submitted, submitted));
+    let (row, submitted_at) = (&rows[0], Some(WallTime(SUBMIT_TIME)));
+    assert_eq!((row.started_at, Some(row.attempts[0].started_at)), (submitted_at, submitted_at));
 }
 
 #[test]
-fn a_part_has_its_own_rows() {
+fn a_path_selects_its_direct_children() {
     assert_eq!(rows("m", &[]), ["m.0 Succeeded - - - 1", "m.1 Failed 10299 1000 10299 1"]);
     assert_eq!(rows("m.1", &[]), ["m.1.w Failed 10299 1000 10299 0"]);
     assert_eq!(rows("extract", &[]), ["extract Succeeded 0 1000 10299 0"]);
@@ -130,30 +131,33 @@ fn a_part_has_its_own_rows() {
 fn steps_of_an_iteration_are_ready_when_the_iteration_before_has_ended() {
     let mut run_log = fixture::run_log();
     let RunLogEntry::Node(first) = &mut run_log[3] else { panic!("the step of frame 0") };
-    let began = WallTime(NOON + 20_000);
-    first.attempts = vec![AttemptRecord { began, ..fixture::attempt(1, None) }];
+    let started_at = WallTime(SUBMIT_TIME + 20_000);
+    first.attempts = vec![AttemptRecord { started_at, ..fixture::attempt(1, None) }];
     let ready = |graph: &Graph| {
         ["m.0", "m.1"].map(|path| {
-            let question = TimelineQuery { path: path.into(), most: 1, ..Default::default() };
+            let query = TimelineQuery { path: path.into(), limit: 1, ..Default::default() };
             let entries = run_log.iter().cloned().map(Ok::<_, ()>);
-            let rows = timeline(graph, &fixture::record(), entries, &question).unwrap().rows;
-            rows[0].ready.unwrap().0 - NOON
+            let rows = timeline(graph, &fixture::record(), entries, &query).unwrap().rows;
+            rows[0].ready_at.unwrap().0 - SUBMIT_TIME
         })
     };
     let (mut graph, body) = (graph(), SectionNo(1));
-    assert_eq!(ready(&graph), [10_299, 10_299], "items of a map wait for no other");
+    assert_eq!(ready(&graph), [10_299, 10_299], "map items are independent");
     graph.composites[0].mode =
         CompositeMode::Loop { body, max_iterations: 2, break_on: None, index_as: None };
     assert_eq!(ready(&graph), [10_299, 29_299]);
 }
 
 #[test]
-fn a_part_lasts_until_the_answer_to_an_approval_inside() {
-    let (mut run_log, answered) = (fixture::run_log(), WallTime(NOON + 20_871));
+fn a_frame_lasts_until_an_approval_inside_is_decided() {
+    let (mut run_log, decided_at) = (fixture::run_log(), WallTime(SUBMIT_TIME + 20_871));
     let RunLogEntry::Node(first) = &mut run_log[3] else { panic!("the step of frame 0") };
-    first.approval = approved(answered);
-    let question = TimelineQuery { path: "m".into(), most: 1, ..Default::default() };
+    first.approval = approved(decided_at);
+    let query = TimelineQuery { path: "m".into(), limit: 1, ..Default::default() };
     let entries = run_log.into_iter().map(Ok::<_, ()>);
-    let rows = timeline(&graph(), &fixture::record(), entries, &question).unwrap().rows;
-    assert_eq!((rows[0].began, rows[0].ended), (Some(WallTime(NOON + 10_299)), Some(answered)));
+    let rows = timeline(&graph(), &fixture::record(), entries, &query).unwrap().rows;
+    assert_eq!(
+        (rows[0].started_at, rows[0].ended_at),
+        (Some(WallTime(SUBMIT_TIME + 10_299)), Some(decided_at))
+    );
 }

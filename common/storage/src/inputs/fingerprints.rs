@@ -1,8 +1,7 @@
-//! The files of a project that tasks read, as far as their commands name them.
+//! Fingerprints of the files and environment inputs that tasks reference.
 //!
-//! The stored form has a line for each file: `HASH SIZE CHANGED PATH`. In place of the hash, `-`
-//! stands for a large file, and `?` for one that changed while its run went on. The size
-//! of a file that can be executed ends with `x`.
+//! The encoding has one line per file: `HASH SIZE CHANGED PATH`. The hash is `-` for a large file,
+//! and `?` for one that was modified during its run. The size of an executable ends with `x`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -10,56 +9,56 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_common::envelope::{self, EnvelopeError, Kind};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 
 use crate::blob_store::hash;
-use crate::inputs::paths::{leads_out, resolved};
+use crate::inputs::paths::{is_outside, resolve};
 use crate::inputs::references::{InputContext, InputReferences};
-use crate::inputs::upstream::Written;
+use crate::inputs::upstream::WrittenFiles;
 use crate::manifest::{CodeManifest, ManifestContent};
 
 const VERSION: u16 = 1;
-/// Larger files are known by their size and the time of their last change.
+/// Larger files are identified by size and modification time.
 const HASHED_BYTES_MAX: u64 = 4 << 20;
-/// Links that lead to links are followed so far.
-const LINKS_IN_A_ROW_MAX: usize = 4;
-/// Links of a project are followed to this many files; others count under their own names alone.
-const LINKED_MAX: usize = 400_000;
-/// The beginning of a fact, which is no file.
-pub(crate) const FACT: char = '/';
-/// The beginnings of facts, before a name.
-pub const VARIABLE: &str = "variable ";
-pub const SECRET: &str = "secret ";
-/// Before the name of a package, ` of ` and its interpreter or the folder of its environment.
-pub const PACKAGE: &str = "package ";
-/// Before the name of an interpreter.
-pub const PYTHON: &str = "version of ";
-const FACTS: &[&str] = &[VARIABLE, SECRET, PACKAGE, PYTHON];
+/// The longest chain of symbolic links that is followed.
+const LINK_DEPTH_MAX: usize = 4;
+/// The limit on files added through links. Further ones are known only by their real paths.
+const LINKED_FILES_MAX: usize = 400_000;
+/// Marks the key of an environment input, as opposed to a file.
+pub(crate) const ENVIRONMENT_KEY_PREFIX: char = '/';
+/// The kinds of environment input. Each prefix is followed by a name.
+pub const VARIABLE_PREFIX: &str = "variable ";
+pub const SECRET_PREFIX: &str = "secret ";
+/// Followed by the package, ` of `, and its interpreter or virtual environment.
+pub const PACKAGE_PREFIX: &str = "package ";
+/// Followed by an interpreter.
+pub const PYTHON_PREFIX: &str = "version of ";
+const ENVIRONMENT_KINDS: &[&str] = &[VARIABLE_PREFIX, SECRET_PREFIX, PACKAGE_PREFIX, PYTHON_PREFIX];
 const UNHASHED: &str = "-";
 const UNSTABLE: &str = "?";
-const PROGRAM: &str = "x";
+const EXECUTABLE_SUFFIX: &str = "x";
 
-/// The fact under a key. No file has such a path as `/variable STAGE`.
-pub(crate) fn fact_of(key: &str) -> Option<&str> {
-    let fact = key.strip_prefix(FACT)?;
-    FACTS.iter().any(|kind| fact.starts_with(kind)).then_some(fact)
+/// The environment input in a key such as `/variable STAGE`; None for the path of a file.
+pub(crate) fn environment_input(key: &str) -> Option<&str> {
+    let input = key.strip_prefix(ENVIRONMENT_KEY_PREFIX)?;
+    ENVIRONMENT_KINDS.iter().any(|kind| input.starts_with(kind)).then_some(input)
 }
 
-/// A file as it was at one time.
+/// The state of a file at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileFingerprint {
     /// None for a large file.
     pub(crate) hash: Option<Digest>,
     pub(crate) size: u64,
     /// The time of the last change, in nanoseconds.
-    pub(crate) changed: i64,
-    /// Whether the file can be executed; None for a fact.
-    pub(crate) is_program: Option<bool>,
+    pub(crate) changed_at: i64,
+    /// None for an environment input.
+    pub(crate) is_executable: Option<bool>,
 }
 
-/// Files by path relative to the project; None for one that changed while its run went on.
+/// Fingerprints by project-relative path; None for a file that was modified during its run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InputFingerprints(pub(crate) BTreeMap<String, Option<FileFingerprint>>);
 
@@ -67,154 +66,174 @@ impl FileFingerprint {
     fn of(
         path: &Path,
         metadata: &Metadata,
-        known: Option<&FileFingerprint>,
+        cached: Option<&FileFingerprint>,
     ) -> io::Result<FileFingerprint> {
-        // No program can set back the time of the last change of a file, unlike that of the last
-        // write. Yet each new link to a large file, such as those of the catalog, changes it.
-        let (seconds, rest) = if metadata.len() > HASHED_BYTES_MAX {
+        // Unlike mtime, ctime cannot be set back. But each new hard link changes it, and the
+        // catalog links large files.
+        let (seconds, nanos) = if metadata.len() > HASHED_BYTES_MAX {
             (metadata.mtime(), metadata.mtime_nsec())
         } else {
             (metadata.ctime(), metadata.ctime_nsec())
         };
-        let changed = seconds.saturating_mul(1_000_000_000) + rest;
-        let is_program = Some(metadata.mode() & 0o111 != 0);
-        let source = FileFingerprint { hash: None, size: metadata.len(), changed, is_program };
-        let is_known =
-            |known: &&FileFingerprint| (known.size, known.changed) == (source.size, changed);
-        // A link may lead to another file now, of the same size and time.
-        let is_real = |_: &&FileFingerprint| fs::canonicalize(path).is_ok_and(|real| real == path);
-        if let Some(known) = known.filter(is_known).filter(is_real) {
-            return Ok(FileFingerprint { is_program, ..*known });
+        let changed_at = seconds.saturating_mul(1_000_000_000) + nanos;
+        let is_executable = Some(metadata.mode() & 0o111 != 0);
+        let fingerprint =
+            FileFingerprint { hash: None, size: metadata.len(), changed_at, is_executable };
+        let is_unchanged = |cached: &&FileFingerprint| {
+            (cached.size, cached.changed_at) == (fingerprint.size, changed_at)
+        };
+        // A symbolic link may now point to another file with the same size and time.
+        let is_canonical =
+            |_: &&FileFingerprint| fs::canonicalize(path).is_ok_and(|canonical| canonical == path);
+        if let Some(cached) = cached.filter(is_unchanged).filter(is_canonical) {
+            return Ok(FileFingerprint { is_executable, ..*cached });
         }
-        if source.size > HASHED_BYTES_MAX {
-            return Ok(source);
+        if fingerprint.size > HASHED_BYTES_MAX {
+            return Ok(fingerprint);
         }
-        Ok(FileFingerprint { hash: Some(hash(File::open(path)?.take(source.size))?), ..source })
+        Ok(FileFingerprint {
+            hash: Some(hash(File::open(path)?.take(fingerprint.size))?),
+            ..fingerprint
+        })
     }
 
     pub(crate) fn is_same(&self, other: &FileFingerprint) -> bool {
-        let programs = self.is_program.zip(other.is_program);
-        programs.is_none_or(|(one, other)| one == other)
+        let modes = self.is_executable.zip(other.is_executable);
+        modes.is_none_or(|(left, other)| left == other)
             && match (self.hash, other.hash) {
-                (Some(one), Some(other)) => one == other,
-                _ => self.size == other.size && self.changed == other.changed,
+                (Some(left), Some(other)) => left == other,
+                _ => self.size == other.size && self.changed_at == other.changed_at,
             }
     }
 }
 
 impl InputFingerprints {
-    /// Reads the files that these tasks name. Those that have not changed since `known` are not
-    /// read again.
+    /// Fingerprints the files that these tasks reference. Files unchanged since `cached` are not
+    /// hashed again.
     pub fn read<'t>(
         root: &Path,
         tasks: impl Iterator<Item = &'t Task>,
-        given: &InputContext,
-        known: &InputFingerprints,
+        context: &InputContext,
+        cached: &InputFingerprints,
     ) -> Self {
-        let mut found = InputFingerprints::default();
+        let mut fingerprints = InputFingerprints::default();
         let mut by_directory: BTreeMap<&str, InputReferences> = BTreeMap::new();
         for task in tasks {
-            let own = task.surroundings.working_dir.as_deref().unwrap_or_default();
-            by_directory.entry(own).or_default().merge(&InputReferences::by(task, given));
+            let working_dir = task.environment.working_dir.as_deref().unwrap_or_default();
+            by_directory
+                .entry(working_dir)
+                .or_default()
+                .merge(&InputReferences::of_task(task, context));
         }
-        for (own, mut named) in by_directory {
+        for (working_dir, mut references) in by_directory {
             let mut add = |path: &Path, name: &str| {
-                if !name.contains(char::is_control) && !found.0.contains_key(name) {
-                    let known = known.0.get(name).and_then(Option::as_ref);
-                    let source = FileFingerprint::of(path, &fs::metadata(path)?, known);
+                if !name.contains(char::is_control) && !fingerprints.0.contains_key(name) {
+                    let cached = cached.0.get(name).and_then(Option::as_ref);
+                    let fingerprint = FileFingerprint::of(path, &fs::metadata(path)?, cached);
                     // A file outside of the project may belong to another user.
-                    let source = if leads_out(name) { source.ok() } else { Some(source?) };
-                    found.0.insert(name.to_owned(), source);
+                    let fingerprint =
+                        if is_outside(name) { fingerprint.ok() } else { Some(fingerprint?) };
+                    fingerprints.0.insert(name.to_owned(), fingerprint);
                 }
                 Ok(())
             };
-            if let Err(error) = named.each((root, own), given, &mut add) {
+            if let Err(error) = references.visit_files((root, working_dir), context, &mut add) {
                 tracing::warn!("some files of {} cannot be read: {error}", root.display());
             }
-            let facts = given.facts.iter().filter(|(fact, _)| {
-                fact.strip_prefix(VARIABLE).is_none_or(|name| named.words.contains(name))
+            let environment = context.environment.iter().filter(|(input, _)| {
+                input
+                    .strip_prefix(VARIABLE_PREFIX)
+                    .is_none_or(|name| references.words.contains(name))
             });
-            found.0.extend(facts.map(|(fact, hash)| entry_of(fact, *hash)));
+            fingerprints.0.extend(environment.map(|(input, hash)| environment_entry(input, *hash)));
         }
-        found
+        fingerprints
     }
 
-    /// The files of a project that steps get copies of.
-    pub fn of(manifest: &CodeManifest) -> InputFingerprints {
+    /// The fingerprints of a code snapshot.
+    pub fn from_manifest(manifest: &CodeManifest) -> InputFingerprints {
         let file = |entry: &crate::ManifestEntry| match entry.content {
-            ManifestContent::File { blob, size, is_program } => {
-                let is_program = Some(is_program);
-                let source = FileFingerprint { hash: Some(blob), size, changed: 0, is_program };
-                Some((entry.path.to_str()?.to_owned(), Some(source)))
+            ManifestContent::File { blob, size, is_executable } => {
+                let is_executable = Some(is_executable);
+                let fingerprint =
+                    FileFingerprint { hash: Some(blob), size, changed_at: 0, is_executable };
+                Some((entry.path.to_str()?.to_owned(), Some(fingerprint)))
             }
             ManifestContent::Link { .. } => None,
         };
-        let mut all = InputFingerprints(manifest.entries().iter().filter_map(file).collect());
-        let mut room = LINKED_MAX;
-        for entry in (0..LINKS_IN_A_ROW_MAX).flat_map(|_| manifest.entries()) {
+        let mut fingerprints =
+            InputFingerprints(manifest.entries().iter().filter_map(file).collect());
+        let mut budget = LINKED_FILES_MAX;
+        for entry in (0..LINK_DEPTH_MAX).flat_map(|_| manifest.entries()) {
             if let ManifestContent::Link { target } = &entry.content {
-                room -= all.add_linked(&entry.path, target, room);
+                budget -= fingerprints.add_linked(&entry.path, target, budget);
             }
         }
-        all
+        fingerprints
     }
 
-    /// Adds the names that a link gives to files, `most` of them. Returns their number.
-    fn add_linked(&mut self, link: &Path, target: &Path, most: usize) -> usize {
-        let target = resolved("", &link.with_file_name(target).to_string_lossy());
+    /// Adds up to `limit` files under the paths that a link gives them, and returns their number.
+    fn add_linked(&mut self, link: &Path, target: &Path, limit: usize) -> usize {
+        let target = resolve("", &link.with_file_name(target).to_string_lossy());
         if link.starts_with(&target) {
             return 0;
         }
-        let folder = format!("{target}/");
-        let inside = self.0.range(folder.clone()..).take_while(|(it, _)| it.starts_with(&folder));
-        let found = self.0.get_key_value(&target).into_iter().chain(inside).take(most);
+        let dir = format!("{target}/");
+        let inside = self.0.range(dir.clone()..).take_while(|(key, _)| key.starts_with(&dir));
+        let entries = self.0.get_key_value(&target).into_iter().chain(inside).take(limit);
         let renamed = |name: &str| format!("{}{}", link.display(), &name[target.len()..]);
-        let found: Vec<_> = found.map(|(name, source)| (renamed(name), *source)).collect();
-        let count = found.len();
-        self.0.extend(found);
+        let entries: Vec<_> =
+            entries.map(|(name, fingerprint)| (renamed(name), *fingerprint)).collect();
+        let count = entries.len();
+        self.0.extend(entries);
         count
     }
 
-    /// Adds what steps may find beside copies of a project.
-    pub fn with_facts(mut self, given: &InputContext) -> InputFingerprints {
-        self.0.extend(given.facts.iter().map(|(fact, hash)| entry_of(fact, *hash)));
+    /// Adds the environment inputs, which a snapshot does not contain.
+    pub fn with_environment(mut self, context: &InputContext) -> InputFingerprints {
+        self.0.extend(
+            context.environment.iter().map(|(input, hash)| environment_entry(input, *hash)),
+        );
         self
     }
 
-    /// The files of a run that has ended, of which `self` were there when it began. A file that has
-    /// changed meanwhile is marked, unless one of the tasks writes it.
-    pub fn until<'t>(
+    /// Combines the fingerprints from the start of a run (`self`) with those from its end. A file
+    /// that changed in between is marked as modified, unless one of the tasks writes it.
+    pub fn merge_end_of_run<'t>(
         &self,
         end: InputFingerprints,
         tasks: impl Iterator<Item = &'t Task>,
     ) -> InputFingerprints {
-        let mut all = end;
-        let written: Vec<Written> = tasks.map(Written::by).filter(|it| !it.is_empty()).collect();
-        let changed = self.0.iter().filter(|(name, began)| {
-            let ended = all.0.get(*name).copied().flatten();
-            !began.zip(ended).is_some_and(|(began, ended)| began.is_same(&ended))
+        let mut fingerprints = end;
+        let written: Vec<WrittenFiles> =
+            tasks.map(WrittenFiles::of_task).filter(|files| !files.is_empty()).collect();
+        let changed = self.0.iter().filter(|(name, at_start)| {
+            let at_end = fingerprints.0.get(*name).copied().flatten();
+            !at_start.zip(at_end).is_some_and(|(at_start, at_end)| at_start.is_same(&at_end))
         });
         let changed: Vec<&String> = changed.map(|(name, _)| name).collect();
-        for name in changed.into_iter().filter(|name| !written.iter().any(|by| by.has(name))) {
-            all.0.insert(name.clone(), None);
+        for name in
+            changed.into_iter().filter(|name| !written.iter().any(|writes| writes.contains(name)))
+        {
+            fingerprints.0.insert(name.clone(), None);
         }
-        all
+        fingerprints
     }
 
-    /// Adds files of an earlier part of the same run, which win.
-    pub fn after(&mut self, earlier: InputFingerprints) {
+    /// Adds the fingerprints from an earlier part of the same run, which take precedence.
+    pub fn merge_earlier(&mut self, earlier: InputFingerprints) {
         self.0.extend(earlier.0);
     }
 
-    /// The files that are still there, and not the same any more.
-    pub fn edited<'s>(&'s self, now: &'s InputFingerprints) -> impl Iterator<Item = &'s str> {
-        self.0.iter().filter_map(|(name, then)| {
-            let is_same = then.zip(*now.0.get(name)?).is_some_and(|(then, now)| then.is_same(&now));
+    /// The files that still exist, but have changed.
+    pub fn edited<'s>(&'s self, new: &'s InputFingerprints) -> impl Iterator<Item = &'s str> {
+        self.0.iter().filter_map(|(name, old)| {
+            let is_same = old.zip(*new.0.get(name)?).is_some_and(|(old, new)| old.is_same(&new));
             (!is_same).then_some(name.as_str())
         })
     }
 
-    /// Marks files as changed while their run went on.
+    /// Marks files as modified during their run.
     pub fn with_edited<'n>(mut self, names: impl Iterator<Item = &'n str>) -> InputFingerprints {
         self.0.extend(names.map(|name| (name.to_owned(), None)));
         self
@@ -225,49 +244,49 @@ impl InputFingerprints {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let line = |(path, source): (&String, &Option<FileFingerprint>)| match source {
+        let line = |(path, fingerprint): (&String, &Option<FileFingerprint>)| match fingerprint {
             None => format!("{UNSTABLE} 0 0 {path}\n"),
-            Some(FileFingerprint { hash, size, changed, is_program }) => {
+            Some(FileFingerprint { hash, size, changed_at, is_executable }) => {
                 let hash = hash.map_or(UNHASHED.to_owned(), |hash| hash.to_string());
-                let program = if *is_program == Some(true) { PROGRAM } else { "" };
-                format!("{hash} {size}{program} {changed} {path}\n")
+                let mode = if *is_executable == Some(true) { EXECUTABLE_SUFFIX } else { "" };
+                format!("{hash} {size}{mode} {changed_at} {path}\n")
             }
         };
         let lines: String = self.0.iter().map(line).collect();
-        envelope::seal(Kind::Sources, VERSION, lines.as_bytes())
+        envelope::seal(EnvelopeKind::Sources, VERSION, lines.as_bytes())
     }
 
     pub fn decode(bytes: &[u8]) -> Result<InputFingerprints, EnvelopeError> {
-        let (_, lines) = envelope::open(Kind::Sources, VERSION, bytes)?;
+        let (_, lines) = envelope::open(EnvelopeKind::Sources, VERSION, bytes)?;
         let file = |line: &str| {
             let mut parts = line.splitn(4, ' ');
             let hash = parts.next()?;
             let is_stable = hash != UNSTABLE;
-            let (size, changed) = (parts.next()?, parts.next()?.parse().ok()?);
-            let (size, is_program) = match size.strip_suffix(PROGRAM) {
+            let (size, changed_at) = (parts.next()?, parts.next()?.parse().ok()?);
+            let (size, is_executable) = match size.strip_suffix(EXECUTABLE_SUFFIX) {
                 Some(size) => (size, true),
                 None => (size, false),
             };
             let (hash, size) = (Digest::from_hex(hash), size.parse().ok()?);
             let path = parts.next()?.to_owned();
-            let is_program = fact_of(&path).is_none().then_some(is_program);
-            let source = FileFingerprint { hash, size, changed, is_program };
-            Some((path, is_stable.then_some(source)))
+            let is_executable = environment_input(&path).is_none().then_some(is_executable);
+            let fingerprint = FileFingerprint { hash, size, changed_at, is_executable };
+            Some((path, is_stable.then_some(fingerprint)))
         };
-        let lines = std::str::from_utf8(lines).map_err(|_| EnvelopeError::Foreign)?;
+        let lines = std::str::from_utf8(lines).map_err(|_| EnvelopeError::BadMagic)?;
         let files: Option<_> = lines.lines().map(file).collect();
-        files.map(InputFingerprints).ok_or(EnvelopeError::Foreign)
+        files.map(InputFingerprints).ok_or(EnvelopeError::BadMagic)
     }
 }
 
-fn entry_of(fact: &str, hash: Option<Digest>) -> (String, Option<FileFingerprint>) {
-    let source = hash.map(|hash| FileFingerprint {
+fn environment_entry(input: &str, hash: Option<Digest>) -> (String, Option<FileFingerprint>) {
+    let fingerprint = hash.map(|hash| FileFingerprint {
         hash: Some(hash),
         size: 0,
-        changed: 0,
-        is_program: None,
+        changed_at: 0,
+        is_executable: None,
     });
-    (format!("{FACT}{fact}"), source)
+    (format!("{ENVIRONMENT_KEY_PREFIX}{input}"), fingerprint)
 }
 
 #[cfg(test)]
@@ -294,13 +313,13 @@ mod tests {
         )
     }
 
-    fn differing(then: &InputFingerprints, now: &InputFingerprints, task: &Task) -> Vec<String> {
-        InputComparison::new([then, now], &InputContext::default(), &|_, _| None)
-            .differing(task, &|_| false)
+    fn differing(old: &InputFingerprints, new: &InputFingerprints, task: &Task) -> Vec<String> {
+        InputComparison::new([old, new], &InputContext::default(), &|_, _| None)
+            .changed_inputs(task, &|_| false)
     }
 
     #[test]
-    fn files_that_a_command_names_are_its_sources() {
+    fn files_that_a_command_references_are_its_inputs() {
         let dir = TempDir::new().unwrap();
         let root = dir.path();
         fs::create_dir_all(root.join("data/.hidden")).unwrap();
@@ -321,15 +340,15 @@ mod tests {
             assert_eq!(files(text), all, "{text}");
         }
         assert!(files("echo $((2 * 3)); . /none").is_empty());
-        let own = Task { reads: vec!["data/*".into(), "b.txt".into()], ..script("tool") };
-        let read = read(root, &own);
+        let declared = Task { reads: vec!["data/*".into(), "b.txt".into()], ..script("tool") };
+        let read = read(root, &declared);
         assert_eq!(read.0.keys().collect::<Vec<_>>(), ["b.txt", "data/c"]);
         let expected = ["file b.txt", "file data/c"];
-        assert_eq!(differing(&read, &InputFingerprints::default(), &own), expected);
+        assert_eq!(differing(&read, &InputFingerprints::default(), &declared), expected);
     }
 
     #[test]
-    fn files_count_wherever_they_lie_and_however_a_command_spells_them() {
+    fn inputs_are_found_in_any_location_and_quoting() {
         let dir = TempDir::new().unwrap();
         let root = dir.path().join("project");
         fs::create_dir_all(root.join("sub/my dir")).unwrap();
@@ -337,7 +356,7 @@ mod tests {
             fs::write(root.join(name), name).unwrap();
         }
         let outside = dir.path().join("out.txt").to_str().unwrap().to_owned();
-        let folder = dir.path().to_str().unwrap();
+        let outer_dir = dir.path().to_str().unwrap();
         let cases = [
             ("", "cat 'my file.txt'".to_owned(), "my file.txt"),
             ("", "cat my\\ file.txt".to_owned(), "my file.txt"),
@@ -349,27 +368,28 @@ mod tests {
             ("sub", "cat ../../out.txt".to_owned(), "../out.txt"),
             ("", "cat ../o*.txt".to_owned(), "../out.txt"),
             ("", format!("cat {outside}"), &outside),
-            ("", format!("cd {folder} && cat out.txt"), &outside),
+            ("", format!("cd {outer_dir} && cat out.txt"), &outside),
         ];
-        for (own, text, name) in cases {
+        for (working_dir, text, name) in cases {
             let mut task = script(&text);
-            task.surroundings.working_dir = Some(own.to_owned()).filter(|own| !own.is_empty());
-            let then = read(&root, &task);
-            assert!(then.0.contains_key(name), "{text}: {then:?}");
+            task.environment.working_dir =
+                Some(working_dir.to_owned()).filter(|working_dir| !working_dir.is_empty());
+            let old = read(&root, &task);
+            assert!(old.0.contains_key(name), "{text}: {old:?}");
             fs::write(root.join(name), "changed").unwrap();
             let changed = format!("file {name}");
-            assert!(differing(&then, &read(&root, &task), &task).contains(&changed), "{text}");
+            assert!(differing(&old, &read(&root, &task), &task).contains(&changed), "{text}");
             fs::write(root.join(name), name).unwrap();
         }
-        let (task, program) = (script("./sub/b.txt"), fs::Permissions::from_mode(0o755));
-        let then = read(&root, &task);
-        assert_eq!(InputFingerprints::decode(&then.encode()).as_ref(), Ok(&then));
-        fs::set_permissions(root.join("sub/b.txt"), program).unwrap();
-        assert_eq!(differing(&then, &read(&root, &task), &task), ["file sub/b.txt"]);
+        let (task, mode) = (script("./sub/b.txt"), fs::Permissions::from_mode(0o755));
+        let old = read(&root, &task);
+        assert_eq!(InputFingerprints::decode(&old.encode()).as_ref(), Ok(&old));
+        fs::set_permissions(root.join("sub/b.txt"), mode).unwrap();
+        assert_eq!(differing(&old, &read(&root, &task), &task), ["file sub/b.txt"]);
     }
 
     #[test]
-    fn a_file_that_changed_during_its_run_is_never_the_same() {
+    fn a_file_modified_during_its_run_always_counts_as_changed() {
         let dir = TempDir::new().unwrap();
         let root = dir.path();
         let task = script("sort a.txt b.txt > c.txt");
@@ -377,27 +397,27 @@ mod tests {
         let none = Vec::<String>::new();
         fs::write(root.join("a.txt"), "a").unwrap();
         fs::write(root.join("b.txt"), "b").unwrap();
-        let began = read();
+        let at_start = read();
         fs::write(root.join("c.txt"), "ab").unwrap();
-        let kept = began.until(read(), [&task].into_iter());
-        assert_eq!(InputFingerprints::decode(&kept.encode()).as_ref(), Ok(&kept));
-        assert_eq!(differing(&kept, &read(), &task), none);
+        let recorded = at_start.merge_end_of_run(read(), [&task].into_iter());
+        assert_eq!(InputFingerprints::decode(&recorded.encode()).as_ref(), Ok(&recorded));
+        assert_eq!(differing(&recorded, &read(), &task), none);
         let other = script("sort b.txt");
-        assert_eq!(differing(&kept, &InputFingerprints::default(), &other), ["file b.txt"]);
+        assert_eq!(differing(&recorded, &InputFingerprints::default(), &other), ["file b.txt"]);
 
         fs::write(root.join("b.txt"), "changed").unwrap();
-        assert_eq!(differing(&kept, &read(), &task), ["file b.txt"]);
-        let changed = began.until(read(), [&task].into_iter());
-        let told = "file b.txt, which was written while that run went on";
-        assert_eq!(differing(&changed, &read(), &task), [told]);
+        assert_eq!(differing(&recorded, &read(), &task), ["file b.txt"]);
+        let changed = at_start.merge_end_of_run(read(), [&task].into_iter());
+        let expected = "file b.txt, which was written while that run went on";
+        assert_eq!(differing(&changed, &read(), &task), [expected]);
         fs::write(root.join("c.txt"), "old").unwrap();
-        let began = read();
+        let at_start = read();
         fs::write(root.join("c.txt"), "new").unwrap();
-        let written = began.until(read(), [&task].into_iter());
+        let written = at_start.merge_end_of_run(read(), [&task].into_iter());
         assert_eq!(differing(&written, &read(), &task), none, "the step writes it");
         fs::write(root.join("c.txt"), "ab").unwrap();
         let put = Catalog { put: vec!["b*".to_owned()], ..Catalog::default() };
         let task = Task { catalog: put, ..task.clone() };
-        assert_eq!(differing(&kept, &read(), &task), none, "it is a result");
+        assert_eq!(differing(&recorded, &read(), &task), none, "it is an artifact");
     }
 }

@@ -1,43 +1,44 @@
-//! The files of a project that tasks may read, as far as texts tell: their commands, the values
-//! that these use, and the files that they name in turn.
+//! Infers which files a task may read: from its command, the parameters that this uses, and
+//! transitively the files that they reference.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::env;
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::{env, fs, io};
 
-use dagmar_common::data::Pattern;
+use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::{self, CompositeMode, Function, Graph, Task, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::value::Value;
 
-use crate::inputs::paths::{self, PathTokens, is_separator, leads_out, plain, resolved, seen_from};
-use crate::inputs::upstream::patterns;
+use crate::inputs::paths::{
+    self, PathTokens, is_outside, is_separator, normal_components, relative_to, resolve,
+};
+use crate::inputs::upstream::compile_patterns;
 use crate::{is_ignored_dir, regular};
 
-/// The file by which a folder is known as a virtual environment.
-const VIRTUAL: &str = "pyvenv.cfg";
-/// Larger files are no texts that name others.
+/// Identifies a directory as a Python virtual environment.
+const VENV_MARKER_FILE: &str = "pyvenv.cfg";
+/// Larger files are not scanned for references.
 const TEXT_BYTES_MAX: u64 = 256 << 10;
-/// Where more text names files, all files of the project count.
-const TEXTS_BYTES_MAX: usize = 4 << 20;
-/// Names are followed into this many composites.
-const NESTED_MAX: usize = 16;
-/// Knowledge of a run besides its graph.
+/// After scanning this much text, a task is assumed to read every file.
+const TOTAL_TEXT_BYTES_MAX: usize = 4 << 20;
+/// The nesting depth of composites up to which parameter bindings are followed.
+const NESTING_DEPTH_MAX: usize = 16;
+/// What input inference needs to know about a run besides its graph.
 #[derive(Clone, Debug, Default)]
 pub struct InputContext {
-    /// The texts of parameters, by name.
+    /// The possible values of each parameter.
     values: BTreeMap<String, BTreeSet<String>>,
-    /// The pipeline file. Its steps are compared one by one, so it counts only where it is named.
+    /// The pipeline file. Its steps are compared individually, so it is an input only if it is
+    /// referenced explicitly.
     pipeline: String,
-    pub(crate) has_copies: bool,
+    pub(crate) uses_snapshot: bool,
     /// Parameters with paths outside of the project.
-    elsewhere: BTreeSet<String>,
-    /// Salted hashes of what steps find beside their files, such as `variable STAGE`. Without a
-    /// hash it always counts as changed.
-    pub(crate) facts: BTreeMap<String, Option<Digest>>,
+    external_parameters: BTreeSet<String>,
+    /// Salted hashes of environment inputs, such as `variable STAGE`. One without a hash always
+    /// counts as changed.
+    pub(crate) environment: BTreeMap<String, Option<Digest>>,
 }
 
 impl InputContext {
@@ -45,56 +46,62 @@ impl InputContext {
         pipeline: &str,
         values: impl IntoIterator<Item = &'v (Arc<str>, Value)>,
     ) -> InputContext {
-        let mut given = InputContext { pipeline: plain(pipeline), ..InputContext::default() };
+        let mut context =
+            InputContext { pipeline: normal_components(pipeline), ..InputContext::default() };
         for (name, value) in values {
-            let texts = given.values.entry(name.to_string()).or_default();
-            texts.insert(value.spelled().to_owned());
+            let texts = context.values.entry(name.to_string()).or_default();
+            texts.insert(value.raw_json().to_owned());
         }
-        given
+        context
     }
 
-    /// The text of a parameter, as a shell has it.
-    fn text(&self, name: &str) -> Option<String> {
-        let text = self.values.get(name).filter(|_| !self.elsewhere.contains(name))?.first()?;
+    /// The value of a parameter as a shell variable.
+    fn shell_value(&self, name: &str) -> Option<String> {
+        let text =
+            self.values.get(name).filter(|_| !self.external_parameters.contains(name))?.first()?;
         Some(text.trim_matches('"').to_owned())
     }
 
-    /// Steps get copies of the project. What a parameter names elsewhere is then no file of it.
-    pub fn with_copies(mut self) -> InputContext {
-        let is_elsewhere = |text: &String| text.starts_with("\"/");
-        let elsewhere = self.values.iter().filter(|(_, texts)| texts.iter().all(is_elsewhere));
-        self.elsewhere = elsewhere.map(|(name, _)| name.clone()).collect();
-        InputContext { has_copies: true, ..self }
+    /// For steps that run in a code snapshot. Absolute paths in parameters are then not inputs.
+    pub fn with_snapshot(mut self) -> InputContext {
+        let is_external = |text: &String| text.starts_with("\"/");
+        let external_parameters =
+            self.values.iter().filter(|(_, texts)| texts.iter().all(is_external));
+        self.external_parameters = external_parameters.map(|(name, _)| name.clone()).collect();
+        InputContext { uses_snapshot: true, ..self }
     }
 
-    pub fn beside(self, facts: BTreeMap<String, Option<Digest>>) -> InputContext {
-        InputContext { facts, ..self }
+    pub fn with_environment(self, environment: BTreeMap<String, Option<Digest>>) -> InputContext {
+        InputContext { environment, ..self }
     }
 
-    /// Adds the names that values have inside of composites: those of items, and of `with`.
-    pub fn through(mut self, graph: &Graph) -> InputContext {
+    /// Adds the names to which composites bind values: map items, and `with`.
+    pub fn with_composite_bindings(mut self, graph: &Graph) -> InputContext {
         let mut names = Vec::new();
         for composite in &graph.composites {
             match &composite.mode {
                 CompositeMode::Map { iterate_on, iterate_as, .. } => {
                     names.push((iterate_on, iterate_as));
                 }
-                CompositeMode::Nested { with, .. } | CompositeMode::Written { with, .. } => {
-                    for given in with {
-                        match given {
-                            graph::Given::Value { name, value } => {
+                CompositeMode::Nested { arguments: with, .. }
+                | CompositeMode::Dynamic { arguments: with, .. } => {
+                    for binding in with {
+                        match binding {
+                            graph::SectionArgument::Value { name, value } => {
                                 let texts = self.values.entry(name.clone()).or_default();
-                                texts.insert(value.spelled().to_owned());
+                                texts.insert(value.raw_json().to_owned());
                             }
-                            graph::Given::Parameter { name, from } => names.push((from, name)),
+                            graph::SectionArgument::Parameter { name, from } => {
+                                names.push((from, name))
+                            }
                         }
                     }
                 }
                 _ => {}
             }
         }
-        // One name may lead to the next, as deep as composites lie in each other.
-        for _ in 0..names.len().min(NESTED_MAX) {
+        // Bindings can be chained, once per level of nesting.
+        for _ in 0..names.len().min(NESTING_DEPTH_MAX) {
             for (from, name) in &names {
                 let texts = self.values.get(*from).cloned().unwrap_or_default();
                 self.values.entry((*name).clone()).or_default().extend(texts);
@@ -104,157 +111,170 @@ impl InputContext {
     }
 }
 
-/// Folders with programs and devices, which count no more than programs that a shell finds.
-const SYSTEM: &[&str] = &["/bin", "/dev", "/lib", "/proc", "/sbin", "/sys", "/usr"];
+/// Directories of binaries and devices. Like the programs in `PATH`, they are not inputs.
+const SYSTEM_DIRS: &[&str] = &["/bin", "/dev", "/lib", "/proc", "/sbin", "/sys", "/usr"];
 
-/// Names of files and folders, relative to the directory of a task.
+/// References to files and directories, relative to the working directory of a task.
 #[derive(Clone, Debug, Default)]
 pub struct InputReferences {
-    /// All words of the texts, whatever they mean.
+    /// Every word of the scanned text, since any may be a path.
     pub(crate) words: BTreeSet<String>,
-    /// Parts of names beside a wildcard or a variable, such as `.csv` of `$name.csv`.
-    parts: BTreeSet<String>,
-    /// Modules import each other in ways that no text tells, so all of them count.
-    has_python: bool,
-    has_all: bool,
-    /// Programs and functions in Python find parameters without naming them in a text.
-    has_all_values: bool,
+    /// Path fragments next to a wildcard or a variable, such as `.csv` in `$name.csv`.
+    fragments: BTreeSet<String>,
+    /// Imports are not traced, so every Python file is an input.
+    uses_python: bool,
+    reads_all_files: bool,
+    /// Python code can read parameters without mentioning them.
+    reads_all_parameters: bool,
     /// The patterns of `reads`.
-    read: Vec<Pattern>,
-    /// Files that the step hands on belong to its result.
-    pub(crate) put: Vec<Pattern>,
+    read_patterns: Vec<PathPattern>,
+    /// The step's artifacts, which are outputs and not inputs.
+    pub(crate) put_patterns: Vec<PathPattern>,
     pipeline: String,
-    elsewhere: BTreeSet<String>,
+    external_parameters: BTreeSet<String>,
 }
 
 impl InputReferences {
-    pub fn by(task: &Task, given: &InputContext) -> InputReferences {
-        let mut named = InputReferences {
-            read: patterns(&task.reads),
-            put: patterns(&task.catalog.put),
-            pipeline: given.pipeline.clone(),
-            elsewhere: given.elsewhere.clone(),
+    pub fn of_task(task: &Task, context: &InputContext) -> InputReferences {
+        let mut references = InputReferences {
+            read_patterns: compile_patterns(&task.reads),
+            put_patterns: compile_patterns(&task.catalog.put),
+            pipeline: context.pipeline.clone(),
+            external_parameters: context.external_parameters.clone(),
             ..InputReferences::default()
         };
-        if let Some(own) = &task.surroundings.python {
-            [&own.requirements, &own.lockfile].into_iter().for_each(|name| named.add_word(name));
-            own.packages.iter().filter(|it| it.contains('/')).for_each(|path| named.take(path));
+        if let Some(configured) = &task.environment.python {
+            [&configured.requirements, &configured.lockfile]
+                .into_iter()
+                .for_each(|name| references.add_word(name));
+            configured
+                .packages
+                .iter()
+                .filter(|package| package.contains('/'))
+                .for_each(|path| references.scan_text(path));
         }
         let value = |name: &str| {
-            let mut own = task.surroundings.env.iter();
-            let own = own.find(|(known, _)| known == name).map(|(_, value)| value.clone());
-            own.or_else(|| given.text(name))
+            let mut configured = task.environment.env.iter();
+            let configured =
+                configured.find(|(known, _)| known == name).map(|(_, value)| value.clone());
+            configured.or_else(|| context.shell_value(name))
         };
         match &task.function {
-            Function::Process(TaskCommand::Words(words)) => {
-                named.take_command(&words.join(" "), &value);
-                words.iter().for_each(|word| named.take_whole(word));
+            Function::Process(TaskCommand::Argv(words)) => {
+                references.scan_command(&words.join(" "), &value);
+                words.iter().for_each(|word| references.scan_argument(word));
             }
-            Function::Process(TaskCommand::Script { text, .. }) => named.take_command(text, &value),
-            Function::Process(TaskCommand::Notebook(notebook)) => named.take_whole(&notebook.path),
+            Function::Process(TaskCommand::Script { text, .. }) => {
+                references.scan_command(text, &value)
+            }
+            Function::Process(TaskCommand::Notebook(notebook)) => {
+                references.scan_argument(&notebook.path)
+            }
             Function::Process(TaskCommand::Python(_)) => {
-                (named.has_python, named.has_all_values) = (true, true);
+                (references.uses_python, references.reads_all_parameters) = (true, true);
             }
             Function::Noop => {}
         }
-        for (name, value) in &task.surroundings.env {
-            // The value stands here.
-            named.words.remove(name);
-            named.take_whole(value);
+        for (name, value) in &task.environment.env {
+            // The pipeline sets this variable, so it is not an environment input.
+            references.words.remove(name);
+            references.scan_argument(value);
         }
-        named.take_values(given);
-        named
+        references.scan_parameters(context);
+        references
     }
 
-    /// Adds the names that another one has.
     pub(crate) fn merge(&mut self, other: &InputReferences) {
         self.words.extend(other.words.iter().cloned());
-        self.parts.extend(other.parts.iter().cloned());
-        self.read.extend(other.read.iter().cloned());
-        self.has_python |= other.has_python;
-        self.has_all |= other.has_all;
-        self.has_all_values |= other.has_all_values;
+        self.fragments.extend(other.fragments.iter().cloned());
+        self.read_patterns.extend(other.read_patterns.iter().cloned());
+        self.uses_python |= other.uses_python;
+        self.reads_all_files |= other.reads_all_files;
+        self.reads_all_parameters |= other.reads_all_parameters;
     }
 
-    /// The names in a file of the project.
-    pub(crate) fn within(path: &str, text: &str) -> InputReferences {
-        let mut named = InputReferences::default();
+    /// The references in a project file.
+    pub(crate) fn of_file(path: &str, text: &str) -> InputReferences {
+        let mut references = InputReferences::default();
         let first = text.lines().next().unwrap_or_default();
         let is_script = [".sh", ".bash", ".zsh", ".ksh"].iter().any(|end| path.ends_with(end))
             || first.starts_with("#!") && first.contains("sh");
         if is_script {
-            named.take_command(text, &|_| None)
+            references.scan_command(text, &|_| None)
         } else {
-            named.take(text)
+            references.scan_text(text)
         }
-        // Scripts also name what lies beside them.
-        if let Some((folder, _)) = path.rsplit_once('/') {
-            let beside = named.words.iter().filter(|word| !word.starts_with('/'));
-            let beside: Vec<_> = beside.map(|word| resolved(folder, word)).collect();
-            named.words.extend(beside);
+        // Paths may also be relative to the file itself.
+        if let Some((dir, _)) = path.rsplit_once('/') {
+            let siblings = references.words.iter().filter(|word| !word.starts_with('/'));
+            let siblings: Vec<_> = siblings.map(|word| resolve(dir, word)).collect();
+            references.words.extend(siblings);
         }
-        named
+        references
     }
 
-    /// Takes a text that a shell reads. `value` knows variables besides those of this process.
-    fn take_command(&mut self, text: &str, value: &dyn Fn(&str) -> Option<String>) {
-        let whole = paths::expanded(text, &|name| value(name).or_else(|| env::var(name).ok()));
+    /// Scans a shell command. `value` resolves variables before the environment of this process
+    /// does.
+    fn scan_command(&mut self, text: &str, value: &dyn Fn(&str) -> Option<String>) {
+        let expanded =
+            paths::expand_variables(text, &|name| value(name).or_else(|| env::var(name).ok()));
         // The names of variables count, too.
-        for text in BTreeSet::from([text, &*whole]) {
+        for text in BTreeSet::from([text, &*expanded]) {
             let text = &paths::without_appended(text);
-            self.take(text);
-            self.has_all |= paths::looks_around(text);
-            for (folder, name) in paths::patterns(text) {
-                self.add_word(&folder);
-                self.read.extend(Pattern::new(&name));
+            self.scan_text(text);
+            self.reads_all_files |= paths::scans_directories(text);
+            for (dir, name) in paths::glob_patterns(text) {
+                self.add_word(&dir);
+                self.read_patterns.extend(PathPattern::new(&name));
             }
         }
-        self.has_all_values |= self.has_python;
+        self.reads_all_parameters |= self.uses_python;
     }
 
-    /// Takes a text that may be one name, whatever separators it has.
-    fn take_whole(&mut self, text: &str) {
-        let mut spelled = PathTokens::default();
-        spelled.add(text);
-        self.take_spelled(spelled);
-        self.take(text);
+    /// Scans text that may be a single path, even if it contains separators.
+    fn scan_argument(&mut self, text: &str) {
+        let mut tokens = PathTokens::default();
+        tokens.add(text);
+        self.add_tokens(tokens);
+        self.scan_text(text);
     }
 
-    fn take_spelled(&mut self, PathTokens { names, parts }: PathTokens) {
+    fn add_tokens(&mut self, PathTokens { names, fragments }: PathTokens) {
         names.iter().for_each(|name| self.add_word(name));
-        self.parts.extend(parts);
+        self.fragments.extend(fragments);
     }
 
-    fn take(&mut self, text: &str) {
-        self.take_spelled(PathTokens::in_text(text));
+    fn scan_text(&mut self, text: &str) {
+        self.add_tokens(PathTokens::in_text(text));
         let mut end = 0;
         for word in text.split(is_separator) {
             let start = end;
             let before = text[..start].chars().next_back();
             let after = text[start + word.len()..].chars().next();
             end = start + word.len() + after.map_or(0, char::len_utf8);
-            // The name of a variable ends where that of a file may go on.
-            let is_ending = |one: char| !one.is_alphanumeric() && one != '_';
+            // A variable name may be followed directly by the rest of a path.
+            let is_delimiter = |c: char| !c.is_alphanumeric() && c != '_';
             let name = match before {
-                Some('$') => word.find(is_ending).unwrap_or(word.len()),
+                Some('$') => word.find(is_delimiter).unwrap_or(word.len()),
                 _ => 0,
             };
             let (variable, rest) = word.split_at(name);
             self.add_word(variable);
-            if self.elsewhere.contains(variable) {
+            if self.external_parameters.contains(variable) {
                 continue;
             }
             self.add_word(rest);
-            let is_open = |one: Option<char>| one.is_some_and(|one| "*?{}$%".contains(one));
-            let is_part = is_open(after)
+            let is_expansion = |c: Option<char>| c.is_some_and(|c| "*?{}$%".contains(c));
+            let is_fragment = is_expansion(after)
                 || !variable.is_empty()
-                || before.is_some_and(|one| "*?]}".contains(one))
+                || before.is_some_and(|c| "*?]}".contains(c))
                 || rest.starts_with('.') && before != Some(')');
-            let part = rest.trim_start_matches(['.', '/']);
-            let part = if rest.starts_with('.') && !rest.starts_with("./") { rest } else { part };
-            let is_telling = part.contains(['.', '/', '_', '-']) || before == Some('*');
-            if is_part && is_telling && part.contains(char::is_alphanumeric) {
-                self.parts.insert(part.to_owned());
+            let fragment = rest.trim_start_matches(['.', '/']);
+            let fragment =
+                if rest.starts_with('.') && !rest.starts_with("./") { rest } else { fragment };
+            let is_distinctive = fragment.contains(['.', '/', '_', '-']) || before == Some('*');
+            if is_fragment && is_distinctive && fragment.contains(char::is_alphanumeric) {
+                self.fragments.insert(fragment.to_owned());
             }
         }
     }
@@ -262,148 +282,153 @@ impl InputReferences {
     fn add_word(&mut self, word: &str) {
         let calls_python =
             word.ends_with(".py") || word.ends_with(".ipynb") || word.starts_with("python");
-        self.has_python |= calls_python;
-        let name = plain(word);
+        self.uses_python |= calls_python;
+        let name = normal_components(word);
         if word.starts_with('/') {
-            // The project itself may lie at any place of an absolute path.
-            let ends = name.match_indices('/').map(|(at, _)| name[at + 1..].to_owned());
-            self.words.extend(ends);
+            // Any prefix of an absolute path may be the project root.
+            let suffixes = name.match_indices('/').map(|(at, _)| name[at + 1..].to_owned());
+            self.words.extend(suffixes);
         }
-        let own = resolved("", word);
-        self.words.extend([name, own].into_iter().filter(|name| !name.is_empty()));
+        let resolved_path = resolve("", word);
+        self.words.extend([name, resolved_path].into_iter().filter(|name| !name.is_empty()));
     }
 
-    /// Takes the texts of the parameters that have been named.
-    pub(crate) fn take_values(&mut self, given: &InputContext) {
+    /// Scans the values of the referenced parameters, up to a fixed point.
+    pub(crate) fn scan_parameters(&mut self, context: &InputContext) {
         loop {
-            let known = self.words.len();
-            for (name, texts) in &given.values {
-                if self.has_all_values || self.words.contains(name) {
-                    texts.iter().for_each(|text| self.take(text));
+            let word_count = self.words.len();
+            for (name, texts) in &context.values {
+                if self.reads_all_parameters || self.words.contains(name) {
+                    texts.iter().for_each(|text| self.scan_text(text));
                 }
             }
-            if self.words.len() == known {
+            if self.words.len() == word_count {
                 return;
             }
         }
     }
 
-    pub(crate) fn has_all(&self) -> bool {
-        self.has_all
+    pub(crate) fn reads_all_files(&self) -> bool {
+        self.reads_all_files
     }
 
-    /// Calls `visit` with the path of each file that is there, and with its name as seen from the
-    /// project `root`. The task runs in the folder `own` there. Hidden files in folders do not
-    /// count.
-    pub fn each(
+    /// Calls `visit` for each referenced file that exists, with its full path and its path relative
+    /// to `root`. Hidden files in referenced directories are skipped.
+    pub fn visit_files(
         &mut self,
-        (root, own): (&Path, &str),
-        given: &InputContext,
+        (root, working_dir): (&Path, &str),
+        context: &InputContext,
         visit: &mut dyn FnMut(&Path, &str) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (mut looked, mut seen) = (BTreeSet::new(), BTreeSet::new());
-        let (mut all, mut bytes) = (None, 0);
+        let (mut walked, mut seen) = (BTreeSet::new(), BTreeSet::new());
+        let (mut project_files, mut bytes) = (None, 0);
         loop {
-            self.take_values(given);
+            self.scan_parameters(context);
             let mut found = Vec::new();
             let mut find = |name: &str| found.push(name.to_owned());
             for word in &self.words {
-                let name = resolved(own, word);
-                if leads_out(&name) {
+                let name = resolve(working_dir, word);
+                if is_outside(&name) {
                     self.walk_outside(root, &name, &mut find);
-                } else if !looked.contains(word) {
+                } else if !walked.contains(word) {
                     walk(root, &name, &mut find)?;
                 }
             }
-            looked.extend(self.words.iter().cloned());
-            for pattern in &self.read {
-                walk(root, &resolved(own, pattern.base()), &mut |name| {
-                    if pattern.matches(&seen_from(own, name)) {
+            walked.extend(self.words.iter().cloned());
+            for pattern in &self.read_patterns {
+                walk(root, &resolve(working_dir, pattern.base()), &mut |name| {
+                    if pattern.matches(&relative_to(working_dir, name)) {
                         find(name)
                     }
                 })?;
             }
-            if self.has_python || self.has_all || !self.parts.is_empty() {
-                if all.is_none() {
+            if self.uses_python || self.reads_all_files || !self.fragments.is_empty() {
+                if project_files.is_none() {
                     let mut names = Vec::new();
-                    walk(root, &resolved("", own), &mut |name| names.push(name.to_owned()))?;
-                    all = Some(names);
+                    walk(root, &resolve("", working_dir), &mut |name| names.push(name.to_owned()))?;
+                    project_files = Some(names);
                 }
-                let all = all.iter().flatten();
-                found.extend(all.filter(|name| self.reads(&seen_from(own, name))).cloned());
+                let project_files = project_files.iter().flatten();
+                found.extend(
+                    project_files
+                        .filter(|name| self.reads(&relative_to(working_dir, name)))
+                        .cloned(),
+                );
             }
-            found.retain(|name| !self.hands_on(&seen_from(own, name)) && seen.insert(name.clone()));
+            found.retain(|name| {
+                !self.is_artifact(&relative_to(working_dir, name)) && seen.insert(name.clone())
+            });
             if found.is_empty() {
                 return Ok(());
             }
             for name in found {
                 let path = root.join(&name);
                 visit(&path, &name)?;
-                if let Some(text) = text_of(&path).filter(|_| !self.has_all) {
+                if let Some(text) = read_text_file(&path).filter(|_| !self.reads_all_files) {
                     bytes += text.len();
-                    self.has_all |= bytes > TEXTS_BYTES_MAX;
-                    self.merge(&InputReferences::within(&seen_from(own, &name), &text));
+                    self.reads_all_files |= bytes > TOTAL_TEXT_BYTES_MAX;
+                    self.merge(&InputReferences::of_file(&relative_to(working_dir, &name), &text));
                 }
             }
         }
     }
 
-    /// Visits a file outside of the project. A folder there may be of any size and belong to
-    /// anybody, so only those of its files count whose own names stand in the text, too.
+    /// Visits a path outside the project. A directory there may be huge or belong to anybody, so
+    /// only its files whose names are also referenced count.
     fn walk_outside(&self, root: &Path, name: &str, visit: &mut dyn FnMut(&str)) {
         let path = root.join(name);
         if path.starts_with(root) && name.starts_with('/')
-            || SYSTEM.iter().any(|folder| path.starts_with(folder))
+            || SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir))
         {
             return;
         }
-        let is_file = |path: &Path| fs::metadata(path).is_ok_and(|it| it.is_file());
+        let is_file = |path: &Path| fs::metadata(path).is_ok_and(|metadata| metadata.is_file());
         if is_file(&path) {
             visit(name);
         }
         for entry in fs::read_dir(&path).into_iter().flatten().flatten() {
-            let Ok(own) = entry.file_name().into_string() else { continue };
-            let is_named = self.words.contains(&own)
-                || self.parts.iter().any(|part| own.contains(part))
-                || self.read.iter().any(|pattern| pattern.matches(&own));
+            let Ok(file_name) = entry.file_name().into_string() else { continue };
+            let is_named = self.words.contains(&file_name)
+                || self.fragments.iter().any(|fragment| file_name.contains(fragment))
+                || self.read_patterns.iter().any(|pattern| pattern.matches(&file_name));
             if is_named && is_file(&entry.path()) {
-                visit(&format!("{}/{own}", name.trim_end_matches('/')));
+                visit(&format!("{}/{file_name}", name.trim_end_matches('/')));
             }
         }
     }
 
-    /// The name, as seen from the project, under which [`each`](Self::each) would visit a file that
-    /// is yet to come to the folder `own`.
-    pub fn would_visit(&self, own: &str, path: &str) -> Option<String> {
-        self.reads(path).then(|| resolved(own, path))
+    /// The project-relative path under which [`Self::visit_files`] would visit a file that does not
+    /// exist yet in `working_dir`.
+    pub fn would_visit(&self, working_dir: &str, path: &str) -> Option<String> {
+        self.reads(path).then(|| resolve(working_dir, path))
     }
 
-    fn hands_on(&self, name: &str) -> bool {
-        self.put.iter().any(|pattern| pattern.matches(name))
+    fn is_artifact(&self, name: &str) -> bool {
+        self.put_patterns.iter().any(|pattern| pattern.matches(name))
     }
 
-    /// Whether a file belongs to these names. `path` is its way from the directory of the task.
+    /// Whether a file is referenced. `path` is relative to the working directory of the task.
     pub(crate) fn reads(&self, path: &str) -> bool {
         let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
         let is_named = ends.into_iter().any(|end| self.words.contains(&path[..end]))
-            || self.read.iter().any(|pattern| pattern.matches(path));
+            || self.read_patterns.iter().any(|pattern| pattern.matches(path));
         let is_found = || {
-            self.has_all
-                || self.has_python && path.ends_with(".py")
-                || self.parts.iter().any(|part| path.contains(&**part))
+            self.reads_all_files
+                || self.uses_python && path.ends_with(".py")
+                || self.fragments.iter().any(|fragment| path.contains(&**fragment))
         };
-        let is_found = || !leads_out(path) && path != self.pipeline && is_found();
-        (is_named || is_found()) && !self.hands_on(path)
+        let is_found = || !is_outside(path) && path != self.pipeline && is_found();
+        (is_named || is_found()) && !self.is_artifact(path)
     }
 }
 
-/// The text of a file that may name others.
-pub fn text_of(path: &Path) -> Option<String> {
-    text(regular::read(regular::open(path).ok()?, TEXT_BYTES_MAX).ok()?)
+/// Reads a file for scanning; None if it is binary or too large.
+pub fn read_text_file(path: &Path) -> Option<String> {
+    decode_text(regular::read(regular::open(path).ok()?, TEXT_BYTES_MAX).ok()?)
 }
 
-/// The content of a file as a text that may name others.
-pub fn text(content: Vec<u8>) -> Option<String> {
+/// Decodes content for scanning; None if it is binary or too large.
+pub fn decode_text(content: Vec<u8>) -> Option<String> {
     let is_text = content.len() as u64 <= TEXT_BYTES_MAX && !content.contains(&0);
     is_text.then(|| String::from_utf8(content).ok())?
 }
@@ -415,24 +440,29 @@ fn walk(directory: &Path, name: &str, visit: &mut dyn FnMut(&str)) -> io::Result
         visit(name);
         return Ok(());
     }
-    let is_other = !name.is_empty() && (path.join(VIRTUAL).exists() || is_ignored_dir(&path));
-    if !metadata.is_dir() || is_other || leads_back(&path) {
+    let is_excluded =
+        !name.is_empty() && (path.join(VENV_MARKER_FILE).exists() || is_ignored_dir(&path));
+    if !metadata.is_dir() || is_excluded || is_link_cycle(&path) {
         return Ok(());
     }
     for entry in fs::read_dir(&path)? {
-        let Some(own) = entry?.file_name().to_str().map(str::to_owned) else { continue };
-        if !own.starts_with('.') && own != "__pycache__" {
-            let name = if name.is_empty() { own } else { format!("{name}/{own}") };
+        let Some(file_name) = entry?.file_name().to_str().map(str::to_owned) else { continue };
+        if !file_name.starts_with('.') && file_name != "__pycache__" {
+            let name = if name.is_empty() { file_name } else { format!("{name}/{file_name}") };
             walk(directory, &name, visit)?;
         }
     }
     Ok(())
 }
 
-/// Whether a folder is a link to one that it lies in.
-fn leads_back(path: &Path) -> bool {
+/// Whether a path is a symbolic link to one of its ancestors.
+fn is_link_cycle(path: &Path) -> bool {
     let is_link = fs::symlink_metadata(path).is_ok_and(|it| it.is_symlink());
-    let real = |path: &Path| fs::canonicalize(path).ok();
+    let canonical = |path: &Path| fs::canonicalize(path).ok();
     is_link
-        && path.parent().and_then(real).zip(real(path)).is_some_and(|(it, to)| it.starts_with(to))
+        && path
+            .parent()
+            .and_then(canonical)
+            .zip(canonical(path))
+            .is_some_and(|(it, to)| it.starts_with(to))
 }

@@ -2,58 +2,58 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::data::Pattern;
+use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::{Function, Graph, Task, TaskCommand};
 
-use crate::inputs::paths::{self, is_separator, resolved, seen_by};
+use crate::inputs::paths::{self, is_separator, relative_to_task, resolve};
 
 /// The files that a task appears to write: `> NAME` in its command, and its artifacts.
-pub struct Written<'a> {
+pub struct WrittenFiles<'a> {
     task: &'a Task,
     names: BTreeSet<String>,
-    put: Vec<Pattern>,
+    put: Vec<PathPattern>,
 }
 
-/// Whether the command of a task writes this file of the project, as far as it tells.
-pub fn writes(task: &Task, path: &str) -> bool {
-    Written::by(task).has(path)
+/// Whether a task appears to write this project file.
+pub fn writes_file(task: &Task, path: &str) -> bool {
+    WrittenFiles::of_task(task).contains(path)
 }
 
-impl Written<'_> {
-    pub fn by(task: &Task) -> Written<'_> {
+impl WrittenFiles<'_> {
+    pub fn of_task(task: &Task) -> WrittenFiles<'_> {
         let names = script(task).split('>').skip(1).filter_map(|rest| {
             let line = rest.trim_start_matches([' ', '|']).lines().next()?;
-            let plain = line.trim_start_matches(['"', '\'']).split(is_separator).next();
-            let quoted = paths::words(line).into_iter().next();
-            Some(plain.map(str::to_owned).into_iter().chain(quoted))
+            let unquoted = line.trim_start_matches(['"', '\'']).split(is_separator).next();
+            let quoted = paths::shell_words(line).into_iter().next();
+            Some(unquoted.map(str::to_owned).into_iter().chain(quoted))
         });
-        let names = names.flatten().map(|name| resolved("", &name));
+        let names = names.flatten().map(|name| resolve("", &name));
         let (names, put) =
-            (names.filter(|name| !name.is_empty()).collect(), patterns(&task.catalog.put));
-        Written { task, names, put }
+            (names.filter(|name| !name.is_empty()).collect(), compile_patterns(&task.catalog.put));
+        WrittenFiles { task, names, put }
     }
 
     pub fn is_empty(&self) -> bool {
         self.names.is_empty() && self.put.is_empty()
     }
 
-    pub fn has(&self, path: &str) -> bool {
-        self.names.contains(&seen_by(self.task, path)) || self.puts(path)
+    pub fn contains(&self, path: &str) -> bool {
+        self.names.contains(&relative_to_task(self.task, path)) || self.is_artifact(path)
     }
 
-    pub fn puts(&self, path: &str) -> bool {
-        let path = seen_by(self.task, path);
+    pub fn is_artifact(&self, path: &str) -> bool {
+        let path = relative_to_task(self.task, path);
         self.put.iter().any(|pattern| pattern.matches(&path))
     }
 
-    /// Whether the task makes the whole file, and reads nothing that lay there before.
-    fn makes(&self, path: &str) -> bool {
-        let name = seen_by(self.task, path);
+    /// Whether the task replaces the whole file without reading it first.
+    fn overwrites(&self, path: &str) -> bool {
+        let name = relative_to_task(self.task, path);
         let text = script(self.task);
         let is_named_once = text.matches(&name).count() == 1;
-        let before = text.split(&name).next().unwrap_or_default();
-        let is_appended = before.trim_end_matches([' ', '"', '\'']).ends_with(">>");
-        self.puts(path) || self.names.contains(&name) && is_named_once && !is_appended
+        let prefix = text.split(&name).next().unwrap_or_default();
+        let is_appended = prefix.trim_end_matches([' ', '"', '\'']).ends_with(">>");
+        self.is_artifact(path) || self.names.contains(&name) && is_named_once && !is_appended
     }
 }
 
@@ -67,43 +67,47 @@ fn script(task: &Task) -> &str {
 /// The files that the steps of a graph produce for later steps.
 pub struct UpstreamArtifacts<'g> {
     graph: &'g Graph,
-    by: Vec<(String, Written<'g>)>,
-    /// Each step has a copy of the project, and finds nothing in it but what it gets.
-    has_copies: bool,
-    /// Every step runs again, so what one leaves in the project is new, too.
-    all_run: bool,
+    writers: Vec<(String, WrittenFiles<'g>)>,
+    /// Each step runs in its own copy of the snapshot, with only the artifacts that it gets.
+    uses_snapshot: bool,
+    /// Every step runs again, so files that it leaves in the working tree are regenerated too.
+    reruns_all: bool,
 }
 
 impl<'g> UpstreamArtifacts<'g> {
-    /// Some steps keep their results, and their files come back from the catalog.
-    pub fn kept(graph: &'g Graph, has_copies: bool) -> Self {
-        let by = graph.steps().map(|(path, task)| (path, Written::by(task)));
-        let by = by.filter(|(_, written)| !written.is_empty()).collect();
-        UpstreamArtifacts { graph, by, has_copies, all_run: false }
+    /// For a run that reuses some results, whose artifacts are restored from the catalog.
+    pub fn for_retry(graph: &'g Graph, uses_snapshot: bool) -> Self {
+        let writers = graph.steps().map(|(path, task)| (path, WrittenFiles::of_task(task)));
+        let writers = writers.filter(|(_, written)| !written.is_empty()).collect();
+        UpstreamArtifacts { graph, writers, uses_snapshot, reruns_all: false }
     }
 
-    pub fn made_again(graph: &'g Graph) -> Self {
-        UpstreamArtifacts { all_run: true, ..UpstreamArtifacts::kept(graph, false) }
+    pub fn for_rerun(graph: &'g Graph) -> Self {
+        UpstreamArtifacts { reruns_all: true, ..UpstreamArtifacts::for_retry(graph, false) }
     }
 
-    /// Whether the run itself makes a file of the project for this step.
-    pub fn reaches(&self, file: &str, path: &str, task: &Task) -> bool {
-        let gets = |file| patterns(task.catalog.got()).iter().any(|it| it.matches(file));
-        if self.has_copies && !gets(&seen_by(task, file)) {
+    /// Whether the run itself produces a project file for the step at `path`.
+    pub fn provides(&self, file: &str, path: &str, task: &Task) -> bool {
+        let gets = |file| {
+            compile_patterns(task.catalog.input_patterns())
+                .iter()
+                .any(|pattern| pattern.matches(file))
+        };
+        if self.uses_snapshot && !gets(&relative_to_task(task, file)) {
             return false;
         }
-        self.by.iter().any(|(other, by)| {
-            if self.all_run {
-                by.makes(file) && (other == path || self.graph.precedes(other, path))
+        self.writers.iter().any(|(writer, written)| {
+            if self.reruns_all {
+                written.overwrites(file) && (writer == path || self.graph.precedes(writer, path))
             } else {
-                by.puts(file) && self.graph.precedes(other, path)
+                written.is_artifact(file) && self.graph.precedes(writer, path)
             }
         })
     }
 }
 
-pub fn patterns<'t>(texts: impl IntoIterator<Item = &'t String>) -> Vec<Pattern> {
-    texts.into_iter().filter_map(|text| Pattern::new(text).ok()).collect()
+pub fn compile_patterns<'t>(texts: impl IntoIterator<Item = &'t String>) -> Vec<PathPattern> {
+    texts.into_iter().filter_map(|text| PathPattern::new(text).ok()).collect()
 }
 
 #[cfg(test)]
@@ -117,7 +121,7 @@ mod tests {
 
     fn task(text: &str, [get, put]: [&[&str]; 2]) -> Task {
         let function = TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh };
-        let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
+        let texts = |values: &[&str]| values.iter().map(|text| (*text).to_owned()).collect();
         let catalog = Catalog { get: texts(get), put: texts(put), ..Catalog::default() };
         Task { function: Function::Process(function), catalog, ..Task::default() }
     }
@@ -134,13 +138,25 @@ mod tests {
         let tasks = vec![make, reads.clone(), reads.clone()];
         let graph = Graph { tasks, sections: vec![root.finish()], ..Graph::default() }.finish();
         let names = ["out.txt", "left.txt", "log.txt"];
-        let reached =
-            |handed: &UpstreamArtifacts, path| names.map(|name| handed.reaches(name, path, &reads));
-        assert_eq!(reached(&UpstreamArtifacts::kept(&graph, false), "read"), [true, false, false]);
-        assert_eq!(reached(&UpstreamArtifacts::made_again(&graph), "read"), [true, true, false]);
-        assert_eq!(reached(&UpstreamArtifacts::made_again(&graph), "other"), [false; 3]);
+        let provided = |artifacts: &UpstreamArtifacts, path| {
+            names.map(|name| artifacts.provides(name, path, &reads))
+        };
+        assert_eq!(
+            provided(&UpstreamArtifacts::for_retry(&graph, false), "read"),
+            [true, false, false]
+        );
+        assert_eq!(provided(&UpstreamArtifacts::for_rerun(&graph), "read"), [true, true, false]);
+        assert_eq!(provided(&UpstreamArtifacts::for_rerun(&graph), "other"), [false; 3]);
         let gets_nothing = task("cat out.txt", [&[], &[]]);
-        assert!(!UpstreamArtifacts::kept(&graph, true).reaches("out.txt", "read", &gets_nothing));
-        assert!(UpstreamArtifacts::kept(&graph, false).reaches("out.txt", "read", &gets_nothing));
+        assert!(!UpstreamArtifacts::for_retry(&graph, true).provides(
+            "out.txt",
+            "read",
+            &gets_nothing
+        ));
+        assert!(UpstreamArtifacts::for_retry(&graph, false).provides(
+            "out.txt",
+            "read",
+            &gets_nothing
+        ));
     }
 }

@@ -3,10 +3,9 @@
 pub mod chunk;
 mod read;
 
-pub use dagmar_common::record::follow::{LogText, Stream};
-
-pub use chunk::whole_chunks;
+pub use chunk::complete_chunks;
+pub use dagmar_common::record::watch::{LogStream, LogText};
 pub use read::{
-    LogError, chunks_in, holds, locate, read, redact, search, segment_path, segments_in,
+    LogSegmentError, chunks_in, contains, locate, read, redact, search, segment_path, segments_in,
     visit_chunks,
 };

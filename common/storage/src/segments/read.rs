@@ -8,9 +8,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::envelope::{EnvelopeError, HEAD_BYTES};
+use dagmar_common::envelope::{EnvelopeError, HEADER_BYTES};
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::LogPlace;
+use dagmar_common::lease::LogRange;
 use thiserror::Error;
 
 use crate::segments::{LogText, chunk};
@@ -19,9 +19,9 @@ use crate::segments::{LogText, chunk};
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Error)]
-pub enum LogError {
+pub enum LogSegmentError {
     #[error("log segment {0} is no longer here")]
-    Gone(u32),
+    Missing(u32),
     #[error("cannot read a log segment: {0}")]
     Read(io::Error),
     #[error("log segment {0} is damaged: it {1}")]
@@ -30,14 +30,14 @@ pub enum LogError {
     TooLong(u32, usize),
 }
 
-impl LogError {
+impl LogSegmentError {
     /// The damaged or missing file in `directory`; the directory itself if it is not known.
-    pub fn place(&self, directory: &Path) -> PathBuf {
+    pub fn path(&self, directory: &Path) -> PathBuf {
         match self {
-            LogError::Gone(number)
-            | LogError::Damaged(number, _)
-            | LogError::TooLong(number, _) => segment_path(directory, *number),
-            LogError::Read(_) => directory.to_owned(),
+            LogSegmentError::Missing(number)
+            | LogSegmentError::Damaged(number, _)
+            | LogSegmentError::TooLong(number, _) => segment_path(directory, *number),
+            LogSegmentError::Read(_) => directory.to_owned(),
         }
     }
 }
@@ -63,16 +63,16 @@ pub fn segments_in(directory: &Path) -> io::Result<Vec<u32>> {
 pub fn read(
     directory: &Path,
     fence: Fence,
-    place: &LogPlace,
+    location: &LogRange,
     visit: &mut dyn FnMut(LogText<&[u8]>),
-) -> Result<(), LogError> {
-    if place.length == 0 {
+) -> Result<(), LogSegmentError> {
+    if location.length == 0 {
         return Ok(());
     }
-    let range = place.offset..place.offset.saturating_add(place.length);
-    walk(directory, place.segment, range, &mut |_, found, pieces| {
-        if found == fence {
-            pieces.for_each(&mut *visit);
+    let range = location.offset..location.offset.saturating_add(location.length);
+    walk(directory, location.segment, range, &mut |_, chunk_fence, records| {
+        if chunk_fence == fence {
+            records.for_each(&mut *visit);
         }
     })
 }
@@ -83,17 +83,20 @@ pub fn search(
     directory: &Path,
     fence: Fence,
     visit: &mut dyn FnMut(LogText<&[u8]>),
-) -> Result<(), LogError> {
-    search_chunks(directory, |_, _, found, pieces| {
-        if found == fence {
-            pieces.for_each(&mut *visit);
+) -> Result<(), LogSegmentError> {
+    search_chunks(directory, |_, _, chunk_fence, records| {
+        if chunk_fence == fence {
+            records.for_each(&mut *visit);
         }
     })
 }
 
-/// The whole chunks of one segment, in order: the fence and the range of each. A torn chunk at the
-/// end is left out.
-pub fn chunks_in(directory: &Path, number: u32) -> Result<Vec<(Fence, Range<u64>)>, LogError> {
+/// The complete chunks of one segment, in order: the fence and the range of each. A torn chunk at
+/// the end is left out.
+pub fn chunks_in(
+    directory: &Path,
+    number: u32,
+) -> Result<Vec<(Fence, Range<u64>)>, LogSegmentError> {
     let mut chunks = Vec::new();
     visit_chunks(directory, number, &mut |range, fence, _| chunks.push((fence, range)))?;
     Ok(chunks)
@@ -104,12 +107,12 @@ pub fn visit_chunks(
     directory: &Path,
     number: u32,
     visit: &mut dyn FnMut(Range<u64>, Fence, u64),
-) -> Result<(), LogError> {
-    let walked = walk(directory, number, 0..u64::MAX, &mut |range, fence, pieces| {
-        visit(range, fence, pieces.map(|text| text.bytes.len() as u64).sum());
+) -> Result<(), LogSegmentError> {
+    let walked = walk(directory, number, 0..u64::MAX, &mut |range, fence, records| {
+        visit(range, fence, records.map(|text| text.bytes.len() as u64).sum());
     });
     match walked {
-        Err(LogError::Damaged(_, EnvelopeError::Torn { .. })) => Ok(()),
+        Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => Ok(()),
         walked => walked,
     }
 }
@@ -121,9 +124,9 @@ pub fn redact(
     number: u32,
     attempts: &BTreeSet<Fence>,
     since: SystemTime,
-) -> Result<(), LogError> {
-    let found = fs::metadata(segment_path(directory, number)).and_then(|it| it.modified());
-    if found.map_err(LogError::Read)? < since {
+) -> Result<(), LogSegmentError> {
+    let stat = fs::metadata(segment_path(directory, number)).and_then(|it| it.modified());
+    if stat.map_err(LogSegmentError::Read)? < since {
         return Ok(());
     }
     let chunks = chunks_in(directory, number)?;
@@ -132,52 +135,54 @@ pub fn redact(
         return Ok(());
     }
     let path = segment_path(directory, number);
-    let file = File::options().read(true).write(true).open(path).map_err(LogError::Read)?;
-    let written = file.metadata().and_then(|found| found.modified()).map_err(LogError::Read)?;
+    let file = File::options().read(true).write(true).open(path).map_err(LogSegmentError::Read)?;
+    let written =
+        file.metadata().and_then(|stat| stat.modified()).map_err(LogSegmentError::Read)?;
     for (_, range) in chunks {
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        file.read_exact_at(&mut bytes, range.start).map_err(LogError::Read)?;
-        let redacted = chunk::redacted(&bytes).map_err(|it| LogError::Damaged(number, it))?;
-        file.write_all_at(&redacted, range.start).map_err(LogError::Read)?;
+        file.read_exact_at(&mut bytes, range.start).map_err(LogSegmentError::Read)?;
+        let redacted =
+            chunk::redacted(&bytes).map_err(|it| LogSegmentError::Damaged(number, it))?;
+        file.write_all_at(&redacted, range.start).map_err(LogSegmentError::Read)?;
     }
     // The age of a segment decides when it is removed.
-    file.set_modified(written).and_then(|()| file.sync_all()).map_err(LogError::Read)
+    file.set_modified(written).and_then(|()| file.sync_all()).map_err(LogSegmentError::Read)
 }
 
 /// Whether these segments contain the whole range, starting with a chunk of its attempt.
-pub fn holds(directory: &Path, place: &LogPlace) -> bool {
-    let Ok(file) = File::open(segment_path(directory, place.segment)) else { return false };
-    let length = file.metadata().map_or(0, |found| found.len());
-    let mut head = [0; HEAD_BYTES + chunk::FENCE_BYTES];
-    length >= place.offset + place.length
-        && file.read_exact_at(&mut head, place.offset).is_ok()
-        && chunk::fence_of(&head) == place.fence
+pub fn contains(directory: &Path, location: &LogRange) -> bool {
+    let Ok(file) = File::open(segment_path(directory, location.segment)) else { return false };
+    let length = file.metadata().map_or(0, |metadata| metadata.len());
+    let mut header = [0; HEADER_BYTES + chunk::FENCE_BYTES];
+    length >= location.offset + location.length
+        && file.read_exact_at(&mut header, location.offset).is_ok()
+        && chunk::fence_of(&header) == location.fence
 }
 
 /// Finds the location of an attempt's output; None if there is none.
-pub fn locate(directory: &Path, fence: Fence) -> Result<Option<LogPlace>, LogError> {
-    let mut place: Option<LogPlace> = None;
-    search_chunks(directory, |segment, chunk, found, _| {
-        if found == fence {
-            let first = LogPlace { fence, segment, offset: chunk.start, ..LogPlace::default() };
-            let place = place.get_or_insert(first);
-            place.length = chunk.end - place.offset;
+pub fn locate(directory: &Path, fence: Fence) -> Result<Option<LogRange>, LogSegmentError> {
+    let mut location: Option<LogRange> = None;
+    search_chunks(directory, |segment, chunk, chunk_fence, _| {
+        if chunk_fence == fence {
+            let first = LogRange { fence, segment, offset: chunk.start, ..LogRange::default() };
+            let location = location.get_or_insert(first);
+            location.length = chunk.end - location.offset;
         }
     })?;
-    Ok(place)
+    Ok(location)
 }
 
 /// Visits every chunk of every segment, with the number of its segment.
 fn search_chunks(
     directory: &Path,
-    mut visit: impl FnMut(u32, Range<u64>, Fence, chunk::ChunkPieces<'_>),
-) -> Result<(), LogError> {
-    for segment in segments_in(directory).map_err(LogError::Read)? {
-        let mut visit = |chunk, found, pieces: chunk::ChunkPieces<'_>| {
-            visit(segment, chunk, found, pieces);
+    mut visit: impl FnMut(u32, Range<u64>, Fence, chunk::ChunkRecords<'_>),
+) -> Result<(), LogSegmentError> {
+    for segment in segments_in(directory).map_err(LogSegmentError::Read)? {
+        let mut visit = |chunk, fence, records: chunk::ChunkRecords<'_>| {
+            visit(segment, chunk, fence, records);
         };
         match walk(directory, segment, 0..u64::MAX, &mut visit) {
-            Ok(()) | Err(LogError::Damaged(_, EnvelopeError::Torn { .. })) => {}
+            Ok(()) | Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => {}
             Err(error) => return Err(error),
         }
     }
@@ -189,59 +194,59 @@ fn walk(
     directory: &Path,
     number: u32,
     range: Range<u64>,
-    visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkPieces<'_>),
-) -> Result<(), LogError> {
+    visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkRecords<'_>),
+) -> Result<(), LogSegmentError> {
     let file = match File::open(segment_path(directory, number)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(LogError::Gone(number));
+            return Err(LogSegmentError::Missing(number));
         }
-        Err(error) => return Err(LogError::Read(error)),
+        Err(error) => return Err(LogSegmentError::Read(error)),
     };
-    let (mut buffer, mut have, mut next) = (vec![0; READ_BYTES], 0, range.start);
+    let (mut buffer, mut filled, mut next) = (vec![0; READ_BYTES], 0, range.start);
     loop {
-        let left = range.end.saturating_sub(next + have as u64);
-        let capacity = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len() - have);
-        let at = next + have as u64;
-        let read = match file.read_at(&mut buffer[have..have + capacity], at) {
+        let remaining = range.end.saturating_sub(next + filled as u64);
+        let capacity = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len() - filled);
+        let offset = next + filled as u64;
+        let read = match file.read_at(&mut buffer[filled..filled + capacity], offset) {
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) => return Err(LogError::Read(error)),
+            Err(error) => return Err(LogSegmentError::Read(error)),
         };
-        have += read;
-        let mut rest = &buffer[..have];
+        filled += read;
+        let mut rest = &buffer[..filled];
         while !rest.is_empty() {
             match chunk::open_first(rest) {
-                Ok((fence, pieces, remainder)) => {
-                    let start = next + (have - rest.len()) as u64;
-                    let end = next + (have - remainder.len()) as u64;
-                    visit(start..end, fence, pieces);
+                Ok((fence, records, remainder)) => {
+                    let start = next + (filled - rest.len()) as u64;
+                    let end = next + (filled - remainder.len()) as u64;
+                    visit(start..end, fence, records);
                     rest = remainder;
                 }
-                Err(EnvelopeError::Torn { need, .. }) if need > READ_BYTES => {
-                    return Err(LogError::TooLong(number, need));
+                Err(EnvelopeError::Torn { expected_len: need, .. }) if need > READ_BYTES => {
+                    return Err(LogSegmentError::TooLong(number, need));
                 }
                 Err(EnvelopeError::Torn { .. }) if read > 0 => break,
-                Err(error) => return Err(LogError::Damaged(number, error)),
+                Err(error) => return Err(LogSegmentError::Damaged(number, error)),
             }
         }
-        let used = have - rest.len();
+        let used = filled - rest.len();
         if read == 0 {
             // A file truncated between two chunks looks intact; only the range reveals the loss.
             return match range.end {
                 u64::MAX => Ok(()),
                 end if next + used as u64 == end => Ok(()),
-                end => Err(LogError::Damaged(
+                end => Err(LogSegmentError::Damaged(
                     number,
                     EnvelopeError::Torn {
-                        have: usize::try_from(next - range.start).unwrap_or(usize::MAX),
-                        need: usize::try_from(end - range.start).unwrap_or(usize::MAX),
+                        actual_len: usize::try_from(next - range.start).unwrap_or(usize::MAX),
+                        expected_len: usize::try_from(end - range.start).unwrap_or(usize::MAX),
                     },
                 )),
             };
         }
-        buffer.copy_within(used..have, 0);
-        have -= used;
+        buffer.copy_within(used..filled, 0);
+        filled -= used;
         next += used as u64;
     }
 }

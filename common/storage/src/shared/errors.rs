@@ -12,41 +12,51 @@ const CAUSE_CHARACTERS_MAX: usize = 300;
 const EXPIRED: [&str; 3] = ["ExpiredToken", "TokenRefreshRequired", "token has expired"];
 const CLOCK_SKEW: &str = "RequestTimeTooSkewed";
 
-/// `what` is the operation: writing, reading, listing or removing.
-pub fn error(url: &str, what: &str, error: &StoreError) -> Error {
-    let why = cause(error);
-    let of = |code, message: String| Error::new(code, message).with_detail(&why);
-    if why.contains(CLOCK_SKEW) {
-        return of(Code::Forbidden, format!("{url} refuses this host, because its clock is off"))
-            .with_help("timedatectl set-ntp true    then the same again");
+/// `operation` is writing, reading, listing or removing.
+pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
+    let reason = cause(error);
+    let error_with = |code, message: String| Error::new(code, message).with_detail(&reason);
+    if reason.contains(CLOCK_SKEW) {
+        return error_with(
+            Code::Forbidden,
+            format!("{url} refuses this host, because its clock is off"),
+        )
+        .with_help("timedatectl set-ntp true    then the same again");
     }
-    if EXPIRED.iter().any(|word| why.contains(word)) {
-        return of(Code::Forbidden, format!("the credentials of this host for {url} have expired"))
-            .with_help(
-                "new values for AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, \
+    if EXPIRED.iter().any(|marker| reason.contains(marker)) {
+        return error_with(
+            Code::Forbidden,
+            format!("the credentials of this host for {url} have expired"),
+        )
+        .with_help(
+            "new values for AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, \
                  then start the same program again",
-            );
+        );
     }
-    let denies = || format!("{url} denies {what} to this host");
+    let denied_message = || format!("{url} denies {operation} to this host");
     match error {
-        _ if os_error(error).is_some_and(|it| it.kind() == ErrorKind::PermissionDenied) => {
-            of(Code::Forbidden, denies()).with_help("chmod, or the same as the user who owns it")
+        _ if os_error(error).is_some_and(|source| source.kind() == ErrorKind::PermissionDenied) => {
+            error_with(Code::Forbidden, denied_message())
+                .with_help("chmod, or the same as the user who owns it")
         }
-        _ if os_error(error).is_some_and(|it| it.kind() == ErrorKind::StorageFull) => {
-            of(Code::Unreachable, format!("{url} is full")).with_help("free some space there")
+        _ if os_error(error).is_some_and(|source| source.kind() == ErrorKind::StorageFull) => {
+            error_with(Code::Unreachable, format!("{url} is full"))
+                .with_help("free some space there")
         }
         StoreError::PermissionDenied { .. } => {
-            of(Code::Forbidden, denies()).with_help(HELP_CREDENTIALS)
+            error_with(Code::Forbidden, denied_message()).with_help(HELP_CREDENTIALS)
         }
-        StoreError::Unauthenticated { .. } => {
-            of(Code::Forbidden, format!("{url} does not accept the credentials of this host"))
-                .with_help(HELP_CREDENTIALS)
-        }
+        StoreError::Unauthenticated { .. } => error_with(
+            Code::Forbidden,
+            format!("{url} does not accept the credentials of this host"),
+        )
+        .with_help(HELP_CREDENTIALS),
         StoreError::NotFound { .. } => {
-            of(Code::NotFound, format!("{url} has no such object or bucket"))
+            error_with(Code::NotFound, format!("{url} has no such object or bucket"))
                 .with_help("create the bucket, or name another one")
         }
-        _ => of(Code::Unreachable, format!("{what} fails in {url}")).with_help(HELP_ENDPOINT),
+        _ => error_with(Code::Unreachable, format!("{operation} fails in {url}"))
+            .with_help(HELP_ENDPOINT),
     }
 }
 
@@ -55,7 +65,9 @@ const HELP_CREDENTIALS: &str =
 const HELP_ENDPOINT: &str = "AWS_ENDPOINT_URL and AWS_REGION, if they do not lead to the store";
 
 fn chain(error: &StoreError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |it| it.source())
+    std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |source| {
+        source.source()
+    })
 }
 
 fn os_error(error: &StoreError) -> Option<&io::Error> {

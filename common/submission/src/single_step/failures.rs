@@ -5,9 +5,9 @@ use std::sync::Arc;
 use dagmar_common::context::PrecedingSteps;
 use dagmar_common::graph::{EdgeKind, Graph};
 use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::lease::Before;
+use dagmar_common::lease::PrecedingResults;
 use dagmar_common::limits::{FAILURES_REPORTED_MAX, LARGE_VALUE_BYTES};
-use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, RunStatus, words};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, RunStatus, display};
 use dagmar_common::value::Value;
 
 /// The failures of a run in the section of one step.
@@ -23,7 +23,7 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    pub fn around(step: &str, status: RunStatus) -> Failures {
+    pub fn for_step(step: &str, status: RunStatus) -> Failures {
         let section = step.rfind('.').map_or("", |dot| &step[..=dot]);
         Failures { section: section.to_owned(), status, ..Failures::default() }
     }
@@ -41,23 +41,23 @@ impl Failures {
                 // A composite is reported only if no step in it has failed.
                 self.reported.retain(|(outer, _)| !is_below(&node.path, outer));
                 if self.reported.len() < FAILURES_REPORTED_MAX {
-                    self.reported.push((node.path.clone(), self.failure(node)));
+                    self.reported.push((node.path.clone(), self.format_failure(node)));
                 }
             }
             _ => {}
         }
     }
 
-    fn failure(&self, node: &NodeRecord) -> String {
+    fn format_failure(&self, node: &NodeRecord) -> String {
         let item = self.frames.iter().rfind(|(frame, _)| is_below(&node.path, frame));
         let item = item.filter(|(_, label)| !label.is_empty());
         let last = node.attempts.last();
         let reason = last.and_then(|last| last.reason).filter(|_| node.reason.is_empty());
-        let item = item.map(|(_, label)| Value::infer(label).spelled().to_owned());
-        let reason = reason.map_or_else(|| node.reason.to_string(), words::exit_reason);
+        let item = item.map(|(_, label)| Value::infer(label).raw_json().to_owned());
+        let reason = reason.map_or_else(|| node.reason.to_string(), display::exit_reason);
         let last_lines = last.map_or("", |last| &*last.last_lines);
-        let about = (node.last_attempt(), &*reason, last_lines);
-        Before::failure(&node.path, item.as_deref(), about)
+        let details = (node.last_attempt(), &*reason, last_lines);
+        PrecedingResults::failure_json(&node.path, item.as_deref(), details)
     }
 
     /// None unless the step is a cleanup step, or the handler of a failure.
@@ -66,20 +66,20 @@ impl Failures {
         graph: &Graph,
         (section, step): (SectionNo, NodeNo),
     ) -> Option<PrecedingSteps> {
-        let rows = graph.section(section);
+        let nodes = graph.section(section);
         let is_closing = |node| {
-            graph.condition(section, node).is_some_and(|condition| condition.closing.is_some())
+            graph.condition(section, node).is_some_and(|condition| condition.finalizer.is_some())
         };
-        let closes = is_closing(step);
+        let is_cleanup = is_closing(step);
         let precedes = |node: NodeNo| {
-            if closes {
+            if is_cleanup {
                 !is_closing(node)
             } else {
-                rows.edges(node).iter().any(|edge| edge == (EdgeKind::OnFailure, step))
+                nodes.edges(node).iter().any(|edge| edge == (EdgeKind::OnFailure, step))
             }
         };
         let names: Vec<&str> =
-            rows.nodes().filter(|no| precedes(*no)).map(|no| rows.name(no)).collect();
+            nodes.nodes().filter(|node| precedes(*node)).map(|node| nodes.name(node)).collect();
         let name_of = |path: &str| path[self.section.len()..].split('.').next().map(str::to_owned);
         let reported = self
             .reported
@@ -88,21 +88,24 @@ impl Failures {
         // They are stored in the run context, whose size is limited.
         let mut budget = LARGE_VALUE_BYTES;
         let reported = reported.map(|(_, failure)| failure.clone()).take_while(|text| {
-            let left = budget.checked_sub(text.len());
-            budget = left.unwrap_or_default();
-            left.is_some()
+            let remaining = budget.checked_sub(text.len());
+            budget = remaining.unwrap_or_default();
+            remaining.is_some()
         });
         let reported: Vec<String> = reported.collect();
-        if !closes && reported.is_empty() {
+        if !is_cleanup && reported.is_empty() {
             return None;
         }
         let state = match self.status {
             RunStatus::Cancelled => "cancelled",
             RunStatus::Failed if !reported.is_empty() => "failed",
-            _ if !closes => "failed",
+            _ if !is_cleanup => "failed",
             _ => "succeeded",
         };
-        Some(PrecedingSteps { state: state.to_owned(), failures_json: Before::list(&reported) })
+        Some(PrecedingSteps {
+            state: state.to_owned(),
+            failures_json: PrecedingResults::failures_json(&reported),
+        })
     }
 }
 

@@ -6,25 +6,27 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_api::{RunLog, bracketed, dotted, list_runs, no_such_attempt, no_such_step};
+use dagmar_api::{
+    RunLog, format_step_path, list_runs, no_such_attempt, no_such_step, parse_step_path,
+};
 use dagmar_common::context::{PrecedingSteps, RunContext};
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::graph::{
-    self, Composite, CompositeMode, Given, Graph, NodeKind, SectionBuilder, Task,
+    self, Composite, CompositeMode, Graph, NodeKind, SectionArgument, SectionBuilder, Task,
 };
 use dagmar_common::ids::{Digest, NodeNo, RunId, SectionNo, TaskNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter;
 use dagmar_common::record::list::ListRunsQuery;
-use dagmar_common::record::{RunLogEntry, spread, words};
+use dagmar_common::record::{RunLogEntry, display, unfold};
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
-
-use crate::SubmissionBuilder;
 use failures::Failures;
 
+use crate::SubmissionBuilder;
+
 /// How many steps an error lists.
-const NAMED_MAX: usize = 20;
+const LISTED_STEPS_MAX: usize = 20;
 
 /// How many runs are searched for `@latest`.
 const SEARCHED_RUNS_MAX: usize = 1_000;
@@ -53,7 +55,7 @@ impl SubmissionBuilder<'_> {
         let inputs = StepInputs::recorded(self.service.run_log(&run)?, path, attempt)?;
         // Passed as variables, they are parsed by their declared types. The last duplicate wins.
         let values = inputs.values.iter();
-        let variables = values.map(|(name, it)| (parameter::variable(name), it.spelled().into()));
+        let variables = values.map(|(name, it)| (parameter::variable(name), it.raw_json().into()));
         source.environment.extend(variables);
         Ok(RecordedStep { run, inputs })
     }
@@ -66,8 +68,8 @@ impl SubmissionBuilder<'_> {
         if runs.iter().any(|run| run.pipeline == file) {
             runs.retain(|run| run.pipeline == file);
         }
-        if runs.iter().any(|run| run.counts.all() > 1) {
-            runs.retain(|run| run.counts.all() != 1);
+        if runs.iter().any(|run| run.counts.total() > 1) {
+            runs.retain(|run| run.counts.total() != 1);
         }
         Ok(runs.into_iter().next().map(|run| run.run_id))
     }
@@ -131,9 +133,9 @@ impl StepInputs {
     /// Reads the inputs of one attempt of a step, by default of its last.
     pub fn recorded(run_log: RunLog, path: &str, attempt: Option<u32>) -> Result<Self, Error> {
         let RunLog { record, entries, .. } = run_log;
-        let (mut found, mut failures) = (None, Failures::around(path, record.status));
+        let (mut found, mut failures) = (None, Failures::for_step(path, record.status));
         for entry in entries {
-            spread(entry?, &mut |entry| {
+            unfold(entry?, &mut |entry| {
                 failures.push(&entry);
                 if let RunLogEntry::Node(step) = entry
                     && *step.path == *path
@@ -150,16 +152,19 @@ impl StepInputs {
                 step.attempt(number).ok_or_else(|| no_such_attempt(run, path, number))?
             }
             None => step.attempts.last().ok_or_else(|| {
-                Error::new(Code::NotFound, format!("{} did not run in {run}", bracketed(path)))
-                    .with_help(format!("dagmar show {run}"))
-                    .with_help("dagmar run FILE --step NAME -p NAME=VALUE    gives it other values")
+                Error::new(
+                    Code::NotFound,
+                    format!("{} did not run in {run}", format_step_path(path)),
+                )
+                .with_help(format!("dagmar show {run}"))
+                .with_help("dagmar run FILE --step NAME -p NAME=VALUE    gives it other values")
             })?,
         };
         let context = &record.context;
         let snapshot = step.code_snapshot(context, attempt).or(context.code_snapshot);
         let overrides = chosen.parameters.iter().map(|(name, _)| name.clone()).collect();
-        let all = record.parameters_at_start.iter().chain(&chosen.parameters).cloned();
-        let (artifacts, values) = all.partition(|(name, _)| OutputKind::File.matches(name));
+        let merged = record.initial_parameters.iter().chain(&chosen.parameters).cloned();
+        let (artifacts, values) = merged.partition(|(name, _)| OutputKind::File.matches(name));
         Ok(StepInputs { values, overrides, snapshot, artifacts, failures })
     }
 }
@@ -174,12 +179,12 @@ pub struct SingleStep {
 impl SingleStep {
     /// Extracts the task at a path such as `each[3].ask`, or without one the only step.
     pub fn extract(
-        whole: &Graph,
+        pipeline: &Graph,
         step: Option<&str>,
         parameters: Values,
         inputs: StepInputs,
     ) -> Result<Self, Error> {
-        let location = step.map_or_else(|| only_task(whole), |step| locate(whole, step))?;
+        let location = step.map_or_else(|| only_task(pipeline), |step| locate(pipeline, step))?;
         let mut parameters: BTreeMap<_, _> = parameters.into_iter().collect();
         for (composite, frame) in &location.frames {
             let provided = frame_values(composite, *frame, &parameters)?.into_iter();
@@ -188,11 +193,11 @@ impl SingleStep {
         parameters.extend(inputs.artifacts);
         let (section, node) = location.node;
         let mut root = SectionBuilder::default();
-        root.node(whole.section(section).name(node), NodeKind::Task(TaskNo(0)), true);
+        root.node(pipeline.section(section).name(node), NodeKind::Task(TaskNo(0)), true);
         let graph = Graph {
-            name: whole.name.clone(),
-            description: whole.description.clone(),
-            parameters: whole.parameters.clone(),
+            name: pipeline.name.clone(),
+            description: pipeline.description.clone(),
+            parameters: pipeline.parameters.clone(),
             tasks: vec![location.task.clone()],
             sections: vec![root.finish()],
             ..Graph::default()
@@ -200,7 +205,7 @@ impl SingleStep {
         Ok(SingleStep {
             graph: graph.finish(),
             parameters: parameters.into_iter().collect(),
-            preceding_steps: inputs.failures.preceding(whole, location.node),
+            preceding_steps: inputs.failures.preceding(pipeline, location.node),
         })
     }
 
@@ -230,7 +235,7 @@ fn frame_values(
             let list = outer.get(iterate_on.as_str()).map(Value::to_json);
             if let Some(items) = list.as_ref().and_then(|list| list.as_array()) {
                 let item = items.get(frame as usize).ok_or_else(|| {
-                    let count = words::format_count(items.len() as u64, "item");
+                    let count = display::format_count(items.len() as u64, "item");
                     let message = format!("there is no item {frame}: `{iterate_on}` has {count}");
                     Error::new(Code::NotFound, message).with_help("items are counted from 0")
                 })?;
@@ -239,12 +244,15 @@ fn frame_values(
             values
         }
         CompositeMode::Loop { index_as, .. } => index(index_as),
-        CompositeMode::Nested { with, .. } | CompositeMode::Written { with, .. } => {
-            let value = |given: &Given| match given {
-                Given::Value { value, .. } => Some(value.clone()),
-                Given::Parameter { from, .. } => outer.get(from.as_str()).cloned(),
+        CompositeMode::Nested { arguments: with, .. }
+        | CompositeMode::Dynamic { arguments: with, .. } => {
+            let value = |binding: &SectionArgument| match binding {
+                SectionArgument::Value { value, .. } => Some(value.clone()),
+                SectionArgument::Parameter { from, .. } => outer.get(from.as_str()).cloned(),
             };
-            with.iter().filter_map(|one| Some((one.name().into(), value(one)?))).collect()
+            with.iter()
+                .filter_map(|argument| Some((argument.name().into(), value(argument)?)))
+                .collect()
         }
         CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => Values::new(),
     })
@@ -258,7 +266,7 @@ struct TaskLocation<'g> {
 }
 
 fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
-    let path = dotted(step).unwrap_or_else(|| step.to_owned());
+    let path = parse_step_path(step).unwrap_or_else(|| step.to_owned());
     let (mut section, mut parts) = (SectionNo(0), path.split('.'));
     let mut frames = Vec::new();
     while let Some(name) = parts.next() {
@@ -270,7 +278,9 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
             }
             (NodeKind::Composite(composite), Some(key)) => {
                 let composite = graph.composite(composite);
-                let Some((frame, body)) = composite.frames(key).first().copied() else { break };
+                let Some((frame, body)) = composite.frames_with_key(key).first().copied() else {
+                    break;
+                };
                 section = body;
                 // A reducer has no item.
                 frames.extend((composite.reducer() != Some(body)).then_some((composite, frame)));
@@ -280,16 +290,21 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
                 let Some(number) = composite.sections().first().copied() else { break };
                 let body = graph.section(number);
                 let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
-                let inner = bracketed(&format!("{path}.{}.{inner}", composite.key(0, number)));
-                return Err(Error::new(Code::Usage, format!("{} holds other steps", shown(step)))
-                    .with_help(format!("--step '{inner}'    runs one of them")));
+                let inner =
+                    format_step_path(&format!("{path}.{}.{inner}", composite.frame_key(0, number)));
+                return Err(Error::new(
+                    Code::Usage,
+                    format!("{} holds other steps", sanitize(step)),
+                )
+                .with_help(format!("--step '{inner}'    runs one of them")));
             }
             _ => break,
         }
     }
     let root = graph.root();
-    let names: Vec<&str> = root.nodes().map(|node| root.name(node)).take(NAMED_MAX).collect();
-    Err(Error::new(Code::NotFound, format!("the pipeline has no task {}", shown(step)))
+    let names: Vec<&str> =
+        root.nodes().map(|node| root.name(node)).take(LISTED_STEPS_MAX).collect();
+    Err(Error::new(Code::NotFound, format!("the pipeline has no task {}", sanitize(step)))
         .with_detail(format!("its steps are: {}", names.join(", "))))
 }
 

@@ -1,26 +1,26 @@
 //! Applies one log entry to the state: its commands, due timers, the agenda, and scheduling.
 
+mod decisions;
 mod outcomes;
 mod restore;
 mod retry_step;
 mod runs;
 mod submit;
-mod verdicts;
 mod workers;
 
-use crate::command::{Batch, Command, Position};
-use crate::effect::{Applied, Reply};
+use crate::command::{Command, CommandBatch, LogPosition};
+use crate::effect::{ApplyOutput, Reply};
 use crate::rules::{EntryContext, RunTurn};
 use crate::state::State;
 use crate::state::node::NONE;
 use crate::state::run::StopReason;
-use crate::state::timer::Due;
+use crate::state::timer::TimerEvent;
 
 impl State {
     /// Applies one entry. The same entries give the same state, replies and effects on every
     /// replica. A violated invariant panics with the entry's index, because a replica must never
     /// skip an entry.
-    pub fn apply(&mut self, position: Position, batch: Batch, out: &mut Applied) {
+    pub fn apply(&mut self, position: LogPosition, batch: CommandBatch, out: &mut ApplyOutput) {
         out.clear();
         assert!(
             position.index > self.last_applied,
@@ -37,72 +37,74 @@ impl State {
         // 2. Advance log time; it never goes back.
         self.time = self.time.max(batch.at);
         let entry = EntryContext { index: position.index, now: self.time, wall: batch.wall };
-        self.requests.forget_old(self.time, self.ruleset.request_memory);
-        self.staging.forget_old(self.time, self.ruleset.request_memory);
+        self.requests.expire(self.time, self.ruleset.request_dedup_ttl);
+        self.staging.expire(self.time, self.ruleset.request_dedup_ttl);
         self.runs.drop_archived();
         // 3. Apply the commands in order.
         let mut units = 0;
         for command in batch.commands {
-            let reply = self.command(entry, command, &mut units, out);
+            let reply = self.apply_command(entry, command, &mut units, out);
             out.replies.push(reply);
         }
         // 4. Fire the timers that are due.
         self.fire_timers(entry, &mut units, out);
         // 5. Work on the agenda with the units that are left, but always with a quarter of all.
         let entry_units = self.ruleset.entry_units;
-        let left = entry_units.saturating_sub(units).max(entry_units / 4);
-        self.agenda(entry, left, out);
+        let remaining = entry_units.saturating_sub(units).max(entry_units / 4);
+        self.run_agendas(entry, remaining, out);
         // 6. Schedule, once.
         self.schedule(entry, out);
     }
 
-    fn command(
+    fn apply_command(
         &mut self,
         entry: EntryContext,
         command: Command,
         units: &mut u32,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         *units += 1;
         match command {
             Command::LeaderUp(ruleset) => self.on_leader_up(entry, *ruleset, out),
             Command::Continue | Command::TestOnly => Reply::Done,
             Command::Stage { part, digest, offset, total, bytes } => {
-                self.stage((digest, part), (offset, total), bytes)
+                self.on_stage((digest, part), (offset, total), bytes)
             }
-            Command::Submit(submit) => self.submit(entry, submit, out),
-            Command::Import(import) => self.import(entry, *import, out),
-            Command::Cancel { request, run, reason } => self.cancel(entry, request, &run, &reason),
-            Command::Pause { request, run, by } => self.pause(entry, request, &run, by),
-            Command::RetryStep(retry) => self.retry_step(entry, &retry, units, out),
-            Command::Hello(hello) => self.hello(entry, hello, out),
-            Command::WorkerReady { worker, incarnation, session, regains } => {
-                *units += regains.len() as u32;
-                self.worker_ready(entry, (worker, incarnation), session, &regains, out)
+            Command::Submit(submit) => self.on_submit(entry, submit, out),
+            Command::Import(import) => self.on_import(entry, *import, out),
+            Command::Cancel { request, run, reason } => {
+                self.on_cancel(entry, request, &run, &reason)
+            }
+            Command::Pause { request, run, by } => self.on_pause(entry, request, &run, by),
+            Command::RetryStep(retry) => self.on_retry_step(entry, &retry, units, out),
+            Command::Hello(hello) => self.on_hello(entry, hello, out),
+            Command::WorkerReady { worker, incarnation, session, reacquire } => {
+                *units += reacquire.len() as u32;
+                self.on_worker_ready(entry, (worker, incarnation), session, &reacquire, out)
             }
             Command::WorkerSuspended { worker, session } => {
-                self.worker_suspended(entry, worker, session)
+                self.on_worker_suspended(entry, worker, session)
             }
             Command::WorkerLost { worker, started, unsent } => {
-                self.worker_lost(entry, worker, (&started, &unsent), units, out)
+                self.on_worker_lost(entry, worker, (&started, &unsent), units, out)
             }
             Command::Outcomes { worker, outcomes } => {
                 *units += outcomes.len() as u32;
-                self.outcomes(entry, worker, outcomes, out)
+                self.on_outcomes(entry, worker, outcomes, out)
             }
             Command::Returned { worker, incarnation, returned } => {
                 *units += returned.len() as u32;
-                self.returned(entry, (worker, incarnation), returned, out)
+                self.on_returned(entry, (worker, incarnation), returned, out)
             }
-            Command::Archived { run } => self.archived(&run),
-            Command::Drain { worker, is_on } => self.drain(worker, is_on, out),
-            Command::RemoveWorker { worker } => self.remove_worker(entry, worker, units, out),
-            Command::Restored { cluster } => self.restored(entry, cluster, units, out),
-            Command::Decided { run, node, ticket, verdict } => {
-                self.decided(entry, run, (node, ticket), verdict, out)
+            Command::Archived { run } => self.on_archived(&run),
+            Command::Drain { worker, enabled } => self.on_drain(worker, enabled, out),
+            Command::RemoveWorker { worker } => self.on_remove_worker(entry, worker, units, out),
+            Command::Restored { cluster } => self.on_restored(entry, cluster, units, out),
+            Command::Decided { run, node, ticket, decision } => {
+                self.on_decided(entry, run, (node, ticket), decision, out)
             }
-            Command::RevokeMember { member, until } => self.expel(&member, until),
-            Command::PutSchedule { name, kept } => self.recur(&name, kept),
+            Command::RevokeMember { member, until } => self.on_revoke_member(&member, until),
+            Command::PutSchedule { name, definition } => self.on_put_schedule(&name, definition),
         }
     }
 
@@ -111,7 +113,7 @@ impl State {
         &'a mut self,
         slot: u32,
         entry: EntryContext,
-        out: &'a mut Applied,
+        out: &'a mut ApplyOutput,
     ) -> RunTurn<'a> {
         RunTurn {
             ruleset: &self.ruleset,
@@ -129,36 +131,41 @@ impl State {
     }
 
     /// Queues the run for turns on the agenda if it has work left.
-    pub(crate) fn enter_round(&mut self, slot: u32) {
+    pub(crate) fn enqueue_run(&mut self, slot: u32) {
         let run = self.runs.get_mut(slot);
-        if !run.is_in_round && !run.agenda.is_empty() {
-            run.is_in_round = true;
-            self.round.push_back(slot);
+        if !run.is_queued && !run.agenda.is_empty() {
+            run.is_queued = true;
+            self.run_queue.push_back(slot);
         }
     }
 
     /// Fires due timers within the units that the commands left, but always some, so that full
     /// entries cannot starve them. The rest stay due, so the next deadline is now.
-    pub(super) fn fire_timers(&mut self, entry: EntryContext, units: &mut u32, out: &mut Applied) {
+    pub(super) fn fire_timers(
+        &mut self,
+        entry: EntryContext,
+        units: &mut u32,
+        out: &mut ApplyOutput,
+    ) {
         let entry_units = self.ruleset.entry_units;
-        let end = entry_units.max(*units + entry_units / 4);
-        while *units < end {
-            let Some(due) = self.timers.pop(entry.now) else { return };
+        let limit = entry_units.max(*units + entry_units / 4);
+        while *units < limit {
+            let Some(event) = self.timers.pop(entry.now) else { return };
             *units += 1;
-            match due {
-                Due::Backoff { run, node } => {
+            match event {
+                TimerEvent::Backoff { run, node } => {
                     let Some(slot) = self.runs.slot(run) else { continue };
-                    self.turn(slot, entry, out).backoff_expired(node);
+                    self.turn(slot, entry, out).on_backoff_expired(node);
                 }
-                Due::Closing { run, node } => {
+                TimerEvent::FinalizerTimeLimit { run, node } => {
                     let Some(slot) = self.runs.slot(run) else { continue };
-                    self.turn(slot, entry, out).closing_timed_out(node);
-                    self.enter_round(slot);
+                    self.turn(slot, entry, out).on_finalizer_timeout(node);
+                    self.enqueue_run(slot);
                 }
-                Due::RunLimit { run } => {
+                TimerEvent::RunTimeLimit { run } => {
                     let Some(slot) = self.runs.slot(run) else { continue };
                     let row = self.runs.get_mut(slot);
-                    row.limit_timer = NONE;
+                    row.time_limit_timer = NONE;
                     if row.is_live() && row.stop.is_none() {
                         self.stop(slot, StopReason::TimeLimit);
                     }
@@ -167,34 +174,38 @@ impl State {
         }
     }
 
-    pub(super) fn agenda(&mut self, entry: EntryContext, units: u32, out: &mut Applied) {
+    pub(super) fn run_agendas(&mut self, entry: EntryContext, units: u32, out: &mut ApplyOutput) {
         // Outcomes that arrive meanwhile wait until the entry is applied, so it has to be short.
         let units =
             if self.others_are_active() { units.min(self.ruleset.entry_units / 4) } else { units };
         // Without active runs, the checks get all units.
-        let share = if self.round.is_empty() { units } else { units / self.ruleset.staged_share };
-        let mut left = units - share + self.check_staged(share);
-        while left > 0 {
-            let Some(&slot) = self.round.front() else { return };
+        let share =
+            if self.run_queue.is_empty() { units } else { units / self.ruleset.staged_share };
+        let mut remaining = units - share + self.validate_staged(share);
+        while remaining > 0 {
+            let Some(&slot) = self.run_queue.front() else { return };
             // A single run needs no turns.
-            let share =
-                if self.round.len() == 1 { left } else { left.min(self.ruleset.turn_units) };
-            let mut turn = self.turn(slot, entry, out);
-            turn.work(share);
-            left = left.saturating_sub(turn.units.max(1));
-            let is_done = turn.run.agenda.is_empty();
-            turn.run.is_in_round = !is_done;
-            if is_done {
-                self.round.pop_front();
+            let share = if self.run_queue.len() == 1 {
+                remaining
             } else {
-                self.round.rotate_left(1);
+                remaining.min(self.ruleset.turn_units)
+            };
+            let mut turn = self.turn(slot, entry, out);
+            turn.run_agenda(share);
+            remaining = remaining.saturating_sub(turn.units.max(1));
+            let is_done = turn.run.agenda.is_empty();
+            turn.run.is_queued = !is_done;
+            if is_done {
+                self.run_queue.pop_front();
+            } else {
+                self.run_queue.rotate_left(1);
             }
         }
     }
 
     /// Whether runs other than the current one have an agenda or leases.
     fn others_are_active(&self) -> bool {
-        let own = self.round.front().map_or(0, |slot| self.runs.get(*slot).leases);
-        self.round.len() > 1 || self.workers.leases > u64::from(own)
+        let own_leases = self.run_queue.front().map_or(0, |slot| self.runs.get(*slot).leases);
+        self.run_queue.len() > 1 || self.workers.leases > u64::from(own_leases)
     }
 }

@@ -1,65 +1,74 @@
-//! Outcomes and returned leases; each fence gets its own answer.
+//! Outcomes and returned leases; each fence is acknowledged separately.
 
 use std::collections::BTreeSet;
 
 use dagmar_common::graph::{MEMORY, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, WorkerId, WorkerNo};
-use dagmar_common::lease::{Ending, ExitReason, Outcome, Returned};
+use dagmar_common::lease::{ExitReason, Outcome, ReturnedLease, TrialStatus};
 
-use crate::effect::{Applied, Effect, Reply};
+use crate::effect::{ApplyOutput, Effect, Reply};
 use crate::rules::EntryContext;
-use crate::rules::end::{Lapse, Loss};
+use crate::rules::end::{LeaseExpiry, LeaseLoss};
 use crate::state::State;
 use crate::state::lease::LeaseRow;
 use crate::state::run::{MemoryIncrease, ReadyQueue};
 use crate::state::worker::Readiness;
 
 /// The memory request after an out-of-memory failure of a trial that had requested none.
-const FIRST_MEMORY_BYTES: u64 = 1 << 30;
+const INITIAL_MEMORY_BYTES: u64 = 1 << 30;
 
 impl State {
-    pub(super) fn outcomes(
+    pub(super) fn on_outcomes(
         &mut self,
         entry: EntryContext,
         worker: WorkerId,
         outcomes: Vec<Outcome>,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
         for outcome in outcomes {
-            self.outcome(entry, worker, outcome, out);
+            self.on_outcome(entry, worker, outcome, out);
         }
         Reply::Done
     }
 
     /// Records the outcome if its fence is the latest of a trial without an outcome. An outcome
     /// that is recorded already is acknowledged again.
-    fn outcome(&mut self, entry: EntryContext, by: WorkerNo, outcome: Outcome, out: &mut Applied) {
+    fn on_outcome(
+        &mut self,
+        entry: EntryContext,
+        worker: WorkerNo,
+        outcome: Outcome,
+        out: &mut ApplyOutput,
+    ) {
         let (fence, digest) = (outcome.fence, outcome.digest());
         let Some(lease) = self.leases.get(fence).cloned() else {
             out.effects.push(if self.leases.is_recorded(fence, digest) {
-                Effect::Recorded { worker: by, fence }
+                Effect::Recorded { worker, fence }
             } else {
-                Effect::Refused { worker: by, fence }
+                Effect::Refused { worker, fence }
             });
             return;
         };
         if lease.is_live {
-            self.release(fence, &lease);
+            self.release_lease(fence, &lease);
         }
         self.leases.remove(fence);
         self.leases.record(fence, digest);
-        if outcome.ending != Ending::Cancelled {
-            self.schedule.classes[lease.class as usize].add_sample(outcome.took, &self.ruleset);
+        if outcome.status != TrialStatus::Cancelled {
+            self.scheduler.classes[lease.class as usize]
+                .add_sample(outcome.duration, &self.ruleset);
         }
-        out.effects.push(Effect::Recorded { worker: by, fence });
-        let memory_increase = match outcome.ending {
-            Ending::Failed(ExitReason::OutOfMemory) => self.prepare_memory_increase(entry, &lease),
+        out.effects.push(Effect::Recorded { worker, fence });
+        let memory_increase = match outcome.status {
+            TrialStatus::Failed(ExitReason::OutOfMemory) => {
+                self.prepare_memory_increase(entry, &lease)
+            }
             _ => None,
         };
-        self.record_outputs(by, &outcome.outputs);
-        self.turn(lease.slot, entry, out).record(&lease, by, outcome, memory_increase);
-        self.enter_round(lease.slot);
+        self.record_outputs(worker, &outcome.outputs);
+        self.turn(lease.slot, entry, out).record_outcome(&lease, worker, outcome, memory_increase);
+        self.enqueue_run(lease.slot);
     }
 
     /// Prepares the queue for retrying an out-of-memory trial with more memory, up to the largest
@@ -69,99 +78,106 @@ impl State {
         entry: EntryContext,
         lease: &LeaseRow,
     ) -> Option<MemoryIncrease> {
-        let class = &self.schedule.classes[lease.class as usize];
+        let class = &self.scheduler.classes[lease.class as usize];
         let requested = amount_of(&class.placement.amounts, MEMORY);
         let workers = self.workers.rows.iter();
-        let workers = workers.filter(|it| it.readiness != Readiness::Removed && class.fits(it));
+        let workers =
+            workers.filter(|worker| worker.readiness != Readiness::Removed && class.fits(worker));
         let largest = workers.map(|worker| amount_of(&worker.resources, MEMORY)).max()?;
-        let memory = requested.saturating_mul(2).max(FIRST_MEMORY_BYTES).min(largest);
+        let memory = requested.saturating_mul(2).max(INITIAL_MEMORY_BYTES).min(largest);
         if memory <= requested {
             return None;
         }
-        let class = self.schedule.intern_with_memory(lease.class, memory, entry.now);
+        let class = self.scheduler.intern_with_memory(lease.class, memory, entry.now);
         let run = self.runs.get_mut(lease.slot);
-        let free = run.memory_increase.get(&lease.node).map_or(0, |before| before.free) + 1;
+        let extra_attempts =
+            run.memory_increases.get(&lease.node).map_or(0, |previous| previous.extra_attempts) + 1;
         let queues = &mut run.queues;
-        let known = queues.iter().position(|queue| queue.class == class);
-        let queue = known.unwrap_or_else(|| {
+        let existing = queues.iter().position(|queue| queue.class == class);
+        let queue = existing.unwrap_or_else(|| {
             queues.push(ReadyQueue::new(class));
             queues.len() - 1
         });
-        Some(MemoryIncrease { queue: queue as u32, memory, free })
+        Some(MemoryIncrease { queue: queue as u32, memory, extra_attempts })
     }
 
     /// Gives the lease's CPUs back to its worker.
-    fn release(&mut self, fence: Fence, lease: &LeaseRow) {
+    fn release_lease(&mut self, fence: Fence, lease: &LeaseRow) {
         let worker = self.workers.get_mut(lease.worker);
-        worker.unlink(&mut self.leases, fence, &self.schedule.classes);
+        worker.unlink(&mut self.leases, fence, &self.scheduler.classes);
         self.workers.leases -= 1;
-        self.schedule.candidates.insert(lease.worker);
-        self.schedule.release_mutex(lease.class);
+        self.scheduler.candidates.insert(lease.worker);
+        self.scheduler.release_mutex(lease.class);
     }
 
     /// Ends a lease without an outcome. The trial may still be recorded under its fence.
-    pub(super) fn lapse(
+    pub(super) fn expire_lease(
         &mut self,
         entry: EntryContext,
         fence: Fence,
-        lapse: Lapse<'_>,
-        out: &mut Applied,
+        expiry: LeaseExpiry<'_>,
+        out: &mut ApplyOutput,
     ) {
         let Some(lease) = self.leases.live(fence).cloned() else { return };
-        self.release(fence, &lease);
+        self.release_lease(fence, &lease);
         if let Some(row) = self.leases.get_mut(fence) {
             row.is_live = false;
         }
-        if let Lapse::Lost(Loss { may_run_for: Some(wait), .. }) = lapse {
-            self.schedule.hold_mutex(lease.class, entry.now + wait);
+        if let LeaseExpiry::Lost(LeaseLoss { may_run_for: Some(wait), .. }) = expiry {
+            self.scheduler.hold_mutex(lease.class, entry.now + wait);
         }
-        self.prepare_isolation(entry, &lease, lapse);
-        self.turn(lease.slot, entry, out).lapse(fence, &lease, lapse);
-        self.enter_round(lease.slot);
+        self.prepare_isolation(entry, &lease, expiry);
+        self.turn(lease.slot, entry, out).on_lease_expired(fence, &lease, expiry);
+        self.enqueue_run(lease.slot);
     }
 
     /// Creates the isolation queue if the trial must run in isolation after this crash.
-    fn prepare_isolation(&mut self, entry: EntryContext, lease: &LeaseRow, lapse: Lapse<'_>) {
+    fn prepare_isolation(
+        &mut self,
+        entry: EntryContext,
+        lease: &LeaseRow,
+        expiry: LeaseExpiry<'_>,
+    ) {
         let run = self.runs.get_mut(lease.slot);
-        let crashes = u32::from(run.nodes.get(lease.node).crashes) + u32::from(lapse.counts());
-        if crashes < self.ruleset.alone_after
-            || self.schedule.classes[lease.class as usize].is_alone
+        let crashes = u32::from(run.nodes.get(lease.node).crashes) + u32::from(expiry.is_crash());
+        if crashes < self.ruleset.isolate_after
+            || self.scheduler.classes[lease.class as usize].is_isolated
         {
             return;
         }
-        let alone = self.schedule.intern_isolated(lease.class, entry.now);
+        let isolated = self.scheduler.intern_isolated(lease.class, entry.now);
         let index = run.queues.len() as u32;
         let queue = run.queues.iter_mut().find(|queue| queue.class == lease.class);
-        if let Some(queue) = queue.filter(|queue| queue.alone.is_none()) {
-            queue.alone = Some(index);
-            run.queues.push(ReadyQueue::new(alone));
+        if let Some(queue) = queue.filter(|queue| queue.isolated.is_none()) {
+            queue.isolated = Some(index);
+            run.queues.push(ReadyQueue::new(isolated));
         }
     }
 
-    pub(super) fn returned(
+    pub(super) fn on_returned(
         &mut self,
         entry: EntryContext,
         (worker, incarnation): (WorkerId, Incarnation),
-        returned: Vec<Returned>,
-        out: &mut Applied,
+        returned: Vec<ReturnedLease>,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
         let is_older = self.workers.get(worker).incarnation != incarnation;
         if is_older {
             return Reply::Dropped;
         }
-        let had_cpus = self.charged_leases(worker, &returned);
-        for Returned { fence, started, staging_failure } in returned {
-            let its_own = self.leases.live(fence).filter(|row| row.worker == worker);
-            if let Some(lease) = its_own {
+        let charged = self.charged_leases(worker, &returned);
+        for ReturnedLease { fence, started, staging_failure } in returned {
+            let own_lease = self.leases.live(fence).filter(|row| row.worker == worker);
+            if let Some(lease) = own_lease {
                 // The worker returned it unstarted without a recall, so it cannot start it now.
-                let waits = !started && !lease.is_recalled;
-                let counts = started && had_cpus.contains(&fence);
-                let lapse = match staging_failure.as_deref() {
-                    Some(reason) if !started => Lapse::NotStaged(reason),
-                    _ => Lapse::Returned { started, counts, waits },
+                let backs_off = !started && !lease.is_recalled;
+                let is_crash = started && charged.contains(&fence);
+                let expiry = match staging_failure.as_deref() {
+                    Some(reason) if !started => LeaseExpiry::NotStaged(reason),
+                    _ => LeaseExpiry::Returned { started, is_crash, backs_off },
                 };
-                self.lapse(entry, fence, lapse, out);
+                self.expire_lease(entry, fence, expiry, out);
             }
             // Acknowledged in both cases, so that the worker stops repeating it.
             out.effects.push(Effect::Recorded { worker, fence });
@@ -171,11 +187,12 @@ impl State {
 
     /// The leases of `worker` that occupied CPUs. A supervisor is sent more than it can run, and
     /// all are returned as started when it dies, but only these can have caused the crash.
-    fn charged_leases(&self, worker: WorkerNo, returned: &[Returned]) -> BTreeSet<Fence> {
-        if !returned.iter().any(|one| one.started) {
+    fn charged_leases(&self, worker: WorkerNo, returned: &[ReturnedLease]) -> BTreeSet<Fence> {
+        if !returned.iter().any(|lease| lease.started) {
             return BTreeSet::new();
         }
-        let held = self.held_by(worker).into_iter().filter(|(_, is_charged)| *is_charged);
+        let held =
+            self.leases_with_charge(worker).into_iter().filter(|(_, is_charged)| *is_charged);
         held.map(|(fence, _)| fence).collect()
     }
 }

@@ -6,8 +6,8 @@ use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
-use crate::state::timer::Due;
-use crate::state::{RunLocation, State, Summary};
+use crate::state::timer::TimerEvent;
+use crate::state::{ArchivedRunSummary, RunLocation, State};
 
 /// An upper bound on the average number of leases that a cluster grants per second.
 const FENCES_PER_SECOND: u64 = 1 << 16;
@@ -38,7 +38,8 @@ impl State {
             None => {
                 self.last_run = RunNo(self.last_run.0 + 1);
                 let (number, run_id, last_index) = (self.last_run, run.clone(), self.last_applied);
-                let summary = Summary { number, run_id, status, submitted, ended, last_index };
+                let summary =
+                    ArchivedRunSummary { number, run_id, status, submitted, ended, last_index };
                 let index = self.runs.summaries.push(summary);
                 self.runs.by_id.insert(run.clone(), RunLocation::Archived(index));
             }
@@ -49,45 +50,51 @@ impl State {
     fn abandon(&mut self, slot: u32) {
         let number = self.runs.get(slot).number;
         assert_eq!(self.runs.get(slot).leases, 0, "a restore has ended all leases");
-        let lapsed = self.leases.iter().filter(|(_, lease)| lease.slot == slot);
-        for fence in lapsed.map(|(fence, _)| fence).collect::<Vec<_>>() {
+        let expired = self.leases.iter().filter(|(_, lease)| lease.slot == slot);
+        for fence in expired.map(|(fence, _)| fence).collect::<Vec<_>>() {
             self.leases.remove(fence);
         }
         for index in 0..self.timers.rows.len() as u32 {
-            let Some(due) = self.timers.rows.get(index).due else { continue };
-            let (Due::Backoff { run, .. } | Due::RunLimit { run } | Due::Closing { run, .. }) = due;
+            let Some(event) = self.timers.rows.get(index).event else { continue };
+            let (TimerEvent::Backoff { run, .. }
+            | TimerEvent::RunTimeLimit { run }
+            | TimerEvent::FinalizerTimeLimit { run, .. }) = event;
             if run == number {
                 self.timers.remove(index);
             }
         }
-        self.round.retain(|other| *other != slot);
-        self.leave_classes(slot);
+        self.run_queue.retain(|other| *other != slot);
+        self.remove_from_classes(slot);
         self.runs.archive(slot);
     }
 
     /// The runs that may still start a step with `idempotent: false`, each with its top-level steps
     /// that are or may contain such a step.
-    pub fn unrepeatable_steps(&self) -> Vec<(RunId, Vec<String>)> {
+    pub fn pending_non_idempotent_steps(&self) -> Vec<(RunId, Vec<String>)> {
         let active_runs = self.runs.live().filter(|(_, run)| run.is_live() && run.stop.is_none());
         let steps = active_runs.map(|(_, run)| {
             let (root, section) = (run.frames.get(0), run.section(0));
             let open =
                 section.nodes().filter(|no| !run.nodes.get(root.row(*no)).status.has_ended());
-            let found = open.filter(|no| runs_once(&run.graph.graph, section.kind(*no)));
-            (run.id.clone(), found.map(|no| section.name(no).to_owned()).collect::<Vec<_>>())
+            let non_idempotent =
+                open.filter(|no| may_be_non_idempotent(&run.graph.graph, section.kind(*no)));
+            (
+                run.id.clone(),
+                non_idempotent.map(|no| section.name(no).to_owned()).collect::<Vec<_>>(),
+            )
         });
         steps.filter(|(_, steps)| !steps.is_empty()).collect()
     }
 }
 
-fn runs_once(graph: &Graph, kind: NodeKind) -> bool {
+fn may_be_non_idempotent(graph: &Graph, kind: NodeKind) -> bool {
     match kind {
-        NodeKind::Task(task) => graph.task(task).care.once,
+        NodeKind::Task(task) => graph.task(task).guarantees.at_most_once,
         // A generated section may contain anything.
-        NodeKind::Composite(number) if graph.composite(number).is_written() => true,
+        NodeKind::Composite(number) if graph.composite(number).is_dynamic() => true,
         NodeKind::Composite(number) => graph.composite(number).sections().into_iter().any(|body| {
             let body = graph.section(body);
-            body.nodes().any(|no| runs_once(graph, body.kind(no)))
+            body.nodes().any(|no| may_be_non_idempotent(graph, body.kind(no)))
         }),
         NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => false,
     }

@@ -4,69 +4,72 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
-
-use crate::command::RetryStep;
-use crate::effect::{Applied, Refusal, Reply};
-use crate::retry::{Plan, Planner, RetryError};
-use crate::rules::EntryContext;
-use crate::rules::restart::Part;
-use crate::state::State;
 use dagmar_common::record::retry::RetrySelection;
 
+use crate::command::RetryStep;
+use crate::effect::{ApplyOutput, Refusal, Reply};
+use crate::retry::{RetryError, RetryPlan, RetryPlanner};
+use crate::rules::EntryContext;
+use crate::rules::restart::RestartTarget;
+use crate::state::State;
+
 impl State {
-    pub(super) fn retry_step(
+    pub(super) fn on_retry_step(
         &mut self,
         entry: EntryContext,
         RetryStep { request, run, path }: &RetryStep,
         units: &mut u32,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let content = [b"retry\0", run.as_str().as_bytes(), b"\0", path.as_bytes()].concat();
-        self.once(entry, *request, Digest::of(&content), |state| {
+        self.deduplicated(entry, *request, Digest::of(&content), |state| {
             let slot = match state.live_slot(run) {
                 Ok(slot) => slot,
                 Err(refusal) => return Reply::Refused(refusal),
             };
             // An end can be undone only once all its consequences are applied.
             if !state.runs.get(slot).agenda.is_empty() {
-                return Reply::Later;
+                return Reply::RetryLater;
             }
-            let (part, plan) = match state.plan_restart(slot, path) {
+            let (target, plan) = match state.plan_restart(slot, path) {
                 Ok(planned) => planned,
-                Err(why) => {
-                    return Reply::Refused(Refusal::StepNotRetryable { path: path.clone(), why });
+                Err(reason) => {
+                    return Reply::Refused(Refusal::StepNotRetryable {
+                        path: path.clone(),
+                        reason,
+                    });
                 }
             };
-            let records = plan.records();
+            let records = plan.into_records();
             *units += records.len() as u32;
             let imported = state.runs.get_mut(slot).imported.get_or_insert_default();
             let records = records.into_iter().map(|(path, record)| (path, record.into()));
             Arc::make_mut(imported).records.extend(records);
-            state.turn(slot, entry, out).restart(part);
-            state.enter_round(slot);
+            state.turn(slot, entry, out).restart(target);
+            state.enqueue_run(slot);
             Reply::Done
         })
     }
 
     /// Finds the part of the run to restart, and the records to reuse in it.
-    fn plan_restart(&self, slot: u32, path: &str) -> Result<(Part, Plan), String> {
+    fn plan_restart(&self, slot: u32, path: &str) -> Result<(RestartTarget, RetryPlan), String> {
         let run = self.runs.get(slot);
-        let part = run.part_containing(path)?;
-        run.check_restartable(part, self.ruleset.entry_units)?;
+        let target = run.restart_target(path)?;
+        run.check_restartable(target, self.ruleset.entry_units)?;
         let selection = RetrySelection::Named(BTreeSet::from([path.to_owned()]));
-        let mut planner = Planner::new(&run.graph.graph, selection);
-        let entries = run.part(self, part);
+        let mut planner = RetryPlanner::new(&run.graph.graph, selection);
+        let entries = run.records_of(self, target);
         entries.iter().for_each(|entry| planner.push(entry));
-        let mut plan = planner.finish().map_err(|why| match why {
+        let mut plan = planner.finish().map_err(|reason| match reason {
             RetryError::NoSuchStep { .. } => "the run has no such step".to_owned(),
             RetryError::NothingToRun => "nothing in it would run again".to_owned(),
-            RetryError::RunsTwice { path } => {
+            RetryError::NotIdempotent { path } => {
                 format!("{path} has `idempotent: false`, and may have run")
             }
         })?;
         for entry in entries {
             plan.push(entry).map_err(|error| error.to_string())?;
         }
-        Ok((part, plan))
+        Ok((target, plan))
     }
 }

@@ -10,7 +10,7 @@ use crate::state::run::{AgendaItem, StopReason};
 use crate::state::{RunLocation, State};
 
 impl State {
-    pub(super) fn cancel(
+    pub(super) fn on_cancel(
         &mut self,
         entry: EntryContext,
         request: RequestId,
@@ -18,17 +18,17 @@ impl State {
         reason: &str,
     ) -> Reply {
         let content = Digest::of(&[b"cancel\0", run.as_str().as_bytes()].concat());
-        self.once(entry, request, content, |state| {
+        self.deduplicated(entry, request, content, |state| {
             let slot = match state.live_slot(run) {
                 Ok(slot) => slot,
                 Err(refusal) => return Reply::Refused(refusal),
             };
             let row = state.runs.get(slot);
-            let is_second = row.stop.is_some();
-            if !is_second {
+            let is_stopping = row.stop.is_some();
+            if !is_stopping {
                 state.stop(slot, StopReason::Cancelled { reason: reason.into() });
-            } else if !row.graph.closings.is_empty() && !row.is_force_cancelled {
-                // Closing steps survive the first cancel and end with the second.
+            } else if !row.graph.finalizers.is_empty() && !row.is_force_cancelled {
+                // Finalizers survive the first cancel and end with the second.
                 state.runs.get_mut(slot).is_force_cancelled = true;
                 state.sweep(slot);
             }
@@ -36,7 +36,7 @@ impl State {
         })
     }
 
-    pub(super) fn pause(
+    pub(super) fn on_pause(
         &mut self,
         entry: EntryContext,
         request: RequestId,
@@ -46,12 +46,14 @@ impl State {
         let mut content = b"pause\0".to_vec();
         content.push(u8::from(by.is_some()));
         content.extend_from_slice(run.as_str().as_bytes());
-        self.once(entry, request, Digest::of(&content), |state| match state.live_slot(run) {
-            Err(refusal) => Reply::Refused(refusal),
-            Ok(slot) => {
-                state.runs.get_mut(slot).paused = by.map(Arc::from);
-                state.touch(slot);
-                Reply::Done
+        self.deduplicated(entry, request, Digest::of(&content), |state| {
+            match state.live_slot(run) {
+                Err(refusal) => Reply::Refused(refusal),
+                Ok(slot) => {
+                    state.runs.get_mut(slot).paused_by = by.map(Arc::from);
+                    state.touch(slot);
+                    Reply::Done
+                }
             }
         })
     }
@@ -77,7 +79,7 @@ impl State {
     fn sweep(&mut self, slot: u32) {
         self.runs.get_mut(slot).agenda.push(AgendaItem::Sweep { row: 0 });
         self.touch(slot);
-        self.enter_round(slot);
+        self.enqueue_run(slot);
     }
 
     /// Makes the scheduler re-examine the run's queues.
@@ -89,7 +91,7 @@ impl State {
         }
     }
 
-    pub(super) fn archived(&mut self, run: &RunId) -> Reply {
+    pub(super) fn on_archived(&mut self, run: &RunId) -> Reply {
         match self.runs.by_id.get(run) {
             None => Reply::Refused(Refusal::NoSuchRun { run: run.clone() }),
             Some(RunLocation::Archived(_)) => Reply::Done,
@@ -97,7 +99,7 @@ impl State {
             Some(RunLocation::Live(slot)) => {
                 let slot = *slot;
                 self.touched.retain(|touched| *touched != slot);
-                self.leave_classes(slot);
+                self.remove_from_classes(slot);
                 self.runs.archive(slot);
                 Reply::Done
             }
@@ -105,12 +107,12 @@ impl State {
     }
 
     /// Removes the run from every scheduling class.
-    pub(super) fn leave_classes(&mut self, slot: u32) {
+    pub(super) fn remove_from_classes(&mut self, slot: u32) {
         let run = self.runs.get_mut(slot);
         for queue in &mut run.queues {
             if let Some(leases) = queue.key.take() {
-                let head = crate::schedule::Head { leases, run: run.number, slot };
-                self.schedule.classes[queue.class as usize].waiting.remove(&head);
+                let head = crate::schedule::WaitingRun { leases, run: run.number, slot };
+                self.scheduler.classes[queue.class as usize].waiting.remove(&head);
             }
         }
     }

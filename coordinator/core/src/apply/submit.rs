@@ -4,38 +4,40 @@ use std::sync::Arc;
 
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId, RunNo, SectionNo};
-use dagmar_common::record::{Counts, RunStatus};
+use dagmar_common::record::{NodeCounts, RunStatus};
+use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
-use dagmar_common::view::{Scope, View};
 
-use crate::command::{Import, Payload, StagedPart, Submit};
-use crate::effect::{Applied, Effect, Refusal, Reply, RunEvent};
+use crate::command::{ImportRun, Payload, StagedPart, SubmitRun};
+use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
 use crate::rules::EntryContext;
 use crate::state::node::NONE;
-use crate::state::run::{Context, ReadyQueue, RunRow, SharedGraph};
+use crate::state::run::{ReadyQueue, RunRow, SharedGraph, StoredContext};
 use crate::state::staging::ChunkError;
-use crate::state::timer::Due;
+use crate::state::timer::TimerEvent;
 use crate::state::{RunLocation, State};
 use crate::stored;
 
 impl State {
     /// Stores or removes a schedule.
-    pub(super) fn recur(&mut self, name: &str, kept: Option<Vec<u8>>) -> Reply {
-        match kept {
-            Some(kept) => drop(self.recurring.insert(name.into(), kept.into())),
-            None => drop(self.recurring.remove(name)),
+    pub(super) fn on_put_schedule(&mut self, name: &str, definition: Option<Vec<u8>>) -> Reply {
+        match definition {
+            Some(definition) => drop(self.schedules.insert(name.into(), definition.into())),
+            None => drop(self.schedules.remove(name)),
         }
         Reply::Done
     }
 
-    pub(super) fn submit(
+    pub(super) fn on_submit(
         &mut self,
         entry: EntryContext,
-        submit: Submit,
-        out: &mut Applied,
+        submit: SubmitRun,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let content = content_digest(&submit);
-        self.once(entry, submit.request, content, |state| state.start_run(entry, submit, None, out))
+        self.deduplicated(entry, submit.request, content, |state| {
+            state.start_run(entry, submit, None, out)
+        })
     }
 
     /// Starts the run, unless its staged graph is still being validated. `imported` has the
@@ -43,49 +45,49 @@ impl State {
     pub(super) fn start_run(
         &mut self,
         entry: EntryContext,
-        submit: Submit,
+        submit: SubmitRun,
         imported: Option<(u32, Payload)>,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         if self.staging.is_validating(&submit.graph) {
-            return Reply::Later;
+            return Reply::RetryLater;
         }
-        match self.accept(entry, submit, imported, out) {
+        match self.create_run(entry, submit, imported, out) {
             Ok((run, number)) => Reply::Submitted { run, number },
             Err(refusal) => Reply::Refused(refusal),
         }
     }
 
-    /// Returns the original reply for a repeated request; otherwise runs `act` and stores its
+    /// Returns the original reply for a repeated request; otherwise runs `operation` and stores its
     /// reply.
-    pub(super) fn once(
+    pub(super) fn deduplicated(
         &mut self,
         entry: EntryContext,
         request: RequestId,
         content: Digest,
-        act: impl FnOnce(&mut Self) -> Reply,
+        operation: impl FnOnce(&mut Self) -> Reply,
     ) -> Reply {
-        if let Some(known) = self.requests.known.get(&request) {
-            return if known.content == content {
-                known.reply.clone()
+        if let Some(completed) = self.requests.log.get(&request) {
+            return if completed.content == content {
+                completed.reply.clone()
             } else {
                 Reply::Refused(Refusal::RequestReused)
             };
         }
-        let reply = act(self);
+        let reply = operation(self);
         // Such a request may be repeated under the same id once the payload is staged and checked.
-        if !matches!(reply, Reply::Later | Reply::Refused(Refusal::NotStaged)) {
-            self.requests.remember(entry.now, request, content, reply.clone());
+        if !matches!(reply, Reply::RetryLater | Reply::Refused(Refusal::NotStaged)) {
+            self.requests.insert(entry.now, request, content, reply.clone());
         }
         reply
     }
 
-    fn accept(
+    fn create_run(
         &mut self,
         entry: EntryContext,
-        submit: Submit,
+        submit: SubmitRun,
         imported: Option<(u32, Payload)>,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Result<(RunId, RunNo), Refusal> {
         let generation = imported.as_ref().map_or(0, |(generation, _)| *generation);
         let id = self.free_run_id(&submit, generation)?;
@@ -95,17 +97,18 @@ impl State {
             self.require_staged(steps, StagedPart::Steps)?;
         }
         let graph = self.shared_graph(submit.graph)?;
-        let bytes = self.payload(submit.parameters)?;
+        let bytes = self.take_payload(submit.parameters)?;
         let parameters = stored::decode_parameters(&bytes)
-            .map_err(|error| Refusal::BadParameters { why: error.to_string() })?;
-        let steps = imported.map(|(_, steps)| self.payload(steps)).transpose()?;
+            .map_err(|error| Refusal::InvalidParameters { reason: error.to_string() })?;
+        let steps = imported.map(|(_, steps)| self.take_payload(steps)).transpose()?;
         let steps = steps.map(|bytes| stored::decode_steps(&bytes)).transpose();
-        let steps = steps.map_err(|error| Refusal::BadSteps { why: error.to_string() })?;
-        let context = Context::decode(&submit.context)
-            .map_err(|error| Refusal::BadParameters { why: format!("the run context: {error}") })?;
+        let steps = steps.map_err(|error| Refusal::InvalidSteps { reason: error.to_string() })?;
+        let context = StoredContext::decode(&submit.context).map_err(|error| {
+            Refusal::InvalidParameters { reason: format!("the run context: {error}") }
+        })?;
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
-        let queues = self.queues(&graph, Vec::new(), entry);
+        let queues = self.build_queues(&graph, Vec::new(), entry);
         let mut run = new_run(number, id.clone(), graph, queues, &parameters);
         run.tag = submit.tag.into();
         run.context = context;
@@ -114,26 +117,27 @@ impl State {
         run.generation = generation;
         run.imported = steps.map(Arc::new);
         // Attempts of earlier generations have lower fences.
-        self.leases.begin_epoch_at_least(generation);
+        self.leases.raise_epoch_to(generation);
         if let Some(limit) = run.graph.graph.time_limit {
-            run.limit_timer = self.timers.set(entry.now + limit, Due::RunLimit { run: number });
+            run.time_limit_timer =
+                self.timers.set(entry.now + limit, TimerEvent::RunTimeLimit { run: number });
         }
         let slot = self.runs.add(run);
         let started = RunEvent::RunStarted { run: number, index: entry.index };
         out.effects.push(Effect::Event(started));
         let mut turn = self.turn(slot, entry, out);
         turn.open_frame(SectionNo(0), NONE, (0, 0, 0), Arc::default());
-        self.enter_round(slot);
+        self.enqueue_run(slot);
         Ok((id, number))
     }
 
     /// Returns the requested run id, or for a generated one that is taken, the id with a suffix.
-    fn free_run_id(&self, submit: &Submit, generation: u32) -> Result<RunId, Refusal> {
+    fn free_run_id(&self, submit: &SubmitRun, generation: u32) -> Result<RunId, Refusal> {
         let requested = &submit.run;
         let bytes_max = self.ruleset.run_id_bytes;
         if requested.as_str().len() > bytes_max as usize {
-            let why = format!("a run id has at most {bytes_max} bytes");
-            return Err(Refusal::BadParameters { why });
+            let reason = format!("a run id has at most {bytes_max} bytes");
+            return Err(Refusal::InvalidParameters { reason });
         }
         let is_free = match self.runs.by_id.get(requested) {
             None => true,
@@ -143,7 +147,7 @@ impl State {
         if is_free {
             return Ok(requested.clone());
         }
-        if !submit.generated {
+        if !submit.is_generated_id {
             return Err(Refusal::RunIdTaken { run: requested.clone() });
         }
         // The run's own number is free unless somebody explicitly chose that id.
@@ -170,14 +174,14 @@ impl State {
                 if let Some(shared) = shared(self, digest) {
                     return Ok(shared);
                 }
-                let graph = graph::decode_at(self.ruleset.level, &bytes);
+                let graph = graph::decode_at_level(self.ruleset.level, &bytes);
                 (digest, graph.map_err(|error| error.to_string()))
             }
             Payload::Staged(digest) => {
                 (digest, self.staging.take_graph(digest).ok_or(Refusal::NotStaged)?)
             }
         };
-        let graph = graph.map_err(|why| Refusal::BadGraph { why })?;
+        let graph = graph.map_err(|reason| Refusal::InvalidGraph { reason })?;
         Ok(shared(self, digest).unwrap_or_else(|| Arc::new(SharedGraph::new(graph, digest))))
     }
 
@@ -191,7 +195,7 @@ impl State {
         }
     }
 
-    pub(super) fn payload(&mut self, payload: Payload) -> Result<Vec<u8>, Refusal> {
+    pub(super) fn take_payload(&mut self, payload: Payload) -> Result<Vec<u8>, Refusal> {
         match payload {
             Payload::Inline(bytes) => Ok(bytes),
             Payload::Staged(digest) => self.staging.take(digest).ok_or(Refusal::NotStaged),
@@ -200,16 +204,16 @@ impl State {
 
     /// Adds a queue for each class that the graph's tasks need and that has none, and maps tasks to
     /// queues.
-    pub(super) fn queues(
+    pub(super) fn build_queues(
         &mut self,
         graph: &SharedGraph,
         mut queues: Vec<ReadyQueue>,
         entry: EntryContext,
     ) -> (Vec<ReadyQueue>, Arc<[u32]>) {
         let queue_of = graph.graph.tasks.iter().map(|task| {
-            let class = self.schedule.intern(task, entry.now);
-            let known = queues.iter().position(|queue| queue.class == class);
-            known.unwrap_or_else(|| {
+            let class = self.scheduler.intern(task, entry.now);
+            let existing = queues.iter().position(|queue| queue.class == class);
+            existing.unwrap_or_else(|| {
                 queues.push(ReadyQueue::new(class));
                 queues.len() - 1
             }) as u32
@@ -228,8 +232,8 @@ fn new_run(
 ) -> RunRow {
     let initial = parameters
         .iter()
-        .fold(View::default(), |view, (name, value)| view.with(name, 0, value.clone()));
-    let counts = Counts { waiting: graph.steps[0], ..Counts::default() };
+        .fold(ValueView::default(), |view, (name, value)| view.with(name, 0, value.clone()));
+    let counts = NodeCounts { waiting: graph.step_counts[0], ..NodeCounts::default() };
     RunRow {
         number,
         id,
@@ -237,8 +241,8 @@ fn new_run(
         graph,
         queues,
         queue_of,
-        initial: Arc::new(Scope { overlay: initial, base: None }),
-        context: Context::default(),
+        initial_scope: Arc::new(Scope { overlay: initial, base: None }),
+        context: StoredContext::default(),
         status: RunStatus::Running,
         stop: None,
         submitted: Default::default(),
@@ -249,7 +253,7 @@ fn new_run(
         last_index: LogIndex::default(),
         counts,
         leases: 0,
-        limit_timer: NONE,
+        time_limit_timer: NONE,
         nodes: Default::default(),
         frames: Default::default(),
         trials: Default::default(),
@@ -260,21 +264,21 @@ fn new_run(
         approvals: Default::default(),
         lists: Default::default(),
         decision_errors: Default::default(),
-        closing_timers: Default::default(),
+        finalizer_timers: Default::default(),
         is_force_cancelled: false,
-        paused: None,
-        memory_increase: Default::default(),
+        paused_by: None,
+        memory_increases: Default::default(),
         avoidances: Default::default(),
-        past: Default::default(),
-        free: Default::default(),
+        ended_nodes: Default::default(),
+        free_frames: Default::default(),
         agenda: Vec::new(),
-        is_in_round: false,
+        is_queued: false,
         is_touched: false,
     }
 }
 
 /// Digest of the request's content, to detect a request id reused with other content.
-pub(super) fn content_digest(submit: &Submit) -> Digest {
+pub(super) fn content_digest(submit: &SubmitRun) -> Digest {
     let mut bytes = b"submit\0".to_vec();
     bytes.extend_from_slice(&submit.graph.digest().0);
     bytes.extend_from_slice(&submit.parameters.digest().0);
@@ -283,23 +287,23 @@ pub(super) fn content_digest(submit: &Submit) -> Digest {
 }
 
 impl State {
-    pub(super) fn import(
+    pub(super) fn on_import(
         &mut self,
         entry: EntryContext,
-        import: Import,
-        out: &mut Applied,
+        import: ImportRun,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let mut content = b"import\0".to_vec();
         content.extend_from_slice(&content_digest(&import.submit).0);
         content.extend_from_slice(&import.steps.digest().0);
         content.extend_from_slice(&import.generation.to_le_bytes());
         let request = import.submit.request;
-        self.once(entry, request, Digest::of(&content), |state| {
+        self.deduplicated(entry, request, Digest::of(&content), |state| {
             state.start_run(entry, import.submit, Some((import.generation, import.steps)), out)
         })
     }
 
-    pub(super) fn stage(
+    pub(super) fn on_stage(
         &mut self,
         name: (Digest, StagedPart),
         extent: (u64, u64),
@@ -313,9 +317,9 @@ impl State {
     }
 
     /// Checks staged graphs for at most `units`; returns the units left.
-    pub(super) fn check_staged(&mut self, units: u32) -> u32 {
+    pub(super) fn validate_staged(&mut self, units: u32) -> u32 {
         let per_unit = u64::from(self.ruleset.edges_per_unit);
-        let left = self.staging.check(u64::from(units) * per_unit);
-        (left / per_unit) as u32
+        let remaining = self.staging.validate(u64::from(units) * per_unit);
+        (remaining / per_unit) as u32
     }
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
-use dagmar_common::lease::HeldAs;
+use dagmar_common::lease::LeaseState;
 use dagmar_common::time::{Span, WallTime};
 
 use crate::command::WorkerHello;
-use crate::effect::{Applied, Effect, Reply};
+use crate::effect::{ApplyOutput, Effect, Reply};
 use crate::rules::EntryContext;
-use crate::rules::end::{Lapse, Loss};
+use crate::rules::end::{LeaseExpiry, LeaseLoss};
 use crate::ruleset::Ruleset;
 use crate::state::State;
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
@@ -23,36 +23,36 @@ impl State {
         &mut self,
         entry: EntryContext,
         ruleset: Ruleset,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         self.ruleset = ruleset;
-        let before = self.leader_epoch;
+        let previous = self.leader_epoch;
         for worker in &mut self.workers.rows {
-            // The worker was already suspended by the previous `LeaderUp`: its absence began then.
-            if worker.readiness == Readiness::Ready && worker.leader_epoch != before.number {
-                worker.readiness = Readiness::Suspended { since: before.since };
+            // The worker has been suspended since the previous `LeaderUp`.
+            if worker.readiness == Readiness::Ready && worker.leader_epoch != previous.number {
+                worker.readiness = Readiness::Suspended { since: previous.since };
             }
         }
-        self.leader_epoch = LeaderEpoch { number: before.number + 1, since: entry.now };
+        self.leader_epoch = LeaderEpoch { number: previous.number + 1, since: entry.now };
         let ended = self.runs.live().filter(|(_, run)| !run.is_live());
         out.effects.extend(ended.map(|(_, run)| Effect::Archive { run: run.number }));
-        let open = self.runs.live().flat_map(|(_, run)| {
+        let decisions = self.runs.live().flat_map(|(_, run)| {
             run.deciding.iter().map(|node| Effect::Decide { run: run.number, node: *node })
         });
-        out.effects.extend(open);
+        out.effects.extend(decisions);
         Reply::Done
     }
 
     /// Registers an incarnation. A newer one ends the leases that it does not list.
-    pub(super) fn hello(
+    pub(super) fn on_hello(
         &mut self,
         entry: EntryContext,
         hello: WorkerHello,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let worker = match self.worker_no(hello.worker) {
             Some(worker) => worker,
-            None => self.new_worker(entry, &hello),
+            None => self.add_worker(entry, &hello),
         };
         let row = self.workers.get_mut(worker);
         if row.readiness == Readiness::Removed {
@@ -65,54 +65,58 @@ impl State {
             return Reply::Dropped;
         }
         let is_newer = hello.incarnation.number > row.incarnation.number;
-        let remembers = hello.incarnation.remembers(row.incarnation);
+        let has_intact_records = hello.incarnation.has_records_of(row.incarnation);
         row.incarnation = hello.incarnation;
         row.name = hello.name.into();
         row.labels = hello.labels.into();
-        row.program = hello.program.into();
-        row.protocol = hello.protocol;
-        let before = row.leaves_at().filter(|_| !is_newer);
+        row.binary_version = hello.binary_version.into();
+        row.protocol_version = hello.protocol_version;
+        let previous = row.terminates_at().filter(|_| !is_newer);
         let mut resources = hello.resources;
         for (_, time) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
             // A reconnecting worker repeats the lifetime that it had left at its start.
-            *time = before.map_or(entry.now + Span(*time), |before| before).0;
+            *time = previous.map_or(entry.now + Span(*time), |previous| previous).0;
         }
         row.resources = resources.into();
         row.lost_after = self.ruleset.lost_after_for(hello.lost_after);
-        row.unhealthy = hello.unhealthy.map(Arc::from);
-        let before = std::mem::replace(&mut row.cpu_millis, hello.cpu_millis);
+        row.unhealthy_reason = hello.unhealthy_reason.map(Arc::from);
+        let previous = std::mem::replace(&mut row.cpu_millis, hello.cpu_millis);
         self.workers.capacity += u64::from(hello.cpu_millis);
-        self.workers.capacity -= u64::from(before);
+        self.workers.capacity -= u64::from(previous);
         self.suspend(worker, entry);
         if is_newer {
-            let held: BTreeMap<Fence, HeldAs> =
+            let held: BTreeMap<Fence, LeaseState> =
                 hello.held.iter().map(|held| (held.fence, held.state)).collect();
-            for (fence, is_charged) in self.held_by(worker) {
-                let loss = match (hello.born_ready, held.get(&fence)) {
+            for (fence, is_charged) in self.leases_with_charge(worker) {
+                let loss = match (hello.local_session, held.get(&fence)) {
                     // The outcome follows on the stream.
-                    (Some(_), Some(HeldAs::Finished)) => continue,
+                    (Some(_), Some(LeaseState::Finished)) => continue,
                     (Some(_), held) => in_process_loss(held.copied(), is_charged),
                     (None, Some(_)) => continue,
                     // The worker would list the trial if it had started.
-                    (None, None) if remembers => {
-                        Loss { started: false, counts: false, may_run_for: None }
+                    (None, None) if has_intact_records => {
+                        LeaseLoss { started: false, is_crash: false, may_run_for: None }
                     }
                     (None, None) => {
                         let lost_after = self.lost_after(worker, fence);
-                        Loss { started: is_charged, counts: true, may_run_for: Some(lost_after) }
+                        LeaseLoss {
+                            started: is_charged,
+                            is_crash: true,
+                            may_run_for: Some(lost_after),
+                        }
                     }
                 };
-                self.lapse(entry, fence, Lapse::Lost(loss), out);
+                self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
             }
             out.effects.push(Effect::Stale { worker });
         }
-        if let Some(session) = hello.born_ready {
+        if let Some(session) = hello.local_session {
             self.make_worker_ready(worker, session);
         }
         Reply::Done
     }
 
-    fn new_worker(&mut self, entry: EntryContext, hello: &WorkerHello) -> WorkerNo {
+    fn add_worker(&mut self, entry: EntryContext, hello: &WorkerHello) -> WorkerNo {
         let worker = WorkerNo(self.workers.rows.len() as u32);
         self.workers.numbers.insert(hello.worker, worker);
         self.workers.rows.push(WorkerRow {
@@ -125,41 +129,41 @@ impl State {
             session: Session::default(),
             readiness: Readiness::Suspended { since: entry.now },
             leader_epoch: 0,
-            used: 0,
+            used_cpu_millis: 0,
             leases: 0,
             charged: 0,
             recalled: 0,
-            first: 0,
-            last: 0,
-            ahead: 0,
+            first_lease: 0,
+            last_lease: 0,
+            first_prefetched: 0,
             reserved_for: None,
-            drains: false,
-            unhealthy: None,
-            program: Arc::default(),
-            protocol: 0,
+            is_draining: false,
+            unhealthy_reason: None,
+            binary_version: Arc::default(),
+            protocol_version: 0,
             resources: Arc::default(),
-            taken: BTreeMap::new(),
+            used_resources: BTreeMap::new(),
         });
         worker
     }
 
-    /// Marks the worker as ready. Lapsed leases that it still holds are regained or killed.
-    pub(super) fn worker_ready(
+    /// Marks the worker as ready. Expired leases that it still holds are reacquired or killed.
+    pub(super) fn on_worker_ready(
         &mut self,
         entry: EntryContext,
         (worker, incarnation): (WorkerId, Incarnation),
         session: Session,
-        regains: &[Fence],
-        out: &mut Applied,
+        reacquire: &[Fence],
+        out: &mut ApplyOutput,
     ) -> Reply {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
         let row = self.workers.get(worker);
-        let is_over = row.readiness == Readiness::Removed || session < row.session;
-        if is_over || row.incarnation != incarnation {
+        let is_obsolete = row.readiness == Readiness::Removed || session < row.session;
+        if is_obsolete || row.incarnation != incarnation {
             return Reply::Dropped;
         }
-        for fence in regains.iter().copied() {
-            if !self.regain(entry, worker, fence, out) {
+        for fence in reacquire.iter().copied() {
+            if !self.reacquire_lease(entry, worker, fence, out) {
                 out.effects.push(Effect::Kill { worker, fence });
             }
         }
@@ -167,42 +171,43 @@ impl State {
         Reply::Done
     }
 
-    /// Gives a lapsed lease back to its worker, with CPUs if any are free. A worker's leases are
+    /// Restores an expired lease of the worker, with CPUs if any are free. A worker's leases are
     /// linked in the order of their fences, so the fence must be above all that it has.
-    fn regain(
+    fn reacquire_lease(
         &mut self,
         entry: EntryContext,
         worker: WorkerNo,
         fence: Fence,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> bool {
         if self.leases.live(fence).is_some_and(|lease| lease.worker == worker) {
             return true;
         }
         let row = self.workers.get(worker);
-        let has_capacity = row.leases < self.ruleset.worker_leases && row.last < fence.0;
+        let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
         let class =
-            self.leases.get(fence).map(|lease| &self.schedule.classes[lease.class as usize]);
-        // A trial with a mutex is not given back: another one may hold the mutex by now.
+            self.leases.get(fence).map(|lease| &self.scheduler.classes[lease.class as usize]);
+        // A trial with a mutex is not reacquired: another one may hold the mutex by now.
         let may_share =
             class.is_some_and(|class| class.mutex == 0 && self.is_compatible(row, class));
-        let has_cpus = row.ahead == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
+        let has_cpus =
+            row.first_prefetched == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
         // A queued lease can wait only for CPUs, not for other resources.
-        let may_wait = class.is_some_and(|class| class.placement.amounts.is_empty());
+        let may_queue = class.is_some_and(|class| class.placement.amounts.is_empty());
         if !has_capacity
             || !may_share
-            || !(has_cpus || may_wait)
-            || !self.waits_under(worker, fence)
+            || !(has_cpus || may_queue)
+            || !self.can_reacquire(worker, fence)
         {
             return false;
         }
         let Some(lease) = self.leases.get_mut(fence) else { return false };
         (lease.is_live, lease.is_recalled) = (true, false);
         let (slot, node, class) = (lease.slot, lease.node, lease.class);
-        let class = &self.schedule.classes[class as usize];
+        let class = &self.scheduler.classes[class as usize];
         self.workers.get_mut(worker).link(&mut self.leases, fence, class, has_cpus);
         self.workers.leases += 1;
-        self.turn(slot, entry, out).regained(node);
+        self.turn(slot, entry, out).on_lease_reacquired(node);
         true
     }
 
@@ -211,11 +216,11 @@ impl State {
         row.session = session;
         row.readiness = Readiness::Ready;
         row.leader_epoch = self.leader_epoch.number;
-        row.charge_queued(&mut self.leases, &self.schedule.classes);
-        self.schedule.candidates.insert(worker);
+        row.charge_prefetched(&mut self.leases, &self.scheduler.classes);
+        self.scheduler.candidates.insert(worker);
     }
 
-    pub(super) fn worker_suspended(
+    pub(super) fn on_worker_suspended(
         &mut self,
         entry: EntryContext,
         worker: WorkerId,
@@ -234,60 +239,60 @@ impl State {
     fn suspend(&mut self, worker: WorkerNo, entry: EntryContext) {
         let leader_epoch = self.leader_epoch;
         let row = self.workers.get_mut(worker);
-        let since = row.away_since(leader_epoch).unwrap_or(entry.now);
+        let since = row.suspended_since(leader_epoch).unwrap_or(entry.now);
         row.readiness = Readiness::Suspended { since };
         if let Some(class) = row.reserved_for.take() {
-            self.schedule.classes[class as usize].reserved = None;
+            self.scheduler.classes[class as usize].reserved = None;
         }
     }
 
     /// Ends the leases whose worker has been disconnected for their `lost_after` of log time; with
     /// the last one the worker is lost. Dropped if it is too early or the entry lacks the units for
     /// all leases: the leader retries, and the command comes first in a later entry.
-    pub(super) fn worker_lost(
+    pub(super) fn on_worker_lost(
         &mut self,
         entry: EntryContext,
         worker: WorkerId,
         (started, unsent): (&[Fence], &[Fence]),
         units: &mut u32,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
         let row = self.workers.get(worker);
-        let Some(since) = row.away_since(self.leader_epoch) else { return Reply::Dropped };
-        let is_over = |lost_after: Span| since + lost_after <= entry.now;
-        let mut due = self.held_by(worker);
-        due.retain(|(fence, _)| is_over(self.lost_after(worker, *fence)));
-        let (count, is_exhaustive) = (due.len() as u32, due.len() as u32 == row.leases);
+        let Some(since) = row.suspended_since(self.leader_epoch) else { return Reply::Dropped };
+        let has_elapsed = |lost_after: Span| since + lost_after <= entry.now;
+        let mut expired = self.leases_with_charge(worker);
+        expired.retain(|(fence, _)| has_elapsed(self.lost_after(worker, *fence)));
+        let (count, loses_all) = (expired.len() as u32, expired.len() as u32 == row.leases);
         let has_capacity = *units <= 1 || *units + count <= self.ruleset.entry_units;
-        let is_early = due.is_empty() && !is_over(row.lost_after);
+        let is_early = expired.is_empty() && !has_elapsed(row.lost_after);
         if is_early || !has_capacity {
             return Reply::Dropped;
         }
         *units += count;
         self.suspend(worker, entry);
-        if is_exhaustive {
+        if loses_all {
             self.workers.get_mut(worker).readiness = Readiness::Lost;
         }
         let (started, unsent): (BTreeSet<_>, BTreeSet<_>) =
             (started.iter().collect(), unsent.iter().collect());
-        for (fence, is_charged) in due {
+        for (fence, is_charged) in expired {
             // A trial not known to have started is not blamed for the loss of its worker.
             let (started, unsent) = (started.contains(&fence), unsent.contains(&fence));
-            let counts = started && !unsent;
+            let is_crash = started && !unsent;
             let unknown = is_charged && !unsent;
-            let started = counts || unknown;
+            let started = is_crash || unknown;
             // After `lost_after` every exclusive process has stopped by itself.
-            let loss = Loss { started, counts, may_run_for: None };
-            self.lapse(entry, fence, Lapse::Lost(loss), out);
+            let loss = LeaseLoss { started, is_crash, may_run_for: None };
+            self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
         }
         Reply::Done
     }
 
     /// Lists the worker's leases, and whether each occupies CPUs. Without better knowledge, a lease
-    /// with CPUs counts as started and one granted ahead does not. Collected first, because ending
+    /// with CPUs counts as started and one prefetched does not. Collected first, because ending
     /// one lease gives its CPUs to the next.
-    pub(super) fn held_by(&self, worker: WorkerNo) -> Vec<(Fence, bool)> {
+    pub(super) fn leases_with_charge(&self, worker: WorkerNo) -> Vec<(Fence, bool)> {
         let is_charged = |fence| self.leases.live(fence).is_some_and(|lease| lease.is_charged);
         self.leases_of(worker).map(|fence| (fence, is_charged(fence))).collect()
     }
@@ -295,33 +300,38 @@ impl State {
 
 /// The loss of a lease of the in-process worker. The previous process died and its trials were
 /// killed before this one started, so there is nothing to wait for.
-fn in_process_loss(held: Option<HeldAs>, had_cpus: bool) -> Loss {
-    let (started, counts) = match held {
-        Some(HeldAs::Running) => (true, true),
-        Some(HeldAs::Queued) => (true, had_cpus),
+fn in_process_loss(held: Option<LeaseState>, was_charged: bool) -> LeaseLoss {
+    let (started, is_crash) = match held {
+        Some(LeaseState::Running) => (true, true),
+        Some(LeaseState::Queued) => (true, was_charged),
         // A user ended that process, or the host restarted: no trial's fault.
-        Some(HeldAs::Gone) => (true, false),
-        Some(HeldAs::Finished) | None => (false, false),
+        Some(LeaseState::Gone) => (true, false),
+        Some(LeaseState::Finished) | None => (false, false),
     };
-    Loss { started, counts, may_run_for: None }
+    LeaseLoss { started, is_crash, may_run_for: None }
 }
 
 impl State {
     /// Recalls the worker's leases that have not started; running trials finish.
-    pub(super) fn drain(&mut self, worker: WorkerId, is_on: bool, out: &mut Applied) -> Reply {
+    pub(super) fn on_drain(
+        &mut self,
+        worker: WorkerId,
+        enabled: bool,
+        out: &mut ApplyOutput,
+    ) -> Reply {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
-        self.workers.get_mut(worker).drains = is_on;
-        self.schedule.candidates.insert(worker);
-        if is_on {
+        self.workers.get_mut(worker).is_draining = enabled;
+        self.scheduler.candidates.insert(worker);
+        if enabled {
             self.unreserve_worker(worker);
-            for (fence, _) in self.held_by(worker) {
-                self.recall_one(fence, out);
+            for (fence, _) in self.leases_with_charge(worker) {
+                self.recall_lease(fence, out);
             }
         }
         Reply::Done
     }
 
-    fn recall_one(&mut self, fence: Fence, out: &mut Applied) {
+    fn recall_lease(&mut self, fence: Fence, out: &mut ApplyOutput) {
         let Some(lease) = self.leases.get_mut(fence) else { return };
         let worker = lease.worker;
         if !std::mem::replace(&mut lease.is_recalled, true) {
@@ -332,33 +342,33 @@ impl State {
 
     /// Ends the worker's leases at once. Nothing is known of their processes, so exclusive trials
     /// wait for `lost_after` before they run again.
-    pub(super) fn remove_worker(
+    pub(super) fn on_remove_worker(
         &mut self,
         entry: EntryContext,
         worker: WorkerId,
         units: &mut u32,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
         if self.workers.get(worker).readiness != Readiness::Removed {
-            self.remove(entry, worker, units, out);
+            self.remove_worker(entry, worker, units, out);
         }
         Reply::Done
     }
 
-    fn remove(
+    fn remove_worker(
         &mut self,
         entry: EntryContext,
         worker: WorkerNo,
         units: &mut u32,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) {
         *units += self.workers.get(worker).leases;
         self.unreserve_worker(worker);
-        for (fence, started) in self.held_by(worker) {
+        for (fence, started) in self.leases_with_charge(worker) {
             let may_run_for = Some(self.lost_after(worker, fence));
-            let loss = Loss { started, counts: false, may_run_for };
-            self.lapse(entry, fence, Lapse::Lost(loss), out);
+            let loss = LeaseLoss { started, is_crash: false, may_run_for };
+            self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
         }
         let row = self.workers.get_mut(worker);
         row.readiness = Readiness::Removed;
@@ -367,7 +377,7 @@ impl State {
     }
 
     /// Revocations are kept forever: there are few, and certificates can be long-lived.
-    pub(super) fn expel(&mut self, member: &str, until: WallTime) -> Reply {
+    pub(super) fn on_revoke_member(&mut self, member: &str, until: WallTime) -> Reply {
         let latest = self.revocations.entry(member.into()).or_default();
         *latest = until.max(*latest);
         Reply::Done
@@ -375,12 +385,12 @@ impl State {
 
     /// Removes every worker of the old cluster. That cluster may still be running, so its workers
     /// must join this one under a new id.
-    pub(super) fn restored(
+    pub(super) fn on_restored(
         &mut self,
         entry: EntryContext,
         cluster: ClusterId,
         units: &mut u32,
-        out: &mut Applied,
+        out: &mut ApplyOutput,
     ) -> Reply {
         if self.cluster == cluster {
             return Reply::Done;
@@ -388,10 +398,10 @@ impl State {
         self.cluster = cluster;
         for worker in (0..self.workers.rows.len() as u32).map(WorkerNo) {
             if self.workers.get(worker).readiness != Readiness::Removed {
-                self.remove(entry, worker, units, out);
+                self.remove_worker(entry, worker, units, out);
             }
         }
-        self.leases.begin_epoch();
+        self.leases.advance_epoch();
         Reply::Done
     }
 }

@@ -4,15 +4,15 @@ use dagmar_common::ids::{Fence, StreamNo, WorkerId, WorkerNo};
 use dagmar_common::lease::ToWorker;
 
 use super::Leader;
-use super::facts::Facts;
+use super::state_view::StateView;
 use crate::effect::Effect;
 
 impl Leader {
-    pub(super) fn perform(&mut self, effects: &[Effect], state: &impl Facts) {
+    pub(super) fn perform_effects(&mut self, effects: &[Effect], state: &impl StateView) {
         // Consecutive effects usually concern the same worker, so cache the last lookup.
         let mut last: Option<(WorkerNo, WorkerId)> = None;
-        let mut find = |number: WorkerNo| match last {
-            Some((known, id)) if known == number => Some(id),
+        let mut worker_id = |number: WorkerNo| match last {
+            Some((cached, id)) if cached == number => Some(id),
             _ => {
                 let id = state.worker_id(number)?;
                 last = Some((number, id));
@@ -22,37 +22,37 @@ impl Leader {
         for effect in effects {
             match *effect {
                 Effect::Start { worker, fence } => {
-                    if let Some(id) = find(worker) {
-                        self.start(id, worker, fence, state);
+                    if let Some(id) = worker_id(worker) {
+                        self.send_start(id, worker, fence, state);
                     }
                 }
                 Effect::Recall { worker, fence } => {
-                    if let Some(id) = find(worker) {
+                    if let Some(id) = worker_id(worker) {
                         self.send_to_current(id, ToWorker::Recall, fence);
                     }
                 }
                 Effect::Cancel { worker, fence } => {
-                    if let Some(id) = find(worker) {
+                    if let Some(id) = worker_id(worker) {
                         self.send_to_current(id, ToWorker::Cancel, fence);
                     }
                 }
                 Effect::Kill { worker, fence } => {
-                    if let Some(id) = find(worker) {
+                    if let Some(id) = worker_id(worker) {
                         self.send_to_current(id, ToWorker::Kill, fence);
                     }
                 }
                 Effect::Recorded { worker, fence } => {
-                    if let Some(id) = find(worker) {
+                    if let Some(id) = worker_id(worker) {
                         self.send_to_all(id, ToWorker::Recorded, fence);
                     }
                 }
                 Effect::Refused { worker, fence } => {
-                    if let Some(id) = find(worker) {
-                        self.send_to_all(id, ToWorker::Refused, fence);
+                    if let Some(id) = worker_id(worker) {
+                        self.send_to_all(id, ToWorker::Rejected, fence);
                     }
                 }
                 Effect::Stale { worker } => {
-                    if let Some(id) = find(worker) {
+                    if let Some(id) = worker_id(worker) {
                         self.notify_stale(id, state);
                     }
                 }
@@ -70,13 +70,19 @@ impl Leader {
         streams.copied().find(is_current)
     }
 
-    fn start(&mut self, worker: WorkerId, number: WorkerNo, fence: Fence, state: &impl Facts) {
+    fn send_start(
+        &mut self,
+        worker: WorkerId,
+        number: WorkerNo,
+        fence: Fence,
+        state: &impl StateView,
+    ) {
         let Some(stream) = self.current_stream(worker) else {
             self.workers.entry(worker).or_default().unsent.insert(fence);
             return;
         };
         // None: the same entry already ended the lease.
-        let Some(start) = state.start(number, fence) else { return };
+        let Some(start) = state.start_message(number, fence) else { return };
         if let Some(session) = self.sessions.get_mut(&stream) {
             session.send_start(start);
             self.to_flush.insert(stream);
@@ -98,25 +104,26 @@ impl Leader {
 
     /// Sends an answer to every stream of a worker: the log does not say which stream reported.
     fn send_to_all(&mut self, worker: WorkerId, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
-        let Some(known) = self.workers.get(&worker) else { return };
-        for stream in &known.streams {
+        let Some(known_worker) = self.workers.get(&worker) else { return };
+        for stream in &known_worker.streams {
             let Some(session) = self.sessions.get_mut(stream) else { continue };
-            if session.answered().is_some() {
-                session.answers(kind, fence);
+            if session.established().is_some() {
+                session.acknowledge_report(kind, fence);
                 self.to_flush.insert(*stream);
             }
         }
     }
 
-    fn notify_stale(&mut self, worker: WorkerId, state: &impl Facts) {
-        let Some(facts) = state.worker(worker) else { return };
-        let Some(known) = self.workers.get(&worker) else { return };
-        for stream in &known.streams {
+    fn notify_stale(&mut self, worker: WorkerId, state: &impl StateView) {
+        let Some(worker_info) = state.worker(worker) else { return };
+        let Some(known_worker) = self.workers.get(&worker) else { return };
+        for stream in &known_worker.streams {
             let Some(session) = self.sessions.get_mut(stream) else { continue };
-            let Some(answered) = session.answered_mut() else { continue };
-            let is_over = facts.is_removed || answered.incarnation != facts.incarnation;
-            if is_over && !answered.is_stale {
-                answered.is_stale = true;
+            let Some(established) = session.established_mut() else { continue };
+            let is_obsolete =
+                worker_info.is_removed || established.incarnation != worker_info.incarnation;
+            if is_obsolete && !established.is_stale {
+                established.is_stale = true;
                 session.enqueue_message(ToWorker::Stale);
                 self.not_ready.remove(stream);
                 self.to_flush.insert(*stream);

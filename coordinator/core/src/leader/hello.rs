@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use dagmar_common::ids::{Fence, StreamNo, WorkerNo};
-use dagmar_common::lease::{HeldAs, HeldFence, Hello, HelloAnswer, ToWorker, Verdict};
+use dagmar_common::lease::{HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, ToWorker};
 
-use super::facts::{Facts, WorkerFacts};
 use super::quorum::Urgency;
-use super::session::{Answered, PendingHello, Phase};
+use super::session::{Established, PendingHello, SessionPhase};
+use super::state_view::{StateView, WorkerInfo};
 use super::{CloseReason, Leader, LeaderOutput};
 use crate::command::{Command, WorkerHello};
 
@@ -21,34 +21,42 @@ impl Leader {
         out: &mut Vec<LeaderOutput>,
     ) {
         hello.lost_after = hello.lost_after.or(self.lost_after);
-        let known = self.workers.entry(hello.worker).or_default();
-        let older: Vec<StreamNo> = known.streams.clone();
+        let known_worker = self.workers.entry(hello.worker).or_default();
+        let older: Vec<StreamNo> = known_worker.streams.clone();
         for other in older {
-            let of = self.sessions.get(&other).and_then(|session| session.worker());
-            if of == Some((hello.worker, hello.incarnation)) {
+            let identity = self.sessions.get(&other).and_then(|session| session.worker());
+            if identity == Some((hello.worker, hello.incarnation)) {
                 self.close(other, CloseReason::Superseded, out);
             }
         }
         let Some(session) = self.sessions.get_mut(&stream) else { return };
         self.workers.entry(hello.worker).or_default().streams.push(stream);
         let round = self.rounds.request(Urgency::Now);
-        let (is_proposed, behind) = (false, Vec::new());
-        session.phase =
-            Phase::HelloReceived(Box::new(PendingHello { hello, round, is_proposed, behind }));
-        self.hellos.insert(stream);
+        let (is_proposed, backlog) = (false, Vec::new());
+        session.phase = SessionPhase::HelloReceived(Box::new(PendingHello {
+            hello,
+            round,
+            is_proposed,
+            backlog,
+        }));
+        self.pending_hellos.insert(stream);
     }
 
     /// Answers each hello whose quorum round is settled and whose worker has no pending command.
-    pub(super) fn answer_hellos(&mut self, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
+    pub(super) fn respond_to_hellos(
+        &mut self,
+        state: &impl StateView,
+        out: &mut Vec<LeaderOutput>,
+    ) {
         if !self.is_up {
             return;
         }
-        let waiting: Vec<StreamNo> = self.hellos.iter().copied().collect();
+        let waiting: Vec<StreamNo> = self.pending_hellos.iter().copied().collect();
         for stream in waiting {
             let Some(session) = self.sessions.get_mut(&stream) else { continue };
-            let Phase::HelloReceived(pending) = &mut session.phase else { continue };
-            let known = self.workers.entry(pending.hello.worker).or_default();
-            let is_busy = known.is_busy();
+            let SessionPhase::HelloReceived(pending) = &mut session.phase else { continue };
+            let known_worker = self.workers.entry(pending.hello.worker).or_default();
+            let is_busy = known_worker.has_pending_commands();
             let is_settled = self.rounds.is_settled(pending.round);
             if is_busy || !is_settled {
                 continue;
@@ -57,60 +65,62 @@ impl Leader {
             let is_older =
                 worker.is_some_and(|worker| worker.is_removed || is_older(&pending.hello, &worker));
             match worker {
-                Some(worker) if is_older || is_known(&pending.hello, &worker, state) => {
-                    self.answer(stream, worker, is_older, state, out);
+                Some(worker) if is_older || is_registered(&pending.hello, &worker, state) => {
+                    self.respond_to_hello(stream, worker, is_older, state, out);
                 }
                 _ if pending.is_proposed => self.close(stream, CloseReason::HelloRejected, out),
                 _ => {
                     pending.is_proposed = true;
-                    let command = registration(&pending.hello);
+                    let command = hello_command(&pending.hello);
                     self.propose(command, out);
                 }
             }
         }
     }
 
-    fn answer(
+    fn respond_to_hello(
         &mut self,
         stream: StreamNo,
-        worker: WorkerFacts,
+        worker: WorkerInfo,
         is_stale: bool,
-        state: &impl Facts,
+        state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
         let number = self.next_session();
-        self.hellos.remove(&stream);
+        self.pending_hellos.remove(&stream);
         let Some(session) = self.sessions.get_mut(&stream) else { return };
-        let Phase::HelloReceived(pending) = std::mem::replace(&mut session.phase, Phase::Open)
+        let SessionPhase::HelloReceived(pending) =
+            std::mem::replace(&mut session.phase, SessionPhase::Open)
         else {
             return;
         };
-        let PendingHello { hello, behind, .. } = *pending;
-        let of = |state: HeldAs| hello.held.iter().filter(move |held| held.state == state);
-        of(HeldAs::Running).for_each(|held| session.has_begun(held.fence, None));
-        let waits: BTreeSet<Fence> = of(HeldAs::Queued)
-            .chain(of(HeldAs::Running))
+        let PendingHello { hello, backlog, .. } = *pending;
+        let held_as = |state: LeaseState| hello.held.iter().filter(move |held| held.state == state);
+        held_as(LeaseState::Running).for_each(|held| session.mark_started(held.fence, None));
+        let reacquirable: BTreeSet<Fence> = held_as(LeaseState::Queued)
+            .chain(held_as(LeaseState::Running))
             .map(|held| held.fence)
-            .filter(|fence| state.waits_under(worker.number, *fence))
+            .filter(|fence| state.can_reacquire(worker.number, *fence))
             .collect();
-        let verdicts: Vec<(Fence, Verdict)> = hello
+        let verdicts: Vec<(Fence, LeaseVerdict)> = hello
             .held
             .iter()
-            .map(|held| (held.fence, verdict(held, worker.number, &waits, state)))
+            .map(|held| (held.fence, verdict(held, worker.number, &reacquirable, state)))
             .collect();
-        let reports = verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Report);
+        let reports = verdicts.iter().filter(|(_, verdict)| *verdict == LeaseVerdict::Report);
         let expected: BTreeSet<Fence> = reports.map(|(fence, _)| *fence).collect();
-        session.phase = Phase::Answered(Answered {
+        session.phase = SessionPhase::Established(Established {
             number,
             worker: hello.worker,
             incarnation: hello.incarnation,
             is_stale,
             expected,
-            regains: if is_stale { BTreeSet::new() } else { waits },
+            reacquire: if is_stale { BTreeSet::new() } else { reacquirable },
             is_ready_proposed: false,
         });
-        session.last_heard = self.now.boot;
-        session.enqueue_message(ToWorker::HelloAnswer(HelloAnswer { session: number, verdicts }));
+        session.last_contact = self.now.boot;
+        session
+            .enqueue_message(ToWorker::HelloResponse(HelloResponse { session: number, verdicts }));
         if is_stale {
             session.enqueue_message(ToWorker::Stale);
         } else {
@@ -121,19 +131,19 @@ impl Leader {
                 }
                 if state.lease(fence).is_some_and(|lease| lease.is_cancelled) {
                     session.send_fence(ToWorker::Cancel, fence);
-                } else if let Some(start) = state.start(worker.number, fence) {
+                } else if let Some(start) = state.start_message(worker.number, fence) {
                     session.send_start(start);
                 }
             }
             self.not_ready.insert(stream);
-            let known = self.workers.entry(hello.worker).or_default();
-            known.disconnected = None;
-            known.begun.clear();
-            known.unsent.clear();
+            let known_worker = self.workers.entry(hello.worker).or_default();
+            known_worker.disconnected = None;
+            known_worker.running.clear();
+            known_worker.unsent.clear();
         }
         self.to_flush.insert(stream);
-        for message in behind {
-            self.read(stream, message, state, out);
+        for message in backlog {
+            self.handle_message(stream, message, state, out);
         }
     }
 
@@ -142,28 +152,29 @@ impl Leader {
         let not_ready: Vec<StreamNo> = self.not_ready.iter().copied().collect();
         for stream in not_ready {
             let session = self.sessions.get_mut(&stream);
-            let Some(answered) = session.and_then(|session| session.answered_mut()) else {
+            let Some(established) = session.and_then(|session| session.established_mut()) else {
                 continue;
             };
-            if answered.expected.is_empty() {
-                answered.is_ready_proposed = true;
-                let (worker, session) = (answered.worker, answered.number);
-                let incarnation = answered.incarnation;
+            if established.expected.is_empty() {
+                established.is_ready_proposed = true;
+                let (worker, session) = (established.worker, established.number);
+                let incarnation = established.incarnation;
                 self.not_ready.remove(&stream);
-                let regains = std::mem::take(&mut answered.regains).into_iter().collect();
-                self.propose(Command::WorkerReady { worker, incarnation, session, regains }, out);
+                let reacquire = std::mem::take(&mut established.reacquire).into_iter().collect();
+                self.propose(Command::WorkerReady { worker, incarnation, session, reacquire }, out);
             }
         }
     }
 }
 
 /// Whether the hello is of a stale incarnation: a lower number, or the same with another nonce.
-fn is_older(hello: &Hello, worker: &WorkerFacts) -> bool {
-    let (claimed, known) = (hello.incarnation, worker.incarnation);
-    claimed.number < known.number || claimed.number == known.number && claimed.nonce != known.nonce
+fn is_older(hello: &Hello, worker: &WorkerInfo) -> bool {
+    let (claimed, current) = (hello.incarnation, worker.incarnation);
+    claimed.number < current.number
+        || claimed.number == current.number && claimed.nonce != current.nonce
 }
 
-fn is_known(hello: &Hello, worker: &WorkerFacts, state: &impl Facts) -> bool {
+fn is_registered(hello: &Hello, worker: &WorkerInfo, state: &impl StateView) -> bool {
     hello.incarnation == worker.incarnation && state.matches_hello(hello)
 }
 
@@ -172,24 +183,24 @@ fn is_known(hello: &Hello, worker: &WorkerFacts, state: &impl Facts) -> bool {
 fn verdict(
     held: &HeldFence,
     worker: WorkerNo,
-    waits: &BTreeSet<Fence>,
-    state: &impl Facts,
-) -> Verdict {
+    reacquirable: &BTreeSet<Fence>,
+    state: &impl StateView,
+) -> LeaseVerdict {
     match held.state {
-        HeldAs::Finished | HeldAs::Gone => Verdict::Report,
-        HeldAs::Queued | HeldAs::Running => match state.lease(held.fence) {
-            Some(lease) if lease.worker == worker && lease.is_cancelled => Verdict::Cancel,
-            Some(lease) if lease.worker == worker => Verdict::Keep,
-            // The worker gets this lease back with its readiness, unless another worker is granted
+        LeaseState::Finished | LeaseState::Gone => LeaseVerdict::Report,
+        LeaseState::Queued | LeaseState::Running => match state.lease(held.fence) {
+            Some(lease) if lease.worker == worker && lease.is_cancelled => LeaseVerdict::Cancel,
+            Some(lease) if lease.worker == worker => LeaseVerdict::Keep,
+            // The worker reacquires this lease with its readiness, unless another worker is granted
             // the trial first. A stale worker finishes what runs, and the outcome may still count.
             // A trial queued now may be running by the time the worker reads the answer.
-            None if waits.contains(&held.fence) => Verdict::Keep,
-            _ => Verdict::Kill,
+            None if reacquirable.contains(&held.fence) => LeaseVerdict::Keep,
+            _ => LeaseVerdict::Kill,
         },
     }
 }
 
-fn registration(hello: &Hello) -> Command {
+fn hello_command(hello: &Hello) -> Command {
     let hello = hello.clone();
     Command::Hello(WorkerHello {
         worker: hello.worker,
@@ -197,12 +208,12 @@ fn registration(hello: &Hello) -> Command {
         name: hello.name,
         cpu_millis: hello.cpu_millis,
         labels: hello.labels,
-        program: hello.program,
-        protocol: hello.protocol,
+        binary_version: hello.binary_version,
+        protocol_version: hello.protocol_version,
         resources: hello.resources,
         held: hello.held,
-        born_ready: None,
+        local_session: None,
         lost_after: hello.lost_after,
-        unhealthy: hello.unhealthy,
+        unhealthy_reason: hello.unhealthy_reason,
     })
 }

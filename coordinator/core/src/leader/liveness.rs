@@ -5,12 +5,12 @@
 //! that may have changed it, whenever a stream ends, and every few seconds.
 
 use dagmar_common::ids::{StreamNo, WorkerId};
-use dagmar_common::lease::{Returned, ToWorker};
+use dagmar_common::lease::{ReturnedLease, ToWorker};
 use dagmar_common::limits::{RECONNECT_GRACE, WORKER_HEARTBEAT_INTERVAL, WORKER_HEARTBEAT_TIMEOUT};
 
-use super::facts::{Facts, WorkerFacts};
 use super::known_worker::KnownWorker;
-use super::session::{Phase, Session};
+use super::session::{Session, SessionPhase};
+use super::state_view::{StateView, WorkerInfo};
 use super::{CloseReason, Leader, LeaderOutput};
 use crate::command::Command;
 
@@ -18,36 +18,40 @@ impl Leader {
     /// Acknowledges a heartbeat once its quorum round is settled, only on the ready session, and
     /// only while no pending command ends that readiness. Of several heartbeats, the last is
     /// answered.
-    pub(super) fn acknowledge(&mut self, state: &impl Facts) {
-        let heartbeats: Vec<StreamNo> = self.heartbeats.iter().copied().collect();
+    pub(super) fn acknowledge_heartbeats(&mut self, state: &impl StateView) {
+        let heartbeats: Vec<StreamNo> = self.pending_heartbeats.iter().copied().collect();
         for stream in heartbeats {
             let Some(session) = self.sessions.get_mut(&stream) else { continue };
-            let settled = session.beats.iter().rposition(|beat| self.rounds.is_settled(beat.1));
+            let settled = session
+                .pending_heartbeats
+                .iter()
+                .rposition(|heartbeat| self.rounds.is_settled(heartbeat.1));
             let Some(index) = settled else { continue };
-            let (number, _) = session.beats[index];
-            session.beats.drain(..=index);
-            if session.beats.is_empty() {
-                self.heartbeats.remove(&stream);
+            let (number, _) = session.pending_heartbeats[index];
+            session.pending_heartbeats.drain(..=index);
+            if session.pending_heartbeats.is_empty() {
+                self.pending_heartbeats.remove(&stream);
             }
-            let Some(answered) = session.answered() else { continue };
-            let ready = state.worker(answered.worker).and_then(|worker| worker.ready);
-            let known = self.workers.get(&answered.worker);
-            let ends = known.is_none_or(|known| known.ending > 0);
-            let is_ready = ready == Some(answered.number);
-            if self.is_up && is_ready && !ends {
-                session.enqueue_message(ToWorker::HeartbeatAcknowledged { number });
+            let Some(established) = session.established() else { continue };
+            let ready = state.worker(established.worker).and_then(|worker| worker.ready_session);
+            let known_worker = self.workers.get(&established.worker);
+            let ends_readiness =
+                known_worker.is_none_or(|known_worker| known_worker.ending_readiness > 0);
+            let is_ready = ready == Some(established.number);
+            if self.is_up && is_ready && !ends_readiness {
+                session.enqueue_message(ToWorker::HeartbeatAck { number });
                 self.to_flush.insert(stream);
             }
         }
     }
 
-    pub(super) fn check_workers(&mut self, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
+    pub(super) fn check_workers(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
         if !self.is_up || self.now.boot < self.next_check {
             return;
         }
         self.next_check = self.now.boot + WORKER_HEARTBEAT_INTERVAL;
         for worker in state.workers() {
-            match worker.ready {
+            match worker.ready_session {
                 Some(_) => self.check_ready(&worker, out),
                 None => self.check_disconnected(&worker, out),
             }
@@ -55,23 +59,29 @@ impl Leader {
         self.close_silent(state, out);
     }
 
-    fn check_ready(&mut self, worker: &WorkerFacts, out: &mut Vec<LeaderOutput>) {
-        let Some(session) = worker.ready else { return };
-        let known = self.workers.get(&worker.id);
-        if known.is_some_and(KnownWorker::is_busy) || self.has_pending_hello(worker) {
+    fn check_ready(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
+        let Some(session) = worker.ready_session else { return };
+        let known_worker = self.workers.get(&worker.id);
+        if known_worker.is_some_and(KnownWorker::has_pending_commands)
+            || self.has_pending_hello(worker)
+        {
             return;
         }
-        let disconnected = known
-            .and_then(|known| known.disconnected)
+        let disconnected = known_worker
+            .and_then(|known_worker| known_worker.disconnected)
             .filter(|(disconnected, _)| *disconnected == session)
             .map(|(_, at)| at);
         let live = self.current_stream(worker.id).and_then(|stream| self.sessions.get(&stream));
         let live = live
-            .filter(|live| live.answered().is_some_and(|answered| answered.number == session))
-            .map(|live| live.last_heard + WORKER_HEARTBEAT_TIMEOUT);
-        let until = live.or(disconnected.map(|at| at + RECONNECT_GRACE));
-        match until {
-            Some(until) if self.now.boot < until => self.next_check = self.next_check.min(until),
+            .filter(|live| {
+                live.established().is_some_and(|established| established.number == session)
+            })
+            .map(|live| live.last_contact + WORKER_HEARTBEAT_TIMEOUT);
+        let deadline = live.or(disconnected.map(|at| at + RECONNECT_GRACE));
+        match deadline {
+            Some(deadline) if self.now.boot < deadline => {
+                self.next_check = self.next_check.min(deadline)
+            }
             _ => {
                 self.return_unsent(worker, out);
                 self.propose(Command::WorkerSuspended { worker: worker.id, session }, out);
@@ -80,17 +90,18 @@ impl Leader {
     }
 
     /// Returns the leases granted after the stream broke, which the worker never received.
-    fn return_unsent(&mut self, worker: &WorkerFacts, out: &mut Vec<LeaderOutput>) {
-        let Some(known) = self.workers.get_mut(&worker.id) else { return };
-        let unsent = std::mem::take(&mut known.unsent).into_iter();
-        let returned: Vec<Returned> = unsent.map(|fence| Returned::new(fence, false)).collect();
+    fn return_unsent(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
+        let Some(known_worker) = self.workers.get_mut(&worker.id) else { return };
+        let unsent = std::mem::take(&mut known_worker.unsent).into_iter();
+        let returned: Vec<ReturnedLease> =
+            unsent.map(|fence| ReturnedLease::new(fence, false)).collect();
         if !returned.is_empty() {
             let incarnation = worker.incarnation;
             self.propose(Command::Returned { worker: worker.id, incarnation, returned }, out);
         }
     }
 
-    fn check_disconnected(&mut self, worker: &WorkerFacts, out: &mut Vec<LeaderOutput>) {
+    fn check_disconnected(&mut self, worker: &WorkerInfo, out: &mut Vec<LeaderOutput>) {
         let is_early = |at| self.now.log < at;
         if worker.lost_at.is_none_or(is_early) {
             return;
@@ -98,37 +109,42 @@ impl Leader {
         // A worker with a live stream is about to be ready again, and keeps its leases.
         let is_connected =
             self.has_pending_hello(worker) || self.current_stream(worker.id).is_some();
-        let known = self.workers.entry(worker.id).or_default();
-        if is_connected || known.is_busy() {
+        let known_worker = self.workers.entry(worker.id).or_default();
+        if is_connected || known_worker.has_pending_commands() {
             return;
         }
-        let started = known.begun.fences().collect();
-        let unsent = known.unsent.iter().copied().collect();
+        let started = known_worker.running.fences().collect();
+        let unsent = known_worker.unsent.iter().copied().collect();
         self.propose(Command::WorkerLost { worker: worker.id, started, unsent }, out);
     }
 
     /// Whether a hello of this worker waits for its answer.
-    fn has_pending_hello(&self, worker: &WorkerFacts) -> bool {
+    fn has_pending_hello(&self, worker: &WorkerInfo) -> bool {
         let has_hello = |stream: &StreamNo| {
-            let session = self.sessions.get(stream).filter(|one| one.answered().is_none());
+            let session =
+                self.sessions.get(stream).filter(|candidate| candidate.established().is_none());
             session.and_then(Session::worker) == Some((worker.id, worker.incarnation))
         };
-        self.workers.get(&worker.id).is_some_and(|known| known.streams.iter().any(has_hello))
+        self.workers
+            .get(&worker.id)
+            .is_some_and(|known_worker| known_worker.streams.iter().any(has_hello))
     }
 
     /// Closes silent streams, except ready sessions, which are suspended first, and those whose
     /// hello waits for an answer: that worker gives up by itself.
-    fn close_silent(&mut self, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
-        let late =
-            |session: &Session| self.now.boot >= session.last_heard + WORKER_HEARTBEAT_TIMEOUT;
+    fn close_silent(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
+        let has_timed_out =
+            |session: &Session| self.now.boot >= session.last_contact + WORKER_HEARTBEAT_TIMEOUT;
         let is_ready = |worker: WorkerId, number| {
-            state.worker(worker).is_some_and(|facts| facts.ready == Some(number))
+            state
+                .worker(worker)
+                .is_some_and(|worker_info| worker_info.ready_session == Some(number))
         };
         let is_silent = |session: &Session| match &session.phase {
-            Phase::Open => late(session),
-            Phase::HelloReceived(_) => false,
-            Phase::Answered(answered) => {
-                late(session) && !is_ready(answered.worker, answered.number)
+            SessionPhase::Open => has_timed_out(session),
+            SessionPhase::HelloReceived(_) => false,
+            SessionPhase::Established(established) => {
+                has_timed_out(session) && !is_ready(established.worker, established.number)
             }
         };
         let silent: Vec<StreamNo> = self
@@ -140,8 +156,8 @@ impl Leader {
         silent.into_iter().for_each(|stream| self.close(stream, CloseReason::Silent, out));
     }
 
-    pub(super) fn close_all_of(&mut self, worker: WorkerId, out: &mut Vec<LeaderOutput>) {
-        let streams = self.workers.get(&worker).map(|known| known.streams.clone());
+    pub(super) fn close_streams_of(&mut self, worker: WorkerId, out: &mut Vec<LeaderOutput>) {
+        let streams = self.workers.get(&worker).map(|known_worker| known_worker.streams.clone());
         for stream in streams.into_iter().flatten() {
             self.close(stream, CloseReason::NotProposed, out);
         }
@@ -150,28 +166,36 @@ impl Leader {
     pub(super) fn close(
         &mut self,
         stream: StreamNo,
-        why: CloseReason,
+        reason: CloseReason,
         out: &mut Vec<LeaderOutput>,
     ) {
         if self.sessions.contains_key(&stream) {
-            self.forget(stream);
-            out.push(LeaderOutput::CloseStream { stream, why });
+            self.remove_stream(stream);
+            out.push(LeaderOutput::CloseStream { stream, reason });
         }
     }
 
     /// Drops a closed stream; what is known of its worker stays.
-    pub(super) fn forget(&mut self, stream: StreamNo) {
+    pub(super) fn remove_stream(&mut self, stream: StreamNo) {
         let Some(mut session) = self.sessions.remove(&stream) else { return };
-        for set in [&mut self.hellos, &mut self.not_ready, &mut self.heartbeats, &mut self.to_flush]
-        {
+        for set in [
+            &mut self.pending_hellos,
+            &mut self.not_ready,
+            &mut self.pending_heartbeats,
+            &mut self.to_flush,
+        ] {
             set.remove(&stream);
         }
         let Some((worker, _)) = session.worker() else { return };
-        let known = self.workers.entry(worker).or_default();
-        known.streams.retain(|other| *other != stream);
-        if let Some(number) = session.answered().filter(|one| !one.is_stale).map(|one| one.number) {
-            known.disconnected = Some((number, self.now.boot));
-            known.begun = session.take_running();
+        let known_worker = self.workers.entry(worker).or_default();
+        known_worker.streams.retain(|other| *other != stream);
+        if let Some(number) = session
+            .established()
+            .filter(|established| !established.is_stale)
+            .map(|established| established.number)
+        {
+            known_worker.disconnected = Some((number, self.now.boot));
+            known_worker.running = session.take_running();
             self.next_check = self.now.boot;
         }
     }
@@ -179,26 +203,33 @@ impl Leader {
     /// Panics if an invariant between two turns is broken.
     pub fn check(&self) {
         for (stream, session) in &self.sessions {
-            let hello_received = matches!(session.phase, Phase::HelloReceived(_));
-            assert_eq!(hello_received, self.hellos.contains(stream), "greeted {stream}");
-            let reports =
-                session.answered().is_some_and(|one| !one.is_stale && !one.is_ready_proposed);
-            assert_eq!(reports, self.not_ready.contains(stream), "not_ready {stream}");
+            let hello_received = matches!(session.phase, SessionPhase::HelloReceived(_));
             assert_eq!(
-                !session.beats.is_empty(),
-                self.heartbeats.contains(stream),
-                "beats {stream}"
+                hello_received,
+                self.pending_hellos.contains(stream),
+                "pending hello {stream}"
+            );
+            let awaits_reports = session
+                .established()
+                .is_some_and(|established| !established.is_stale && !established.is_ready_proposed);
+            assert_eq!(awaits_reports, self.not_ready.contains(stream), "not_ready {stream}");
+            assert_eq!(
+                !session.pending_heartbeats.is_empty(),
+                self.pending_heartbeats.contains(stream),
+                "heartbeats {stream}"
             );
             if let Some((worker, _)) = session.worker() {
-                let known = self.workers.get(&worker);
-                assert!(known.is_some_and(|known| known.streams.contains(stream)));
+                let known_worker = self.workers.get(&worker);
+                assert!(
+                    known_worker.is_some_and(|known_worker| known_worker.streams.contains(stream))
+                );
             }
         }
-        for known in self.workers.values() {
-            assert!(known.ending <= known.proposed);
-            assert!(known.outcomes.is_empty() && known.returned.is_empty());
-            assert!(known.streams.iter().all(|stream| self.sessions.contains_key(stream)));
+        for known_worker in self.workers.values() {
+            assert!(known_worker.ending_readiness <= known_worker.proposed);
+            assert!(known_worker.outcomes.is_empty() && known_worker.returned.is_empty());
+            assert!(known_worker.streams.iter().all(|stream| self.sessions.contains_key(stream)));
         }
-        assert!(self.to_flush.is_empty() && self.with_reports.is_empty());
+        assert!(self.to_flush.is_empty() && self.workers_with_reports.is_empty());
     }
 }

@@ -4,12 +4,12 @@
 //! sent is recovered by the worker's next hello, so nothing here is durable.
 
 mod effects;
-mod facts;
 mod hello;
 mod known_worker;
 mod liveness;
 mod quorum;
 mod session;
+mod state_view;
 
 #[cfg(test)]
 mod tests;
@@ -17,18 +17,17 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::{Incarnation, LogIndex, Session as SessionNo, StreamNo, Term, WorkerId};
-use dagmar_common::lease::{FromWorker, Heartbeat, Outcome, Returned, Sequenced, ToWorker};
+use dagmar_common::lease::{FromWorker, Heartbeat, Outcome, ReturnedLease, Sequenced, ToWorker};
 use dagmar_common::limits::{ENTRY_BYTES_MAX, HELLO_BACKLOG_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::time::{BootTime, LogTime, Span};
-
-pub use facts::{Facts, LeaseFacts, WorkerFacts};
-
-use crate::ask::RunningTrials;
-use crate::command::{Batch, Command, Position};
-use crate::effect::Effect;
 use known_worker::KnownWorker;
-use quorum::{Rounds, Urgency};
-use session::{Phase, Session};
+use quorum::{QuorumRounds, Urgency};
+use session::{Session, SessionPhase};
+pub use state_view::{LeaseInfo, StateView, WorkerInfo};
+
+use crate::command::{Command, CommandBatch, LogPosition};
+use crate::effect::Effect;
+use crate::query::RunningTrials;
 
 /// The maximum size of the reports in one command; the rest of an entry is left for its batch.
 const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - (4 << 10);
@@ -66,7 +65,7 @@ pub enum LeaderOutput {
     },
     CloseStream {
         stream: StreamNo,
-        why: CloseReason,
+        reason: CloseReason,
     },
     /// Asks a quorum whether this replica leads, with a fresh read context.
     Confirm {
@@ -109,18 +108,18 @@ pub struct Leader {
     now: LeaderTime,
     /// This leader's own `LeaderUp` is applied.
     is_up: bool,
-    rounds: Rounds,
+    rounds: QuorumRounds,
     session_count: u32,
     sessions: BTreeMap<StreamNo, Session>,
     workers: BTreeMap<WorkerId, KnownWorker>,
     /// Workers whose reports of this turn are not proposed yet.
-    with_reports: BTreeSet<WorkerId>,
+    workers_with_reports: BTreeSet<WorkerId>,
     /// Streams whose hello waits for its answer.
-    hellos: BTreeSet<StreamNo>,
+    pending_hellos: BTreeSet<StreamNo>,
     /// Streams whose hello is answered and whose `WorkerReady` is not proposed yet.
     not_ready: BTreeSet<StreamNo>,
     /// Streams with a heartbeat that is not acknowledged.
-    heartbeats: BTreeSet<StreamNo>,
+    pending_heartbeats: BTreeSet<StreamNo>,
     /// Streams with messages to send at the end of this turn.
     to_flush: BTreeSet<StreamNo>,
     next_check: BootTime,
@@ -134,22 +133,22 @@ impl Leader {
             lost_after,
             now: LeaderTime::default(),
             is_up: false,
-            rounds: Rounds::default(),
+            rounds: QuorumRounds::default(),
             session_count: 0,
             sessions: BTreeMap::new(),
             workers: BTreeMap::new(),
-            with_reports: BTreeSet::new(),
-            hellos: BTreeSet::new(),
+            workers_with_reports: BTreeSet::new(),
+            pending_hellos: BTreeSet::new(),
             not_ready: BTreeSet::new(),
-            heartbeats: BTreeSet::new(),
+            pending_heartbeats: BTreeSet::new(),
             to_flush: BTreeSet::new(),
             next_check: BootTime(0),
         }
     }
 
     /// Opens the session of a worker in this process as if its hello had been answered. The session
-    /// goes into `born_ready` of the hello in the first batch.
-    pub fn born_ready(
+    /// goes into `open_local_session` of the hello in the first batch.
+    pub fn open_local_session(
         &mut self,
         now: LeaderTime,
         stream: StreamNo,
@@ -158,20 +157,20 @@ impl Leader {
     ) -> SessionNo {
         let mut session = Session::open(now.boot);
         let number = self.next_session();
-        session.phase = Phase::Answered(session::Answered {
+        session.phase = SessionPhase::Established(session::Established {
             number,
             worker,
             incarnation,
             is_stale: false,
             expected: BTreeSet::new(),
-            regains: BTreeSet::new(),
+            reacquire: BTreeSet::new(),
             is_ready_proposed: true,
         });
         self.sessions.insert(stream, session);
-        let known = self.workers.entry(worker).or_default();
-        known.streams.push(stream);
-        known.ending += 1;
-        known.proposed += 1;
+        let known_worker = self.workers.entry(worker).or_default();
+        known_worker.streams.push(stream);
+        known_worker.ending_readiness += 1;
+        known_worker.proposed += 1;
         number
     }
 
@@ -180,66 +179,68 @@ impl Leader {
         &mut self,
         now: LeaderTime,
         inputs: &mut Vec<LeaderInput>,
-        state: &impl Facts,
+        state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
         self.now = now;
         for input in inputs.drain(..) {
             self.handle(input, state, out);
         }
-        self.settle(state, out);
+        self.process_pending(state, out);
     }
 
     /// Records a proposed command about a worker, which may end its readiness.
-    pub fn is_proposed(&mut self, command: &Command) {
-        if let Some((worker, ends)) = known_worker::about(command) {
-            let known = self.workers.entry(worker).or_default();
-            known.proposed += 1;
-            known.ending += u32::from(ends);
+    pub fn track_proposal(&mut self, command: &Command) {
+        if let Some((worker, ends_readiness)) = known_worker::affected_worker(command) {
+            let known_worker = self.workers.entry(worker).or_default();
+            known_worker.proposed += 1;
+            known_worker.ending_readiness += u32::from(ends_readiness);
         }
     }
 
     /// Clears the pending commands that an entry contains. Called before the entry is applied.
-    pub fn committed(&mut self, position: Position, batch: &Batch) {
+    pub fn on_committed(&mut self, position: LogPosition, batch: &CommandBatch) {
         if position.term == self.term && batch.term == self.term {
             batch.commands.iter().for_each(|command| self.command_applied(command));
         }
     }
 
     /// Performs the effects of an entry. Called after each one, with the state that it left.
-    pub fn applied(
+    pub fn on_applied(
         &mut self,
         index: LogIndex,
         effects: &[Effect],
-        state: &impl Facts,
+        state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
-        self.rounds.applied(index);
+        self.rounds.on_applied(index);
         if self.is_up {
-            self.perform(effects, state);
+            self.perform_effects(effects, state);
         }
-        self.settle(state, out);
+        self.process_pending(state, out);
     }
 
     /// The leased trials that are running, as far as workers have reported.
-    pub fn begun(&self) -> RunningTrials {
-        let mut begun = RunningTrials::default();
-        self.sessions.values().for_each(|session| session.add_running(&mut begun));
-        self.workers.values().for_each(|known| begun.extend(&known.begun));
-        begun
+    pub fn running_trials(&self) -> RunningTrials {
+        let mut running = RunningTrials::default();
+        self.sessions.values().for_each(|session| session.add_running(&mut running));
+        self.workers.values().for_each(|known_worker| running.extend(&known_worker.running));
+        running
     }
 
     /// When the next turn is due without an event. Never before this leader's `LeaderUp` is
     /// applied: there is no worker to monitor yet, and that entry triggers the next turn.
-    pub fn wakes_at(&self) -> BootTime {
+    pub fn next_wakeup(&self) -> BootTime {
         if !self.is_up {
             return BootTime(u64::MAX);
         }
-        self.rounds.next_start().map_or(self.next_check, |begins| begins.min(self.next_check))
+        self.rounds
+            .next_start()
+            .map_or(self.next_check, |round_start| round_start.min(self.next_check))
     }
 
     /// The numbers of started and settled quorum rounds; for the simulator.
-    pub fn rounds(&self) -> (u64, u64) {
+    pub fn round_counts(&self) -> (u64, u64) {
         self.rounds.counts()
     }
 
@@ -248,126 +249,139 @@ impl Leader {
         SessionNo(self.term.0 << 32 | u64::from(self.session_count))
     }
 
-    fn handle(&mut self, input: LeaderInput, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
+    fn handle(&mut self, input: LeaderInput, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
         match input {
             LeaderInput::StreamOpened { stream } => {
                 self.sessions.insert(stream, Session::open(self.now.boot));
             }
-            LeaderInput::StreamClosed { stream } => self.forget(stream),
-            LeaderInput::Received { stream, message } => self.received(stream, message, state, out),
-            LeaderInput::Confirmed { round, index } => self.rounds.confirmed(round, index),
+            LeaderInput::StreamClosed { stream } => self.remove_stream(stream),
+            LeaderInput::Received { stream, message } => {
+                self.on_received(stream, message, state, out)
+            }
+            LeaderInput::Confirmed { round, index } => self.rounds.on_confirmed(round, index),
             LeaderInput::NotProposed(command) => {
                 // The next hello repairs whatever the command would have changed.
-                if let Some((worker, _)) = known_worker::about(&command) {
+                if let Some((worker, _)) = known_worker::affected_worker(&command) {
                     self.command_applied(&command);
-                    self.close_all_of(worker, out);
+                    self.close_streams_of(worker, out);
                 }
             }
         }
     }
 
-    fn received(
+    fn on_received(
         &mut self,
         stream: StreamNo,
         message: Sequenced<FromWorker>,
-        state: &impl Facts,
+        state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
         let Some(session) = self.sessions.get_mut(&stream) else { return };
-        if !session.receives(&message) {
+        if !session.check_sequence(&message) {
             self.close(stream, CloseReason::OutOfOrder, out);
             return;
         }
-        if let Phase::HelloReceived(pending) = &mut session.phase {
-            pending.behind.push(message);
-            if pending.behind.len() > HELLO_BACKLOG_MAX {
+        if let SessionPhase::HelloReceived(pending) = &mut session.phase {
+            pending.backlog.push(message);
+            if pending.backlog.len() > HELLO_BACKLOG_MAX {
                 self.close(stream, CloseReason::LimitExceeded, out);
             }
             return;
         }
-        self.read(stream, message, state, out);
+        self.handle_message(stream, message, state, out);
     }
 
-    fn read(
+    fn handle_message(
         &mut self,
         stream: StreamNo,
         message: Sequenced<FromWorker>,
-        state: &impl Facts,
+        state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
         match message.message {
             FromWorker::Hello(hello) => self.on_hello(stream, *hello, out),
-            FromWorker::Begun(begun) => {
+            FromWorker::Started(started) => {
                 if let Some(session) = self.sessions.get_mut(&stream) {
-                    begun.iter().for_each(|one| session.has_begun(one.fence, Some(one.at)));
+                    started.iter().for_each(|trial| {
+                        session.mark_started(trial.fence, Some(trial.started_at))
+                    });
                 }
             }
-            FromWorker::Outcomes(outcomes) => self.outcomes(stream, outcomes, out),
-            FromWorker::Returned(returned) => self.returned(stream, returned),
-            FromWorker::Heartbeat(beat) => {
-                self.heartbeat(stream, message.number, &beat, state, out);
+            FromWorker::Outcomes(outcomes) => self.on_outcomes(stream, outcomes, out),
+            FromWorker::Returned(returned) => self.on_returned(stream, returned),
+            FromWorker::Heartbeat(heartbeat) => {
+                self.on_heartbeat(stream, message.sequence, &heartbeat, state, out);
             }
         }
     }
 
-    fn outcomes(&mut self, stream: StreamNo, outcomes: Vec<Outcome>, out: &mut Vec<LeaderOutput>) {
+    fn on_outcomes(
+        &mut self,
+        stream: StreamNo,
+        outcomes: Vec<Outcome>,
+        out: &mut Vec<LeaderOutput>,
+    ) {
         let Some(session) = self.sessions.get_mut(&stream) else { return };
-        let Some(worker) = session.answered().map(|answered| answered.worker) else { return };
+        let Some(worker) = session.established().map(|established| established.worker) else {
+            return;
+        };
         if outcomes.iter().any(|outcome| outcome.bytes() > OUTCOME_BYTES_MAX) {
             self.close(stream, CloseReason::LimitExceeded, out);
             return;
         }
-        outcomes.iter().for_each(|outcome| session.reported(outcome.fence));
-        self.with_reports.insert(worker);
-        let known = self.workers.entry(worker).or_default();
-        if known.outcomes.is_empty() {
-            known.outcomes = outcomes;
+        outcomes.iter().for_each(|outcome| session.mark_reported(outcome.fence));
+        self.workers_with_reports.insert(worker);
+        let known_worker = self.workers.entry(worker).or_default();
+        if known_worker.outcomes.is_empty() {
+            known_worker.outcomes = outcomes;
         } else {
-            known.outcomes.extend(outcomes);
+            known_worker.outcomes.extend(outcomes);
         }
     }
 
     /// Takes back leases, but not from a stale incarnation: its leases belong to the newer one.
-    fn returned(&mut self, stream: StreamNo, returned: Vec<Returned>) {
+    fn on_returned(&mut self, stream: StreamNo, returned: Vec<ReturnedLease>) {
         let Some(session) = self.sessions.get_mut(&stream) else { return };
-        let Some(answered) = session.answered() else { return };
+        let Some(established) = session.established() else { return };
         let (worker, incarnation, is_stale) =
-            (answered.worker, answered.incarnation, answered.is_stale);
-        returned.iter().for_each(|one| session.reported(one.fence));
+            (established.worker, established.incarnation, established.is_stale);
+        returned.iter().for_each(|lease| session.mark_reported(lease.fence));
         if is_stale {
-            returned.iter().for_each(|one| session.send_fence(ToWorker::Refused, one.fence));
+            returned.iter().for_each(|lease| session.send_fence(ToWorker::Rejected, lease.fence));
             self.to_flush.insert(stream);
         } else {
-            self.with_reports.insert(worker);
-            let known = self.workers.entry(worker).or_default();
-            known.returned.extend(returned);
-            known.returned_in = incarnation;
+            self.workers_with_reports.insert(worker);
+            let known_worker = self.workers.entry(worker).or_default();
+            known_worker.returned.extend(returned);
+            known_worker.returned_by = incarnation;
         }
     }
 
-    fn heartbeat(
+    fn on_heartbeat(
         &mut self,
         stream: StreamNo,
         number: u64,
-        beat: &Heartbeat,
-        state: &impl Facts,
+        heartbeat: &Heartbeat,
+        state: &impl StateView,
         out: &mut Vec<LeaderOutput>,
     ) {
         let Some(session) = self.sessions.get_mut(&stream) else { return };
-        session.last_heard = self.now.boot;
-        if !session.agrees(beat) {
+        session.last_contact = self.now.boot;
+        if !session.is_in_sync(heartbeat) {
             self.close(stream, CloseReason::ChecksumMismatch, out);
             return;
         }
-        let Some(answered) = session.answered().filter(|answered| !answered.is_stale) else {
+        let Some(established) = session.established().filter(|established| !established.is_stale)
+        else {
             return;
         };
-        let is_ready =
-            state.worker(answered.worker).is_some_and(|one| one.ready == Some(answered.number));
-        let known = self.workers.entry(answered.worker).or_default();
-        if is_ready || known.is_busy() || !self.is_up {
-            session.beats.push((number, self.rounds.request(Urgency::Soon)));
-            self.heartbeats.insert(stream);
+        let is_ready = state
+            .worker(established.worker)
+            .is_some_and(|worker| worker.ready_session == Some(established.number));
+        let known_worker = self.workers.entry(established.worker).or_default();
+        if is_ready || known_worker.has_pending_commands() || !self.is_up {
+            session.pending_heartbeats.push((number, self.rounds.request(Urgency::Soon)));
+            self.pending_heartbeats.insert(stream);
         } else {
             // No pending command will make this worker ready, so it must send a new hello.
             self.close(stream, CloseReason::NotReady, out);
@@ -375,18 +389,18 @@ impl Leader {
     }
 
     /// Performs all pending work; each step visits the streams in order.
-    fn settle(&mut self, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
+    fn process_pending(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
         self.propose_reports(state, out);
-        self.answer_hellos(state, out);
+        self.respond_to_hellos(state, out);
         self.propose_reports(state, out);
         self.propose_ready(out);
         // A quorum can confirm a leader only after an entry of its own term is committed.
         if self.is_up
-            && let Some(round) = self.rounds.begin(self.now.boot)
+            && let Some(round) = self.rounds.start_if_due(self.now.boot)
         {
             out.push(LeaderOutput::Confirm { round });
         }
-        self.acknowledge(state);
+        self.acknowledge_heartbeats(state);
         self.check_workers(state, out);
         for stream in std::mem::take(&mut self.to_flush) {
             if let Some(session) = self.sessions.get_mut(&stream) {
@@ -396,25 +410,25 @@ impl Leader {
     }
 
     /// Proposes all that the workers reported in this turn, in as few commands as fit.
-    fn propose_reports(&mut self, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
-        for worker in std::mem::take(&mut self.with_reports) {
-            let Some(known) = self.workers.get_mut(&worker) else { continue };
-            let mut outcomes = std::mem::take(&mut known.outcomes);
+    fn propose_reports(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
+        for worker in std::mem::take(&mut self.workers_with_reports) {
+            let Some(known_worker) = self.workers.get_mut(&worker) else { continue };
+            let mut outcomes = std::mem::take(&mut known_worker.outcomes);
             // Outcomes for another worker's leases are forged, and get no answer.
-            outcomes.retain(|one| !state.is_leased_to_another(one.fence, worker));
-            let returned = std::mem::take(&mut known.returned);
-            let incarnation = known.returned_in;
+            outcomes.retain(|outcome| !state.is_leased_to_another(outcome.fence, worker));
+            let returned = std::mem::take(&mut known_worker.returned);
+            let incarnation = known_worker.returned_by;
             for outcomes in split_reports(outcomes, Outcome::bytes) {
                 self.propose(Command::Outcomes { worker, outcomes }, out);
             }
-            for returned in split_reports(returned, Returned::bytes) {
+            for returned in split_reports(returned, ReturnedLease::bytes) {
                 self.propose(Command::Returned { worker, incarnation, returned }, out);
             }
         }
     }
 
     fn propose(&mut self, command: Command, out: &mut Vec<LeaderOutput>) {
-        self.is_proposed(&command);
+        self.track_proposal(&command);
         out.push(LeaderOutput::Propose(command));
     }
 
@@ -423,25 +437,27 @@ impl Leader {
             self.is_up = true;
             self.next_check = self.now.boot;
         }
-        let Some((worker, ends)) = known_worker::about(command) else { return };
-        let Some(known) = self.workers.get_mut(&worker) else { return };
-        known.proposed = known.proposed.saturating_sub(1);
-        known.ending = known.ending.saturating_sub(u32::from(ends));
+        let Some((worker, ends_readiness)) = known_worker::affected_worker(command) else { return };
+        let Some(known_worker) = self.workers.get_mut(&worker) else { return };
+        known_worker.proposed = known_worker.proposed.saturating_sub(1);
+        known_worker.ending_readiness =
+            known_worker.ending_readiness.saturating_sub(u32::from(ends_readiness));
         let fences: &mut dyn Iterator<Item = _> = match command {
-            Command::Outcomes { outcomes, .. } => &mut outcomes.iter().map(|one| one.fence),
-            Command::Returned { returned, .. } => &mut returned.iter().map(|one| one.fence),
+            Command::Outcomes { outcomes, .. } => &mut outcomes.iter().map(|report| report.fence),
+            Command::Returned { returned, .. } => &mut returned.iter().map(|report| report.fence),
             _ => {
                 // Readiness may have changed: compare it with the live streams at once.
                 self.next_check = self.now.boot;
                 return;
             }
         };
-        let mut streams = known.streams.iter().filter(|stream| self.not_ready.contains(stream));
+        let mut streams =
+            known_worker.streams.iter().filter(|stream| self.not_ready.contains(stream));
         let Some(stream) = streams.next() else { return };
-        let session = self.sessions.get_mut(stream).and_then(Session::answered_mut);
-        if let Some(answered) = session {
+        let session = self.sessions.get_mut(stream).and_then(Session::established_mut);
+        if let Some(established) = session {
             fences.for_each(|fence| {
-                answered.expected.remove(&fence);
+                established.expected.remove(&fence);
             });
         }
     }
@@ -449,7 +465,7 @@ impl Leader {
 
 /// Splits reports into commands of at most `COMMAND_BYTES_MAX`; nearly always one.
 fn split_reports<T>(mut reports: Vec<T>, bytes_of: fn(&T) -> usize) -> Vec<Vec<T>> {
-    let mut parts = Vec::new();
+    let mut chunks = Vec::new();
     let (mut bytes, mut from) = (0, 0);
     let mut cuts = Vec::new();
     for (index, report) in reports.iter().enumerate() {
@@ -461,11 +477,11 @@ fn split_reports<T>(mut reports: Vec<T>, bytes_of: fn(&T) -> usize) -> Vec<Vec<T
         bytes += size;
     }
     for cut in cuts.into_iter().rev() {
-        parts.push(reports.split_off(cut));
+        chunks.push(reports.split_off(cut));
     }
     if !reports.is_empty() {
-        parts.push(reports);
+        chunks.push(reports);
     }
-    parts.reverse();
-    parts
+    chunks.reverse();
+    chunks
 }

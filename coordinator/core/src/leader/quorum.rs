@@ -6,9 +6,9 @@ use dagmar_common::ids::LogIndex;
 use dagmar_common::limits::{QUORUM_ROUND_INTERVAL, QUORUM_ROUND_TIMEOUT};
 use dagmar_common::time::BootTime;
 
-/// Quorum rounds, numbered from 1; a round counts for requests that came before it began.
+/// Quorum rounds, numbered from 1; a round counts for requests that came before it started.
 #[derive(Debug, Default)]
-pub(crate) struct Rounds {
+pub(crate) struct QuorumRounds {
     started: u64,
     started_at: BootTime,
     is_in_flight: bool,
@@ -27,14 +27,14 @@ pub(crate) enum Urgency {
     Now,
 }
 
-impl Rounds {
+impl QuorumRounds {
     /// Asks for a round and returns the number of the first one that counts for this request.
     pub fn request(&mut self, urgency: Urgency) -> u64 {
         self.requested = self.requested.max(Some(urgency));
         self.started + 1
     }
 
-    pub fn begin(&mut self, now: BootTime) -> Option<u64> {
+    pub fn start_if_due(&mut self, now: BootTime) -> Option<u64> {
         if now < self.next_start()? {
             return None;
         }
@@ -57,7 +57,7 @@ impl Rounds {
         }
     }
 
-    pub fn confirmed(&mut self, round: u64, index: LogIndex) {
+    pub fn on_confirmed(&mut self, round: u64, index: LogIndex) {
         let newest = self.confirmed.back().map_or(self.settled, |(round, _)| *round);
         if round > newest && round <= self.started {
             self.confirmed.push_back((round, index));
@@ -65,10 +65,10 @@ impl Rounds {
         if round == self.started {
             self.is_in_flight = false;
         }
-        self.applied(self.applied);
+        self.on_applied(self.applied);
     }
 
-    pub fn applied(&mut self, applied: LogIndex) {
+    pub fn on_applied(&mut self, applied: LogIndex) {
         self.applied = applied;
         while let Some((round, index)) = self.confirmed.front().copied()
             && index <= applied

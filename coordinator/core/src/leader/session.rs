@@ -3,33 +3,33 @@
 use std::collections::BTreeSet;
 
 use dagmar_common::ids::{Fence, Incarnation, Session as SessionNo, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Sequenced, Start, ToWorker};
+use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Sequenced, StartTrial, ToWorker};
 use dagmar_common::time::{BootTime, WallTime};
 
 use super::LeaderOutput;
-use crate::ask;
+use crate::query;
 
 #[derive(Debug)]
 pub(crate) struct Session {
-    pub phase: Phase,
-    pub last_heard: BootTime,
+    pub phase: SessionPhase,
+    pub last_contact: BootTime,
     received: u64,
     sent: u64,
-    begun: ask::RunningTrials,
+    running: query::RunningTrials,
     /// Trials whose end is reported and not in the log yet: still shown as running.
-    unanswered: ask::RunningTrials,
-    begun_sum: u64,
+    unacknowledged: query::RunningTrials,
+    started_checksum: u64,
     /// Numbers of unacknowledged heartbeats, each with the quorum round that it waits for.
-    pub beats: Vec<(u64, u64)>,
+    pub pending_heartbeats: Vec<(u64, u64)>,
     outbox: Vec<ToWorker>,
 }
 
 /// The phases of a stream: `Open → HelloReceived → Answered`, never back.
 #[derive(Debug)]
-pub(crate) enum Phase {
+pub(crate) enum SessionPhase {
     Open,
     HelloReceived(Box<PendingHello>),
-    Answered(Answered),
+    Established(Established),
 }
 
 /// A hello that waits for its quorum round and for every pending command about its worker.
@@ -40,11 +40,11 @@ pub(crate) struct PendingHello {
     /// `Command::Hello` was proposed once; if the state still differs, it was refused.
     pub is_proposed: bool,
     /// Messages that followed the hello; they are processed once it is answered.
-    pub behind: Vec<Sequenced<FromWorker>>,
+    pub backlog: Vec<Sequenced<FromWorker>>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Answered {
+pub(crate) struct Established {
     pub number: SessionNo,
     pub worker: WorkerId,
     pub incarnation: Incarnation,
@@ -52,110 +52,112 @@ pub(crate) struct Answered {
     pub is_stale: bool,
     /// Fences whose outcome or return must be applied before the worker is ready.
     pub expected: BTreeSet<Fence>,
-    /// Leases that were taken from the worker while it still runs them: it gets them back with its
+    /// Leases that were taken from the worker while it still runs them: it reacquires them with its
     /// readiness, unless it reports their end first.
-    pub regains: BTreeSet<Fence>,
+    pub reacquire: BTreeSet<Fence>,
     pub is_ready_proposed: bool,
 }
 
 impl Session {
     pub fn open(now: BootTime) -> Self {
         Session {
-            phase: Phase::Open,
-            last_heard: now,
+            phase: SessionPhase::Open,
+            last_contact: now,
             received: 0,
             sent: 0,
-            begun: ask::RunningTrials::default(),
-            unanswered: ask::RunningTrials::default(),
-            begun_sum: 0,
-            beats: Vec::new(),
+            running: query::RunningTrials::default(),
+            unacknowledged: query::RunningTrials::default(),
+            started_checksum: 0,
+            pending_heartbeats: Vec::new(),
             outbox: Vec::new(),
         }
     }
 
     pub fn worker(&self) -> Option<(WorkerId, Incarnation)> {
         match &self.phase {
-            Phase::Open => None,
-            Phase::HelloReceived(pending) => {
+            SessionPhase::Open => None,
+            SessionPhase::HelloReceived(pending) => {
                 Some((pending.hello.worker, pending.hello.incarnation))
             }
-            Phase::Answered(answered) => Some((answered.worker, answered.incarnation)),
+            SessionPhase::Established(established) => {
+                Some((established.worker, established.incarnation))
+            }
         }
     }
 
-    pub fn answered(&self) -> Option<&Answered> {
+    pub fn established(&self) -> Option<&Established> {
         match &self.phase {
-            Phase::Answered(answered) => Some(answered),
+            SessionPhase::Established(established) => Some(established),
             _ => None,
         }
     }
 
-    pub fn answered_mut(&mut self) -> Option<&mut Answered> {
+    pub fn established_mut(&mut self) -> Option<&mut Established> {
         match &mut self.phase {
-            Phase::Answered(answered) => Some(answered),
+            SessionPhase::Established(established) => Some(established),
             _ => None,
         }
     }
 
     /// Whether work may be sent over this stream.
     pub fn is_current(&self) -> bool {
-        self.answered().is_some_and(|answered| !answered.is_stale)
+        self.established().is_some_and(|established| !established.is_stale)
     }
 
     /// Counts a message; false if it is out of sequence.
-    pub fn receives(&mut self, message: &Sequenced<FromWorker>) -> bool {
+    pub fn check_sequence(&mut self, message: &Sequenced<FromWorker>) -> bool {
         let is_hello = matches!(message.message, FromWorker::Hello(_));
-        let is_open = matches!(self.phase, Phase::Open);
-        let number = if is_hello { 0 } else { self.received + 1 };
-        self.received = message.number;
-        is_hello == is_open && message.number == number
+        let is_open = matches!(self.phase, SessionPhase::Open);
+        let expected = if is_hello { 0 } else { self.received + 1 };
+        self.received = message.sequence;
+        is_hello == is_open && message.sequence == expected
     }
 
-    pub fn has_begun(&mut self, fence: Fence, at: Option<WallTime>) {
-        if self.begun.insert(fence, at) {
-            self.begun_sum ^= fence.hash();
+    pub fn mark_started(&mut self, fence: Fence, started_at: Option<WallTime>) {
+        if self.running.insert(fence, started_at) {
+            self.started_checksum ^= fence.hash();
         }
     }
 
     /// Adds the trials to show as running. Reported ones are included until their end is in the
     /// log; otherwise the step would briefly appear to be waiting.
-    pub fn add_running(&self, begun: &mut ask::RunningTrials) {
-        begun.extend(&self.begun);
-        begun.extend(&self.unanswered);
+    pub fn add_running(&self, running: &mut query::RunningTrials) {
+        running.extend(&self.running);
+        running.extend(&self.unacknowledged);
     }
 
-    pub fn reported(&mut self, fence: Fence) {
-        if let Phase::Answered(answered) = &mut self.phase {
-            answered.regains.remove(&fence);
+    pub fn mark_reported(&mut self, fence: Fence) {
+        if let SessionPhase::Established(established) = &mut self.phase {
+            established.reacquire.remove(&fence);
         }
-        if self.begun.is_empty() {
+        if self.running.is_empty() {
             return;
         }
-        let at = self.begun.at(fence);
-        if self.begun.remove(fence) {
-            self.begun_sum ^= fence.hash();
-            self.unanswered.insert(fence, at);
+        let started_at = self.running.started_at(fence);
+        if self.running.remove(fence) {
+            self.started_checksum ^= fence.hash();
+            self.unacknowledged.insert(fence, started_at);
         }
     }
 
     /// Takes the trials that started and were not reported: `WorkerLost` names them.
-    pub fn take_running(&mut self) -> ask::RunningTrials {
-        std::mem::take(&mut self.begun)
+    pub fn take_running(&mut self) -> query::RunningTrials {
+        std::mem::take(&mut self.running)
     }
 
     /// Whether both ends agree on messages and started trials. The heartbeat is itself a numbered
     /// message, so `sent` must match exactly, while `received` may lag behind what was sent.
-    pub fn agrees(&self, heartbeat: &Heartbeat) -> bool {
+    pub fn is_in_sync(&self, heartbeat: &Heartbeat) -> bool {
         heartbeat.sent + 1 == self.received
             && heartbeat.received <= self.sent
-            && heartbeat.begun_sum == self.begun_sum
+            && heartbeat.started_checksum == self.started_checksum
     }
 
     pub fn enqueue_message(&mut self, message: ToWorker) {
         self.outbox.push(message);
     }
 
-    pub fn send_start(&mut self, start: Start) {
+    pub fn send_start(&mut self, start: StartTrial) {
         match self.outbox.last_mut() {
             Some(ToWorker::Start(starts)) => starts.push(start),
             _ => self.outbox.push(ToWorker::Start(vec![start])),
@@ -163,8 +165,8 @@ impl Session {
     }
 
     /// Answers a report that the log has recorded or permanently refused.
-    pub fn answers(&mut self, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
-        self.unanswered.remove(fence);
+    pub fn acknowledge_report(&mut self, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
+        self.unacknowledged.remove(fence);
         self.send_fence(kind, fence);
     }
 
@@ -185,7 +187,7 @@ impl Session {
     pub fn flush(&mut self, stream: StreamNo, out: &mut Vec<LeaderOutput>) {
         for message in self.outbox.drain(..) {
             self.sent += 1;
-            let message = Sequenced { number: self.sent, message };
+            let message = Sequenced { sequence: self.sent, message };
             out.push(LeaderOutput::Send { stream, message });
         }
     }
@@ -194,7 +196,7 @@ impl Session {
 fn fences_in(message: &mut ToWorker) -> Option<&mut Vec<Fence>> {
     match message {
         ToWorker::Recorded(fences)
-        | ToWorker::Refused(fences)
+        | ToWorker::Rejected(fences)
         | ToWorker::Cancel(fences)
         | ToWorker::Kill(fences)
         | ToWorker::Recall(fences) => Some(fences),

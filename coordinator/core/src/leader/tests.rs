@@ -4,13 +4,13 @@ mod ownership;
 
 use dagmar_common::graph::{self, Function, Graph, NodeKind, Resources, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, Incarnation, RequestId, RunId, TaskNo};
-use dagmar_common::lease::{Begun, Ending, HeldAs, HeldFence, Hello, Outcome};
+use dagmar_common::lease::{HeldFence, Hello, LeaseState, Outcome, StartedTrial, TrialStatus};
 use dagmar_common::limits::WORKER_HEARTBEAT_INTERVAL;
 use dagmar_common::time::WallTime;
 
 use super::*;
-use crate::command::{Payload, Submit, WorkerHello};
-use crate::effect::Applied;
+use crate::command::{Payload, SubmitRun, WorkerHello};
+use crate::effect::ApplyOutput;
 use crate::{State, stored};
 
 mod workers;
@@ -27,7 +27,7 @@ struct Harness {
     proposed: Vec<Command>,
     rounds: Vec<u64>,
     streams: BTreeMap<u64, u64>,
-    did: Vec<String>,
+    actions: Vec<String>,
 }
 
 impl Harness {
@@ -41,7 +41,7 @@ impl Harness {
             proposed: vec![Command::leader_up()],
             rounds: Vec::new(),
             streams: BTreeMap::new(),
-            did: Vec::new(),
+            actions: Vec::new(),
         }
     }
 
@@ -53,7 +53,7 @@ impl Harness {
         harness.confirm();
         harness.apply();
         harness.apply();
-        harness.did.clear();
+        harness.actions.clear();
         harness
     }
 
@@ -68,22 +68,22 @@ impl Harness {
         let (mut inputs, mut out) = (inputs, Vec::new());
         self.leader.turn(self.now(), &mut inputs, &self.state, &mut out);
         self.leader.check();
-        self.take(out);
+        self.record_outputs(out);
     }
 
-    fn take(&mut self, out: Vec<LeaderOutput>) {
+    fn record_outputs(&mut self, out: Vec<LeaderOutput>) {
         for output in out {
             match output {
                 LeaderOutput::Propose(command) => {
-                    self.did.push(format!("proposes {}", name_of(&command)));
+                    self.actions.push(format!("proposes {}", describe_command(&command)));
                     self.proposed.push(command);
                 }
                 LeaderOutput::Confirm { round } => self.rounds.push(round),
-                LeaderOutput::CloseStream { stream, why } => {
-                    self.did.push(format!("closes {stream} {why:?}"));
+                LeaderOutput::CloseStream { stream, reason } => {
+                    self.actions.push(format!("closes {stream} {reason:?}"));
                 }
                 LeaderOutput::Send { stream, message } => {
-                    self.did.push(format!("{stream}: {}", word_of(&message.message)));
+                    self.actions.push(format!("{stream}: {}", describe_message(&message.message)));
                 }
             }
         }
@@ -97,14 +97,15 @@ impl Harness {
 
     fn apply_all(&mut self, commands: Vec<Command>) {
         self.index += 1;
-        let position = Position { index: LogIndex(self.index), term: self.term };
-        let batch = Batch { term: self.term, at: self.now().log, wall: WallTime(0), commands };
-        let (mut applied, mut out) = (Applied::default(), Vec::new());
-        self.leader.committed(position, &batch);
+        let position = LogPosition { index: LogIndex(self.index), term: self.term };
+        let batch =
+            CommandBatch { term: self.term, at: self.now().log, wall: WallTime(0), commands };
+        let (mut applied, mut out) = (ApplyOutput::default(), Vec::new());
+        self.leader.on_committed(position, &batch);
         self.state.apply(position, batch, &mut applied);
-        self.leader.applied(position.index, &applied.effects, &self.state, &mut out);
+        self.leader.on_applied(position.index, &applied.effects, &self.state, &mut out);
         self.leader.check();
-        self.take(out);
+        self.record_outputs(out);
     }
 
     fn confirm(&mut self) {
@@ -115,7 +116,7 @@ impl Harness {
         );
     }
 
-    fn send_hello(&mut self, stream: u64, incarnation: u64, held: &[(u64, HeldAs)]) {
+    fn send_hello(&mut self, stream: u64, incarnation: u64, held: &[(u64, LeaseState)]) {
         self.send_hello_as(WORKER, stream, incarnation, held);
     }
 
@@ -124,7 +125,7 @@ impl Harness {
         worker: WorkerId,
         stream: u64,
         incarnation: u64,
-        held: &[(u64, HeldAs)],
+        held: &[(u64, LeaseState)],
     ) {
         let held =
             held.iter().map(|(fence, state)| HeldFence { fence: Fence(*fence), state: *state });
@@ -138,7 +139,7 @@ impl Harness {
             ..Hello::default()
         };
         self.streams.insert(stream, 0);
-        let message = Sequenced { number: 0, message: FromWorker::Hello(Box::new(hello)) };
+        let message = Sequenced { sequence: 0, message: FromWorker::Hello(Box::new(hello)) };
         let stream = StreamNo(stream);
         self.turn(vec![
             LeaderInput::StreamOpened { stream },
@@ -147,48 +148,48 @@ impl Harness {
     }
 
     fn send_message(&mut self, stream: u64, message: FromWorker) {
-        let input = self.word(stream, message);
+        let input = self.next_input(stream, message);
         self.turn(vec![input]);
     }
 
-    fn word(&mut self, stream: u64, message: FromWorker) -> LeaderInput {
+    fn next_input(&mut self, stream: u64, message: FromWorker) -> LeaderInput {
         let number = self.streams.entry(stream).or_default();
         *number += 1;
-        let message = Sequenced { number: *number, message };
+        let message = Sequenced { sequence: *number, message };
         LeaderInput::Received { stream: StreamNo(stream), message }
     }
 
-    fn beats(&mut self, stream: u64, begun: &[u64]) {
+    fn send_heartbeat(&mut self, stream: u64, running: &[u64]) {
         let sent = self.streams.get(&stream).copied().unwrap_or_default();
-        let begun_sum = begun.iter().fold(0, |sum, fence| sum ^ Fence(*fence).hash());
+        let checksum = running.iter().fold(0, |sum, fence| sum ^ Fence(*fence).hash());
         self.send_message(
             stream,
-            FromWorker::Heartbeat(Heartbeat { received: 0, sent, begun_sum }),
+            FromWorker::Heartbeat(Heartbeat { received: 0, sent, started_checksum: checksum }),
         );
     }
 
-    fn passes(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         self.seconds += seconds;
         self.turn(Vec::new());
     }
 
     /// Submits a run of `steps` independent no-ops.
     fn submit(&mut self, steps: u32) {
-        let submit = run_of(steps);
+        let submit = submission(steps);
         self.apply_all(vec![Command::Submit(submit)]);
     }
 
     #[track_caller]
-    fn check(&mut self, did: &str) {
-        assert_eq!(std::mem::take(&mut self.did).join(", "), did);
+    fn assert_actions(&mut self, expected: &str) {
+        assert_eq!(std::mem::take(&mut self.actions).join(", "), expected);
     }
 }
 
-fn name_of(command: &Command) -> String {
+fn describe_command(command: &Command) -> String {
     match command {
         Command::Hello(hello) => format!("Hello {}", hello.incarnation.number),
-        Command::WorkerReady { regains, .. } if regains.is_empty() => "Ready".into(),
-        Command::WorkerReady { regains, .. } => format!("Ready {regains:?}"),
+        Command::WorkerReady { reacquire: regains, .. } if regains.is_empty() => "Ready".into(),
+        Command::WorkerReady { reacquire: regains, .. } => format!("Ready {regains:?}"),
         Command::WorkerSuspended { .. } => "Suspended".into(),
         Command::WorkerLost { started, unsent, .. } => format!("Lost {started:?} {unsent:?}"),
         Command::Outcomes { outcomes, .. } => format!("Outcomes {}", outcomes.len()),
@@ -197,19 +198,19 @@ fn name_of(command: &Command) -> String {
     }
 }
 
-fn word_of(message: &ToWorker) -> String {
+fn describe_message(message: &ToWorker) -> String {
     let list = |fences: &[Fence]| format!("{:?}", fences.iter().map(|f| f.0).collect::<Vec<_>>());
     match message {
-        ToWorker::HelloAnswer(answer) => {
-            let one = |(fence, verdict): &(Fence, _)| format!(" {fence}={verdict:?}");
-            format!("answer{}", answer.verdicts.iter().map(one).collect::<String>())
+        ToWorker::HelloResponse(answer) => {
+            let describe = |(fence, verdict): &(Fence, _)| format!(" {fence}={verdict:?}");
+            format!("answer{}", answer.verdicts.iter().map(describe).collect::<String>())
         }
-        ToWorker::HeartbeatAcknowledged { number } => format!("acknowledged {number}"),
+        ToWorker::HeartbeatAck { number } => format!("acknowledged {number}"),
         ToWorker::Start(starts) => {
             format!("start {}", list(&starts.iter().map(|start| start.fence).collect::<Vec<_>>()))
         }
         ToWorker::Recorded(fences) => format!("recorded {}", list(fences)),
-        ToWorker::Refused(fences) => format!("refused {}", list(fences)),
+        ToWorker::Rejected(fences) => format!("refused {}", list(fences)),
         ToWorker::Cancel(fences) => format!("cancel {}", list(fences)),
         ToWorker::Kill(fences) => format!("kill {}", list(fences)),
         ToWorker::Recall(fences) => format!("recall {}", list(fences)),
@@ -217,7 +218,7 @@ fn word_of(message: &ToWorker) -> String {
     }
 }
 
-fn run_of(steps: u32) -> Submit {
+fn submission(steps: u32) -> SubmitRun {
     let mut graph = Graph { name: "g".into(), ..Graph::default() };
     graph.tasks.push(Task {
         function: Function::Noop,
@@ -225,7 +226,7 @@ fn run_of(steps: u32) -> Submit {
         backoff: None,
         time_limit: None,
         resources: Resources::default(),
-        care: Default::default(),
+        guarantees: Default::default(),
         mutex: None,
         ..Task::default()
     });
@@ -234,10 +235,10 @@ fn run_of(steps: u32) -> Submit {
         section.node(&format!("s{step}"), NodeKind::Task(TaskNo(0)), true);
     }
     graph.sections.push(section.finish());
-    Submit {
+    SubmitRun {
         request: RequestId(1),
         run: RunId::new("r"),
-        generated: false,
+        is_generated_id: false,
         tag: String::new(),
         graph: Payload::Inline(graph::encode(&graph.finish())),
         parameters: Payload::Inline(stored::encode_parameters(&[])),
@@ -248,9 +249,9 @@ fn run_of(steps: u32) -> Submit {
 fn outcome(fence: u64) -> Outcome {
     Outcome {
         fence: Fence(fence),
-        ending: Ending::Succeeded,
-        began: WallTime(0),
-        took: Span(1),
+        status: TrialStatus::Succeeded,
+        started_at: WallTime(0),
+        duration: Span(1),
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
@@ -265,25 +266,25 @@ fn outcomes(fences: &[u64]) -> FromWorker {
 fn a_leader_sets_no_timer_before_its_first_entry() {
     let mut harness = Harness::new();
     harness.turn(Vec::new());
-    assert!(harness.leader.wakes_at() > harness.now().boot + WORKER_HEARTBEAT_INTERVAL);
+    assert!(harness.leader.next_wakeup() > harness.now().boot + WORKER_HEARTBEAT_INTERVAL);
     harness.apply();
-    assert!(harness.leader.wakes_at() <= harness.now().boot + WORKER_HEARTBEAT_INTERVAL);
+    assert!(harness.leader.next_wakeup() <= harness.now().boot + WORKER_HEARTBEAT_INTERVAL);
 }
 
 #[test]
-fn a_hello_waits_for_its_round_its_leader_and_its_command() {
+fn a_hello_is_answered_after_leader_up_quorum_and_registration() {
     let mut harness = Harness::new();
     harness.send_hello(1, 1, &[]);
-    harness.check("");
+    harness.assert_actions("");
     harness.apply();
-    harness.check("");
+    harness.assert_actions("");
     harness.confirm();
-    harness.check("proposes Hello 1");
+    harness.assert_actions("proposes Hello 1");
     harness.apply();
-    harness.check("proposes Ready, 1: answer");
+    harness.assert_actions("proposes Ready, 1: answer");
     harness.apply();
     harness.submit(2);
-    harness.check("1: start [1, 2]");
+    harness.assert_actions("1: start [1, 2]");
 }
 
 #[test]
@@ -291,16 +292,16 @@ fn finished_trials_are_recorded_before_their_worker_is_ready_again() {
     let mut harness = Harness::ready();
     harness.submit(2);
     harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
-    harness.check("1: start [1, 2]");
-    harness.send_hello(2, 1, &[(1, HeldAs::Finished)]);
-    harness.check("");
+    harness.assert_actions("1: start [1, 2]");
+    harness.send_hello(2, 1, &[(1, LeaseState::Finished)]);
+    harness.assert_actions("");
     harness.confirm();
     // The start of 2 got lost with its stream.
-    harness.check("2: answer 1=Report, 2: start [2]");
+    harness.assert_actions("2: answer 1=Report, 2: start [2]");
     harness.send_message(2, outcomes(&[1]));
-    harness.check("proposes Outcomes 1");
+    harness.assert_actions("proposes Outcomes 1");
     harness.apply();
-    harness.check("proposes Ready, 2: recorded [1]");
+    harness.assert_actions("proposes Ready, 2: recorded [1]");
 }
 
 #[test]
@@ -309,11 +310,11 @@ fn a_hello_is_not_answered_while_its_worker_has_pending_commands() {
     harness.submit(2);
     harness.send_message(1, outcomes(&[1]));
     harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
-    harness.send_hello(2, 1, &[(1, HeldAs::Finished), (2, HeldAs::Running)]);
+    harness.send_hello(2, 1, &[(1, LeaseState::Finished), (2, LeaseState::Running)]);
     harness.confirm();
-    harness.check("1: start [1, 2], proposes Outcomes 1");
+    harness.assert_actions("1: start [1, 2], proposes Outcomes 1");
     harness.apply();
-    harness.check("2: answer 1=Report 2=Keep");
+    harness.assert_actions("2: answer 1=Report 2=Keep");
 }
 
 #[test]
@@ -323,103 +324,109 @@ fn a_cancelled_trial_is_never_started_again() {
     harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
     let (request, run) = (RequestId(2), RunId::new("r"));
     harness.apply_all(vec![Command::Cancel { request, run, reason: "enough".into() }]);
-    harness.send_hello(2, 1, &[(1, HeldAs::Running)]);
+    harness.send_hello(2, 1, &[(1, LeaseState::Running)]);
     harness.confirm();
-    harness.check("1: start [1, 2], proposes Ready, 2: answer 1=Cancel, 2: cancel [2]");
-    harness.send_message(2, FromWorker::Returned(vec![Returned::new(Fence(2), false)]));
+    harness.assert_actions("1: start [1, 2], proposes Ready, 2: answer 1=Cancel, 2: cancel [2]");
+    harness.send_message(2, FromWorker::Returned(vec![ReturnedLease::new(Fence(2), false)]));
     harness.apply();
-    harness.check("proposes Returned 1, 2: recorded [2]");
+    harness.assert_actions("proposes Returned 1, 2: recorded [2]");
 }
 
 #[test]
-fn outcomes_of_one_turn_become_one_command_and_never_too_large_a_one() {
+fn outcomes_of_one_turn_are_batched_up_to_the_size_limit() {
     let mut harness = Harness::ready();
-    let inputs = (1..=3).map(|fence| harness.word(1, outcomes(&[fence]))).collect();
+    let inputs = (1..=3).map(|fence| harness.next_input(1, outcomes(&[fence]))).collect();
     harness.turn(inputs);
-    harness.check("proposes Outcomes 3");
+    harness.assert_actions("proposes Outcomes 3");
     let large = |fence| Outcome { last_lines: "x".repeat(60 << 10).into(), ..outcome(fence) };
     harness.send_message(1, FromWorker::Outcomes((4..=6).map(large).collect()));
-    harness.check("proposes Outcomes 2, proposes Outcomes 1");
+    harness.assert_actions("proposes Outcomes 2, proposes Outcomes 1");
     let larger = Outcome { last_lines: "x".repeat(70 << 10).into(), ..outcome(7) };
     harness.send_message(1, FromWorker::Outcomes(vec![larger]));
-    harness.check("closes 1 LimitExceeded");
+    harness.assert_actions("closes 1 LimitExceeded");
 }
 
 #[test]
 fn a_heartbeat_is_acknowledged_after_a_round_that_started_later() {
     let mut harness = Harness::ready();
-    harness.passes(5);
-    harness.beats(1, &[]);
-    harness.check("");
-    harness.beats(1, &[]);
+    harness.advance(5);
+    harness.send_heartbeat(1, &[]);
+    harness.assert_actions("");
+    harness.send_heartbeat(1, &[]);
     // The round counts for the first alone.
     harness.confirm();
-    harness.check("1: acknowledged 1");
-    harness.passes(1);
+    harness.assert_actions("1: acknowledged 1");
+    harness.advance(1);
     harness.confirm();
-    harness.check("1: acknowledged 2");
+    harness.assert_actions("1: acknowledged 2");
 }
 
 #[test]
-fn nothing_is_acknowledged_while_its_readiness_is_about_to_end() {
+fn heartbeats_are_not_acknowledged_while_a_suspension_is_pending() {
     let mut harness = Harness::ready();
-    harness.passes(10);
-    harness.check("proposes Suspended");
-    harness.beats(1, &[]);
+    harness.advance(10);
+    harness.assert_actions("proposes Suspended");
+    harness.send_heartbeat(1, &[]);
     harness.confirm();
-    harness.check("");
+    harness.assert_actions("");
     harness.apply();
-    harness.beats(1, &[]);
-    harness.check("closes 1 NotReady");
+    harness.send_heartbeat(1, &[]);
+    harness.assert_actions("closes 1 NotReady");
 }
 
 #[test]
 fn a_checksum_mismatch_closes_the_stream() {
     let mut harness = Harness::ready();
     harness.submit(2);
-    harness.send_message(1, FromWorker::Begun(vec![Begun { fence: Fence(1), at: WallTime(0) }]));
-    harness.beats(1, &[1]);
-    harness.check("1: start [1, 2]");
+    harness.send_message(
+        1,
+        FromWorker::Started(vec![StartedTrial { fence: Fence(1), started_at: WallTime(0) }]),
+    );
+    harness.send_heartbeat(1, &[1]);
+    harness.assert_actions("1: start [1, 2]");
     harness.send_message(1, outcomes(&[1]));
-    harness.beats(1, &[1]);
-    harness.check("proposes Outcomes 1, closes 1 ChecksumMismatch");
+    harness.send_heartbeat(1, &[1]);
+    harness.assert_actions("proposes Outcomes 1, closes 1 ChecksumMismatch");
 }
 
 #[test]
-fn a_broken_stream_suspends_unless_its_worker_is_back_in_time() {
+fn a_disconnected_worker_is_suspended_after_the_grace_period() {
     let mut harness = Harness::ready();
     harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
-    harness.passes(1);
-    harness.check("");
+    harness.advance(1);
+    harness.assert_actions("");
     harness.send_hello(2, 1, &[]);
-    harness.passes(2);
-    harness.check("");
+    harness.advance(2);
+    harness.assert_actions("");
     harness.confirm();
     harness.apply();
-    harness.check("proposes Ready, 2: answer");
+    harness.assert_actions("proposes Ready, 2: answer");
     harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(2) }]);
-    harness.passes(2);
-    harness.check("proposes Suspended");
+    harness.advance(2);
+    harness.assert_actions("proposes Suspended");
 }
 
 #[test]
-fn a_worker_away_too_long_loses_its_leases() {
+fn a_disconnected_worker_loses_its_leases_after_the_timeout() {
     let mut harness = Harness::ready();
     harness.submit(2);
-    harness.send_message(1, FromWorker::Begun(vec![Begun { fence: Fence(1), at: WallTime(0) }]));
+    harness.send_message(
+        1,
+        FromWorker::Started(vec![StartedTrial { fence: Fence(1), started_at: WallTime(0) }]),
+    );
     harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
-    harness.passes(2);
+    harness.advance(2);
     harness.apply();
-    harness.check("1: start [1, 2], proposes Suspended");
-    harness.passes(299);
-    harness.check("");
-    harness.passes(6);
-    harness.check("proposes Lost [Fence(1)] []");
-    harness.passes(6);
-    harness.check("");
+    harness.assert_actions("1: start [1, 2], proposes Suspended");
+    harness.advance(299);
+    harness.assert_actions("");
+    harness.advance(6);
+    harness.assert_actions("proposes Lost [Fence(1)] []");
+    harness.advance(6);
+    harness.assert_actions("");
     harness.apply();
-    harness.passes(6);
-    harness.check("");
+    harness.advance(6);
+    harness.assert_actions("");
 }
 
 #[test]
@@ -428,45 +435,45 @@ fn a_newer_incarnation_makes_the_older_one_stale() {
     harness.submit(2);
     harness.send_hello(2, 2, &[]);
     harness.confirm();
-    harness.check("1: start [1, 2], proposes Hello 2");
+    harness.assert_actions("1: start [1, 2], proposes Hello 2");
     harness.apply();
     harness.apply();
-    harness.check("proposes Ready, 1: stale, 2: answer, 2: start [3, 4]");
+    harness.assert_actions("proposes Ready, 1: stale, 2: answer, 2: start [3, 4]");
     // The stale worker's leases are no longer its own to return, but its outcomes may count.
-    harness.send_message(1, FromWorker::Returned(vec![Returned::new(Fence(2), false)]));
+    harness.send_message(1, FromWorker::Returned(vec![ReturnedLease::new(Fence(2), false)]));
     harness.send_message(1, outcomes(&[1]));
-    harness.check("1: refused [2], proposes Outcomes 1");
+    harness.assert_actions("1: refused [2], proposes Outcomes 1");
     harness.apply();
-    harness.check("1: refused [1], 2: refused [1]");
+    harness.assert_actions("1: refused [1], 2: refused [1]");
 }
 
 #[test]
 fn effects_of_an_earlier_leader_are_not_performed() {
     let mut harness = Harness::ready();
     harness.submit(2);
-    harness.check("1: start [1, 2]");
+    harness.assert_actions("1: start [1, 2]");
     // Another leader of the same state, before its own first entry.
     let older = std::mem::replace(&mut harness.leader, Leader::new(Term(2), None));
     drop(older);
     harness.apply_all(vec![Command::Outcomes { worker: WORKER, outcomes: vec![outcome(1)] }]);
-    harness.check("");
+    harness.assert_actions("");
     harness.term = Term(2);
-    harness.send_hello(2, 1, &[(1, HeldAs::Finished), (2, HeldAs::Running)]);
-    harness.check("");
+    harness.send_hello(2, 1, &[(1, LeaseState::Finished), (2, LeaseState::Running)]);
+    harness.assert_actions("");
     harness.apply_all(vec![Command::leader_up()]);
-    harness.check("");
+    harness.assert_actions("");
     harness.confirm();
-    harness.check("2: answer 1=Report 2=Keep");
+    harness.assert_actions("2: answer 1=Report 2=Keep");
     harness.send_message(2, outcomes(&[1]));
     harness.apply();
-    harness.check("proposes Outcomes 1, proposes Ready, 2: recorded [1]");
+    harness.assert_actions("proposes Outcomes 1, proposes Ready, 2: recorded [1]");
 }
 
 #[test]
 fn an_in_process_worker_gets_work_from_the_first_entry() {
     let mut harness = Harness::new();
     let (stream, incarnation) = (StreamNo(1), Incarnation { number: 1, nonce: 1 });
-    let session = harness.leader.born_ready(harness.now(), stream, WORKER, incarnation);
+    let session = harness.leader.open_local_session(harness.now(), stream, WORKER, incarnation);
     harness.proposed.push(Command::Hello(WorkerHello {
         worker: WORKER,
         incarnation,
@@ -474,17 +481,17 @@ fn an_in_process_worker_gets_work_from_the_first_entry() {
         cpu_millis: 2_000,
         labels: Vec::new(),
         held: Vec::new(),
-        born_ready: Some(session),
+        local_session: Some(session),
         lost_after: None,
         ..WorkerHello::default()
     }));
-    harness.proposed.push(Command::Submit(run_of(2)));
+    harness.proposed.push(Command::Submit(submission(2)));
     harness.apply();
-    harness.check("1: start [1, 2]");
-    harness.passes(5);
-    harness.beats(1, &[]);
+    harness.assert_actions("1: start [1, 2]");
+    harness.advance(5);
+    harness.send_heartbeat(1, &[]);
     harness.confirm();
-    harness.check("1: acknowledged 1");
+    harness.assert_actions("1: acknowledged 1");
 }
 
 #[test]
@@ -493,5 +500,5 @@ fn a_rejected_command_closes_the_streams_of_its_worker() {
     harness.send_message(1, outcomes(&[1]));
     let command = harness.proposed.pop().expect("the outcomes");
     harness.turn(vec![LeaderInput::NotProposed(command)]);
-    harness.check("proposes Outcomes 1, closes 1 NotProposed");
+    harness.assert_actions("proposes Outcomes 1, closes 1 NotProposed");
 }

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
-
 use dagmar_common::record::NodeStatus;
-
-use super::ends::{End, Ends};
-use super::{Changes, RerunSet};
-use crate::rules::behind_fail;
 use dagmar_common::record::retry::RetrySelection;
+
+use super::outcomes::{StepOutcome, StepOutcomes};
+use super::{GraphChanges, RerunSet};
+use crate::rules::failure_causes;
 
 /// Which steps are retried besides those selected by name. Cancelled steps always are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,93 +19,96 @@ enum Causes {
     AllFailed,
 }
 
-struct Search<'a> {
+struct RerunSearch<'a> {
     graph: &'a Graph,
-    ends: &'a Ends,
-    named: BTreeSet<&'a str>,
-    changes: Option<&'a Changes>,
-    again: RerunSet,
+    outcomes: &'a StepOutcomes,
+    selected: BTreeSet<&'a str>,
+    changes: Option<&'a GraphChanges>,
+    rerun: RerunSet,
 }
 
 /// Returns what runs again; None if nothing is left to run, not even an unstarted item.
-pub(super) fn again(
+pub(super) fn rerun_set(
     graph: &Graph,
     selection: &RetrySelection,
-    ends: &Ends,
-    changes: Option<&Changes>,
+    outcomes: &StepOutcomes,
+    changes: Option<&GraphChanges>,
 ) -> Option<RerunSet> {
-    let (causes, named) = match selection {
+    let (causes, selected) = match selection {
         RetrySelection::Failed => (Causes::Failed, BTreeSet::new()),
         RetrySelection::AllFailed => (Causes::AllFailed, BTreeSet::new()),
         RetrySelection::Named(paths) => {
             (Causes::Cancelled, paths.iter().map(String::as_str).collect())
         }
     };
-    let mut search = Search { graph, ends, named, changes, again: RerunSet::default() };
-    search.frame(SectionNo(0), &[], causes).then_some(search.again)
+    let mut search = RerunSearch { graph, outcomes, selected, changes, rerun: RerunSet::default() };
+    search.search_frame(SectionNo(0), &[], causes).then_some(search.rerun)
 }
 
-impl Search<'_> {
+impl RerunSearch<'_> {
     /// Looks at one frame; true if something in it runs again.
-    fn frame(&mut self, number: SectionNo, indices: &[u32], causes: Causes) -> bool {
-        let (graph, ends) = (self.graph, self.ends);
+    fn search_frame(&mut self, number: SectionNo, indices: &[u32], causes: Causes) -> bool {
+        let (graph, outcomes) = (self.graph, self.outcomes);
         let section = graph.section(number);
         let path = |node: NodeNo| graph.path(number, node, indices);
         let led_to_fail = self.led_to_fail(number, indices);
-        let (mut sources, mut again) = (Vec::new(), BTreeSet::new());
+        let (mut sources, mut rerun_nodes) = (Vec::new(), BTreeSet::new());
         for node in section.nodes().filter(|node| !section.kind(*node).is_terminal()) {
             let path = path(node);
             let is_unhandled = || !section.has_on_failure(node) || led_to_fail.contains(&node);
-            let is_cause = match ends.of(&path) {
-                End::Cancelled => true,
+            let is_cause = match outcomes.get(&path) {
+                StepOutcome::Cancelled => true,
                 // Only by name: the task may have run, and must not run twice.
-                End::Stopped => !graph.runs_once(section.kind(node)),
-                End::Failed => match causes {
+                StepOutcome::Interrupted => !graph.runs_once(section.kind(node)),
+                StepOutcome::Failed => match causes {
                     Causes::Cancelled => false,
                     Causes::Failed => is_unhandled(),
                     Causes::AllFailed => true,
                 },
                 // Only by name: the task must not be started twice automatically.
-                End::Unknown | End::Succeeded | End::Skipped => false,
+                StepOutcome::Unknown | StepOutcome::Succeeded | StepOutcome::Skipped => false,
             };
             let is_changed = self.changes.is_some_and(|changes| changes.is_changed(&path));
-            let is_named = self.named.contains(&*path) || is_changed && !ends.is_done_once(&path);
+            let is_selected = self.selected.contains(&*path)
+                || is_changed && !outcomes.is_executed_non_idempotent(&path);
             let is_source = match section.kind(node) {
-                NodeKind::Composite(composite) if !is_named => {
-                    self.composite(composite, &path, indices, is_cause, causes)
+                NodeKind::Composite(composite) if !is_selected => {
+                    self.search_composite(composite, &path, indices, is_cause, causes)
                 }
-                _ => is_cause || is_named,
+                _ => is_cause || is_selected,
             };
             if is_source {
                 sources.push(node);
             }
             // A composite with items to keep is only opened again.
-            if is_named || (is_cause && !matches!(section.kind(node), NodeKind::Composite(_))) {
-                again.insert(node);
+            if is_selected || (is_cause && !matches!(section.kind(node), NodeKind::Composite(_))) {
+                rerun_nodes.insert(node);
             }
         }
         let has_sources = !sources.is_empty();
-        // Closing steps come after everything that runs again.
-        let closing = graph.conditions.iter().filter(|condition| {
+        // Finalizers come after everything that runs again.
+        let finalizers = graph.conditions.iter().filter(|condition| {
             has_sources && condition.section == number && condition.ends_section
         });
-        let mut reached = again.clone();
-        let closing = closing.map(|condition| condition.node);
-        sources.extend(closing.filter(|node| reached.insert(*node)));
+        let mut reached = rerun_nodes.clone();
+        let finalizers = finalizers.map(|condition| condition.node);
+        sources.extend(finalizers.filter(|node| reached.insert(*node)));
         while let Some(node) = sources.pop() {
             let targets = section.edges(node).targets.iter();
             sources.extend(targets.copied().filter(|target| reached.insert(*target)));
         }
         // A step that must not run twice keeps its result, whatever ran before it.
-        again.extend(reached.into_iter().filter(|node| !ends.is_done_once(&path(*node))));
+        rerun_nodes.extend(
+            reached.into_iter().filter(|node| !outcomes.is_executed_non_idempotent(&path(*node))),
+        );
         let is_composite = |node: &NodeNo| matches!(section.kind(*node), NodeKind::Composite(_));
-        self.again.reopens_composites |= again.iter().any(is_composite);
-        self.again.paths.extend(again.into_iter().map(|node| path(node).into()));
+        self.rerun.reopens_composites |= rerun_nodes.iter().any(is_composite);
+        self.rerun.paths.extend(rerun_nodes.into_iter().map(|node| path(node).into()));
         has_sources
     }
 
     /// Looks into the frames of a composite; true if it runs again, if only in part.
-    fn composite(
+    fn search_composite(
         &mut self,
         composite: CompositeNo,
         path: &str,
@@ -116,38 +118,38 @@ impl Search<'_> {
     ) -> bool {
         let composite = self.graph.composite(composite);
         let is_changed = self.changes.is_some_and(|changes| changes.is_partly_changed(path));
-        // Cancelled: some frames never began. Failed without frames: its parameter was missing.
+        // Cancelled: some frames never started. Failed without frames: its parameter was missing.
         let mut is_source = is_changed
             || is_cause
-                && (self.ends.of(path) == End::Cancelled
-                    || self.ends.frames(path).next().is_none());
-        let ends = self.ends;
-        let frames = ends.frames(path).flat_map(|key| {
-            composite.frames(key).into_iter().map(move |(frame, body)| (key, frame, body))
+                && (self.outcomes.get(path) == StepOutcome::Cancelled
+                    || self.outcomes.frames(path).next().is_none());
+        let outcomes = self.outcomes;
+        let frames = outcomes.frames(path).flat_map(|key| {
+            composite.frames_with_key(key).into_iter().map(move |(frame, body)| (key, frame, body))
         });
         for (key, frame, body) in frames {
             let indices: Vec<u32> = indices.iter().copied().chain([frame]).collect();
             let item = format!("{path}.{key}");
-            let runs_again = if self.named.contains(&*item) {
+            let runs_again = if self.selected.contains(&*item) {
                 // A frame without a failure runs again as a whole.
-                if !self.frame(body, &indices, Causes::Failed) {
-                    self.again.paths.insert(item.into());
-                    self.again.reopens_composites = true;
+                if !self.search_frame(body, &indices, Causes::Failed) {
+                    self.rerun.paths.insert(item.into());
+                    self.rerun.reopens_composites = true;
                 }
                 true
             } else if is_cause || causes == Causes::AllFailed {
-                self.frame(body, &indices, causes)
+                self.search_frame(body, &indices, causes)
             } else {
-                !self.named.is_empty() && self.frame(body, &indices, Causes::Cancelled)
+                !self.selected.is_empty() && self.search_frame(body, &indices, Causes::Cancelled)
             };
             is_source |= runs_again;
             if runs_again && composite.is_loop() {
-                let first = self.again.loops.entry(path.into()).or_insert(frame);
+                let first = self.rerun.loops.entry(path.into()).or_insert(frame);
                 *first = frame.min(*first);
             }
         }
         if let Some(reducer) = composite.reducer().filter(|_| is_source) {
-            self.again.paths.insert(format!("{path}.{}", composite.key(0, reducer)).into());
+            self.rerun.paths.insert(format!("{path}.{}", composite.frame_key(0, reducer)).into());
         }
         is_source
     }
@@ -155,11 +157,13 @@ impl Search<'_> {
     /// The nearest failed steps upstream of each reached `fail`, following taken edges backwards.
     fn led_to_fail(&self, number: SectionNo, indices: &[u32]) -> BTreeSet<NodeNo> {
         let section = self.graph.section(number);
-        behind_fail(section, |node| match self.ends.of(&self.graph.path(number, node, indices)) {
-            End::Succeeded => NodeStatus::Succeeded,
-            End::Failed | End::Unknown => NodeStatus::Failed,
-            End::Skipped => NodeStatus::Skipped,
-            End::Cancelled | End::Stopped => NodeStatus::Cancelled,
+        failure_causes(section, |node| {
+            match self.outcomes.get(&self.graph.path(number, node, indices)) {
+                StepOutcome::Succeeded => NodeStatus::Succeeded,
+                StepOutcome::Failed | StepOutcome::Unknown => NodeStatus::Failed,
+                StepOutcome::Skipped => NodeStatus::Skipped,
+                StepOutcome::Cancelled | StepOutcome::Interrupted => NodeStatus::Cancelled,
+            }
         })
     }
 }

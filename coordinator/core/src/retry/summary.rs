@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::record::compare::general;
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 
 use super::RerunSet;
-use super::changes::{Changes, enclosing};
+use super::changes::{GraphChanges, enclosing};
 
 const NEW_ITEM: &str = "its item is new";
 const NOT_REACHED: &str = "the earlier run did not reach it";
@@ -18,7 +18,7 @@ pub struct TaskPlan {
     pub path: String,
     pub action: TaskAction,
     /// Instances that keep a successful result.
-    pub kept: u64,
+    pub reused: u64,
     /// Instances that run again, as far as the earlier run had them.
     pub rerun: u64,
     /// Empty for a task that succeeded and has not changed.
@@ -29,19 +29,19 @@ pub struct TaskPlan {
 pub enum TaskAction {
     /// At least one instance runs.
     Run,
-    Keep,
+    Reuse,
     Skip,
 }
 
 /// Counts the steps of the earlier run, by path with `*` for the numbers of frames.
 #[derive(Debug, Default)]
-pub(super) struct Summary {
+pub(super) struct PlanSummary {
     steps: BTreeMap<String, Instances>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Instances {
-    kept: u64,
+    reused: u64,
     /// Failures that stay as they are.
     failed: u64,
     skipped: u64,
@@ -50,13 +50,13 @@ struct Instances {
     reason: Option<&'static str>,
 }
 
-impl Summary {
-    pub fn push(&mut self, node: &NodeRecord, again: &RerunSet, is_selected: bool) {
-        let Some(changes) = &again.changes else { return };
-        let instances = self.steps.entry(general(&node.path)).or_default();
-        let reason = match (node.status, again.contains(&node.path)) {
-            _ if changes.has_other_item(&node.path) => NEW_ITEM,
-            (NodeStatus::Succeeded, false) => return instances.kept += 1,
+impl PlanSummary {
+    pub fn push(&mut self, node: &NodeRecord, rerun_set: &RerunSet, is_selected: bool) {
+        let Some(changes) = &rerun_set.changes else { return };
+        let instances = self.steps.entry(wildcard_path(&node.path)).or_default();
+        let reason = match (node.status, rerun_set.contains(&node.path)) {
+            _ if changes.is_in_changed_item(&node.path) => NEW_ITEM,
+            (NodeStatus::Succeeded, false) => return instances.reused += 1,
             (NodeStatus::Skipped, false) => return instances.skipped += 1,
             (NodeStatus::Failed, false) => return instances.failed += 1,
             (NodeStatus::Succeeded, true) if is_selected => "it is selected",
@@ -70,27 +70,27 @@ impl Summary {
         instances.reason.get_or_insert(reason);
     }
 
-    pub fn push_kept(&mut self, path: &str, count: u64) {
-        self.steps.entry(general(path)).or_default().kept += count;
+    pub fn push_reused(&mut self, path: &str, count: u64) {
+        self.steps.entry(wildcard_path(path)).or_default().reused += count;
     }
 
-    pub fn task(&self, path: &str, changes: &Changes) -> TaskPlan {
+    pub fn task_plan(&self, path: &str, changes: &GraphChanges) -> TaskPlan {
         let instances = self.steps.get(path).copied().unwrap_or_default();
-        let growth = changes.list_around(path).map_or(0, |(_, edit)| edit.growth);
-        let (kept, rerun) = (instances.kept, instances.rerun.saturating_add_signed(growth));
-        let changed = changes.why(path);
+        let growth = changes.enclosing_list(path).map_or(0, |(_, edit)| edit.growth);
+        let (reused, rerun) = (instances.reused, instances.rerun.saturating_add_signed(growth));
+        let changed = changes.reasons_for(path);
         let because = |reason: &str| vec![reason.to_owned()];
-        let (action, reasons) = match (rerun > 0, kept + instances.failed > 0) {
+        let (action, reasons) = match (rerun > 0, reused + instances.failed > 0) {
             (false, true) if !changed.is_empty() => {
                 let changed = changed.join(", ");
-                (TaskAction::Keep, vec![format!("it is not idempotent (changed: {changed})")])
+                (TaskAction::Reuse, vec![format!("it is not idempotent (changed: {changed})")])
             }
             _ if !changed.is_empty() => (TaskAction::Run, changed),
             (true, _) => (TaskAction::Run, because(instances.reason.unwrap_or(NEW_ITEM))),
             (false, true) if instances.failed > 0 => {
-                (TaskAction::Keep, because("it failed, but is not selected"))
+                (TaskAction::Reuse, because("it failed, but is not selected"))
             }
-            (false, true) => (TaskAction::Keep, Vec::new()),
+            (false, true) => (TaskAction::Reuse, Vec::new()),
             (false, false) if instances.skipped > 0 => {
                 (TaskAction::Skip, because("as in the earlier run"))
             }
@@ -99,10 +99,10 @@ impl Summary {
             }
             (false, false) => (TaskAction::Run, because(NOT_REACHED)),
         };
-        TaskPlan { path: path.to_owned(), action, kept, rerun, reasons }
+        TaskPlan { path: path.to_owned(), action, reused, rerun, reasons }
     }
 
-    /// Whether the nearest enclosing step that the earlier run reached ends as it did then, like a
+    /// Whether the nearest enfinalizer that the earlier run reached ends as it did then, like a
     /// conditional that took another branch.
     fn is_in_settled_step(&self, path: &str) -> bool {
         let nearest = enclosing(path).filter_map(|step| self.steps.get(step)).last();

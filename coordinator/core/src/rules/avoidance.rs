@@ -8,7 +8,7 @@ use dagmar_common::record::{AttemptStatus, NodeStatus};
 use dagmar_common::time::Span;
 
 use super::RunTurn;
-use super::end::AfterLapse;
+use super::end::AfterExpiry;
 use crate::state::lease::LeaseRow;
 use crate::state::node::{EndReason, NONE};
 use crate::state::trial::{TrialDetails, TrialRow};
@@ -21,24 +21,28 @@ const WAIT_GROWTH_FACTOR: u64 = 4;
 
 impl RunTurn<'_> {
     /// Records a failed attempt; the next one is ready after `backoff`.
-    pub(super) fn attempt_failed_on(&mut self, row: u32, worker: WorkerNo, backoff: Span) {
-        self.avoid(row, worker, Span(backoff.0.saturating_add(self.ruleset.other_worker_waits.0)));
+    pub(super) fn avoid_after_failure(&mut self, row: u32, worker: WorkerNo, backoff: Span) {
+        self.avoid(
+            row,
+            worker,
+            Span(backoff.0.saturating_add(self.ruleset.other_worker_timeout.0)),
+        );
     }
 
     /// Backs off without spending an attempt, or fails the step after too many staging failures.
-    pub(super) fn staging_failed(&mut self, lease: &LeaseRow, reason: &str) -> AfterLapse {
+    pub(super) fn on_staging_failed(&mut self, lease: &LeaseRow, reason: &str) -> AfterExpiry {
         let avoidance = self.run.avoidances.entry(lease.node).or_default();
         avoidance.staging_failures += 1;
         let failures = avoidance.staging_failures;
         if failures > self.ruleset.staging_failures {
-            self.add_unstaged(lease, &format!("staging failed {failures} times: {reason}"));
-            return AfterLapse::Ends(NodeStatus::Failed, EndReason::Plain);
+            self.add_staging_failure(lease, &format!("staging failed {failures} times: {reason}"));
+            return AfterExpiry::End(NodeStatus::Failed, EndReason::Normal);
         }
         let growth = WAIT_GROWTH_FACTOR.saturating_pow(failures - 1);
-        let max_wait = Span(self.ruleset.other_worker_waits.0.saturating_mul(growth));
+        let max_wait = Span(self.ruleset.other_worker_timeout.0.saturating_mul(growth));
         self.avoid(lease.node, lease.worker, max_wait);
-        AfterLapse::Waits(Span(
-            self.ruleset.not_started_waits.0.saturating_mul(u64::from(failures)),
+        AfterExpiry::Backoff(Span(
+            self.ruleset.spawn_retry_delay.0.saturating_mul(u64::from(failures)),
         ))
     }
 
@@ -50,21 +54,22 @@ impl RunTurn<'_> {
         avoidance.until = self.entry.now + max_wait;
     }
 
-    fn add_unstaged(&mut self, lease: &LeaseRow, last_lines: &str) {
+    fn add_staging_failure(&mut self, lease: &LeaseRow, last_lines: &str) {
         let node = self.run.nodes.get(lease.node);
-        let rest = TrialDetails { outputs: Vec::new(), log: None, last_lines: last_lines.into() };
+        let details =
+            TrialDetails { outputs: Vec::new(), log: None, last_lines: last_lines.into() };
         let trial = TrialRow {
             previous: NONE,
             worker: lease.worker,
-            number: node.failed + 1,
+            number: node.failed_attempts + 1,
             status: AttemptStatus::Failed,
             reason: Some(ExitReason::NotStarted(EIO)),
-            began: self.entry.wall,
-            took: Span::default(),
-            granted: lease.granted,
-            recorded: self.entry.index.0,
-            seen: node.view.clone(),
-            rest: Some(Arc::new(rest)),
+            started_at: self.entry.wall,
+            duration: Span::default(),
+            granted_at: lease.granted_at,
+            recorded_at: self.entry.index.0,
+            view: node.view.clone(),
+            details: Some(Arc::new(details)),
         };
         self.add_trial(lease.node, trial);
         self.count_failure(lease.node);

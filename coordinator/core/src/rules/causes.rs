@@ -8,51 +8,53 @@ use dagmar_common::record::NodeStatus;
 
 /// The nearest failed nodes upstream of each `fail`, following taken edges backwards. Paths through
 /// bypassed nodes count only if there is no other.
-pub(crate) fn behind_fail(
+pub(crate) fn failure_causes(
     section: &Section,
     status: impl Fn(NodeNo) -> NodeStatus,
 ) -> BTreeSet<NodeNo> {
     let is_fail = |node: &NodeNo| section.kind(*node) == NodeKind::Fail;
-    let fails: Vec<NodeNo> = section.nodes().filter(is_fail).collect();
-    if fails.is_empty() {
+    let fail_nodes: Vec<NodeNo> = section.nodes().filter(is_fail).collect();
+    if fail_nodes.is_empty() {
         return BTreeSet::new();
     }
     let status: Vec<NodeStatus> = section.nodes().map(status).collect();
-    let found = search(section, &status, &fails, false);
-    if found.is_empty() { search(section, &status, &fails, true) } else { found }
+    let causes = search(section, &status, &fail_nodes, false);
+    if causes.is_empty() { search(section, &status, &fail_nodes, true) } else { causes }
 }
 
 fn search(
     section: &Section,
     status: &[NodeStatus],
-    fails: &[NodeNo],
-    bypasses: bool,
+    fail_nodes: &[NodeNo],
+    follow_bypassed: bool,
 ) -> BTreeSet<NodeNo> {
-    let mut taken: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
+    let mut taken_from: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
     for node in section.nodes() {
         let status = status[node.0 as usize];
         for (kind, target) in section.edges(node).iter() {
             let is_taken = match kind {
                 EdgeKind::Next | EdgeKind::Needs => {
-                    status == NodeStatus::Succeeded || (bypasses && status == NodeStatus::Skipped)
+                    status == NodeStatus::Succeeded
+                        || (follow_bypassed && status == NodeStatus::Skipped)
                 }
                 EdgeKind::OnFailure => status == NodeStatus::Failed,
                 EdgeKind::State => false,
             };
             if is_taken {
-                taken[target.0 as usize].push(node);
+                taken_from[target.0 as usize].push(node);
             }
         }
     }
-    let (mut behind, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), fails.to_vec());
-    while let Some(node) = open.pop() {
-        for source in &taken[node.0 as usize] {
+    let (mut causes, mut visited, mut stack) =
+        (BTreeSet::new(), BTreeSet::new(), fail_nodes.to_vec());
+    while let Some(node) = stack.pop() {
+        for source in &taken_from[node.0 as usize] {
             if status[source.0 as usize] == NodeStatus::Failed {
-                behind.insert(*source);
-            } else if seen.insert(*source) {
-                open.push(*source);
+                causes.insert(*source);
+            } else if visited.insert(*source) {
+                stack.push(*source);
             }
         }
     }
-    behind
+    causes
 }

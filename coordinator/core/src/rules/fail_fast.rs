@@ -1,6 +1,6 @@
 //! `fail_fast`: a section or composite that is certain to fail stops its remaining steps.
 //!
-//! Failure handlers are spared once their chain has started, so that a cleanup is never
+//! Failure handlers are exempt once their chain has started, so that a cleanup is never
 //! interrupted. The composite ends when its last trial has ended.
 
 use dagmar_common::record::NodeStatus;
@@ -13,16 +13,16 @@ use crate::state::run::AgendaItem;
 
 impl RunTurn<'_> {
     /// Marks a frame as certain to fail.
-    pub(super) fn will_fail(&mut self, frame: u32) {
+    pub(super) fn mark_failing(&mut self, frame: u32) {
         let row = self.run.frames.get_mut(frame);
         row.flags.set(FrameFlags::FAILED);
-        if !self.run.graph.may_halt || row.flags.has(FrameFlags::STOPPED) {
+        if !self.run.graph.has_fail_fast || row.flags.has(FrameFlags::STOPPED) {
             return;
         }
-        let (section, group, left) = (row.section, row.group, row.left);
+        let (section, group, remaining) = (row.section, row.group, row.remaining_nodes);
         if group != NONE && self.run.composite(self.run.groups.get(group)).fail_fast {
             self.halt_group(group);
-        } else if left > 0 && self.run.graph.graph.fail_fast.binary_search(&section).is_ok() {
+        } else if remaining > 0 && self.run.graph.graph.fail_fast.binary_search(&section).is_ok() {
             self.halt_frame(frame);
         }
     }
@@ -31,24 +31,24 @@ impl RunTurn<'_> {
     pub(super) fn is_stopped(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
         let is_halted = self.run.frames.get(frame).flags.has(FrameFlags::STOPPED);
-        (self.run.stop.is_some() || is_halted) && !self.is_spared(row)
+        (self.run.stop.is_some() || is_halted) && !self.is_exempt_from_stop(row)
     }
 
     /// The end reason of a node for which [`RunTurn::is_stopped`] holds.
-    pub(super) fn why_stopped(&self) -> EndReason {
+    pub(super) fn stop_reason(&self) -> EndReason {
         if self.run.stop.is_some() { EndReason::RunStopped } else { EndReason::FailFast }
     }
 
-    /// Whether the node continues after a stop: it handles a failure, or closes its section.
-    pub(super) fn is_spared(&self, row: u32) -> bool {
-        let handles = self.run.nodes.get(row).flags.has(NodeFlags::HANDLES);
-        (handles && self.run.stop.is_none()) || self.closes_after_stop(row)
+    /// Whether the node continues after a stop: it is a failure handler or a finalizer.
+    pub(super) fn is_exempt_from_stop(&self, row: u32) -> bool {
+        let is_in_handler = self.run.nodes.get(row).flags.has(NodeFlags::IN_HANDLER);
+        (is_in_handler && self.run.stop.is_none()) || self.runs_after_stop(row)
     }
 
     pub(super) fn halt_group(&mut self, group: u32) {
         let node = self.run.groups.get(group).node;
         // The composite was stopped with its run, which determines how it ends.
-        if self.run.stop.is_some() && !self.is_spared(node) {
+        if self.run.stop.is_some() && !self.is_exempt_from_stop(node) {
             return;
         }
         let row = self.run.groups.get_mut(group);
@@ -57,28 +57,28 @@ impl RunTurn<'_> {
         }
         // Frames may have results of an earlier generation to reuse, so they are still opened.
         if self.run.imported.is_none() {
-            self.cut(group, |counts, steps| counts.skipped += steps);
+            self.truncate_group(group, |counts, steps| counts.skipped += steps);
         }
         self.run.agenda.push(AgendaItem::HaltFrames { group, frame: 0 });
     }
 
     fn halt_frame(&mut self, frame: u32) {
         self.run.frames.get_mut(frame).flags.set(FrameFlags::STOPPED);
-        self.run.agenda.push(AgendaItem::Halt { frame, from: 0 });
+        self.run.agenda.push(AgendaItem::HaltNodes { frame, from: 0 });
     }
 
-    pub(super) fn halt_frames(&mut self, group: u32, mut frame: u32, end: u32) {
-        let mut passed = 0;
+    pub(super) fn halt_frames(&mut self, group: u32, mut frame: u32, unit_limit: u32) {
+        let mut scanned = 0;
         while (frame as usize) < self.run.frames.len() {
             let row = self.run.frames.get(frame);
             let is_stopped = row.is_free() || row.flags.has(FrameFlags::STOPPED);
-            let is_mine = row.group == group && !is_stopped;
+            let is_in_group = row.group == group && !is_stopped;
             frame += 1;
-            passed += 1;
-            self.units += u32::from(passed % self.ruleset.edges_per_unit == 0);
-            if is_mine || self.units >= end {
+            scanned += 1;
+            self.units += u32::from(scanned % self.ruleset.edges_per_unit == 0);
+            if is_in_group || self.units >= unit_limit {
                 self.run.agenda.push(AgendaItem::HaltFrames { group, frame });
-                if is_mine {
+                if is_in_group {
                     self.halt_frame(frame - 1);
                 }
                 return;
@@ -90,29 +90,29 @@ impl RunTurn<'_> {
         }
     }
 
-    pub(super) fn halt(&mut self, frame: u32, from: u32, end: u32) {
+    pub(super) fn halt_nodes(&mut self, frame: u32, from: u32, unit_limit: u32) {
         let row = self.run.frames.get(frame);
-        let (first, length, flags) = (row.first, self.run.section(frame).len(), row.flags);
+        let (first, length, flags) = (row.first_row, self.run.section(frame).len(), row.flags);
         // The rows may have been reused by a later frame.
         if flags.has(FrameFlags::FREE) || !flags.has(FrameFlags::STOPPED) {
             return;
         }
         for no in from..length {
             self.units += u32::from((no + 1) % self.ruleset.edges_per_unit == 0);
-            if self.units >= end {
-                return self.run.agenda.push(AgendaItem::Halt { frame, from: no });
+            if self.units >= unit_limit {
+                return self.run.agenda.push(AgendaItem::HaltNodes { frame, from: no });
             }
             let node = self.run.nodes.get(first + no);
-            let begins = match node.status {
+            let is_active = match node.status {
                 NodeStatus::Waiting => {
                     node.flags.has(NodeFlags::BACKOFF) || node.flags.has(NodeFlags::DECIDING)
                 }
                 NodeStatus::Ready | NodeStatus::Leased => true,
                 _ => false,
             };
-            if begins && !self.is_spared(first + no) {
+            if is_active && !self.is_exempt_from_stop(first + no) {
                 self.units += 1;
-                self.run.agenda.push(AgendaItem::Halt { frame, from: no + 1 });
+                self.run.agenda.push(AgendaItem::HaltNodes { frame, from: no + 1 });
                 return self.halt_node(first + no);
             }
         }
@@ -124,14 +124,14 @@ impl RunTurn<'_> {
             NodeStatus::Leased if self.run.task_of(row).is_none() => self.halt_group(node.link),
             NodeStatus::Leased => self.cancel_trial(row),
             // A node with a failed attempt counts as started.
-            _ if node.trials != NONE => {
+            _ if node.last_trial != NONE => {
                 self.end_waiting(row, NodeStatus::Cancelled, EndReason::FailFast);
             }
             _ => self.end_waiting(row, NodeStatus::Skipped, EndReason::FailFast),
         }
     }
 
-    /// Tells the worker of a running trial to stop it.
+    /// Asks the worker of a running trial to stop it.
     pub(super) fn cancel_trial(&mut self, row: u32) {
         let node = self.run.nodes.get_mut(row);
         if node.flags.has(NodeFlags::CANCELLING) && self.run.stop.is_none() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::SectionNo;
 use dagmar_common::record::{NodeStatus, RunStatus};
-use dagmar_common::view::View;
+use dagmar_common::scope::ValueView;
 
 use crate::effect::{Effect, RunEvent};
 use crate::rules::RunTurn;
@@ -14,7 +14,7 @@ use crate::state::node::{EndReason, NONE, NodeRow};
 use crate::state::run::{AgendaItem, StopReason};
 
 impl RunTurn<'_> {
-    /// Opens a frame with all nodes waiting; `Begin` on the agenda starts them.
+    /// Opens a frame with all nodes waiting; `StartFrame` on the agenda starts them.
     pub fn open_frame(
         &mut self,
         section: SectionNo,
@@ -29,17 +29,22 @@ impl RunTurn<'_> {
             item,
             item_start,
             item_end,
-            first: NONE,
-            left: length,
-            steps_left: self.run.graph.closings.get(&section).map_or(0, |end| end.steps),
+            first_row: NONE,
+            remaining_nodes: length,
+            remaining_steps: self
+                .run
+                .graph
+                .finalizers
+                .get(&section)
+                .map_or(0, |finalizers| finalizers.regular_steps),
             flags: FrameFlags::default(),
-            result: View::default(),
+            result: ValueView::default(),
             indices,
         };
-        let frame = match self.run.free.get_mut(&section.0).and_then(Vec::pop) {
+        let frame = match self.run.free_frames.get_mut(&section.0).and_then(Vec::pop) {
             Some(frame) => {
-                row.first = self.run.frames.get(frame).first;
-                for node in row.first..row.first + length {
+                row.first_row = self.run.frames.get(frame).first_row;
+                for node in row.first_row..row.first_row + length {
                     *self.run.nodes.get_mut(node) = NodeRow::new(frame);
                 }
                 *self.run.frames.get_mut(frame) = row;
@@ -47,69 +52,75 @@ impl RunTurn<'_> {
             }
             None => {
                 let frame = self.run.frames.len() as u32;
-                row.first = self.run.nodes.extend(length, &NodeRow::new(frame));
+                row.first_row = self.run.nodes.extend(length, &NodeRow::new(frame));
                 self.run.frames.push(row)
             }
         };
-        self.run.agenda.push(AgendaItem::Begin { frame, from: 0 });
-        if self.run.graph.closings.get(&section).is_some_and(|end| end.steps == 0) {
-            self.close(frame);
+        self.run.agenda.push(AgendaItem::StartFrame { frame, from: 0 });
+        if self
+            .run
+            .graph
+            .finalizers
+            .get(&section)
+            .is_some_and(|finalizers| finalizers.regular_steps == 0)
+        {
+            self.schedule_finalizers(frame);
         }
         frame
     }
 
     /// Starts the heads, which wait for no edge, and skips nodes that no head leads to.
-    pub(super) fn begin(&mut self, frame: u32, from: u32, end: u32) {
+    pub(super) fn start_frame(&mut self, frame: u32, from: u32, unit_limit: u32) {
         let (first, section) = {
             let row = self.run.frames.get(frame);
-            (row.first, row.section)
+            (row.first_row, row.section)
         };
         let length = self.run.graph.graph.section(section).len();
-        let mut at = from;
-        let mut passed = 0;
-        while at < length {
+        let mut cursor = from;
+        let mut scanned = 0;
+        while cursor < length {
             let rows = self.run.graph.graph.section(section);
-            let no = dagmar_common::ids::NodeNo(at);
-            at += 1;
-            passed += 1;
-            if passed % self.ruleset.edges_per_unit == 0 {
+            let no = dagmar_common::ids::NodeNo(cursor);
+            cursor += 1;
+            scanned += 1;
+            if scanned % self.ruleset.edges_per_unit == 0 {
                 self.units += 1;
             }
             if rows.incoming(no) == 0 && self.may_proceed(first + no.0) {
-                let runs = rows.is_head(no);
-                let stays = runs
+                let is_head = rows.is_head(no);
+                let only_enqueues = is_head
                     && matches!(rows.kind(no), NodeKind::Task(_))
                     && self.run.condition(first + no.0).is_none()
                     && self.reusable_record(first + no.0).is_none();
-                if !stays && at < length {
-                    self.run.agenda.push(AgendaItem::Begin { frame, from: at });
+                if !only_enqueues && cursor < length {
+                    self.run.agenda.push(AgendaItem::StartFrame { frame, from: cursor });
                 }
-                if runs {
+                if is_head {
                     self.run_node(first + no.0);
                 } else {
                     self.end_node(first + no.0, NodeStatus::Skipped, EndReason::NotReached, NONE);
                 }
-                if !stays {
+                if !only_enqueues {
                     return;
                 }
                 self.units += 1;
             }
-            if self.units >= end && at < length {
-                self.run.agenda.push(AgendaItem::Begin { frame, from: at });
+            if self.units >= unit_limit && cursor < length {
+                self.run.agenda.push(AgendaItem::StartFrame { frame, from: cursor });
                 return;
             }
         }
     }
 
-    pub(super) fn frame_ended(&mut self, frame: u32) {
+    pub(super) fn end_frame(&mut self, frame: u32) {
         if self.run.frames.get(frame).is_root() {
-            self.run_ended(frame);
+            self.end_run(frame);
         } else {
-            self.inner_ended(frame);
+            self.end_nested_frame(frame);
         }
     }
 
-    fn run_ended(&mut self, frame: u32) {
+    fn end_run(&mut self, frame: u32) {
         let is_failed = self.run.frames.get(frame).flags.has(FrameFlags::FAILED);
         let status = match &self.run.stop {
             Some(StopReason::Cancelled { .. }) => RunStatus::Cancelled,
@@ -120,8 +131,8 @@ impl RunTurn<'_> {
         self.run.status = status;
         self.run.ended = Some(self.entry.wall);
         self.run.last_index = self.entry.index;
-        if self.run.limit_timer != NONE {
-            self.timers.remove(std::mem::replace(&mut self.run.limit_timer, NONE));
+        if self.run.time_limit_timer != NONE {
+            self.timers.remove(std::mem::replace(&mut self.run.time_limit_timer, NONE));
         }
         // An unfinished sweep would find nothing more to stop.
         self.run.agenda.clear();

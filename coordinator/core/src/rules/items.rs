@@ -2,65 +2,67 @@
 
 /// Counts the items; None if the text is not a list.
 pub(crate) fn count(list: &str) -> Option<u32> {
-    let mut cursor = begin(list)?;
+    let mut cursor = first_cursor(list)?;
     let mut items = 0;
-    while let Some((_, _, after)) = next(list, cursor) {
+    while let Some((_, _, next_cursor)) = next(list, cursor) {
         items += 1;
-        cursor = after;
+        cursor = next_cursor;
     }
     Some(items)
 }
 
 /// The cursor of the first item.
-pub(crate) fn begin(list: &str) -> Option<u32> {
+pub(crate) fn first_cursor(list: &str) -> Option<u32> {
     list.starts_with('[').then_some(1)
 }
 
 /// Start and end of the item at `cursor`, and the next cursor; None at the end of the list.
 pub(crate) fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
     let bytes = list.as_bytes();
-    let mut at = cursor as usize;
-    while bytes.get(at) == Some(&b' ') {
-        at += 1;
+    let mut position = cursor as usize;
+    while bytes.get(position) == Some(&b' ') {
+        position += 1;
     }
-    let start = at;
+    let start = position;
     let mut depth = 0_u32;
-    while let Some(&byte) = bytes.get(at) {
+    while let Some(&byte) = bytes.get(position) {
         match byte {
-            b'"' => at = string_end(bytes, at),
+            b'"' => position = string_end(bytes, position),
             b'[' | b'{' => depth += 1,
             b']' | b'}' if depth > 0 => depth -= 1,
-            b']' if at == start => return None,
-            b']' => return Some((start as u32, at as u32, at as u32)),
-            b',' if depth == 0 => return Some((start as u32, at as u32, at as u32 + 1)),
+            b']' if position == start => return None,
+            b']' => return Some((start as u32, position as u32, position as u32)),
+            b',' if depth == 0 => {
+                return Some((start as u32, position as u32, position as u32 + 1));
+            }
             _ => {}
         }
-        at += 1;
+        position += 1;
     }
     None
 }
 
 /// Start and end of the item with this number.
 pub(crate) fn nth(list: &str, number: u32) -> Option<(u32, u32)> {
-    let mut cursor = begin(list)?;
+    let mut cursor = first_cursor(list)?;
     for _ in 0..number {
         cursor = next(list, cursor)?.2;
     }
     next(list, cursor).map(|(start, end, _)| (start, end))
 }
 
-/// Finds the closing quote of the string that begins at `at`.
-fn string_end(bytes: &[u8], mut at: usize) -> usize {
-    at += 1;
-    while let Some(&byte) = bytes.get(at) {
+/// Finds the closing quote of the string that starts at `position`.
+fn string_end(bytes: &[u8], mut position: usize) -> usize {
+    position += 1;
+    while let Some(&byte) = bytes.get(position) {
         match byte {
-            b'\\' => at += 1,
-            b'"' => return at,
+            b'\\' => position += 1,
+            b'"' => return position,
             _ => {}
         }
-        at += 1;
+        position += 1;
     }
-    at
+    position
 }
 
 #[cfg(test)]
@@ -69,11 +71,11 @@ mod tests {
 
     #[track_caller]
     fn check(list: &str, expected: &[&str]) {
-        let mut cursor = begin(list).expect("a list");
+        let mut cursor = first_cursor(list).expect("a list");
         let mut items = Vec::new();
-        while let Some((start, end, after)) = next(list, cursor) {
+        while let Some((start, end, next_cursor)) = next(list, cursor) {
             items.push(&list[start as usize..end as usize]);
-            cursor = after;
+            cursor = next_cursor;
         }
         assert_eq!(items, expected);
         assert_eq!(count(list), Some(expected.len() as u32));

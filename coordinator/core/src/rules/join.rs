@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::NodeNo;
 use dagmar_common::record::NodeStatus;
-use dagmar_common::view::View;
+use dagmar_common::scope::ValueView;
 
 use crate::rules::RunTurn;
 use crate::state::frame::FrameFlags;
@@ -13,28 +13,28 @@ use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
 use crate::state::run::AgendaItem;
 
 /// An ended node, as its successors see it.
-struct Source {
+struct EndedNode {
     no: NodeNo,
     status: NodeStatus,
-    view: View,
+    view: ValueView,
     /// Whether the node was bypassed, so that its chain continues.
     is_bypassed: bool,
     /// The kind of edge, if any, that marks its target as part of a failure handler.
-    handles: Option<EdgeKind>,
+    handler_edge: Option<EdgeKind>,
 }
 
 /// The decision of a join whose edges have all ended.
-enum Decision {
+enum JoinResult {
     Run,
     Skip(EndReason, u32),
 }
 
 impl RunTurn<'_> {
     /// Ends the edges out of `row`, from the given one on.
-    pub(super) fn end_edges(&mut self, row: u32, from: u32, end: u32) {
-        let source = self.source(row);
+    pub(super) fn end_edges(&mut self, row: u32, from: u32, unit_limit: u32) {
+        let source = self.ended_node(row);
         let frame = self.run.frames.get(self.run.nodes.get(row).frame);
-        let (first, section) = (frame.first, frame.section);
+        let (first, section) = (frame.first_row, frame.section);
         let mut edge = from;
         loop {
             let section = self.run.graph.graph.section(section);
@@ -47,25 +47,25 @@ impl RunTurn<'_> {
             edge += 1;
             let successor = self.run.nodes.get_mut(first + target.0);
             source.deliver(successor, kind);
-            let is_reached = successor.flags.has(NodeFlags::TAKEN);
-            if target_kind == NodeKind::Fail && is_reached && self.run.graph.may_halt {
-                self.will_fail(self.run.nodes.get(row).frame);
+            let is_reached = successor.flags.has(NodeFlags::EDGE_TAKEN);
+            if target_kind == NodeKind::Fail && is_reached && self.run.graph.has_fail_fast {
+                self.mark_failing(self.run.nodes.get(row).frame);
             }
-            if self.run.nodes.get(first + target.0).arrived == incoming
+            if self.run.nodes.get(first + target.0).ended_edges == incoming
                 && self.may_proceed(first + target.0)
             {
-                let decision = self.decision(first + target.0);
+                let join = self.evaluate_join(first + target.0);
                 // A task only joins a queue. Any other node may end at once and add agenda items,
                 // which go first: this keeps the agenda as short as the longest path.
-                let stays = matches!(target_kind, NodeKind::Task(_))
-                    && matches!(decision, Decision::Run)
+                let only_enqueues = matches!(target_kind, NodeKind::Task(_))
+                    && matches!(join, JoinResult::Run)
                     && self.run.condition(first + target.0).is_none()
                     && self.reusable_record(first + target.0).is_none();
-                if !stays && !is_last {
-                    self.run.agenda.push(AgendaItem::Ended { node: row, edge });
+                if !only_enqueues && !is_last {
+                    self.run.agenda.push(AgendaItem::EndEdges { node: row, edge });
                 }
-                self.decide(first + target.0, decision);
-                if !stays {
+                self.apply_join(first + target.0, join);
+                if !only_enqueues {
                     return;
                 }
                 self.units += 1;
@@ -74,21 +74,21 @@ impl RunTurn<'_> {
                 return;
             }
             self.units += u32::from(edge.is_multiple_of(self.ruleset.edges_per_unit));
-            if self.units >= end {
-                self.run.agenda.push(AgendaItem::Ended { node: row, edge });
+            if self.units >= unit_limit {
+                self.run.agenda.push(AgendaItem::EndEdges { node: row, edge });
                 return;
             }
         }
     }
 
-    fn source(&self, row: u32) -> Source {
+    fn ended_node(&self, row: u32) -> EndedNode {
         let node = self.run.nodes.get(row);
-        Source {
+        EndedNode {
             no: self.run.frames.get(node.frame).node(row),
             status: node.status,
             view: node.view.clone(),
-            is_bypassed: node.why.is_bypassed(),
-            handles: self.handles(row),
+            is_bypassed: node.end_reason.is_bypassed(),
+            handler_edge: self.handler_edge(row),
         }
     }
 
@@ -97,44 +97,45 @@ impl RunTurn<'_> {
         let graph = self.run.graph.clone();
         let (first, section) = {
             let row = self.run.frames.get(frame);
-            (row.first, graph.graph.section(row.section))
+            (row.first_row, graph.graph.section(row.section))
         };
         for no in section.nodes().filter(|no| !rows.contains(&(first + no.0))) {
             let has_ended = self.run.nodes.get(first + no.0).status.has_ended();
             let edges = section.edges(no).iter().filter(|_| has_ended);
             for (kind, target) in edges.filter(|(_, target)| rows.contains(&(first + target.0))) {
-                let source = self.source(first + no.0);
+                let source = self.ended_node(first + no.0);
                 source.deliver(self.run.nodes.get_mut(first + target.0), kind);
             }
         }
     }
 
     /// Evaluates the join of a node once all of its edges have ended.
-    fn decision(&mut self, row: u32) -> Decision {
-        let overrides_join = self
-            .run
-            .condition(row)
-            .is_some_and(|condition| !condition.states.is_empty() || condition.closing.is_some());
-        let decision = self.run.nodes.get_mut(row).decision();
-        if overrides_join { Decision::Run } else { decision }
+    fn evaluate_join(&mut self, row: u32) -> JoinResult {
+        let overrides_join = self.run.condition(row).is_some_and(|condition| {
+            !condition.referenced_steps.is_empty() || condition.finalizer.is_some()
+        });
+        let join = self.run.nodes.get_mut(row).take_join_result();
+        if overrides_join { JoinResult::Run } else { join }
     }
 
-    /// The kind of edge, if any, along which an ended node propagates [`NodeFlags::HANDLES`].
-    fn handles(&self, row: u32) -> Option<EdgeKind> {
+    /// The kind of edge, if any, along which an ended node propagates [`NodeFlags::IN_HANDLER`].
+    fn handler_edge(&self, row: u32) -> Option<EdgeKind> {
         let node = self.run.nodes.get(row);
         let is_halted = self.run.frames.get(node.frame).flags.has(FrameFlags::STOPPED);
-        let is_spared = node.flags.has(NodeFlags::HANDLES);
+        let is_in_handler = node.flags.has(NodeFlags::IN_HANDLER);
         match node.status {
-            NodeStatus::Failed if !is_halted || is_spared => Some(EdgeKind::OnFailure),
-            NodeStatus::Succeeded if is_spared => Some(EdgeKind::Next),
+            NodeStatus::Failed if !is_halted || is_in_handler => Some(EdgeKind::OnFailure),
+            NodeStatus::Succeeded if is_in_handler => Some(EdgeKind::Next),
             _ => None,
         }
     }
 
-    fn decide(&mut self, row: u32, decision: Decision) {
-        match decision {
-            Decision::Run => self.run_node(row),
-            Decision::Skip(why, cause) => self.end_node(row, NodeStatus::Skipped, why, cause),
+    fn apply_join(&mut self, row: u32, join: JoinResult) {
+        match join {
+            JoinResult::Run => self.run_node(row),
+            JoinResult::Skip(reason, cause) => {
+                self.end_node(row, NodeStatus::Skipped, reason, cause)
+            }
         }
     }
 
@@ -151,25 +152,25 @@ impl RunTurn<'_> {
                 Some(_) => NodeStatus::Cancelled,
                 None => NodeStatus::Skipped,
             };
-            return self.end_node(row, status, self.why_stopped(), NONE);
+            return self.end_node(row, status, self.stop_reason(), NONE);
         }
-        self.ask(row);
+        self.check_condition(row);
     }
 
     /// Starts a node whose condition holds.
     pub(super) fn start_node(&mut self, row: u32) {
         if self.run.stop.is_some() {
-            self.limit_closing(row);
+            self.set_finalizer_timer(row);
         }
         match self.run.kind(row) {
             NodeKind::Task(_) => self.make_ready(row),
             NodeKind::Approval(_) => self.await_approval(row),
             NodeKind::Stub | NodeKind::Success => {
-                self.end_node(row, NodeStatus::Succeeded, EndReason::Plain, NONE);
+                self.end_node(row, NodeStatus::Succeeded, EndReason::Normal, NONE);
             }
             NodeKind::Fail => {
-                self.will_fail(self.run.nodes.get(row).frame);
-                self.end_node(row, NodeStatus::Succeeded, EndReason::Plain, NONE);
+                self.mark_failing(self.run.nodes.get(row).frame);
+                self.end_node(row, NodeStatus::Succeeded, EndReason::Normal, NONE);
             }
             NodeKind::Composite(composite) => self.start_group(row, composite),
         }
@@ -184,62 +185,62 @@ impl RunTurn<'_> {
         let queue = self.run.queue_index(row, task);
         self.run.enqueue(queue, row);
         let node = self.run.nodes.get_mut(row);
-        let before = node.status;
+        let old_status = node.status;
         node.status = NodeStatus::Ready;
         node.at = *self.ready_sequence;
-        self.report(row, before, NodeStatus::Ready);
+        self.report_status(row, old_status, NodeStatus::Ready);
         self.touch();
     }
 }
 
-impl Source {
+impl EndedNode {
     fn deliver(&self, successor: &mut NodeRow, kind: EdgeKind) {
-        successor.arrived += 1;
+        successor.ended_edges += 1;
         if !self.view.is_empty() {
             successor.view = successor.view.join(&self.view);
         }
-        successor.edge_ended(kind, self.status, self.no);
+        successor.record_edge(kind, self.status, self.no);
         if self.is_bypassed && kind == EdgeKind::Next {
-            successor.flags.set(NodeFlags::TAKEN);
+            successor.flags.set(NodeFlags::EDGE_TAKEN);
         }
-        if self.handles == Some(kind) {
-            successor.flags.set(NodeFlags::HANDLES);
+        if self.handler_edge == Some(kind) {
+            successor.flags.set(NodeFlags::IN_HANDLER);
         }
     }
 }
 
 impl NodeRow {
     /// Records how the source of one incoming edge ended.
-    fn edge_ended(&mut self, kind: EdgeKind, source: NodeStatus, no: NodeNo) {
+    fn record_edge(&mut self, kind: EdgeKind, source: NodeStatus, no: NodeNo) {
         match (kind, source) {
             (EdgeKind::Next | EdgeKind::Needs, NodeStatus::Succeeded)
-            | (EdgeKind::OnFailure, NodeStatus::Failed) => self.flags.set(NodeFlags::TAKEN),
+            | (EdgeKind::OnFailure, NodeStatus::Failed) => self.flags.set(NodeFlags::EDGE_TAKEN),
             (EdgeKind::Next | EdgeKind::OnFailure | EdgeKind::State, _) => {}
             (EdgeKind::Needs, NodeStatus::Failed) => {
                 // Report the source that was declared first, regardless of which ended first.
                 let is_first = !self.flags.has(NodeFlags::NEEDS_FAILED);
-                self.other = if is_first { no.0 } else { self.other.min(no.0) };
+                self.back_link = if is_first { no.0 } else { self.back_link.min(no.0) };
                 self.flags.set(NodeFlags::NEEDS_FAILED);
             }
             (EdgeKind::Needs, _) => {
                 if !self.flags.has(NodeFlags::NEEDS_FAILED) {
-                    self.other = self.other.min(no.0);
+                    self.back_link = self.back_link.min(no.0);
                 }
                 self.flags.set(NodeFlags::NEEDS_SKIPPED);
             }
         }
     }
 
-    fn decision(&mut self) -> Decision {
-        let cause = std::mem::replace(&mut self.other, NONE);
+    fn take_join_result(&mut self) -> JoinResult {
+        let cause = std::mem::replace(&mut self.back_link, NONE);
         if self.flags.has(NodeFlags::NEEDS_FAILED) {
-            Decision::Skip(EndReason::UpstreamFailed, cause)
+            JoinResult::Skip(EndReason::UpstreamFailed, cause)
         } else if self.flags.has(NodeFlags::NEEDS_SKIPPED) {
-            Decision::Skip(EndReason::UpstreamSkipped, cause)
-        } else if self.flags.has(NodeFlags::TAKEN) {
-            Decision::Run
+            JoinResult::Skip(EndReason::UpstreamSkipped, cause)
+        } else if self.flags.has(NodeFlags::EDGE_TAKEN) {
+            JoinResult::Run
         } else {
-            Decision::Skip(EndReason::NotReached, NONE)
+            JoinResult::Skip(EndReason::NotReached, NONE)
         }
     }
 }

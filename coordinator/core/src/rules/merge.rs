@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use dagmar_common::ids::CompositeNo;
-use dagmar_common::lease::OutputWay;
+use dagmar_common::lease::OutputSource;
+use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
-use dagmar_common::view::View;
 
 use crate::rules::RunTurn;
-use crate::rules::end::{rank_of, way_of};
-use crate::state::group::{GroupRow, MergedName, Phase};
+use crate::rules::end::{output_source_of, rank_of};
+use crate::state::group::{GroupRow, MergedValue, Phase};
 use crate::state::run::AgendaItem;
 
 impl RunTurn<'_> {
     /// Merges results in the order of frames. After the last one the composite ends with the merged
     /// values.
-    pub(super) fn merge(&mut self, group: u32, end: u32) {
+    pub(super) fn merge(&mut self, group: u32, unit_limit: u32) {
         let graph = self.run.graph.clone();
         let row = self.run.groups.get(group);
         let makes_lists = self.run.makes_lists(row);
@@ -27,7 +27,7 @@ impl RunTurn<'_> {
             if merged % self.ruleset.merged_per_unit == 0 {
                 self.units += 1;
             }
-            if self.units >= end {
+            if self.units >= unit_limit {
                 self.run.agenda.push(AgendaItem::Merge { group });
                 return;
             }
@@ -36,55 +36,55 @@ impl RunTurn<'_> {
         let (node, composite) = (row.node, row.composite);
         let mut names = std::mem::take(&mut row.merge.names);
         for name in declared {
-            let merged = names.entry(name).or_insert_with(MergedName::no_values);
+            let merged = names.entry(name).or_insert_with(MergedValue::empty_list);
             // The value has the same type regardless of which items ran.
             merged.is_list = true;
         }
         let is_reduced = makes_lists && graph.graph.composite(composite).reducer().is_some();
         let (section, no) = self.run.locate(node);
         let rank = self.run.rank(section, no);
-        let own = names.into_iter().fold(View::default(), |view, (name, merged)| {
-            let (way, value) = merged.finish(makes_lists, is_reduced);
-            view.with(&name, rank_of(rank, way), value)
+        let outputs = names.into_iter().fold(ValueView::default(), |view, (name, merged)| {
+            let (source, value) = merged.finish(makes_lists, is_reduced);
+            view.with(&name, rank_of(rank, source), value)
         });
         let row = self.run.groups.get_mut(group);
-        if is_reduced && !lists_in(&own).is_empty() {
-            return self.reduce(group, own);
+        if is_reduced && !list_names(&outputs).is_empty() {
+            return self.reduce(group, outputs);
         }
-        row.written = own.clone();
-        let (status, why) = row.verdict();
-        self.write(node, own);
-        self.end_group(group, status, why);
+        row.outputs = outputs.clone();
+        let (status, reason) = row.final_status();
+        self.publish_outputs(node, outputs);
+        self.end_group(group, status, reason);
     }
 
     /// The names that become lists even if no item of the map writes them.
     pub(super) fn declared_lists(&self, composite: CompositeNo) -> Vec<Arc<str>> {
-        let lists = self.run.graph.lists.get(&composite);
+        let lists = self.run.graph.list_outputs.get(&composite);
         lists.into_iter().flatten().cloned().collect()
     }
 
     /// Opens one more frame, in which the reducer gets the lists. Its results replace them.
-    fn reduce(&mut self, group: u32, lists: View) {
+    fn reduce(&mut self, group: u32, lists: ValueView) {
         let row = self.run.groups.get_mut(group);
-        lists.each(&mut |name, rank, value| {
-            let is_list = way_of(rank) == OutputWay::File;
-            let merged = MergedName { values: String::new(), last: value.clone(), is_list };
+        lists.for_each(&mut |name, rank, value| {
+            let is_list = output_source_of(rank) == OutputSource::File;
+            let merged = MergedValue { values: String::new(), last: value.clone(), is_list };
             row.merge.names.insert(name.clone(), merged);
         });
-        row.given = lists;
-        row.reduces = true;
+        row.inputs = lists;
+        row.is_reducing = true;
         row.phase = Phase::Running;
         row.is_opening = true;
         self.add_frame(group);
-        self.run.agenda.push(AgendaItem::Open { group });
+        self.run.agenda.push(AgendaItem::OpenFrames { group });
     }
 }
 
 /// The names under which merged values have lists with at least one item.
-pub(crate) fn lists_in(merged: &View) -> Vec<Arc<str>> {
+pub(crate) fn list_names(merged: &ValueView) -> Vec<Arc<str>> {
     let mut names = Vec::new();
-    merged.each(&mut |name, rank, value| {
-        if way_of(rank) == OutputWay::File && value.spelled().starts_with('[') {
+    merged.for_each(&mut |name, rank, value| {
+        if output_source_of(rank) == OutputSource::File && value.raw_json().starts_with('[') {
             names.push(name.clone());
         }
     });
@@ -94,19 +94,19 @@ pub(crate) fn lists_in(merged: &View) -> Vec<Arc<str>> {
 impl GroupRow {
     fn merge_next(&mut self, makes_lists: bool) {
         let item = self.merge.next.max(self.first);
-        let Some(past) = self.past_from(item) else {
-            unreachable!("item {item} has ended and is not kept")
+        let Some(range) = self.range_starting_at(item) else {
+            unreachable!("item {item} has ended without a record")
         };
-        let (count, is_empty) = (past.count, past.result.is_empty());
+        let (count, is_empty) = (range.count, range.result.is_empty());
         self.merge.next = item + count;
         if is_empty {
             return;
         }
-        let index = *self.order.get(item);
+        let index = *self.range_by_item.get(item);
         // The merged result can be dropped, because the item's trials hold its outputs.
-        let result = std::mem::take(&mut self.past.get_mut(index).result);
-        result.each(&mut |name, rank, value| {
-            let merged = self.merge.names.entry(name.clone()).or_insert_with(|| MergedName {
+        let result = std::mem::take(&mut self.ranges.get_mut(index).result);
+        result.for_each(&mut |name, rank, value| {
+            let merged = self.merge.names.entry(name.clone()).or_insert_with(|| MergedValue {
                 values: String::new(),
                 last: value.clone(),
                 is_list: false,
@@ -115,30 +115,32 @@ impl GroupRow {
                 merged.values.push_str(", ");
             }
             if makes_lists {
-                merged.values.push_str(value.spelled());
+                merged.values.push_str(value.raw_json());
             }
             merged.last = value.clone();
-            merged.is_list |= way_of(rank) == OutputWay::File;
+            merged.is_list |= output_source_of(rank) == OutputSource::File;
         });
     }
 }
 
-impl MergedName {
+impl MergedValue {
     /// A list that no item has written to.
-    fn no_values() -> Self {
-        MergedName { values: String::new(), last: Value::from_spelled("null"), is_list: true }
+    fn empty_list() -> Self {
+        MergedValue { values: String::new(), last: Value::from_raw_json("null"), is_list: true }
     }
 
     /// The merged value. Reducing an empty list gives null.
-    fn finish(self, makes_lists: bool, is_reduced: bool) -> (OutputWay, Value) {
+    fn finish(self, makes_lists: bool, is_reduced: bool) -> (OutputSource, Value) {
         match (self.is_list, makes_lists) {
             (true, true) if is_reduced && self.values.is_empty() => {
-                (OutputWay::File, Value::from_spelled("null"))
+                (OutputSource::File, Value::from_raw_json("null"))
             }
-            (true, true) => (OutputWay::File, Value::from_spelled(format!("[{}]", self.values))),
+            (true, true) => {
+                (OutputSource::File, Value::from_raw_json(format!("[{}]", self.values)))
+            }
             // An enclosing map still turns it into a list.
-            (true, false) => (OutputWay::File, self.last),
-            (false, _) => (OutputWay::Variable, self.last),
+            (true, false) => (OutputSource::File, self.last),
+            (false, _) => (OutputSource::Variable, self.last),
         }
     }
 }

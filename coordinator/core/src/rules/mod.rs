@@ -2,24 +2,24 @@
 
 mod avoidance;
 mod causes;
-mod closing;
+mod decisions;
 pub(crate) mod end;
 mod fail_fast;
+mod finalizers;
 pub(crate) mod frame;
 pub(crate) mod group;
 pub(crate) mod items;
 pub(crate) mod join;
 pub(crate) mod merge;
-mod questions;
 pub(crate) mod restart;
 mod reuse;
 
-pub(crate) use causes::behind_fail;
+pub(crate) use causes::failure_causes;
 use dagmar_common::ids::LogIndex;
-use dagmar_common::record::{Counts, NodeStatus};
+use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::time::{LogTime, WallTime};
 
-use crate::effect::{Applied, Effect, RunEvent};
+use crate::effect::{ApplyOutput, Effect, RunEvent};
 use crate::ruleset::Ruleset;
 use crate::state::lease::Leases;
 use crate::state::node::{EndReason, NONE, NodeFlags};
@@ -43,7 +43,7 @@ pub(crate) struct RunTurn<'a> {
     pub leases: &'a mut Leases,
     pub ready_sequence: &'a mut u64,
     pub touched: &'a mut Vec<u32>,
-    pub out: &'a mut Applied,
+    pub out: &'a mut ApplyOutput,
     pub entry: EntryContext,
     /// Capacity of all workers in milli-CPUs.
     pub capacity: u64,
@@ -52,52 +52,56 @@ pub(crate) struct RunTurn<'a> {
 
 impl RunTurn<'_> {
     /// Works on the run's agenda until it is empty or `units` are used up.
-    pub fn work(&mut self, units: u32) {
-        let end = self.units + units;
-        while self.units < end {
-            let Some(work) = self.run.agenda.pop() else { return };
+    pub fn run_agenda(&mut self, units: u32) {
+        let unit_limit = self.units + units;
+        while self.units < unit_limit {
+            let Some(item) = self.run.agenda.pop() else { return };
             self.units += 1;
-            match work {
-                AgendaItem::Begin { frame, from } => self.begin(frame, from, end),
-                AgendaItem::Ended { node, edge } => self.end_edges(node, edge, end),
-                AgendaItem::FrameEnded { frame } => self.frame_ended(frame),
-                AgendaItem::Open { group } => self.open_frame_of(group),
-                AgendaItem::GroupEnded { group } => self.group_ended(group),
-                AgendaItem::Merge { group } => self.merge(group, end),
-                AgendaItem::Sweep { row } => self.sweep(row, end),
-                AgendaItem::HaltFrames { group, frame } => self.halt_frames(group, frame, end),
-                AgendaItem::Halt { frame, from } => self.halt(frame, from, end),
-                AgendaItem::Close { frame, from } => self.start_next_closing_step(frame, from),
+            match item {
+                AgendaItem::StartFrame { frame, from } => self.start_frame(frame, from, unit_limit),
+                AgendaItem::EndEdges { node, edge } => self.end_edges(node, edge, unit_limit),
+                AgendaItem::FrameEnded { frame } => self.end_frame(frame),
+                AgendaItem::OpenFrames { group } => self.open_next_frame(group),
+                AgendaItem::GroupEnded { group } => self.on_frames_ended(group),
+                AgendaItem::Merge { group } => self.merge(group, unit_limit),
+                AgendaItem::Sweep { row } => self.sweep(row, unit_limit),
+                AgendaItem::HaltFrames { group, frame } => {
+                    self.halt_frames(group, frame, unit_limit)
+                }
+                AgendaItem::HaltNodes { frame, from } => self.halt_nodes(frame, from, unit_limit),
+                AgendaItem::StartFinalizers { frame, from } => {
+                    self.start_next_finalizer(frame, from)
+                }
             }
         }
     }
 
     /// Stops the run: ends nodes that wait for a worker or a timer, and cancels running ones.
-    fn sweep(&mut self, mut row: u32, end: u32) {
-        let mut passed = 0;
+    fn sweep(&mut self, mut row: u32, unit_limit: u32) {
+        let mut scanned = 0;
         while (row as usize) < self.run.nodes.len() {
-            if passed >= self.ruleset.edges_per_unit {
-                passed = 0;
+            if scanned >= self.ruleset.edges_per_unit {
+                scanned = 0;
                 self.units += 1;
             }
-            if self.units >= end {
+            if self.units >= unit_limit {
                 self.run.agenda.push(AgendaItem::Sweep { row });
                 return;
             }
-            passed += 1;
+            scanned += 1;
             let node = self.run.nodes.get(row);
             let is_open = !self.run.frames.get(node.frame).is_free();
-            let waits = match node.status {
+            let is_waiting = match node.status {
                 NodeStatus::Ready => true,
                 NodeStatus::Waiting => {
                     node.flags.has(NodeFlags::BACKOFF) || node.flags.has(NodeFlags::DECIDING)
                 }
                 _ => false,
             };
-            let is_active = is_open && (waits || node.status == NodeStatus::Leased);
+            let is_active = is_open && (is_waiting || node.status == NodeStatus::Leased);
             row += 1;
-            if is_active && self.closes_after_stop(row - 1) {
-                self.limit_closing(row - 1);
+            if is_active && self.runs_after_stop(row - 1) {
+                self.set_finalizer_timer(row - 1);
             } else if is_active {
                 // Ending a node adds agenda items, which must be done before the sweep continues.
                 self.units += 1;
@@ -105,8 +109,8 @@ impl RunTurn<'_> {
                 return self.stop_node(row - 1);
             }
         }
-        if !self.run.graph.closings.is_empty() {
-            // Closing steps may be scheduled from now on.
+        if !self.run.graph.finalizers.is_empty() {
+            // Finalizers may be scheduled from now on.
             self.touch();
         }
     }
@@ -120,20 +124,20 @@ impl RunTurn<'_> {
 
     /// Reports a node's change of status to watchers, and adjusts the counts. Terminals are not
     /// reported.
-    pub fn report(&mut self, row: u32, from: NodeStatus, to: NodeStatus) {
+    pub fn report_status(&mut self, row: u32, from: NodeStatus, to: NodeStatus) {
         let node = self.run.nodes.get(row);
         let frame = self.run.frames.get(node.frame);
         let (section, no) = (frame.section, frame.node(row));
         if self.run.graph.graph.section(section).kind(no).is_terminal() {
             return;
         }
-        let is_reused = node.why == EndReason::Reused;
+        let is_reused = node.end_reason == EndReason::Reused;
         let attempt = match to {
             NodeStatus::Skipped => 0,
-            NodeStatus::Failed => u32::from(node.failed),
-            _ => u32::from(node.failed) + 1,
+            NodeStatus::Failed => u32::from(node.failed_attempts),
+            _ => u32::from(node.failed_attempts) + 1,
         };
-        let earlier = self.run.earlier_attempts(row);
+        let earlier_attempts = self.run.earlier_attempts(row);
         let event = RunEvent::Node {
             run: self.run.number,
             section,
@@ -141,21 +145,21 @@ impl RunTurn<'_> {
             indices: frame.indices.clone(),
             status: to,
             attempt,
-            earlier,
+            earlier_attempts,
             at: self.entry.wall,
         };
         if !is_reused {
             self.out.effects.push(Effect::Event(event));
         }
         let group = frame.group;
-        self.recount(group, |counts| {
+        self.update_counts(group, |counts| {
             *counter_for(counts, from) -= 1;
             *counter_for(counts, to) += 1;
         });
     }
 
-    /// Changes the counts of the run and of every enclosing composite, beginning with `group`.
-    pub fn recount(&mut self, mut group: u32, change: impl Fn(&mut Counts)) {
+    /// Changes the counts of the run and of every enfinalizer composite, starting with `group`.
+    pub fn update_counts(&mut self, mut group: u32, change: impl Fn(&mut NodeCounts)) {
         change(&mut self.run.counts);
         while group != NONE {
             let row = self.run.groups.get_mut(group);
@@ -166,7 +170,7 @@ impl RunTurn<'_> {
     }
 }
 
-fn counter_for(counts: &mut Counts, status: NodeStatus) -> &mut u64 {
+fn counter_for(counts: &mut NodeCounts, status: NodeStatus) -> &mut u64 {
     match status {
         NodeStatus::Waiting => &mut counts.waiting,
         NodeStatus::Ready | NodeStatus::Leased => &mut counts.active,

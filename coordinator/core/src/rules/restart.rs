@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{Composite, NodeKind};
 use dagmar_common::ids::SectionNo;
-use dagmar_common::record::{Counts, NodeStatus};
-use dagmar_common::view::View;
+use dagmar_common::record::{NodeCounts, NodeStatus};
+use dagmar_common::scope::ValueView;
 
 use crate::rules::RunTurn;
 use crate::state::frame::{FrameFlags, FrameRow};
@@ -18,7 +18,7 @@ use crate::state::run::{AgendaItem, RunRow};
 
 /// The outermost ended part of a run on the path to a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum RestartTarget {
     /// The row of a node in an open frame.
     Step(u32),
     /// A frame of a composite that is still running.
@@ -27,53 +27,53 @@ pub(crate) enum Part {
 
 impl RunRow {
     /// The part to restart in order to retry the step or item at `path`, or why there is none.
-    pub fn part_containing(&self, path: &str) -> Result<Part, &'static str> {
+    pub fn restart_target(&self, path: &str) -> Result<RestartTarget, &'static str> {
         const NOT_FOUND: &str = "the run has no such step, or has not come to it";
-        let (mut section, mut first) = (SectionNo(0), self.frames.get(0).first);
-        let mut parts = path.split('.');
+        let (mut section, mut first) = (SectionNo(0), self.frames.get(0).first_row);
+        let mut segments = path.split('.');
         loop {
-            let name = parts.next().ok_or("it has not ended")?;
+            let name = segments.next().ok_or("it has not ended")?;
             let no = self.graph.graph.section(section).find(name).ok_or(NOT_FOUND)?;
             let node = self.nodes.get(first + no.0);
-            let Some(key) = parts.next().filter(|_| !node.status.has_ended()) else {
-                return Ok(Part::Step(first + no.0));
+            let Some(key) = segments.next().filter(|_| !node.status.has_ended()) else {
+                return Ok(RestartTarget::Step(first + no.0));
             };
             if self.composite_at(first + no.0).is_none() || node.link == NONE {
                 return Err(NOT_FOUND);
             }
             let group = self.groups.get(node.link);
-            let frames = self.composite(group).frames(key);
+            let frames = self.composite(group).frames_with_key(key);
             let (item, _) = frames.first().ok_or(NOT_FOUND)?;
             let is_match = |frame: &&FrameRow| {
                 !frame.is_free() && frame.group == node.link && frame.item == *item
             };
             match self.frames.iter().find(is_match) {
-                Some(frame) => (section, first) = (frame.section, frame.first),
-                None if group.past_from(*item).is_none() => return Err(NOT_FOUND),
-                None => return Ok(Part::Item { group: node.link, item: *item }),
+                Some(frame) => (section, first) = (frame.section, frame.first_row),
+                None if group.range_starting_at(*item).is_none() => return Err(NOT_FOUND),
+                None => return Ok(RestartTarget::Item { group: node.link, item: *item }),
             }
         }
     }
 
     /// Checks that a part with at most `max_steps` steps can be restarted.
-    pub fn check_restartable(&self, part: Part, max_steps: u32) -> Result<(), String> {
+    pub fn check_restartable(&self, target: RestartTarget, max_steps: u32) -> Result<(), String> {
         if self.stop.is_some() {
             return Err("the run is being stopped".to_owned());
         }
-        if self.graph.may_halt {
+        if self.graph.has_fail_fast {
             return Err("the pipeline has `fail_fast`, which stops other steps".to_owned());
         }
-        let counts = match part {
-            Part::Step(row) => self.check_step(row)?,
-            Part::Item { group, item } => self.check_item(group, item)?,
+        let counts = match target {
+            RestartTarget::Step(row) => self.check_step(row)?,
+            RestartTarget::Item { group, item } => self.check_item(group, item)?,
         };
         // A cancel opens all items but not the composites in them, whose results would be lost.
-        if counts.succeeded > 0 && self.has_nested_composites(part) {
+        if counts.succeeded > 0 && self.has_nested_composites(target) {
             return Err(
                 "a map, branch or section in it has results, which would run again".to_owned()
             );
         }
-        let steps = counts.all();
+        let steps = counts.total();
         if steps > u64::from(max_steps) {
             return Err(format!(
                 "it has {steps} steps, and this is possible with up to {max_steps}"
@@ -83,20 +83,20 @@ impl RunRow {
     }
 
     /// Whether there are composites in the part.
-    fn has_nested_composites(&self, part: Part) -> bool {
-        let bodies = match part {
-            Part::Item { group, item } => vec![self.body(self.groups.get(group), item)],
-            Part::Step(row) => match self.composite_at(row) {
+    fn has_nested_composites(&self, target: RestartTarget) -> bool {
+        let bodies = match target {
+            RestartTarget::Item { group, item } => vec![self.body(self.groups.get(group), item)],
+            RestartTarget::Step(row) => match self.composite_at(row) {
                 // The body was generated by a step.
-                Some(composite) if composite.is_written() => return true,
+                Some(composite) if composite.is_dynamic() => return true,
                 composite => composite.map_or_else(Vec::new, Composite::sections),
             },
         };
-        bodies.into_iter().any(|body| self.holds_composites(body))
+        bodies.into_iter().any(|body| self.has_composites(body))
     }
 
     /// Checks that the step can be restarted, and returns the counts of the steps nested in it.
-    fn check_step(&self, row: u32) -> Result<Counts, String> {
+    fn check_step(&self, row: u32) -> Result<NodeCounts, String> {
         let node = self.nodes.get(row);
         if !node.status.has_ended() {
             return Err("it has not ended".to_owned());
@@ -105,7 +105,7 @@ impl RunRow {
             return Err("it has not failed".to_owned());
         }
         let frame = self.frames.get(node.frame);
-        if frame.steps_left == 0 && self.graph.closings.contains_key(&frame.section) {
+        if frame.remaining_steps == 0 && self.graph.finalizers.contains_key(&frame.section) {
             return Err("the steps that close its section have begun".to_owned());
         }
         let started = self
@@ -119,21 +119,22 @@ impl RunRow {
         let has_frames = matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
         let group = has_frames.then(|| self.groups.get(node.link));
         match group {
-            Some(group) if !group.written.is_empty() => {
+            Some(group) if !group.outputs.is_empty() => {
                 Err("steps after it may have seen its values".to_owned())
             }
-            group => Ok(group.map_or_else(Counts::default, |group| group.counts)),
+            group => Ok(group.map_or_else(NodeCounts::default, |group| group.counts)),
         }
     }
 
-    fn check_item(&self, group: u32, item: u32) -> Result<Counts, String> {
+    fn check_item(&self, group: u32, item: u32) -> Result<NodeCounts, String> {
         let row = self.groups.get(group);
-        let is_alone = row.past_from(item).is_some_and(|past| past.is_special && past.count == 1);
+        let has_own_record =
+            row.range_starting_at(item).is_some_and(|range| range.is_distinct && range.count == 1);
         if self.composite(row).is_loop() {
             Err("a later iteration has begun".to_owned())
-        } else if row.reduces || row.phase != Phase::Running {
+        } else if row.is_reducing || row.phase != Phase::Running {
             Err("the results of all items are being put together".to_owned())
-        } else if !is_alone {
+        } else if !has_own_record {
             Err("no step of it has run".to_owned())
         } else {
             Ok(self.counts_in(group, item))
@@ -143,10 +144,10 @@ impl RunRow {
     /// Whether a node has done anything that cannot be undone.
     fn has_started(&self, row: u32) -> bool {
         let node = self.nodes.get(row);
-        let waits = NodeFlags(NodeFlags::BACKOFF.0 | NodeFlags::DECIDING.0);
+        let waiting_flags = NodeFlags(NodeFlags::BACKOFF.0 | NodeFlags::DECIDING.0);
         matches!(node.status, NodeStatus::Ready | NodeStatus::Leased)
-            || node.flags.has(waits)
-            || node.why == EndReason::Reused
+            || node.flags.has(waiting_flags)
+            || node.end_reason == EndReason::Reused
             || node.fence != 0
             || matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE
     }
@@ -155,21 +156,21 @@ impl RunRow {
     fn downstream(&self, row: u32) -> BTreeSet<u32> {
         let frame = self.frames.get(self.nodes.get(row).frame);
         let section = self.graph.graph.section(frame.section);
-        let (mut downstream, mut open) = (BTreeSet::from([row]), vec![frame.node(row)]);
-        while let Some(no) = open.pop() {
+        let (mut downstream, mut stack) = (BTreeSet::from([row]), vec![frame.node(row)]);
+        while let Some(no) = stack.pop() {
             let targets = section.edges(no).targets.iter().copied();
-            open.extend(targets.filter(|target| downstream.insert(frame.row(*target))));
+            stack.extend(targets.filter(|target| downstream.insert(frame.row(*target))));
         }
         downstream
     }
 
     /// Counts the steps of an ended frame, including nested ones.
-    fn counts_in(&self, group: u32, item: u32) -> Counts {
-        let (group, mut counts) = (self.groups.get(group), Counts::default());
-        let Some(past) = group.past_from(item) else { return counts };
+    fn counts_in(&self, group: u32, item: u32) -> NodeCounts {
+        let (group, mut counts) = (self.groups.get(group), NodeCounts::default());
+        let Some(range) = group.range_starting_at(item) else { return counts };
         let section = self.graph.graph.section(self.body(group, item));
         for no in section.nodes().filter(|no| !section.kind(*no).is_terminal()) {
-            let node = self.past.get(past.block + no.0);
+            let node = self.ended_nodes.get(range.block + no.0);
             counts.add(node.status, 1);
             if matches!(section.kind(no), NodeKind::Composite(_)) && node.group != NONE {
                 counts += self.groups.get(node.group).counts;
@@ -180,10 +181,10 @@ impl RunRow {
 }
 
 impl RunTurn<'_> {
-    pub fn restart(&mut self, part: Part) {
-        match part {
-            Part::Step(row) => self.restart_step(row),
-            Part::Item { group, item } => self.restart_item(group, item),
+    pub fn restart(&mut self, target: RestartTarget) {
+        match target {
+            RestartTarget::Step(row) => self.restart_step(row),
+            RestartTarget::Item { group, item } => self.restart_item(group, item),
         }
     }
 
@@ -191,13 +192,13 @@ impl RunTurn<'_> {
         let (frame, downstream) = (self.run.nodes.get(row).frame, self.run.downstream(row));
         downstream.iter().for_each(|row| self.reset_node(*row));
         let section = self.run.section(frame);
-        let first = self.run.frames.get(frame).first;
-        let fails = section.nodes().any(|no| match self.run.nodes.get(first + no.0).status {
+        let first = self.run.frames.get(frame).first_row;
+        let has_failed = section.nodes().any(|no| match self.run.nodes.get(first + no.0).status {
             NodeStatus::Failed => !section.has_on_failure(no),
             NodeStatus::Succeeded => section.kind(no) == NodeKind::Fail,
             _ => false,
         });
-        if !fails {
+        if !has_failed {
             self.run.frames.get_mut(frame).flags.clear(FrameFlags::FAILED);
         }
         self.replay_edges(frame, &downstream);
@@ -207,42 +208,42 @@ impl RunTurn<'_> {
     /// Resets a node as if none of its predecessors had ended.
     fn reset_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
-        let (before, link, frame) = (node.status, node.link, node.frame);
+        let (old_status, link, frame) = (node.status, node.link, node.frame);
         let is_composite = matches!(self.run.kind(row), NodeKind::Composite(_));
         *self.run.nodes.get_mut(row) = NodeRow::new(frame);
-        if !before.has_ended() {
+        if !old_status.has_ended() {
             return;
         }
-        let is_counted = self.run.counts_towards_end(row);
-        let around = self.run.frames.get_mut(frame);
-        around.left += 1;
-        around.steps_left += u32::from(is_counted);
-        let group = around.group;
+        let is_counted = self.run.blocks_finalizers(row);
+        let frame_row = self.run.frames.get_mut(frame);
+        frame_row.remaining_nodes += 1;
+        frame_row.remaining_steps += u32::from(is_counted);
+        let group = frame_row.group;
         if is_composite && link != NONE {
-            let inside = self.run.groups.get(link).counts;
-            self.recount(group, |counts| *counts -= inside);
+            let nested_counts = self.run.groups.get(link).counts;
+            self.update_counts(group, |counts| *counts -= nested_counts);
         }
-        self.report(row, before, NodeStatus::Waiting);
+        self.report_status(row, old_status, NodeStatus::Waiting);
     }
 
     /// Queues an ended item to be opened again.
     fn restart_item(&mut self, group: u32, item: u32) {
-        let inside = self.run.counts_in(group, item);
+        let nested_counts = self.run.counts_in(group, item);
         let has_failed = self.run.has_failed(group, item);
         let steps =
-            self.run.graph.steps[self.run.body(self.run.groups.get(group), item).0 as usize];
+            self.run.graph.step_counts[self.run.body(self.run.groups.get(group), item).0 as usize];
         let row = self.run.groups.get_mut(group);
-        let index = std::mem::replace(row.order.get_mut(item), NONE);
-        let past = row.past.get_mut(index);
-        (past.count, past.result) = (0, View::default());
+        let index = std::mem::replace(row.range_by_item.get_mut(item), NONE);
+        let range = row.ranges.get_mut(index);
+        (range.count, range.result) = (0, ValueView::default());
         row.ended -= 1;
         row.failed -= u32::from(has_failed);
-        row.again.push(item);
+        row.retried.push(item);
         if !std::mem::replace(&mut row.is_opening, true) {
-            self.run.agenda.push(AgendaItem::Open { group });
+            self.run.agenda.push(AgendaItem::OpenFrames { group });
         }
-        self.recount(group, |counts| {
-            *counts -= inside;
+        self.update_counts(group, |counts| {
+            *counts -= nested_counts;
             counts.waiting += steps;
         });
     }

@@ -3,11 +3,11 @@
 use dagmar_common::graph::NodeKind;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::record::{NodeRecord, NodeStatus};
-use dagmar_common::view::View;
+use dagmar_common::scope::ValueView;
 
 use crate::rules::{RunTurn, items};
-use crate::state::group::PastItems;
-use crate::state::node::{EndReason, NONE, PastNode};
+use crate::state::group::ItemRange;
+use crate::state::node::{EndReason, NONE, NodeSummary};
 
 impl RunTurn<'_> {
     /// The imported record whose result a task, approval or stub reuses.
@@ -25,41 +25,55 @@ impl RunTurn<'_> {
     pub(super) fn reuse_item_range(&mut self, group: u32) -> bool {
         let row = self.run.groups.get(group);
         let Some(imported) = &self.run.imported else { return false };
-        let (next, left) = (row.next, row.count.saturating_sub(row.next));
-        if left == 0 || row.is_cut() || row.reduces || !self.run.composite(row).is_map() {
+        let (next, remaining) = (row.next, row.count.saturating_sub(row.next));
+        if remaining == 0
+            || row.is_truncated()
+            || row.is_reducing
+            || !self.run.composite(row).is_map()
+        {
             return false;
         }
-        let Some(alike) = imported.alike(&self.run.composite_path(group), next) else {
+        let Some(repeated) = imported.range_containing(&self.run.composite_path(group), next)
+        else {
             return false;
         };
-        let count = (alike.first + alike.count - next).min(left);
-        let (section, steps) = (row.body, self.run.graph.steps[row.body.0 as usize]);
+        let count = (repeated.first_index + repeated.count - next).min(remaining);
+        let (section, steps) = (row.body, self.run.graph.step_counts[row.body.0 as usize]);
         let (mut cursor, list) = (row.cursor, row.items.clone());
         for _ in 0..count {
-            let Some((.., after)) = items::next(list.spelled(), cursor) else { return false };
-            cursor = after;
+            let Some((.., next_cursor)) = items::next(list.raw_json(), cursor) else {
+                return false;
+            };
+            cursor = next_cursor;
         }
-        let (block, ended) = (self.run.past.len() as u32, self.entry.index.0);
+        let (block, ended) = (self.run.ended_nodes.len() as u32, self.entry.index.0);
         let graph = self.run.graph.clone();
         let section = graph.graph.section(section);
         for no in section.nodes() {
-            let (status, why) = if section.kind(no).is_terminal() {
+            let (status, reason) = if section.kind(no).is_terminal() {
                 (NodeStatus::Skipped, EndReason::NotReached)
             } else {
                 (NodeStatus::Succeeded, EndReason::Reused)
             };
             let (cause, trials, group) = (NONE, NONE, NONE);
-            self.run.past.push(PastNode { status, why, cause, trials, group, ended });
+            self.run.ended_nodes.push(NodeSummary {
+                status,
+                end_reason: reason,
+                cause,
+                last_trial: trials,
+                group,
+                ended_at: ended,
+            });
         }
-        let (is_special, result) = (false, View::default());
-        let past = PastItems { first: next, count, block, is_special, ended, result };
+        let (is_distinct, result) = (false, ValueView::default());
+        let range = ItemRange { first: next, count, block, is_distinct, ended_at: ended, result };
         let row = self.run.groups.get_mut(group);
-        let index = row.past.push(past);
-        row.note(next, index);
+        let index = row.ranges.push(range);
+        row.index_range(next, index);
         row.next += count;
         row.ended += count;
         row.cursor = cursor;
-        self.recount(group, |counts| {
+        self.update_counts(group, |counts| {
             counts.waiting -= steps * u64::from(count);
             counts.succeeded += steps * u64::from(count);
         });
@@ -73,12 +87,12 @@ impl RunTurn<'_> {
         let outputs = record.outputs.iter().map(|(name, value)| OutputValue {
             name: name.clone(),
             value: value.clone(),
-            way: record.way_of(name),
+            source: record.source_of(name),
         });
         let outputs: Vec<OutputValue> = outputs.collect();
         if record.status == NodeStatus::Succeeded {
-            let own = self.own_view(row, &outputs);
-            self.write(row, own);
+            let output_view = self.output_view(row, &outputs);
+            self.publish_outputs(row, output_view);
         } else {
             self.publish_files(row, &outputs);
         }

@@ -19,7 +19,7 @@ pub(super) struct ReadyTrial {
 
 /// A worker with free capacity that the waiting trials of a class avoid.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Avoided {
+pub(super) struct AvoidedWorker {
     class: u32,
     worker: WorkerNo,
     until: LogTime,
@@ -27,24 +27,28 @@ pub(super) struct Avoided {
 
 impl State {
     /// The first waiting trial of the class that accepts the worker.
-    pub(super) fn next_trial(&self, class: u32, worker: WorkerNo) -> Result<ReadyTrial, Avoided> {
-        let trials = self.schedule.classes[class as usize].waiting.iter().flat_map(|head| {
+    pub(super) fn next_trial(
+        &self,
+        class: u32,
+        worker: WorkerNo,
+    ) -> Result<ReadyTrial, AvoidedWorker> {
+        let trials = self.scheduler.classes[class as usize].waiting.iter().flat_map(|head| {
             let rows = self.runs.get(head.slot).ready_rows(class);
             rows.map(|row| ReadyTrial { slot: head.slot, row })
         });
         let mut until = LogTime(u64::MAX);
         for trial in trials.take(LOOKAHEAD) {
-            match self.avoids(self.runs.get(trial.slot), trial.row, class, worker) {
-                Some(own) => until = until.min(own),
+            match self.avoided_until(self.runs.get(trial.slot), trial.row, class, worker) {
+                Some(deadline) => until = until.min(deadline),
                 None => return Ok(trial),
             }
         }
-        Err(Avoided { class, worker, until })
+        Err(AvoidedWorker { class, worker, until })
     }
 
     /// Whether a trial skips this worker for a better one: one on which its step has not failed, or
     /// failed longer ago. Returns the time until which it waits for a busy one.
-    pub(crate) fn avoids(
+    pub(crate) fn avoided_until(
         &self,
         run: &RunRow,
         row: u32,
@@ -53,13 +57,13 @@ impl State {
     ) -> Option<LogTime> {
         let avoidance = run.avoidances.get(&row)?;
         let index = avoidance.workers.iter().position(|failed| *failed == worker)?;
-        let (required, now) = (&self.schedule.classes[class as usize], self.log_time());
+        let (required, now) = (&self.scheduler.classes[class as usize], self.log_time());
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let has_better = workers.any(|(number, other)| {
             !avoidance.workers[index..].contains(&number)
                 && other.is_schedulable(self.leader_epoch)
                 && required.fits(other)
-                && required.has_time(other, now)
+                && required.fits_lifetime(other, now)
                 && (now < avoidance.until || self.capacity_at(class, number, false).is_some())
         });
         has_better.then_some(avoidance.until)
@@ -67,12 +71,12 @@ impl State {
 
     /// Keeps avoided workers as candidates for the next entry: other trials may arrive, and the
     /// better worker may leave.
-    pub(super) fn keep_avoided(&mut self, avoided: &[Avoided]) {
-        self.schedule.recheck_at = None;
-        for Avoided { class, worker, until } in avoided {
-            if !self.schedule.classes[*class as usize].waiting.is_empty() {
-                self.schedule.candidates.insert(*worker);
-                self.schedule.recheck(*until);
+    pub(super) fn requeue_avoided(&mut self, avoided: &[AvoidedWorker]) {
+        self.scheduler.recheck_at = None;
+        for AvoidedWorker { class, worker, until } in avoided {
+            if !self.scheduler.classes[*class as usize].waiting.is_empty() {
+                self.scheduler.candidates.insert(*worker);
+                self.scheduler.recheck(*until);
             }
         }
     }

@@ -6,18 +6,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use dagmar_common::data::{self, DataFile};
+use dagmar_common::artifact::{self, ArtifactFile};
 use dagmar_common::ids::{LogIndex, WorkerNo};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::output::OutputKind;
 
 use super::avoidance::ReadyTrial;
-use crate::ask::scope;
+use crate::query::scope;
 use crate::state::State;
 use crate::state::run::RunRow;
 
 /// Smaller files are too quick to fetch for locality to matter.
-const BYTES_MIN: u64 = 1 << 20;
+const FILE_BYTES_MIN: u64 = 1 << 20;
 /// The number of files tracked; beyond that, the least recently transferred one is evicted.
 const FILES_MAX: usize = 4_096;
 /// The number of workers tracked per file.
@@ -26,10 +26,10 @@ const HOLDERS_MAX: usize = 4;
 const FILES_READ_MAX: u32 = 256;
 
 /// The workers that produced or fetched large files, by the prefix of each file's hash.
-pub(crate) type Holders = BTreeMap<u64, Vec<(WorkerNo, LogIndex)>>;
+pub(crate) type FileHolders = BTreeMap<u64, Vec<(WorkerNo, LogIndex)>>;
 
 /// A large file that a step reads, and its size.
-type Input = (u64, u64);
+type InputFile = (u64, u64);
 
 impl State {
     /// Records the large files that a worker produced.
@@ -39,29 +39,30 @@ impl State {
         {
             return;
         }
-        let files = outputs.iter().filter_map(|it| large(&DataFile::read(&it.name, &it.value)?));
-        let files: Vec<Input> = files.collect();
+        let files = outputs.iter().filter_map(|output| {
+            as_large_input(&ArtifactFile::from_output(&output.name, &output.value)?)
+        });
+        let files: Vec<InputFile> = files.collect();
         self.record_holder(worker, &files, self.last_applied);
     }
 
     /// Among the workers with capacity that the trial does not avoid, chooses the one with the most
     /// bytes of its inputs. None if no worker has any.
     pub(super) fn best_by_locality(&mut self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
-        if !self.has_several_workers() || self.holders.is_empty() {
+        if !self.has_several_workers() || self.file_holders.is_empty() {
             return None;
         }
         let run = self.runs.get(trial.slot);
-        let inputs = inputs(run, trial.row);
+        let inputs = large_inputs(run, trial.row);
         let held = self.held_bytes(&inputs, self.last_applied).into_iter();
         let available = held.filter(|(worker, _)| {
             self.capacity_at(class, *worker, false).is_some()
-                && self.avoids(run, trial.row, class, *worker).is_none()
+                && self.avoided_until(run, trial.row, class, *worker).is_none()
         });
-        let (best_by_locality, _) =
-            available.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
+        let (best, _) = available.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
         // By the next entry the worker will have fetched the others, too.
-        self.record_holder(best_by_locality, &inputs, LogIndex(self.last_applied.0 + 1));
-        Some(best_by_locality)
+        self.record_holder(best, &inputs, LogIndex(self.last_applied.0 + 1));
+        Some(best)
     }
 
     /// The bytes of a trial's inputs that its worker had when the trial was granted.
@@ -71,10 +72,10 @@ impl State {
         row: u32,
         lease: (WorkerNo, LogIndex),
     ) -> u64 {
-        if self.holders.is_empty() {
+        if self.file_holders.is_empty() {
             0
         } else {
-            let held = self.held_bytes(&inputs(run, row), lease.1);
+            let held = self.held_bytes(&large_inputs(run, row), lease.1);
             held.get(&lease.0).copied().unwrap_or(0)
         }
     }
@@ -85,10 +86,10 @@ impl State {
     }
 
     /// How much of these files each worker had at an entry.
-    fn held_bytes(&self, inputs: &[Input], at: LogIndex) -> BTreeMap<WorkerNo, u64> {
+    fn held_bytes(&self, inputs: &[InputFile], at: LogIndex) -> BTreeMap<WorkerNo, u64> {
         let mut held = BTreeMap::new();
         for (file, size) in inputs {
-            let holders = self.holders.get(file).into_iter().flatten();
+            let holders = self.file_holders.get(file).into_iter().flatten();
             for (worker, _) in holders.filter(|(_, since)| *since <= at) {
                 *held.entry(*worker).or_default() += size;
             }
@@ -96,10 +97,10 @@ impl State {
         held
     }
 
-    fn record_holder(&mut self, worker: WorkerNo, files: &[Input], since: LogIndex) {
+    fn record_holder(&mut self, worker: WorkerNo, files: &[InputFile], since: LogIndex) {
         for (file, _) in files {
-            let holders = self.holders.entry(*file).or_default();
-            if holders.iter().any(|(known, _)| *known == worker) {
+            let holders = self.file_holders.entry(*file).or_default();
+            if holders.iter().any(|(holder, _)| *holder == worker) {
                 continue;
             }
             if holders.len() == HOLDERS_MAX {
@@ -107,39 +108,39 @@ impl State {
             }
             holders.push((worker, since));
         }
-        while self.holders.len() > FILES_MAX {
+        while self.file_holders.len() > FILES_MAX {
             let last = |holders: &[(WorkerNo, LogIndex)]| holders.last().map(|(_, since)| *since);
-            let oldest = self.holders.iter().min_by_key(|(_, holders)| last(holders));
+            let oldest = self.file_holders.iter().min_by_key(|(_, holders)| last(holders));
             let Some(file) = oldest.map(|(file, _)| *file) else { return };
-            self.holders.remove(&file);
+            self.file_holders.remove(&file);
         }
     }
 }
 
 /// The large input files of a step. A pattern is approximated by its prefix before the first
 /// wildcard.
-fn inputs(run: &RunRow, row: u32) -> Vec<Input> {
+fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
     let task = run.task_of(row).map(|task| run.graph.graph.task(task));
-    let mut patterns = task.into_iter().flat_map(|task| task.catalog.got()).peekable();
-    let mut found = Vec::new();
+    let mut patterns = task.into_iter().flat_map(|task| task.catalog.input_patterns()).peekable();
+    let mut files = Vec::new();
     if patterns.peek().is_some() {
-        let scope = scope::of(run, row);
+        let scope = scope::of_node(run, row);
         for pattern in patterns {
-            let mut left = FILES_READ_MAX;
-            scope.files_with_prefix(data::literal_prefix(pattern), &mut |file| {
-                found.extend(large(&file));
-                left -= 1;
-                left > 0
+            let mut remaining = FILES_READ_MAX;
+            scope.files_with_prefix(artifact::literal_prefix(pattern), &mut |file| {
+                files.extend(as_large_input(&file));
+                remaining -= 1;
+                remaining > 0
             });
         }
     }
-    found.sort_unstable();
-    found.dedup();
-    found
+    files.sort_unstable();
+    files.dedup();
+    files
 }
 
-fn large(file: &DataFile) -> Option<Input> {
+fn as_large_input(file: &ArtifactFile) -> Option<InputFile> {
     let [a, b, c, d, e, f, g, h, ..] = file.blob.0;
-    let is_large = file.is_stored && file.size >= BYTES_MIN;
+    let is_large = file.is_stored && file.size >= FILE_BYTES_MIN;
     is_large.then_some((u64::from_le_bytes([a, b, c, d, e, f, g, h]), file.size))
 }

@@ -8,17 +8,16 @@ mod recall;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use class::{SchedulingClass, WaitingRun};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, WorkerNo};
 use dagmar_common::time::LogTime;
 
-pub(crate) use class::{Class, Head};
-
 /// All classes, and where the last entry stopped scheduling.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Schedule {
+pub(crate) struct Scheduler {
     /// Classes are never removed: each keeps its number and its mean.
-    pub classes: Vec<Class>,
+    pub classes: Vec<SchedulingClass>,
     /// Workers that may have gained capacity since they were last examined.
     pub candidates: BTreeSet<WorkerNo>,
     /// The last entry reached its limit of (class, worker) pairs or grants.
@@ -30,37 +29,45 @@ pub(crate) struct Schedule {
     pub recheck_at: Option<LogTime>,
 }
 
-impl Schedule {
+impl Scheduler {
     /// Returns the class of a task, and creates it if it is new.
     pub fn intern(&mut self, task: &Task, now: LogTime) -> u32 {
-        let mutex = task.mutex.as_deref().map_or(0, hash_of);
-        let placement = task.needs();
-        self.intern_like(Class { mutex, placement, ..Class::new(task.resources, task.care, now) })
+        let mutex = task.mutex.as_deref().map_or(0, mutex_hash);
+        let placement = task.requirements();
+        self.intern_class(SchedulingClass {
+            mutex,
+            placement,
+            ..SchedulingClass::new(task.resources, task.guarantees, now)
+        })
     }
 
     /// The class with the same requirements whose trials run in isolation.
     pub fn intern_isolated(&mut self, class: u32, now: LogTime) -> u32 {
-        let Class { resources, care, mutex, placement, .. } = &self.classes[class as usize];
+        let SchedulingClass { resources, guarantees, mutex, placement, .. } =
+            &self.classes[class as usize];
         let (mutex, placement) = (*mutex, placement.clone());
-        let bare = Class::new(*resources, *care, now);
-        self.intern_like(Class { is_alone: true, mutex, placement, ..bare })
+        let base = SchedulingClass::new(*resources, *guarantees, now);
+        self.intern_class(SchedulingClass { is_isolated: true, mutex, placement, ..base })
     }
 
     /// The class with the same requirements, but more memory.
     pub fn intern_with_memory(&mut self, class: u32, memory: u64, now: LogTime) -> u32 {
-        let Class { resources, care, mutex, placement, .. } = &self.classes[class as usize];
+        let SchedulingClass { resources, guarantees, mutex, placement, .. } =
+            &self.classes[class as usize];
         let (mutex, placement) = (*mutex, placement.with_memory(memory));
-        let bare = Class::new(*resources, *care, now);
-        self.intern_like(Class { mutex, placement, ..bare })
+        let base = SchedulingClass::new(*resources, *guarantees, now);
+        self.intern_class(SchedulingClass { mutex, placement, ..base })
     }
 
-    fn intern_like(&mut self, new_class: Class) -> u32 {
-        let is_same_class = |class: &Class| {
-            let key = |class: &Class| (class.resources, class.care, class.is_alone, class.mutex);
+    fn intern_class(&mut self, new_class: SchedulingClass) -> u32 {
+        let is_same_class = |class: &SchedulingClass| {
+            let key = |class: &SchedulingClass| {
+                (class.resources, class.guarantees, class.is_isolated, class.mutex)
+            };
             key(class) == key(&new_class) && class.placement == new_class.placement
         };
-        let known = self.classes.iter().position(is_same_class);
-        let index = known.unwrap_or_else(|| {
+        let existing = self.classes.iter().position(is_same_class);
+        let index = existing.unwrap_or_else(|| {
             self.classes.push(new_class);
             self.classes.len() - 1
         });
@@ -68,7 +75,7 @@ impl Schedule {
     }
 
     /// True if no trial holds the mutex of the class, and none may still run under it.
-    pub fn is_free(&self, class: u32, now: LogTime) -> bool {
+    pub fn is_mutex_free(&self, class: u32, now: LogTime) -> bool {
         let mutex = self.classes[class as usize].mutex;
         self.mutexes.get(&mutex).is_none_or(|until| *until <= now)
     }
@@ -86,21 +93,23 @@ impl Schedule {
         if self.mutexes.remove(&mutex).is_some() {
             // Workers that became free meanwhile were not compared with these classes.
             let waiting = self.classes.iter_mut().filter(|class| class.mutex == mutex);
-            waiting.for_each(|class| class.is_new = true);
+            waiting.for_each(|class| class.needs_full_scan = true);
         }
     }
 
     /// Copies the classes without what is derived from the runs.
     pub fn freeze(&self) -> Self {
-        let bare = |class: &Class| {
-            let mut bare = Class::new(class.resources, class.care, class.stuck_since);
-            (bare.is_alone, bare.mean, bare.is_new) = (class.is_alone, class.mean, class.is_new);
-            (bare.cursor, bare.reserved, bare.mutex) = (class.cursor, class.reserved, class.mutex);
-            bare.placement = class.placement.clone();
-            bare
+        let base = |class: &SchedulingClass| {
+            let mut base =
+                SchedulingClass::new(class.resources, class.guarantees, class.blocked_since);
+            (base.is_isolated, base.mean_duration, base.needs_full_scan) =
+                (class.is_isolated, class.mean_duration, class.needs_full_scan);
+            (base.cursor, base.reserved, base.mutex) = (class.cursor, class.reserved, class.mutex);
+            base.placement = class.placement.clone();
+            base
         };
-        Schedule {
-            classes: self.classes.iter().map(bare).collect(),
+        Scheduler {
+            classes: self.classes.iter().map(base).collect(),
             candidates: self.candidates.clone(),
             is_unfinished: self.is_unfinished,
             mutexes: self.mutexes.clone(),
@@ -110,16 +119,16 @@ impl Schedule {
 
     /// Requests another round of scheduling no later than `at`.
     pub fn recheck(&mut self, at: LogTime) {
-        self.recheck_at = Some(self.recheck_at.map_or(at, |before| before.min(at)));
+        self.recheck_at = Some(self.recheck_at.map_or(at, |previous| previous.min(at)));
     }
 
-    pub fn need(&self, class: u32) -> u32 {
-        self.classes[class as usize].need()
+    pub fn cpu_millis(&self, class: u32) -> u32 {
+        self.classes[class as usize].cpu_millis()
     }
 }
 
 /// Hashes the name of a mutex. A collision would only make two mutexes exclude each other.
-fn hash_of(name: &str) -> u64 {
+fn mutex_hash(name: &str) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = Digest::of(name.as_bytes()).0;
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub(crate) struct Column<T, const ROWS: usize> {
     pages: Vec<Page<T>>,
-    length: usize,
+    len: usize,
 }
 
 /// One page. The variant says who owns it, so a write needs no atomic counter. A full page of equal
@@ -17,7 +17,7 @@ pub(crate) struct Column<T, const ROWS: usize> {
 pub(crate) enum Page<T> {
     Owned(Vec<T>),
     Shared(Arc<Vec<T>>),
-    Alike(Arc<T>),
+    Uniform(Arc<T>),
 }
 
 /// Freezes the columns inside a row together with the row.
@@ -27,13 +27,13 @@ pub(crate) trait Freeze {
 
 impl<T, const ROWS: usize> Default for Column<T, ROWS> {
     fn default() -> Self {
-        Column { pages: Vec::new(), length: 0 }
+        Column { pages: Vec::new(), len: 0 }
     }
 }
 
 impl<T, const ROWS: usize> Column<T, ROWS> {
     pub fn len(&self) -> usize {
-        self.length
+        self.len
     }
 
     #[inline]
@@ -45,12 +45,12 @@ impl<T, const ROWS: usize> Column<T, ROWS> {
     /// Drops the last `pages`; false once the table is empty.
     pub fn drop_pages(&mut self, pages: usize) -> bool {
         self.pages.truncate(self.pages.len().saturating_sub(pages));
-        self.length = self.length.min(self.pages.len() * ROWS);
-        self.length > 0
+        self.len = self.len.min(self.pages.len() * ROWS);
+        self.len > 0
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &T> {
-        (0..self.length).map(|row| self.pages[row / ROWS].row(row % ROWS))
+        (0..self.len).map(|row| self.pages[row / ROWS].row(row % ROWS))
     }
 }
 
@@ -58,48 +58,48 @@ impl<T: Clone, const ROWS: usize> Column<T, ROWS> {
     #[inline]
     pub fn get_mut(&mut self, row: u32) -> &mut T {
         let row = row as usize;
-        &mut self.pages[row / ROWS].own(ROWS)[row % ROWS]
+        &mut self.pages[row / ROWS].make_mut(ROWS)[row % ROWS]
     }
 
     /// Appends a row and returns its number.
     pub fn push(&mut self, value: T) -> u32 {
-        let row = self.length;
+        let row = self.len;
         if row.is_multiple_of(ROWS) {
             self.pages.push(Page::Owned(Vec::new()));
         }
-        self.pages[row / ROWS].own(ROWS).push(value);
-        self.length += 1;
+        self.pages[row / ROWS].make_mut(ROWS).push(value);
+        self.len += 1;
         row as u32
     }
 
     /// Appends `count` copies of `value` and returns the number of the first. Costs one pointer a
     /// page.
     pub fn extend(&mut self, count: u32, value: &T) -> u32 {
-        let first = self.length as u32;
-        let mut left = count as usize;
-        let mut alike = None;
-        while left > 0 {
-            let filled = self.length % ROWS;
-            if filled == 0 && left >= ROWS {
-                let row = alike.get_or_insert_with(|| Arc::new(value.clone()));
-                self.pages.push(Page::Alike(row.clone()));
-                self.length += ROWS;
-                left -= ROWS;
+        let first = self.len as u32;
+        let mut remaining = count as usize;
+        let mut uniform = None;
+        while remaining > 0 {
+            let filled = self.len % ROWS;
+            if filled == 0 && remaining >= ROWS {
+                let row = uniform.get_or_insert_with(|| Arc::new(value.clone()));
+                self.pages.push(Page::Uniform(row.clone()));
+                self.len += ROWS;
+                remaining -= ROWS;
                 continue;
             }
             if filled == 0 {
                 self.pages.push(Page::Owned(Vec::new()));
             }
-            let here = left.min(ROWS - filled);
-            self.pages[self.length / ROWS].own(ROWS).resize(filled + here, value.clone());
-            self.length += here;
-            left -= here;
+            let in_page = remaining.min(ROWS - filled);
+            self.pages[self.len / ROWS].make_mut(ROWS).resize(filled + in_page, value.clone());
+            self.len += in_page;
+            remaining -= in_page;
         }
         first
     }
 
     pub fn last_mut(&mut self) -> Option<&mut T> {
-        let last = self.length.checked_sub(1)?;
+        let last = self.len.checked_sub(1)?;
         Some(self.get_mut(last as u32))
     }
 }
@@ -145,33 +145,33 @@ impl<T> Page<T> {
         match self {
             Page::Owned(rows) => &rows[index],
             Page::Shared(rows) => &rows[index],
-            Page::Alike(row) => row,
+            Page::Uniform(row) => row,
         }
     }
 }
 
 impl<T: Clone> Page<T> {
     #[inline]
-    /// Returns the rows for writing; a full page has `length` of them.
-    pub fn own(&mut self, length: usize) -> &mut Vec<T> {
+    /// Returns the rows for writing; a full page has `len` of them.
+    pub fn make_mut(&mut self, len: usize) -> &mut Vec<T> {
         if !matches!(self, Page::Owned(_)) {
-            self.unshare(length);
+            self.unshare(len);
         }
         match self {
             Page::Owned(rows) => rows,
-            Page::Shared(_) | Page::Alike(_) => unreachable!("it was copied above"),
+            Page::Shared(_) | Page::Uniform(_) => unreachable!("it was copied above"),
         }
     }
 
     #[cold]
-    fn unshare(&mut self, length: usize) {
+    fn unshare(&mut self, len: usize) {
         let rows = match self {
             Page::Owned(_) => return,
             Page::Shared(rows) => {
                 let rows = std::mem::take(rows);
                 Arc::try_unwrap(rows).unwrap_or_else(|rows| (*rows).clone())
             }
-            Page::Alike(row) => vec![(**row).clone(); length],
+            Page::Uniform(row) => vec![(**row).clone(); len],
         };
         *self = Page::Owned(rows);
     }
@@ -192,7 +192,7 @@ mod tests {
         assert!(column.drop_pages(1));
         assert_eq!(column.iter().count(), 8);
         assert!(!column.drop_pages(2) && column.len() == 0);
-        assert_eq!(column.push(1), 0, "it begins again");
+        assert_eq!(column.push(1), 0, "row numbers restart at 0");
     }
 
     #[test]
@@ -207,7 +207,7 @@ mod tests {
         column.extend(9, &7);
         *column.get_mut(13) = 70;
         assert_eq!(frozen.iter().copied().collect::<Vec<_>>(), (0..10).collect::<Vec<_>>());
-        let now = [0, 1, 2, 3, 4, 50, 6, 7, 8, 9, 10, 7, 7, 70, 7, 7, 7, 7, 7, 7];
-        assert_eq!(column.iter().copied().collect::<Vec<_>>(), now);
+        let expected = [0, 1, 2, 3, 4, 50, 6, 7, 8, 9, 10, 7, 7, 70, 7, 7, 7, 7, 7, 7];
+        assert_eq!(column.iter().copied().collect::<Vec<_>>(), expected);
     }
 }

@@ -61,7 +61,7 @@ impl<T: Clone, const ROWS: usize> Fifo<T, ROWS> {
             self.pages.push_back(Page::Owned(Vec::new()));
         }
         if let Some(last) = self.pages.back_mut() {
-            last.own(ROWS).push(value);
+            last.make_mut(ROWS).push(value);
         }
         self.next += 1;
         self.next - 1
@@ -83,20 +83,20 @@ mod tests {
     #[test]
     fn rows_are_fifo_and_a_frozen_copy_is_unaffected() {
         let mut fifo: Fifo<u64, 4> = Fifo::default();
-        let all = |fifo: &Fifo<u64, 4>| fifo.iter().map(|(_, row)| *row).collect::<Vec<_>>();
+        let rows = |fifo: &Fifo<u64, 4>| fifo.iter().map(|(_, row)| *row).collect::<Vec<_>>();
         let (mut first, mut next) = (0, 0);
         for round in 0..40 {
             for _ in 0..round % 7 {
                 assert_eq!(fifo.push(next), next);
                 next += 1;
             }
-            let (frozen, before) = (fifo.freeze(), all(&fifo));
+            let (frozen, before) = (fifo.freeze(), rows(&fifo));
             for _ in 0..round % 6 {
                 fifo.pop();
                 first = next.min(first + 1);
             }
-            assert_eq!(all(&frozen), before, "round {round}");
-            assert_eq!(all(&fifo), (first..next).collect::<Vec<_>>(), "round {round}");
+            assert_eq!(rows(&frozen), before, "round {round}");
+            assert_eq!(rows(&fifo), (first..next).collect::<Vec<_>>(), "round {round}");
             assert_eq!(fifo.first().copied(), (first < next).then_some(first));
             assert_eq!((fifo.len(), fifo.get(next)), (next - first, None));
         }

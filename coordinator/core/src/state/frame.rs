@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::view::View;
+use dagmar_common::scope::ValueView;
 
 use super::column::Freeze;
 use super::node::NONE;
@@ -19,15 +19,15 @@ pub(crate) struct FrameRow {
     pub item_start: u32,
     pub item_end: u32,
     /// The first of its node rows.
-    pub first: u32,
+    pub first_row: u32,
     /// Nodes that have not ended.
-    pub left: u32,
-    /// Non-closing steps that have not ended; counted only in sections with closing steps.
-    pub steps_left: u32,
+    pub remaining_nodes: u32,
+    /// Regular steps that have not ended; counted only in sections with finalizers.
+    pub remaining_steps: u32,
     pub flags: FrameFlags,
     /// Values written by its succeeded nodes, by rank.
-    pub result: View,
-    /// The number of the frame in each enclosing composite, outermost first.
+    pub result: ValueView,
+    /// The number of the frame in each enfinalizer composite, outermost first.
     pub indices: Arc<[u32]>,
 }
 
@@ -40,15 +40,15 @@ impl FrameFlags {
     pub const FAILED: FrameFlags = FrameFlags(1);
     pub const CANCELLED: FrameFlags = FrameFlags(2);
     /// At least one node has a trial or frames, so the frame cannot share its record with others.
-    pub const SPECIAL: FrameFlags = FrameFlags(4);
+    pub const DISTINCT: FrameFlags = FrameFlags(4);
     /// The frame has ended and its rows can be reused.
     pub const FREE: FrameFlags = FrameFlags(8);
     /// Stopped by `fail_fast`: only failure handlers still start here.
     pub const STOPPED: FrameFlags = FrameFlags(16);
-    /// Inside a closing step, which also runs after a stop.
-    pub const CLOSING: FrameFlags = FrameFlags(32);
-    /// Failure was certain when the closing steps began.
-    pub const FAILED_BEFORE_END: FrameFlags = FrameFlags(64);
+    /// Inside a finalizer, which also runs after a stop.
+    pub const IN_FINALIZER: FrameFlags = FrameFlags(32);
+    /// Failure was certain when the finalizers started.
+    pub const FAILED_BEFORE_FINALIZERS: FrameFlags = FrameFlags(64);
 
     pub fn has(self, flag: FrameFlags) -> bool {
         self.0 & flag.0 != 0
@@ -65,11 +65,11 @@ impl FrameFlags {
 
 impl FrameRow {
     pub fn node(&self, row: u32) -> NodeNo {
-        NodeNo(row - self.first)
+        NodeNo(row - self.first_row)
     }
 
     pub fn row(&self, node: NodeNo) -> u32 {
-        self.first + node.0
+        self.first_row + node.0
     }
 
     pub fn is_root(&self) -> bool {

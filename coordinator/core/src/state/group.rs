@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use dagmar_common::ids::{CompositeNo, SectionNo};
-use dagmar_common::record::Counts;
+use dagmar_common::record::NodeCounts;
+use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
-use dagmar_common::view::{Scope, View};
 
 use super::column::{Column, Freeze};
 use super::node::NONE;
@@ -20,12 +20,12 @@ pub(crate) struct GroupRow {
     pub composite: CompositeNo,
     /// The section of its first frame.
     pub body: SectionNo,
-    /// Map: the list; the text of item `next` begins at `cursor`. Conditional: the value that chose
+    /// Map: the list; the text of item `next` starts at `cursor`. Conditional: the value that chose
     /// the branch.
     pub items: Value,
     /// The arguments of a nested section, or the inputs of a reducer.
-    pub given: View,
-    /// `NONE`: the composite was cut, and opens no more frames.
+    pub inputs: ValueView,
+    /// `NONE`: the composite was truncated, and opens no more frames.
     pub cursor: u32,
     /// The number of its first frame, which is not 0 for a branch that was chosen.
     pub first: u32,
@@ -33,7 +33,7 @@ pub(crate) struct GroupRow {
     pub count: u32,
     pub next: u32,
     /// Ended frames that wait to be reopened for a retry.
-    pub again: Vec<u32>,
+    pub retried: Vec<u32>,
     /// Open frames.
     pub open: u32,
     pub ended: u32,
@@ -45,22 +45,22 @@ pub(crate) struct GroupRow {
     /// Whether `fail_fast` stopped its frames.
     pub is_halted: bool,
     /// The last frame is that of a reducer.
-    pub reduces: bool,
+    pub is_reducing: bool,
     /// At least one frame wrote a value.
     pub has_results: bool,
     /// All nodes inside, including those of frames that are not open yet.
-    pub counts: Counts,
+    pub counts: NodeCounts,
     pub indices: Arc<[u32]>,
-    /// Values that the composite saw; every item sees them.
-    pub seen: View,
+    /// The view of the composite node, which every item inherits.
+    pub view: ValueView,
     pub scope: ItemsScope,
     /// Ended items in the order in which they ended.
-    pub past: Column<PastItems, 256>,
-    /// Maps an item to the row of `past` that begins with it; `NONE` elsewhere.
-    pub order: Column<u32, 1024>,
-    pub merge: Merge,
+    pub ranges: Column<ItemRange, 256>,
+    /// Maps an item to the row of `ranges` that starts with it; `NONE` elsewhere.
+    pub range_by_item: Column<u32, 1024>,
+    pub merge: MergeState,
     /// The merged values.
-    pub written: View,
+    pub outputs: ValueView,
 }
 
 /// The scope shared by all items of a map, so that a worker builds that part of their environment
@@ -77,29 +77,29 @@ pub(crate) enum Phase {
 
 /// A range of items that ended identically.
 #[derive(Clone, Debug)]
-pub(crate) struct PastItems {
+pub(crate) struct ItemRange {
     pub first: u32,
     /// 0 if they are being retried.
     pub count: u32,
     /// The first of their nodes in the run's past nodes.
     pub block: u32,
     /// The block belongs to this range alone, and holds the end of each node.
-    pub is_special: bool,
-    pub ended: u64,
+    pub is_distinct: bool,
+    pub ended_at: u64,
     /// Values written by the frame, until they are merged; in a loop also by those before it.
-    pub result: View,
+    pub result: ValueView,
 }
 
 /// The progress of merging the items' values.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Merge {
+pub(crate) struct MergeState {
     /// The next item to merge.
     pub next: u32,
-    pub names: BTreeMap<Arc<str>, MergedName>,
+    pub names: BTreeMap<Arc<str>, MergedValue>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct MergedName {
+pub(crate) struct MergedValue {
     /// All values in item order, as a JSON list without its brackets.
     pub values: String,
     pub last: Value,
@@ -107,12 +107,12 @@ pub(crate) struct MergedName {
     pub is_list: bool,
 }
 
-impl Freeze for PastItems {}
+impl Freeze for ItemRange {}
 
 impl Freeze for GroupRow {
     fn freeze(&mut self) {
-        self.past.share_if_long();
-        self.order.share_if_long();
+        self.ranges.share_if_long();
+        self.range_by_item.share_if_long();
     }
 }
 
@@ -122,46 +122,46 @@ impl GroupRow {
     }
 
     /// The number of frames known so far, excluding a reducer's frame.
-    pub fn frames(&self) -> u32 {
-        self.count - self.first - u32::from(self.reduces)
+    pub fn frame_count(&self) -> u32 {
+        self.count - self.first - u32::from(self.is_reducing)
     }
 
     /// Whether this is the frame in which the reducer of a map runs.
     pub fn is_reducer(&self, frame: u32) -> bool {
-        self.reduces && frame + 1 == self.count
+        self.is_reducing && frame + 1 == self.count
     }
 
-    pub fn is_cut(&self) -> bool {
+    pub fn is_truncated(&self) -> bool {
         self.cursor == NONE
     }
 
     /// The initial values of a frame, excluding its item; in a loop, the results of earlier
     /// iterations.
-    pub fn initial_values(&self, frame: u32, is_loop: bool) -> View {
-        let before = frame.checked_sub(1).filter(|_| is_loop);
-        match before.and_then(|before| self.past_from(before)) {
-            Some(past) => past.result.clone(),
+    pub fn initial_values(&self, frame: u32, is_loop: bool) -> ValueView {
+        let previous = frame.checked_sub(1).filter(|_| is_loop);
+        match previous.and_then(|previous| self.range_starting_at(previous)) {
+            Some(range) => range.result.clone(),
             // The items of a map do not see the lists that they produce.
-            None if self.reduces && !self.is_reducer(frame) => View::default(),
-            None => self.given.clone(),
+            None if self.is_reducing && !self.is_reducer(frame) => ValueView::default(),
+            None => self.inputs.clone(),
         }
     }
 
-    /// Records that row `row` of `past` starts with `item`.
-    pub fn note(&mut self, item: u32, row: u32) {
-        let missing = (item as usize + 1).saturating_sub(self.order.len());
-        self.order.extend(missing as u32, &NONE);
-        *self.order.get_mut(item) = row;
+    /// Records that row `row` of `ranges` starts with `item`.
+    pub fn index_range(&mut self, item: u32, row: u32) {
+        let missing = (item as usize + 1).saturating_sub(self.range_by_item.len());
+        self.range_by_item.extend(missing as u32, &NONE);
+        *self.range_by_item.get_mut(item) = row;
     }
 
-    /// The row of `past` that begins with `item`.
-    pub fn past_from(&self, item: u32) -> Option<&PastItems> {
-        if item as usize >= self.order.len() {
+    /// The row of `ranges` that starts with `item`.
+    pub fn range_starting_at(&self, item: u32) -> Option<&ItemRange> {
+        if item as usize >= self.range_by_item.len() {
             return None;
         }
-        match *self.order.get(item) {
+        match *self.range_by_item.get(item) {
             NONE => None,
-            row => Some(self.past.get(row)),
+            row => Some(self.ranges.get(row)),
         }
     }
 }

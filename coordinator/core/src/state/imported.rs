@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use dagmar_common::record::segment::decode_entry;
-use dagmar_common::record::{Alike, NodeRecord, RunLogEntry};
+use dagmar_common::record::{NodeRecord, RepeatedFrames, RunLogEntry};
 
 /// Records by dot path, still in their archive encoding: decoding all at once would make one entry
 /// slow. Items that ended identically share one record, keyed by the first.
@@ -17,7 +17,7 @@ pub(crate) struct ImportedSteps {
 
 impl ImportedSteps {
     pub fn get(&self, path: &str) -> Option<NodeRecord> {
-        let Some(record) = self.records.get(path) else { return self.get_alike(path) };
+        let Some(record) = self.records.get(path) else { return self.get_from_range(path) };
         match decode_entry(record) {
             Ok((RunLogEntry::Node(record), _)) => Some(record),
             _ => None,
@@ -26,31 +26,31 @@ impl ImportedSteps {
 
     /// Whether any step whose path starts with `prefix` has a reusable result.
     pub fn has_result_in(&self, prefix: &str) -> bool {
-        let behind = self.records.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        let mut inside = behind.take_while(|(path, _)| path.starts_with(prefix));
+        let following = self.records.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let mut inside = following.take_while(|(path, _)| path.starts_with(prefix));
         inside.any(|(path, _)| self.get(path).is_some_and(|record| record.status.has_ended()))
     }
 
-    fn get_alike(&self, path: &str) -> Option<NodeRecord> {
+    fn get_from_range(&self, path: &str) -> Option<NodeRecord> {
         let (frame, name) = path.rsplit_once('.')?;
         let (composite, item) = frame.rsplit_once('.')?;
-        let alike = self.alike(composite, item.parse().ok()?)?;
-        let node = alike.nodes.into_iter().find(|node| *node.path == *name)?;
+        let repeated = self.range_containing(composite, item.parse().ok()?)?;
+        let node = repeated.nodes.into_iter().find(|node| *node.path == *name)?;
         Some(NodeRecord { path: path.into(), ..node })
     }
 
     /// The range of identically ended items with reusable results that contains `item`.
-    pub fn alike(&self, composite: &str, item: u32) -> Option<Alike> {
-        let key = alike_key(composite, item);
+    pub fn range_containing(&self, composite: &str, item: u32) -> Option<RepeatedFrames> {
+        let key = range_key(composite, item);
         let up_to = (Bound::Unbounded, Bound::Included(&*key));
         let (first, record) = self.records.range::<str, _>(up_to).next_back()?;
         // For most steps the preceding record is no such range; avoid decoding it.
-        if !first.starts_with(&key[..key.len() - DIGITS]) {
+        if !first.starts_with(&key[..key.len() - ITEM_DIGITS]) {
             return None;
         }
         match decode_entry(record) {
-            Ok((RunLogEntry::Alike(alike), _)) => {
-                (item - alike.first < alike.count).then_some(alike)
+            Ok((RunLogEntry::Repeated(repeated), _)) => {
+                (item - repeated.first_index < repeated.count).then_some(repeated)
             }
             _ => None,
         }
@@ -58,9 +58,9 @@ impl ImportedSteps {
 }
 
 /// Digits of an item in a key, so that keys are in the order of the items.
-const DIGITS: usize = 10;
+const ITEM_DIGITS: usize = 10;
 
 /// The key of a range of identically ended items. It cannot collide with a step's path.
-pub(crate) fn alike_key(composite: &str, first: u32) -> String {
-    format!("{composite}.#{first:0DIGITS$}")
+pub(crate) fn range_key(composite: &str, first: u32) -> String {
+    format!("{composite}.#{first:0ITEM_DIGITS$}")
 }

@@ -16,7 +16,7 @@ const PAGE_BLOCKS: u64 = 64;
 /// grants later is refused; its worker discards it either way.
 pub(crate) const RECORDED_OUTCOMES_MAX: u64 = 1 << 16;
 
-/// A lease: live, or *lapsed*, which means that its worker lost it while the trial waits to be
+/// A lease: live, or *expired*, which means that its worker lost it while the trial waits to be
 /// granted again.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaseRow {
@@ -25,11 +25,11 @@ pub(crate) struct LeaseRow {
     pub class: u32,
     pub worker: WorkerNo,
     pub is_live: bool,
-    /// Whether it occupies CPUs of its worker; otherwise it was granted ahead of capacity.
+    /// Whether it occupies CPUs of its worker; otherwise it was prefetched.
     pub is_charged: bool,
     pub is_recalled: bool,
     /// The index of the entry that granted it.
-    pub granted: u64,
+    pub granted_at: u64,
     /// The worker's previous and next lease; 0: none.
     pub previous: u64,
     pub next: u64,
@@ -42,12 +42,12 @@ pub(crate) struct Leases {
     pages: BTreeMap<u64, LeasePage>,
     pub last_fence: u64,
     /// The latest recorded outcomes; a fence has row `fence % RECORDED_OUTCOMES_MAX`.
-    pub recorded: Column<Recorded, 512>,
+    pub recorded: Column<RecordedOutcome, 512>,
 }
 
 /// The part of a recorded outcome needed to detect a duplicate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Recorded {
+pub(crate) struct RecordedOutcome {
     /// 0: none.
     pub fence: u64,
     pub digest: u64,
@@ -87,14 +87,14 @@ impl Leases {
 
     pub fn get_mut(&mut self, fence: Fence) -> Option<&mut LeaseRow> {
         let (page, block, row) = address_of(fence);
-        self.pages.get_mut(&page)?.blocks.own(PAGE_BLOCKS as usize)[block].as_mut()?.rows[row]
+        self.pages.get_mut(&page)?.blocks.make_mut(PAGE_BLOCKS as usize)[block].as_mut()?.rows[row]
             .as_mut()
     }
 
     pub fn insert(&mut self, fence: Fence, lease: LeaseRow) {
         let (page, block, row) = address_of(fence);
         let page = self.pages.entry(page).or_insert_with(LeasePage::new);
-        let block = &mut page.blocks.own(PAGE_BLOCKS as usize)[block];
+        let block = &mut page.blocks.make_mut(PAGE_BLOCKS as usize)[block];
         page.used += u32::from(block.is_none());
         let block = block.get_or_insert_with(LeaseBlock::new);
         block.rows[row] = Some(lease);
@@ -102,17 +102,17 @@ impl Leases {
     }
 
     pub fn remove(&mut self, fence: Fence) -> Option<LeaseRow> {
-        let (number, at, row) = address_of(fence);
-        let page = self.pages.get_mut(&number)?;
-        let block = page.blocks.own(PAGE_BLOCKS as usize)[at].as_mut()?;
+        let (page_number, block_index, row) = address_of(fence);
+        let page = self.pages.get_mut(&page_number)?;
+        let block = page.blocks.make_mut(PAGE_BLOCKS as usize)[block_index].as_mut()?;
         let lease = block.rows[row].take()?;
         block.used -= 1;
         if block.used == 0 {
-            page.blocks.own(PAGE_BLOCKS as usize)[at] = None;
+            page.blocks.make_mut(PAGE_BLOCKS as usize)[block_index] = None;
             page.used -= 1;
         }
         if page.used == 0 {
-            self.pages.remove(&number);
+            self.pages.remove(&page_number);
         }
         Some(lease)
     }
@@ -121,8 +121,8 @@ impl Leases {
     pub fn record(&mut self, fence: Fence, digest: u64) {
         let row = (fence.0 % RECORDED_OUTCOMES_MAX) as u32;
         let missing = (row as usize + 1).saturating_sub(self.recorded.len());
-        self.recorded.extend(missing as u32, &Recorded::default());
-        *self.recorded.get_mut(row) = Recorded { fence: fence.0, digest };
+        self.recorded.extend(missing as u32, &RecordedOutcome::default());
+        *self.recorded.get_mut(row) = RecordedOutcome { fence: fence.0, digest };
     }
 
     /// Whether exactly this outcome was recorded.
@@ -130,16 +130,16 @@ impl Leases {
         let row = (fence.0 % RECORDED_OUTCOMES_MAX) as u32;
         fence.0 != 0
             && (row as usize) < self.recorded.len()
-            && *self.recorded.get(row) == Recorded { fence: fence.0, digest }
+            && *self.recorded.get(row) == RecordedOutcome { fence: fence.0, digest }
     }
 
     /// Raises fences above all that any earlier cluster can have granted.
-    pub fn begin_epoch(&mut self) {
+    pub fn advance_epoch(&mut self) {
         self.last_fence = ((self.last_fence >> EPOCH_SHIFT) + 1) << EPOCH_SHIFT;
     }
 
     /// Raises fences to the given epoch, unless they are beyond it.
-    pub fn begin_epoch_at_least(&mut self, epoch: u32) {
+    pub fn raise_epoch_to(&mut self, epoch: u32) {
         self.last_fence = self.last_fence.max(u64::from(epoch) << EPOCH_SHIFT);
     }
 
@@ -177,4 +177,4 @@ impl LeaseBlock {
 
 impl Freeze for Option<LeaseBlock> {}
 
-impl Freeze for Recorded {}
+impl Freeze for RecordedOutcome {}

@@ -18,22 +18,21 @@ pub(crate) mod worker;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
+use column::{Column, Freeze};
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{LogTime, WallTime};
-
-use crate::effect::mix;
-use crate::ruleset::Ruleset;
-use crate::schedule::Schedule;
-use crate::schedule::locality::Holders;
-
-use column::{Column, Freeze};
 use lease::Leases;
 use request::Requests;
 use run::{RunRow, SharedGraph};
 use staging::Staging;
 use timer::Timers;
 use worker::{LeaderEpoch, Workers};
+
+use crate::effect::mix_hash;
+use crate::ruleset::Ruleset;
+use crate::schedule::Scheduler;
+use crate::schedule::locality::FileHolders;
 
 /// The state machine. Once the state has a log, only [`State::apply`] changes it.
 #[derive(Debug)]
@@ -54,15 +53,15 @@ pub struct State {
     pub(crate) timers: Timers,
     pub(crate) requests: Requests,
     pub(crate) staging: Staging,
-    pub(crate) schedule: Schedule,
+    pub(crate) scheduler: Scheduler,
     /// Removed members by name; their certificates issued up to this time are revoked.
     pub(crate) revocations: BTreeMap<Arc<str>, WallTime>,
     /// Schedules by name.
-    pub(crate) recurring: BTreeMap<Arc<str>, Arc<[u8]>>,
+    pub(crate) schedules: BTreeMap<Arc<str>, Arc<[u8]>>,
     /// The workers that have local copies of large files.
-    pub(crate) holders: Holders,
+    pub(crate) file_holders: FileHolders,
     /// Runs with an agenda; the next turn belongs to the first.
-    pub(crate) round: VecDeque<u32>,
+    pub(crate) run_queue: VecDeque<u32>,
     /// Runs whose queues or leases changed in this entry; empty between entries.
     pub(crate) touched: Vec<u32>,
 }
@@ -72,7 +71,7 @@ pub struct State {
 pub(crate) struct RunTable {
     pub slots: Column<Option<Box<RunRow>>, 16>,
     pub free: Vec<u32>,
-    pub summaries: Column<Summary, 256>,
+    pub summaries: Column<ArchivedRunSummary, 256>,
     /// Derived from the rows.
     pub by_number: BTreeMap<RunNo, u32>,
     pub by_id: BTreeMap<RunId, RunLocation>,
@@ -83,7 +82,7 @@ pub(crate) struct RunTable {
 }
 
 /// Pages of each column that one entry drops.
-const DROPPED_PAGES: usize = 64;
+const PAGES_DROPPED_PER_ENTRY: usize = 64;
 
 /// Where a run is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +93,7 @@ pub(crate) enum RunLocation {
 
 /// What the state retains of an archived run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary {
+pub struct ArchivedRunSummary {
     pub number: RunNo,
     pub run_id: RunId,
     pub status: RunStatus,
@@ -103,7 +102,7 @@ pub struct Summary {
     pub last_index: LogIndex,
 }
 
-impl Freeze for Summary {}
+impl Freeze for ArchivedRunSummary {}
 
 impl State {
     pub fn new() -> Self {
@@ -121,18 +120,18 @@ impl State {
             timers: Timers::new(),
             requests: Requests::default(),
             staging: Staging::default(),
-            schedule: Schedule::default(),
+            scheduler: Scheduler::default(),
             revocations: BTreeMap::new(),
-            recurring: BTreeMap::new(),
-            holders: Holders::new(),
-            round: VecDeque::new(),
+            schedules: BTreeMap::new(),
+            file_holders: FileHolders::new(),
+            run_queue: VecDeque::new(),
             touched: Vec::new(),
         }
     }
 
     /// The id under which this cluster knows a worker. A restored cluster trusts no worker of the
     /// old one, so each gets a new id. The lower half of the id is unchanged.
-    pub fn id_here(&self, worker: WorkerId) -> WorkerId {
+    pub fn scoped_worker_id(&self, worker: WorkerId) -> WorkerId {
         WorkerId(worker.0 ^ (self.cluster.0 >> 64 << 64))
     }
 
@@ -146,8 +145,8 @@ impl State {
     }
 
     /// Mixes the counters of this state into a hash that replicas compare.
-    pub fn mix(&self, hash: u64) -> u64 {
-        [self.time.0, self.last_run.0, self.ready_sequence].into_iter().fold(hash, mix)
+    pub fn hash_into(&self, hash: u64) -> u64 {
+        [self.time.0, self.last_run.0, self.ready_sequence].into_iter().fold(hash, mix_hash)
     }
 
     /// The index of the last applied entry.
@@ -159,13 +158,16 @@ impl State {
     /// declared lost, although the leader decides that, not a timer.
     pub fn next_deadline(&self) -> Option<LogTime> {
         let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
-        let away = workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
-        away.chain(self.timers.earliest()).chain(self.schedule.recheck_at).min()
+        let lease_deadlines =
+            workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
+        lease_deadlines.chain(self.timers.earliest()).chain(self.scheduler.recheck_at).min()
     }
 
     /// Whether work is left that needs no further command: `Continue` gives it a turn.
     pub fn has_agenda(&self) -> bool {
-        !self.round.is_empty() || self.schedule.is_unfinished || self.staging.is_checking()
+        !self.run_queue.is_empty()
+            || self.scheduler.is_unfinished
+            || self.staging.has_pending_validation()
     }
 
     /// Whether trials are leased, whose outcomes should not wait for the agenda of other runs.
@@ -179,8 +181,8 @@ impl State {
     }
 
     /// The schedules: their names and stored definitions.
-    pub fn recurring(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<[u8]>)> {
-        self.recurring.iter()
+    pub fn schedules(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<[u8]>)> {
+        self.schedules.iter()
     }
 
     pub fn worker_no(&self, worker: WorkerId) -> Option<WorkerNo> {
@@ -231,10 +233,10 @@ impl RunTable {
     }
 
     /// Replaces the graph of a run by one that has more sections.
-    pub fn grow(&mut self, slot: u32, graph: Arc<SharedGraph>) {
+    pub fn extend_graph(&mut self, slot: u32, graph: Arc<SharedGraph>) {
         self.graphs.insert(graph.digest, Arc::downgrade(&graph));
-        let before = std::mem::replace(&mut self.get_mut(slot).graph, graph).digest;
-        self.forget_unused(before);
+        let old_digest = std::mem::replace(&mut self.get_mut(slot).graph, graph).digest;
+        self.remove_graph_if_unused(old_digest);
     }
 
     /// Removes the run from the state and keeps its summary.
@@ -242,7 +244,7 @@ impl RunTable {
         let Some(run) = self.slots.get_mut(slot).take() else { return };
         self.free.push(slot);
         self.by_number.remove(&run.number);
-        let summary = Summary {
+        let summary = ArchivedRunSummary {
             number: run.number,
             run_id: run.id.clone(),
             status: run.status,
@@ -258,15 +260,15 @@ impl RunTable {
     /// Frees the next part of the archived runs.
     pub fn drop_archived(&mut self) {
         let Some(run) = self.pending_drop.last_mut() else { return };
-        if run.drop_pages(DROPPED_PAGES) {
+        if run.drop_pages(PAGES_DROPPED_PER_ENTRY) {
             return;
         }
         let digest = run.graph.digest;
         self.pending_drop.pop();
-        self.forget_unused(digest);
+        self.remove_graph_if_unused(digest);
     }
 
-    fn forget_unused(&mut self, graph: Digest) {
+    fn remove_graph_if_unused(&mut self, graph: Digest) {
         if self.graphs.get(&graph).is_some_and(|graph| graph.strong_count() == 0) {
             self.graphs.remove(&graph);
         }
@@ -277,7 +279,7 @@ impl RunTable {
     }
 
     /// Rebuilds what is derived from the rows.
-    pub fn derive(&mut self) {
+    pub fn rebuild_indexes(&mut self) {
         self.by_number.clear();
         self.by_id.clear();
         // First, because a live run may continue an archived one of the same id.

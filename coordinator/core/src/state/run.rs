@@ -8,16 +8,16 @@ use dagmar_common::graph::{Graph, NodeKind, ParameterKinds, Section, Task};
 use dagmar_common::ids::{
     CompositeNo, Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo,
 };
-use dagmar_common::record::{ApprovalDecision, Counts, NodeRecord, RunStatus};
+use dagmar_common::record::{ApprovalDecision, NodeCounts, NodeRecord, RunStatus};
+use dagmar_common::scope::{Rank, Scope};
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_common::value::Value;
-use dagmar_common::view::{Rank, Scope};
 
 use super::column::{Column, Freeze};
 use super::frame::FrameRow;
 use super::group::GroupRow;
 use super::imported::ImportedSteps;
-use super::node::{NONE, NodeFlags, NodeRow, PastNode};
+use super::node::{NONE, NodeFlags, NodeRow, NodeSummary};
 use super::trial::TrialRow;
 
 /// A graph, shared by the runs that use it.
@@ -27,28 +27,28 @@ pub(crate) struct SharedGraph {
     pub digest: Digest,
     pub tasks: Vec<Arc<Task>>,
     /// Declared types of parameters.
-    pub kinds: Arc<ParameterKinds>,
+    pub parameter_kinds: Arc<ParameterKinds>,
     /// Steps in one frame of each section.
-    pub steps: Vec<u64>,
+    pub step_counts: Vec<u64>,
     /// Whether any section or composite has `fail_fast`.
-    pub may_halt: bool,
+    pub has_fail_fast: bool,
     /// For each map, the names that tasks in it declare in `returns`: they become lists.
-    pub lists: BTreeMap<CompositeNo, BTreeSet<Arc<str>>>,
-    /// Sections with closing steps.
-    pub closings: BTreeMap<SectionNo, SectionEnd>,
+    pub list_outputs: BTreeMap<CompositeNo, BTreeSet<Arc<str>>>,
+    /// Sections with finalizers.
+    pub finalizers: BTreeMap<SectionNo, SectionFinalizers>,
 }
 
-/// The end of a section that has closing steps.
+/// The finalizers of a section.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SectionEnd {
-    /// Steps that are not closing.
-    pub steps: u32,
-    /// Closing steps that wait for all of these.
-    pub closing: Vec<NodeNo>,
+pub(crate) struct SectionFinalizers {
+    /// The number of steps that are not finalizers.
+    pub regular_steps: u32,
+    /// Finalizers that wait for all of these.
+    pub nodes: Vec<NodeNo>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Context {
+pub(crate) struct StoredContext {
     /// Snapshots store the submitted bytes, so that replicas agree even if one of them does not
     /// know a newer field.
     pub encoded: Arc<[u8]>,
@@ -64,8 +64,8 @@ pub(crate) struct RunRow {
     /// One queue for each class of task, and the queue of each task.
     pub queues: Vec<ReadyQueue>,
     pub queue_of: Arc<[u32]>,
-    pub initial: Arc<Scope>,
-    pub context: Context,
+    pub initial_scope: Arc<Scope>,
+    pub context: StoredContext,
     pub status: RunStatus,
     pub stop: Option<StopReason>,
     pub submitted: WallTime,
@@ -73,7 +73,7 @@ pub(crate) struct RunRow {
     /// The number of times the run was retried.
     pub generation: u32,
     pub imported: Option<Arc<ImportedSteps>>,
-    /// Nodes that wait for an answer of the leader.
+    /// Nodes that wait for a decision of the leader.
     pub deciding: BTreeSet<u32>,
     /// The subset of `deciding` whose condition holds, and whose section must be compiled or whose
     /// list must be loaded.
@@ -86,33 +86,33 @@ pub(crate) struct RunRow {
     pub lists: BTreeMap<Digest, Value>,
     /// Errors from evaluating a condition or compiling a section, by step path.
     pub decision_errors: BTreeMap<Arc<str>, Arc<str>>,
-    /// Time limits of closing steps after a stop: the timer of each node.
-    pub closing_timers: BTreeMap<u32, u32>,
-    /// Set by a second cancel, which also ends closing steps.
+    /// Time limits of finalizers after a stop: the timer of each node.
+    pub finalizer_timers: BTreeMap<u32, u32>,
+    /// Set by a second cancel, which also ends finalizers.
     pub is_force_cancelled: bool,
     /// The user who has paused the run.
-    pub paused: Option<Arc<str>>,
+    pub paused_by: Option<Arc<str>>,
     /// Nodes that request more memory than their task declares.
-    pub memory_increase: BTreeMap<u32, MemoryIncrease>,
+    pub memory_increases: BTreeMap<u32, MemoryIncrease>,
     /// Nodes whose next trial prefers other workers.
     pub avoidances: BTreeMap<u32, Avoidance>,
     pub first_index: LogIndex,
     pub last_index: LogIndex,
-    pub counts: Counts,
+    pub counts: NodeCounts,
     /// Live leases.
     pub leases: u32,
-    pub limit_timer: u32,
+    pub time_limit_timer: u32,
     pub nodes: Column<NodeRow, 512>,
     pub frames: Column<FrameRow, 128>,
     pub trials: Column<TrialRow, 512>,
     pub groups: Column<GroupRow, 8>,
-    pub past: Column<PastNode, 512>,
+    pub ended_nodes: Column<NodeSummary, 512>,
     /// Frames whose rows can be reused, by section.
-    pub free: BTreeMap<u32, Vec<u32>>,
+    pub free_frames: BTreeMap<u32, Vec<u32>>,
     /// Work left to do; the next item is the last.
     pub agenda: Vec<AgendaItem>,
     /// Whether the run is in the state's round-robin queue.
-    pub is_in_round: bool,
+    pub is_queued: bool,
     /// Whether the run is in the state's list of touched runs.
     pub is_touched: bool,
 }
@@ -125,7 +125,7 @@ pub(crate) struct MemoryIncrease {
     /// In bytes.
     pub memory: u64,
     /// Out-of-memory attempts that do not count towards `max_attempts`.
-    pub free: u32,
+    pub extra_attempts: u32,
 }
 
 /// The workers on which a step has failed; its next trial prefers others.
@@ -152,23 +152,23 @@ pub(crate) struct ReadyQueue {
     pub class: u32,
     pub head: u32,
     pub tail: u32,
-    pub length: u32,
+    pub len: u32,
     /// The run's lease count as its class knows it. Derived between entries.
     pub key: Option<u32>,
     /// The queue for this class's isolated trials, once one was needed.
-    pub alone: Option<u32>,
+    pub isolated: Option<u32>,
 }
 
 /// One item on a run's agenda; cursors keep each turn short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AgendaItem {
     /// Start the heads of a new frame, from this node on.
-    Begin {
+    StartFrame {
         frame: u32,
         from: u32,
     },
     /// End the edges of an ended node, from this edge on.
-    Ended {
+    EndEdges {
         node: u32,
         edge: u32,
     },
@@ -176,7 +176,7 @@ pub(crate) enum AgendaItem {
         frame: u32,
     },
     /// Open more frames of a composite.
-    Open {
+    OpenFrames {
         group: u32,
     },
     GroupEnded {
@@ -195,26 +195,29 @@ pub(crate) enum AgendaItem {
         frame: u32,
     },
     /// Stop the nodes of a frame that fails fast, from this one on.
-    Halt {
+    HaltNodes {
         frame: u32,
         from: u32,
     },
-    /// Start the closing steps of a frame, from this one on.
-    Close {
+    /// Start the finalizers of a frame, from this one on.
+    StartFinalizers {
         frame: u32,
         from: u32,
     },
 }
 
-impl Context {
+impl StoredContext {
     pub fn decode(encoded: &[u8]) -> Result<Self, InvalidContext> {
-        Ok(Context { fields: Arc::new(RunContext::from_bytes(encoded)?), encoded: encoded.into() })
+        Ok(StoredContext {
+            fields: Arc::new(RunContext::from_bytes(encoded)?),
+            encoded: encoded.into(),
+        })
     }
 }
 
 impl ReadyQueue {
     pub fn new(class: u32) -> Self {
-        ReadyQueue { class, head: NONE, tail: NONE, length: 0, key: None, alone: None }
+        ReadyQueue { class, head: NONE, tail: NONE, len: 0, key: None, isolated: None }
     }
 }
 
@@ -229,7 +232,7 @@ impl RunRow {
         (frame.section, frame.node(row))
     }
 
-    /// The rank of a node's outputs. A closing step ranks after all other steps of its section.
+    /// The rank of a node's outputs. A finalizer ranks after all other steps of its section.
     pub fn rank(&self, section: SectionNo, node: NodeNo) -> Rank {
         let graph = &self.graph.graph;
         let rows = graph.section(section);
@@ -273,12 +276,14 @@ impl RunRow {
 
     /// The queue in which the trial of a node waits for a worker.
     pub fn queue_index(&self, row: u32, task: TaskNo) -> usize {
-        let usual = self.queue_of[task.0 as usize];
-        let index =
-            self.memory_increase.get(&row).map_or(usual, |memory_increase| memory_increase.queue);
-        let alone = self.queues[index as usize].alone;
-        let runs_alone = self.nodes.get(row).flags.has(NodeFlags::ISOLATED);
-        alone.filter(|_| runs_alone).unwrap_or(index) as usize
+        let default = self.queue_of[task.0 as usize];
+        let index = self
+            .memory_increases
+            .get(&row)
+            .map_or(default, |memory_increase| memory_increase.queue);
+        let isolated = self.queues[index as usize].isolated;
+        let is_isolated = self.nodes.get(row).flags.has(NodeFlags::ISOLATED);
+        isolated.filter(|_| is_isolated).unwrap_or(index) as usize
     }
 
     /// The ready nodes of a class, in the order of their queue.
@@ -294,31 +299,31 @@ impl RunRow {
         let tail = self.queues[queue].tail;
         let node = self.nodes.get_mut(row);
         node.link = NONE;
-        node.other = tail;
+        node.back_link = tail;
         match tail {
             NONE => self.queues[queue].head = row,
             tail => self.nodes.get_mut(tail).link = row,
         }
         let queue = &mut self.queues[queue];
         queue.tail = row;
-        queue.length += 1;
+        queue.len += 1;
     }
 
     /// Removes a ready node from its queue, at any position.
     pub fn dequeue(&mut self, queue: usize, row: u32) {
         let node = self.nodes.get_mut(row);
-        let (before, after) = (node.other, node.link);
-        node.other = NONE;
+        let (previous, next) = (node.back_link, node.link);
+        node.back_link = NONE;
         node.link = NONE;
-        match before {
-            NONE => self.queues[queue].head = after,
-            before => self.nodes.get_mut(before).link = after,
+        match previous {
+            NONE => self.queues[queue].head = next,
+            previous => self.nodes.get_mut(previous).link = next,
         }
-        match after {
-            NONE => self.queues[queue].tail = before,
-            after => self.nodes.get_mut(after).other = before,
+        match next {
+            NONE => self.queues[queue].tail = previous,
+            next => self.nodes.get_mut(next).back_link = previous,
         }
-        self.queues[queue].length -= 1;
+        self.queues[queue].len -= 1;
     }
 
     /// Drops this many pages of each column; false once all are empty.
@@ -327,7 +332,7 @@ impl RunRow {
             | self.frames.drop_pages(pages)
             | self.trials.drop_pages(pages)
             | self.groups.drop_pages(pages)
-            | self.past.drop_pages(pages)
+            | self.ended_nodes.drop_pages(pages)
     }
 
     pub fn is_live(&self) -> bool {
@@ -341,7 +346,7 @@ impl Freeze for RunRow {
         self.frames.share_if_long();
         self.trials.share_if_long();
         self.groups.share_if_long();
-        self.past.share_if_long();
+        self.ended_nodes.share_if_long();
     }
 }
 
@@ -358,15 +363,24 @@ impl SharedGraph {
         let tasks = graph.tasks.iter().cloned().map(Arc::new).collect();
         let steps = graph.sections.iter().map(|section| section.step_count() as u64).collect();
         let kinds = Arc::new(ParameterKinds::of(&graph));
-        let may_halt = !graph.fail_fast.is_empty()
+        let has_fail_fast = !graph.fail_fast.is_empty()
             || graph.composites.iter().any(|composite| composite.fail_fast);
-        let (closings, lists) = (section_ends(&graph), lists(&graph));
+        let (finalizers, lists) = (section_finalizers(&graph), list_outputs(&graph));
         let graph = Arc::new(graph);
-        SharedGraph { graph, digest, tasks, kinds, steps, may_halt, lists, closings }
+        SharedGraph {
+            graph,
+            digest,
+            tasks,
+            parameter_kinds: kinds,
+            step_counts: steps,
+            has_fail_fast,
+            list_outputs: lists,
+            finalizers,
+        }
     }
 }
 
-fn lists(graph: &Graph) -> BTreeMap<CompositeNo, BTreeSet<Arc<str>>> {
+fn list_outputs(graph: &Graph) -> BTreeMap<CompositeNo, BTreeSet<Arc<str>>> {
     let mut lists = BTreeMap::new();
     if graph.tasks.iter().all(|task| task.returns.is_empty()) {
         return lists;
@@ -379,18 +393,18 @@ fn lists(graph: &Graph) -> BTreeMap<CompositeNo, BTreeSet<Arc<str>>> {
             match section.kind(node) {
                 NodeKind::Task(task) => {
                     names.extend(
-                        graph.task(task).returns.iter().map(|one| one.name.as_str().into()),
+                        graph.task(task).returns.iter().map(|output| output.name.as_str().into()),
                     );
                 }
                 NodeKind::Composite(number) => {
                     let composite = graph.composite(number);
                     let bodies = composite.sections().into_iter();
-                    let inside: BTreeSet<Arc<str>> = bodies
+                    let nested: BTreeSet<Arc<str>> = bodies
                         .flat_map(|body| std::mem::take(&mut declared[body.0 as usize]))
                         .collect();
-                    names.extend(inside.iter().cloned());
-                    if composite.is_map() && !inside.is_empty() {
-                        lists.insert(number, inside);
+                    names.extend(nested.iter().cloned());
+                    if composite.is_map() && !nested.is_empty() {
+                        lists.insert(number, nested);
                     }
                 }
                 NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
@@ -401,17 +415,17 @@ fn lists(graph: &Graph) -> BTreeMap<CompositeNo, BTreeSet<Arc<str>>> {
     lists
 }
 
-fn section_ends(graph: &Graph) -> BTreeMap<SectionNo, SectionEnd> {
-    let mut ends: BTreeMap<SectionNo, SectionEnd> = BTreeMap::new();
-    for condition in graph.conditions.iter().filter(|condition| condition.closing.is_some()) {
-        let end = ends.entry(condition.section).or_insert_with(|| SectionEnd {
-            steps: graph.section(condition.section).step_count() as u32,
-            closing: Vec::new(),
+fn section_finalizers(graph: &Graph) -> BTreeMap<SectionNo, SectionFinalizers> {
+    let mut finalizers: BTreeMap<SectionNo, SectionFinalizers> = BTreeMap::new();
+    for condition in graph.conditions.iter().filter(|condition| condition.finalizer.is_some()) {
+        let section = finalizers.entry(condition.section).or_insert_with(|| SectionFinalizers {
+            regular_steps: graph.section(condition.section).step_count() as u32,
+            nodes: Vec::new(),
         });
-        end.steps -= 1;
+        section.regular_steps -= 1;
         if condition.ends_section {
-            end.closing.push(condition.node);
+            section.nodes.push(condition.node);
         }
     }
-    ends
+    finalizers
 }

@@ -12,33 +12,33 @@ use crate::ruleset::Ruleset;
 
 #[derive(Debug, Default)]
 pub(crate) struct Staging {
-    pub blobs: BTreeMap<Digest, Blob>,
+    pub payloads: BTreeMap<Digest, StagedPayload>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Blob {
+pub(crate) struct StagedPayload {
     pub part: StagedPart,
     pub total: u64,
-    pub have: u64,
+    pub received: u64,
     pub chunks: Vec<Arc<[u8]>>,
-    pub touched: LogTime,
+    pub touched_at: LogTime,
     pub phase: StagingPhase,
     /// The graph as far as it is decoded and checked. Derived from chunks and phase: a restored
     /// state rebuilds it on demand, so snapshots need not hold it.
-    assembly: Option<Box<GraphAssembler>>,
+    assembler: Option<Box<GraphAssembler>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StagingPhase {
     Receiving,
     /// All chunks have arrived; `done` units of validation are complete.
-    Checking {
+    Validating {
         done: u64,
     },
     Complete,
     /// The payload is not a valid graph.
-    Bad {
-        why: String,
+    Invalid {
+        reason: String,
     },
 }
 
@@ -61,50 +61,51 @@ impl Staging {
         mut bytes: Vec<u8>,
         ruleset: &Ruleset,
     ) -> Result<(), ChunkError> {
-        if !self.blobs.contains_key(&digest) {
-            let held: u64 = self.blobs.values().map(|blob| blob.total).sum();
-            if held.saturating_add(total) > u64::from(ruleset.staged_kib) << 10 {
+        if !self.payloads.contains_key(&digest) {
+            let reserved: u64 = self.payloads.values().map(|blob| blob.total).sum();
+            if reserved.saturating_add(total) > u64::from(ruleset.staged_kib) << 10 {
                 return Err(ChunkError::Full);
             }
         }
-        let blob = self.blobs.entry(digest).or_insert_with(|| Blob::new(part, total, now));
-        blob.touched = now;
+        let blob =
+            self.payloads.entry(digest).or_insert_with(|| StagedPayload::new(part, total, now));
+        blob.touched_at = now;
         let end = offset.saturating_add(bytes.len() as u64);
-        if end <= blob.have {
+        if end <= blob.received {
             return Ok(());
         }
-        if offset > blob.have || end > blob.total || (part, total) != (blob.part, blob.total) {
+        if offset > blob.received || end > blob.total || (part, total) != (blob.part, blob.total) {
             return Err(ChunkError::Gap);
         }
-        bytes.drain(..(blob.have - offset) as usize);
+        bytes.drain(..(blob.received - offset) as usize);
         blob.add(bytes, ruleset.level);
         Ok(())
     }
 
     /// Whether the payload is complete and its checks are done.
     pub fn is_ready(&self, digest: Digest, part: StagedPart) -> bool {
-        let blob = self.blobs.get(&digest).filter(|blob| blob.part == part);
+        let blob = self.payloads.get(&digest).filter(|blob| blob.part == part);
         blob.is_some_and(|blob| {
-            matches!(blob.phase, StagingPhase::Complete | StagingPhase::Bad { .. })
+            matches!(blob.phase, StagingPhase::Complete | StagingPhase::Invalid { .. })
         })
     }
 
     /// Whether the payload is staged and still being checked.
     pub fn is_validating(&self, payload: &Payload) -> bool {
         let Payload::Staged(digest) = payload else { return false };
-        self.blobs.get(digest).is_some_and(Blob::is_checking)
+        self.payloads.get(digest).is_some_and(StagedPayload::is_validating)
     }
 
     /// Whether any staged graph is still being checked.
-    pub fn is_checking(&self) -> bool {
-        self.blobs.values().any(Blob::is_checking)
+    pub fn has_pending_validation(&self) -> bool {
+        self.payloads.values().any(StagedPayload::is_validating)
     }
 
     /// Checks staged graphs for at most `units` nodes and edges; returns the units left.
-    pub fn check(&mut self, mut units: u64) -> u64 {
-        for blob in self.blobs.values_mut() {
-            while units > 0 && blob.is_checking() {
-                units = blob.check(units);
+    pub fn validate(&mut self, mut units: u64) -> u64 {
+        for blob in self.payloads.values_mut() {
+            while units > 0 && blob.is_validating() {
+                units = blob.validate(units);
             }
         }
         units
@@ -113,67 +114,73 @@ impl Staging {
     /// Removes a complete payload from the staging. None if it is missing or does not match its
     /// digest.
     pub fn take(&mut self, digest: Digest) -> Option<Vec<u8>> {
-        let bytes = self.blobs.remove(&digest)?.chunks.concat();
+        let bytes = self.payloads.remove(&digest)?.chunks.concat();
         (Digest::of(&bytes) == digest).then_some(bytes)
     }
 
     /// Removes a checked graph from the staging, or the reason why it is invalid. None if it does
     /// not match its digest.
     pub fn take_graph(&mut self, digest: Digest) -> Option<Result<Graph, String>> {
-        let mut blob = self.blobs.remove(&digest)?;
-        if let StagingPhase::Bad { why } = blob.phase {
-            return Some(Err(why));
+        let mut blob = self.payloads.remove(&digest)?;
+        if let StagingPhase::Invalid { reason } = blob.phase {
+            return Some(Err(reason));
         }
-        let graph = blob.assembly().and_then(|assembly| assembly.finish());
+        let graph = blob.assembler().and_then(|assembler| assembler.finish());
         match graph {
-            Ok((graph, found)) => (found == digest).then_some(Ok(graph)),
+            Ok((graph, actual)) => (actual == digest).then_some(Ok(graph)),
             Err(error) => Some(Err(error.to_string())),
         }
     }
 
     /// Drops payloads that nobody used or continued for a day.
-    pub fn forget_old(&mut self, now: LogTime, memory: Span) {
-        self.blobs.retain(|_, blob| blob.touched + memory > now);
+    pub fn expire(&mut self, now: LogTime, ttl: Span) {
+        self.payloads.retain(|_, blob| blob.touched_at + ttl > now);
     }
 
     pub fn freeze(&self) -> Self {
-        let blobs = self.blobs.iter().map(|(digest, blob)| (*digest, blob.freeze()));
-        Staging { blobs: blobs.collect() }
+        let blobs = self.payloads.iter().map(|(digest, blob)| (*digest, blob.freeze()));
+        Staging { payloads: blobs.collect() }
     }
 }
 
-impl Blob {
+impl StagedPayload {
     pub fn new(part: StagedPart, total: u64, touched: LogTime) -> Self {
-        let (have, chunks, phase, assembly) = (0, Vec::new(), StagingPhase::Receiving, None);
-        Blob { part, total, have, chunks, touched, phase, assembly }
+        let (have, chunks, phase, assembler) = (0, Vec::new(), StagingPhase::Receiving, None);
+        StagedPayload { part, total, received: have, chunks, touched_at: touched, phase, assembler }
     }
 
     fn freeze(&self) -> Self {
         let (chunks, phase) = (self.chunks.clone(), self.phase.clone());
-        Blob { have: self.have, chunks, phase, ..Blob::new(self.part, self.total, self.touched) }
+        StagedPayload {
+            received: self.received,
+            chunks,
+            phase,
+            ..StagedPayload::new(self.part, self.total, self.touched_at)
+        }
     }
 
-    fn is_checking(&self) -> bool {
-        matches!(self.phase, StagingPhase::Checking { .. })
+    fn is_validating(&self) -> bool {
+        matches!(self.phase, StagingPhase::Validating { .. })
     }
 
     fn add(&mut self, bytes: Vec<u8>, level: u32) {
-        let read = match (self.part, &self.phase) {
-            (StagedPart::Graph, StagingPhase::Receiving) => self
-                .work(|assembly| assembly.push(&bytes).and_then(|()| assembly.check_level(level))),
+        let result = match (self.part, &self.phase) {
+            (StagedPart::Graph, StagingPhase::Receiving) => self.with_assembler(|assembler| {
+                assembler.push(&bytes).and_then(|()| assembler.check_level(level))
+            }),
             _ => Ok(()),
         };
-        self.have += bytes.len() as u64;
-        if let Err(error) = read {
-            self.refuse(&error);
+        self.received += bytes.len() as u64;
+        if let Err(error) = result {
+            self.reject(&error);
         }
         if self.phase != StagingPhase::Receiving {
             return;
         }
         self.chunks.push(bytes.into());
-        if self.have == self.total {
+        if self.received == self.total {
             self.phase = match self.part {
-                StagedPart::Graph => StagingPhase::Checking { done: 0 },
+                StagedPart::Graph => StagingPhase::Validating { done: 0 },
                 StagedPart::Parameters | StagedPart::Steps | StagedPart::List => {
                     StagingPhase::Complete
                 }
@@ -182,46 +189,46 @@ impl Blob {
     }
 
     /// Checks for one turn; returns the units left.
-    fn check(&mut self, units: u64) -> u64 {
-        let StagingPhase::Checking { done } = self.phase else { return units };
-        match self.work(|assembly| assembly.work(units)) {
-            Ok(0) => self.phase = StagingPhase::Checking { done: done + units },
-            Ok(left) => {
+    fn validate(&mut self, units: u64) -> u64 {
+        let StagingPhase::Validating { done } = self.phase else { return units };
+        match self.with_assembler(|assembler| assembler.advance(units)) {
+            Ok(0) => self.phase = StagingPhase::Validating { done: done + units },
+            Ok(remaining) => {
                 self.phase = StagingPhase::Complete;
-                return left;
+                return remaining;
             }
-            Err(error) => self.refuse(&error),
+            Err(error) => self.reject(&error),
         }
         0
     }
 
-    fn refuse(&mut self, error: &DecodeError) {
-        self.phase = StagingPhase::Bad { why: error.to_string() };
-        (self.assembly, self.chunks) = (None, Vec::new());
+    fn reject(&mut self, error: &DecodeError) {
+        self.phase = StagingPhase::Invalid { reason: error.to_string() };
+        (self.assembler, self.chunks) = (None, Vec::new());
     }
 
-    fn work<T>(
+    fn with_assembler<T>(
         &mut self,
-        work: impl FnOnce(&mut GraphAssembler) -> Result<T, DecodeError>,
+        operation: impl FnOnce(&mut GraphAssembler) -> Result<T, DecodeError>,
     ) -> Result<T, DecodeError> {
-        let mut assembly = self.assembly()?;
-        let done = work(&mut assembly);
-        self.assembly = Some(assembly);
-        done
+        let mut assembler = self.assembler()?;
+        let result = operation(&mut assembler);
+        self.assembler = Some(assembler);
+        result
     }
 
     /// Takes the assembly, rebuilding it from the chunks if necessary.
-    fn assembly(&mut self) -> Result<Box<GraphAssembler>, DecodeError> {
-        if let Some(assembly) = self.assembly.take() {
-            return Ok(assembly);
+    fn assembler(&mut self) -> Result<Box<GraphAssembler>, DecodeError> {
+        if let Some(assembler) = self.assembler.take() {
+            return Ok(assembler);
         }
-        let mut assembly = Box::<GraphAssembler>::default();
+        let mut assembler = Box::<GraphAssembler>::default();
         for chunk in &self.chunks {
-            assembly.push(chunk)?;
+            assembler.push(chunk)?;
         }
-        if let StagingPhase::Checking { done } = self.phase {
-            assembly.work(done)?;
+        if let StagingPhase::Validating { done } = self.phase {
+            assembler.advance(done)?;
         }
-        Ok(assembly)
+        Ok(assembler)
     }
 }

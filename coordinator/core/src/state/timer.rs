@@ -12,7 +12,7 @@ use super::node::NONE;
 pub(crate) struct Timers {
     pub rows: Column<TimerRow, 256>,
     /// The first free row.
-    pub free: u32,
+    pub first_free: u32,
     pub sequence: u64,
     /// Derived from the rows: ordered by deadline, then by when the timer was set.
     order: BTreeSet<(LogTime, u64, u32)>,
@@ -23,21 +23,21 @@ pub(crate) struct TimerRow {
     pub deadline: LogTime,
     /// In a free row: the next free row.
     pub sequence: u64,
-    pub due: Option<Due>,
+    pub event: Option<TimerEvent>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Due {
+pub(crate) enum TimerEvent {
     /// The next attempt at a node may start.
     Backoff {
         run: RunNo,
         node: u32,
     },
-    RunLimit {
+    RunTimeLimit {
         run: RunNo,
     },
-    /// The time limit of a closing step of a stopped run has expired.
-    Closing {
+    /// The time limit of a finalizer of a stopped run has expired.
+    FinalizerTimeLimit {
         run: RunNo,
         node: u32,
     },
@@ -47,17 +47,17 @@ impl Freeze for TimerRow {}
 
 impl Timers {
     pub fn new() -> Self {
-        Timers { free: NONE, ..Timers::default() }
+        Timers { first_free: NONE, ..Timers::default() }
     }
 
-    pub fn set(&mut self, deadline: LogTime, due: Due) -> u32 {
+    pub fn set(&mut self, deadline: LogTime, event: TimerEvent) -> u32 {
         self.sequence += 1;
-        let row = TimerRow { deadline, sequence: self.sequence, due: Some(due) };
-        let index = match self.free {
+        let row = TimerRow { deadline, sequence: self.sequence, event: Some(event) };
+        let index = match self.first_free {
             NONE => self.rows.push(row),
             index => {
                 let slot = self.rows.get_mut(index);
-                self.free = slot.sequence as u32;
+                self.first_free = slot.sequence as u32;
                 *slot = row;
                 index
             }
@@ -69,19 +69,23 @@ impl Timers {
     pub fn remove(&mut self, index: u32) {
         let row = self.rows.get_mut(index);
         self.order.remove(&(row.deadline, row.sequence, index));
-        *row = TimerRow { deadline: LogTime::default(), sequence: u64::from(self.free), due: None };
-        self.free = index;
+        *row = TimerRow {
+            deadline: LogTime::default(),
+            sequence: u64::from(self.first_free),
+            event: None,
+        };
+        self.first_free = index;
     }
 
     /// Takes the earliest timer that is due at `now`.
-    pub fn pop(&mut self, now: LogTime) -> Option<Due> {
+    pub fn pop(&mut self, now: LogTime) -> Option<TimerEvent> {
         let &(deadline, _, index) = self.order.first()?;
         if deadline > now {
             return None;
         }
-        let due = self.rows.get(index).due;
+        let event = self.rows.get(index).event;
         self.remove(index);
-        due
+        event
     }
 
     pub fn earliest(&self) -> Option<LogTime> {
@@ -89,22 +93,22 @@ impl Timers {
     }
 
     pub fn freeze(&mut self) -> Self {
-        let (free, sequence) = (self.free, self.sequence);
-        Timers { rows: self.rows.freeze(), free, sequence, order: BTreeSet::new() }
+        let (free, sequence) = (self.first_free, self.sequence);
+        Timers { rows: self.rows.freeze(), first_free: free, sequence, order: BTreeSet::new() }
     }
 
     /// Rebuilds what is derived from the rows.
-    pub fn derive(&mut self) {
+    pub fn rebuild_indexes(&mut self) {
         self.order = (0..)
             .zip(self.rows.iter())
-            .filter(|(_, row)| row.due.is_some())
+            .filter(|(_, row)| row.event.is_some())
             .map(|(index, row)| (row.deadline, row.sequence, index))
             .collect();
     }
 
     pub fn is_order_consistent(&self) -> bool {
         let mut derived = self.clone();
-        derived.derive();
+        derived.rebuild_indexes();
         derived.order == self.order
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use dagmar_common::ids::WorkerNo;
-use dagmar_common::lease::{ExitReason, LogPlace, OutputValue};
+use dagmar_common::lease::{ExitReason, LogRange, OutputValue};
 use dagmar_common::record::AttemptStatus;
+use dagmar_common::scope::ValueView;
 use dagmar_common::time::{Span, WallTime};
-use dagmar_common::view::View;
 
 use super::column::Freeze;
 
@@ -18,20 +18,20 @@ pub(crate) struct TrialRow {
     pub number: u8,
     pub status: AttemptStatus,
     pub reason: Option<ExitReason>,
-    pub began: WallTime,
-    pub took: Span,
-    pub granted: u64,
-    pub recorded: u64,
+    pub started_at: WallTime,
+    pub duration: Span,
+    pub granted_at: u64,
+    pub recorded_at: u64,
     /// Values written by its ancestors when it was granted.
-    pub seen: View,
+    pub view: ValueView,
     /// Details that few trials have.
-    pub rest: Option<Arc<TrialDetails>>,
+    pub details: Option<Arc<TrialDetails>>,
 }
 
 #[derive(Debug)]
 pub(crate) struct TrialDetails {
     pub outputs: Vec<OutputValue>,
-    pub log: Option<LogPlace>,
+    pub log: Option<LogRange>,
     pub last_lines: Arc<str>,
 }
 

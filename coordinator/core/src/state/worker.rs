@@ -8,7 +8,7 @@ use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::time::{LogTime, Span};
 
 use super::lease::Leases;
-use crate::schedule::Class;
+use crate::schedule::SchedulingClass;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {
@@ -33,28 +33,28 @@ pub(crate) struct WorkerRow {
     /// The leader epoch in which it became ready.
     pub leader_epoch: u64,
     /// Milli-CPUs occupied by its charged leases.
-    pub used: u64,
+    pub used_cpu_millis: u64,
     pub leases: u32,
     pub charged: u32,
     /// Leases that it was asked to return.
     pub recalled: u32,
-    /// The worker's leases as a linked list in order of fences; those granted ahead begin at
-    /// `ahead`. 0: none.
-    pub first: u64,
-    pub last: u64,
-    pub ahead: u64,
+    /// The worker's leases as a linked list in order of fences; prefetched ones start at
+    /// `first_prefetched`. 0: none.
+    pub first_lease: u64,
+    pub last_lease: u64,
+    pub first_prefetched: u64,
     /// The class for which the worker is reserved; no other class is placed here meanwhile.
     pub reserved_for: Option<u32>,
     /// Gets no new leases. Set and cleared by `Drain` alone, never by a hello.
-    pub drains: bool,
+    pub is_draining: bool,
     /// Why the worker gets no new leases, according to its latest hello.
-    pub unhealthy: Option<Arc<str>>,
-    pub program: Arc<str>,
-    pub protocol: u32,
+    pub unhealthy_reason: Option<Arc<str>>,
+    pub binary_version: Arc<str>,
+    pub protocol_version: u32,
     /// Resources besides CPUs, sorted by name.
     pub resources: Arc<[(String, u64)]>,
     /// The amounts that charged leases occupy. Derived from them.
-    pub taken: BTreeMap<String, u64>,
+    pub used_resources: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(crate) enum Readiness {
     },
     /// The leases of this worker were taken away.
     Lost,
-    /// Permanently removed; a worker that uses this id is told to join under a new one.
+    /// Permanently removed; a worker that uses this id is asked to join under a new one.
     Removed,
 }
 
@@ -86,7 +86,7 @@ impl Workers {
         &mut self.rows[worker.0 as usize]
     }
 
-    pub fn derive(&mut self) {
+    pub fn rebuild_indexes(&mut self) {
         self.numbers = (0..).map(WorkerNo).zip(&self.rows).map(|(no, row)| (row.id, no)).collect();
         self.capacity = self.rows.iter().map(|row| u64::from(row.cpu_millis)).sum();
         self.leases = self.rows.iter().map(|row| u64::from(row.leases)).sum();
@@ -94,24 +94,24 @@ impl Workers {
 }
 
 impl WorkerRow {
-    pub fn free(&self) -> u64 {
-        u64::from(self.cpu_millis).saturating_sub(self.used)
+    pub fn free_cpu_millis(&self) -> u64 {
+        u64::from(self.cpu_millis).saturating_sub(self.used_cpu_millis)
     }
 
     /// The free amount of a resource besides CPUs.
-    pub fn free_of(&self, name: &str) -> u64 {
-        let taken = self.taken.get(name).copied().unwrap_or(0);
-        amount_of(&self.resources, name).saturating_sub(taken)
+    pub fn free_resource(&self, name: &str) -> u64 {
+        let used = self.used_resources.get(name).copied().unwrap_or(0);
+        amount_of(&self.resources, name).saturating_sub(used)
     }
 
     /// The log time at which an external scheduler terminates the worker, if any.
-    pub fn leaves_at(&self) -> Option<LogTime> {
+    pub fn terminates_at(&self) -> Option<LogTime> {
         let end = self.resources.iter().find(|(name, _)| name == LIFETIME);
         end.map(|(_, end)| LogTime(*end))
     }
 
-    /// Log time since which the worker is away; None while it is ready.
-    pub fn away_since(&self, leader_epoch: LeaderEpoch) -> Option<LogTime> {
+    /// Log time since which the worker is suspended; None while it is ready.
+    pub fn suspended_since(&self, leader_epoch: LeaderEpoch) -> Option<LogTime> {
         match self.readiness {
             Readiness::Ready if self.leader_epoch == leader_epoch.number => None,
             Readiness::Ready => Some(leader_epoch.since),
@@ -126,12 +126,18 @@ impl WorkerRow {
 
     /// Whether the worker may be granted leases.
     pub fn is_schedulable(&self, leader_epoch: LeaderEpoch) -> bool {
-        self.is_ready(leader_epoch) && !self.drains && self.unhealthy.is_none()
+        self.is_ready(leader_epoch) && !self.is_draining && self.unhealthy_reason.is_none()
     }
 
     /// Appends `fence` to the worker's list; its row must be in `leases`.
-    pub fn link(&mut self, leases: &mut Leases, fence: Fence, class: &Class, is_charged: bool) {
-        let previous = self.last;
+    pub fn link(
+        &mut self,
+        leases: &mut Leases,
+        fence: Fence,
+        class: &SchedulingClass,
+        is_charged: bool,
+    ) {
+        let previous = self.last_lease;
         if let Some(row) = leases.get_mut(fence) {
             row.previous = previous;
             row.next = 0;
@@ -139,85 +145,85 @@ impl WorkerRow {
         }
         match leases.get_mut(Fence(previous)) {
             Some(row) if previous != 0 => row.next = fence.0,
-            _ => self.first = fence.0,
+            _ => self.first_lease = fence.0,
         }
-        self.last = fence.0;
+        self.last_lease = fence.0;
         self.leases += 1;
         if is_charged {
             self.charge(class);
-        } else if self.ahead == 0 {
-            self.ahead = fence.0;
+        } else if self.first_prefetched == 0 {
+            self.first_prefetched = fence.0;
         }
     }
 
-    fn charge(&mut self, class: &Class) {
+    fn charge(&mut self, class: &SchedulingClass) {
         self.charged += 1;
-        self.used += u64::from(class.need());
+        self.used_cpu_millis += u64::from(class.cpu_millis());
         for (name, amount) in &class.placement.amounts {
-            *self.taken.entry(name.clone()).or_default() += amount;
+            *self.used_resources.entry(name.clone()).or_default() += amount;
         }
     }
 
-    /// Removes `fence` from the worker's list, and gives its CPUs to leases granted ahead. Its row
+    /// Removes `fence` from the worker's list, and gives its CPUs to prefetched leases. Its row
     /// must still be in `leases`.
-    pub fn unlink(&mut self, leases: &mut Leases, fence: Fence, classes: &[Class]) {
+    pub fn unlink(&mut self, leases: &mut Leases, fence: Fence, classes: &[SchedulingClass]) {
         let Some(row) = leases.get(fence) else { return };
         let (previous, next, class) = (row.previous, row.next, row.class);
         let (is_charged, is_recalled) = (row.is_charged, row.is_recalled);
         match leases.get_mut(Fence(previous)) {
             Some(row) if previous != 0 => row.next = next,
-            _ => self.first = next,
+            _ => self.first_lease = next,
         }
         match leases.get_mut(Fence(next)) {
             Some(row) if next != 0 => row.previous = previous,
-            _ => self.last = previous,
+            _ => self.last_lease = previous,
         }
         self.leases -= 1;
         self.recalled -= u32::from(is_recalled);
-        if self.ahead == fence.0 {
-            self.ahead = next;
+        if self.first_prefetched == fence.0 {
+            self.first_prefetched = next;
         }
         if is_charged {
             let class = &classes[class as usize];
             self.charged -= 1;
-            self.used -= u64::from(class.need());
+            self.used_cpu_millis -= u64::from(class.cpu_millis());
             for (name, amount) in &class.placement.amounts {
-                if let Some(taken) = self.taken.get_mut(name) {
-                    *taken -= amount;
+                if let Some(used) = self.used_resources.get_mut(name) {
+                    *used -= amount;
                 }
             }
         }
-        self.charge_queued(leases, classes);
+        self.charge_prefetched(leases, classes);
     }
 
-    /// Gives free CPUs to the oldest leases granted ahead.
-    pub fn charge_queued(&mut self, leases: &mut Leases, classes: &[Class]) {
-        while self.ahead != 0 {
-            let Some(row) = leases.get_mut(Fence(self.ahead)) else { return };
+    /// Gives free CPUs to the oldest prefetched leases.
+    pub fn charge_prefetched(&mut self, leases: &mut Leases, classes: &[SchedulingClass]) {
+        while self.first_prefetched != 0 {
+            let Some(row) = leases.get_mut(Fence(self.first_prefetched)) else { return };
             let class = &classes[row.class as usize];
             if class.free_slots(self) == 0 {
                 return;
             }
             row.is_charged = true;
             self.charge(class);
-            self.ahead = row.next;
+            self.first_prefetched = row.next;
         }
     }
 
     /// Recomputes the resources that the charged leases occupy.
-    pub fn recount(&mut self, leases: &Leases, classes: &[Class]) {
-        self.taken.clear();
-        let (mut fence, mut before) = (Fence(self.first), 0);
+    pub fn recount(&mut self, leases: &Leases, classes: &[SchedulingClass]) {
+        self.used_resources.clear();
+        let (mut fence, mut previous) = (Fence(self.first_lease), 0);
         // In a corrupt snapshot, the list may contain a cycle.
         while fence.0 != 0
             && let Some(lease) = leases.get(fence)
             && lease.is_charged
-            && lease.previous == before
+            && lease.previous == previous
         {
             for (name, amount) in &classes[lease.class as usize].placement.amounts {
-                *self.taken.entry(name.clone()).or_default() += amount;
+                *self.used_resources.entry(name.clone()).or_default() += amount;
             }
-            (before, fence) = (fence.0, Fence(lease.next));
+            (previous, fence) = (fence.0, Fence(lease.next));
         }
     }
 }

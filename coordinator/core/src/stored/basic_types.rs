@@ -22,18 +22,18 @@ macro_rules! fields {
         $(; derived: $($derived:ident),*)?
     }) => {
         impl Pack for $name {
-            fn pack(&self, out: &mut Writer<'_>) {
-                $( self.$field.pack(out); )*
-                $( if out.version() >= $since {
-                    $( self.$later.pack(out); )*
+            fn pack(&self, writer: &mut Writer<'_>) {
+                $( self.$field.pack(writer); )*
+                $( if writer.version() >= $since {
+                    $( self.$later.pack(writer); )*
                 } )*
             }
 
-            fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+            fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
                 Ok($name {
-                    $( $field: Pack::unpack(from)?, )*
-                    $( $( $later: if from.version() >= $since {
-                        Pack::unpack(from)?
+                    $( $field: Pack::unpack(reader)?, )*
+                    $( $( $later: if reader.version() >= $since {
+                        Pack::unpack(reader)?
                     } else {
                         Default::default()
                     }, )* )*
@@ -48,12 +48,12 @@ macro_rules! fields {
 macro_rules! numbered {
     ($name:ident { $($variant:ident = $number:literal),* $(,)? }) => {
         impl Pack for $name {
-            fn pack(&self, out: &mut Writer<'_>) {
-                out.number(match self { $( $name::$variant => $number, )* });
+            fn pack(&self, writer: &mut Writer<'_>) {
+                writer.varint(match self { $( $name::$variant => $number, )* });
             }
 
-            fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-                match from.number()? {
+            fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+                match reader.varint()? {
                     $( $number => Ok($name::$variant), )*
                     _ => Err(RestoreError::Malformed(concat!("an unknown ", stringify!($name)))),
                 }
@@ -62,19 +62,20 @@ macro_rules! numbered {
     };
 }
 
-pub(super) use {fields, numbered};
+pub(super) use fields;
+pub(super) use numbered;
 
 macro_rules! unsigned {
     ($($name:ty),*) => { $(
         impl Pack for $name {
             #[inline]
-            fn pack(&self, out: &mut Writer<'_>) {
-                out.number(u64::from(*self));
+            fn pack(&self, writer: &mut Writer<'_>) {
+                writer.varint(u64::from(*self));
             }
 
             #[inline]
-            fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-                from.small()
+            fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+                reader.varint_as()
             }
         }
     )* };
@@ -83,12 +84,12 @@ macro_rules! unsigned {
 macro_rules! wrapped {
     ($($name:ident),*) => { $(
         impl Pack for $name {
-            fn pack(&self, out: &mut Writer<'_>) {
-                self.0.pack(out);
+            fn pack(&self, writer: &mut Writer<'_>) {
+                self.0.pack(writer);
             }
 
-            fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-                Ok($name(Pack::unpack(from)?))
+            fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+                Ok($name(Pack::unpack(reader)?))
             }
         }
     )* };
@@ -113,171 +114,173 @@ wrapped!(
 fields!(Incarnation { number, nonce });
 
 impl Pack for bool {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(u64::from(*self));
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(u64::from(*self));
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(from.small::<u8>()? != 0)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(reader.varint_as::<u8>()? != 0)
     }
 }
 
 impl Pack for i32 {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.signed(i64::from(*self));
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.signed_varint(i64::from(*self));
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        i32::try_from(from.signed()?).map_err(|_| RestoreError::Malformed("a number out of range"))
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        i32::try_from(reader.signed_varint()?)
+            .map_err(|_| RestoreError::Malformed("a number out of range"))
     }
 }
 
 impl Pack for u128 {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(*self as u64);
-        out.number((*self >> 64) as u64);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(*self as u64);
+        writer.varint((*self >> 64) as u64);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let low = from.number()?;
-        Ok(u128::from(from.number()?) << 64 | u128::from(low))
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let low = reader.varint()?;
+        Ok(u128::from(reader.varint()?) << 64 | u128::from(low))
     }
 }
 
 impl Pack for WallTime {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.signed(self.0);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.signed_varint(self.0);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        from.signed().map(WallTime)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        reader.signed_varint().map(WallTime)
     }
 }
 
 impl Pack for Digest {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.bytes(&self.0);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.bytes(&self.0);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let bytes = from.bytes()?.try_into();
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let bytes = reader.bytes()?.try_into();
         bytes.map(Digest).map_err(|_| RestoreError::Malformed("a digest of another length"))
     }
 }
 
 impl Pack for String {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.bytes(self.as_bytes());
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.bytes(self.as_bytes());
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        String::from_utf8(from.bytes()?).map_err(|_| RestoreError::Malformed("a text that is none"))
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        String::from_utf8(reader.bytes()?)
+            .map_err(|_| RestoreError::Malformed("a text that is none"))
     }
 }
 
 impl<T: Pack> Pack for Option<T> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.is_some().pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.is_some().pack(writer);
         if let Some(inner) = self {
-            inner.pack(out);
+            inner.pack(writer);
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(if bool::unpack(from)? { Some(T::unpack(from)?) } else { None })
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(if bool::unpack(reader)? { Some(T::unpack(reader)?) } else { None })
     }
 }
 
 impl<T: Pack> Pack for Box<T> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        (**self).pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        (**self).pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        T::unpack(from).map(Box::new)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        T::unpack(reader).map(Box::new)
     }
 }
 
 impl<A: Pack, B: Pack> Pack for (A, B) {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.0.pack(out);
-        self.1.pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.0.pack(writer);
+        self.1.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok((A::unpack(from)?, B::unpack(from)?))
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok((A::unpack(reader)?, B::unpack(reader)?))
     }
 }
 
 impl<T: Pack> Pack for Vec<T> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(self.len() as u64);
-        self.iter().for_each(|item| item.pack(out));
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.len() as u64);
+        self.iter().for_each(|item| item.pack(writer));
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let length = from.number()?;
-        (0..length).map(|_| T::unpack(from)).collect()
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let length = reader.varint()?;
+        (0..length).map(|_| T::unpack(reader)).collect()
     }
 }
 
 impl<T: Pack> Pack for Arc<[T]> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(self.len() as u64);
-        self.iter().for_each(|item| item.pack(out));
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.len() as u64);
+        self.iter().for_each(|item| item.pack(writer));
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Vec::unpack(from).map(Arc::from)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Vec::unpack(reader).map(Arc::from)
     }
 }
 
 impl<T: Pack> Pack for VecDeque<T> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(self.len() as u64);
-        self.iter().for_each(|item| item.pack(out));
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.len() as u64);
+        self.iter().for_each(|item| item.pack(writer));
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Vec::unpack(from).map(VecDeque::from)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Vec::unpack(reader).map(VecDeque::from)
     }
 }
 
 impl<T: Pack + Ord> Pack for BTreeSet<T> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(self.len() as u64);
-        self.iter().for_each(|item| item.pack(out));
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.len() as u64);
+        self.iter().for_each(|item| item.pack(writer));
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(Vec::unpack(from)?.into_iter().collect())
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(Vec::unpack(reader)?.into_iter().collect())
     }
 }
 
 impl<K: Pack + Ord, T: Pack> Pack for BTreeMap<K, T> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(self.len() as u64);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.len() as u64);
         for (key, value) in self {
-            key.pack(out);
-            value.pack(out);
+            key.pack(writer);
+            value.pack(writer);
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(Vec::<(K, T)>::unpack(from)?.into_iter().collect())
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(Vec::<(K, T)>::unpack(reader)?.into_iter().collect())
     }
 }
 
 impl<T: Pack + Clone, const ROWS: usize> Pack for Column<T, ROWS> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(self.len() as u64);
-        self.iter().for_each(|row| row.pack(out));
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.len() as u64);
+        self.iter().for_each(|row| row.pack(writer));
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let mut column = Column::default();
-        for _ in 0..from.number()? {
-            column.push(T::unpack(from)?);
+        for _ in 0..reader.varint()? {
+            column.push(T::unpack(reader)?);
         }
         Ok(column)
     }

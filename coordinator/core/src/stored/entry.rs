@@ -4,11 +4,11 @@
 //! refuses the entry. A new level only appends commands, so one decoder reads all versions.
 
 use dagmar_common::encoding::{self, EncodingError};
-use dagmar_common::envelope::{self, EnvelopeError, Kind};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::level::{self, LEVEL};
 use thiserror::Error;
 
-use crate::command::Batch;
+use crate::command::CommandBatch;
 
 /// The reason why stored bytes cannot be read. Unreadable bytes are never skipped.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -21,30 +21,33 @@ pub enum StoredError {
 }
 
 /// Appends one entry in its envelope to `out`.
-pub fn encode_batch(batch: &Batch, out: &mut Vec<u8>) {
+pub fn encode_batch(batch: &CommandBatch, out: &mut Vec<u8>) {
     encode_batch_at(LEVEL, batch, out);
 }
 
 /// Like [`encode_batch`], for a log of `level`, which must support all commands of the batch.
-pub fn encode_batch_at(level: u32, batch: &Batch, out: &mut Vec<u8>) {
+pub fn encode_batch_at(level: u32, batch: &CommandBatch, out: &mut Vec<u8>) {
     let mut body = Vec::new();
     encoding::encode_into(batch, &mut body);
-    envelope::seal_into(Kind::Batch, level as u16, &body, out);
+    envelope::seal_into(EnvelopeKind::Batch, level as u16, &body, out);
 }
 
-pub fn decode_batch(bytes: &[u8]) -> Result<Batch, StoredError> {
-    let (_, body) = open_at_level(Kind::Batch, bytes)?;
+pub fn decode_batch(bytes: &[u8]) -> Result<CommandBatch, StoredError> {
+    let (_, body) = open_at_level(EnvelopeKind::Batch, bytes)?;
     Ok(encoding::decode(body)?)
 }
 
 /// Opens an envelope whose version is a rule level.
-pub(super) fn open_at_level(kind: Kind, bytes: &[u8]) -> Result<(u16, &[u8]), EnvelopeError> {
+pub(super) fn open_at_level(
+    kind: EnvelopeKind,
+    bytes: &[u8],
+) -> Result<(u16, &[u8]), EnvelopeError> {
     let (version, body) = envelope::open(kind, u16::MAX, bytes)?;
     if !level::is_supported(version.into()) {
-        return Err(EnvelopeError::Newer {
+        return Err(EnvelopeError::UnsupportedVersion {
             kind: kind as u16,
             found: version,
-            known: LEVEL as u16,
+            max_version: LEVEL as u16,
         });
     }
     Ok((version, body))

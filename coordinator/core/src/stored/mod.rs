@@ -14,4 +14,4 @@ pub use entry::{StoredError, decode_batch, encode_batch, encode_batch_at};
 pub use pack::RestoreError;
 pub use payloads::{decode_parameters, encode_parameters};
 pub(crate) use payloads::{decode_steps, encode_steps};
-pub use snapshot::Frozen;
+pub use snapshot::FrozenState;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use dagmar_common::envelope::{self, EnvelopeError, Kind};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_common::ids::Digest;
+use dagmar_common::scope::ValueView;
 use dagmar_common::value::Value;
-use dagmar_common::view::View;
 
 use super::entry::open_at_level;
 use crate::state::run::SharedGraph;
@@ -26,7 +26,7 @@ const SHARED_TEXT_BYTES_MIN: usize = 16;
 pub enum RestoreError {
     Envelope(EnvelopeError),
     /// A chunk is missing, repeated, or out of order.
-    Order {
+    OutOfOrder {
         expected: u32,
         found: u32,
     },
@@ -39,8 +39,8 @@ pub enum RestoreError {
 
 /// A type with a stored form in snapshots.
 pub(crate) trait Pack: Sized {
-    fn pack(&self, out: &mut Writer<'_>);
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError>;
+    fn pack(&self, writer: &mut Writer<'_>);
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError>;
 }
 
 /// Packs primitives into chunks. After the first error of the sink nothing more is written.
@@ -50,7 +50,7 @@ pub(crate) struct Writer<'a> {
     buffer: Vec<u8>,
     chunks: u32,
     digests: Vec<u8>,
-    failed: io::Result<()>,
+    result: io::Result<()>,
     /// Views and texts already written, by identity: shared parts are stored once.
     views: BTreeMap<usize, u32>,
     texts: BTreeMap<usize, u32>,
@@ -64,7 +64,7 @@ impl<'a> Writer<'a> {
             buffer: Vec::with_capacity(CHUNK_BYTES_MAX),
             chunks: 0,
             digests: Vec::new(),
-            failed: Ok(()),
+            result: Ok(()),
             views: BTreeMap::new(),
             texts: BTreeMap::new(),
         }
@@ -76,7 +76,7 @@ impl<'a> Writer<'a> {
     }
 
     #[inline]
-    pub fn number(&mut self, mut number: u64) {
+    pub fn varint(&mut self, mut number: u64) {
         while number >= 0x80 {
             self.buffer.push(number as u8 | 0x80);
             number >>= 7;
@@ -85,33 +85,33 @@ impl<'a> Writer<'a> {
         self.flush_if_full();
     }
 
-    pub fn signed(&mut self, number: i64) {
-        self.number(((number << 1) ^ (number >> 63)) as u64);
+    pub fn signed_varint(&mut self, number: i64) {
+        self.varint(((number << 1) ^ (number >> 63)) as u64);
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) {
-        self.number(bytes.len() as u64);
-        for part in bytes.chunks(CHUNK_BYTES_MAX / 2) {
-            self.buffer.extend_from_slice(part);
+        self.varint(bytes.len() as u64);
+        for chunk in bytes.chunks(CHUNK_BYTES_MAX / 2) {
+            self.buffer.extend_from_slice(chunk);
             self.flush_if_full();
         }
     }
 
     pub fn text(&mut self, text: &str) {
         if text.len() < SHARED_TEXT_BYTES_MIN {
-            self.number(text.len() as u64 + 1);
+            self.varint(text.len() as u64 + 1);
             self.buffer.extend_from_slice(text.as_bytes());
             return;
         }
         let next = self.texts.len() as u32;
-        let known = *self.texts.entry(text.as_ptr() as usize).or_insert(next);
-        if known != next {
-            self.number(0);
-            self.number(u64::from(known));
+        let id = *self.texts.entry(text.as_ptr() as usize).or_insert(next);
+        if id != next {
+            self.varint(0);
+            self.varint(u64::from(id));
         } else {
-            self.number(text.len() as u64 + 1);
-            for part in text.as_bytes().chunks(CHUNK_BYTES_MAX / 2) {
-                self.buffer.extend_from_slice(part);
+            self.varint(text.len() as u64 + 1);
+            for chunk in text.as_bytes().chunks(CHUNK_BYTES_MAX / 2) {
+                self.buffer.extend_from_slice(chunk);
                 self.flush_if_full();
             }
         }
@@ -124,24 +124,24 @@ impl<'a> Writer<'a> {
     }
 
     fn flush(&mut self, is_last: bool) {
-        let capacity = CHUNK_BYTES_MAX - envelope::HEAD_BYTES - CHUNK_HEADER_BYTES;
+        let capacity = CHUNK_BYTES_MAX - envelope::HEADER_BYTES - CHUNK_HEADER_BYTES;
         let length = self.buffer.len().min(capacity);
         let mut body = Vec::with_capacity(length + CHUNK_HEADER_BYTES);
         body.extend_from_slice(&self.chunks.to_le_bytes());
         body.push(u8::from(is_last));
         body.extend(self.buffer.drain(..length));
         self.chunks += 1;
-        if self.failed.is_ok() {
-            let sealed = envelope::seal(Kind::SnapshotChunk, self.version, &body);
+        if self.result.is_ok() {
+            let sealed = envelope::seal(EnvelopeKind::SnapshotChunk, self.version, &body);
             self.digests.extend_from_slice(&Digest::of(&sealed).0);
-            self.failed = (self.sink)(&sealed);
+            self.result = (self.sink)(&sealed);
         }
     }
 
     /// Writes the last chunk and returns the hash of all chunk hashes.
     pub fn finish(mut self) -> io::Result<Digest> {
         self.flush(true);
-        self.failed.map(|()| Digest::of(&self.digests))
+        self.result.map(|()| Digest::of(&self.digests))
     }
 }
 
@@ -151,10 +151,10 @@ pub(crate) struct Reader<'a> {
     version: u16,
     source: &'a mut dyn FnMut() -> Option<Vec<u8>>,
     chunk: Vec<u8>,
-    at: usize,
+    position: usize,
     chunks: u32,
     is_last: bool,
-    views: Vec<View>,
+    views: Vec<ValueView>,
     texts: Vec<Arc<str>>,
     pub graphs: BTreeMap<Digest, Arc<SharedGraph>>,
 }
@@ -165,7 +165,7 @@ impl<'a> Reader<'a> {
             version: 0,
             source,
             chunk: Vec::new(),
-            at: 0,
+            position: 0,
             chunks: 0,
             is_last: false,
             views: Vec::new(),
@@ -184,8 +184,8 @@ impl<'a> Reader<'a> {
             return Err(RestoreError::Truncated);
         }
         self.chunk = (self.source)().ok_or(RestoreError::Truncated)?;
-        let (version, body) =
-            open_at_level(Kind::SnapshotChunk, &self.chunk).map_err(RestoreError::Envelope)?;
+        let (version, body) = open_at_level(EnvelopeKind::SnapshotChunk, &self.chunk)
+            .map_err(RestoreError::Envelope)?;
         if std::mem::replace(&mut self.version, version) != version && self.chunks > 0 {
             return Err(RestoreError::Malformed("chunks of several versions"));
         }
@@ -194,25 +194,25 @@ impl<'a> Reader<'a> {
         };
         let found = u32::from_le_bytes([a, b, c, d]);
         if found != self.chunks {
-            return Err(RestoreError::Order { expected: self.chunks, found });
+            return Err(RestoreError::OutOfOrder { expected: self.chunks, found });
         }
         self.chunks += 1;
         self.is_last = is_last != 0;
-        self.at = self.chunk.len() - rest.len();
+        self.position = self.chunk.len() - rest.len();
         Ok(())
     }
 
     #[inline]
     fn byte(&mut self) -> Result<u8, RestoreError> {
-        while self.at == self.chunk.len() {
+        while self.position == self.chunk.len() {
             self.next_chunk()?;
         }
-        self.at += 1;
-        Ok(self.chunk[self.at - 1])
+        self.position += 1;
+        Ok(self.chunk[self.position - 1])
     }
 
     #[inline]
-    pub fn number(&mut self) -> Result<u64, RestoreError> {
+    pub fn varint(&mut self) -> Result<u64, RestoreError> {
         let mut number = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -224,42 +224,42 @@ impl<'a> Reader<'a> {
         Err(RestoreError::Malformed("a number without end"))
     }
 
-    pub fn signed(&mut self) -> Result<i64, RestoreError> {
-        let number = self.number()?;
+    pub fn signed_varint(&mut self) -> Result<i64, RestoreError> {
+        let number = self.varint()?;
         Ok((number >> 1) as i64 ^ -((number & 1) as i64))
     }
 
-    pub fn small<T: TryFrom<u64>>(&mut self) -> Result<T, RestoreError> {
-        T::try_from(self.number()?).map_err(|_| RestoreError::Malformed("a number out of range"))
+    pub fn varint_as<T: TryFrom<u64>>(&mut self) -> Result<T, RestoreError> {
+        T::try_from(self.varint()?).map_err(|_| RestoreError::Malformed("a number out of range"))
     }
 
     pub fn bytes(&mut self) -> Result<Vec<u8>, RestoreError> {
-        let length = self.number()?;
-        self.raw(length)
+        let length = self.varint()?;
+        self.read_exact(length)
     }
 
-    fn raw(&mut self, length: u64) -> Result<Vec<u8>, RestoreError> {
-        let mut left = length as usize;
+    fn read_exact(&mut self, length: u64) -> Result<Vec<u8>, RestoreError> {
+        let mut remaining = length as usize;
         let mut bytes = Vec::new();
-        while left > 0 {
-            if self.at == self.chunk.len() {
+        while remaining > 0 {
+            if self.position == self.chunk.len() {
                 self.next_chunk()?;
             }
-            let here = left.min(self.chunk.len() - self.at);
-            bytes.extend_from_slice(&self.chunk[self.at..self.at + here]);
-            self.at += here;
-            left -= here;
+            let available = remaining.min(self.chunk.len() - self.position);
+            bytes.extend_from_slice(&self.chunk[self.position..self.position + available]);
+            self.position += available;
+            remaining -= available;
         }
         Ok(bytes)
     }
 
     pub fn text(&mut self) -> Result<Arc<str>, RestoreError> {
-        let Some(length) = self.number()?.checked_sub(1) else {
-            let known = self.number()?;
-            let text = self.texts.get(known as usize).cloned();
+        let Some(length) = self.varint()?.checked_sub(1) else {
+            let id = self.varint()?;
+            let text = self.texts.get(id as usize).cloned();
             return text.ok_or(RestoreError::Malformed("a text that was not written before"));
         };
-        let text: Arc<str> = String::from_utf8(self.raw(length)?)
+        let text: Arc<str> = String::from_utf8(self.read_exact(length)?)
             .map_err(|_| RestoreError::Malformed("a text that is none"))?
             .into();
         if text.len() >= SHARED_TEXT_BYTES_MIN {
@@ -270,10 +270,10 @@ impl<'a> Reader<'a> {
 
     /// Ends reading; an error if any bytes are left.
     pub fn finish(mut self) -> Result<(), RestoreError> {
-        while self.at == self.chunk.len() && !self.is_last {
+        while self.position == self.chunk.len() && !self.is_last {
             self.next_chunk()?;
         }
-        if self.at == self.chunk.len() && (self.source)().is_none() {
+        if self.position == self.chunk.len() && (self.source)().is_none() {
             Ok(())
         } else {
             Err(RestoreError::Malformed("bytes are left over"))
@@ -281,71 +281,71 @@ impl<'a> Reader<'a> {
     }
 }
 
-impl Pack for View {
-    fn pack(&self, out: &mut Writer<'_>) {
+impl Pack for ValueView {
+    fn pack(&self, writer: &mut Writer<'_>) {
         let (Some(identity), Some((name, rank, value, left, right))) =
             (self.identity(), self.parts())
         else {
-            return out.number(0);
+            return writer.varint(0);
         };
-        if let Some(known) = out.views.get(&identity) {
-            let known = u64::from(*known);
-            return out.number(known + 2);
+        if let Some(id) = writer.views.get(&identity) {
+            let id = u64::from(*id);
+            return writer.varint(id + 2);
         }
-        out.number(1);
-        out.text(name);
-        out.number(u64::from(rank));
-        out.text(value.spelled());
-        left.pack(out);
-        right.pack(out);
-        let next = out.views.len() as u32;
-        out.views.insert(identity, next);
+        writer.varint(1);
+        writer.text(name);
+        writer.varint(u64::from(rank));
+        writer.text(value.raw_json());
+        left.pack(writer);
+        right.pack(writer);
+        let next = writer.views.len() as u32;
+        writer.views.insert(identity, next);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        unpack_view(from, VIEW_DEPTH_MAX)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        unpack_view(reader, VIEW_DEPTH_MAX)
     }
 }
 
 /// Limits the depth: stored data must not decide how much stack is used.
-fn unpack_view(from: &mut Reader<'_>, depth: u32) -> Result<View, RestoreError> {
-    match from.number()? {
-        0 => Ok(View::default()),
+fn unpack_view(reader: &mut Reader<'_>, depth: u32) -> Result<ValueView, RestoreError> {
+    match reader.varint()? {
+        0 => Ok(ValueView::default()),
         1 => {
             let depth =
                 depth.checked_sub(1).ok_or(RestoreError::Malformed("a view deeper than any"))?;
-            let (name, rank) = (from.text()?, from.small()?);
-            let value = Value::unpack(from)?;
-            let left = unpack_view(from, depth)?;
-            let right = unpack_view(from, depth)?;
-            let view = View::from_parts(name, rank, value, left, right);
-            from.views.push(view.clone());
+            let (name, rank) = (reader.text()?, reader.varint_as()?);
+            let value = Value::unpack(reader)?;
+            let left = unpack_view(reader, depth)?;
+            let right = unpack_view(reader, depth)?;
+            let view = ValueView::from_parts(name, rank, value, left, right);
+            reader.views.push(view.clone());
             Ok(view)
         }
-        known => {
-            let view = from.views.get(known as usize - 2).cloned();
+        id => {
+            let view = reader.views.get(id as usize - 2).cloned();
             view.ok_or(RestoreError::Malformed("a view that was not written before"))
         }
     }
 }
 
 impl Pack for Value {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.text(self.spelled());
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.text(self.raw_json());
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        from.text().map(Value::from_spelled)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        reader.text().map(Value::from_raw_json)
     }
 }
 
 impl Pack for Arc<str> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.text(self);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.text(self);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        from.text()
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        reader.text()
     }
 }
 
@@ -353,12 +353,12 @@ impl std::fmt::Display for RestoreError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             RestoreError::Envelope(error) => write!(f, "a chunk of the snapshot {error}"),
-            RestoreError::Order { expected, found } => {
+            RestoreError::OutOfOrder { expected, found } => {
                 write!(f, "chunk {found} of the snapshot stands where chunk {expected} belongs")
             }
             RestoreError::Truncated => f.write_str("the snapshot ends too early"),
-            RestoreError::Malformed(what) => write!(f, "the snapshot holds {what}"),
-            RestoreError::Graph(why) => write!(f, "a graph in the snapshot: {why}"),
+            RestoreError::Malformed(description) => write!(f, "the snapshot holds {description}"),
+            RestoreError::Graph(reason) => write!(f, "a graph in the snapshot: {reason}"),
         }
     }
 }

@@ -15,7 +15,7 @@ const LENGTH_BYTES_MAX: usize = 9;
 
 /// Encodes the initial values of a submission, sorted by name.
 pub fn encode_parameters(parameters: &[(Arc<str>, Value)]) -> Vec<u8> {
-    let pairs = parameters.iter().map(|(name, value)| (&**name, value.spelled()));
+    let pairs = parameters.iter().map(|(name, value)| (&**name, value.raw_json()));
     let lengths = pairs.map(|(name, value)| name.len() + value.len() + 2 * LENGTH_BYTES_MAX);
     let mut out = Vec::with_capacity(LENGTH_BYTES_MAX + lengths.sum::<usize>());
     encoding::encode_into(&parameters, &mut out);

@@ -3,27 +3,27 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
-use dagmar_common::lease::{ExitReason, LogPlace, OutputValue, OutputWay};
-use dagmar_common::record::{ApprovalDecision, AttemptStatus, Counts, NodeStatus, RunStatus};
-use dagmar_common::view::Scope;
+use dagmar_common::lease::{ExitReason, LogRange, OutputSource, OutputValue};
+use dagmar_common::record::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
+use dagmar_common::scope::Scope;
 
 use super::basic_types::{fields, numbered};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::command::StagedPart;
 use crate::effect::{Refusal, Reply};
-use crate::schedule::{Class, Schedule};
-use crate::state::Summary;
+use crate::schedule::{Scheduler, SchedulingClass};
+use crate::state::ArchivedRunSummary;
 use crate::state::frame::{FrameFlags, FrameRow};
-use crate::state::group::{GroupRow, ItemsScope, Merge, MergedName, PastItems, Phase};
+use crate::state::group::{GroupRow, ItemRange, ItemsScope, MergeState, MergedValue, Phase};
 use crate::state::imported::ImportedSteps;
-use crate::state::lease::{LeaseRow, Leases, Recorded};
-use crate::state::node::{EndReason, NodeFlags, NodeRow, PastNode};
-use crate::state::request::{AnsweredRequest, Requests};
+use crate::state::lease::{LeaseRow, Leases, RecordedOutcome};
+use crate::state::node::{EndReason, NodeFlags, NodeRow, NodeSummary};
+use crate::state::request::{CompletedRequest, Requests};
 use crate::state::run::{
-    AgendaItem, Avoidance, Context, MemoryIncrease, ReadyQueue, RunRow, StopReason,
+    AgendaItem, Avoidance, MemoryIncrease, ReadyQueue, RunRow, StopReason, StoredContext,
 };
-use crate::state::staging::{Blob, StagingPhase};
-use crate::state::timer::{Due, TimerRow, Timers};
+use crate::state::staging::{StagedPayload, StagingPhase};
+use crate::state::timer::{TimerEvent, TimerRow, Timers};
 use crate::state::trial::{TrialDetails, TrialRow};
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
@@ -47,9 +47,9 @@ numbered!(AttemptStatus {
 });
 numbered!(Phase { Running = 0, Merging = 1, Ended = 2 });
 numbered!(StagedPart { Graph = 0, Parameters = 1, Steps = 2, List = 3 });
-numbered!(OutputWay { File = 0, Variable = 1 });
+numbered!(OutputSource { File = 0, Variable = 1 });
 numbered!(EndReason {
-    Plain = 0,
+    Normal = 0,
     UpstreamFailed = 1,
     UpstreamSkipped = 2,
     NotReached = 3,
@@ -59,51 +59,51 @@ numbered!(EndReason {
     RunStopped = 7,
     CancelUnconfirmed = 8,
     ItemsFailed = 9,
-    Unknown = 10,
+    OutcomeUnknown = 10,
     Reused = 11,
     NoBranch = 12,
     FailFast = 13,
     Disabled = 14,
     Bypassed = 15,
-    Declined = 16,
-    BadCondition = 17,
-    ClosingTimeout = 18,
-    BadSection = 19,
-    Decided = 20,
+    ConditionFalse = 16,
+    ConditionError = 17,
+    FinalizerTimeout = 18,
+    SectionError = 19,
+    ApprovalDecided = 20,
 });
 
-fields!(ApprovalDecision { is_approved, by, comment, at });
+fields!(ApprovalDecision { is_approved, user, comment, decided_at });
 fields!(LeaderEpoch { number, since });
-fields!(Counts { waiting, active, succeeded, failed, skipped, cancelled });
-fields!(Summary { number, run_id, status, submitted, ended, last_index });
+fields!(NodeCounts { waiting, active, succeeded, failed, skipped, cancelled });
+fields!(ArchivedRunSummary { number, run_id, status, submitted, ended, last_index });
 fields!(NodeRow {
     status,
-    failed,
+    failed_attempts,
     crashes,
     flags,
-    why,
-    arrived,
+    end_reason,
+    ended_edges,
     frame,
     link,
-    other,
-    trials,
+    back_link,
+    last_trial,
     fence,
     at,
     view,
 });
-fields!(PastNode { status, why, cause, trials, group, ended });
+fields!(NodeSummary { status, end_reason, cause, last_trial, group, ended_at });
 fields!(FrameRow {
     section,
     group,
     item,
     item_start,
     item_end,
-    first,
-    left,
+    first_row,
+    remaining_nodes,
     flags,
     result,
     indices,
-    steps_left,
+    remaining_steps,
 });
 fields!(TrialRow {
     previous,
@@ -111,15 +111,15 @@ fields!(TrialRow {
     number,
     status,
     reason,
-    began,
-    took,
-    granted,
-    recorded,
-    seen,
-    rest,
+    started_at,
+    duration,
+    granted_at,
+    recorded_at,
+    view,
+    details,
 });
-fields!(OutputValue { name, value, way });
-fields!(LogPlace { fence, segment, offset, length, dropped });
+fields!(OutputValue { name, value, source });
+fields!(LogRange { fence, segment, offset, length, dropped_bytes });
 fields!(GroupRow {
     node,
     composite,
@@ -137,17 +137,17 @@ fields!(GroupRow {
     has_results,
     counts,
     indices,
-    seen,
+    view,
     scope,
-    past,
-    order,
+    ranges,
+    range_by_item,
     merge,
-    written,
+    outputs,
     first,
     is_halted,
-    given,
-    reduces,
-    again,
+    inputs,
+    is_reducing,
+    retried,
 });
 /// Not stored: it is rebuilt from the other rows.
 impl Pack for ItemsScope {
@@ -158,9 +158,9 @@ impl Pack for ItemsScope {
     }
 }
 
-fields!(PastItems { first, count, block, is_special, ended, result });
-fields!(Merge { next, names });
-fields!(MergedName { values, last, is_list });
+fields!(ItemRange { first, count, block, is_distinct, ended_at, result });
+fields!(MergeState { next, names });
+fields!(MergedValue { values, last, is_list });
 fields!(RunRow {
     number,
     id,
@@ -168,7 +168,7 @@ fields!(RunRow {
     graph,
     queues,
     queue_of,
-    initial,
+    initial_scope,
     context,
     status,
     stop,
@@ -178,44 +178,45 @@ fields!(RunRow {
     last_index,
     counts,
     leases,
-    limit_timer,
+    time_limit_timer,
     nodes,
     frames,
     trials,
     groups,
-    past,
-    free,
+    ended_nodes,
+    free_frames,
     agenda,
-    is_in_round,
+    is_queued,
     is_touched,
     generation,
     imported,
     deciding,
     decision_errors,
-    closing_timers,
+    finalizer_timers,
     is_force_cancelled,
     awaiting_content,
     awaiting_approval,
     approvals,
     lists,
-    paused,
-    memory_increase,
+    paused_by,
+    memory_increases,
     avoidances,
 });
 
-impl Pack for Context {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.bytes(&self.encoded);
+impl Pack for StoredContext {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.bytes(&self.encoded);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Context::decode(&from.bytes()?).map_err(|_| RestoreError::Malformed("a run context"))
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        StoredContext::decode(&reader.bytes()?)
+            .map_err(|_| RestoreError::Malformed("a run context"))
     }
 }
 
 fields!(Avoidance { workers, until, staging_failures });
-fields!(MemoryIncrease { queue, memory, free });
-fields!(ReadyQueue { class, head, tail, length, key, alone });
+fields!(MemoryIncrease { queue, memory, extra_attempts });
+fields!(ReadyQueue { class, head, tail, len, key, isolated });
 fields!(WorkerRow {
     id,
     incarnation,
@@ -226,20 +227,20 @@ fields!(WorkerRow {
     session,
     readiness,
     leader_epoch,
-    used,
+    used_cpu_millis,
     leases,
     charged,
     recalled,
-    first,
-    last,
-    ahead,
+    first_lease,
+    last_lease,
+    first_prefetched,
     reserved_for,
-    drains,
-    program,
-    protocol,
+    is_draining,
+    binary_version,
+    protocol_version,
     resources,
-    unhealthy;
-    derived: taken
+    unhealthy_reason;
+    derived: used_resources
 });
 fields!(LeaseRow {
     slot,
@@ -249,141 +250,141 @@ fields!(LeaseRow {
     is_live,
     is_charged,
     is_recalled,
-    granted,
+    granted_at,
     previous,
     next,
 });
-fields!(Recorded { fence, digest });
+fields!(RecordedOutcome { fence, digest });
 fields!(Resources { cpu_millis });
 fields!(Placement { amounts, requires, priority });
-fields!(ExecutionGuarantees { exclusive, once });
-fields!(Schedule { classes, candidates, is_unfinished, mutexes, recheck_at });
+fields!(ExecutionGuarantees { exclusive, at_most_once });
+fields!(Scheduler { classes, candidates, is_unfinished, mutexes, recheck_at });
 
-impl Pack for Blob {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.part.pack(out);
-        self.total.pack(out);
-        self.touched.pack(out);
-        self.have.pack(out);
-        self.chunks.pack(out);
-        self.phase.pack(out);
+impl Pack for StagedPayload {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.part.pack(writer);
+        self.total.pack(writer);
+        self.touched_at.pack(writer);
+        self.received.pack(writer);
+        self.chunks.pack(writer);
+        self.phase.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (part, total) = (Pack::unpack(from)?, Pack::unpack(from)?);
-        let mut blob = Blob::new(part, total, Pack::unpack(from)?);
-        blob.have = Pack::unpack(from)?;
-        blob.chunks = Pack::unpack(from)?;
-        blob.phase = Pack::unpack(from)?;
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let (part, total) = (Pack::unpack(reader)?, Pack::unpack(reader)?);
+        let mut blob = StagedPayload::new(part, total, Pack::unpack(reader)?);
+        blob.received = Pack::unpack(reader)?;
+        blob.chunks = Pack::unpack(reader)?;
+        blob.phase = Pack::unpack(reader)?;
         Ok(blob)
     }
 }
 
 impl Pack for StagingPhase {
-    fn pack(&self, out: &mut Writer<'_>) {
+    fn pack(&self, writer: &mut Writer<'_>) {
         match self {
-            StagingPhase::Receiving => out.number(0),
-            StagingPhase::Checking { done } => (1_u8, *done).pack(out),
-            StagingPhase::Complete => out.number(2),
-            StagingPhase::Bad { why } => (3_u8, why.clone()).pack(out),
+            StagingPhase::Receiving => writer.varint(0),
+            StagingPhase::Validating { done } => (1_u8, *done).pack(writer),
+            StagingPhase::Complete => writer.varint(2),
+            StagingPhase::Invalid { reason } => (3_u8, reason.clone()).pack(writer),
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match from.number()? {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        match reader.varint()? {
             0 => Ok(StagingPhase::Receiving),
-            1 => Ok(StagingPhase::Checking { done: Pack::unpack(from)? }),
+            1 => Ok(StagingPhase::Validating { done: Pack::unpack(reader)? }),
             2 => Ok(StagingPhase::Complete),
-            3 => Ok(StagingPhase::Bad { why: Pack::unpack(from)? }),
+            3 => Ok(StagingPhase::Invalid { reason: Pack::unpack(reader)? }),
             _ => Err(RestoreError::Malformed("an unknown phase of what is staged")),
         }
     }
 }
 
 impl Pack for NodeFlags {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.0.pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.0.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        u8::unpack(from).map(NodeFlags)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        u8::unpack(reader).map(NodeFlags)
     }
 }
 
 impl Pack for FrameFlags {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.0.pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.0.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        u8::unpack(from).map(FrameFlags)
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        u8::unpack(reader).map(FrameFlags)
     }
 }
 
 impl Pack for Arc<TrialDetails> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.outputs.pack(out);
-        self.log.pack(out);
-        self.last_lines.pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.outputs.pack(writer);
+        self.log.pack(writer);
+        self.last_lines.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (outputs, log) = (Pack::unpack(from)?, Pack::unpack(from)?);
-        Ok(Arc::new(TrialDetails { outputs, log, last_lines: Pack::unpack(from)? }))
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let (outputs, log) = (Pack::unpack(reader)?, Pack::unpack(reader)?);
+        Ok(Arc::new(TrialDetails { outputs, log, last_lines: Pack::unpack(reader)? }))
     }
 }
 
 impl Pack for Arc<ImportedSteps> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(self.records.len() as u64);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.records.len() as u64);
         for (path, record) in &self.records {
-            out.bytes(path.as_bytes());
-            out.bytes(record);
+            writer.bytes(path.as_bytes());
+            writer.bytes(record);
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let mut steps = ImportedSteps::default();
-        for _ in 0..from.number()? {
-            let path = String::unpack(from)?;
-            steps.records.insert(path.into(), from.bytes()?.into());
+        for _ in 0..reader.varint()? {
+            let path = String::unpack(reader)?;
+            steps.records.insert(path.into(), reader.bytes()?.into());
         }
         Ok(Arc::new(steps))
     }
 }
 
 impl Pack for Arc<Scope> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.overlay.pack(out);
-        self.base.pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.overlay.pack(writer);
+        self.base.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(Arc::new(Scope { overlay: Pack::unpack(from)?, base: Pack::unpack(from)? }))
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(Arc::new(Scope { overlay: Pack::unpack(reader)?, base: Pack::unpack(reader)? }))
     }
 }
 
 impl Pack for ExitReason {
-    fn pack(&self, out: &mut Writer<'_>) {
+    fn pack(&self, writer: &mut Writer<'_>) {
         let (kind, number) = match *self {
             ExitReason::Code(code) => (0_u8, i32::from(code)),
             ExitReason::Signal(signal) => (1, i32::from(signal)),
             ExitReason::TimeLimit => (2, 0),
             ExitReason::NotStarted(errno) => (3, errno),
-            ExitReason::BadOutput => (4, 0),
+            ExitReason::InvalidOutput => (4, 0),
             ExitReason::OutOfMemory => (5, 0),
         };
-        (kind, number).pack(out);
+        (kind, number).pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (kind, number) = <(u8, i32)>::unpack(from)?;
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let (kind, number) = <(u8, i32)>::unpack(reader)?;
         Ok(match kind {
             0 => ExitReason::Code(number as u8),
             1 => ExitReason::Signal(number as u8),
             2 => ExitReason::TimeLimit,
             3 => ExitReason::NotStarted(number),
-            4 => ExitReason::BadOutput,
+            4 => ExitReason::InvalidOutput,
             5 => ExitReason::OutOfMemory,
             _ => return Err(RestoreError::Malformed("an unknown exit reason")),
         })
@@ -391,43 +392,43 @@ impl Pack for ExitReason {
 }
 
 impl Pack for StopReason {
-    fn pack(&self, out: &mut Writer<'_>) {
+    fn pack(&self, writer: &mut Writer<'_>) {
         match self {
-            StopReason::TimeLimit => out.number(0),
+            StopReason::TimeLimit => writer.varint(0),
             StopReason::Cancelled { reason } => {
-                out.number(1);
-                reason.pack(out);
+                writer.varint(1);
+                reason.pack(writer);
             }
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match from.number()? {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        match reader.varint()? {
             0 => Ok(StopReason::TimeLimit),
-            1 => Ok(StopReason::Cancelled { reason: Pack::unpack(from)? }),
+            1 => Ok(StopReason::Cancelled { reason: Pack::unpack(reader)? }),
             _ => Err(RestoreError::Malformed("an unknown stop")),
         }
     }
 }
 
 impl Pack for Readiness {
-    fn pack(&self, out: &mut Writer<'_>) {
+    fn pack(&self, writer: &mut Writer<'_>) {
         match self {
-            Readiness::Ready => out.number(0),
-            Readiness::Lost => out.number(1),
-            Readiness::Removed => out.number(3),
+            Readiness::Ready => writer.varint(0),
+            Readiness::Lost => writer.varint(1),
+            Readiness::Removed => writer.varint(3),
             Readiness::Suspended { since } => {
-                out.number(2);
-                since.pack(out);
+                writer.varint(2);
+                since.pack(writer);
             }
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match from.number()? {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        match reader.varint()? {
             0 => Ok(Readiness::Ready),
             1 => Ok(Readiness::Lost),
-            2 => Ok(Readiness::Suspended { since: Pack::unpack(from)? }),
+            2 => Ok(Readiness::Suspended { since: Pack::unpack(reader)? }),
             3 => Ok(Readiness::Removed),
             _ => Err(RestoreError::Malformed("an unknown readiness")),
         }
@@ -435,213 +436,213 @@ impl Pack for Readiness {
 }
 
 impl Pack for Leases {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.last_fence.pack(out);
-        self.recorded.pack(out);
-        out.number(self.iter().count() as u64);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.last_fence.pack(writer);
+        self.recorded.pack(writer);
+        writer.varint(self.iter().count() as u64);
         for (fence, row) in self.iter() {
-            fence.pack(out);
-            row.pack(out);
+            fence.pack(writer);
+            row.pack(writer);
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let mut leases = Leases::default();
-        leases.last_fence = Pack::unpack(from)?;
-        leases.recorded = Pack::unpack(from)?;
-        for _ in 0..from.number()? {
-            leases.insert(Pack::unpack(from)?, Pack::unpack(from)?);
+        leases.last_fence = Pack::unpack(reader)?;
+        leases.recorded = Pack::unpack(reader)?;
+        for _ in 0..reader.varint()? {
+            leases.insert(Pack::unpack(reader)?, Pack::unpack(reader)?);
         }
         Ok(leases)
     }
 }
 
-impl Pack for Class {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.resources.pack(out);
-        self.care.pack(out);
-        self.mean.pack(out);
-        self.stuck_since.pack(out);
-        self.is_new.pack(out);
-        self.cursor.pack(out);
-        self.reserved.pack(out);
-        self.is_alone.pack(out);
-        self.mutex.pack(out);
-        self.placement.pack(out);
+impl Pack for SchedulingClass {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.resources.pack(writer);
+        self.guarantees.pack(writer);
+        self.mean_duration.pack(writer);
+        self.blocked_since.pack(writer);
+        self.needs_full_scan.pack(writer);
+        self.cursor.pack(writer);
+        self.reserved.pack(writer);
+        self.is_isolated.pack(writer);
+        self.mutex.pack(writer);
+        self.placement.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (resources, care) = (Pack::unpack(from)?, Pack::unpack(from)?);
-        let mean = Pack::unpack(from)?;
-        let mut class = Class::new(resources, care, Pack::unpack(from)?);
-        class.mean = mean;
-        class.is_new = Pack::unpack(from)?;
-        class.cursor = Pack::unpack(from)?;
-        class.reserved = Pack::unpack(from)?;
-        class.is_alone = Pack::unpack(from)?;
-        class.mutex = Pack::unpack(from)?;
-        class.placement = Pack::unpack(from)?;
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let (resources, guarantees) = (Pack::unpack(reader)?, Pack::unpack(reader)?);
+        let mean = Pack::unpack(reader)?;
+        let mut class = SchedulingClass::new(resources, guarantees, Pack::unpack(reader)?);
+        class.mean_duration = mean;
+        class.needs_full_scan = Pack::unpack(reader)?;
+        class.cursor = Pack::unpack(reader)?;
+        class.reserved = Pack::unpack(reader)?;
+        class.is_isolated = Pack::unpack(reader)?;
+        class.mutex = Pack::unpack(reader)?;
+        class.placement = Pack::unpack(reader)?;
         Ok(class)
     }
 }
 
-fields!(TimerRow { deadline, sequence, due });
+fields!(TimerRow { deadline, sequence, event });
 
 impl Pack for AgendaItem {
-    fn pack(&self, out: &mut Writer<'_>) {
+    fn pack(&self, writer: &mut Writer<'_>) {
         let (kind, first, second) = match *self {
-            AgendaItem::Begin { frame, from } => (0_u8, frame, from),
-            AgendaItem::Ended { node, edge } => (1, node, edge),
+            AgendaItem::StartFrame { frame, from } => (0_u8, frame, from),
+            AgendaItem::EndEdges { node, edge } => (1, node, edge),
             AgendaItem::FrameEnded { frame } => (2, frame, 0),
-            AgendaItem::Open { group } => (3, group, 0),
+            AgendaItem::OpenFrames { group } => (3, group, 0),
             AgendaItem::GroupEnded { group } => (4, group, 0),
             AgendaItem::Merge { group } => (5, group, 0),
             AgendaItem::Sweep { row } => (6, row, 0),
             AgendaItem::HaltFrames { group, frame } => (7, group, frame),
-            AgendaItem::Halt { frame, from } => (8, frame, from),
-            AgendaItem::Close { frame, from } => (9, frame, from),
+            AgendaItem::HaltNodes { frame, from } => (8, frame, from),
+            AgendaItem::StartFinalizers { frame, from } => (9, frame, from),
         };
-        (kind, (first, second)).pack(out);
+        (kind, (first, second)).pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (kind, (first, second)) = <(u8, (u32, u32))>::unpack(from)?;
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let (kind, (first, second)) = <(u8, (u32, u32))>::unpack(reader)?;
         Ok(match kind {
-            0 => AgendaItem::Begin { frame: first, from: second },
-            1 => AgendaItem::Ended { node: first, edge: second },
+            0 => AgendaItem::StartFrame { frame: first, from: second },
+            1 => AgendaItem::EndEdges { node: first, edge: second },
             2 => AgendaItem::FrameEnded { frame: first },
-            3 => AgendaItem::Open { group: first },
+            3 => AgendaItem::OpenFrames { group: first },
             4 => AgendaItem::GroupEnded { group: first },
             5 => AgendaItem::Merge { group: first },
             6 => AgendaItem::Sweep { row: first },
             7 => AgendaItem::HaltFrames { group: first, frame: second },
-            8 => AgendaItem::Halt { frame: first, from: second },
-            9 => AgendaItem::Close { frame: first, from: second },
+            8 => AgendaItem::HaltNodes { frame: first, from: second },
+            9 => AgendaItem::StartFinalizers { frame: first, from: second },
             _ => return Err(RestoreError::Malformed("unknown work")),
         })
     }
 }
 
-impl Pack for Due {
-    fn pack(&self, out: &mut Writer<'_>) {
+impl Pack for TimerEvent {
+    fn pack(&self, writer: &mut Writer<'_>) {
         let (kind, run, node) = match *self {
-            Due::Backoff { run, node } => (0_u8, run, node),
-            Due::RunLimit { run } => (1, run, 0),
-            Due::Closing { run, node } => (2, run, node),
+            TimerEvent::Backoff { run, node } => (0_u8, run, node),
+            TimerEvent::RunTimeLimit { run } => (1, run, 0),
+            TimerEvent::FinalizerTimeLimit { run, node } => (2, run, node),
         };
-        (kind, (run, node)).pack(out);
+        (kind, (run, node)).pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        match <(u8, (_, u32))>::unpack(from)? {
-            (0, (run, node)) => Ok(Due::Backoff { run, node }),
-            (1, (run, _)) => Ok(Due::RunLimit { run }),
-            (2, (run, node)) => Ok(Due::Closing { run, node }),
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        match <(u8, (_, u32))>::unpack(reader)? {
+            (0, (run, node)) => Ok(TimerEvent::Backoff { run, node }),
+            (1, (run, _)) => Ok(TimerEvent::RunTimeLimit { run }),
+            (2, (run, node)) => Ok(TimerEvent::FinalizerTimeLimit { run, node }),
             _ => Err(RestoreError::Malformed("an unknown timer")),
         }
     }
 }
 
 impl Pack for Timers {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.rows.pack(out);
-        self.free.pack(out);
-        self.sequence.pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.rows.pack(writer);
+        self.first_free.pack(writer);
+        self.sequence.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let mut timers = Timers::new();
-        timers.rows = Pack::unpack(from)?;
-        timers.free = Pack::unpack(from)?;
-        timers.sequence = Pack::unpack(from)?;
+        timers.rows = Pack::unpack(reader)?;
+        timers.first_free = Pack::unpack(reader)?;
+        timers.sequence = Pack::unpack(reader)?;
         Ok(timers)
     }
 }
 
-fields!(AnsweredRequest { at, request, content, reply });
+fields!(CompletedRequest { at, request, content, reply });
 
 impl Pack for Requests {
-    fn pack(&self, out: &mut Writer<'_>) {
-        out.number(self.known.rows.len());
-        self.known.rows.iter().for_each(|(_, row)| row.pack(out));
+    fn pack(&self, writer: &mut Writer<'_>) {
+        writer.varint(self.log.rows.len());
+        self.log.rows.iter().for_each(|(_, row)| row.pack(writer));
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let mut requests = Requests::default();
-        for _ in 0..from.number()? {
-            requests.known.push(Pack::unpack(from)?);
+        for _ in 0..reader.varint()? {
+            requests.log.push(Pack::unpack(reader)?);
         }
         Ok(requests)
     }
 }
 
 impl Pack for Reply {
-    fn pack(&self, out: &mut Writer<'_>) {
+    fn pack(&self, writer: &mut Writer<'_>) {
         match self {
-            Reply::Done => out.number(0),
-            Reply::Dropped => out.number(1),
-            Reply::Later => out.number(4),
+            Reply::Done => writer.varint(0),
+            Reply::Dropped => writer.varint(1),
+            Reply::RetryLater => writer.varint(4),
             Reply::Submitted { run, number } => {
-                out.number(2);
-                run.pack(out);
-                number.pack(out);
+                writer.varint(2);
+                run.pack(writer);
+                number.pack(writer);
             }
             Reply::Refused(refusal) => {
-                out.number(3);
-                refusal.pack(out);
+                writer.varint(3);
+                refusal.pack(writer);
             }
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(match from.number()? {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(match reader.varint()? {
             0 => Reply::Done,
             1 => Reply::Dropped,
-            4 => Reply::Later,
-            2 => Reply::Submitted { run: Pack::unpack(from)?, number: Pack::unpack(from)? },
-            3 => Reply::Refused(Pack::unpack(from)?),
+            4 => Reply::RetryLater,
+            2 => Reply::Submitted { run: Pack::unpack(reader)?, number: Pack::unpack(reader)? },
+            3 => Reply::Refused(Pack::unpack(reader)?),
             _ => return Err(RestoreError::Malformed("an unknown reply")),
         })
     }
 }
 
 impl Pack for Refusal {
-    fn pack(&self, out: &mut Writer<'_>) {
+    fn pack(&self, writer: &mut Writer<'_>) {
         match self {
-            Refusal::RunIdTaken { run } => (0_u8, run.clone()).pack(out),
-            Refusal::NoSuchRun { run } => (1_u8, run.clone()).pack(out),
-            Refusal::RunEnded { run, status } => (2_u8, (run.clone(), *status)).pack(out),
-            Refusal::BadGraph { why } => (3_u8, why.clone()).pack(out),
-            Refusal::BadParameters { why } => (4_u8, why.clone()).pack(out),
-            Refusal::NotStaged => out.number(5),
-            Refusal::StagingFull => out.number(6),
-            Refusal::RequestReused => out.number(7),
-            Refusal::BadSteps { why } => (8_u8, why.clone()).pack(out),
-            Refusal::UnsupportedByReplicas => out.number(9),
-            Refusal::StepNotRetryable { path, why } => {
-                (10_u8, (path.clone(), why.clone())).pack(out)
+            Refusal::RunIdTaken { run } => (0_u8, run.clone()).pack(writer),
+            Refusal::NoSuchRun { run } => (1_u8, run.clone()).pack(writer),
+            Refusal::RunEnded { run, status } => (2_u8, (run.clone(), *status)).pack(writer),
+            Refusal::InvalidGraph { reason } => (3_u8, reason.clone()).pack(writer),
+            Refusal::InvalidParameters { reason } => (4_u8, reason.clone()).pack(writer),
+            Refusal::NotStaged => writer.varint(5),
+            Refusal::StagingFull => writer.varint(6),
+            Refusal::RequestReused => writer.varint(7),
+            Refusal::InvalidSteps { reason } => (8_u8, reason.clone()).pack(writer),
+            Refusal::UnsupportedByReplicas => writer.varint(9),
+            Refusal::StepNotRetryable { path, reason } => {
+                (10_u8, (path.clone(), reason.clone())).pack(writer)
             }
         }
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Ok(match from.number()? {
-            0 => Refusal::RunIdTaken { run: Pack::unpack(from)? },
-            1 => Refusal::NoSuchRun { run: Pack::unpack(from)? },
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(match reader.varint()? {
+            0 => Refusal::RunIdTaken { run: Pack::unpack(reader)? },
+            1 => Refusal::NoSuchRun { run: Pack::unpack(reader)? },
             2 => {
-                let (run, status) = Pack::unpack(from)?;
+                let (run, status) = Pack::unpack(reader)?;
                 Refusal::RunEnded { run, status }
             }
-            3 => Refusal::BadGraph { why: Pack::unpack(from)? },
-            4 => Refusal::BadParameters { why: Pack::unpack(from)? },
+            3 => Refusal::InvalidGraph { reason: Pack::unpack(reader)? },
+            4 => Refusal::InvalidParameters { reason: Pack::unpack(reader)? },
             5 => Refusal::NotStaged,
             6 => Refusal::StagingFull,
             7 => Refusal::RequestReused,
-            8 => Refusal::BadSteps { why: Pack::unpack(from)? },
+            8 => Refusal::InvalidSteps { reason: Pack::unpack(reader)? },
             9 => Refusal::UnsupportedByReplicas,
             10 => {
-                let (path, why) = Pack::unpack(from)?;
-                Refusal::StepNotRetryable { path, why }
+                let (path, reason) = Pack::unpack(reader)?;
+                Refusal::StepNotRetryable { path, reason }
             }
             _ => return Err(RestoreError::Malformed("an unknown refusal")),
         })

@@ -8,32 +8,32 @@ use bincode::{Decode, Encode};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::ruleset::Ruleset;
 
-const UNKNOWN: &str = "a rule set that no release wrote";
+const UNKNOWN_RULESET: &str = "a rule set that no release wrote";
 
 /// The level, and the constants that differ from their baseline, by their numbers.
 impl Encode for Ruleset {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        (self.level, self.named()).encode(encoder)
+        (self.level, self.overrides()).encode(encoder)
     }
 }
 
 impl<Context> Decode<Context> for Ruleset {
     fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        let (level, named): (u32, Vec<(u8, u64)>) = Decode::decode(decoder)?;
-        Ruleset::from_named(level, &named).ok_or(DecodeError::Other(UNKNOWN))
+        let (level, overrides): (u32, Vec<(u8, u64)>) = Decode::decode(decoder)?;
+        Ruleset::from_overrides(level, &overrides).ok_or(DecodeError::Other(UNKNOWN_RULESET))
     }
 }
 
 bincode::impl_borrow_decode!(Ruleset);
 
 impl Pack for Ruleset {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.level.pack(out);
-        self.named().pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.level.pack(writer);
+        self.overrides().pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let (level, named) = (Pack::unpack(from)?, Vec::unpack(from)?);
-        Ruleset::from_named(level, &named).ok_or(RestoreError::Malformed(UNKNOWN))
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let (level, overrides) = (Pack::unpack(reader)?, Vec::unpack(reader)?);
+        Ruleset::from_overrides(level, &overrides).ok_or(RestoreError::Malformed(UNKNOWN_RULESET))
     }
 }

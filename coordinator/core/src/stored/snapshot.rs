@@ -9,25 +9,25 @@ use dagmar_common::graph::{self, DecodeError, GraphAssembler};
 use dagmar_common::ids::{Digest, RunId};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
-use crate::schedule::Head;
+use crate::schedule::WaitingRun;
 use crate::state::column::Freeze;
 use crate::state::lease::LeaseRow;
 use crate::state::run::SharedGraph;
 use crate::state::{RunLocation, RunTable, State};
 
 /// A frozen copy of the state. Pages that were not written since are shared with the live state.
-pub struct Frozen(Box<State>);
+pub struct FrozenState(Box<State>);
 
 impl State {
     /// Freezes the state at the cost of one pointer per page, without blocking the live state.
-    pub fn freeze(&mut self) -> Frozen {
+    pub fn freeze(&mut self) -> FrozenState {
         let runs = RunTable {
             slots: self.runs.slots.freeze(),
             free: self.runs.free.clone(),
             summaries: self.runs.summaries.freeze(),
             ..RunTable::default()
         };
-        Frozen(Box::new(State {
+        FrozenState(Box::new(State {
             ruleset: self.ruleset.clone(),
             cluster: self.cluster,
             time: self.time,
@@ -41,11 +41,11 @@ impl State {
             timers: self.timers.freeze(),
             requests: self.requests.freeze(),
             staging: self.staging.freeze(),
-            schedule: self.schedule.freeze(),
+            scheduler: self.scheduler.freeze(),
             revocations: self.revocations.clone(),
-            recurring: self.recurring.clone(),
-            holders: self.holders.clone(),
-            round: self.round.clone(),
+            schedules: self.schedules.clone(),
+            file_holders: self.file_holders.clone(),
+            run_queue: self.run_queue.clone(),
             touched: Vec::new(),
         }))
     }
@@ -53,7 +53,7 @@ impl State {
     /// Copies one run with all that its record needs, to be read on another thread. Unlike
     /// [`State::freeze`], this costs nothing for other runs. The copy has no run if this state
     /// lacks it, and must never apply an entry.
-    pub fn copy_of_run(&mut self, run: &RunId) -> State {
+    pub fn clone_run(&mut self, run: &RunId) -> State {
         let mut copy = State {
             ruleset: self.ruleset.clone(),
             cluster: self.cluster,
@@ -87,7 +87,7 @@ impl State {
         if !state.has_valid_classes() {
             return Err(RestoreError::Malformed("a class that was not written"));
         }
-        state.derive();
+        state.rebuild_indexes();
         Ok(state)
     }
 
@@ -95,34 +95,34 @@ impl State {
         let queues = self.runs.slots.iter().flatten().flat_map(|run| &run.queues);
         let leases = self.leases.iter().map(|(_, lease)| lease.class);
         let mut classes = queues.map(|queue| queue.class).chain(leases);
-        classes.all(|class| (class as usize) < self.schedule.classes.len())
+        classes.all(|class| (class as usize) < self.scheduler.classes.len())
     }
 
     /// Rebuilds everything that is derived from the stored rows.
-    fn derive(&mut self) {
-        self.runs.derive();
-        self.workers.derive();
+    fn rebuild_indexes(&mut self) {
+        self.runs.rebuild_indexes();
+        self.workers.rebuild_indexes();
         for worker in &mut self.workers.rows {
-            worker.recount(&self.leases, &self.schedule.classes);
+            worker.recount(&self.leases, &self.scheduler.classes);
         }
-        self.timers.derive();
-        self.requests.derive();
+        self.timers.rebuild_indexes();
+        self.requests.rebuild_indexes();
         for (slot, run) in self.runs.live() {
             for queue in &run.queues {
                 if let Some(leases) = queue.key {
-                    let class = &mut self.schedule.classes[queue.class as usize];
-                    class.waiting.insert(Head { leases, run: run.number, slot });
+                    let class = &mut self.scheduler.classes[queue.class as usize];
+                    class.waiting.insert(WaitingRun { leases, run: run.number, slot });
                 }
             }
         }
     }
 }
 
-impl Frozen {
+impl FrozenState {
     /// Writes the state in chunks of at most 1 MiB, each in its envelope, and returns the hash of
     /// them all. Replicas that know the rules of this state can read it.
-    pub fn write(&self, chunk: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<Digest> {
-        let mut writer = Writer::new(self.0.ruleset.level as u16, chunk);
+    pub fn write(&self, sink: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<Digest> {
+        let mut writer = Writer::new(self.0.ruleset.level as u16, sink);
         self.0.pack(&mut writer);
         writer.finish()
     }
@@ -134,92 +134,92 @@ impl Frozen {
 }
 
 impl Pack for State {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.cluster.pack(out);
-        self.time.pack(out);
-        self.last_applied.pack(out);
-        self.leader_epoch.pack(out);
-        self.last_run.pack(out);
-        self.ready_sequence.pack(out);
-        pack_graphs(self, out);
-        self.runs.slots.pack(out);
-        self.runs.free.pack(out);
-        self.runs.summaries.pack(out);
-        self.workers.rows.pack(out);
-        self.leases.pack(out);
-        self.timers.pack(out);
-        self.requests.pack(out);
-        self.staging.blobs.pack(out);
-        self.schedule.pack(out);
-        self.round.pack(out);
-        self.ruleset.pack(out);
-        self.revocations.pack(out);
-        self.recurring.pack(out);
-        self.holders.pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.cluster.pack(writer);
+        self.time.pack(writer);
+        self.last_applied.pack(writer);
+        self.leader_epoch.pack(writer);
+        self.last_run.pack(writer);
+        self.ready_sequence.pack(writer);
+        pack_graphs(self, writer);
+        self.runs.slots.pack(writer);
+        self.runs.free.pack(writer);
+        self.runs.summaries.pack(writer);
+        self.workers.rows.pack(writer);
+        self.leases.pack(writer);
+        self.timers.pack(writer);
+        self.requests.pack(writer);
+        self.staging.payloads.pack(writer);
+        self.scheduler.pack(writer);
+        self.run_queue.pack(writer);
+        self.ruleset.pack(writer);
+        self.revocations.pack(writer);
+        self.schedules.pack(writer);
+        self.file_holders.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let mut state = State::new();
-        state.cluster = Pack::unpack(from)?;
-        state.time = Pack::unpack(from)?;
-        state.last_applied = Pack::unpack(from)?;
-        state.leader_epoch = Pack::unpack(from)?;
-        state.last_run = Pack::unpack(from)?;
-        state.ready_sequence = Pack::unpack(from)?;
-        unpack_graphs(from)?;
-        state.runs.slots = Pack::unpack(from)?;
-        state.runs.free = Pack::unpack(from)?;
-        state.runs.summaries = Pack::unpack(from)?;
-        state.workers.rows = Pack::unpack(from)?;
-        state.leases = Pack::unpack(from)?;
-        state.timers = Pack::unpack(from)?;
-        state.requests = Pack::unpack(from)?;
-        state.staging.blobs = Pack::unpack(from)?;
-        state.schedule = Pack::unpack(from)?;
-        state.round = Pack::unpack(from)?;
-        state.ruleset = Pack::unpack(from)?;
-        state.revocations = Pack::unpack(from)?;
-        state.recurring = Pack::unpack(from)?;
-        state.holders = Pack::unpack(from)?;
+        state.cluster = Pack::unpack(reader)?;
+        state.time = Pack::unpack(reader)?;
+        state.last_applied = Pack::unpack(reader)?;
+        state.leader_epoch = Pack::unpack(reader)?;
+        state.last_run = Pack::unpack(reader)?;
+        state.ready_sequence = Pack::unpack(reader)?;
+        unpack_graphs(reader)?;
+        state.runs.slots = Pack::unpack(reader)?;
+        state.runs.free = Pack::unpack(reader)?;
+        state.runs.summaries = Pack::unpack(reader)?;
+        state.workers.rows = Pack::unpack(reader)?;
+        state.leases = Pack::unpack(reader)?;
+        state.timers = Pack::unpack(reader)?;
+        state.requests = Pack::unpack(reader)?;
+        state.staging.payloads = Pack::unpack(reader)?;
+        state.scheduler = Pack::unpack(reader)?;
+        state.run_queue = Pack::unpack(reader)?;
+        state.ruleset = Pack::unpack(reader)?;
+        state.revocations = Pack::unpack(reader)?;
+        state.schedules = Pack::unpack(reader)?;
+        state.file_holders = Pack::unpack(reader)?;
         Ok(state)
     }
 }
 
 /// A run stores the digest of its graph.
 impl Pack for Arc<SharedGraph> {
-    fn pack(&self, out: &mut Writer<'_>) {
-        self.digest.pack(out);
+    fn pack(&self, writer: &mut Writer<'_>) {
+        self.digest.pack(writer);
     }
 
-    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let digest = Digest::unpack(from)?;
-        let graph = from.graphs.get(&digest).cloned();
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let digest = Digest::unpack(reader)?;
+        let graph = reader.graphs.get(&digest).cloned();
         graph.ok_or(RestoreError::Malformed("a run of a graph that was not written"))
     }
 }
 
-fn pack_graphs(state: &State, out: &mut Writer<'_>) {
+fn pack_graphs(state: &State, writer: &mut Writer<'_>) {
     let runs = state.runs.slots.iter().flatten();
     let graphs: BTreeMap<Digest, &Arc<SharedGraph>> =
         runs.map(|run| (run.graph.digest, &run.graph)).collect();
-    out.number(graphs.len() as u64);
+    writer.varint(graphs.len() as u64);
     for (digest, graph) in graphs {
-        digest.pack(out);
-        out.bytes(&graph::encode(&graph.graph));
+        digest.pack(writer);
+        writer.bytes(&graph::encode(&graph.graph));
     }
 }
 
-fn unpack_graphs(from: &mut Reader<'_>) -> Result<(), RestoreError> {
-    for _ in 0..from.number()? {
-        let digest = Digest::unpack(from)?;
+fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
+    for _ in 0..reader.varint()? {
+        let digest = Digest::unpack(reader)?;
         let graph_error = |error: DecodeError| RestoreError::Graph(error.to_string());
-        let mut assembly = GraphAssembler::default();
-        assembly.push(&from.bytes()?).map_err(graph_error)?;
-        let (graph, found) = assembly.finish().map_err(graph_error)?;
-        if found != digest {
+        let mut assembler = GraphAssembler::default();
+        assembler.push(&reader.bytes()?).map_err(graph_error)?;
+        let (graph, actual) = assembler.finish().map_err(graph_error)?;
+        if actual != digest {
             return Err(RestoreError::Malformed("a graph under another's name"));
         }
-        from.graphs.insert(digest, Arc::new(SharedGraph::new(graph, digest)));
+        reader.graphs.insert(digest, Arc::new(SharedGraph::new(graph, digest)));
     }
     Ok(())
 }

@@ -2,13 +2,14 @@
 #![allow(clippy::disallowed_methods, reason = "golden files are read here, and written on demand")]
 
 use dagmar_common::encoding;
-use dagmar_common::envelope::{self, EnvelopeError, Kind, seal};
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, seal};
 use dagmar_common::ids::{
     ClusterId, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term,
     WorkerId,
 };
 use dagmar_common::lease::{
-    Ending, ExitReason, HeldAs, HeldFence, LogPlace, Outcome, OutputValue, OutputWay, Returned,
+    ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
+    TrialStatus,
 };
 use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::record::ApprovalDecision;
@@ -18,20 +19,21 @@ use dagmar_common::value::Value;
 use super::*;
 use crate::State;
 use crate::command::{
-    Batch, Command, Import, Payload, Position, RetryStep, StagedPart, Submit, Verdict, WorkerHello,
+    Command, CommandBatch, ImportRun, LogPosition, NodeDecision, Payload, RetryStep, StagedPart,
+    SubmitRun, WorkerHello,
 };
 use crate::ruleset::Ruleset;
 use crate::tests::builder::{graph as draw, map, stub, task};
-use crate::tests::world::{WORKER, World, hello};
+use crate::tests::harness::{Harness, WORKER, hello};
 
 const WALL: WallTime = WallTime(1_700_000_000_000_000);
 
-fn outcome(fence: u64, ending: Ending) -> Outcome {
+fn outcome(fence: u64, ending: TrialStatus) -> Outcome {
     Outcome {
         fence: Fence(fence),
-        ending,
-        began: WallTime(WALL.0 - 70_000),
-        took: Span(900),
+        status: ending,
+        started_at: WallTime(WALL.0 - 70_000),
+        duration: Span(900),
         outputs: Vec::new(),
         log: None,
         last_lines: "".into(),
@@ -39,27 +41,27 @@ fn outcome(fence: u64, ending: Ending) -> Outcome {
 }
 
 /// A batch with one command of every kind.
-fn everything() -> Batch {
-    let ruleset = Ruleset { ahead_span: Span(7), crash_limit: 9, ..Ruleset::baseline() };
+fn batch_with_all_commands() -> CommandBatch {
+    let ruleset = Ruleset { prefetch_window: Span(7), crash_limit: 9, ..Ruleset::baseline() };
     let mut commands = worker_commands();
     commands.extend(run_commands());
     commands.extend([
         Command::LeaderUp(Box::new(ruleset)),
         Command::Continue,
         Command::Restored { cluster: ClusterId(8) },
-        Command::PutSchedule { name: "nightly".into(), kept: Some(vec![1, 2, 3]) },
+        Command::PutSchedule { name: "nightly".into(), definition: Some(vec![1, 2, 3]) },
         Command::RevokeMember { member: "anna@laptop".into(), until: WallTime(-7) },
         Command::TestOnly,
     ]);
-    Batch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
+    CommandBatch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
 }
 
 fn run_commands() -> Vec<Command> {
     let (digest, run) = (Digest([7; 32]), RunId::new("greedy-yonath-1608"));
-    let submit = Submit {
+    let submit = SubmitRun {
         request: RequestId(3),
         run: run.clone(),
-        generated: true,
+        is_generated_id: true,
         tag: "t".into(),
         graph: Payload::Inline(vec![1, 2, 3]),
         parameters: Payload::Staged(digest),
@@ -68,7 +70,7 @@ fn run_commands() -> Vec<Command> {
     let (request, steps) = (RequestId(4), Payload::Inline(vec![4, 5]));
     let mut commands = vec![
         Command::Submit(submit.clone()),
-        Command::Import(Box::new(Import { submit, generation: 3, steps })),
+        Command::Import(Box::new(ImportRun { submit, generation: 3, steps })),
         Command::Cancel { request, run: run.clone(), reason: "r".into() },
         Command::Pause { request, run: run.clone(), by: Some("anna".to_owned()) },
         Command::RetryStep(RetryStep { request, run: run.clone(), path: "map.3".to_owned() }),
@@ -77,27 +79,27 @@ fn run_commands() -> Vec<Command> {
     for part in [StagedPart::Graph, StagedPart::Parameters, StagedPart::Steps, StagedPart::List] {
         commands.push(Command::Stage { part, digest, offset: 1, total: 300, bytes: vec![0, 255] });
     }
-    for verdict in [
-        Verdict::True,
-        Verdict::Approval(ApprovalDecision {
+    for decision in [
+        NodeDecision::True,
+        NodeDecision::Approval(ApprovalDecision {
             is_approved: true,
-            by: "anna".into(),
+            user: "anna".into(),
             comment: "fine".into(),
-            at: WALL,
+            decided_at: WALL,
         }),
-        Verdict::False,
-        Verdict::Fault("no parameter".into()),
-        Verdict::Section(vec![6, 7]),
-        Verdict::List(Payload::Staged(digest)),
+        NodeDecision::False,
+        NodeDecision::Error("no parameter".into()),
+        NodeDecision::Section(vec![6, 7]),
+        NodeDecision::List(Payload::Staged(digest)),
     ] {
-        commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 600, verdict });
+        commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 600, decision });
     }
     commands
 }
 
 fn worker_commands() -> Vec<Command> {
     let worker = WorkerId(0x0123_4567_89ab_cdef);
-    let states = [HeldAs::Queued, HeldAs::Running, HeldAs::Finished, HeldAs::Gone];
+    let states = [LeaseState::Queued, LeaseState::Running, LeaseState::Finished, LeaseState::Gone];
     let held = (5..).map(Fence).zip(states).map(|(fence, state)| HeldFence { fence, state });
     let hello = WorkerHello {
         worker,
@@ -106,86 +108,89 @@ fn worker_commands() -> Vec<Command> {
         cpu_millis: 4_000,
         labels: vec![("zone".into(), "a".into())],
         held: held.collect(),
-        born_ready: Some(Session(1)),
+        local_session: Some(Session(1)),
         lost_after: Some(Span(60)),
-        unhealthy: Some("its disk is full".to_owned()),
-        program: "0.1.0".into(),
-        protocol: 1,
+        unhealthy_reason: Some("its disk is full".to_owned()),
+        binary_version: "0.1.0".into(),
+        protocol_version: 1,
         resources: vec![("memory".into(), 1 << 30)],
     };
     let (incarnation, session) = (hello.incarnation, Session(1 << 32));
     let (started, unsent) = (vec![Fence(5)], vec![Fence(6), Fence(4)]);
-    let regains = vec![Fence(5), Fence(8)];
-    let returned = vec![Returned::new(Fence(9), true), Returned::not_staged(Fence(5), "no space")];
+    let reacquire = vec![Fence(5), Fence(8)];
+    let returned =
+        vec![ReturnedLease::new(Fence(9), true), ReturnedLease::not_staged(Fence(5), "no space")];
     vec![
         Command::Hello(hello),
         Command::WorkerSuspended { worker, session },
         Command::WorkerLost { worker, started, unsent },
         Command::Outcomes { worker, outcomes: outcomes() },
         Command::Returned { worker, incarnation, returned },
-        Command::Drain { worker, is_on: true },
+        Command::Drain { worker, enabled: true },
         Command::RemoveWorker { worker },
-        Command::WorkerReady { worker, incarnation, session, regains },
+        Command::WorkerReady { worker, incarnation, session, reacquire },
     ]
 }
 
 /// One outcome of every ending, and one with all optional fields.
 fn outcomes() -> Vec<Outcome> {
-    let mut full = outcome(7, Ending::Failed(ExitReason::NotStarted(-2)));
+    let mut full = outcome(7, TrialStatus::Failed(ExitReason::NotStarted(-2)));
     let value = Value::infer("[1, 2]");
-    full.outputs.push(OutputValue { name: "x".into(), value, way: OutputWay::Variable });
-    full.log = Some(LogPlace { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped: 4 });
+    full.outputs.push(OutputValue { name: "x".into(), value, source: OutputSource::Variable });
+    full.log =
+        Some(LogRange { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped_bytes: 4 });
     full.last_lines = "oh".into();
-    let endings = [
-        Ending::Succeeded,
-        Ending::Cancelled,
-        Ending::Failed(ExitReason::Code(3)),
-        Ending::Failed(ExitReason::Signal(9)),
-        Ending::Failed(ExitReason::TimeLimit),
-        Ending::Failed(ExitReason::BadOutput),
-        Ending::Failed(ExitReason::OutOfMemory),
+    let results = [
+        TrialStatus::Succeeded,
+        TrialStatus::Cancelled,
+        TrialStatus::Failed(ExitReason::Code(3)),
+        TrialStatus::Failed(ExitReason::Signal(9)),
+        TrialStatus::Failed(ExitReason::TimeLimit),
+        TrialStatus::Failed(ExitReason::InvalidOutput),
+        TrialStatus::Failed(ExitReason::OutOfMemory),
     ];
-    (100..).zip(endings).map(|(f, e)| outcome(f, e)).chain([full]).collect()
+    (100..).zip(results).map(|(f, e)| outcome(f, e)).chain([full]).collect()
 }
 
 /// Reads the golden bytes of `name`, after writing them if `DAGMAR_WRITE_GOLDEN` is set.
 fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
-    let place = format!("{}/src/stored/golden/{name}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/src/stored/golden/{name}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("DAGMAR_WRITE_GOLDEN").is_some() {
-        std::fs::write(&place, bytes).expect("the golden bytes can be written");
+        std::fs::write(&path, bytes).expect("the golden bytes can be written");
     }
-    std::fs::read(&place).expect("the golden bytes are there")
+    std::fs::read(&path).expect("the golden file exists")
 }
 
 #[test]
-fn a_batch_of_everything_has_its_golden_bytes() {
+fn a_batch_with_all_commands_matches_the_golden_file() {
     let mut bytes = Vec::new();
-    encode_batch(&everything(), &mut bytes);
+    encode_batch(&batch_with_all_commands(), &mut bytes);
     let golden = golden("batch-v1.bin", &bytes);
     assert!(bytes == golden, "the stored form changed; existing logs cannot be read");
-    assert_eq!(decode_batch(&golden), Ok(everything()));
+    assert_eq!(decode_batch(&golden), Ok(batch_with_all_commands()));
 }
 
-/// A world with runs in every phase. It does not depend on the constants of this build.
-fn busy_world() -> World {
-    let mut world = World::empty();
-    world.recording = Some(Vec::new());
+/// A harness with runs in every phase. It does not depend on the constants of this build.
+fn busy_harness() -> Harness {
+    let mut harness = Harness::empty();
+    harness.recording = Some(Vec::new());
     let leader = Command::LeaderUp(Box::new(Ruleset::baseline()));
-    world.apply(vec![leader, Command::Hello(hello(WORKER, 1, 3))]);
+    harness.apply(vec![leader, Command::Hello(hello(WORKER, 1, 3))]);
     let items = map("m", "xs", &[task("s").attempts(2).backoff(Span::from_secs(9)), stub("t")]);
-    let steps = [items.fails("h"), task("h"), task("big").cpus(9_000), task("z").next("success")];
-    world.submit(&draw(&steps), &[("xs", "[1, \"two\", {\"k\": [3]}]")]);
-    world.succeed("m.0.s", &[("y", "\"a value that is written once\""), ("~z", "1")]);
-    world.fail("m.1.s");
-    world.succeed("z", &[]);
-    let ended = world.submit(&draw(&[stub("a")]), &[]);
+    let steps =
+        [items.on_failure("h"), task("h"), task("big").cpus(9_000), task("z").next("success")];
+    harness.submit(&draw(&steps), &[("xs", "[1, \"two\", {\"k\": [3]}]")]);
+    harness.succeed("m.0.s", &[("y", "\"a value that is written once\""), ("~z", "1")]);
+    harness.fail("m.1.s");
+    harness.succeed("z", &[]);
+    let ended = harness.submit(&draw(&[stub("a")]), &[]);
     let id = RunId::new(&format!("run-{ended}"));
     let (part, digest) = (StagedPart::Parameters, Digest([9; 32]));
     let stage = Command::Stage { part, digest, offset: 0, total: 9, bytes: vec![1, 2] };
-    world.apply(vec![Command::Archived { run: id }, stage]);
-    let stopped = world.submit(&draw(&[task("a").next("b"), task("b")]), &[]);
-    world.cancel(stopped);
-    world
+    harness.apply(vec![Command::Archived { run: id }, stage]);
+    let stopped = harness.submit(&draw(&[task("a").next("b"), task("b")]), &[]);
+    harness.cancel(stopped);
+    harness
 }
 
 fn snapshot(state: &mut State) -> Vec<u8> {
@@ -194,13 +199,13 @@ fn snapshot(state: &mut State) -> Vec<u8> {
         bytes.extend_from_slice(chunk);
         Ok(())
     });
-    written.expect("memory takes all");
+    written.expect("writing to memory cannot fail");
     bytes
 }
 
 #[test]
-fn a_snapshot_of_everything_has_its_golden_bytes() {
-    let bytes = snapshot(&mut busy_world().state);
+fn a_snapshot_matches_the_golden_file() {
+    let bytes = snapshot(&mut busy_harness().state);
     let golden = golden("snapshot-v1.bin", &bytes);
     assert!(bytes == golden, "the stored form changed; existing snapshots cannot be read");
     let restored = State::restore([golden]).unwrap();
@@ -209,23 +214,23 @@ fn a_snapshot_of_everything_has_its_golden_bytes() {
 }
 
 #[test]
-fn a_log_of_level_1_gives_the_state_it_gave_then() {
-    let mut world = busy_world();
+fn replaying_a_level_1_log_gives_the_recorded_states() {
+    let mut harness = busy_harness();
     for _ in 0..8 {
-        world.time += Span::from_secs(10).0;
-        world.apply(vec![Command::Continue]);
-        let first = world.running.values().next().map(|start| start.name.path.clone());
-        first.into_iter().for_each(|path| world.succeed(&path, &[]));
+        harness.time += Span::from_secs(10).0;
+        harness.apply(vec![Command::Continue]);
+        let first = harness.running.values().next().map(|start| start.name.path.clone());
+        first.into_iter().for_each(|path| harness.succeed(&path, &[]));
     }
     let mut recording = Vec::new();
-    encoding::encode_into(&world.recording.unwrap(), &mut recording);
+    encoding::encode_into(&harness.recording.unwrap(), &mut recording);
     let recording: Vec<(Vec<u8>, Digest)> =
         encoding::decode(&golden("log-level-1.bin", &recording)).unwrap();
     assert!(recording.len() > 10);
     let mut state = State::new();
     for (index, (entry, expected)) in (1..).map(LogIndex).zip(recording) {
         let batch = decode_batch(&entry).unwrap();
-        state.apply(Position { index, term: batch.term }, batch, &mut Default::default());
+        state.apply(LogPosition { index, term: batch.term }, batch, &mut Default::default());
         assert!(
             state.freeze().write(&mut |_| Ok(())).unwrap() == expected,
             "entry {index} gives another state than it gave at level 1, so a resumed run could \
@@ -237,13 +242,20 @@ fn a_log_of_level_1_gives_the_state_it_gave_then() {
 #[test]
 fn entries_and_snapshots_of_the_next_level_are_refused() {
     let next = LEVEL as u16 + 1;
-    let raised = |kind, bytes: &[u8]| seal(kind, next, &bytes[envelope::HEAD_BYTES..]);
-    let newer = |kind| EnvelopeError::Newer { kind: kind as u16, found: next, known: next - 1 };
+    let raised = |kind, bytes: &[u8]| seal(kind, next, &bytes[envelope::HEADER_BYTES..]);
+    let newer = |kind| EnvelopeError::UnsupportedVersion {
+        kind: kind as u16,
+        found: next,
+        max_version: next - 1,
+    };
     let mut entry = Vec::new();
-    encode_batch(&everything(), &mut entry);
-    assert_eq!(decode_batch(&raised(Kind::Batch, &entry)), Err(newer(Kind::Batch).into()));
-    let chunk = raised(Kind::SnapshotChunk, &snapshot(&mut State::new()));
-    let refused = RestoreError::Envelope(newer(Kind::SnapshotChunk));
+    encode_batch(&batch_with_all_commands(), &mut entry);
+    assert_eq!(
+        decode_batch(&raised(EnvelopeKind::Batch, &entry)),
+        Err(newer(EnvelopeKind::Batch).into())
+    );
+    let chunk = raised(EnvelopeKind::SnapshotChunk, &snapshot(&mut State::new()));
+    let refused = RestoreError::Envelope(newer(EnvelopeKind::SnapshotChunk));
     assert_eq!(State::restore([chunk]).err(), Some(refused));
 }
 
@@ -275,8 +287,8 @@ fn a_field_of_a_later_version_is_left_out_of_earlier_ones() {
 
 #[test]
 fn a_snapshot_that_lacks_the_class_of_a_lease_is_refused() {
-    let mut state = busy_world().state;
-    state.schedule.classes.clear();
+    let mut state = busy_harness().state;
+    state.scheduler.classes.clear();
     let refused = RestoreError::Malformed("a class that was not written");
     assert_eq!(State::restore([snapshot(&mut state)]).err(), Some(refused));
 }
@@ -285,22 +297,22 @@ fn a_snapshot_that_lacks_the_class_of_a_lease_is_refused() {
 fn the_outcome_of_a_small_trial_is_small() {
     let size = |count: u64| {
         let first = 3_000_000_000;
-        let outcomes = (first..first + count).map(|fence| outcome(fence, Ending::Succeeded));
+        let outcomes = (first..first + count).map(|fence| outcome(fence, TrialStatus::Succeeded));
         let command =
             Command::Outcomes { worker: WorkerId(u128::MAX), outcomes: outcomes.collect() };
-        let batch = Batch { commands: vec![command], ..everything() };
+        let batch = CommandBatch { commands: vec![command], ..batch_with_all_commands() };
         let mut bytes = Vec::new();
         encode_batch(&batch, &mut bytes);
         bytes.len() as u64
     };
-    let each = (size(200) - size(100)) / 100;
-    assert!(each <= 24, "{each} bytes an outcome");
+    let bytes_per_outcome = (size(200) - size(100)) / 100;
+    assert!(bytes_per_outcome <= 24, "{bytes_per_outcome} bytes an outcome");
 }
 
 #[test]
 fn corrupt_or_incomplete_data_is_refused() {
     let mut bytes = Vec::new();
-    encode_batch(&everything(), &mut bytes);
+    encode_batch(&batch_with_all_commands(), &mut bytes);
     bytes[40] ^= 4;
     assert!(matches!(decode_batch(&bytes), Err(StoredError::Envelope(_))));
 
@@ -312,8 +324,9 @@ fn corrupt_or_incomplete_data_is_refused() {
         let part = StagedPart::Parameters;
         let stage = Command::Stage { part, digest, offset, total: 3 << 20, bytes };
         let index = LogIndex(state.last_applied().0 + 1);
-        let position = Position { index, term: Term(1) };
-        let batch = Batch { term: Term(1), at: LogTime(0), wall: WALL, commands: vec![stage] };
+        let position = LogPosition { index, term: Term(1) };
+        let batch =
+            CommandBatch { term: Term(1), at: LogTime(0), wall: WALL, commands: vec![stage] };
         state.apply(position, batch, &mut Default::default());
     }
     let write = |chunk: &[u8]| {
@@ -321,12 +334,12 @@ fn corrupt_or_incomplete_data_is_refused() {
         Ok(())
     };
     let mut write = write;
-    state.freeze().write(&mut write).expect("memory takes all");
+    state.freeze().write(&mut write).expect("writing to memory cannot fail");
     assert!(chunks.len() > 3 && chunks.iter().all(|chunk| chunk.len() <= 1 << 20));
     assert!(State::restore(&chunks).is_ok());
     let short = chunks.len() - 1;
     assert_eq!(State::restore(&chunks[..short]).err(), Some(RestoreError::Truncated));
-    let order = Some(RestoreError::Order { expected: 1, found: 2 });
+    let order = Some(RestoreError::OutOfOrder { expected: 1, found: 2 });
     chunks.remove(1);
     assert_eq!(State::restore(&chunks).err(), order);
     chunks[0][30] ^= 1;
@@ -339,7 +352,7 @@ fn an_excessive_length_is_refused_before_allocation() {
     let mut body = vec![0, 0, 0];
     body.push(253);
     body.extend(u64::MAX.to_le_bytes());
-    let sealed = seal(Kind::Batch, 1, &body);
+    let sealed = seal(EnvelopeKind::Batch, 1, &body);
     assert!(matches!(decode_batch(&sealed), Err(StoredError::Malformed(_))));
     assert!(matches!(decode_parameters(&body[3..]), Err(StoredError::Malformed(_))));
 }
@@ -347,16 +360,16 @@ fn an_excessive_length_is_refused_before_allocation() {
 /// Without a limit, a chain of views this deep would overflow the stack.
 #[test]
 fn an_excessively_deep_view_is_refused() {
-    use dagmar_common::view::View;
+    use dagmar_common::scope::ValueView;
 
     let read = |depth: usize| {
         // One link: a name, its rank, its value, and the view to its left.
         let links = [1, 2, b'x', 0, 2, b'1'].repeat(depth);
         let head = [0, 0, 0, 0, 1].to_vec();
         let body = [head, links, vec![0; depth + 1]].concat();
-        let mut chunk = Some(seal(Kind::SnapshotChunk, 1, &body));
+        let mut chunk = Some(seal(EnvelopeKind::SnapshotChunk, 1, &body));
         let mut next = || chunk.take();
-        <View as pack::Pack>::unpack(&mut pack::Reader::new(&mut next)).map(|_| ())
+        <ValueView as pack::Pack>::unpack(&mut pack::Reader::new(&mut next)).map(|_| ())
     };
     assert_eq!(read(100), Ok(()));
     assert_eq!(read(100_000), Err(RestoreError::Malformed("a view deeper than any")));

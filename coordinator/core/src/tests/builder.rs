@@ -1,9 +1,9 @@
-//! Builder for test graphs: steps by name, with `next`, `fails` and `needs`.
+//! Builder for test graphs: steps by name, with `next`, `on_failure` and `needs`.
 
 use dagmar_common::graph::{
-    Backoff, Branch, Closing, Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees,
-    Function, Given, Graph, NodeKind, Placement, Resources, Return, SecretSource, SectionBuilder,
-    Task, TaskCommand, VerifyError,
+    Backoff, Branch, Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees,
+    FinalizerKind, Function, Graph, NodeKind, Placement, Resources, Return, SecretSource,
+    SectionArgument, SectionBuilder, Task, TaskCommand, VerifyError,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
@@ -11,21 +11,21 @@ use dagmar_common::time::Span;
 #[derive(Clone, Debug)]
 pub struct Step {
     pub name: String,
-    pub kind: Kind,
+    pub kind: StepKind,
     pub next: Option<String>,
-    pub fails: Option<String>,
+    pub on_failure: Option<String>,
     pub needs: Option<Vec<String>>,
-    /// `off`, or an expression that the test world knows.
+    /// `off`, or an expression that the test harness knows.
     pub when: Option<String>,
 }
 
 #[derive(Clone, Debug)]
-pub enum Kind {
+pub enum StepKind {
     Task {
         attempts: u32,
         backoff: Option<Backoff>,
         cpu_millis: u32,
-        care: ExecutionGuarantees,
+        guarantees: ExecutionGuarantees,
         mutex: Option<String>,
         placement: Placement,
         /// The name of a value that the task declares.
@@ -34,16 +34,16 @@ pub enum Kind {
     Stub,
     Approval,
     Map {
-        on: String,
-        parallel: Option<u32>,
+        iterate_on: String,
+        max_parallel: Option<u32>,
         body: Vec<Step>,
-        is_hasty: bool,
+        fail_fast: bool,
         is_reduced: bool,
     },
     Composite {
         mode: Mode,
         branches: Vec<(String, Vec<Step>)>,
-        is_hasty: bool,
+        fail_fast: bool,
     },
     Success,
     Fail,
@@ -54,10 +54,10 @@ pub enum Kind {
 pub enum Mode {
     Parallel,
     Nested {
-        with: Vec<Given>,
+        with: Vec<SectionArgument>,
     },
     /// A section that a step generates in this parameter.
-    Written {
+    Dynamic {
         parameter: String,
     },
     /// The last branch is the default if it has that name.
@@ -65,40 +65,52 @@ pub enum Mode {
         parameter: String,
     },
     Loop {
-        most: u32,
+        max_iterations: u32,
         break_on: String,
     },
 }
 
 pub fn task(name: &str) -> Step {
-    let care = ExecutionGuarantees::default();
+    let guarantees = ExecutionGuarantees::default();
     let (mutex, placement, returns) = (None, Placement::default(), None);
     let (attempts, backoff, cpu_millis) = (1, None, 1_000);
-    step(name, Kind::Task { attempts, backoff, cpu_millis, care, mutex, placement, returns })
+    step(
+        name,
+        StepKind::Task { attempts, backoff, cpu_millis, guarantees, mutex, placement, returns },
+    )
 }
 
 pub fn approval(name: &str) -> Step {
-    Step { kind: Kind::Approval, ..stub(name) }
+    Step { kind: StepKind::Approval, ..stub(name) }
 }
 
 pub fn stub(name: &str) -> Step {
-    step(name, Kind::Stub)
+    step(name, StepKind::Stub)
 }
 
 /// A map whose body sees each item as `x` and its index as `i`.
 pub fn map(name: &str, on: &str, body: &[Step]) -> Step {
     let (on, parallel, body) = (on.to_owned(), None, body.to_vec());
-    step(name, Kind::Map { on, parallel, body, is_hasty: false, is_reduced: false })
+    step(
+        name,
+        StepKind::Map {
+            iterate_on: on,
+            max_parallel: parallel,
+            body,
+            fail_fast: false,
+            is_reduced: false,
+        },
+    )
 }
 
 /// A composite with named branches; where the mode has none, their names do not matter.
 pub fn composite(name: &str, mode: Mode, branches: &[(&str, &[Step])]) -> Step {
     let branches = branches.iter().map(|(name, steps)| ((*name).to_owned(), steps.to_vec()));
-    step(name, Kind::Composite { mode, branches: branches.collect(), is_hasty: false })
+    step(name, StepKind::Composite { mode, branches: branches.collect(), fail_fast: false })
 }
 
-fn step(name: &str, kind: Kind) -> Step {
-    Step { name: name.into(), kind, next: None, fails: None, needs: None, when: None }
+fn step(name: &str, kind: StepKind) -> Step {
+    Step { name: name.into(), kind, next: None, on_failure: None, needs: None, when: None }
 }
 
 impl Step {
@@ -107,8 +119,8 @@ impl Step {
         self
     }
 
-    pub fn fails(mut self, name: &str) -> Self {
-        self.fails = Some(name.into());
+    pub fn on_failure(mut self, name: &str) -> Self {
+        self.on_failure = Some(name.into());
         self
     }
 
@@ -122,108 +134,110 @@ impl Step {
         self
     }
 
-    pub fn closing(&self) -> Option<Closing> {
+    pub fn finalizer(&self) -> Option<FinalizerKind> {
         match self.when.as_deref()? {
-            "always()" => Some(Closing::Always),
-            "failure()" => Some(Closing::Failure),
+            "always()" => Some(FinalizerKind::Always),
+            "failure()" => Some(FinalizerKind::OnFailure),
             _ => None,
         }
     }
 
     /// The step whose state the condition names.
-    fn state(&self) -> Option<&str> {
+    fn referenced_step(&self) -> Option<&str> {
         self.when.as_deref()?.split_once(" is ").map(|(step, _)| step)
     }
 
     pub fn attempts(mut self, count: u32) -> Self {
-        if let Kind::Task { attempts, .. } = &mut self.kind {
+        if let StepKind::Task { attempts, .. } = &mut self.kind {
             *attempts = count;
         }
         self
     }
 
     pub fn backoff(mut self, first: Span) -> Self {
-        if let Kind::Task { backoff, .. } = &mut self.kind {
-            *backoff = Some(Backoff { first, most: Span::from_secs(3_600) });
+        if let StepKind::Task { backoff, .. } = &mut self.kind {
+            *backoff = Some(Backoff { initial: first, max: Span::from_secs(3_600) });
         }
         self
     }
 
     pub fn cpus(mut self, millis: u32) -> Self {
-        if let Kind::Task { cpu_millis, .. } = &mut self.kind {
+        if let StepKind::Task { cpu_millis, .. } = &mut self.kind {
             *cpu_millis = millis;
         }
         self
     }
 
     /// Asks for a resource besides CPUs.
-    pub fn asks(self, name: &str, amount: u64) -> Self {
-        self.placed(|placement| placement.amounts.push((name.to_owned(), amount)))
+    pub fn resource(self, name: &str, amount: u64) -> Self {
+        self.with_placement(|placement| placement.amounts.push((name.to_owned(), amount)))
     }
 
     pub fn requires(self, key: &str, value: &str) -> Self {
-        self.placed(|placement| placement.requires.push((key.to_owned(), value.to_owned())))
+        self.with_placement(|placement| placement.requires.push((key.to_owned(), value.to_owned())))
     }
 
     pub fn priority(self, priority: i32) -> Self {
-        self.placed(|placement| placement.priority = priority)
+        self.with_placement(|placement| placement.priority = priority)
     }
 
-    fn placed(mut self, change: impl FnOnce(&mut Placement)) -> Self {
-        if let Kind::Task { placement, .. } = &mut self.kind {
+    fn with_placement(mut self, change: impl FnOnce(&mut Placement)) -> Self {
+        if let StepKind::Task { placement, .. } = &mut self.kind {
             change(placement);
         }
         self
     }
 
     pub fn returns(mut self, name: &str) -> Self {
-        if let Kind::Task { returns, .. } = &mut self.kind {
+        if let StepKind::Task { returns, .. } = &mut self.kind {
             *returns = Some(name.to_owned());
         }
         self
     }
 
     pub fn exclusive(mut self) -> Self {
-        if let Kind::Task { care, .. } = &mut self.kind {
-            care.exclusive = true;
+        if let StepKind::Task { guarantees, .. } = &mut self.kind {
+            guarantees.exclusive = true;
         }
         self
     }
 
     pub fn mutex(mut self, name: &str) -> Self {
-        if let Kind::Task { care, mutex, .. } = &mut self.kind {
-            care.exclusive = true;
+        if let StepKind::Task { guarantees, mutex, .. } = &mut self.kind {
+            guarantees.exclusive = true;
             *mutex = Some(name.to_owned());
         }
         self
     }
 
     /// Marks the step `idempotent: false`.
-    pub fn once(mut self) -> Self {
-        if let Kind::Task { care, .. } = &mut self.kind {
-            care.once = true;
+    pub fn non_idempotent(mut self) -> Self {
+        if let StepKind::Task { guarantees, .. } = &mut self.kind {
+            guarantees.at_most_once = true;
         }
         self
     }
 
     /// Marks the composite `fail_fast`.
     pub fn with_fail_fast(mut self) -> Self {
-        if let Kind::Composite { is_hasty, .. } | Kind::Map { is_hasty, .. } = &mut self.kind {
-            *is_hasty = true;
+        if let StepKind::Composite { fail_fast, .. } | StepKind::Map { fail_fast, .. } =
+            &mut self.kind
+        {
+            *fail_fast = true;
         }
         self
     }
 
     /// Gives the map a reducer: the task `NAME.all.reducer`.
-    pub fn reduced(mut self) -> Self {
-        if let Kind::Map { is_reduced, .. } = &mut self.kind {
+    pub fn with_reducer(mut self) -> Self {
+        if let StepKind::Map { is_reduced, .. } = &mut self.kind {
             *is_reduced = true;
         }
         self
     }
 
-    pub fn parallel(mut self, count: u32) -> Self {
-        if let Kind::Map { parallel, .. } = &mut self.kind {
+    pub fn max_parallel(mut self, count: u32) -> Self {
+        if let StepKind::Map { max_parallel: parallel, .. } = &mut self.kind {
             *parallel = Some(count);
         }
         self
@@ -231,7 +245,7 @@ impl Step {
 }
 
 pub fn graph(steps: &[Step]) -> Graph {
-    try_graph(steps).expect("a test draws graphs that verify")
+    try_graph(steps).expect("the test graph is valid")
 }
 
 pub fn try_graph(steps: &[Step]) -> Result<Graph, VerifyError> {
@@ -245,11 +259,11 @@ pub fn try_graph(steps: &[Step]) -> Result<Graph, VerifyError> {
 
 fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_common::graph::Section {
     let mut steps = steps.to_vec();
-    let reached = |steps: &[Step], name: &str| {
-        steps.iter().any(|step| [&step.next, &step.fails].contains(&&Some(name.to_owned())))
+    let is_target = |steps: &[Step], name: &str| {
+        steps.iter().any(|step| [&step.next, &step.on_failure].contains(&&Some(name.to_owned())))
     };
-    for (name, kind) in [("success", Kind::Success), ("fail", Kind::Fail)] {
-        if reached(&steps, name) {
+    for (name, kind) in [("success", StepKind::Success), ("fail", StepKind::Fail)] {
+        if is_target(&steps, name) {
             steps.push(step(name, kind));
         }
     }
@@ -257,7 +271,7 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
     for step in &steps {
         let kind = node_kind(graph, step);
         let is_head =
-            step.needs.is_some() || step.closing().is_some() || !reached(&steps, &step.name);
+            step.needs.is_some() || step.finalizer().is_some() || !is_target(&steps, &step.name);
         builder.node(&step.name, kind, is_head);
     }
     let number = |name: &String| {
@@ -265,29 +279,29 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
         NodeNo(position.unwrap_or_else(|| panic!("no step {name}")) as u32)
     };
     for step in &steps {
-        let here = number(&step.name);
+        let node = number(&step.name);
         if let Some(next) = &step.next {
-            builder.edge(here, EdgeKind::Next, number(next));
+            builder.edge(node, EdgeKind::Next, number(next));
         }
-        if let Some(handler) = &step.fails {
-            builder.edge(here, EdgeKind::OnFailure, number(handler));
+        if let Some(handler) = &step.on_failure {
+            builder.edge(node, EdgeKind::OnFailure, number(handler));
         }
-        let waits = if step.closing().is_some() { EdgeKind::State } else { EdgeKind::Needs };
+        let edge_kind = if step.finalizer().is_some() { EdgeKind::State } else { EdgeKind::Needs };
         for source in step.needs.iter().flatten() {
-            builder.edge(number(source), waits, here);
+            builder.edge(number(source), edge_kind, node);
         }
-        let state = step.state().map(|name| number(&name.to_owned()));
+        let state = step.referenced_step().map(|name| number(&name.to_owned()));
         if let Some(state) = state {
-            builder.edge(state, EdgeKind::State, here);
+            builder.edge(state, EdgeKind::State, node);
         }
         if let Some(when) = &step.when {
             graph.conditions.push(Condition {
                 section,
-                node: here,
+                node,
                 when: Some(when.clone()).filter(|when| when != "off"),
-                states: state.into_iter().collect(),
-                closing: step.closing(),
-                ends_section: step.closing().is_some() && step.needs.is_none(),
+                referenced_steps: state.into_iter().collect(),
+                finalizer: step.finalizer(),
+                ends_section: step.finalizer().is_some() && step.needs.is_none(),
             });
         }
     }
@@ -296,21 +310,21 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
 
 fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
     match &step.kind {
-        Kind::Approval => {
+        StepKind::Approval => {
             graph.approvals.push("sure?".to_owned());
             NodeKind::Approval(dagmar_common::ids::ApprovalNo(graph.approvals.len() as u32 - 1))
         }
-        Kind::Stub => NodeKind::Stub,
-        Kind::Success => NodeKind::Success,
-        Kind::Fail => NodeKind::Fail,
-        Kind::Task { attempts, backoff, cpu_millis, care, mutex, placement, returns } => {
+        StepKind::Stub => NodeKind::Stub,
+        StepKind::Success => NodeKind::Success,
+        StepKind::Fail => NodeKind::Fail,
+        StepKind::Task { attempts, backoff, cpu_millis, guarantees, mutex, placement, returns } => {
             let task = Task {
-                function: Function::Process(TaskCommand::Words(vec![step.name.clone()])),
+                function: Function::Process(TaskCommand::Argv(vec![step.name.clone()])),
                 max_attempts: *attempts,
                 backoff: *backoff,
                 time_limit: None,
                 resources: Resources { cpu_millis: *cpu_millis },
-                care: *care,
+                guarantees: *guarantees,
                 mutex: mutex.clone(),
                 placement: placement.clone(),
                 returns: returns.iter().map(|name| Return::json(name)).collect(),
@@ -319,7 +333,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
             graph.tasks.push(task);
             NodeKind::Task(TaskNo(graph.tasks.len() as u32 - 1))
         }
-        Kind::Map { on, parallel, body, is_hasty, is_reduced } => {
+        StepKind::Map { iterate_on: on, max_parallel: parallel, body, fail_fast, is_reduced } => {
             let body = add_section(graph, body);
             let reducer = is_reduced.then(|| add_section(graph, &[task("reducer")]));
             let mode = CompositeMode::Map {
@@ -330,9 +344,9 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                 max_parallel: *parallel,
                 reducer,
             };
-            add_composite(graph, mode, *is_hasty)
+            add_composite(graph, mode, *fail_fast)
         }
-        Kind::Composite { mode, branches, is_hasty } => {
+        StepKind::Composite { mode, branches, fail_fast } => {
             let has_default = branches.last().is_some_and(|(name, _)| name == "default");
             let branches = branches.iter().map(|(name, steps)| Branch {
                 name: name.clone(),
@@ -342,10 +356,10 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
             let body = branches.first().map_or(SectionNo(0), |branch| branch.body);
             let mode = match mode.clone() {
                 Mode::Parallel => CompositeMode::Parallel { branches, max_parallel: None },
-                Mode::Nested { with } => CompositeMode::Nested { body, with },
-                Mode::Written { parameter } => CompositeMode::Written {
+                Mode::Nested { with } => CompositeMode::Nested { body, arguments: with },
+                Mode::Dynamic { parameter } => CompositeMode::Dynamic {
                     parameter,
-                    with: Vec::new(),
+                    arguments: Vec::new(),
                     data_folder: None,
                     executor: None,
                     secrets: SecretSource::default(),
@@ -354,14 +368,14 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                 Mode::Conditional { parameter } => {
                     CompositeMode::Conditional { parameter, branches, has_default }
                 }
-                Mode::Loop { most, break_on } => CompositeMode::Loop {
+                Mode::Loop { max_iterations, break_on } => CompositeMode::Loop {
                     body,
-                    max_iterations: most,
+                    max_iterations,
                     break_on: Some(break_on),
                     index_as: Some("i".into()),
                 },
             };
-            add_composite(graph, mode, *is_hasty)
+            add_composite(graph, mode, *fail_fast)
         }
     }
 }

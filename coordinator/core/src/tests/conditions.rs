@@ -1,43 +1,42 @@
-//! Worked examples of conditions and closing steps.
+//! Worked examples of conditions and finalizers.
 
 use dagmar_common::ids::{Fence, RunNo};
-use dagmar_common::lease::{Ending, ExitReason};
-use dagmar_common::record::RunStatus;
-use dagmar_common::record::{ApprovalDecision, RunState};
+use dagmar_common::lease::{ExitReason, TrialStatus};
+use dagmar_common::record::{ApprovalDecision, RunState, RunStatus};
 
 use super::builder::{Mode, Step, approval, composite, graph, map, stub, task};
+use super::harness::Harness;
 use super::random::records;
-use super::world::World;
-use crate::ask::approvals;
 use crate::command::Command;
 use crate::effect::Reply;
+use crate::query::pending_approvals;
 
-const GIVEN: &[(&str, &str)] = &[("xs", "[1, 2, 3]"), ("none", "[]"), ("no", "false")];
+const PARAMETERS: &[(&str, &str)] = &[("xs", "[1, 2, 3]"), ("none", "[]"), ("no", "false")];
 
-fn sign(world: &World, run: RunNo) -> &'static str {
-    match world.ended.get(&run) {
+fn run_status(harness: &Harness, run: RunNo) -> &'static str {
+    match harness.ended.get(&run) {
         Some(RunStatus::Succeeded) => "run ✓",
         Some(RunStatus::Failed) => "run ✗",
         Some(RunStatus::Cancelled) => "run ⊘",
-        other => panic!("the run ended as {other:?}: {}", world.shape(run)),
+        other => panic!("the run ended as {other:?}: {}", harness.status_line(run)),
     }
 }
 
 /// Runs the pipeline; `expected` is the end of every node and of the run.
 #[track_caller]
-fn check(steps: &[Step], failing: &[&str], expected: &str) -> World {
-    let mut world = World::new(4);
-    let run = world.submit(&graph(steps), GIVEN);
-    world.play(failing, &[]);
-    assert_eq!(format!("{}, {}", world.shape(run), sign(&world, run)), expected);
-    world
+fn check(steps: &[Step], failing: &[&str], expected: &str) -> Harness {
+    let mut harness = Harness::new(4);
+    let run = harness.submit(&graph(steps), PARAMETERS);
+    harness.run_to_end(failing, &[]);
+    assert_eq!(format!("{}, {}", harness.status_line(run), run_status(&harness, run)), expected);
+    harness
 }
 
 fn notify() -> Step {
     task("tell").when("failure()")
 }
 
-fn clean() -> Step {
+fn cleanup() -> Step {
     task("clean").when("always()")
 }
 
@@ -55,31 +54,32 @@ fn a_condition_on_a_step_state_overrides_the_join() {
 }
 
 #[test]
-fn a_condition_that_is_false() {
+fn a_false_condition_skips_its_step() {
     let chain = |when| [task("a").next("b"), task("b").next("c").when(when), task("c")];
     check(&chain("off"), &[], "a✓ b– c✓, run ✓");
     check(&chain("no"), &[], "a✓ b– c✓, run ✓");
     let needs = |when| [task("a"), task("b").needs(&["a"]).when(when), task("c").needs(&["b"])];
     check(&needs("off"), &[], "a✓ b– c–, run ✓");
     check(&needs("no"), &[], "a✓ b– c–, run ✓");
-    let world = check(&[task("b").when("nope")], &[], "b✗, run ✗");
-    let reason = &records(&world, RunNo(1))[0].reason;
+    let harness = check(&[task("b").when("nope")], &[], "b✗, run ✗");
+    let reason = &records(&harness, RunNo(1))[0].reason;
     assert_eq!(&**reason, "its condition has no value: there is no such parameter");
 }
 
 #[test]
-fn heads_and_members_that_decide() {
-    let joins = |when| [task("a").next("c").fails("h"), task("c"), task("h").next("c").when(when)];
-    let mut world = World::new(4);
-    let run = world.submit(&graph(&joins("a is Succeeded")), GIVEN);
-    world.succeed("a", &[]);
-    assert_eq!(world.paths(), ["h"], "c starts after h has ended");
-    world.succeed("h", &[("x", "1")]);
-    assert_eq!(world.sees("c", "x").as_deref(), Some("1"));
-    world.play(&[], &[]);
-    assert_eq!(world.shape(run), "a✓ c✓ h✓");
-    let switched = [task("a"), task("b").needs(&["a"]).next("x").when("off"), task("x")];
-    check(&switched, &[], "a✓ b– x✓, run ✓");
+fn a_skipped_step_continues_its_chain_only_if_it_was_reached() {
+    let joins =
+        |when| [task("a").next("c").on_failure("h"), task("c"), task("h").next("c").when(when)];
+    let mut harness = Harness::new(4);
+    let run = harness.submit(&graph(&joins("a is Succeeded")), PARAMETERS);
+    harness.succeed("a", &[]);
+    assert_eq!(harness.running_paths(), ["h"], "c starts after h has ended");
+    harness.succeed("h", &[("x", "1")]);
+    assert_eq!(harness.input("c", "x").as_deref(), Some("1"));
+    harness.run_to_end(&[], &[]);
+    assert_eq!(harness.status_line(run), "a✓ c✓ h✓");
+    let disabled = [task("a"), task("b").needs(&["a"]).next("x").when("off"), task("x")];
+    check(&disabled, &[], "a✓ b– x✓, run ✓");
     let declined = [task("a"), task("b").next("x").when("a is Failed"), task("x")];
     check(&declined, &[], "a✓ b– x–, run ✓");
 }
@@ -88,12 +88,12 @@ fn heads_and_members_that_decide() {
 fn only_listed_exit_codes_are_retried() {
     let mut graph = graph(&[task("a").attempts(3)]);
     graph.tasks[0].retry_on = vec![75];
-    let mut world = World::new(1);
-    let run = world.submit(&graph, GIVEN);
-    world.end(world.fence("a"), Ending::Failed(ExitReason::Code(75)), &[]);
-    assert_eq!(world.paths(), ["a"]);
-    world.end(world.fence("a"), Ending::Failed(ExitReason::Code(1)), &[]);
-    assert_eq!(sign(&world, run), "run ✗");
+    let mut harness = Harness::new(1);
+    let run = harness.submit(&graph, PARAMETERS);
+    harness.finish(harness.fence("a"), TrialStatus::Failed(ExitReason::Code(75)), &[]);
+    assert_eq!(harness.running_paths(), ["a"]);
+    harness.finish(harness.fence("a"), TrialStatus::Failed(ExitReason::Code(1)), &[]);
+    assert_eq!(run_status(&harness, run), "run ✗");
 }
 
 #[test]
@@ -103,178 +103,188 @@ fn a_failure_triggers_failure_steps() {
     let needs = [task("a"), task("b").needs(&["a"]), notify().needs(&["b"])];
     check(&needs, &["a"], "a✗ b– tell✓, run ✗");
     check(&needs, &[], "a✓ b✓ tell–, run ✓");
-    let handled = [task("a").fails("h"), task("h").next("fail"), notify()];
+    let handled = [task("a").on_failure("h"), task("h").next("fail"), notify()];
     check(&handled, &["a"], "a✗ h✓ tell✓, run ✗");
-    let handled = [task("a").fails("h"), task("h").next("success"), notify()];
+    let handled = [task("a").on_failure("h"), task("h").next("success"), notify()];
     check(&handled, &["a"], "a✗ h✓ tell–, run ✓");
 }
 
 #[test]
 fn a_failure_is_seen_after_a_cleanup_and_after_a_handler_that_led_to_fail() {
-    check(&[task("a"), clean(), notify().needs(&["clean"])], &["a"], "a✗ clean✓ tell✓, run ✗");
-    check(&[task("a"), clean(), notify().needs(&["clean"])], &[], "a✓ clean✓ tell–, run ✓");
-    let led =
-        [task("a").fails("b"), task("b").next("c"), task("c").next("fail"), notify().needs(&["c"])];
-    check(&led, &["a"], "a✗ b✓ c✓ tell✓, run ✗");
+    check(&[task("a"), cleanup(), notify().needs(&["clean"])], &["a"], "a✗ clean✓ tell✓, run ✗");
+    check(&[task("a"), cleanup(), notify().needs(&["clean"])], &[], "a✓ clean✓ tell–, run ✓");
+    let handled = [
+        task("a").on_failure("b"),
+        task("b").next("c"),
+        task("c").next("fail"),
+        notify().needs(&["c"]),
+    ];
+    check(&handled, &["a"], "a✗ b✓ c✓ tell✓, run ✗");
 }
 
 #[test]
-fn the_time_limit_of_the_run_passes() {
-    let mut graph = graph(&[task("a"), clean(), notify()]);
+fn finalizers_run_after_the_run_times_out() {
+    let mut graph = graph(&[task("a"), cleanup(), notify()]);
     graph.time_limit = Some(dagmar_common::time::Span::from_secs(60));
-    let mut world = World::new(4);
-    let run = world.submit(&graph, GIVEN);
-    world.time += 61_000_000;
-    world.apply(vec![Command::Continue]);
-    world.settle();
-    let running = world.fence("a");
-    assert_eq!(world.cancels, [running]);
-    world.end(running, Ending::Cancelled, &[]);
-    world.play(&[], &[]);
-    assert_eq!(format!("{}, {}", world.shape(run), sign(&world, run)), "a⊘ clean✓ tell✓, run ✗");
+    let mut harness = Harness::new(4);
+    let run = harness.submit(&graph, PARAMETERS);
+    harness.time += 61_000_000;
+    harness.apply(vec![Command::Continue]);
+    harness.settle();
+    let running = harness.fence("a");
+    assert_eq!(harness.cancels, [running]);
+    harness.finish(running, TrialStatus::Cancelled, &[]);
+    harness.run_to_end(&[], &[]);
+    assert_eq!(
+        format!("{}, {}", harness.status_line(run), run_status(&harness, run)),
+        "a⊘ clean✓ tell✓, run ✗"
+    );
 }
 
 #[test]
 fn a_cleanup_after_a_cancel_has_a_time_limit() {
-    let steps = [task("a"), clean().cpus(8_000), notify()];
-    let mut world = World::new(4);
-    let run = world.submit(&graph(&steps), GIVEN);
-    world.cancel(run);
-    world.end(world.fence("a"), Ending::Cancelled, &[]);
-    assert!(world.ended.is_empty(), "it waits for a worker");
-    world.time += 301_000_000;
-    world.apply(vec![Command::Continue]);
-    world.settle();
-    let end = format!("{}, {}", world.shape(run), sign(&world, run));
+    let steps = [task("a"), cleanup().cpus(8_000), notify()];
+    let mut harness = Harness::new(4);
+    let run = harness.submit(&graph(&steps), PARAMETERS);
+    harness.cancel(run);
+    harness.finish(harness.fence("a"), TrialStatus::Cancelled, &[]);
+    assert!(harness.ended.is_empty(), "it waits for a worker");
+    harness.time += 301_000_000;
+    harness.apply(vec![Command::Continue]);
+    harness.settle();
+    let end = format!("{}, {}", harness.status_line(run), run_status(&harness, run));
     assert_eq!(end, "a⊘ clean⊘ tell⊘, run ⊘");
-    assert_eq!(world.state.next_deadline(), None);
+    assert_eq!(harness.state.next_deadline(), None);
 }
 
 #[test]
 fn a_second_cancel_ends_the_cleanup() {
-    let mut world = World::new(4);
-    let run = world.submit(&graph(&[task("a"), clean().attempts(3)]), GIVEN);
-    world.cancel(run);
-    world.end(world.fence("a"), Ending::Cancelled, &[]);
-    let running = world.fence("clean");
-    assert!(!world.cancels.contains(&running));
-    world.cancel(run);
-    assert!(world.cancels.contains(&running));
-    world.end(running, Ending::Cancelled, &[]);
-    assert_eq!(sign(&world, run), "run ⊘");
+    let mut harness = Harness::new(4);
+    let run = harness.submit(&graph(&[task("a"), cleanup().attempts(3)]), PARAMETERS);
+    harness.cancel(run);
+    harness.finish(harness.fence("a"), TrialStatus::Cancelled, &[]);
+    let running = harness.fence("clean");
+    assert!(!harness.cancels.contains(&running));
+    harness.cancel(run);
+    assert!(harness.cancels.contains(&running));
+    harness.finish(running, TrialStatus::Cancelled, &[]);
+    assert_eq!(run_status(&harness, run), "run ⊘");
 }
 
 #[test]
 fn only_started_items_are_cleaned_up() {
-    let body = [task("work"), clean()];
+    let body = [task("work"), cleanup()];
     let list = format!("[{}0]", "0, ".repeat(999));
-    let mut world = World::new(4);
-    let steps = [map("m", "many", &body).parallel(4)];
-    let run = world.submit(&graph(&steps), &[("many", &list)]);
-    assert_eq!(world.running.len(), 4);
-    world.cancel(run);
-    let running: Vec<Fence> = world.running.keys().copied().collect();
-    running.into_iter().for_each(|fence| world.end(fence, Ending::Cancelled, &[]));
-    assert_eq!(world.paths(), ["m.0.clean", "m.1.clean", "m.2.clean", "m.3.clean"]);
-    world.play(&[], &[]);
-    assert_eq!(sign(&world, run), "run ⊘");
+    let mut harness = Harness::new(4);
+    let steps = [map("m", "many", &body).max_parallel(4)];
+    let run = harness.submit(&graph(&steps), &[("many", &list)]);
+    assert_eq!(harness.running.len(), 4);
+    harness.cancel(run);
+    let running: Vec<Fence> = harness.running.keys().copied().collect();
+    running.into_iter().for_each(|fence| harness.finish(fence, TrialStatus::Cancelled, &[]));
+    assert_eq!(harness.running_paths(), ["m.0.clean", "m.1.clean", "m.2.clean", "m.3.clean"]);
+    harness.run_to_end(&[], &[]);
+    assert_eq!(run_status(&harness, run), "run ⊘");
 }
 
 #[test]
-fn which_failures_trigger_which_closing_steps() {
+fn a_failed_finalizer_triggers_only_finalizers_that_need_it() {
     let steps = [map("m", "xs", &[task("x")]), notify()];
     check(&steps, &["m.2.x"], "m✗ m.0.x✓ m.1.x✓ m.2.x✗ tell✓, run ✗");
-    check(&[task("a"), clean(), notify()], &["clean"], "a✓ clean✗ tell–, run ✗");
-    let after = [task("a"), clean(), notify().needs(&["clean"])];
+    check(&[task("a"), cleanup(), notify()], &["clean"], "a✓ clean✗ tell–, run ✗");
+    let after = [task("a"), cleanup(), notify().needs(&["clean"])];
     check(&after, &["clean"], "a✓ clean✗ tell✓, run ✗");
     check(&after, &[], "a✓ clean✓ tell–, run ✓");
 }
 
 #[test]
-fn a_closing_step_and_a_handler_learn_what_failed() {
-    let steps = [map("m", "xs", &[task("x")]).fails("h"), task("h").next("fail"), notify()];
-    let mut world = World::new(4);
-    world.submit(&graph(&steps), GIVEN);
-    world.succeed("m.0.x", &[]);
-    world.fail("m.1.x");
-    world.succeed("m.2.x", &[]);
+fn finalizers_and_handlers_receive_the_failures() {
+    let steps = [map("m", "xs", &[task("x")]).on_failure("h"), task("h").next("fail"), notify()];
+    let mut harness = Harness::new(4);
+    harness.submit(&graph(&steps), PARAMETERS);
+    harness.succeed("m.0.x", &[]);
+    harness.fail("m.1.x");
+    harness.succeed("m.2.x", &[]);
     let expected = concat!(
         r#"[{"step": "m.1.x", "item": 2, "attempt": 1, "reason": "exit 1", "last_lines": ""}]"#,
         "\n"
     );
     for name in ["h", "tell"] {
-        let before = world.running[&world.fence(name)].before.clone().expect("it is told");
-        assert_eq!((&*before.state, &*before.failures), ("failed", expected), "{name}");
-        world.succeed(name, &[]);
+        let preceding =
+            harness.running[&harness.fence(name)].preceding_steps.clone().expect("preceding steps");
+        assert_eq!((&*preceding.state, &*preceding.failures), ("failed", expected), "{name}");
+        harness.succeed(name, &[]);
     }
 }
 
 #[test]
-fn steps_inside_of_a_closing_step_learn_what_failed_in_the_order_of_the_file() {
+fn nested_finalizer_steps_receive_failures_in_declaration_order() {
     let branches: [(&str, &[Step]); 2] = [("y", &[task("a")]), ("x", &[task("a")])];
     let channels = [map("each", "xs", &[task("send")])];
-    let inside = composite("tell", Mode::Nested { with: Vec::new() }, &[("", &channels)]);
+    let nested = composite("tell", Mode::Nested { with: Vec::new() }, &[("", &channels)]);
     let steps = [
-        composite("p", Mode::Parallel, &branches).fails("h"),
+        composite("p", Mode::Parallel, &branches).on_failure("h"),
         map("h", "xs", &[task("send")]).next("fail"),
         map("m", "xs", &[task("a")]),
-        inside.when("failure()"),
+        nested.when("failure()"),
     ];
-    let mut world = World::new(16);
-    world.submit(&graph(&steps), GIVEN);
+    let mut harness = Harness::new(16);
+    harness.submit(&graph(&steps), PARAMETERS);
     for path in ["m.2.a", "p.x.a", "m.0.a", "p.y.a"] {
-        world.fail(path);
+        harness.fail(path);
     }
-    world.succeed("m.1.a", &[]);
-    let reported = |world: &World, path: &str| {
-        let before = world.running[&world.fence(path)].before.clone().expect("it is told");
-        assert_eq!(&*before.state, "failed", "{path}");
-        let steps = before.failures.lines().map(|line| line.split('"').nth(3).unwrap().to_owned());
+    harness.succeed("m.1.a", &[]);
+    let reported = |harness: &Harness, path: &str| {
+        let preceding =
+            harness.running[&harness.fence(path)].preceding_steps.clone().expect("preceding steps");
+        assert_eq!(&*preceding.state, "failed", "{path}");
+        let steps =
+            preceding.failures.lines().map(|line| line.split('"').nth(3).unwrap().to_owned());
         steps.collect::<Vec<_>>()
     };
     for item in 0..3 {
         let path = format!("h.{item}.send");
-        assert_eq!(reported(&world, &path), ["p.y.a", "p.x.a"]);
-        world.succeed(&path, &[]);
+        assert_eq!(reported(&harness, &path), ["p.y.a", "p.x.a"]);
+        harness.succeed(&path, &[]);
     }
-    assert_eq!(reported(&world, "tell.dag.each.1.send"), ["p.y.a", "p.x.a", "m.0.a", "m.2.a"]);
+    assert_eq!(reported(&harness, "tell.dag.each.1.send"), ["p.y.a", "p.x.a", "m.0.a", "m.2.a"]);
 }
 
 #[test]
-fn sections_close_by_themselves() {
-    let body = [task("a"), clean()];
+fn each_section_runs_its_own_finalizers() {
+    let body = [task("a"), cleanup()];
     let branches: [(&str, &[Step]); 1] = [("x", &body)];
-    let step = composite("p", Mode::Parallel, &branches).fails("h");
+    let step = composite("p", Mode::Parallel, &branches).on_failure("h");
     let steps = [step, task("h").next("success"), notify()];
     check(&steps, &["p.x.a"], "h✓ p✗ p.x.a✗ p.x.clean✓ tell–, run ✓");
-    check(&[clean(), notify()], &[], "clean✓ tell–, run ✓");
+    check(&[cleanup(), notify()], &[], "clean✓ tell–, run ✓");
     check(&[map("m", "none", &body)], &[], "m✓, run ✓");
 }
 
 #[test]
-fn a_closing_step_sees_all_that_its_section_wrote() {
-    let mut world = World::new(4);
-    world.submit(&graph(&[clean(), task("a"), stub("b"), task("c")]), GIVEN);
-    world.succeed("a", &[("x", "1")]);
-    world.succeed("c", &[("y", "2")]);
-    assert_eq!(world.sees("clean", "x").as_deref(), Some("1"));
-    assert_eq!(world.sees("clean", "y").as_deref(), Some("2"));
+fn a_finalizer_sees_all_outputs_of_its_section() {
+    let mut harness = Harness::new(4);
+    harness.submit(&graph(&[cleanup(), task("a"), stub("b"), task("c")]), PARAMETERS);
+    harness.succeed("a", &[("x", "1")]);
+    harness.succeed("c", &[("y", "2")]);
+    assert_eq!(harness.input("clean", "x").as_deref(), Some("1"));
+    assert_eq!(harness.input("clean", "y").as_deref(), Some("2"));
 }
 
 #[test]
-fn open_conditions_are_asked_again_under_a_new_leader() {
-    let mut world = World::new(4);
+fn a_new_leader_receives_pending_decision_requests() {
+    let mut harness = Harness::new(4);
     let graph = graph(&[task("a").when("yes")]);
-    world.expect_run(&graph);
-    let submit = world.submission("run-1", &graph, &[("yes", "true")]);
-    world.apply(vec![Command::Submit(submit)]);
-    while world.questions.is_empty() {
-        world.apply(vec![Command::Continue]);
+    harness.expect_run(&graph);
+    let submit = harness.submission("run-1", &graph, &[("yes", "true")]);
+    harness.apply(vec![Command::Submit(submit)]);
+    while harness.decision_requests.is_empty() {
+        harness.apply(vec![Command::Continue]);
     }
     // The first leader is gone before it has answered.
-    let lost = std::mem::take(&mut world.questions);
-    world.apply(vec![Command::leader_up()]);
-    assert_eq!(world.questions, lost);
+    let lost = std::mem::take(&mut harness.decision_requests);
+    harness.apply(vec![Command::leader_up()]);
+    assert_eq!(harness.decision_requests, lost);
 }
 
 #[test]
@@ -282,42 +292,46 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
     let graph = graph(&[task("a").next("b"), approval("b").when("yes").next("c"), task("c")]);
     let decision = |is_approved, comment: &str| {
         let (by, comment, at) = ("anna".to_owned(), comment.to_owned(), Default::default());
-        ApprovalDecision { is_approved, by, comment, at }
+        ApprovalDecision { is_approved, user: by, comment, decided_at: at }
     };
-    let answer = |text: &str, is_approved: Option<bool>| {
-        let mut world = World::new(4);
-        let run = world.submit(&graph, &[("yes", "true")]);
-        world.succeed("a", &[]);
-        let open = approvals(&world.state, run);
-        assert_eq!(open.iter().map(|one| &*one.path).collect::<Vec<_>>(), ["b"]);
-        let reported = |world: &World| world.state.run(run).unwrap().record().reason;
-        assert_eq!(reported(&world), "waits for approval: b");
-        assert_eq!(world.state.run(run).unwrap().record().state(), RunState::AwaitingApproval);
+    let decide = |text: &str, is_approved: Option<bool>| {
+        let mut harness = Harness::new(4);
+        let run = harness.submit(&graph, &[("yes", "true")]);
+        harness.succeed("a", &[]);
+        let open = pending_approvals(&harness.state, run);
+        assert_eq!(open.iter().map(|approval| &*approval.path).collect::<Vec<_>>(), ["b"]);
+        let reported = |harness: &Harness| harness.state.run(run).unwrap().record().reason;
+        assert_eq!(reported(&harness), "waits for approval: b");
+        assert_eq!(harness.state.run(run).unwrap().record().state(), RunState::AwaitingApproval);
         match is_approved {
             Some(is_approved) => {
-                let late = open[0].decided(decision(!is_approved, "late"));
-                let replies = world.apply(vec![open[0].decided(decision(is_approved, text)), late]);
-                assert_eq!(replies, [Reply::Done, Reply::Dropped], "the first answer counts");
+                let late = open[0].decision_command(decision(!is_approved, "late"));
+                let replies = harness
+                    .apply(vec![open[0].decision_command(decision(is_approved, text)), late]);
+                assert_eq!(replies, [Reply::Done, Reply::Dropped], "the first decision wins");
             }
-            None => world.cancel(run),
+            None => harness.cancel(run),
         }
-        world.settle();
-        assert_eq!(approvals(&world.state, run), []);
-        assert!(!reported(&world).contains("approval"));
-        world.play(&[], &[]);
-        let node = records(&world, run).into_iter().find(|node| &*node.path == "b").unwrap();
-        assert_eq!(node.approval.map(|it| *it), is_approved.map(|it| decision(it, text)));
+        harness.settle();
+        assert_eq!(pending_approvals(&harness.state, run), []);
+        assert!(!reported(&harness).contains("approval"));
+        harness.run_to_end(&[], &[]);
+        let node = records(&harness, run).into_iter().find(|node| &*node.path == "b").unwrap();
+        assert_eq!(
+            node.approval.map(|value| *value),
+            is_approved.map(|value| decision(value, text))
+        );
         let reason = node.reason;
-        (format!("{}, {}", world.shape(run), sign(&world, run)), reason.to_string())
+        (format!("{}, {}", harness.status_line(run), run_status(&harness, run)), reason.to_string())
     };
     let reported = |shape: &str, reason: &str| (shape.to_owned(), reason.to_owned());
     assert_eq!(
-        answer("", Some(true)),
+        decide("", Some(true)),
         reported("a✓ b✓ c✓, run ✓", &decision(true, "").to_string())
     );
     assert_eq!(
-        answer("too late", Some(false)),
+        decide("too late", Some(false)),
         reported("a✓ b✗ c–, run ✗", &decision(false, "too late").to_string())
     );
-    assert_eq!(answer("", None), reported("a✓ b⊘ c–, run ⊘", "the run was stopped"));
+    assert_eq!(decide("", None), reported("a✓ b⊘ c–, run ⊘", "the run was stopped"));
 }

@@ -3,9 +3,9 @@
 use dagmar_common::record::RunStatus;
 
 use super::builder::{Step, graph, map, stub, task};
-use super::world::World;
+use super::harness::Harness;
 
-const GIVEN: &[(&str, &str)] = &[
+const PARAMETERS: &[(&str, &str)] = &[
     ("xs", "[1, 2, 3]"),
     ("none", "[]"),
     ("n", "7"),
@@ -15,39 +15,39 @@ const GIVEN: &[(&str, &str)] = &[
 /// Runs the pipeline; `expected` is the end of every node and of the run.
 #[track_caller]
 fn check(steps: &[Step], failing: &[&str], expected: &str) {
-    let mut world = World::new(2);
-    let run = world.submit(&graph(steps), GIVEN);
-    world.play(failing, &[]);
-    let status = match world.ended.get(&run) {
+    let mut harness = Harness::new(2);
+    let run = harness.submit(&graph(steps), PARAMETERS);
+    harness.run_to_end(failing, &[]);
+    let status = match harness.ended.get(&run) {
         Some(RunStatus::Succeeded) => "run ✓",
         Some(RunStatus::Failed) => "run ✗",
-        other => panic!("the run ended as {other:?}: {}", world.shape(run)),
+        other => panic!("the run ended as {other:?}: {}", harness.status_line(run)),
     };
-    assert_eq!(format!("{}, {status}", world.shape(run)), expected);
+    assert_eq!(format!("{}, {status}", harness.status_line(run)), expected);
 }
 
 #[test]
-fn a_chain() {
+fn a_chain_runs_in_order() {
     check(&[task("a").next("b"), task("b").next("success")], &[], "a✓ b✓, run ✓");
 }
 
 #[test]
-fn a_failure_without_a_handler() {
+fn an_unhandled_failure_fails_the_run() {
     check(&[task("a").next("b"), task("b")], &["a"], "a✗ b–, run ✗");
 }
 
 #[test]
-fn a_handler() {
-    let steps = [task("a").next("b").fails("h"), task("b"), task("h").next("success")];
+fn a_handler_recovers_from_a_failure() {
+    let steps = [task("a").next("b").on_failure("h"), task("b"), task("h").next("success")];
     check(&steps, &["a"], "a✗ b– h✓, run ✓");
-    let joins = [task("a").next("b").fails("h"), task("b"), task("h").next("b")];
+    let joins = [task("a").next("b").on_failure("h"), task("b"), task("h").next("b")];
     check(&joins, &["a"], "a✗ b✓ h✓, run ✓");
     check(&joins, &[], "a✓ b✓ h–, run ✓");
 }
 
 #[test]
-fn a_handler_that_leads_to_fail() {
-    let steps = [task("a").next("b").fails("h"), task("b"), task("h").next("fail")];
+fn a_handler_that_leads_to_fail_fails_the_run() {
+    let steps = [task("a").next("b").on_failure("h"), task("b"), task("h").next("fail")];
     check(&steps, &["a"], "a✗ b– h✓, run ✗");
 }
 
@@ -56,10 +56,10 @@ fn diamond() -> [Step; 4] {
 }
 
 #[test]
-fn a_diamond() {
+fn a_join_is_skipped_if_a_dependency_fails() {
     check(&diamond(), &["b"], "a✓ b✗ c✓ d–, run ✗");
     let [a, b, c, d] = diamond();
-    let handled = [a, b.fails("h"), c, d, task("h").next("success")];
+    let handled = [a, b.on_failure("h"), c, d, task("h").next("success")];
     check(&handled, &["b"], "a✓ b✗ c✓ d– h✓, run ✓");
 }
 
@@ -69,7 +69,7 @@ fn stubs_end_without_a_trial() {
 }
 
 #[test]
-fn lists_of_every_kind_in_maps() {
+fn a_map_accepts_any_list_and_nothing_else() {
     check(&[map("m", "none", &[task("s")])], &[], "m✓, run ✓");
     let four = "m✓ m.0.s✓ m.1.s✓ m.2.s✓ m.3.s✓, run ✓";
     check(&[map("m", "odd", &[task("s")])], &[], four);

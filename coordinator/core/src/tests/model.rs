@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, Given, Graph, NodeKind, Section,
+    Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Section, SectionArgument,
 };
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus::{self, Failed, Skipped, Succeeded};
@@ -12,85 +12,89 @@ use dagmar_common::value::Value;
 /// Each written value, and whether a map collects it into a list.
 pub type Values = BTreeMap<String, (String, bool)>;
 /// Outputs by name, each with the rank of its writer.
-type Ranked = BTreeMap<String, (u32, String, bool)>;
+type RankedValues = BTreeMap<String, (u32, String, bool)>;
 
 /// The outcome of each task: whether it finally succeeds, and its outputs.
-pub type Fate<'a> = &'a dyn Fn(&str) -> (bool, Values);
+pub type TaskOutcome<'a> = &'a dyn Fn(&str) -> (bool, Values);
 
 pub struct Model<'a> {
     pub graph: &'a Graph,
-    pub fate: Fate<'a>,
+    pub task_outcome: TaskOutcome<'a>,
     /// Status and outputs of every step in every frame.
-    pub ends: BTreeMap<String, (NodeStatus, Values)>,
+    pub results: BTreeMap<String, (NodeStatus, Values)>,
     /// The values that every task sees when it starts.
-    pub seen: BTreeMap<String, BTreeMap<String, String>>,
+    pub inputs: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 impl Model<'_> {
     /// Whether the frame succeeds, and its outputs.
-    pub fn frame(
+    pub fn run_frame(
         &mut self,
         number: SectionNo,
-        sees: &BTreeMap<String, String>,
+        visible: &BTreeMap<String, String>,
         indices: &[u32],
     ) -> (bool, Values) {
         let graph = self.graph;
         let section = graph.section(number);
-        let mut ends: BTreeMap<NodeNo, NodeStatus> = BTreeMap::new();
-        let mut views: BTreeMap<NodeNo, Ranked> = BTreeMap::new();
-        let (mut is_failed, mut result) = (false, Ranked::new());
-        let closes = |node| graph.condition(number, node).is_some_and(|it| it.closing.is_some());
-        let is_step = |node: &NodeNo| !section.kind(*node).is_terminal() && !closes(*node);
-        // Whether the section fails and what it has written, when its closing steps begin.
-        let mut at_end: Option<(bool, Ranked)> = None;
-        let mut passed: BTreeSet<NodeNo> = BTreeSet::new();
-        while ends.len() < section.len() as usize {
+        let mut statuses: BTreeMap<NodeNo, NodeStatus> = BTreeMap::new();
+        let mut views: BTreeMap<NodeNo, RankedValues> = BTreeMap::new();
+        let (mut is_failed, mut result) = (false, RankedValues::new());
+        let is_finalizer =
+            |node| graph.condition(number, node).is_some_and(|it| it.finalizer.is_some());
+        let is_step = |node: &NodeNo| !section.kind(*node).is_terminal() && !is_finalizer(*node);
+        // Whether the section fails and what it has written, when its finalizers start.
+        let mut at_end: Option<(bool, RankedValues)> = None;
+        let mut bypassed: BTreeSet<NodeNo> = BTreeSet::new();
+        while statuses.len() < section.len() as usize {
             for node in section.nodes() {
-                if ends.contains_key(&node) {
+                if statuses.contains_key(&node) {
                     continue;
                 }
-                let into = leading_to(section, node);
-                if into.iter().any(|(from, _)| !ends.contains_key(from)) {
+                let incoming = incoming_edges(section, node);
+                if incoming.iter().any(|(from, _)| !statuses.contains_key(from)) {
                     continue;
                 }
-                let mut view = Ranked::new();
-                into.iter().for_each(|(from, _)| overlay(&mut view, &views[from]));
+                let mut view = RankedValues::new();
+                incoming.iter().for_each(|(from, _)| overlay(&mut view, &views[from]));
                 let condition = graph.condition(number, node);
-                let mut asked = joins(section.is_head(node), &into, &ends, &passed);
+                let mut is_reached =
+                    join_succeeds(section.is_head(node), &incoming, &statuses, &bypassed);
                 if condition.is_some_and(|condition| condition.ends_section) {
-                    if section.nodes().filter(is_step).any(|step| !ends.contains_key(&step)) {
+                    if section.nodes().filter(is_step).any(|step| !statuses.contains_key(&step)) {
                         continue;
                     }
                     let (_, written) = at_end.get_or_insert_with(|| {
-                        let fails = |no| fails(section, no, &ends, &passed);
+                        let fails = |no| fails_section(section, no, &statuses, &bypassed);
                         (section.nodes().filter(is_step).any(fails), result.clone())
                     });
                     overlay(&mut view, written);
-                    asked = true;
+                    is_reached = true;
                 }
-                let mut seen = sees.clone();
-                seen.extend(view.iter().map(|(name, (_, value, _))| (name.clone(), value.clone())));
-                let holds = holds(condition, at_end.as_ref().map(|end| end.0), &seen);
-                let (end, wrote) = match (asked, holds) {
-                    (true, Some(true)) => self.run(number, node, sees, &view, indices),
+                let mut inputs = visible.clone();
+                inputs
+                    .extend(view.iter().map(|(name, (_, value, _))| (name.clone(), value.clone())));
+                let condition_value =
+                    evaluate_condition(condition, at_end.as_ref().map(|end| end.0), &inputs);
+                let (end, outputs) = match (is_reached, condition_value) {
+                    (true, Some(true)) => self.run_node(number, node, visible, &view, indices),
                     (true, None) => (Failed, Values::new()),
                     _ => (Skipped, Values::new()),
                 };
-                if asked && holds == Some(false) && !closes(node) {
-                    passed.insert(node);
+                if is_reached && condition_value == Some(false) && !is_finalizer(node) {
+                    bypassed.insert(node);
                 }
                 let is_fail = section.kind(node) == NodeKind::Fail && end == Succeeded;
                 is_failed |= is_fail || (end == Failed && !section.has_on_failure(node));
                 let is_last = condition.is_some_and(|condition| condition.ends_section);
                 let rank = section.rank(node) + if is_last { section.len() } else { 0 };
-                let own = wrote.iter().map(|(n, (v, l))| (n.clone(), (rank, v.clone(), *l)));
-                let own: Ranked = own.collect();
+                let own = outputs.iter().map(|(n, (v, l))| (n.clone(), (rank, v.clone(), *l)));
+                let own: RankedValues = own.collect();
                 overlay(&mut view, &own);
                 overlay(&mut result, &own);
                 views.insert(node, view);
-                ends.insert(node, end);
+                statuses.insert(node, end);
                 if !section.kind(node).is_terminal() {
-                    self.ends.insert(graph.path(number, node, indices), (end, wrote));
+                    self.results.insert(graph.path(number, node, indices), (end, outputs));
                 }
             }
         }
@@ -98,71 +102,72 @@ impl Model<'_> {
         (!is_failed, result.collect())
     }
 
-    fn run(
+    fn run_node(
         &mut self,
         number: SectionNo,
         node: NodeNo,
-        sees: &BTreeMap<String, String>,
-        view: &Ranked,
+        visible: &BTreeMap<String, String>,
+        view: &RankedValues,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
-        let mut seen = sees.clone();
-        seen.extend(view.iter().map(|(name, (_, value, _))| (name.clone(), value.clone())));
+        let mut inputs = visible.clone();
+        inputs.extend(view.iter().map(|(name, (_, value, _))| (name.clone(), value.clone())));
         let composite = match self.graph.section(number).kind(node) {
             NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
                 return (Succeeded, Values::new());
             }
             NodeKind::Task(_) => {
                 let path = self.graph.path(number, node, indices);
-                let (succeeds, wrote) = (self.fate)(&path);
-                self.seen.insert(path, seen);
-                return if succeeds { (Succeeded, wrote) } else { (Failed, Values::new()) };
+                let (succeeds, outputs) = (self.task_outcome)(&path);
+                self.inputs.insert(path, inputs);
+                return if succeeds { (Succeeded, outputs) } else { (Failed, Values::new()) };
             }
             NodeKind::Composite(composite) => self.graph.composite(composite),
         };
-        self.composite(composite, seen, indices)
+        self.run_composite(composite, inputs, indices)
     }
 
-    fn composite(
+    fn run_composite(
         &mut self,
         composite: &Composite,
-        seen: BTreeMap<String, String>,
+        inputs: BTreeMap<String, String>,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
         match &composite.mode {
-            CompositeMode::Map { .. } => self.map(&composite.mode, &seen, indices),
+            CompositeMode::Map { .. } => self.run_map(&composite.mode, &inputs, indices),
             CompositeMode::Parallel { branches, .. } => {
                 let (mut all_succeed, mut merged) = (true, Values::new());
                 for (number, branch) in (0..).zip(branches) {
-                    let (succeeds, wrote) = self.frame(branch.body, &seen, &with(indices, number));
+                    let (succeeds, outputs) =
+                        self.run_frame(branch.body, &inputs, &append_index(indices, number));
                     all_succeed &= succeeds;
-                    merge(&mut merged, wrote);
+                    merge(&mut merged, outputs);
                 }
                 if all_succeed { (Succeeded, merged) } else { (Failed, Values::new()) }
             }
-            CompositeMode::Nested { body, with: given } => {
-                let mut own = seen.clone();
-                for given in given {
-                    let value = match given {
-                        Given::Value { value, .. } => value.spelled().to_owned(),
-                        Given::Parameter { from, .. } => match seen.get(from) {
+            CompositeMode::Nested { body, arguments } => {
+                let mut own = inputs.clone();
+                for arguments in arguments {
+                    let value = match arguments {
+                        SectionArgument::Value { value, .. } => value.raw_json().to_owned(),
+                        SectionArgument::Parameter { from, .. } => match inputs.get(from) {
                             Some(value) => value.clone(),
                             None => return (Failed, Values::new()),
                         },
                     };
-                    own.insert(given.name().to_owned(), value);
+                    own.insert(arguments.name().to_owned(), value);
                 }
-                self.only(*body, &own, &with(indices, 0))
+                self.run_single_frame(*body, &own, &append_index(indices, 0))
             }
-            CompositeMode::Written { .. } => panic!("no random pipeline writes a section"),
+            CompositeMode::Dynamic { .. } => panic!("no random pipeline writes a section"),
             CompositeMode::Conditional { parameter, branches, has_default } => {
-                let Some(value) = seen.get(parameter) else { return (Failed, Values::new()) };
-                let bare = Value::from_spelled(value.as_str()).bare();
+                let Some(value) = inputs.get(parameter) else { return (Failed, Values::new()) };
+                let bare = Value::from_raw_json(value.as_str()).unquoted();
                 let named = branches.iter().position(|branch| branch.name == bare);
                 match named.or(has_default.then_some(branches.len() - 1)) {
                     Some(position) => {
-                        let indices = with(indices, position as u32);
-                        self.only(branches[position].body, &seen, &indices)
+                        let indices = append_index(indices, position as u32);
+                        self.run_single_frame(branches[position].body, &inputs, &indices)
                     }
                     None => (Failed, Values::new()),
                 }
@@ -170,12 +175,13 @@ impl Model<'_> {
             CompositeMode::Loop { body, max_iterations, break_on, .. } => {
                 let mut carried = Values::new();
                 for number in 0..*max_iterations {
-                    let mut own = seen.clone();
-                    own.extend(plain(&carried));
+                    let mut own = inputs.clone();
+                    own.extend(without_list_flags(&carried));
                     own.insert("i".into(), number.to_string());
-                    let (succeeds, wrote) = self.frame(*body, &own, &with(indices, number));
-                    own.extend(plain(&wrote));
-                    merge(&mut carried, wrote);
+                    let (succeeds, outputs) =
+                        self.run_frame(*body, &own, &append_index(indices, number));
+                    own.extend(without_list_flags(&outputs));
+                    merge(&mut carried, outputs);
                     if !succeeds {
                         return (Failed, carried);
                     }
@@ -193,39 +199,39 @@ impl Model<'_> {
     }
 
     /// The only frame of a composite.
-    fn only(
+    fn run_single_frame(
         &mut self,
         body: SectionNo,
-        sees: &BTreeMap<String, String>,
+        visible: &BTreeMap<String, String>,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
-        match self.frame(body, sees, indices) {
-            (true, wrote) => (Succeeded, wrote),
+        match self.run_frame(body, visible, indices) {
+            (true, outputs) => (Succeeded, outputs),
             (false, _) => (Failed, Values::new()),
         }
     }
 
-    fn map(
+    fn run_map(
         &mut self,
         mode: &CompositeMode,
-        seen: &BTreeMap<String, String>,
+        inputs: &BTreeMap<String, String>,
         indices: &[u32],
     ) -> (NodeStatus, Values) {
         let CompositeMode::Map { body, iterate_on, iterate_as, index_as, reducer, .. } = mode
         else {
-            unreachable!("the caller has looked")
+            unreachable!("the caller checked the mode")
         };
-        let list = seen.get(iterate_on).map(|text| Value::from_spelled(text.as_str()).to_json());
+        let list = inputs.get(iterate_on).map(|text| Value::from_raw_json(text.as_str()).to_json());
         let Some(serde_json::Value::Array(items)) = list else { return (Failed, Values::new()) };
         let (mut all_succeed, mut merged) = (true, BTreeMap::<String, (Vec<String>, bool)>::new());
         for (index, item) in items.iter().enumerate() {
-            let mut own = seen.clone();
-            own.insert(iterate_as.clone(), Value::from_json(item).spelled().into());
+            let mut own = inputs.clone();
+            own.insert(iterate_as.clone(), Value::from_json(item).raw_json().into());
             own.extend(index_as.clone().map(|name| (name, index.to_string())));
-            let around = with(indices, index as u32);
-            let (succeeds, wrote) = self.frame(*body, &own, &around);
+            let item_indices = append_index(indices, index as u32);
+            let (succeeds, outputs) = self.run_frame(*body, &own, &item_indices);
             all_succeed &= succeeds;
-            for (name, (value, is_list)) in wrote {
+            for (name, (value, is_list)) in outputs {
                 let slot = merged.entry(name).or_default();
                 slot.0.push(value);
                 slot.1 |= is_list;
@@ -245,35 +251,36 @@ impl Model<'_> {
         let mut written: Values = written.collect();
         let has_lists = written.values().any(|(_, is_list)| *is_list);
         if let Some(reducer) = reducer.filter(|_| has_lists) {
-            let mut own = seen.clone();
-            own.extend(plain(&written));
-            let (succeeds, wrote) = self.frame(reducer, &own, &with(indices, items.len() as u32));
+            let mut own = inputs.clone();
+            own.extend(without_list_flags(&written));
+            let (succeeds, outputs) =
+                self.run_frame(reducer, &own, &append_index(indices, items.len() as u32));
             if !succeeds {
                 return (Failed, Values::new());
             }
-            merge(&mut written, wrote);
+            merge(&mut written, outputs);
         }
         (Succeeded, written)
     }
 }
 
-fn with(indices: &[u32], more: u32) -> Vec<u32> {
-    indices.iter().copied().chain([more]).collect()
+fn append_index(indices: &[u32], index: u32) -> Vec<u32> {
+    indices.iter().copied().chain([index]).collect()
 }
 
 /// The later value wins; a name that is list-valued once stays list-valued.
-fn merge(merged: &mut Values, wrote: Values) {
-    for (name, (value, is_list)) in wrote {
+fn merge(merged: &mut Values, outputs: Values) {
+    for (name, (value, is_list)) in outputs {
         let was_list = merged.get(&name).is_some_and(|(_, was_list)| *was_list);
         merged.insert(name, (value, is_list || was_list));
     }
 }
 
-fn plain(values: &Values) -> impl Iterator<Item = (String, String)> {
+fn without_list_flags(values: &Values) -> impl Iterator<Item = (String, String)> {
     values.iter().map(|(name, (value, _))| (name.clone(), value.clone()))
 }
 
-fn overlay(view: &mut Ranked, over: &Ranked) {
+fn overlay(view: &mut RankedValues, over: &RankedValues) {
     for (name, (rank, value, is_list)) in over {
         let slot = view.entry(name.clone()).or_insert((0, String::new(), false));
         if *rank > slot.0 {
@@ -283,45 +290,45 @@ fn overlay(view: &mut Ranked, over: &Ranked) {
 }
 
 /// Whether a step makes its section fail.
-fn fails(
+fn fails_section(
     section: &Section,
     no: NodeNo,
-    ends: &BTreeMap<NodeNo, NodeStatus>,
-    passed: &BTreeSet<NodeNo>,
+    statuses: &BTreeMap<NodeNo, NodeStatus>,
+    bypassed: &BTreeSet<NodeNo>,
 ) -> bool {
     let to_fail = |(kind, to): (EdgeKind, NodeNo)| {
         section.kind(to) == NodeKind::Fail
             && match kind {
-                EdgeKind::Next => ends[&no] == Succeeded || passed.contains(&no),
-                EdgeKind::OnFailure => ends[&no] == Failed,
+                EdgeKind::Next => statuses[&no] == Succeeded || bypassed.contains(&no),
+                EdgeKind::OnFailure => statuses[&no] == Failed,
                 _ => false,
             }
     };
-    let is_unhandled = ends[&no] == Failed && !section.has_on_failure(no);
+    let is_unhandled = statuses[&no] == Failed && !section.has_on_failure(no);
     is_unhandled || section.edges(no).iter().any(to_fail)
 }
 
 /// The join rule: whether the node runs.
-fn joins(
+fn join_succeeds(
     is_head: bool,
-    into: &[(NodeNo, EdgeKind)],
-    ends: &BTreeMap<NodeNo, NodeStatus>,
-    passed: &BTreeSet<NodeNo>,
+    incoming: &[(NodeNo, EdgeKind)],
+    statuses: &BTreeMap<NodeNo, NodeStatus>,
+    bypassed: &BTreeSet<NodeNo>,
 ) -> bool {
-    let takes = |(from, kind): &(NodeNo, EdgeKind)| match kind {
-        EdgeKind::Next => ends[from] == Succeeded || passed.contains(from),
-        EdgeKind::Needs => ends[from] == Succeeded,
-        EdgeKind::OnFailure => ends[from] == Failed,
+    let is_taken = |(from, kind): &(NodeNo, EdgeKind)| match kind {
+        EdgeKind::Next => statuses[from] == Succeeded || bypassed.contains(from),
+        EdgeKind::Needs => statuses[from] == Succeeded,
+        EdgeKind::OnFailure => statuses[from] == Failed,
         EdgeKind::State => false,
     };
-    match into {
+    match incoming {
         [] => is_head,
-        [(_, EdgeKind::Needs), ..] => into.iter().all(takes),
-        _ => into.iter().any(takes),
+        [(_, EdgeKind::Needs), ..] => incoming.iter().all(is_taken),
+        _ => incoming.iter().any(is_taken),
     }
 }
 
-fn leading_to(section: &Section, node: NodeNo) -> Vec<(NodeNo, EdgeKind)> {
+fn incoming_edges(section: &Section, node: NodeNo) -> Vec<(NodeNo, EdgeKind)> {
     section
         .nodes()
         .flat_map(|from| section.edges(from).iter().map(move |edge| (from, edge)))
@@ -331,15 +338,15 @@ fn leading_to(section: &Section, node: NodeNo) -> Vec<(NodeNo, EdgeKind)> {
 }
 
 /// The value of a condition of random graphs; None: it has none.
-fn holds(
+fn evaluate_condition(
     condition: Option<&Condition>,
     fails: Option<bool>,
-    seen: &BTreeMap<String, String>,
+    inputs: &BTreeMap<String, String>,
 ) -> Option<bool> {
     match condition.map(|condition| condition.when.as_deref()) {
         None | Some(Some("always()")) => Some(true),
         Some(None) => Some(false),
         Some(Some("failure()")) => fails,
-        Some(Some(name)) => seen.get(name).map(|value| value == "true"),
+        Some(Some(name)) => inputs.get(name).map(|value| value == "true"),
     }
 }

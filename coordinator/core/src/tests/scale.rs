@@ -4,65 +4,66 @@ use dagmar_common::graph::{self, EdgeKind, Function, Graph, NodeKind, SectionBui
 use dagmar_common::ids::{
     Digest, LogIndex, NodeNo, RequestId, RunId, RunNo, Session, TaskNo, Term, WorkerId, WorkerNo,
 };
-use dagmar_common::lease::Ending;
+use dagmar_common::lease::TrialStatus;
 use dagmar_common::limits::{
     EDGES_PER_UNIT, ENTRY_UNITS_MAX, LOST_AFTER, STAGE_CHUNK_BYTES, WORKER_LEASES_MAX,
 };
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, WallTime};
 
-use super::world::{WORKER, World, hello, outcome, snapshot};
+use super::harness::{Harness, WORKER, hello, outcome, snapshot};
 use crate::State;
-use crate::command::{Batch, Command, Payload, Position, StagedPart};
-use crate::effect::{Applied, Effect, Refusal, Reply, RunEvent};
+use crate::command::{Command, CommandBatch, LogPosition, Payload, StagedPart};
+use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
 
 /// Nodes of a large graph; the benchmarks use a million, this unoptimised build fewer.
-const MANY: u32 = 200_000;
+const LARGE_GRAPH_NODES: u32 = 200_000;
 /// The maximum changes per entry: its units, plus a quarter for timers and the agenda when commands
 /// have used them up.
 const CHANGES_MAX: usize = (ENTRY_UNITS_MAX + ENTRY_UNITS_MAX / 4) as usize;
 /// The maximum changes per entry next to a chain: a quarter of the units, the rest of the step that
 /// exceeds them, and the hop.
-const BESIDE_CHANGES_MAX: usize = (ENTRY_UNITS_MAX / 4 + EDGES_PER_UNIT) as usize;
+const CONCURRENT_CHANGES_MAX: usize = (ENTRY_UNITS_MAX / 4 + EDGES_PER_UNIT) as usize;
 
 /// Far more entries than the verification of any graph here takes.
 const VERIFIED_WITHIN_ENTRIES: u32 = 100_000;
 
-/// A state without the checks of a [`World`], which look at every row after every entry.
-struct Bare {
+/// A state without the checks of a [`Harness`], which look at every row after every entry.
+struct UncheckedHarness {
     state: State,
-    applied: Applied,
+    applied: ApplyOutput,
     time: u64,
     entries: u64,
     has_chain: bool,
 }
 
-impl Bare {
+impl UncheckedHarness {
     /// A state with a leader and one ready worker.
     fn new(cpus: u32) -> Self {
-        let (state, applied) = (State::new(), Applied::default());
-        let mut bare = Bare { state, applied, time: 0, entries: 0, has_chain: false };
-        bare.apply(vec![Command::leader_up(), Command::Hello(hello(WORKER, 1, cpus))]);
-        bare
+        let (state, applied) = (State::new(), ApplyOutput::default());
+        let mut harness =
+            UncheckedHarness { state, applied, time: 0, entries: 0, has_chain: false };
+        harness.apply(vec![Command::leader_up(), Command::Hello(hello(WORKER, 1, cpus))]);
+        harness
     }
 
     #[track_caller]
     fn apply(&mut self, mut commands: Vec<Command>) -> Vec<Reply> {
         self.entries += 1;
         let (term, at) = (Term(1), LogTime(self.time));
-        let position = Position { index: LogIndex(self.entries), term };
-        let asked = commands.len();
+        let position = LogPosition { index: LogIndex(self.entries), term };
+        let command_count = commands.len();
         commands.extend(self.hop());
-        let batch = Batch { term, at, wall: WallTime(0), commands };
+        let batch = CommandBatch { term, at, wall: WallTime(0), commands };
         self.state.apply(position, batch, &mut self.applied);
         let changes = self.applied.effects.iter().filter(|effect| is_change(effect)).count();
         assert!(changes <= CHANGES_MAX, "entry {} changes {changes} nodes", self.entries);
         if self.has_chain {
             assert!(self.hop().is_some(), "no hop in entry {}", self.entries);
-            assert!(changes <= BESIDE_CHANGES_MAX, "entry {}: {changes} changes", self.entries);
+            assert!(changes <= CONCURRENT_CHANGES_MAX, "entry {}: {changes} changes", self.entries);
         }
         let mut replies = self.applied.replies.clone();
-        replies.truncate(asked);
+        replies.truncate(command_count);
         replies
     }
 
@@ -74,7 +75,7 @@ impl Bare {
             _ => None,
         };
         let fence = self.applied.effects.iter().find_map(start).filter(|_| self.has_chain)?;
-        let outcomes = vec![outcome(fence, Ending::Succeeded, &[])];
+        let outcomes = vec![outcome(fence, TrialStatus::Succeeded, &[])];
         Some(Command::Outcomes { worker: WORKER, outcomes })
     }
 
@@ -98,13 +99,13 @@ impl Bare {
 
     /// Submits again until the graph is verified, with a hop of the chain in every entry.
     fn submit(&mut self, run: &str, graph: &Graph) -> RunNo {
-        let mut submit = World::empty().submission(run, &Graph::default(), &[]);
+        let mut submit = Harness::empty().submission(run, &Graph::default(), &[]);
         submit.request = RequestId(u128::from(self.entries));
         submit.graph = self.stage(graph);
         for _ in 0..VERIFIED_WITHIN_ENTRIES {
             match &self.apply(vec![Command::Submit(submit.clone())])[..] {
                 [Reply::Submitted { number, .. }] => return *number,
-                [Reply::Later] => {}
+                [Reply::RetryLater] => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -115,7 +116,7 @@ impl Bare {
         self.state.run(run).is_some_and(|run| run.status() == RunStatus::Running)
     }
 
-    fn until_end(&mut self, run: RunNo) {
+    fn run_to_end(&mut self, run: RunNo) {
         while self.is_running(run) {
             assert!(self.state.has_agenda(), "nothing is left to do, and {run} has not ended");
             self.apply(vec![Command::Continue]);
@@ -128,14 +129,14 @@ fn is_change(effect: &Effect) -> bool {
     matches!(effect, Effect::Event(RunEvent::Node { status, .. }) if *status != NodeStatus::Leased)
 }
 
-fn one_task(fill: impl FnOnce(&mut SectionBuilder)) -> Graph {
+fn build_graph(fill: impl FnOnce(&mut SectionBuilder)) -> Graph {
     let task = Task {
         function: Function::Noop,
         max_attempts: 1,
         backoff: None,
         time_limit: None,
         resources: Default::default(),
-        care: Default::default(),
+        guarantees: Default::default(),
         mutex: None,
         ..Task::default()
     };
@@ -146,15 +147,15 @@ fn one_task(fill: impl FnOnce(&mut SectionBuilder)) -> Graph {
     graph.finish()
 }
 
-fn nodes(section: &mut SectionBuilder, count: u32, kind: NodeKind) {
+fn add_nodes(section: &mut SectionBuilder, count: u32, kind: NodeKind) {
     for number in 0..count {
         section.node(&format!("n{number}"), kind, true);
     }
 }
 
 fn chain(length: u32) -> Graph {
-    one_task(|section| {
-        nodes(section, length, NodeKind::Task(TaskNo(0)));
+    build_graph(|section| {
+        add_nodes(section, length, NodeKind::Task(TaskNo(0)));
         for number in 1..length {
             section.edge(NodeNo(number - 1), EdgeKind::Needs, NodeNo(number));
         }
@@ -163,8 +164,8 @@ fn chain(length: u32) -> Graph {
 
 /// Layers of 1,000 stubs with 3 parents each.
 fn layers(count: u32) -> Graph {
-    one_task(|section| {
-        nodes(section, count, NodeKind::Stub);
+    build_graph(|section| {
+        add_nodes(section, count, NodeKind::Stub);
         for number in 1_000..count {
             let below = number / 1_000 * 1_000 - 1_000;
             for parent in 0..3 {
@@ -176,9 +177,9 @@ fn layers(count: u32) -> Graph {
 }
 
 /// A first step that all others need.
-fn fan(count: u32) -> Graph {
-    one_task(|section| {
-        nodes(section, count, NodeKind::Stub);
+fn fan_out(count: u32) -> Graph {
+    build_graph(|section| {
+        add_nodes(section, count, NodeKind::Stub);
         for number in 1..count {
             section.edge(NodeNo(0), EdgeKind::Needs, NodeNo(number));
         }
@@ -186,133 +187,135 @@ fn fan(count: u32) -> Graph {
 }
 
 fn wide(count: u32) -> Graph {
-    one_task(|section| nodes(section, count, NodeKind::Task(TaskNo(0))))
+    build_graph(|section| add_nodes(section, count, NodeKind::Task(TaskNo(0))))
 }
 
 /// Checks that every entry holds a hop of the chain, from the first chunk to the end of the run.
 #[track_caller]
-fn check_beside_a_chain(graph: &Graph) {
-    let mut bare = Bare::new(1).with_chain();
-    let large = bare.submit("large", graph);
-    assert!(bare.is_running(large), "it takes more than one entry");
-    bare.until_end(large);
-    let counts = bare.state.run(large).map(|run| run.counts()).unwrap_or_default();
-    assert_eq!(counts.succeeded, u64::from(MANY));
+fn check_with_concurrent_chain(graph: &Graph) {
+    let mut harness = UncheckedHarness::new(1).with_chain();
+    let large = harness.submit("large", graph);
+    assert!(harness.is_running(large), "it takes more than one entry");
+    harness.run_to_end(large);
+    let counts = harness.state.run(large).map(|run| run.counts()).unwrap_or_default();
+    assert_eq!(counts.succeeded, u64::from(LARGE_GRAPH_NODES));
 }
 
 #[test]
-fn a_run_of_many_stubs_delays_a_hop_by_no_entry() {
-    check_beside_a_chain(&layers(MANY));
+fn a_run_of_many_stubs_does_not_delay_another_run() {
+    check_with_concurrent_chain(&layers(LARGE_GRAPH_NODES));
 }
 
 #[test]
-fn a_wide_fan_out_delays_a_hop_by_no_entry() {
-    check_beside_a_chain(&fan(MANY));
+fn a_wide_fan_out_does_not_delay_another_run() {
+    check_with_concurrent_chain(&fan_out(LARGE_GRAPH_NODES));
 }
 
 #[test]
-fn a_run_of_many_tasks_is_cancelled_in_small_steps() {
-    let mut bare = Bare::new(0);
-    let large = bare.submit("large", &wide(MANY));
+fn a_run_of_many_tasks_is_cancelled_incrementally() {
+    let mut harness = UncheckedHarness::new(0);
+    let large = harness.submit("large", &wide(LARGE_GRAPH_NODES));
     let run = RunId::new("large");
     let reason = "enough".into();
-    bare.apply(vec![Command::Cancel { request: RequestId(9), run, reason }]);
-    assert!(bare.is_running(large), "it takes more than one entry");
-    bare.until_end(large);
-    let counts = bare.state.run(large).map(|run| run.counts()).unwrap_or_default();
-    assert_eq!(counts.cancelled, u64::from(MANY));
+    harness.apply(vec![Command::Cancel { request: RequestId(9), run, reason }]);
+    assert!(harness.is_running(large), "it takes more than one entry");
+    harness.run_to_end(large);
+    let counts = harness.state.run(large).map(|run| run.counts()).unwrap_or_default();
+    assert_eq!(counts.cancelled, u64::from(LARGE_GRAPH_NODES));
 }
 
 /// Ending the waiting nodes takes many entries; in each of them the worker has capacity.
 #[test]
 fn no_trial_of_a_run_that_is_being_stopped_is_granted() {
-    let mut bare = Bare::new(1);
-    let large = bare.submit("large", &wide(MANY));
-    while bare.state.has_agenda() {
-        bare.apply(vec![Command::Continue]);
+    let mut harness = UncheckedHarness::new(1);
+    let large = harness.submit("large", &wide(LARGE_GRAPH_NODES));
+    while harness.state.has_agenda() {
+        harness.apply(vec![Command::Continue]);
     }
-    let fence = bare.state.leases_of(WorkerNo(0)).next().expect("one trial runs");
+    let fence = harness.state.leases_of(WorkerNo(0)).next().expect("one trial runs");
     let (request, run) = (RequestId(9), RunId::new("large"));
     let cancel = Command::Cancel { request, run, reason: "enough".into() };
-    let outcomes = vec![outcome(fence, Ending::Cancelled, &[])];
-    bare.apply(vec![cancel, Command::Outcomes { worker: WORKER, outcomes }]);
-    assert!(bare.is_running(large), "it takes more than one entry");
-    while bare.is_running(large) {
+    let outcomes = vec![outcome(fence, TrialStatus::Cancelled, &[])];
+    harness.apply(vec![cancel, Command::Outcomes { worker: WORKER, outcomes }]);
+    assert!(harness.is_running(large), "it takes more than one entry");
+    while harness.is_running(large) {
         let is_start = |effect: &Effect| matches!(effect, Effect::Start { .. });
-        assert!(!bare.applied.effects.iter().any(is_start), "entry {}", bare.entries);
-        bare.apply(vec![Command::Continue]);
+        assert!(!harness.applied.effects.iter().any(is_start), "entry {}", harness.entries);
+        harness.apply(vec![Command::Continue]);
     }
 }
 
 #[test]
-fn a_worker_holds_no_more_than_one_entry_can_take_from_it() {
+fn all_leases_of_a_worker_can_expire_in_one_entry() {
     let workers: Vec<_> = (1..=25).map(WorkerId).collect();
-    let mut bare = Bare::new(0);
-    bare.submit("large", &wide(MANY));
+    let mut harness = UncheckedHarness::new(0);
+    harness.submit("large", &wide(LARGE_GRAPH_NODES));
     let hellos = workers.iter().map(|worker| Command::Hello(hello(*worker, 1, 100_000)));
-    bare.apply(hellos.collect());
-    while bare.state.has_agenda() {
-        bare.apply(vec![Command::Continue]);
+    harness.apply(hellos.collect());
+    while harness.state.has_agenda() {
+        harness.apply(vec![Command::Continue]);
     }
-    let held = bare.state.workers().map(|worker| worker.leases).sum::<u32>();
+    let held = harness.state.workers().map(|worker| worker.leases).sum::<u32>();
     assert_eq!(held, 25 * WORKER_LEASES_MAX, "more than 100,000");
 
     let session = Session(1);
     let suspended = |worker| Command::WorkerSuspended { worker, session };
-    bare.apply(workers.iter().map(|worker| suspended(*worker)).collect());
-    bare.time = LOST_AFTER.0;
+    harness.apply(workers.iter().map(|worker| suspended(*worker)).collect());
+    harness.time = LOST_AFTER.0;
     let lost = |worker| Command::WorkerLost { worker, started: Vec::new(), unsent: Vec::new() };
-    let mut left = workers;
-    while !left.is_empty() {
-        let replies = bare.apply(left.iter().map(|worker| lost(*worker)).collect());
-        let before = left.len();
+    let mut remaining = workers;
+    while !remaining.is_empty() {
+        let replies = harness.apply(remaining.iter().map(|worker| lost(*worker)).collect());
+        let before = remaining.len();
         let mut replies = replies.iter();
-        left.retain(|_| replies.next() == Some(&Reply::Dropped));
-        assert_eq!(left.len(), before - 1, "one in each entry");
+        remaining.retain(|_| replies.next() == Some(&Reply::Dropped));
+        assert_eq!(remaining.len(), before - 1, "one in each entry");
     }
-    assert!(bare.state.leases.iter().all(|(_, lease)| !lease.is_live));
+    assert!(harness.state.leases.iter().all(|(_, lease)| !lease.is_live));
 }
 
 /// A state restored halfway through validating a graph continues like the original, including its
 /// snapshots.
 #[test]
 fn graph_validation_resumes_from_a_snapshot() {
-    let mut bare = Bare::new(1);
+    let mut harness = UncheckedHarness::new(1);
     let graph = layers(100_000);
     let bytes = graph::encode(&graph);
-    let Payload::Staged(digest) = bare.stage(&graph) else { unreachable!("it was staged") };
-    assert!(bare.state.staging.is_checking(), "its checks take more than one entry");
-    let mut submit = World::empty().submission("large", &Graph::default(), &[]);
+    let Payload::Staged(digest) = harness.stage(&graph) else { unreachable!("it was staged") };
+    assert!(harness.state.staging.has_pending_validation(), "its checks take more than one entry");
+    let mut submit = Harness::empty().submission("large", &Graph::default(), &[]);
     submit.graph = Payload::Staged(digest);
-    let mut twin = Bare::new(1);
+    let mut restored = UncheckedHarness::new(1);
     for round in 0.. {
-        let chunks = snapshot(&mut bare.state);
-        twin.state = State::restore(&chunks).expect("a snapshot can be restored");
-        assert!(snapshot(&mut twin.state) == chunks, "it comes back as it was");
-        twin.entries = bare.entries;
-        let replies = bare.apply(vec![Command::Submit(submit.clone())]);
-        assert_eq!(twin.apply(vec![Command::Submit(submit.clone())]), replies);
-        assert_eq!(twin.applied.effects, bare.applied.effects);
-        if replies != [Reply::Later] {
+        let chunks = snapshot(&mut harness.state);
+        restored.state = State::restore(&chunks).expect("a snapshot can be restored");
+        assert!(snapshot(&mut restored.state) == chunks, "the snapshot round-trips");
+        restored.entries = harness.entries;
+        let replies = harness.apply(vec![Command::Submit(submit.clone())]);
+        assert_eq!(restored.apply(vec![Command::Submit(submit.clone())]), replies);
+        assert_eq!(restored.applied.effects, harness.applied.effects);
+        if replies != [Reply::RetryLater] {
             assert!(round > 1, "{round} rounds");
             break;
         }
     }
-    let run = bare.state.find_run(&RunId::new("large"));
+    let run = harness.state.find_run(&RunId::new("large"));
     assert_eq!(run.map(|run| graph::encode(run.graph()) == bytes), Some(true));
 }
 
 #[test]
-fn a_staged_graph_that_cannot_run_is_refused_and_forgotten() {
-    let mut bare = Bare::new(1);
-    let double = one_task(|section| {
-        nodes(section, 5_000, NodeKind::Stub);
-        nodes(section, 1, NodeKind::Stub);
+fn an_invalid_staged_graph_is_refused_and_discarded() {
+    let mut harness = UncheckedHarness::new(1);
+    let duplicate_names = build_graph(|section| {
+        add_nodes(section, 5_000, NodeKind::Stub);
+        add_nodes(section, 1, NodeKind::Stub);
     });
-    let mut submit = World::empty().submission("double", &Graph::default(), &[]);
-    submit.graph = bare.stage(&double);
-    let replies = bare.apply(vec![Command::Submit(submit)]);
-    let [Reply::Refused(Refusal::BadGraph { why })] = &replies[..] else { panic!("{replies:?}") };
-    assert!(why.contains("has the same name as another"), "{why}");
-    assert!(bare.state.staging.blobs.is_empty());
+    let mut submit = Harness::empty().submission("double", &Graph::default(), &[]);
+    submit.graph = harness.stage(&duplicate_names);
+    let replies = harness.apply(vec![Command::Submit(submit)]);
+    let [Reply::Refused(Refusal::InvalidGraph { reason })] = &replies[..] else {
+        panic!("{replies:?}")
+    };
+    assert!(reason.contains("has the same name as another"), "{reason}");
+    assert!(harness.state.staging.payloads.is_empty());
 }

@@ -5,87 +5,88 @@ use dagmar_common::record::{NodeRecord, NodeStatus};
 use super::*;
 use crate::testing::{self, history_dir};
 
-fn prepared(scratch: &tempfile::TempDir) -> History {
-    let logs = scratch.path().join("logs-of-the-worker");
+fn history_with_logs(dir: &tempfile::TempDir) -> RunHistory {
+    let logs = dir.path().join("logs-of-the-worker");
     fs::create_dir_all(&logs).unwrap();
     fs::write(logs.join("0"), b"what a step wrote").unwrap();
-    History::at(scratch.path())
+    RunHistory::at(dir.path())
 }
 
-fn write_one(history: &History, entries: Vec<RunLogEntry>) -> Manifest {
-    let logs = history.runs().with_file_name("logs-of-the-worker");
-    let extras = Extras {
+fn write_one(history: &RunHistory, entries: Vec<RunLogEntry>) -> ArchiveManifest {
+    let logs = history.runs_dir().with_file_name("logs-of-the-worker");
+    let extras = ArchiveExtras {
         pipeline: "hello.yaml",
         code: vec![testing::code()],
         logs: Some(&logs),
         sources: None,
     };
-    write(history, testing::story_of(entries), extras).unwrap()
+    write(history, testing::run_log_of(entries), extras).unwrap()
 }
 
-fn opened(history: &History) -> Result<Archive, Error> {
+fn open_newest(history: &RunHistory) -> Result<Archive, Error> {
     Ok(Archive::newest(history, &RunId::new(testing::RUN))?.unwrap())
 }
 
-fn read_all(history: &History) -> Result<Vec<RunLogEntry>, Error> {
-    let archive = opened(history)?;
+fn read_all(history: &RunHistory) -> Result<Vec<RunLogEntry>, Error> {
+    let archive = open_newest(history)?;
     archive.graph()?;
     archive.entries().collect()
 }
 
-fn files_of(history: &History) -> Vec<PathBuf> {
-    let home = history.runs().join("greedy-yonath-1608/0");
-    let mut files = vec![home.join("manifest"), home.join("graph")];
-    files.extend(fs::read_dir(home.join("segments")).unwrap().map(|entry| entry.unwrap().path()));
+fn files_of(history: &RunHistory) -> Vec<PathBuf> {
+    let run_dir = history.runs_dir().join("greedy-yonath-1608/0");
+    let mut files = vec![run_dir.join("manifest"), run_dir.join("graph")];
+    files
+        .extend(fs::read_dir(run_dir.join("segments")).unwrap().map(|entry| entry.unwrap().path()));
     files
 }
 
 #[test]
-fn an_archive_is_read_back() {
-    let scratch = history_dir();
-    let history = prepared(&scratch);
+fn an_archive_round_trips() {
+    let dir = history_dir();
+    let history = history_with_logs(&dir);
     let written = write_one(&history, testing::entries());
-    let archive = opened(&history).unwrap();
+    let archive = open_newest(&history).unwrap();
     assert_eq!(archive.manifest, written);
     assert_eq!(archive.manifest.record, testing::record());
     assert_eq!(archive.graph().unwrap(), testing::GRAPH);
     assert_eq!(read_all(&history).unwrap(), testing::entries());
     assert_eq!(fs::read(archive.logs().join("0")).unwrap(), b"what a step wrote");
-    let home = history.runs().join("greedy-yonath-1608");
-    assert_eq!(fs::read_dir(home).unwrap().count(), 1, "nothing is left aside");
+    let run_dir = history.runs_dir().join("greedy-yonath-1608");
+    assert_eq!(fs::read_dir(run_dir).unwrap().count(), 1, "no staging directory remains");
 }
 
 #[test]
 fn every_flipped_bit_and_truncation_is_detected() {
-    let scratch = history_dir();
-    let history = prepared(&scratch);
+    let dir = history_dir();
+    let history = history_with_logs(&dir);
     write_one(&history, testing::entries());
     for path in files_of(&history) {
-        let whole = fs::read(&path).unwrap();
-        let refused = |damaged: &[u8], what: &str| {
+        let intact = fs::read(&path).unwrap();
+        let refused = |damaged: &[u8], case: &str| {
             fs::write(&path, damaged).unwrap();
             let refused = read_all(&history).unwrap_err();
-            assert_eq!(refused.code, Code::Damaged, "{what} of {}: {refused}", path.display());
+            assert_eq!(refused.code, Code::Damaged, "{case} of {}: {refused}", path.display());
             let is_named = refused.message.contains(path.to_str().unwrap());
-            assert!(is_named, "{what} of {}: {refused}", path.display());
+            assert!(is_named, "{case} of {}: {refused}", path.display());
         };
-        for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.clone();
+        for bit in 0..intact.len() * 8 {
+            let mut damaged = intact.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             refused(&damaged, &format!("bit {bit}"));
         }
-        for length in 0..whole.len() {
-            refused(&whole[..length], &format!("a cut at {length}"));
+        for length in 0..intact.len() {
+            refused(&intact[..length], &format!("a cut at {length}"));
         }
-        fs::write(&path, whole).unwrap();
+        fs::write(&path, intact).unwrap();
     }
     assert!(read_all(&history).is_ok());
 }
 
 #[test]
-fn a_long_story_goes_through_in_pieces() {
-    let scratch = history_dir();
-    let history = prepared(&scratch);
+fn a_long_run_log_is_split_into_segments() {
+    let dir = history_dir();
+    let history = history_with_logs(&dir);
     let text = "x".repeat(40 << 10);
     let entries: Vec<RunLogEntry> = (0..300)
         .map(|number| {
@@ -99,15 +100,15 @@ fn a_long_story_goes_through_in_pieces() {
 }
 
 #[test]
-fn partial_archives_are_ignored_and_whole_ones_kept() {
-    let scratch = history_dir();
-    let history = prepared(&scratch);
-    let aside = history.runs().join("greedy-yonath-1608/.0.new/segments");
-    fs::create_dir_all(&aside).unwrap();
-    fs::write(aside.join("rest"), b"of a writer that died").unwrap();
+fn partial_archives_are_ignored_and_complete_ones_kept() {
+    let dir = history_dir();
+    let history = history_with_logs(&dir);
+    let staging = history.runs_dir().join("greedy-yonath-1608/.0.new/segments");
+    fs::create_dir_all(&staging).unwrap();
+    fs::write(staging.join("rest"), b"of a writer that died").unwrap();
     assert!(Archive::newest(&history, &RunId::new(testing::RUN)).unwrap().is_none());
     let first = write_one(&history, testing::entries());
     let second = write_one(&history, Vec::new());
     assert_eq!(first, second);
-    assert!(!aside.exists());
+    assert!(!staging.exists());
 }

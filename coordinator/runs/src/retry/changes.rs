@@ -7,25 +7,25 @@ use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::Submission;
-use dagmar_common::record::compare::general;
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_coordinator_core::retry::{Changes, ExternalChanges, ListEdit, Written};
+use dagmar_coordinator_core::retry::{ExternalChanges, GraphChanges, ListEdit, OutputNames};
 use dagmar_storage::{InputComparison, InputContext, InputFingerprints, UpstreamArtifacts};
 
 use super::plan;
 use crate::archive::Archive;
 use crate::images::ImageChanges;
 use crate::snapshots::SourceHistory;
-use crate::steps::each_step;
-use crate::{Backend, blobs};
+use crate::steps::for_each_step;
+use crate::{RunBackend, blobs};
 
 /// How far the modification times of files can lag behind the clock, in microseconds.
-const FILE_TIME_SLACK: i64 = 10_000;
+const FILE_TIME_SLACK_MICROS: i64 = 10_000;
 
 /// What invalidates a successful result.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Scope {
+pub(crate) enum InvalidationScope {
     /// A change of the graph or of the parameters.
     Definitions,
     /// Also of the files, images, variables and secrets that the step uses.
@@ -36,67 +36,72 @@ pub(crate) enum Scope {
 
 /// `graphs` are those of the archive and of the submission.
 pub(crate) fn find(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     archive: &Archive,
     submission: &Submission,
     graphs: [&Graph; 2],
-    scope: Scope,
-) -> Result<Changes, Error> {
+    scope: InvalidationScope,
+) -> Result<GraphChanges, Error> {
     let ([recorded, graph], record) = (graphs, &archive.manifest.record);
     let written = || written_values(archive);
     let definitions = ExternalChanges {
-        given: changed_parameters([&record.parameters_at_start, &submission.parameters]),
+        parameters: changed_parameters([&record.initial_parameters, &submission.parameters]),
         reads_list: &|_, _| true,
-        files: &|_, _| Vec::new(),
-        has_stand_ins: scope == Scope::NewRun,
-        written: &written,
+        changed_files: &|_, _| Vec::new(),
+        has_stand_ins: scope == InvalidationScope::NewRun,
+        output_names: &written,
     };
-    if scope == Scope::Definitions {
-        return Ok(Changes::between(recorded, graph, &definitions));
+    if scope == InvalidationScope::Definitions {
+        return Ok(GraphChanges::between(recorded, graph, &definitions));
     }
 
     let tree = backend.working_tree();
     let values = submission.parameters.iter();
-    let values = values.chain(&record.parameters_at_start).chain(&record.parameters_at_end);
-    let mut given = InputContext::new(&submission.context.pipeline_file, values).through(graph);
+    let values = values.chain(&record.initial_parameters).chain(&record.final_parameters);
+    let mut input_context =
+        InputContext::new(&submission.context.pipeline_file, values).with_composite_bindings(graph);
     let images = match tree {
         Some(tree) => {
-            given = given.beside(tree.environment(graph)?);
+            input_context = input_context.with_environment(tree.environment(graph)?);
             ImageChanges::since(archive, tree.images(graph))?
         }
         None => ImageChanges::on_client(archive, &submission.context)?,
     };
-    let then = SourceHistory::of(archive, backend)?;
-    let snapshot =
-        blobs::project(submission.context.code_snapshot, &|blob| backend.read_blob(blob))?;
+    let old = SourceHistory::of(archive, backend)?;
+    let snapshot = blobs::snapshot_fingerprints(submission.context.code_snapshot, &|blob| {
+        backend.read_blob(blob)
+    })?;
     let root = tree.filter(|_| snapshot.is_none()).map(|tree| tree.root());
-    let now = match (root, snapshot) {
-        (Some(root), _) => InputFingerprints::read(root, graph.tasks.iter(), &given, then.latest()),
+    let new = match (root, snapshot) {
+        (Some(root), _) => {
+            InputFingerprints::read(root, graph.tasks.iter(), &input_context, old.latest())
+        }
         // A run on a cluster has recorded no environment to compare with.
         (None, snapshot) if archive.sources()?.is_empty() => snapshot.unwrap_or_default(),
-        (None, snapshot) => snapshot.unwrap_or_default().with_facts(&given),
+        (None, snapshot) => snapshot.unwrap_or_default().with_environment(&input_context),
     };
-    let given = if root.is_none() { given.with_copies() } else { given };
+    let input_context = if root.is_none() { input_context.with_snapshot() } else { input_context };
     let text = |path: &str, blob: Option<Digest>| match root {
-        Some(root) => dagmar_storage::text_of(&root.join(path)),
-        None => dagmar_storage::text(backend.read_blob(blob?).ok()?),
+        Some(root) => dagmar_storage::read_text_file(&root.join(path)),
+        None => dagmar_storage::decode_text(backend.read_blob(blob?).ok()?),
     };
-    let compare = |then| InputComparison::new([then, &now], &given, &text);
-    let comparisons: Vec<_> = then.versions().iter().map(compare).collect();
+    let compare = |old| InputComparison::new([old, &new], &input_context, &text);
+    let comparisons: Vec<_> = old.versions().iter().map(compare).collect();
 
     // Files that steps wrote in place without storing them, and that have changed or are gone.
-    let lost_files = root.map_or_else(Vec::new, |_| comparisons[0].lost(graph.tasks.iter()));
+    let lost_files = root.map_or_else(Vec::new, |_| comparisons[0].lost_files(graph.tasks.iter()));
     let writers = writers(archive, &lost_files)?;
-    let lost_results = if scope == Scope::NewRun {
+    let lost_results = if scope == InvalidationScope::NewRun {
         plan::tasks_with_lost_results(archive, |blobs| plan::missing_blobs(backend, blobs))?
     } else {
         BTreeMap::new()
     };
-    let artifacts = UpstreamArtifacts::kept(graph, root.is_none());
+    let artifacts = UpstreamArtifacts::for_retry(graph, root.is_none());
     let changed_inputs = |path: &str, task: &Task| {
-        let is_artifact = |file: &str| artifacts.reaches(file, path, task);
-        let mut reasons = then.compare(path, |at| comparisons[at].differing(task, &is_artifact));
-        reasons.extend(images.of_task(path, task));
+        let is_artifact = |file: &str| artifacts.provides(file, path, task);
+        let mut reasons =
+            old.compare(path, |version| comparisons[version].changed_inputs(task, &is_artifact));
+        reasons.extend(images.rerun_reason(path, task));
         for file in writers.get(path).into_iter().flatten() {
             if !reasons.iter().any(|reason| reason.ends_with(file)) {
                 reasons.push(format!("file {file}, which it wrote"));
@@ -106,20 +111,20 @@ pub(crate) fn find(
         reasons
     };
     let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
-    let external = ExternalChanges { files: &changed_inputs, reads_list, ..definitions };
-    Ok(Changes::between(recorded, graph, &external))
+    let external = ExternalChanges { changed_files: &changed_inputs, reads_list, ..definitions };
+    Ok(GraphChanges::between(recorded, graph, &external))
 }
 
 /// The parameters that differ between two runs, with the edits of those that are lists.
 fn changed_parameters(sides: [&[(Arc<str>, Value)]; 2]) -> BTreeMap<Arc<str>, Option<ListEdit>> {
-    let [then, now] = sides.map(|all| all.iter().cloned().collect::<BTreeMap<_, _>>());
+    let [old, new] = sides.map(|values| values.iter().cloned().collect::<BTreeMap<_, _>>());
     let items = |list: &Value| -> Option<Vec<String>> {
         Some(list.to_json().as_array()?.iter().map(ToString::to_string).collect())
     };
     let edit =
-        |name: &str| Some(ListEdit::between(&items(then.get(name)?)?, &items(now.get(name)?)?));
-    let names: BTreeSet<&Arc<str>> = then.keys().chain(now.keys()).collect();
-    let names = names.into_iter().filter(|name| then.get(*name) != now.get(*name));
+        |name: &str| Some(ListEdit::between(&items(old.get(name)?)?, &items(new.get(name)?)?));
+    let names: BTreeSet<&Arc<str>> = old.keys().chain(new.keys()).collect();
+    let names = names.into_iter().filter(|name| old.get(*name) != new.get(*name));
     names.map(|name| (name.clone(), edit(name))).collect()
 }
 
@@ -137,12 +142,13 @@ fn writers<'f>(
     if files.is_empty() {
         return Ok(writers);
     }
-    each_step(archive.entries(), |step| {
+    for_each_step(archive.entries(), |step| {
         for attempt in &step.attempts {
-            let (start, end) = (attempt.began.0, attempt.began.0 + attempt.took.0 as i64);
-            let span = start - FILE_TIME_SLACK..=end + FILE_TIME_SLACK;
+            let (start, end) =
+                (attempt.started_at.0, attempt.started_at.0 + attempt.duration.0 as i64);
+            let span = start - FILE_TIME_SLACK_MICROS..=end + FILE_TIME_SLACK_MICROS;
             for (file, _) in files.iter().filter(|(_, modified)| span.contains(&modified.0)) {
-                writers.entry(general(&step.path)).or_default().insert(file.as_str());
+                writers.entry(wildcard_path(&step.path)).or_default().insert(file.as_str());
             }
         }
         Ok(())
@@ -150,10 +156,10 @@ fn writers<'f>(
     Ok(writers)
 }
 
-fn written_values(archive: &Archive) -> Written {
-    let mut written = Written::default();
+fn written_values(archive: &Archive) -> OutputNames {
+    let mut written = OutputNames::default();
     // The planner reads the same entries next, and reports any damage.
-    let _ = each_step(archive.entries(), |step| {
+    let _ = for_each_step(archive.entries(), |step| {
         written.push(&step);
         Ok(())
     });

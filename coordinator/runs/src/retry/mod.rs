@@ -1,39 +1,40 @@
 //! Retry: the next generation of a run, which imports the results that are still valid.
 //!
 //! [`changes`] compares the recorded pipeline and inputs with the requested ones, the core's
-//! [`Planner`] derives what runs again, and [`Backend::start`] writes the rest to the log as
+//! [`RetryPlanner`] derives what runs again, and [`RunBackend::start`] writes the rest to the log as
 //! `Command::Import`.
 
 pub mod changes;
 pub mod plan;
 
-use dagmar_api::bracketed;
-use dagmar_api::{RetryRequest, RetrySource, StartMode, Started, new_request_id};
+use changes::InvalidationScope;
+use dagmar_api::{
+    RetryRequest, RetrySource, StartMode, StartedRun, format_step_path, new_request_id,
+};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::compare::Difference;
-use dagmar_common::record::follow::Detail;
+use dagmar_common::record::watch::WatchDetail;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
-use dagmar_coordinator_core::retry::{Plan, Planner, RetryError};
+use dagmar_coordinator_core::retry::{RetryError, RetryPlan, RetryPlanner};
 use dagmar_proto::v1;
 use dagmar_storage::InputFingerprints;
+use plan::Listing;
 
 use crate::archive::Archive;
 use crate::inputs::InputFiles;
-use crate::{Backend, ImportedSteps, Launch, diff, snapshots};
-use changes::Scope;
-use plan::Listing;
+use crate::{ImportedSteps, RunBackend, RunLaunch, diff, snapshots};
 
 const LISTED_FILES_MAX: usize = 10;
 
 pub fn retry(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     request: RetryRequest,
     mode: StartMode,
-) -> Result<Started, Error> {
+) -> Result<StartedRun, Error> {
     let run = request.run.clone();
-    let archive = match backend.ended(&run)? {
+    let archive = match backend.archive_if_ended(&run)? {
         Some(archive) => archive,
         None if request.selection.named().is_some() => return retry_live_steps(backend, request),
         None => end_paused(backend, &run, "to be retried", |draft| {
@@ -47,11 +48,11 @@ pub fn retry(
     }
     let import = ImportedSteps {
         generation: next.generation,
-        steps: next.plan.steps(),
-        inputs_verified: next.scope == Scope::DefinitionsAndInputs,
+        steps: next.plan.encode_steps(),
+        inputs_verified: next.scope == InvalidationScope::DefinitionsAndInputs,
     };
-    match backend.start(Launch { submission: next.submission, import: Some(import) }, mode) {
-        Ok(started) => Ok(Started { plan: Some(summary), ..started }),
+    match backend.start(RunLaunch { submission: next.submission, import: Some(import) }, mode) {
+        Ok(started) => Ok(StartedRun { plan: Some(summary), ..started }),
         Err(error) if error.code == Code::RunIdTaken => {
             Err(Error::new(Code::StillRunning, format!("{run} is already being retried"))
                 .with_help(format!("dagmar wait {run}")))
@@ -61,10 +62,10 @@ pub fn retry(
 }
 
 /// Returns what [`retry`] would do, and changes nothing.
-pub fn dry_run(backend: &impl Backend, request: RetryRequest) -> Result<v1::RunPlan, Error> {
-    let archive = match backend.ended(&request.run)? {
+pub fn dry_run(backend: &impl RunBackend, request: RetryRequest) -> Result<v1::RunPlan, Error> {
+    let archive = match backend.archive_if_ended(&request.run)? {
         Some(archive) => archive,
-        None if request.selection.named().is_some() => return Err(not_ended(&request.run)),
+        None if request.selection.named().is_some() => return Err(not_ended_error(&request.run)),
         None => draft_of_paused(backend, &request.run)?,
     };
     Ok(NextGeneration::plan(backend, &archive, request)?.describe(Listing::All))
@@ -73,14 +74,14 @@ pub fn dry_run(backend: &impl Backend, request: RetryRequest) -> Result<v1::RunP
 struct NextGeneration {
     generation: u32,
     submission: Submission,
-    scope: Scope,
-    plan: Plan,
+    scope: InvalidationScope,
+    plan: RetryPlan,
     changed_files: Vec<Difference>,
 }
 
 impl NextGeneration {
     fn plan(
-        backend: &impl Backend,
+        backend: &impl RunBackend,
         archive: &Archive,
         request: RetryRequest,
     ) -> Result<Self, Error> {
@@ -89,25 +90,25 @@ impl NextGeneration {
         let is_original = matches!(source, RetrySource::Original);
         let (mut submission, scope) = match source {
             RetrySource::Current(current) if keep_successful || selection.named().is_some() => {
-                (*current, Scope::Definitions)
+                (*current, InvalidationScope::Definitions)
             }
-            RetrySource::Current(current) => (*current, Scope::DefinitionsAndInputs),
+            RetrySource::Current(current) => (*current, InvalidationScope::DefinitionsAndInputs),
             RetrySource::Recorded | RetrySource::Original => {
                 let mut recorded =
                     Submission::from_record(record.clone(), archive.graph()?, request);
                 snapshots::use_recorded(backend, &run, &mut recorded.context)?;
                 recorded.context.code_identities.clear();
-                (recorded, Scope::Definitions)
+                (recorded, InvalidationScope::Definitions)
             }
         };
-        (submission.request, submission.run, submission.generated) = (request, run, false);
+        (submission.request, submission.run, submission.is_id_generated) = (request, run, false);
         submission.tag.clone_from(&record.tag);
         submission.context.submitter = submitter;
         inherit(&mut submission.context, record);
 
         let changed_files = changed_files(backend, archive, &submission.context)?;
         if is_original && submission.context.code_snapshot.is_none() && !changed_files.is_empty() {
-            return Err(no_original_code(&submission.run, &changed_files));
+            return Err(no_original_code_error(&submission.run, &changed_files));
         }
 
         let (recorded, mut graph) =
@@ -117,12 +118,12 @@ impl NextGeneration {
             (graph, submission.graph) = (recorded.clone(), archive.graph()?);
         }
         let changes = changes::find(backend, archive, &submission, [&recorded, &graph], scope)?;
-        let plan = plan::build(archive, Planner::with_changes(&graph, selection, changes))?;
+        let plan = plan::build(archive, RetryPlanner::with_changes(&graph, selection, changes))?;
         if plan.is_empty()
             && recorded == graph
-            && record.parameters_at_start == submission.parameters
+            && record.initial_parameters == submission.parameters
         {
-            return Err(plan::refusal(record, RetryError::NothingToRun));
+            return Err(plan::retry_error(record, RetryError::NothingToRun));
         }
         plan::check_results_exist(backend, &submission.run, &plan)?;
         if let Some(tree) = backend.working_tree() {
@@ -136,7 +137,7 @@ impl NextGeneration {
         let listed = self.changed_files.iter().take(LISTED_FILES_MAX).cloned();
         v1::RunPlan {
             generation: self.generation,
-            changed_files: listed.map(diff::message).collect(),
+            changed_files: listed.map(diff::to_message).collect(),
             omitted_file_count: self.changed_files.len().saturating_sub(LISTED_FILES_MAX) as u64,
             ..plan::describe(&self.plan, listing)
         }
@@ -147,7 +148,8 @@ impl NextGeneration {
 fn inherit(next: &mut RunContext, record: &RunRecord) {
     let last = &record.context;
     let is_first = record.generation == 0;
-    next.first_submit_time = if is_first { Some(record.submitted) } else { last.first_submit_time };
+    next.first_submit_time =
+        if is_first { Some(record.submitted_at) } else { last.first_submit_time };
     next.first_submitter = last.owner().cloned();
     next.schedule.clone_from(&last.schedule);
     next.original_run_id.clone_from(&last.original_run_id);
@@ -161,7 +163,7 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
 
 /// The files that steps of the run read, and that the next generation has in another version.
 fn changed_files(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     archive: &Archive,
     next: &RunContext,
 ) -> Result<Vec<Difference>, Error> {
@@ -174,10 +176,10 @@ fn changed_files(
 }
 
 /// Runs failed steps again within the current generation, while the other steps continue.
-fn retry_live_steps(backend: &impl Backend, request: RetryRequest) -> Result<Started, Error> {
+fn retry_live_steps(backend: &impl RunBackend, request: RetryRequest) -> Result<StartedRun, Error> {
     let run = &request.run;
     if matches!(request.source, RetrySource::Current(_)) {
-        return Err(not_ended(run).with_detail("a live run cannot change its pipeline"));
+        return Err(not_ended_error(run).with_detail("a live run cannot change its pipeline"));
     }
     backend.with_run(run, |access| {
         if let Some(tree) = backend.working_tree() {
@@ -185,13 +187,13 @@ fn retry_live_steps(backend: &impl Backend, request: RetryRequest) -> Result<Sta
         }
         access.retry_steps(run, request.request, request.selection.clone())
     })?;
-    Ok(Started::detached(request.run))
+    Ok(StartedRun::detached(request.run))
 }
 
 /// Ends a paused run for its next generation, and returns its archive. The run stays paused if
 /// `check` refuses the archive that it would leave.
 pub fn end_paused(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     run: &RunId,
     purpose: &str,
     check: impl FnOnce(&Archive) -> Result<(), Error>,
@@ -199,19 +201,19 @@ pub fn end_paused(
     check(&draft_of_paused(backend, run)?)?;
     let (request, reason) = (new_request_id()?, format!("ended while paused, {purpose}"));
     backend.with_run(run, |access| {
-        let changes = access.watch(run, Detail::Steps)?;
-        access.leave(run, request, &reason)?;
+        let changes = access.watch(run, WatchDetail::Steps)?;
+        access.cancel_without_finalizers(run, request, &reason)?;
         changes.iter().for_each(drop);
         Ok(())
     })?;
-    backend.ended(run)?.ok_or_else(|| not_ended(run))
+    backend.archive_if_ended(run)?.ok_or_else(|| not_ended_error(run))
 }
 
 /// The archive that a paused run would leave if it ended now. Fails for any other live run.
-fn draft_of_paused(backend: &impl Backend, run: &RunId) -> Result<Archive, Error> {
+fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Error> {
     let run_log = backend.with_run(run, |access| {
         if access.summary(run)?.state() != RunState::Paused {
-            return Err(not_ended(run).with_help(format!(
+            return Err(not_ended_error(run).with_help(format!(
                 "dagmar retry {run} --step NAME    runs a failed step again now"
             )));
         }
@@ -226,7 +228,7 @@ fn draft_of_paused(backend: &impl Backend, run: &RunId) -> Result<Archive, Error
         if let RunLogEntry::Node(node) = entry?
             && node.attempts.last().is_some_and(|last| last.status == AttemptStatus::Running)
         {
-            let message = format!("{run}/{} is still running", bracketed(&node.path));
+            let message = format!("{run}/{} is still running", format_step_path(&node.path));
             return Err(Error::new(Code::StillRunning, message)
                 .with_help(format!("dagmar why {run}    shows when it has ended"))
                 .with_help(format!("dagmar cancel {run}    ends it now")));
@@ -235,15 +237,18 @@ fn draft_of_paused(backend: &impl Backend, run: &RunId) -> Result<Archive, Error
     Ok(draft)
 }
 
-pub fn not_ended(run: &RunId) -> Error {
+pub fn not_ended_error(run: &RunId) -> Error {
     Error::new(Code::StillRunning, format!("{run} has not ended yet"))
         .with_help(format!("dagmar wait {run}"))
 }
 
-fn no_original_code(run: &RunId, changed: &[Difference]) -> Error {
+fn no_original_code_error(run: &RunId, changed: &[Difference]) -> Error {
     let message = format!("{run} has no code snapshot, and its files have changed");
     let error = Error::new(Code::FilesMissing, message);
-    let details = changed.iter().take(LISTED_FILES_MAX).map(|it| format!("changed: {}", it.what));
+    let details = changed
+        .iter()
+        .take(LISTED_FILES_MAX)
+        .map(|difference| format!("changed: {}", difference.name));
     details
         .fold(error, Error::with_detail)
         .with_help(format!("dagmar retry {run}    uses the current files"))

@@ -5,21 +5,21 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use dagmar_api::no_such_step;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::large;
-use dagmar_common::output::Output;
-use dagmar_common::record::compare::general;
+use dagmar_common::large_value;
+use dagmar_common::output::OutputId;
+use dagmar_common::record::compare::wildcard_path;
 use dagmar_common::record::retry::TransferredSteps;
-use dagmar_common::record::segment::Unreadable;
+use dagmar_common::record::segment::ArchiveDecodeError;
 use dagmar_common::record::{NodeStatus, RunRecord, RunStatus};
-use dagmar_coordinator_core::retry::{Plan, Planner, RetryError, TaskAction, TaskPlan};
+use dagmar_coordinator_core::retry::{RetryError, RetryPlan, RetryPlanner, TaskAction, TaskPlan};
 use dagmar_proto::v1;
 
-use crate::Backend;
+use crate::RunBackend;
 use crate::archive::Archive;
-use crate::steps::each_step;
+use crate::steps::for_each_step;
 
 /// How many missing results an error names.
-const NAMED_MAX: usize = 5;
+const LISTED_RESULTS_MAX: usize = 5;
 /// How many blobs a retry looks for while its client waits. Steps notice the loss of any other.
 const CHECKED_BLOBS_MAX: usize = 1_000;
 
@@ -41,20 +41,21 @@ impl Listing {
 }
 
 /// Reads the archive twice: to find what runs again, and then to collect the rest.
-pub fn build(archive: &Archive, mut planner: Planner<'_>) -> Result<Plan, Error> {
+pub fn build(archive: &Archive, mut planner: RetryPlanner<'_>) -> Result<RetryPlan, Error> {
     archive.verify_segments()?;
     for entry in archive.entries() {
         planner.push(&entry?);
     }
-    let mut plan = planner.finish().map_err(|why| refusal(&archive.manifest.record, why))?;
+    let mut plan =
+        planner.finish().map_err(|error| retry_error(&archive.manifest.record, error))?;
     for entry in archive.entries() {
-        plan.push(entry?).map_err(internal)?;
+        plan.push(entry?).map_err(internal_error)?;
     }
     // Items that come back keep their attempts from every earlier generation.
     if plan.reopens_composites() {
-        for earlier in archive.earlier()? {
+        for earlier in archive.earlier_generations()? {
             for entry in earlier.entries() {
-                plan.push_earlier(entry?).map_err(internal)?;
+                plan.push_earlier(entry?).map_err(internal_error)?;
             }
         }
     }
@@ -62,31 +63,33 @@ pub fn build(archive: &Archive, mut planner: Planner<'_>) -> Result<Plan, Error>
 }
 
 /// The steps of a plan for a cluster that does not have the run's archives.
-pub fn transferred(plan: &Plan, generation: u32) -> Result<TransferredSteps, Error> {
-    plan.transferred(generation).map_err(internal)
+pub fn transferred(plan: &RetryPlan, generation: u32) -> Result<TransferredSteps, Error> {
+    plan.to_transferred_steps(generation).map_err(internal_error)
 }
 
-fn internal(error: Unreadable) -> Error {
+fn internal_error(error: ArchiveDecodeError) -> Error {
     Error::new(Code::Internal, error.to_string())
 }
 
-pub(crate) fn describe(plan: &Plan, listing: Listing) -> v1::RunPlan {
+pub(crate) fn describe(plan: &RetryPlan, listing: Listing) -> v1::RunPlan {
     let is_notable = |task: &TaskPlan| task.action != TaskAction::Skip && !task.reasons.is_empty();
     let mut tasks = plan.tasks().filter(|task| listing == Listing::All || is_notable(task));
     let steps = tasks.by_ref().take(listing.limit()).map(planned_step).collect();
     let omitted_steps = tasks.count() as u64;
     v1::RunPlan {
-        reused_count: plan.kept(),
+        reused_count: plan.reused_count(),
         steps,
         omitted_step_count: omitted_steps,
         ..Default::default()
     }
 }
 
-fn planned_step(TaskPlan { path, action, kept, rerun, reasons }: TaskPlan) -> v1::PlannedStep {
+fn planned_step(
+    TaskPlan { path, action, reused: kept, rerun, reasons }: TaskPlan,
+) -> v1::PlannedStep {
     let action = match action {
         TaskAction::Run => v1::StepAction::Run,
-        TaskAction::Keep => v1::StepAction::Reuse,
+        TaskAction::Reuse => v1::StepAction::Reuse,
         TaskAction::Skip => v1::StepAction::Skip,
     };
     v1::PlannedStep {
@@ -100,7 +103,11 @@ fn planned_step(TaskPlan { path, action, kept, rerun, reasons }: TaskPlan) -> v1
 }
 
 /// Refuses to keep results whose blobs are missing, as after an import without files.
-pub fn check_results_exist(backend: &impl Backend, run: &RunId, plan: &Plan) -> Result<(), Error> {
+pub fn check_results_exist(
+    backend: &impl RunBackend,
+    run: &RunId,
+    plan: &RetryPlan,
+) -> Result<(), Error> {
     let blobs = plan.blobs().map(|(blob, ..)| blob).take(CHECKED_BLOBS_MAX);
     let missing = missing_blobs(backend, blobs.collect())?;
     let results = plan.blobs().filter(|(blob, ..)| missing.contains(blob));
@@ -108,16 +115,16 @@ pub fn check_results_exist(backend: &impl Backend, run: &RunId, plan: &Plan) -> 
     if results.is_empty() {
         return Ok(());
     }
-    let described =
-        |(step, name): &(&str, &str)| format!("{} of {step}", Output::from_key(name).name);
-    let mut named: Vec<String> = results.iter().take(NAMED_MAX).map(described).collect();
-    if results.len() > NAMED_MAX {
-        named.push(format!("{} more", results.len() - NAMED_MAX));
+    let describe =
+        |(step, name): &(&str, &str)| format!("{} of {step}", OutputId::from_key(name).name);
+    let mut listed: Vec<String> = results.iter().take(LISTED_RESULTS_MAX).map(describe).collect();
+    if results.len() > LISTED_RESULTS_MAX {
+        listed.push(format!("{} more", results.len() - LISTED_RESULTS_MAX));
     }
     let steps = results.iter().map(|(path, _)| path.split('.').next().unwrap_or(path));
     let flags: BTreeSet<_> = steps.map(|step| format!(" --step {}", shell_quote(step))).collect();
     let flags: String = flags.into_iter().collect();
-    let message = format!("{run} has results that are not here: {}", named.join(", "));
+    let message = format!("{run} has results that are not here: {}", listed.join(", "));
     Err(Error::new(Code::FilesMissing, message)
         .with_detail("it was imported without its files, or a damaged one was removed")
         .with_help(format!("dagmar export {run}    where it ran; then import that file here"))
@@ -125,7 +132,7 @@ pub fn check_results_exist(backend: &impl Backend, run: &RunId, plan: &Plan) -> 
 }
 
 pub(crate) fn missing_blobs(
-    backend: &impl Backend,
+    backend: &impl RunBackend,
     mut blobs: HashSet<Digest>,
 ) -> Result<HashSet<Digest>, Error> {
     for (blob, _) in backend.blob_sizes(&Vec::from_iter(blobs.iter().copied()))? {
@@ -141,9 +148,9 @@ pub(crate) fn tasks_with_lost_results(
     missing: impl FnOnce(HashSet<Digest>) -> Result<HashSet<Digest>, Error>,
 ) -> Result<BTreeMap<String, String>, Error> {
     let mut results = Vec::new();
-    each_step(archive.entries(), |step| {
+    for_each_step(archive.entries(), |step| {
         for (name, value) in step.outputs.iter().filter(|_| step.status == NodeStatus::Succeeded) {
-            let blobs = large::blobs_of(name, value).into_iter();
+            let blobs = large_value::blobs_of(name, value).into_iter();
             results.extend(blobs.map(|blob| (blob, step.path.clone(), name.clone())));
         }
         Ok(())
@@ -151,26 +158,30 @@ pub(crate) fn tasks_with_lost_results(
     let missing = missing(results.iter().map(|(blob, ..)| *blob).collect())?;
     let lost = results.iter().filter(|(blob, ..)| missing.contains(blob));
     let lost = lost.map(|(_, path, name)| {
-        let name = Output::from_key(name).name;
-        (general(path), format!("its result {name} is not in the catalog"))
+        let name = OutputId::from_key(name).name;
+        (wildcard_path(path), format!("its result {name} is not in the catalog"))
     });
     Ok(lost.collect())
 }
 
 /// Names the first steps of a run whose results are lost, one line each.
 pub fn lost_results(archive: &Archive, is_lost: &dyn Fn(Digest) -> bool) -> Vec<String> {
-    let missing = |all: HashSet<Digest>| Ok(all.into_iter().filter(|it| is_lost(*it)).collect());
+    let missing =
+        |blobs: HashSet<Digest>| Ok(blobs.into_iter().filter(|blob| is_lost(*blob)).collect());
     // The lines only add detail to another error.
     let lost = tasks_with_lost_results(archive, missing).unwrap_or_default();
-    lost.iter().take(NAMED_MAX).map(|(step, why)| format!("step {step}: {why}")).collect()
+    lost.iter()
+        .take(LISTED_RESULTS_MAX)
+        .map(|(step, reason)| format!("step {step}: {reason}"))
+        .collect()
 }
 
-pub(super) fn refusal(record: &RunRecord, why: RetryError) -> Error {
+pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
     let run = &record.run_id;
     let select = format!("dagmar retry {run} --step NAME    runs that step and what depends on it");
-    match why {
+    match error {
         RetryError::NoSuchStep { path } => no_such_step(run, &path),
-        RetryError::RunsTwice { path } => {
+        RetryError::NotIdempotent { path } => {
             let (outermost, _) = path.split_once('.').unwrap_or((&path, ""));
             let message = format!("{run} would run {path} again, which must not run twice");
             Error::new(Code::NothingToRetry, message)

@@ -1,6 +1,6 @@
 //! The cluster's certificate authority (CA): signs member certificates and issues tokens.
 
-mod latest;
+mod high_water_mark;
 mod names;
 mod tokens;
 
@@ -9,31 +9,31 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_client::connection::{Facts, SERVER_NAME, authority_hash, private_file};
+use dagmar_client::connection::{
+    CertificateClaims, SERVER_NAME, authority_hash, write_private_file,
+};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::{MemberName, Role};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_storage::files::sync_all;
+pub use high_water_mark::SigningHighWaterMark;
+pub use names::{check_client_name, is_coordinator_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
     SanType, SubjectPublicKeyInfo, date_time_ymd,
 };
+pub use tokens::{AdmittedMember, JoinAttempt, JoinGrant, TokenIssuer};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
-use dagmar_storage::files::sync_all;
-
-pub use latest::Latest;
-pub use names::{check_client_name, is_coordinator_name};
-pub use tokens::{Admission, Admitted, Grant, Tokens};
-
 /// The CA's files in a data directory. The other coordinators of the cluster get copies.
-const CERTIFICATE: &str = "authority.pem";
-const KEY: &str = "authority.key";
-pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
+const CERTIFICATE_FILE: &str = "authority.pem";
+const KEY_FILE: &str = "authority.key";
+pub const FILES: [&str; 2] = [CERTIFICATE_FILE, KEY_FILE];
 
 /// Clocks of other machines may be behind.
 const BACKDATE_BY: Span = Span::from_secs(3_600);
@@ -43,15 +43,15 @@ const AUTHORITY_LIFETIME: Span = Span::from_secs(20 * 365 * 24 * 3_600);
 const SECOND: Span = Span::from_secs(1);
 const ID_BYTES: usize = 8;
 
-pub struct Authority {
+pub struct CertificateAuthority {
     /// The cluster id, which is part of the name of the CA and of every member.
     cluster: String,
     /// The certificate in PEM, as stored in the file.
-    text: String,
+    pem: String,
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
-    pub tokens: Arc<Tokens>,
-    pub latest: Arc<Latest>,
+    pub tokens: Arc<TokenIssuer>,
+    pub high_water_mark: Arc<SigningHighWaterMark>,
 }
 
 /// A coordinator's TLS certificate chain and key.
@@ -60,42 +60,51 @@ pub struct ServerIdentity {
     pub key: PrivateKeyDer<'static>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Opens the CA in a data directory, creating it if necessary.
-    pub fn open(data: &Path) -> Result<Authority, Error> {
-        let (certificate, key) = (data.join(CERTIFICATE), data.join(KEY));
+    pub fn open(data_dir: &Path) -> Result<CertificateAuthority, Error> {
+        let (certificate, key) = (data_dir.join(CERTIFICATE_FILE), data_dir.join(KEY_FILE));
         if !certificate.exists() {
-            let fault = |error: io::Error| Error::storage("lock", data, &error);
+            let to_error = |error: io::Error| Error::storage("lock", data_dir, &error);
             // Two coordinators that start concurrently must not mix their keys.
-            let directory = File::open(data).map_err(fault)?;
-            directory.lock().map_err(fault)?;
+            let directory = File::open(data_dir).map_err(to_error)?;
+            directory.lock().map_err(to_error)?;
             if !certificate.exists() {
-                make(&certificate, &key)?;
+                create_ca(&certificate, &key)?;
             }
         }
         // Freshly copied files could be empty after a power loss.
-        sync_all(&[certificate.clone(), key.clone(), data.to_owned()])?;
+        sync_all(&[certificate.clone(), key.clone(), data_dir.to_owned()])?;
         let read = |path: &PathBuf| {
             std::fs::read_to_string(path).map_err(|error| Error::storage("read", path, &error))
         };
-        let (text, secret) = (read(&certificate)?, read(&key)?);
+        let (pem, key_pem) = (read(&certificate)?, read(&key)?);
         let damaged = || {
             Error::new(Code::Damaged, "the authority of this cluster cannot be read")
                 .at(certificate.display().to_string())
                 .with_help("restore authority.pem and authority.key from a copy")
         };
-        let der = CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| damaged())?;
-        let member = Facts::of(&der).and_then(|facts| facts.member).ok_or_else(damaged)?;
-        let keys = KeyPair::from_pem(&secret).map_err(|_| damaged())?;
-        let tokens = Arc::new(Tokens::open(data, Digest::of(keys.serialized_der()))?);
-        let issuer = Issuer::from_ca_cert_der(&der, keys).map_err(|_| damaged())?;
-        let latest = Arc::new(Latest::open(data)?);
-        Ok(Authority { cluster: member.cluster, text, certificate: der, issuer, tokens, latest })
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| damaged())?;
+        let member = CertificateClaims::from_der(&der)
+            .and_then(|claims| claims.member)
+            .ok_or_else(damaged)?;
+        let key_pair = KeyPair::from_pem(&key_pem).map_err(|_| damaged())?;
+        let tokens = Arc::new(TokenIssuer::open(data_dir, Digest::of(key_pair.serialized_der()))?);
+        let issuer = Issuer::from_ca_cert_der(&der, key_pair).map_err(|_| damaged())?;
+        let high_water_mark = Arc::new(SigningHighWaterMark::open(data_dir)?);
+        Ok(CertificateAuthority {
+            cluster: member.cluster,
+            pem,
+            certificate: der,
+            issuer,
+            tokens,
+            high_water_mark,
+        })
     }
 
     /// Whether a data directory contains a CA.
-    pub fn is_in(data: &Path) -> bool {
-        data.join(CERTIFICATE).exists()
+    pub fn exists_in(data_dir: &Path) -> bool {
+        data_dir.join(CERTIFICATE_FILE).exists()
     }
 
     pub fn cluster(&self) -> &str {
@@ -107,73 +116,76 @@ impl Authority {
     }
 
     /// The CA certificate in PEM.
-    pub fn text(&self) -> &str {
-        &self.text
+    pub fn pem(&self) -> &str {
+        &self.pem
     }
 
     /// Issues a join token.
-    pub fn token(&self, grant: Grant) -> Result<String, Error> {
-        let nonce = random()?;
-        Ok(self.tokens.make(&authority_hash(&self.certificate), grant, &nonce))
+    pub fn issue_join_token(&self, grant: JoinGrant) -> Result<String, Error> {
+        let nonce = random_id()?;
+        Ok(self.tokens.issue_join_token(&authority_hash(&self.certificate), grant, &nonce))
     }
 
     /// Redeems a join token and signs the holder's certificate. The requested name is ignored for
     /// workers, which get a unique id.
-    pub fn admit(&self, admission: &Admission<'_>, now: WallTime) -> Result<String, Error> {
-        let request = signing_request(admission.signing_request)?;
+    pub fn admit(&self, admission: &JoinAttempt<'_>, now: WallTime) -> Result<String, Error> {
+        let request = verify_signing_request(admission.signing_request)?;
         let key = Digest::of(request.der_bytes());
-        let Admitted { role, name, after } = self.tokens.spend(admission, &key, now)?;
-        if let Some(after) = after {
-            wait_past_revocation(after, now)?;
+        let AdmittedMember { role, name, revoked_until } =
+            self.tokens.redeem(admission, &key, now)?;
+        if let Some(revoked_until) = revoked_until {
+            wait_past_revocation(revoked_until, now)?;
         }
-        self.sign(admission.signing_request, (role, &name), after, now)
+        self.sign(admission.signing_request, (role, &name), revoked_until, now)
     }
 
-    /// Signs a member's certificate and returns it in PEM. It becomes valid later than `after`, the
-    /// time up to which the member's certificates are revoked.
+    /// Signs a member's certificate and returns it in PEM. It becomes valid later than
+    /// `revoked_until`, the time up to which the member's certificates are revoked.
     pub fn sign(
         &self,
         request: &[u8],
         (role, name): (Role, &str),
-        after: Option<WallTime>,
+        revoked_until: Option<WallTime>,
         now: WallTime,
     ) -> Result<String, Error> {
-        let request = signing_request(request)?;
+        let request = verify_signing_request(request)?;
         let member = MemberName { cluster: self.cluster.clone(), role, name: name.to_owned() };
         if MemberName::parse(&member.to_string()).is_none() {
             return Err(Error::new(Code::Usage, format!("{name:?} cannot be a member's name"))
                 .with_help("letters, digits, `-`, `_`, `.` and `@`"));
         }
-        let from = early(now).max(after.map_or(WallTime(0), |after| after.plus(SECOND)));
-        self.latest.note(now)?;
-        let certificate = parameters(&member, from, now.plus(MEMBER_LIFETIME))?;
+        let not_before = backdated(now)
+            .max(revoked_until.map_or(WallTime(0), |revoked_until| revoked_until.plus(SECOND)));
+        self.high_water_mark.record(now)?;
+        let certificate = certificate_params(&member, not_before, now.plus(MEMBER_LIFETIME))?;
         let certificate = certificate.signed_by(&request, &self.issuer);
-        certificate.map(|it| it.pem()).map_err(|error| unsigned(&error))
+        certificate.map(|signed| signed.pem()).map_err(|error| signing_error(&error))
     }
 
     /// A new certificate for this coordinator.
     pub fn server_identity(&self, now: WallTime) -> Result<ServerIdentity, Error> {
-        let key = KeyPair::generate().map_err(|error| unsigned(&error))?;
+        let key = KeyPair::generate().map_err(|error| signing_error(&error))?;
         let name = names::COORDINATOR.to_owned();
         let member = MemberName { cluster: self.cluster.clone(), role: Role::Peer, name };
-        let certificate = parameters(&member, early(now), now.plus(MEMBER_LIFETIME))?;
-        let signed = certificate.signed_by(&key, &self.issuer).map_err(|error| unsigned(&error))?;
+        let certificate = certificate_params(&member, backdated(now), now.plus(MEMBER_LIFETIME))?;
+        let signed =
+            certificate.signed_by(&key, &self.issuer).map_err(|error| signing_error(&error))?;
         let chain = vec![signed.der().clone(), self.certificate.clone()];
         let key = PrivateKeyDer::try_from(key.serialize_der());
-        let key = key.map_err(|why| Error::new(Code::Internal, why))?;
+        let key = key.map_err(|reason| Error::new(Code::Internal, reason))?;
         Ok(ServerIdentity { chain, key })
     }
 }
 
 /// A revocation further in the future than this was dated by a wrong clock.
-const WAIT_MAX: Span = Span::from_secs(2);
+const REVOCATION_WAIT_MAX: Span = Span::from_secs(2);
 
 /// Waits out the second of the revocation. A new certificate must start after it and has a
 /// resolution of one second, so it would otherwise not be valid yet.
-fn wait_past_revocation(removal: WallTime, now: WallTime) -> Result<(), Error> {
-    let wait = removal.plus(SECOND).since(now);
-    if wait > WAIT_MAX {
-        let message = format!("a member of this name was removed at {}", removal.rfc3339());
+fn wait_past_revocation(revoked_at: WallTime, now: WallTime) -> Result<(), Error> {
+    let wait = revoked_at.plus(SECOND).since(now);
+    if wait > REVOCATION_WAIT_MAX {
+        let message = format!("a member of this name was removed at {}", revoked_at.rfc3339());
         return Err(Error::new(Code::Forbidden, message)
             .with_detail(format!("the coordinator's clock says {}", now.rfc3339()))
             .with_help("another name, or the same again after that time"));
@@ -183,47 +195,47 @@ fn wait_past_revocation(removal: WallTime, now: WallTime) -> Result<(), Error> {
 }
 
 /// Creates the CA of a new cluster. The key is written before the certificate that needs it.
-fn make(certificate: &Path, key: &Path) -> Result<(), Error> {
-    let keys = KeyPair::generate().map_err(|error| unsigned(&error))?;
+fn create_ca(certificate: &Path, key: &Path) -> Result<(), Error> {
+    let key_pair = KeyPair::generate().map_err(|error| signing_error(&error))?;
     let name = names::AUTHORITY.to_owned();
-    let member = MemberName { cluster: random()?, role: Role::Peer, name };
+    let member = MemberName { cluster: random_id()?, role: Role::Peer, name };
     let now = dagmar_client::connection::now();
-    let mut parameters = parameters(&member, early(now), now.plus(AUTHORITY_LIFETIME))?;
+    let mut parameters = certificate_params(&member, backdated(now), now.plus(AUTHORITY_LIFETIME))?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters.extended_key_usages = Vec::new();
-    let signed = parameters.self_signed(&keys).map_err(|error| unsigned(&error))?;
-    private_file(key, &keys.serialize_pem())?;
-    private_file(certificate, &signed.pem())
+    let signed = parameters.self_signed(&key_pair).map_err(|error| signing_error(&error))?;
+    write_private_file(key, &key_pair.serialize_pem())?;
+    write_private_file(certificate, &signed.pem())
 }
 
-fn early(now: WallTime) -> WallTime {
+fn backdated(now: WallTime) -> WallTime {
     WallTime(now.0.saturating_sub_unsigned(BACKDATE_BY.0))
 }
 
 /// A certificate's identity and validity period. It contains no address, since those change.
-fn parameters(
+fn certificate_params(
     member: &MemberName,
-    from: WallTime,
-    until: WallTime,
+    not_before: WallTime,
+    not_after: WallTime,
 ) -> Result<CertificateParams, Error> {
     let mut parameters = CertificateParams::default();
     let time = |at: WallTime| {
-        let since = std::time::Duration::from_micros(u64::try_from(at.0).unwrap_or(0));
-        date_time_ymd(1970, 1, 1) + since
+        let since_epoch = std::time::Duration::from_micros(u64::try_from(at.0).unwrap_or(0));
+        date_time_ymd(1970, 1, 1) + since_epoch
     };
-    parameters.not_before = time(from);
-    parameters.not_after = time(until);
+    parameters.not_before = time(not_before);
+    parameters.not_after = time(not_after);
     let mut subject = DistinguishedName::new();
     subject.push(DnType::OrganizationName, format!("Dagmar cluster {}", member.cluster));
     subject.push(DnType::CommonName, format!("{} {}", member.role, member.name));
     parameters.distinguished_name = subject;
-    let uri = member.to_string().try_into().map_err(|error| unsigned(&error))?;
+    let uri = member.to_string().try_into().map_err(|error| signing_error(&error))?;
     parameters.subject_alt_names.push(SanType::URI(uri));
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if member.role == Role::Peer {
-        let name = SERVER_NAME.try_into().map_err(|error| unsigned(&error))?;
+        let name = SERVER_NAME.try_into().map_err(|error| signing_error(&error))?;
         parameters.subject_alt_names.push(SanType::DnsName(name));
         parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
@@ -233,7 +245,7 @@ fn parameters(
 
 /// Verifies a certificate signing request and returns its public key. The request may be signed
 /// with a hash that is not the default for that key type.
-fn signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
+fn verify_signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
     let invalid = |error: &rcgen::Error| {
         Error::new(Code::Usage, format!("the request for a certificate is not valid: {error}"))
     };
@@ -244,12 +256,12 @@ fn signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
     SubjectPublicKeyInfo::from_der(key).map_err(|error| invalid(&error))
 }
 
-fn unsigned(error: &rcgen::Error) -> Error {
+fn signing_error(error: &rcgen::Error) -> Error {
     Error::new(Code::Internal, format!("the certificate cannot be signed: {error}"))
 }
 
 /// A random id in hexadecimal.
-fn random() -> Result<String, Error> {
+fn random_id() -> Result<String, Error> {
     let mut bytes = [0_u8; ID_BYTES];
     getrandom::fill(&mut bytes).map_err(|error| {
         Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))

@@ -1,7 +1,7 @@
 //! Valid names for users and API clients. Revocation is by name, so they must never share one with
 //! a coordinator or a worker.
 
-use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::member::is_name;
 
 /// The name in the certificate of every coordinator.
@@ -16,12 +16,12 @@ pub fn check_client_name(name: &str) -> Result<(), Error> {
         "a name has up to 64 letters, digits, `-`, `_`, `.` and `@`"
     } else if is_coordinator_name(name) {
         "it is reserved for the coordinators"
-    } else if name.len() == WORKER_ID_DIGITS && name.bytes().all(|it| it.is_ascii_hexdigit()) {
+    } else if name.len() == WORKER_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         "names of 32 hexadecimal digits are reserved for workers"
     } else {
         return Ok(());
     };
-    let message = format!("\"{}\" cannot be the name of a person or a program", shown(name));
+    let message = format!("\"{}\" cannot be the name of a person or a program", sanitize(name));
     Err(Error::new(Code::Usage, message).with_detail(reason).with_help("another name"))
 }
 

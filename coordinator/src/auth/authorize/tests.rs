@@ -11,14 +11,14 @@ use prost_types::FileDescriptorSet;
 use tower::ServiceExt;
 
 use super::*;
-use crate::auth::authority::Latest;
+use crate::auth::authority::SigningHighWaterMark;
 use crate::grpc::connection_limits::ConnectionLimiter;
 
 const DAY: Span = Span::from_secs(24 * 3_600);
 
 /// The expected permissions: `n` nobody, `v` viewer, `s` submitter, `o` operator, `a` admin, `w`
 /// worker, `p` peer.
-const RIGHTS: &str = "
+const EXPECTED_ACCESS: &str = "
 /dagmar.v1.AccessService/CreateToken         ....a..
 /dagmar.v1.AccessService/Join                nvsoawp
 /dagmar.v1.AccessService/RemoveMember        ....a..
@@ -84,57 +84,77 @@ fn methods() -> Vec<String> {
     let mut methods = Vec::new();
     for file in &files {
         for service in &file.service {
-            let method = |it: &str| format!("/{}.{}/{it}", file.package(), service.name());
-            methods.extend(service.method.iter().map(|it| method(it.name())));
+            let method = |rpc: &str| format!("/{}.{}/{rpc}", file.package(), service.name());
+            methods.extend(service.method.iter().map(|rpc| method(rpc.name())));
         }
     }
     methods.sort();
     methods
 }
 
-fn facts(role: Role, cluster: &str, from: WallTime) -> Facts {
+fn claims(role: Role, cluster: &str, from: WallTime) -> CertificateClaims {
     let member = MemberName { cluster: cluster.to_owned(), role, name: "anna".to_owned() };
-    Facts { member: Some(member), from, until: from.plus(DAY) }
+    CertificateClaims { member: Some(member), not_before: from, not_after: from.plus(DAY) }
 }
 
 /// The same certificate for a revoked member.
-fn of_bob(mut facts: Facts) -> Facts {
+fn for_revoked_member(mut facts: CertificateClaims) -> CertificateClaims {
     facts.member.as_mut().unwrap().name = "bob".to_owned();
     facts
 }
 
-fn tokens() -> Arc<Tokens> {
-    let nowhere = std::path::Path::new("/nowhere");
-    Arc::new(Tokens::open(nowhere, dagmar_common::ids::Digest::of(b"seed")).unwrap())
+fn tokens() -> Arc<TokenIssuer> {
+    let missing_dir = std::path::Path::new("/nowhere");
+    Arc::new(TokenIssuer::open(missing_dir, dagmar_common::ids::Digest::of(b"seed")).unwrap())
 }
 
 /// Sends a request through the middleware; `None` if it reached the server.
-async fn ask(path: &str, certificate: Option<Facts>, token: Option<&str>) -> Option<Error> {
-    ask_for(path, certificate, token, None).await
+async fn call(
+    path: &str,
+    certificate: Option<CertificateClaims>,
+    token: Option<&str>,
+) -> Option<Error> {
+    call_on_behalf_of(path, certificate, token, None).await
 }
 
-/// Like `ask`, on behalf of a forwarded caller.
-async fn ask_for(
+/// Like `call`, on behalf of a forwarded caller.
+async fn call_on_behalf_of(
     path: &str,
-    certificate: Option<Facts>,
+    certificate: Option<CertificateClaims>,
     token: Option<&str>,
     caller: Option<&str>,
 ) -> Option<Error> {
-    let latest = Arc::new(Latest::open(std::path::Path::new("/nowhere")).unwrap());
-    let revocations = Arc::new(Revocations::of("bob", WallTime(i64::MAX), latest));
-    let (own, cluster) = (Token::new("secret").unwrap(), "c".to_owned());
+    let high_water_mark =
+        Arc::new(SigningHighWaterMark::open(std::path::Path::new("/nowhere")).unwrap());
+    let revocations =
+        Arc::new(Revocations::with_member("bob", WallTime(i64::MAX), high_water_mark));
+    let (local_token, cluster) = (LocalToken::new("secret").unwrap(), "c".to_owned());
     let (quotas, stall_timeout) = (Quotas::default(), DAY);
-    let gate = Gate { token: own, cluster, tokens: tokens(), revocations, quotas, stall_timeout };
+    let authorizer = Authorizer {
+        token: local_token,
+        cluster,
+        tokens: tokens(),
+        revocations,
+        quotas,
+        stall_timeout,
+    };
     let server = Router::new().fallback(async || "reached");
-    let server = gate.before(server).into_axum_router();
+    let server = authorizer.wrap(server).into_axum_router();
     let address = "10.0.0.9:1".parse().unwrap();
     let is_local = token.is_some_and(|token| !token.contains('.'));
     let (socket, _) = std::os::unix::net::UnixStream::pair().unwrap();
-    let guest = Arc::new(ConnectionLimiter::default().enter([10, 0, 0, 9].into(), socket.into()));
-    let here = "127.0.0.1:7420".parse().unwrap();
+    let slot = Arc::new(ConnectionLimiter::default().acquire([10, 0, 0, 9].into(), socket.into()));
+    let local_address = "127.0.0.1:7420".parse().unwrap();
     let certificate = certificate.map(Arc::new);
-    let visitor = Visitor { address, here, is_local, certificate, guest, calls: <_>::default() };
-    let request = axum::http::Request::builder().uri(path).extension(visitor);
+    let connection = ConnectionInfo {
+        address,
+        local_address,
+        is_local,
+        certificate,
+        slot,
+        calls: <_>::default(),
+    };
+    let request = axum::http::Request::builder().uri(path).extension(connection);
     let request = request.header(header::CONTENT_TYPE, "application/grpc");
     let bearer = token.map_or_else(String::new, |token| format!("Bearer {token}"));
     let request = request.header(header::AUTHORIZATION, bearer).body(HttpBody::empty());
@@ -142,15 +162,15 @@ async fn ask_for(
     if let Some(caller) = caller {
         request.headers_mut().insert("dagmar-caller", caller.parse().unwrap());
     }
-    let answer = server.oneshot(request).await.unwrap();
-    let status = tonic::Status::from_header_map(answer.headers());
+    let response = server.oneshot(request).await.unwrap();
+    let status = tonic::Status::from_header_map(response.headers());
     status.map(|status| dagmar_proto::convert::from_status(&status))
 }
 
 #[tokio::test]
 async fn anonymous_callers_cannot_exhaust_memory() {
     let read = async |bytes: usize| {
-        let request = bounded(Request::new(HttpBody::from(vec![b' '; bytes])));
+        let request = limit_body(Request::new(HttpBody::from(vec![b' '; bytes])));
         axum::body::to_bytes(request.into_body(), usize::MAX).await.map(|read| read.len())
     };
     assert_eq!(read(10_000).await.unwrap(), 10_000);
@@ -160,11 +180,11 @@ async fn anonymous_callers_cannot_exhaust_memory() {
 #[test]
 fn every_streaming_method_counts_as_a_stream() {
     for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
-        for service in file.service.iter().filter(|it| it.name() != "PeerService") {
+        for service in file.service.iter().filter(|candidate| candidate.name() != "PeerService") {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let streams = method.client_streaming() || method.server_streaming();
-                assert_eq!(roles::is_stream(&path), streams, "{path}");
+                let is_stream = method.client_streaming() || method.server_streaming();
+                assert_eq!(roles::is_stream(&path), is_stream, "{path}");
             }
         }
     }
@@ -172,65 +192,68 @@ fn every_streaming_method_counts_as_a_stream() {
 
 #[tokio::test]
 async fn revocation_never_applies_to_peers() {
-    let peer = of_bob(facts(Role::Peer, "c", now()));
-    assert_eq!(ask("/dagmar.v1.PeerService/SendRaftMessages", Some(peer), None).await, None);
+    let peer = for_revoked_member(claims(Role::Peer, "c", now()));
+    assert_eq!(call("/dagmar.v1.PeerService/SendRaftMessages", Some(peer), None).await, None);
 }
 
 #[tokio::test]
 async fn a_client_with_a_reserved_name_is_refused() {
-    let mut viewer = facts(Role::Viewer, "c", now());
+    let mut viewer = claims(Role::Viewer, "c", now());
     viewer.member.as_mut().unwrap().name = "coordinator".to_owned();
-    let refused = ask("/dagmar.v1.RunService/ListRuns", Some(viewer), None).await;
+    let refused = call("/dagmar.v1.RunService/ListRuns", Some(viewer), None).await;
     assert_eq!(refused.unwrap().code, Code::Forbidden);
 }
 
 #[tokio::test]
 async fn only_coordinators_call_on_behalf_of_others() {
-    let (submit, show) = ("/dagmar.v1.RunService/SubmitRun", "/dagmar.v1.RunService/GetRun");
-    let refuses = async |role, path, caller: &str| {
-        let certificate = Some(facts(role, "c", now()));
-        ask_for(path, certificate, None, Some(caller)).await.is_some()
+    let (submit, get_run) = ("/dagmar.v1.RunService/SubmitRun", "/dagmar.v1.RunService/GetRun");
+    let is_refused = async |role, path, caller: &str| {
+        let certificate = Some(claims(role, "c", now()));
+        call_on_behalf_of(path, certificate, None, Some(caller)).await.is_some()
     };
-    assert!(!refuses(Role::Peer, submit, "local").await);
-    assert!(refuses(Role::Viewer, submit, "local").await);
-    assert!(refuses(Role::Peer, show, "nobody").await);
-    let of = |role, name| {
+    assert!(!is_refused(Role::Peer, submit, "local").await);
+    assert!(is_refused(Role::Viewer, submit, "local").await);
+    assert!(is_refused(Role::Peer, get_run, "nobody").await);
+    let caller_header = |role, name| {
         let now = now();
         format!("{} {} dagmar://c/{role}/{name}", now.0, now.plus(DAY).0)
     };
-    assert!(!refuses(Role::Peer, show, &of(Role::Viewer, "anna")).await);
-    assert!(refuses(Role::Peer, submit, &of(Role::Viewer, "anna")).await);
-    assert!(refuses(Role::Peer, show, &of(Role::Viewer, "bob")).await, "bob was removed");
+    assert!(!is_refused(Role::Peer, get_run, &caller_header(Role::Viewer, "anna")).await);
+    assert!(is_refused(Role::Peer, submit, &caller_header(Role::Viewer, "anna")).await);
+    assert!(
+        is_refused(Role::Peer, get_run, &caller_header(Role::Viewer, "bob")).await,
+        "bob was removed"
+    );
 }
 
 #[tokio::test]
-async fn each_role_may_call_what_the_table_says() {
+async fn each_role_may_call_exactly_its_listed_methods() {
     let now = now();
-    let mut found = String::from("\n");
+    let mut actual = String::from("\n");
     for method in methods() {
         let mut letters = String::new();
         for role in [None].into_iter().chain(Role::ALL.map(Some)) {
-            let certificate = role.map(|role| facts(role, "c", now));
-            let letter = role.map_or('n', |role| char::from(role.word().as_bytes()[0]));
-            let refused = ask(&method, certificate, None).await;
+            let certificate = role.map(|role| claims(role, "c", now));
+            let letter = role.map_or('n', |role| char::from(role.as_str().as_bytes()[0]));
+            let refused = call(&method, certificate, None).await;
             if let Some(error) = &refused {
                 assert_eq!(error.code, Code::Forbidden, "{method}: {error}");
                 assert!(!error.help.is_empty(), "{error:?}");
             }
             letters.push(if refused.is_none() { letter } else { '.' });
         }
-        writeln!(found, "{method:<44} {letters}").unwrap();
+        writeln!(actual, "{method:<44} {letters}").unwrap();
     }
-    assert_eq!(found, RIGHTS, "a new method needs a row here and in roles.rs:{found}");
+    assert_eq!(actual, EXPECTED_ACCESS, "a new method needs a row here and in roles.rs:{actual}");
 }
 
 #[tokio::test]
 async fn the_local_token_is_valid_only_on_this_machine() {
     let list = "/dagmar.v1.RunService/ListRuns";
-    assert_eq!(ask(list, None, Some("secret")).await, None);
-    let error = ask(list, None, Some("secreT")).await.unwrap();
+    assert_eq!(call(list, None, Some("secret")).await, None);
+    let error = call(list, None, Some("secreT")).await.unwrap();
     assert!(error.message.contains("no valid token"), "{error}");
-    let unknown = ask("/dagmar.v1.RunService/Drop", None, Some("secret")).await.unwrap();
+    let unknown = call("/dagmar.v1.RunService/Drop", None, Some("secret")).await.unwrap();
     assert_eq!(unknown.code, Code::Newer);
 }
 
@@ -238,23 +261,23 @@ async fn the_local_token_is_valid_only_on_this_machine() {
 async fn an_api_token_works_from_other_machines() {
     let now = now();
     let token = |role, name: &str, until| {
-        let program = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
-        tokens().for_program(&program, (now, until))
+        let client = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
+        tokens().issue_api_token(&client, (now, until))
     };
     let (list, submit) = ("/dagmar.v1.RunService/ListRuns", "/dagmar.v1.RunService/SubmitRun");
     let tomorrow = now.plus(DAY);
     let viewer = token(Role::Viewer, "my.grafana", tomorrow);
-    assert_eq!(ask(list, None, Some(&viewer)).await, None);
-    let raised = viewer.replace("viewer", "admin");
-    for (path, token, said) in [
+    assert_eq!(call(list, None, Some(&viewer)).await, None);
+    let escalated = viewer.replace("viewer", "admin");
+    for (path, token, expected) in [
         (submit, &viewer, "my.grafana has the role viewer"),
-        (list, &raised, "a token that is not for programs"),
+        (list, &escalated, "a token that is not for programs"),
         (list, &token(Role::Viewer, "bob", tomorrow), "you were removed"),
         (list, &token(Role::Viewer, "anna", WallTime(now.0 - 1)), "your access ended at"),
         (roles::RENEW, &viewer, "a token that is not for programs"),
     ] {
-        let error = ask(path, None, Some(token)).await.unwrap();
-        assert!(error.message.contains(said), "{error}");
+        let error = call(path, None, Some(token)).await.unwrap();
+        assert!(error.message.contains(expected), "{error}");
     }
 }
 
@@ -263,15 +286,15 @@ async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
     let list = "/dagmar.v1.RunService/ListRuns";
     let now = now();
     let yesterday = WallTime(now.0 - 2 * DAY.0 as i64);
-    for (certificate, said) in [
-        (facts(Role::Admin, "c", yesterday), "your access ended at"),
-        (facts(Role::Admin, "d", now), "names no member of this cluster"),
-        (of_bob(facts(Role::Admin, "c", now)), "you were removed from this cluster"),
+    for (certificate, expected) in [
+        (claims(Role::Admin, "c", yesterday), "your access ended at"),
+        (claims(Role::Admin, "d", now), "names no member of this cluster"),
+        (for_revoked_member(claims(Role::Admin, "c", now)), "you were removed from this cluster"),
     ] {
-        let error = ask(list, Some(certificate), None).await.unwrap();
-        assert!(error.message.contains(said), "{error}");
+        let error = call(list, Some(certificate), None).await.unwrap();
+        assert!(error.message.contains(expected), "{error}");
     }
     // The clock of the coordinator went back since the certificate was signed.
-    let early = facts(Role::Admin, "c", now.plus(DAY));
-    assert_eq!(ask(list, Some(early), None).await, None);
+    let not_yet_valid = claims(Role::Admin, "c", now.plus(DAY));
+    assert_eq!(call(list, Some(not_yet_valid), None).await, None);
 }

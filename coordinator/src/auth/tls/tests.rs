@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use dagmar_client::connection::{Address, Credentials, connect, private_file};
+use dagmar_client::connection::{Address, Credentials, connect, write_private_file};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -11,16 +11,16 @@ use tokio::net::TcpListener;
 use super::*;
 
 /// Writes a certificate signed by an external CA.
-fn write(path: &Path, authority: &(String, Issuer<'static, KeyPair>), name: SanType) {
+fn write_certificate(path: &Path, authority: &(String, Issuer<'static, KeyPair>), name: SanType) {
     let key = KeyPair::generate().unwrap();
     let mut parameters = CertificateParams::default();
     parameters.subject_alt_names.push(name);
     let signed = parameters.signed_by(&key, &authority.1).unwrap();
     let text = signed.pem() + &authority.0 + &key.serialize_pem();
-    private_file(path, &text).unwrap();
+    write_private_file(path, &text).unwrap();
 }
 
-fn outside() -> (String, Issuer<'static, KeyPair>) {
+fn external_ca() -> (String, Issuer<'static, KeyPair>) {
     let key = KeyPair::generate().unwrap();
     let mut parameters = CertificateParams::default();
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -29,19 +29,19 @@ fn outside() -> (String, Issuer<'static, KeyPair>) {
 }
 
 /// Connects with a client certificate, and returns the member that the coordinator sees.
-async fn visit(data: &Path, visitor: &Path) -> Result<String, Error> {
-    let authority = Arc::new(Authority::open(data).unwrap());
-    let tls = acceptor(data, authority)?;
+async fn handshake(data_dir: &Path, client: &Path) -> Result<String, Error> {
+    let authority = Arc::new(CertificateAuthority::open(data_dir).unwrap());
+    let tls = acceptor(data_dir, authority)?;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::parse(&listener.local_addr().unwrap().to_string()).unwrap();
-    let greet = async {
+    let accept = async {
         let (stream, _) = listener.accept().await.unwrap();
         let stream = tls.accept(stream).await.ok()?;
-        let shown = stream.get_ref().1.peer_certificates()?.first().cloned()?;
-        Facts::of(&shown)?.member
+        let certificate = stream.get_ref().1.peer_certificates()?.first().cloned()?;
+        CertificateClaims::from_der(&certificate)?.member
     };
-    let (visitor, places) = (Credentials::Certificate(visitor.to_owned()), address.into());
-    let (member, connected) = tokio::join!(greet, connect(&places, &visitor));
+    let (client, addresses) = (Credentials::Certificate(client.to_owned()), address.into());
+    let (member, connected) = tokio::join!(accept, connect(&addresses, &client));
     connected?;
     Ok(member.map(|member| member.to_string()).unwrap_or_default())
 }
@@ -49,16 +49,16 @@ async fn visit(data: &Path, visitor: &Path) -> Result<String, Error> {
 #[tokio::test]
 async fn external_certificates_work_if_both_ends_have_them() {
     let (server, client) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let authority = outside();
+    let authority = external_ca();
     let host = SanType::IpAddress([127, 0, 0, 1].into());
-    write(&server.path().join(CERTIFICATE), &authority, host.clone());
+    write_certificate(&server.path().join(CERTIFICATE_FILE), &authority, host.clone());
     let anna = "dagmar://c/viewer/anna";
     let file = client.path().join("anna.pem");
-    write(&file, &authority, SanType::URI(anna.try_into().unwrap()));
-    assert_eq!(visit(server.path(), &file).await.as_deref(), Ok(anna));
-    assert!(Certificate::read(&file).unwrap().is_externally_issued());
+    write_certificate(&file, &authority, SanType::URI(anna.try_into().unwrap()));
+    assert_eq!(handshake(server.path(), &file).await.as_deref(), Ok(anna));
+    assert!(MemberCertificate::read(&file).unwrap().is_externally_issued());
     // A coordinator with a different CA is not trusted.
-    write(&server.path().join(CERTIFICATE), &outside(), host);
-    let refused = visit(server.path(), &file).await.unwrap_err();
+    write_certificate(&server.path().join(CERTIFICATE_FILE), &external_ca(), host);
+    let refused = handshake(server.path(), &file).await.unwrap_err();
     assert!(refused.message.contains("belongs to another cluster"), "{refused}");
 }

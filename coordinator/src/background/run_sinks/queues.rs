@@ -10,7 +10,7 @@ use dagmar_common::ids::RunId;
 use dagmar_daemon::panics;
 
 /// The backoff schedule.
-const PAUSES: [Duration; 5] = [
+const BACKOFFS: [Duration; 5] = [
     Duration::from_secs(1),
     Duration::from_secs(10),
     Duration::from_secs(60),
@@ -18,75 +18,78 @@ const PAUSES: [Duration; 5] = [
     Duration::from_secs(3600),
 ];
 /// The queue capacity per destination. Further deliveries are dropped with a warning.
-const WAITING_MAX: usize = 10_000;
+const QUEUE_CAPACITY: usize = 10_000;
 /// With this many queues, further URLs of runs share one for each host. Submitters can invent any
 /// number of URLs, but the allow-list limits their hosts.
 const QUEUES_MAX: usize = 64;
 
 /// The queues that have work. A queue and its thread end when it is empty.
 #[derive(Clone, Default)]
-pub struct Queues(Arc<Mutex<HashMap<String, Queue>>>);
+pub struct DeliveryQueues(Arc<Mutex<HashMap<String, Queue>>>);
 
 struct Queue {
-    new: Sender<Delivery>,
+    sender: Sender<Delivery>,
     /// Deliveries that are new, in progress, or due for another attempt.
-    waiting: usize,
+    pending: usize,
 }
 
 /// The queue of a destination. The names can contain secrets.
-pub struct Address {
-    pub queue: String,
+pub struct QueueKey {
+    pub dedicated: String,
     /// The queue to use if there are too many; None if the destination always gets its own.
     pub shared: Option<String>,
 }
 
 /// One attempt at a delivery. Each client that it uses has a deadline.
-pub type Attempt = Box<dyn Fn() -> Result<(), Error> + Send>;
+pub type DeliveryFn = Box<dyn Fn() -> Result<(), Error> + Send>;
 
 pub struct Delivery {
     run: Option<RunId>,
-    attempt: Attempt,
+    attempt: DeliveryFn,
     failures: usize,
 }
 
-impl Queues {
-    pub fn push(&self, address: Address, delivery: Delivery) {
+impl DeliveryQueues {
+    pub fn push(&self, key: QueueKey, delivery: Delivery) {
         let run = delivery.run.clone();
         let run = run.as_ref().map(RunId::as_str);
-        let mut all = self.lock();
-        let is_crowded = all.len() >= QUEUES_MAX && !all.contains_key(&address.queue);
-        let name = address.shared.filter(|_| is_crowded).unwrap_or(address.queue);
-        if !all.contains_key(&name) {
-            let (new, deliveries) = unbounded();
-            let (queues, own) = (self.clone(), name.clone());
-            let work = move || queues.serve(&own, &deliveries);
+        let mut by_name = self.lock();
+        let is_at_limit = by_name.len() >= QUEUES_MAX && !by_name.contains_key(&key.dedicated);
+        let name = key.shared.filter(|_| is_at_limit).unwrap_or(key.dedicated);
+        if !by_name.contains_key(&name) {
+            let (sender, deliveries) = unbounded();
+            let (queues, queue_name) = (self.clone(), name.clone());
+            let work = move || queues.serve(&queue_name, &deliveries);
             if let Err(error) = std::thread::Builder::new().name("delivery".to_owned()).spawn(work)
             {
                 tracing::warn!(run, %error, "not delivered: a thread cannot be started");
                 return;
             }
-            all.insert(name.clone(), Queue { new, waiting: 0 });
+            by_name.insert(name.clone(), Queue { sender, pending: 0 });
         }
-        let Some(queue) = all.get_mut(&name).filter(|queue| queue.waiting < WAITING_MAX) else {
-            tracing::warn!(run, "not delivered: {WAITING_MAX} others wait for its destination");
+        let Some(queue) = by_name.get_mut(&name).filter(|queue| queue.pending < QUEUE_CAPACITY)
+        else {
+            tracing::warn!(run, "not delivered: {QUEUE_CAPACITY} others wait for its destination");
             return;
         };
-        queue.waiting += 1;
+        queue.pending += 1;
         // The thread ends only after it has removed its queue.
-        let _ = queue.new.send(delivery);
+        let _ = queue.sender.send(delivery);
     }
 
-    fn serve(&self, name: &str, new: &Receiver<Delivery>) {
+    fn serve(&self, name: &str, receiver: &Receiver<Delivery>) {
         let mut retries = BTreeMap::<(Instant, u64), Delivery>::new();
-        for turn in 0.. {
+        for sequence in 0.. {
             let next = match retries.first_key_value() {
-                Some(((due, _), _)) => new.recv_deadline(*due).ok(),
-                None => new.recv().ok(),
+                Some(((due, _), _)) => receiver.recv_deadline(*due).ok(),
+                None => receiver.recv().ok(),
             };
             let next = next.or_else(|| retries.pop_first().map(|(_, delivery)| delivery));
             let Some(mut delivery) = next else { return };
             match delivery.attempt() {
-                Some(pause) => drop(retries.insert((Instant::now() + pause, turn), delivery)),
+                Some(backoff) => {
+                    drop(retries.insert((Instant::now() + backoff, sequence), delivery))
+                }
                 None => self.finish(name),
             }
         }
@@ -94,11 +97,11 @@ impl Queues {
 
     /// Removing the queue disconnects its thread.
     fn finish(&self, name: &str) {
-        let mut all = self.lock();
-        let Some(queue) = all.get_mut(name) else { return };
-        queue.waiting -= 1;
-        if queue.waiting == 0 {
-            all.remove(name);
+        let mut by_name = self.lock();
+        let Some(queue) = by_name.get_mut(name) else { return };
+        queue.pending -= 1;
+        if queue.pending == 0 {
+            by_name.remove(name);
         }
     }
 
@@ -108,11 +111,11 @@ impl Queues {
 }
 
 impl Delivery {
-    pub fn new(run: Option<RunId>, attempt: Attempt) -> Delivery {
+    pub fn new(run: Option<RunId>, attempt: DeliveryFn) -> Delivery {
         Delivery { run, attempt, failures: 0 }
     }
 
-    /// Returns the pause before the next attempt, if there is to be one.
+    /// Returns the delay before the next attempt, if there is to be one.
     fn attempt(&mut self) -> Option<Duration> {
         let run = self.run.as_ref().map(RunId::as_str);
         let error = match panics::isolate(&self.attempt) {
@@ -122,13 +125,15 @@ impl Delivery {
                 return None;
             }
         };
-        let pause = PAUSES.get(self.failures).copied();
+        let backoff = BACKOFFS.get(self.failures).copied();
         self.failures += 1;
-        match pause {
-            Some(pause) => tracing::warn!(run, "{error}; next attempt in {} s", pause.as_secs()),
+        match backoff {
+            Some(backoff) => {
+                tracing::warn!(run, "{error}; next attempt in {} s", backoff.as_secs())
+            }
             None => tracing::warn!(run, "not delivered: {error}"),
         }
-        pause
+        backoff
     }
 }
 
@@ -136,18 +141,22 @@ impl Delivery {
 mod tests {
     use super::*;
 
-    fn push(queues: &Queues, (name, host): (&str, Option<&str>), work: impl Fn() + Send + 'static) {
-        let address = Address { queue: name.to_owned(), shared: host.map(str::to_owned) };
+    fn push(
+        queues: &DeliveryQueues,
+        (name, host): (&str, Option<&str>),
+        work: impl Fn() + Send + 'static,
+    ) {
+        let key = QueueKey { dedicated: name.to_owned(), shared: host.map(str::to_owned) };
         let attempt = move || {
             work();
             Ok(())
         };
-        queues.push(address, Delivery::new(None, Box::new(attempt)));
+        queues.push(key, Delivery::new(None, Box::new(attempt)));
     }
 
     #[test]
     fn a_panic_fails_one_delivery() {
-        let (queues, (done, result)) = (Queues::default(), unbounded());
+        let (queues, (done, result)) = (DeliveryQueues::default(), unbounded());
         push(&queues, ("a", None), || panic!("a bug"));
         push(&queues, ("a", None), move || done.send(()).unwrap());
         result.recv().unwrap();
@@ -155,16 +164,16 @@ mod tests {
 
     #[test]
     fn unresponsive_destinations_use_bounded_resources_and_delay_no_other() {
-        let (queues, (_release, silence)) = (Queues::default(), unbounded::<()>());
-        for number in 0..QUEUES_MAX + WAITING_MAX + 5 {
-            let silence = silence.clone();
-            push(&queues, (&format!("url {number}"), Some("host")), move || _ = silence.recv());
+        let (queues, (_release, blocked)) = (DeliveryQueues::default(), unbounded::<()>());
+        for number in 0..QUEUES_MAX + QUEUE_CAPACITY + 5 {
+            let blocked = blocked.clone();
+            push(&queues, (&format!("url {number}"), Some("host")), move || _ = blocked.recv());
         }
         assert_eq!(queues.lock().len(), QUEUES_MAX + 1);
-        assert_eq!(queues.lock()["host"].waiting, WAITING_MAX);
-        for address in [("operator", None), ("other url", Some("other host"))] {
+        assert_eq!(queues.lock()["host"].pending, QUEUE_CAPACITY);
+        for key in [("operator", None), ("other url", Some("other host"))] {
             let (done, result) = unbounded();
-            push(&queues, address, move || done.send(()).unwrap());
+            push(&queues, key, move || done.send(()).unwrap());
             result.recv().unwrap();
         }
     }

@@ -5,27 +5,28 @@
 use dagmar_common::ids::Term;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::ask::RunningTrials;
-use dagmar_coordinator_core::command::{Batch, Command, Position};
-use dagmar_coordinator_core::effect::{Applied, Effect, Reply};
+use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
+use dagmar_coordinator_core::effect::{ApplyOutput, Effect, Reply};
+use dagmar_coordinator_core::query::RunningTrials;
 
 use super::*;
 use crate::live_runs::testing::{NoLogs, stubs, submission};
-use crate::raft::handle::{DriverInput, Handle};
+use crate::raft::handle::{DriverHandle, DriverInput};
 
 /// The wall clock of the entry with this index.
 fn wall(index: LogIndex) -> WallTime {
     WallTime(index.0 as i64 * 1_000_000)
 }
 
-fn apply(state: &mut State, command: Command, watcher: Option<&Sender<Watched>>) -> Reply {
+fn apply(state: &mut State, command: Command, watcher: Option<&Sender<WatchItem>>) -> Reply {
     let index = LogIndex(state.last_applied().0 + 1);
-    let batch = Batch { term: Term(1), at: LogTime(0), wall: wall(index), commands: vec![command] };
-    let mut applied = Applied::default();
-    state.apply(Position { index, term: Term(1) }, batch, &mut applied);
+    let batch =
+        CommandBatch { term: Term(1), at: LogTime(0), wall: wall(index), commands: vec![command] };
+    let mut applied = ApplyOutput::default();
+    state.apply(LogPosition { index, term: Term(1) }, batch, &mut applied);
     for effect in &applied.effects {
         if let (Effect::Event(event), Some(watcher)) = (effect, watcher) {
-            watcher.send(Watched::Event(event.clone())).unwrap();
+            watcher.send(WatchItem::Event(event.clone())).unwrap();
         }
     }
     applied.replies.remove(0)
@@ -33,7 +34,7 @@ fn apply(state: &mut State, command: Command, watcher: Option<&Sender<Watched>>)
 
 /// A coordinator without a disk or a worker, which lives as long as its handle.
 fn serve() -> LiveRuns {
-    let (handle, inputs) = Handle::new();
+    let (handle, inputs) = DriverHandle::new();
     std::thread::spawn(move || {
         let (mut state, mut watcher) = (State::new(), None);
         while let Ok(input) = inputs.recv() {
@@ -44,10 +45,10 @@ fn serve() -> LiveRuns {
                         while state.has_agenda() {
                             apply(&mut state, Command::Continue, watcher.as_ref());
                         }
-                        proposal.answer.unwrap().send(reply).unwrap();
+                        proposal.reply_to.unwrap().send(reply).unwrap();
                     }
                 }
-                DriverInput::Read(look) => look(&state, &RunningTrials::default),
+                DriverInput::Read(read) => read(&state, &RunningTrials::default),
                 DriverInput::Watch(_, events, _) => watcher = Some(events),
                 _ => {}
             }
@@ -58,17 +59,17 @@ fn serve() -> LiveRuns {
 
 #[test]
 fn steps_without_a_process_end_at_the_wall_time_of_the_log() {
-    let here = serve();
-    let changes = here.follow(Detail::Steps).unwrap();
-    here.submit(submission("r", 1, stubs(&["a", "b"]))).unwrap();
-    let told: Vec<Change> = changes.iter().collect();
-    let times: Vec<(String, i64)> = told
+    let live = serve();
+    let changes = live.follow(WatchDetail::Steps).unwrap();
+    live.submit(submission("r", 1, stubs(&["a", "b"]))).unwrap();
+    let received: Vec<RunChange> = changes.iter().collect();
+    let times: Vec<(String, i64)> = received
         .iter()
         .map(|change| match change {
-            Change::Started { at } => ("started".to_owned(), at.0),
-            Change::Step(step) => (step.path.to_string(), step.at.0),
-            Change::Ended { at, .. } => ("ended".to_owned(), at.0),
-            Change::Missed { .. } => panic!("nothing is missed"),
+            RunChange::Started { at } => ("started".to_owned(), at.0),
+            RunChange::Step(step) => (step.path.to_string(), step.at.0),
+            RunChange::Ended { at, .. } => ("ended".to_owned(), at.0),
+            RunChange::Missed { .. } => panic!("nothing is missed"),
         })
         .collect();
     let first = |name: &str| (name.to_owned(), wall(LogIndex(1)).0);

@@ -3,42 +3,43 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dagmar_api::RunAccess;
 use dagmar_common::graph::{Function, Graph, NodeKind, Resources, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, Incarnation, Session, TaskNo, Term, WorkerId};
-use dagmar_common::lease::LogPlace;
-use dagmar_common::record::follow::{LogText, Stream};
+use dagmar_common::lease::LogRange;
+use dagmar_common::record::watch::{LogStream, LogText};
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::ask::RunningTrials;
-use dagmar_coordinator_core::command::{Batch, Command, Position, WorkerHello};
+use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
 use dagmar_coordinator_core::effect::Reply;
+use dagmar_coordinator_core::query::RunningTrials;
+use dagmar_runs::logs::{LiveOutput, LogReader};
 
 use super::*;
 use crate::live_runs::testing::submission;
-use crate::raft::handle::{DriverInput, Handle};
-use dagmar_api::RunAccess;
-use dagmar_runs::logs::{LiveOutput, Logs};
+use crate::raft::handle::{DriverHandle, DriverInput};
 
 /// A running attempt that writes one byte after another.
 struct ChattyLogs;
 
-impl Logs for ChattyLogs {
-    fn read(&self, _: &LogPlace, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
+impl LogReader for ChattyLogs {
+    fn read(&self, _: &LogRange, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
         Ok(())
     }
 
     fn live(&self, _: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
-        let text = LogText { stream: Stream::Stdout, at: None, omitted: 0, bytes: vec![b'x'] };
-        Ok(Some(LiveOutput { pieces: vec![text], next: from + 1 }))
+        let text =
+            LogText { stream: LogStream::Stdout, at: None, omitted_bytes: 0, bytes: vec![b'x'] };
+        Ok(Some(LiveOutput { records: vec![text], next: from + 1 }))
     }
 }
 
 fn apply(state: &mut State, command: Command) -> Reply {
     let index = LogIndex(state.last_applied().0 + 1);
     let commands = vec![command];
-    let batch = Batch { term: Term(1), at: LogTime(0), wall: WallTime(0), commands };
+    let batch = CommandBatch { term: Term(1), at: LogTime(0), wall: WallTime(0), commands };
     let mut applied = Default::default();
-    state.apply(Position { index, term: Term(1) }, batch, &mut applied);
+    state.apply(LogPosition { index, term: Term(1) }, batch, &mut applied);
     applied.replies.remove(0)
 }
 
@@ -50,7 +51,7 @@ fn worker() -> WorkerHello {
         cpu_millis: 1_000,
         labels: Vec::new(),
         held: Vec::new(),
-        born_ready: Some(Session(1)),
+        local_session: Some(Session(1)),
         lost_after: None,
         ..WorkerHello::default()
     }
@@ -58,7 +59,7 @@ fn worker() -> WorkerHello {
 
 /// A coordinator with one worker and without a disk, which counts the reads of its state.
 fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
-    let (handle, inputs) = Handle::new();
+    let (handle, inputs) = DriverHandle::new();
     std::thread::spawn(move || {
         let mut state = State::new();
         apply(&mut state, Command::leader_up());
@@ -69,14 +70,14 @@ fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
                 DriverInput::Propose(proposals) => {
                     for proposal in proposals {
                         let reply = apply(&mut state, proposal.command);
-                        proposal.answer.unwrap().send(reply).unwrap();
+                        proposal.reply_to.unwrap().send(reply).unwrap();
                     }
                 }
-                DriverInput::Read(look) => {
+                DriverInput::Read(read) => {
                     reads.fetch_add(1, Ordering::SeqCst);
-                    look(&state, &RunningTrials::default);
+                    read(&state, &RunningTrials::default);
                 }
-                DriverInput::CopyRun(run, take) => take(state.copy_of_run(&run)),
+                DriverInput::CopyRun(run, callback) => callback(state.clone_run(&run)),
                 DriverInput::Watch(_, events, _) => watchers.push(events),
                 _ => {}
             }
@@ -94,7 +95,7 @@ fn one_task() -> Graph {
         backoff: None,
         time_limit: None,
         resources: Resources::default(),
-        care: Default::default(),
+        guarantees: Default::default(),
         mutex: None,
         ..Task::default()
     };
@@ -105,11 +106,11 @@ fn one_task() -> Graph {
 #[test]
 fn following_logs_does_not_read_the_state_while_nothing_changes() {
     let reads = Arc::new(AtomicU64::new(0));
-    let here = serve(reads.clone());
-    here.submit(submission("r", 1, one_task())).unwrap();
-    let question = LogQuery { follow: true, ..LogQuery::default() };
-    let pieces = here.logs(&RunId::new("r"), question).unwrap();
-    let next = || pieces.recv().unwrap().unwrap();
+    let live = serve(reads.clone());
+    live.submit(submission("r", 1, one_task())).unwrap();
+    let query = LogQuery { follow: true, ..LogQuery::default() };
+    let fragments = live.logs(&RunId::new("r"), query).unwrap();
+    let next = || fragments.recv().unwrap().unwrap();
     assert_eq!((&*next().path, next().bytes), ("a", b"x".to_vec()));
     let before = reads.load(Ordering::SeqCst);
     for _ in 0..1_000 {

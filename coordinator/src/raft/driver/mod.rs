@@ -1,7 +1,7 @@
 //! The driver: the one loop that owns a member, feeds it inputs and performs its outputs.
 
+mod counters;
 pub mod snapshotting;
-mod tally;
 mod watchers;
 
 use std::time::Duration;
@@ -11,28 +11,27 @@ use dagmar_common::ids::StreamNo;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::BootTime;
 use dagmar_coordinator_core::effect::{Effect, Reply};
-use dagmar_member::{FromStream, Halt, Member, MemberOutput};
-use dagmar_replica::{Outgoing, Role};
+use dagmar_daemon::clock;
+use dagmar_member::{HaltReason, Member, MemberOutput, StreamEvent};
+use dagmar_replica::{OutgoingMessage, RaftRole};
 use thiserror::Error;
 
-use self::tally::EndCounters;
+use self::counters::EndCounters;
+pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
 use crate::background::archiver::Archiver;
 use crate::background::evaluator::Evaluator;
 use crate::quarantine::Quarantine;
-use crate::raft::disk::Disk;
-use crate::raft::handle::{DriverInput, Interest, Look};
+use crate::raft::disk::DiskThread;
+use crate::raft::handle::{DriverInput, StateRead, WatchFilter};
 use crate::raft::peers::{PeerInput, Peers, ReceivedSnapshot};
-use crate::raft::worker_links::Links;
-use dagmar_daemon::clock;
-
-pub use self::snapshotting::SnapshotWriter;
+use crate::raft::worker_transport::WorkerTransport;
 
 /// The retry interval for resetting a watcher that fell behind.
-const REMIND_AFTER: Duration = Duration::from_millis(10);
+const RESET_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A member whose clients are channels, and whose reads are closures.
-pub type DriverMember = Member<Sender<Reply>, Look>;
+pub type DriverMember = Member<Sender<Reply>, StateRead>;
 
 /// The reason why a driver ended without being asked to.
 #[derive(Debug, Error)]
@@ -44,97 +43,100 @@ pub enum DriverError {
     #[error("a thread cannot be started: {0}")]
     Thread(std::io::Error),
     #[error("{0}")]
-    Halted(Halt),
+    Halted(HaltReason),
 }
 
 /// The parts that a driver owns.
-pub struct Parts<L> {
+pub struct DriverParts<L> {
     pub member: DriverMember,
-    pub disk: Disk,
+    pub disk: DiskThread,
     pub snapshots: SnapshotWriter,
     /// Archives ended runs; None if the owner of the coordinator does that.
     pub archiver: Option<Archiver>,
-    pub decider: Evaluator,
+    pub evaluator: Evaluator,
     pub quarantine: Quarantine,
     /// Whether to write nothing until the first command, with which a new log then starts.
-    pub waits_for_first: bool,
+    pub waits_for_first_command: bool,
     pub links: L,
     /// The other coordinators; None if this one is alone.
     pub peers: Option<Peers>,
 }
 
 pub struct Driver<L> {
-    parts: Parts<L>,
+    parts: DriverParts<L>,
     watchers: Watchers,
-    tally: EndCounters,
+    counters: EndCounters,
     inputs: Receiver<DriverInput>,
-    arrived: Vec<(StreamNo, FromStream)>,
-    stopping: bool,
+    worker_events: Vec<(StreamNo, StreamEvent)>,
+    is_stopping: bool,
 }
 
-impl<L: Links> Driver<L> {
-    pub fn new(parts: Parts<L>, inputs: Receiver<DriverInput>) -> Self {
-        let (watchers, tally) = (Watchers::default(), EndCounters::default());
-        Driver { parts, watchers, tally, inputs, arrived: Vec::new(), stopping: false }
+impl<L: WorkerTransport> Driver<L> {
+    pub fn new(parts: DriverParts<L>, inputs: Receiver<DriverInput>) -> Self {
+        let (watchers, counters) = (Watchers::default(), EndCounters::default());
+        Driver { parts, watchers, counters, inputs, worker_events: Vec::new(), is_stopping: false }
     }
 
     /// Runs until the driver is stopped or something breaks. Campaigns at once: a single replica
     /// has nobody to wait for, and others refuse while they have a leader.
     pub fn run(mut self) -> Result<(), DriverError> {
-        let ended = self.serve();
-        // Clients that still wait learn that this driver will not answer.
-        for answer in self.parts.member.abandon() {
-            reply_to(&answer, Reply::Dropped);
+        let result = self.serve();
+        // Clients that still wait learn that this driver will not reply.
+        for reply_sender in self.parts.member.abandon() {
+            reply_to(&reply_sender, Reply::Dropped);
         }
-        ended
+        result
     }
 
     fn serve(&mut self) -> Result<(), DriverError> {
         // Reads and watchers do not create a log: if the process died between its first two writes,
         // a log without a run would be left.
-        while self.parts.waits_for_first && !self.parts.member.has_proposals() && !self.stopping {
+        while self.parts.waits_for_first_command
+            && !self.parts.member.has_proposals()
+            && !self.is_stopping
+        {
             match self.inputs.recv() {
-                Ok(input) => self.take(input)?,
+                Ok(input) => self.handle_input(input)?,
                 Err(_) => return Ok(()),
             }
         }
-        self.take_all()?;
+        self.drain_inputs()?;
         let member = &mut self.parts.member;
         // A new member without a vote would elect itself.
         if member.membership().voters.contains(&member.id()) {
             member.campaign();
         }
-        while !self.stopping {
-            self.work()?;
+        while !self.is_stopping {
+            self.process_outputs()?;
             self.wait()?;
         }
         Ok(())
     }
 
     /// Performs everything that follows from the inputs and from the time.
-    fn work(&mut self) -> Result<(), DriverError> {
+    fn process_outputs(&mut self) -> Result<(), DriverError> {
         if let Some(peers) = &self.parts.peers {
-            self.parts.member.knows(peers.roster.levels());
+            self.parts.member.set_levels(peers.roster.levels());
         }
         while let Some(output) = self.parts.member.next_output(clock::now()) {
             if !self.is_quarantined(&output) {
                 self.perform(output)?;
             }
         }
-        let Parts { member, peers, .. } = &mut self.parts;
+        let DriverParts { member, peers, .. } = &mut self.parts;
         if let Some(peers) = peers {
-            peers.note(member.standing(), member.membership());
-            peers.compare(member.checks());
+            peers.publish_status(member.role_state(), member.membership());
+            peers.publish_checksums(member.state_hashes());
         }
         Ok(())
     }
 
     /// Whether an output is work for a quarantined run. The state keeps such work open, and asks
     /// each new leader for it again.
-    fn is_quarantined(&self, output: &MemberOutput<Sender<Reply>, Look>) -> bool {
+    fn is_quarantined(&self, output: &MemberOutput<Sender<Reply>, StateRead>) -> bool {
         let run = match output {
             MemberOutput::Archive { run } => *run,
-            MemberOutput::Decide(question) => question.run,
+            MemberOutput::Decide(request) => request.run,
             _ => return false,
         };
         let run = self.parts.member.state().run(run);
@@ -143,68 +145,74 @@ impl<L: Links> Driver<L> {
 
     /// Blocks for one input, then takes all that have arrived, so that they share the next entry.
     fn wait(&mut self) -> Result<(), DriverError> {
-        let patience = self.patience();
-        match self.inputs.recv_timeout(patience) {
-            Ok(input) => self.take(input)?,
+        let timeout = self.next_timeout();
+        match self.inputs.recv_timeout(timeout) {
+            Ok(input) => self.handle_input(input)?,
             Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => self.stopping = true,
+            Err(RecvTimeoutError::Disconnected) => self.is_stopping = true,
         }
-        self.take_all()
+        self.drain_inputs()
     }
 
-    fn take_all(&mut self) -> Result<(), DriverError> {
+    fn drain_inputs(&mut self) -> Result<(), DriverError> {
         while let Ok(input) = self.inputs.try_recv() {
-            self.take(input)?;
+            self.handle_input(input)?;
         }
         Ok(())
     }
 
-    fn patience(&mut self) -> Duration {
+    fn next_timeout(&mut self) -> Duration {
         let now = clock::boot();
-        let (links, member) = (self.parts.links.wakes_at(), self.parts.member.wakes_at(now));
-        let until = links.into_iter().fold(member, BootTime::min);
-        let patience = Duration::from_micros(until.0.saturating_sub(now.0));
-        if self.watchers.remind() { patience.min(REMIND_AFTER) } else { patience }
+        let (links, member) = (self.parts.links.next_wakeup(), self.parts.member.next_wakeup(now));
+        let deadline = links.into_iter().fold(member, BootTime::min);
+        let timeout = Duration::from_micros(deadline.0.saturating_sub(now.0));
+        if self.watchers.send_resets() { timeout.min(RESET_RETRY_INTERVAL) } else { timeout }
     }
 
-    fn take(&mut self, input: DriverInput) -> Result<(), DriverError> {
-        let Parts { member, snapshots, .. } = &mut self.parts;
+    fn handle_input(&mut self, input: DriverInput) -> Result<(), DriverError> {
+        let DriverParts { member, snapshots, .. } = &mut self.parts;
         match input {
             DriverInput::Propose(proposals) => {
-                proposals.into_iter().for_each(|it| member.propose(it.command, it.answer));
+                proposals
+                    .into_iter()
+                    .for_each(|proposal| member.propose(proposal.command, proposal.reply_to));
             }
-            DriverInput::Read(look) => member.read(look),
-            DriverInput::Freeze(take) => take(member.freeze()),
-            DriverInput::CopyRun(run, take) => take(member.copy_of_run(&run)),
+            DriverInput::Read(read) => member.read(read),
+            DriverInput::Freeze(callback) => callback(member.freeze()),
+            DriverInput::CopyRun(run, callback) => callback(member.clone_run(&run)),
             DriverInput::Watch(interest, events, alive) => {
                 // The stream of an ended run ends at once: no event would ever close it.
                 let is_live = |run| {
                     let run = member.state().run(run);
                     run.is_some_and(|view| view.status() == RunStatus::Running)
                 };
-                if !matches!(interest, Interest::Run(run) if !is_live(run)) {
+                if !matches!(interest, WatchFilter::Run(run) if !is_live(run)) {
                     self.watchers.add(interest, events, alive);
                 }
             }
-            DriverInput::Persisted(token) => member.persisted(clock::now(), token),
-            DriverInput::Snapshotted(snapshotted) => {
-                let (meta, bytes) = snapshots.ended(snapshotted);
-                member.snapshot_saved(meta, bytes);
+            DriverInput::Persisted(token) => member.on_persisted(clock::now(), token),
+            DriverInput::SnapshotSaved(snapshotted) => {
+                let (meta, bytes) = snapshots.finish(snapshotted);
+                member.on_snapshot_saved(meta, bytes);
             }
             DriverInput::Stop => {
                 tracing::debug!("the driver is asked to stop");
-                self.stopping = true;
+                self.is_stopping = true;
             }
-            DriverInput::Broken(why) => return Err(DriverError::Disk(why)),
-            DriverInput::Peer(input) => hear(member, input),
-            DriverInput::CleanLog => member.clean_log(),
+            DriverInput::DiskFailed(reason) => return Err(DriverError::Disk(reason)),
+            DriverInput::Peer(input) => handle_peer_input(member, input),
+            DriverInput::CompactLog => member.purge_log(),
             DriverInput::Wake => {}
         }
         Ok(())
     }
 
-    fn perform(&mut self, output: MemberOutput<Sender<Reply>, Look>) -> Result<(), DriverError> {
-        let Parts { member, disk, snapshots, archiver, decider, links, .. } = &mut self.parts;
+    fn perform(
+        &mut self,
+        output: MemberOutput<Sender<Reply>, StateRead>,
+    ) -> Result<(), DriverError> {
+        let DriverParts { member, disk, snapshots, archiver, evaluator, links, .. } =
+            &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
                 tracing::debug!(token = ?persist.token, "a write goes to the disk");
@@ -215,36 +223,36 @@ impl<L: Links> Driver<L> {
                 tracing::debug!(index = %entry.position.index, effects, "an entry is applied");
                 for effect in member.effects() {
                     if let Effect::Event(event) = effect {
-                        self.watchers.tell(event);
-                        self.tally.count(event);
+                        self.watchers.publish(event);
+                        self.counters.count(event);
                     }
                 }
             }
             MemberOutput::Reply { ticket, reply } => reply_to(&ticket, reply),
-            MemberOutput::Look(look) => look(member.state(), &|| member.begun()),
+            MemberOutput::ReadReady(read) => read(member.state(), &|| member.running_trials()),
             MemberOutput::LocalWorkerReady { stream, session } => {
                 tracing::debug!(stream = stream.0, session = session.0, "its worker is ready");
-                links.born_ready(stream, session);
+                links.on_local_worker_ready(stream, session);
             }
             MemberOutput::ToWorker { stream, message } => {
-                let (number, what) = (message.number, message.message.name());
+                let (number, what) = (message.sequence, message.message.name());
                 tracing::debug!(stream = stream.0, number, what, "to a worker");
                 links.send(stream, message);
             }
-            MemberOutput::CloseWorker { stream, why } => {
+            MemberOutput::CloseWorker { stream, reason: why } => {
                 tracing::info!(stream = stream.0, ?why, "a worker's stream is closed");
                 links.close(stream);
             }
             MemberOutput::PollWorkers => {
-                links.exchange(&mut self.arrived).map_err(DriverError::Links)?;
-                for (stream, what) in self.arrived.drain(..) {
+                links.exchange(&mut self.worker_events).map_err(DriverError::Links)?;
+                for (stream, what) in self.worker_events.drain(..) {
                     tracing::debug!(stream = stream.0, what = what.name(), "from a worker");
-                    member.from_stream(stream, what);
+                    member.on_stream_event(stream, what);
                 }
             }
             MemberOutput::SnapshotDue(meta) => {
                 tracing::debug!(index = %meta.index, "a snapshot begins");
-                snapshots.begin(member.freeze(), meta);
+                snapshots.start(member.freeze(), meta);
             }
             MemberOutput::TruncateBefore(index) => disk.truncate_before(index),
             MemberOutput::Halt(why) => return Err(DriverError::Halted(why)),
@@ -253,19 +261,19 @@ impl<L: Links> Driver<L> {
                     archiver.archive(run);
                 }
             }
-            MemberOutput::Decide(question) => {
-                decider.decide(question).map_err(DriverError::Thread)?;
+            MemberOutput::Decide(request) => {
+                evaluator.enqueue(request).map_err(DriverError::Thread)?;
             }
-            MemberOutput::Standing(standing) => {
+            MemberOutput::RoleChanged(standing) => {
                 tracing::debug!(?standing, "a new standing");
-                if standing.role != Role::Leader {
+                if standing.role != RaftRole::Leader {
                     links.close_all();
                 }
             }
             MemberOutput::ToPeer(message) => self.send(message),
             MemberOutput::Installed(meta) => {
                 tracing::info!(index = %meta.index, "the state is that of the leader's snapshot");
-                self.watchers.skip();
+                self.watchers.reset_all();
             }
             MemberOutput::Refused(why) => tracing::warn!("{why}"),
         }
@@ -273,7 +281,7 @@ impl<L: Links> Driver<L> {
     }
 
     /// Sends a message to another member. A coordinator that is alone has nobody to send to.
-    fn send(&mut self, message: Outgoing) {
+    fn send(&mut self, message: OutgoingMessage) {
         if let Some(peers) = &mut self.parts.peers {
             peers.send(message);
         }
@@ -281,25 +289,25 @@ impl<L: Links> Driver<L> {
 }
 
 /// Passes a peer event to the member.
-fn hear(member: &mut DriverMember, input: PeerInput) {
+fn handle_peer_input(member: &mut DriverMember, input: PeerInput) {
     match input {
-        PeerInput::Message(from, bytes) => member.from_peer(from, &bytes),
+        PeerInput::Message(from, bytes) => member.on_peer_message(from, &bytes),
         PeerInput::Snapshot(received) => {
-            let ReceivedSnapshot { from, announcement, meta, state } = *received;
-            member.snapshot_from_peer(from, &announcement, meta, state);
+            let ReceivedSnapshot { from, raft_message: announcement, meta, state } = *received;
+            member.on_peer_snapshot(from, &announcement, meta, state);
         }
         PeerInput::Unreachable(peer) => member.report_unreachable(peer),
         PeerInput::SnapshotSent(peer, is_durable) => member.report_snapshot(peer, is_durable),
-        PeerInput::Change(change, answer) => {
+        PeerInput::Change(change, reply_sender) => {
             // The client may have gone away.
-            let _ = answer.send(member.change(change));
+            let _ = reply_sender.send(member.change_membership(change));
         }
-        PeerInput::Transfer(to) => member.transfer(to),
-        PeerInput::Differs(index) => member.differs(index),
+        PeerInput::Transfer(to) => member.transfer_leadership(to),
+        PeerInput::Diverged(index) => member.report_divergence(index),
     }
 }
 
-fn reply_to(answer: &Sender<Reply>, reply: Reply) {
+fn reply_to(reply_sender: &Sender<Reply>, reply: Reply) {
     // The client may have gone away.
-    let _ = answer.send(reply);
+    let _ = reply_sender.send(reply);
 }

@@ -3,10 +3,10 @@
 use std::io;
 
 use crossbeam_channel::{Receiver, bounded};
-use dagmar_coordinator_core::stored::Frozen;
+use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_replica::SnapshotMeta;
 
-use crate::raft::handle::{DriverInput, Handle, Snapshotted};
+use crate::raft::handle::{DriverHandle, DriverInput, SavedSnapshot};
 use crate::raft::store::{SnapshotStore, StoreError};
 
 /// Packed chunks that wait to be written.
@@ -15,25 +15,27 @@ const CHUNKS_MAX: usize = 2;
 pub struct SnapshotWriter {
     /// The snapshot store; None while a snapshot is being written.
     store: Option<Box<dyn SnapshotStore>>,
-    driver: Handle,
+    driver: DriverHandle,
 }
 
 impl SnapshotWriter {
-    pub fn new(store: Box<dyn SnapshotStore>, driver: Handle) -> Self {
+    pub fn new(store: Box<dyn SnapshotStore>, driver: DriverHandle) -> Self {
         SnapshotWriter { store: Some(store), driver }
     }
 
     /// Starts a thread that packs and writes the snapshot.
-    pub fn begin(&mut self, frozen: Frozen, meta: SnapshotMeta) {
+    pub fn start(&mut self, frozen: FrozenState, meta: SnapshotMeta) {
         let Some(store) = self.store.take() else { return };
         let driver = self.driver.clone();
         let work = move || {
-            let answer = match write(frozen, meta, store) {
-                Ok(snapshotted) => DriverInput::Snapshotted(snapshotted),
-                Err(error) => DriverInput::Broken(format!("no snapshot could be written: {error}")),
+            let input = match write(frozen, meta, store) {
+                Ok(snapshotted) => DriverInput::SnapshotSaved(snapshotted),
+                Err(error) => {
+                    DriverInput::DiskFailed(format!("no snapshot could be written: {error}"))
+                }
             };
             // A driver that stopped meanwhile finds the snapshot at its next start.
-            let _ = driver.send(answer);
+            let _ = driver.send(input);
         };
         if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work) {
             // The store was dropped with the closure, so this process takes no more snapshots and
@@ -42,8 +44,8 @@ impl SnapshotWriter {
         }
     }
 
-    pub fn ended(&mut self, snapshotted: Snapshotted) -> (SnapshotMeta, u64) {
-        let Snapshotted { meta, bytes, store } = snapshotted;
+    pub fn finish(&mut self, snapshotted: SavedSnapshot) -> (SnapshotMeta, u64) {
+        let SavedSnapshot { meta, bytes, store } = snapshotted;
         self.store = Some(store);
         (meta, bytes)
     }
@@ -52,10 +54,10 @@ impl SnapshotWriter {
 /// Packs on one thread and writes on another, so that neither the state nor the snapshot is ever in
 /// memory twice.
 pub fn write(
-    frozen: Frozen,
+    frozen: FrozenState,
     meta: SnapshotMeta,
     mut store: Box<dyn SnapshotStore>,
-) -> Result<Snapshotted, StoreError> {
+) -> Result<SavedSnapshot, StoreError> {
     let (sender, packed) = bounded::<Option<Vec<u8>>>(CHUNKS_MAX);
     let mut chunks = Chunks { packed, bytes: 0 };
     std::thread::scope(|scope| {
@@ -66,7 +68,7 @@ pub fn write(
             let _ = packed.and_then(|_| send(None));
         });
         store.save(&meta, &mut chunks)?;
-        Ok(Snapshotted { meta, bytes: chunks.bytes, store })
+        Ok(SavedSnapshot { meta, bytes: chunks.bytes, store })
     })
 }
 

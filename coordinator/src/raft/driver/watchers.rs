@@ -7,117 +7,117 @@ use crossbeam_channel::{Sender, TrySendError};
 use dagmar_common::ids::RunNo;
 use dagmar_coordinator_core::effect::RunEvent;
 
-use crate::raft::handle::{Interest, Watched};
+use crate::raft::handle::{WatchFilter, WatchItem};
 
 #[derive(Default)]
 pub struct Watchers {
     /// Watchers of one run, which cost nothing while other runs change.
-    of_run: BTreeMap<RunNo, Vec<Watcher>>,
+    by_run: BTreeMap<RunNo, Vec<Watcher>>,
     /// Watchers of the starts and ends of all runs.
-    of_ends: Vec<Watcher>,
+    lifecycle: Vec<Watcher>,
     /// Watchers of all events.
-    of_all: Vec<Watcher>,
+    all_events: Vec<Watcher>,
     /// Whether a watcher may have to be reset.
-    is_behind: bool,
+    is_lagging: bool,
 }
 
 struct Watcher {
-    events: Sender<Watched>,
+    events: Sender<WatchItem>,
     /// Dropped events that the watcher does not know of yet.
-    behind: u64,
+    dropped: u64,
     alive: Weak<()>,
 }
 
 impl Watchers {
-    pub fn add(&mut self, interest: Interest, events: Sender<Watched>, alive: Weak<()>) {
+    pub fn add(&mut self, interest: WatchFilter, events: Sender<WatchItem>, alive: Weak<()>) {
         // Otherwise a client that watches an idle run again and again would fill the memory.
-        self.of_run.retain(|_, several| {
-            several.retain(|watcher| watcher.alive.strong_count() > 0);
-            !several.is_empty()
+        self.by_run.retain(|_, watchers| {
+            watchers.retain(|watcher| watcher.alive.strong_count() > 0);
+            !watchers.is_empty()
         });
-        let several = match interest {
-            Interest::Run(run) => self.of_run.entry(run).or_default(),
-            Interest::Ends => &mut self.of_ends,
-            Interest::All => &mut self.of_all,
+        let watchers = match interest {
+            WatchFilter::Run(run) => self.by_run.entry(run).or_default(),
+            WatchFilter::Lifecycle => &mut self.lifecycle,
+            WatchFilter::All => &mut self.all_events,
         };
-        several.push(Watcher { events, behind: 0, alive });
+        watchers.push(Watcher { events, dropped: 0, alive });
     }
 
-    pub fn tell(&mut self, event: &RunEvent) {
+    pub fn publish(&mut self, event: &RunEvent) {
         let (run, is_end) = match event {
             RunEvent::Node { run, .. } | RunEvent::RunStarted { run, .. } => (run, false),
             RunEvent::RunEnded { run, .. } => (run, true),
         };
-        if let Some(several) = self.of_run.get_mut(run) {
-            self.is_behind |= tell(several, event);
+        if let Some(watchers) = self.by_run.get_mut(run) {
+            self.is_lagging |= broadcast(watchers, event);
             if is_end {
                 // The stream ends with the run, unless the watcher is still owed a reset.
-                several.retain(|watcher| watcher.behind > 0);
+                watchers.retain(|watcher| watcher.dropped > 0);
             }
-            if several.is_empty() {
-                self.of_run.remove(run);
+            if watchers.is_empty() {
+                self.by_run.remove(run);
             }
         }
         if !matches!(event, RunEvent::Node { .. }) {
-            self.is_behind |= tell(&mut self.of_ends, event);
+            self.is_lagging |= broadcast(&mut self.lifecycle, event);
         }
-        self.is_behind |= tell(&mut self.of_all, event);
+        self.is_lagging |= broadcast(&mut self.all_events, event);
     }
 
     /// Resets all watchers: the state has changed by a snapshot, without events.
-    pub fn skip(&mut self) {
-        let others = [&mut self.of_ends, &mut self.of_all];
-        for watcher in self.of_run.values_mut().chain(others).flatten() {
-            watcher.behind += 1;
-            self.is_behind = true;
+    pub fn reset_all(&mut self) {
+        let others = [&mut self.lifecycle, &mut self.all_events];
+        for watcher in self.by_run.values_mut().chain(others).flatten() {
+            watcher.dropped += 1;
+            self.is_lagging = true;
         }
     }
 
     /// Resets lagging watchers that have capacity again. Returns whether any are still behind.
-    pub fn remind(&mut self) -> bool {
-        if std::mem::take(&mut self.is_behind) {
-            let others = [&mut self.of_ends, &mut self.of_all];
-            for several in self.of_run.values_mut().chain(others) {
-                several.retain_mut(|watcher| watcher.behind == 0 || watcher.remind());
-                self.is_behind |= several.iter().any(|watcher| watcher.behind > 0);
+    pub fn send_resets(&mut self) -> bool {
+        if std::mem::take(&mut self.is_lagging) {
+            let others = [&mut self.lifecycle, &mut self.all_events];
+            for watchers in self.by_run.values_mut().chain(others) {
+                watchers.retain_mut(|watcher| watcher.dropped == 0 || watcher.send_reset());
+                self.is_lagging |= watchers.iter().any(|watcher| watcher.dropped > 0);
             }
         }
-        self.is_behind
+        self.is_lagging
     }
 }
 
 /// Sends an event to all watchers, drops disconnected ones, and returns whether any is behind.
-fn tell(several: &mut Vec<Watcher>, event: &RunEvent) -> bool {
-    let mut is_behind = false;
-    several.retain_mut(|watcher| {
-        let is_there = watcher.tell(event);
-        is_behind |= watcher.behind > 0;
-        is_there
+fn broadcast(watchers: &mut Vec<Watcher>, event: &RunEvent) -> bool {
+    let mut is_lagging = false;
+    watchers.retain_mut(|watcher| {
+        let is_connected = watcher.send(event);
+        is_lagging |= watcher.dropped > 0;
+        is_connected
     });
-    is_behind
+    is_lagging
 }
 
 impl Watcher {
     /// False once the watcher has gone away.
-    fn tell(&mut self, event: &RunEvent) -> bool {
-        if self.behind > 0 {
-            self.behind += 1;
+    fn send(&mut self, event: &RunEvent) -> bool {
+        if self.dropped > 0 {
+            self.dropped += 1;
             return true;
         }
-        self.offer(Watched::Event(event.clone()), 1)
+        self.try_send(WatchItem::Event(event.clone()), 1)
     }
 
-    fn remind(&mut self) -> bool {
-        let missed = std::mem::take(&mut self.behind);
-        self.offer(Watched::Reset { missed }, missed)
+    fn send_reset(&mut self) -> bool {
+        let missed = std::mem::take(&mut self.dropped);
+        self.try_send(WatchItem::Reset { missed }, missed)
     }
 
     /// Sends without blocking. If the channel is full, counts `missed` events as dropped.
-    fn offer(&mut self, what: Watched, missed: u64) -> bool {
-        match self.events.try_send(what) {
+    fn try_send(&mut self, item: WatchItem, missed: u64) -> bool {
+        match self.events.try_send(item) {
             Ok(()) => true,
             Err(TrySendError::Full(_)) => {
-                self.behind = missed;
+                self.dropped = missed;
                 true
             }
             Err(TrySendError::Disconnected(_)) => false,
@@ -152,7 +152,7 @@ mod tests {
             indices: [].into(),
             status: NodeStatus::Ready,
             attempt: 1,
-            earlier: 0,
+            earlier_attempts: 0,
             at: WallTime(0),
         }
     }
@@ -161,33 +161,33 @@ mod tests {
     fn a_lagging_watcher_is_reset_once_it_has_capacity_and_then_continues() {
         let (events, watched) = bounded(2);
         let mut watchers = Watchers::default();
-        watchers.add(Interest::Ends, events, Weak::new());
+        watchers.add(WatchFilter::Lifecycle, events, Weak::new());
         for run in 1..=4 {
-            watchers.tell(&started(run));
+            watchers.publish(&started(run));
         }
-        assert!(watchers.remind(), "no room yet");
+        assert!(watchers.send_resets(), "the channel is full");
         let first = watched.try_iter().collect::<Vec<_>>();
-        assert!(matches!(first[..], [Watched::Event(_), Watched::Event(_)]));
-        assert!(!watchers.remind());
-        watchers.tell(&started(5));
+        assert!(matches!(first[..], [WatchItem::Event(_), WatchItem::Event(_)]));
+        assert!(!watchers.send_resets());
+        watchers.publish(&started(5));
         let rest = watched.try_iter().collect::<Vec<_>>();
-        assert!(matches!(rest[..], [Watched::Reset { missed: 2 }, Watched::Event(_)]));
+        assert!(matches!(rest[..], [WatchItem::Reset { missed: 2 }, WatchItem::Event(_)]));
         drop(watched);
-        watchers.tell(&started(6));
-        assert!(watchers.of_ends.is_empty());
+        watchers.publish(&started(6));
+        assert!(watchers.lifecycle.is_empty());
     }
 
     #[test]
     fn dropped_watchers_of_idle_runs_do_not_pile_up() {
         let mut watchers = Watchers::default();
         for run in [1, 1, 2, 2] {
-            watchers.add(Interest::Run(RunNo(run)), bounded(1).0, Weak::new());
+            watchers.add(WatchFilter::Run(RunNo(run)), bounded(1).0, Weak::new());
         }
-        assert_eq!(watchers.of_run.values().flatten().count(), 1);
+        assert_eq!(watchers.by_run.values().flatten().count(), 1);
     }
 
     #[test]
-    fn a_watcher_gets_the_events_that_it_asked_for_and_no_others() {
+    fn a_watcher_gets_only_the_events_that_it_subscribed_to() {
         let mut watchers = Watchers::default();
         let alive = Arc::new(());
         let mut watch = |interest| {
@@ -195,22 +195,25 @@ mod tests {
             watchers.add(interest, events, Arc::downgrade(&alive));
             watched
         };
-        let (one, ends, all) =
-            (watch(Interest::Run(RunNo(1))), watch(Interest::Ends), watch(Interest::All));
+        let (one, ends, all) = (
+            watch(WatchFilter::Run(RunNo(1))),
+            watch(WatchFilter::Lifecycle),
+            watch(WatchFilter::All),
+        );
         for event in [started(2), node(1), node(2), node(2), ended(1), node(2)] {
-            watchers.tell(&event);
+            watchers.publish(&event);
         }
-        let events = |watched: &crossbeam_channel::Receiver<Watched>| {
-            let told = watched.try_iter().map(|one| match one {
-                Watched::Event(event) => event,
-                Watched::Reset { .. } => panic!("there is room"),
+        let events = |watched: &crossbeam_channel::Receiver<WatchItem>| {
+            let received = watched.try_iter().map(|one| match one {
+                WatchItem::Event(event) => event,
+                WatchItem::Reset { .. } => panic!("the channel has capacity"),
             });
-            told.collect::<Vec<_>>()
+            received.collect::<Vec<_>>()
         };
         assert_eq!(events(&one), [node(1), ended(1)]);
         assert_eq!(events(&ends), [started(2), ended(1)]);
         assert_eq!(events(&all).len(), 6);
         assert!(one.recv().is_err(), "the stream of an ended run is closed");
-        assert!(watchers.of_run.is_empty());
+        assert!(watchers.by_run.is_empty());
     }
 }

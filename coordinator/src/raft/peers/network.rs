@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use dagmar_client::connection::{self, Address, Certificate, Facts, now};
+use dagmar_client::connection::{self, Address, CertificateClaims, MemberCertificate, now};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::time::WallTime;
-use dagmar_member::Check;
+use dagmar_member::StateHash;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::peer_service_client::PeerServiceClient;
@@ -17,18 +17,18 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::roster::{Greeting, Report, Roster};
-use crate::auth::authority::Authority;
+use super::roster::{MemberReport, PeerHandshake, Roster};
+use crate::auth::authority::CertificateAuthority;
 
-/// The interval between greetings, before and after this member has a cluster.
-const GREETS_EVERY: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+/// The interval between handshakes, before and after this member has a cluster.
+const HANDSHAKE_INTERVALS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 /// Connections to one coordinator for calls of clients.
 const CLIENT_LANES: usize = 16;
-/// The longest wait for an answer.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+/// The longest wait for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub struct Network {
-    authority: Arc<Authority>,
+pub struct PeerNetwork {
+    authority: Arc<CertificateAuthority>,
     runtime: Handle,
     /// Connections by address and lane: lane 0 for short peer calls, the rest for forwarded calls.
     channels: Mutex<BTreeMap<(Address, usize), Channel>>,
@@ -36,9 +36,14 @@ pub struct Network {
     forwarded: AtomicUsize,
 }
 
-impl Network {
-    pub fn new(authority: Arc<Authority>, runtime: Handle) -> Network {
-        Network { authority, runtime, channels: Mutex::default(), forwarded: AtomicUsize::new(0) }
+impl PeerNetwork {
+    pub fn new(authority: Arc<CertificateAuthority>, runtime: Handle) -> PeerNetwork {
+        PeerNetwork {
+            authority,
+            runtime,
+            channels: Mutex::default(),
+            forwarded: AtomicUsize::new(0),
+        }
     }
 
     pub fn runtime(&self) -> &Handle {
@@ -48,49 +53,54 @@ impl Network {
     /// A connection for a forwarded call, probed first because a call cannot be resent. Connections
     /// are used round-robin: each carries a few hundred calls, and calls that follow a run are
     /// long-lived.
-    pub async fn for_client(&self, address: &Address) -> Result<Channel, Error> {
+    pub async fn forwarding_channel(&self, address: &Address) -> Result<Channel, Error> {
         let lane = 1 + self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES;
-        let channel = self.shared(address, lane)?;
+        let channel = self.pooled_channel(address, lane)?;
         let mut service = PeerServiceClient::new(channel.clone());
-        let greeted = service.handshake(v1::HandshakeRequest::default());
-        match tokio::time::timeout(ANSWERS_WITHIN, greeted).await {
-            Ok(answer) => answer.map(|_| channel).map_err(|status| from_status(&status)),
+        let call = service.handshake(v1::HandshakeRequest::default());
+        match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
+            Ok(response) => response.map(|_| channel).map_err(|status| from_status(&status)),
             Err(_) => Err(Error::new(Code::Unreachable, "it does not answer")),
         }
     }
 
-    fn shared(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
+    fn pooled_channel(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = (address.clone(), lane);
-        if let Some(channel) = channels.get(&place) {
+        let key = (address.clone(), lane);
+        if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
-        let channel = self.channel(address)?;
-        channels.insert(place, channel.clone());
+        let channel = self.dedicated_channel(address)?;
+        channels.insert(key, channel.clone());
         Ok(channel)
     }
 
     /// A dedicated connection, which no other call can block.
-    pub fn channel(&self, address: &Address) -> Result<Channel, Error> {
+    pub fn dedicated_channel(&self, address: &Address) -> Result<Channel, Error> {
         // Connections are opened within the runtime.
         let _runtime = self.runtime.enter();
         let authority = self.authority.clone();
-        connection::peer(address, move || {
+        connection::peer_channel(address, move || {
             let identity = authority.server_identity(now())?;
-            let facts = identity.chain.first().and_then(|own| Facts::of(own));
+            let claims = identity.chain.first().and_then(|leaf| CertificateClaims::from_der(leaf));
             let unreadable = || Error::new(Code::Internal, "our own certificate is not readable");
-            let facts = facts.ok_or_else(unreadable)?;
-            Ok(Certificate { places: None, chain: identity.chain, key: identity.key, facts })
+            let claims = claims.ok_or_else(unreadable)?;
+            Ok(MemberCertificate {
+                addresses: None,
+                chain: identity.chain,
+                key: identity.key,
+                claims,
+            })
         })
     }
 
     /// Asks the leader to add this coordinator as a member. Call it outside the async runtime.
-    pub fn ask_for_admission(&self, through: &Address, own: ReplicaId) -> Result<(), Error> {
-        let mut service = PeerServiceClient::new(self.shared(through, 0)?);
-        let asked = service.add_learner(v1::AddLearnerRequest { replica_id: own.0 });
-        let asked = async { tokio::time::timeout(ANSWERS_WITHIN, asked).await };
-        match self.runtime.block_on(asked) {
-            Ok(answer) => answer.map(|_| ()).map_err(|status| from_status(&status)),
+    pub fn request_admission(&self, peer: &Address, replica: ReplicaId) -> Result<(), Error> {
+        let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
+        let call = service.add_learner(v1::AddLearnerRequest { replica_id: replica.0 });
+        let call = async { tokio::time::timeout(RESPONSE_TIMEOUT, call).await };
+        match self.runtime.block_on(call) {
+            Ok(response) => response.map(|_| ()).map_err(|status| from_status(&status)),
             Err(_) => Err(Error::new(
                 Code::Unreachable,
                 "no leader answers there; start most of the old coordinators, or, if these are \
@@ -99,72 +109,76 @@ impl Network {
         }
     }
 
-    /// Greets all known addresses periodically, for as long as the process lives.
-    pub async fn greet_all(self: Arc<Self>, roster: Arc<Roster>) {
+    /// Sends a handshake to all known addresses periodically, for as long as the process lives.
+    pub async fn poll_peers(self: Arc<Self>, roster: Arc<Roster>) {
         loop {
-            let mut greetings = JoinSet::new();
-            for (place, _) in roster.heard() {
+            let mut handshakes = JoinSet::new();
+            for (peer, _) in roster.handshakes() {
                 let (network, roster) = (self.clone(), roster.clone());
-                let caller = roster.own_address().map(|address| v1::PeerAddress {
-                    replica_id: roster.own().0,
+                let caller = roster.local_address().map(|address| v1::PeerAddress {
+                    replica_id: roster.local_id().0,
                     address: address.to_string(),
                 });
-                greetings.spawn(async move {
-                    let answer = network.greet(&place, v1::HandshakeRequest { caller }).await;
-                    roster.hears(&place, answer.map_err(|error| why_silent(&error)));
+                handshakes.spawn(async move {
+                    let response = network.handshake(&peer, v1::HandshakeRequest { caller }).await;
+                    roster
+                        .record_handshake(&peer, response.map_err(|error| failure_message(&error)));
                 });
             }
-            greetings.join_all().await;
-            let is_settled = roster.cluster().is_some();
-            tokio::time::sleep(GREETS_EVERY[usize::from(is_settled)]).await;
+            handshakes.join_all().await;
+            let has_cluster = roster.cluster().is_some();
+            tokio::time::sleep(HANDSHAKE_INTERVALS[usize::from(has_cluster)]).await;
         }
     }
 
-    async fn greet(
+    async fn handshake(
         &self,
-        place: &Address,
+        peer: &Address,
         request: v1::HandshakeRequest,
-    ) -> Result<Greeting, Error> {
-        let mut service = PeerServiceClient::new(self.shared(place, 0)?);
-        let answer = tokio::time::timeout(ANSWERS_WITHIN, service.handshake(request)).await;
-        let silent = || Error::new(Code::Unreachable, format!("{place} does not answer"));
-        let answer = answer.map_err(|_| silent())?.map_err(|status| from_status(&status))?;
-        let answer = answer.into_inner();
-        if answer.rule_level == 0 {
-            return Err(Error::new(Code::Older, format!("{place} runs a pre-release build"))
+    ) -> Result<PeerHandshake, Error> {
+        let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, service.handshake(request)).await;
+        let timeout_error = || Error::new(Code::Unreachable, format!("{peer} does not answer"));
+        let response =
+            response.map_err(|_| timeout_error())?.map_err(|status| from_status(&status))?;
+        let response = response.into_inner();
+        if response.rule_level == 0 {
+            return Err(Error::new(Code::Older, format!("{peer} runs a pre-release build"))
                 .with_help("start all coordinators with this build and empty data directories"));
         }
-        read(answer)
-            .ok_or_else(|| Error::new(Code::Newer, format!("the answer of {place} cannot be read")))
+        decode_handshake(response)
+            .ok_or_else(|| Error::new(Code::Newer, format!("the answer of {peer} cannot be read")))
     }
 }
 
-fn check(check: v1::StateChecksum) -> Check {
-    Check { index: LogIndex(check.index), hash: check.hash }
+fn decode_checksum(check: v1::StateChecksum) -> StateHash {
+    StateHash { index: LogIndex(check.index), hash: check.hash }
 }
 
-fn read(greeting: v1::HandshakeResponse) -> Option<Greeting> {
-    let report = Report {
-        public: Address::parse(&greeting.public_address).ok(),
-        is_short_of_room: greeting.low_disk_space,
-        store_fault: Some(greeting.store_error).filter(|why| !why.is_empty()),
-        clock: (greeting.clock_micros != 0).then_some(WallTime(greeting.clock_micros)),
-        level: greeting.rule_level,
-        checks: greeting.state_checksums.into_iter().map(check).collect(),
+fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
+    let report = MemberReport {
+        advertised: Address::parse(&handshake.public_address).ok(),
+        is_disk_low: handshake.low_disk_space,
+        store_error: Some(handshake.store_error).filter(|reason| !reason.is_empty()),
+        clock: (handshake.clock_micros != 0).then_some(WallTime(handshake.clock_micros)),
+        rule_level: handshake.rule_level,
+        checksums: handshake.state_checksums.into_iter().map(decode_checksum).collect(),
     };
     let number = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(u128::from_be_bytes);
-    let cluster = match greeting.cluster_id.is_empty() {
-        true => None,
-        false => Some(ClusterId(number(&greeting.cluster_id)?)),
+    let cluster = if handshake.cluster_id.is_empty() {
+        None
+    } else {
+        Some(ClusterId(number(&handshake.cluster_id)?))
     };
-    let members = greeting.members.into_iter();
-    let members =
-        members.map(|it| (ReplicaId(it.replica_id), Address::parse(&it.address).ok())).collect();
-    let (process, replica) = (number(&greeting.instance_id)?, ReplicaId(greeting.replica_id));
-    Some(Greeting { process, replica, cluster, members, report })
+    let members = handshake.members.into_iter();
+    let members = members
+        .map(|member| (ReplicaId(member.replica_id), Address::parse(&member.address).ok()))
+        .collect();
+    let (instance_id, replica) = (number(&handshake.instance_id)?, ReplicaId(handshake.replica_id));
+    Some(PeerHandshake { instance_id, replica, cluster, members, report })
 }
 
-fn why_silent(error: &Error) -> String {
+fn failure_message(error: &Error) -> String {
     match error.code {
         Code::Forbidden => format!(
             "{}; all coordinators of a cluster have the same authority: copy authority.pem and \

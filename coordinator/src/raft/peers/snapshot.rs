@@ -18,135 +18,136 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::{Network, ReceivedSnapshot, Roster};
+use super::{PeerNetwork, ReceivedSnapshot, Roster};
 use crate::raft::replay;
 use crate::raft::store::{CHUNK_BYTES_MAX, LocalSnapshots, SnapshotStore};
 
 /// The response channel to the sender of a snapshot.
-pub type Answers = mpsc::Sender<Result<v1::InstallSnapshotResponse, Status>>;
+pub type ResponseSender = mpsc::Sender<Result<v1::InstallSnapshotResponse, Status>>;
 
 /// Chunks that are read ahead of the network.
 const CHUNKS_AHEAD_MAX: usize = 4;
 
 /// An outgoing snapshot transfer.
-pub struct Sending {
-    pub network: Arc<Network>,
+pub struct SnapshotTransfer {
+    pub network: Arc<PeerNetwork>,
     pub roster: Arc<Roster>,
-    pub log: PathBuf,
-    pub head: v1::StreamHeader,
+    pub log_dir: PathBuf,
+    pub header: v1::StreamHeader,
     pub meta: SnapshotMeta,
-    pub announcement: Vec<u8>,
+    pub raft_message: Vec<u8>,
 }
 
-impl Sending {
+impl SnapshotTransfer {
     /// Returns when the snapshot is durable at its receiver.
     pub async fn send(self) -> Result<(), Error> {
-        let address = self.roster.address(ReplicaId(self.head.to));
+        let address = self.roster.address(ReplicaId(self.header.to));
         let unknown = || Error::new(Code::Unreachable, "its address is not known yet");
-        let channel = self.network.channel(&address.ok_or_else(unknown)?)?;
-        let (pieces, stream) = mpsc::channel(CHUNKS_AHEAD_MAX);
+        let channel = self.network.dedicated_channel(&address.ok_or_else(unknown)?)?;
+        let (requests, stream) = mpsc::channel(CHUNKS_AHEAD_MAX);
         let first = v1::InstallSnapshotRequest {
-            header: Some(self.head.clone()),
-            raft_message: self.announcement.clone(),
+            header: Some(self.header.clone()),
+            raft_message: self.raft_message.clone(),
             ..<_>::default()
         };
         // Cannot fail: the channel is empty and its receiver is alive.
-        let _ = pieces.try_send(first);
+        let _ = requests.try_send(first);
         let mut service = PeerServiceClient::new(channel);
-        let answers = service.install_snapshot(ReceiverStream::new(stream)).await;
-        let mut answers = answers.map_err(|status| from_status(&status))?.into_inner();
-        let mut next = async || match answers.message().await {
-            Ok(Some(answer)) => Ok(answer),
+        let responses = service.install_snapshot(ReceiverStream::new(stream)).await;
+        let mut responses = responses.map_err(|status| from_status(&status))?.into_inner();
+        let mut next = async || match responses.message().await {
+            Ok(Some(response)) => Ok(response),
             Ok(None) => Err(Error::new(Code::Unreachable, "its receiver has gone")),
             Err(status) => Err(from_status(&status)),
         };
-        let there = next().await?.received_chunk_count;
-        let read = tokio::task::spawn_blocking(move || self.read(there, &pieces));
-        let unread = |why: String| Error::new(Code::Storage, "it cannot be read").with_detail(why);
+        let received = next().await?.received_chunk_count;
+        let read = tokio::task::spawn_blocking(move || self.send_chunks(received, &requests));
+        let read_error =
+            |reason: String| Error::new(Code::Storage, "it cannot be read").with_detail(reason);
         let stored = next().await;
-        read.await.map_err(|error| unread(error.to_string()))?.map_err(unread)?;
+        read.await.map_err(|error| read_error(error.to_string()))?.map_err(read_error)?;
         stored.map(|_| ())
     }
 
-    /// Reads the chunks from the disk, and sends those that are not `there`. The last message goes
-    /// only when all of them are verified.
-    fn read(
+    /// Reads the chunks from the disk, and sends all but the first `received`. The last message is
+    /// sent only when all of them are verified.
+    fn send_chunks(
         self,
-        there: u32,
-        pieces: &mpsc::Sender<v1::InstallSnapshotRequest>,
+        received: u32,
+        requests: &mpsc::Sender<v1::InstallSnapshotRequest>,
     ) -> Result<(), String> {
         let send = |chunk: &[u8], is_last| {
-            let piece =
+            let request =
                 v1::InstallSnapshotRequest { chunk: chunk.to_vec(), is_last, ..<_>::default() };
-            pieces.blocking_send(piece).map_err(|_| "the receiver has gone".to_owned())
+            requests.blocking_send(request).map_err(|_| "the receiver has gone".to_owned())
         };
-        let mut left = there;
-        let mut each = |chunk: &[u8]| match left {
+        let mut to_skip = received;
+        let mut visit = |chunk: &[u8]| match to_skip {
             0 => send(chunk, false),
             _ => {
-                left -= 1;
+                to_skip -= 1;
                 Ok(())
             }
         };
         if self.meta.index == BOOTSTRAP.0 {
             // A new cluster starts with an empty state, which has no snapshot file.
             let mut state = State::new();
-            let mut each = |chunk: &[u8]| each(chunk).map_err(io::Error::other);
-            state.freeze().write(&mut each).map_err(|error| error.to_string())?;
+            let mut visit = |chunk: &[u8]| visit(chunk).map_err(io::Error::other);
+            state.freeze().write(&mut visit).map_err(|error| error.to_string())?;
         } else {
-            let cluster = cluster_of(&self.head).ok_or("the cluster has no id")?;
-            let snapshots = LocalSnapshots::new(&self.log, cluster);
-            let loaded = snapshots.load(&self.meta, &mut each);
+            let cluster = cluster_of(&self.header).ok_or("the cluster has no id")?;
+            let snapshots = LocalSnapshots::new(&self.log_dir, cluster);
+            let loaded = snapshots.load(&self.meta, &mut visit);
             loaded.map_err(|error| error.to_string())?;
         }
         send(&[], true)
     }
 }
 
-pub fn cluster_of(head: &v1::StreamHeader) -> Option<ClusterId> {
-    let id = <[u8; 16]>::try_from(&*head.cluster_id).ok()?;
+pub fn cluster_of(header: &v1::StreamHeader) -> Option<ClusterId> {
+    let id = <[u8; 16]>::try_from(&*header.cluster_id).ok()?;
     Some(ClusterId(u128::from_be_bytes(id)))
 }
 
 /// Stores a snapshot durably beside the log, and restores its state. First tells the sender which
 /// chunks already exist. Blocks the thread.
 pub fn receive(
-    log: &Path,
+    log_dir: &Path,
     first: v1::InstallSnapshotRequest,
-    mut pieces: Streaming<v1::InstallSnapshotRequest>,
-    (runtime, answers): (&Handle, &Answers),
+    mut requests: Streaming<v1::InstallSnapshotRequest>,
+    (runtime, responses): (&Handle, &ResponseSender),
 ) -> Result<ReceivedSnapshot, Error> {
     let unreadable = || Error::new(Code::Usage, "the message announces no snapshot");
-    let head = first.header.as_ref().ok_or_else(unreadable)?;
-    let (from, cluster) = (ReplicaId(head.from), cluster_of(head).ok_or_else(unreadable)?);
+    let header = first.header.as_ref().ok_or_else(unreadable)?;
+    let (from, cluster) = (ReplicaId(header.from), cluster_of(header).ok_or_else(unreadable)?);
     let meta = announced_snapshot(&first.raft_message).ok_or_else(unreadable)?;
-    let mut is_whole = false;
+    let mut is_complete = false;
     let mut chunks = std::iter::from_fn(|| {
-        if is_whole {
+        if is_complete {
             return None;
         }
-        match runtime.block_on(pieces.message()) {
-            Ok(Some(piece)) if piece.is_last => {
-                is_whole = true;
+        match runtime.block_on(requests.message()) {
+            Ok(Some(request)) if request.is_last => {
+                is_complete = true;
                 None
             }
-            Ok(Some(piece)) if piece.chunk.len() > CHUNK_BYTES_MAX => {
+            Ok(Some(request)) if request.chunk.len() > CHUNK_BYTES_MAX => {
                 Some(Err(io::Error::other("a chunk is too large")))
             }
-            Ok(Some(piece)) => Some(Ok(piece.chunk)),
+            Ok(Some(request)) => Some(Ok(request.chunk)),
             Ok(None) => Some(Err(io::ErrorKind::UnexpectedEof.into())),
             Err(status) => Some(Err(io::Error::other(status.message().to_owned()))),
         }
     });
-    let unusable = |why: String| {
-        Error::new(Code::Storage, "the snapshot of the leader cannot be kept").with_detail(why)
+    let unusable = |reason: String| {
+        Error::new(Code::Storage, "the snapshot of the leader cannot be kept").with_detail(reason)
     };
-    let snapshots = LocalSnapshots::new(log, cluster);
-    let begun = snapshots.begin(&meta, true).map_err(|error| unusable(error.to_string()))?;
+    let snapshots = LocalSnapshots::new(log_dir, cluster);
+    let partial = snapshots.begin(&meta, true).map_err(|error| unusable(error.to_string()))?;
     // A sender that has gone closes its stream of chunks, too.
-    let _ = answers
-        .blocking_send(Ok(v1::InstallSnapshotResponse { received_chunk_count: begun.chunks() }));
-    begun.finish(&mut chunks).map_err(|error| unusable(error.to_string()))?;
+    let _ = responses
+        .blocking_send(Ok(v1::InstallSnapshotResponse { received_chunk_count: partial.chunks() }));
+    partial.finish(&mut chunks).map_err(|error| unusable(error.to_string()))?;
     let state = replay::restore(&snapshots, &meta).map_err(|error| unusable(error.to_string()))?;
-    Ok(ReceivedSnapshot { from, announcement: Bytes::from(first.raft_message), meta, state })
+    Ok(ReceivedSnapshot { from, raft_message: Bytes::from(first.raft_message), meta, state })
 }

@@ -12,7 +12,7 @@ pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
 }
 
 /// Makes a directory's own entry durable by syncing its parent.
-pub(super) fn sync_name(directory: &Path) -> Result<(), StoreError> {
-    let above = directory.parent().filter(|above| !above.as_os_str().is_empty());
-    above.map_or(Ok(()), sync)
+pub(super) fn sync_parent(directory: &Path) -> Result<(), StoreError> {
+    let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty());
+    parent.map_or(Ok(()), sync)
 }

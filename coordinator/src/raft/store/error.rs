@@ -9,7 +9,7 @@ use thiserror::Error;
 pub enum StoreError {
     #[error("{}: another process{} has this log open; end it, or wait for it", .path.display(),
         .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
-    Held { path: PathBuf, pid: Option<u32> },
+    Locked { path: PathBuf, pid: Option<u32> },
     #[error("{}: no log here; name the directory of one, or begin a new one", .path.display())]
     NoLog { path: PathBuf },
     #[error("{}: a log is here already; name another directory", .path.display())]
@@ -23,17 +23,17 @@ pub enum StoreError {
     #[error("the store refuses to go on after its first error ({first}); start the process anew")]
     Poisoned { first: String },
     #[error("entries up to {asked} cannot go: snapshots hold only up to {held}; take one first")]
-    NotHeld { asked: u64, held: u64 },
+    NotSnapshotted { asked: u64, held: u64 },
 }
 
 /// The advice for a damaged log. A partial repair is unsafe: the replica would forget what it has
 /// acknowledged.
-const RESTORE: &str = "keep a copy of the directory; then restore it from a backup, or, where \
+const RESTORE_HELP: &str = "keep a copy of the directory; then restore it from a backup, or, where \
     other replicas are alive, remove this one and add a new one with an empty directory";
 
 impl StoreError {
     pub(super) fn corrupt(path: &Path, what: impl Into<String>) -> Self {
-        StoreError::Corrupt { what: what.into(), path: path.into(), next: RESTORE }
+        StoreError::Corrupt { what: what.into(), path: path.into(), next: RESTORE_HELP }
     }
 
     pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {

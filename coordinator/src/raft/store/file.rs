@@ -18,19 +18,19 @@ pub(super) struct LogFileBackend {
     file: Arc<File>,
     /// Whether the file still has its temporary name. Nothing is acknowledged before it is renamed,
     /// so fsyncs are deferred until then.
-    unborn: Arc<AtomicBool>,
-    closed: Arc<AtomicBool>,
+    is_staging: Arc<AtomicBool>,
+    is_closed: Arc<AtomicBool>,
     /// The operations on the file, for tests that replay part of them.
     #[cfg(test)]
-    pub(super) done: Arc<std::sync::Mutex<Vec<Done>>>,
+    pub(super) operations: Arc<std::sync::Mutex<Vec<FileOperation>>>,
 }
 
 #[cfg(test)]
 #[derive(Clone, Debug)]
-pub(super) enum Done {
-    Wrote { offset: u64, data: Vec<u8> },
+pub(super) enum FileOperation {
+    Write { offset: u64, data: Vec<u8> },
     SetLen(u64),
-    Synced,
+    Sync,
 }
 
 impl LogFileBackend {
@@ -40,8 +40,8 @@ impl LogFileBackend {
     }
 
     /// Makes everything written so far durable; from now on every fsync is done.
-    pub(super) fn born(&self) -> io::Result<()> {
-        self.unborn.store(false, Ordering::Release);
+    pub(super) fn finish_staging(&self) -> io::Result<()> {
+        self.is_staging.store(false, Ordering::Release);
         self.file.sync_all()
     }
 
@@ -50,27 +50,27 @@ impl LogFileBackend {
     }
 
     pub(super) fn close(&self) {
-        self.closed.store(true, Ordering::Release);
+        self.is_closed.store(true, Ordering::Release);
     }
 
-    fn new(file: File, unborn: bool) -> Self {
+    fn new(file: File, is_staging: bool) -> Self {
         let flag = |value| Arc::new(AtomicBool::new(value));
         LogFileBackend {
             file: Arc::new(file),
-            unborn: flag(unborn),
-            closed: flag(false),
+            is_staging: flag(is_staging),
+            is_closed: flag(false),
             #[cfg(test)]
-            done: Arc::default(),
+            operations: Arc::default(),
         }
     }
 
     #[cfg(test)]
-    fn note(&self, done: Done) {
-        self.done.lock().expect("nobody panics while it is held").push(done);
+    fn record(&self, operation: FileOperation) {
+        self.operations.lock().expect("the lock is not poisoned").push(operation);
     }
 
-    fn while_open(&self) -> io::Result<()> {
-        if self.closed.load(Ordering::Acquire) {
+    fn check_open(&self) -> io::Result<()> {
+        if self.is_closed.load(Ordering::Acquire) {
             return Err(io::Error::other("the log is closed"));
         }
         Ok(())
@@ -87,23 +87,23 @@ impl StorageBackend for LogFileBackend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.while_open()?;
+        self.check_open()?;
         #[cfg(test)]
-        self.note(Done::SetLen(len));
+        self.record(FileOperation::SetLen(len));
         self.file.set_len(len)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.while_open()?;
+        self.check_open()?;
         #[cfg(test)]
-        self.note(Done::Synced);
-        if self.unborn.load(Ordering::Acquire) { Ok(()) } else { self.file.sync_data() }
+        self.record(FileOperation::Sync);
+        if self.is_staging.load(Ordering::Acquire) { Ok(()) } else { self.file.sync_data() }
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.while_open()?;
+        self.check_open()?;
         #[cfg(test)]
-        self.note(Done::Wrote { offset, data: data.to_vec() });
+        self.record(FileOperation::Write { offset, data: data.to_vec() });
         self.file.write_all_at(data, offset)
     }
 }

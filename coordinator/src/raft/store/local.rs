@@ -4,30 +4,30 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::ids::LogIndex;
 use dagmar_replica::durable::BOOTSTRAP;
-use dagmar_replica::{Persist, Recovered, SnapshotMeta, Token};
+use dagmar_replica::{PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
 
-use super::Store;
+use super::RaftLogStore;
 use super::error::StoreError;
-use super::form::{LogBase, LogState, Owner, Watermark};
-use super::lock::Lock;
-use super::log::{Contents, LogFile};
+use super::format::{LogBase, LogOwner, LogState, Watermark};
+use super::lock::DirectoryLock;
+use super::log::{LogContents, LogFile};
 use super::snapshots::LocalSnapshots;
 use super::watermark::WatermarkFile;
 
-pub struct LocalStore {
+pub struct LocalLogStore {
     pub(super) log: LogFile,
     watermark: WatermarkFile,
     directory: PathBuf,
     poisoned: Option<String>,
-    _lock: Lock,
+    _lock: DirectoryLock,
 }
 
 /// An existing store that was opened.
-pub struct Opened {
-    pub store: LocalStore,
+pub struct OpenedStore {
+    pub store: LocalLogStore,
     pub snapshots: LocalSnapshots,
-    pub owner: Owner,
-    pub recovered: Recovered,
+    pub owner: LogOwner,
+    pub recovered: RecoveredLog,
     /// Whether the state must be loaded from the snapshot at `recovered.base`.
     pub has_snapshot: bool,
 }
@@ -35,186 +35,190 @@ pub struct Opened {
 /// The contents of a store, for readers.
 pub struct StoreContents {
     pub snapshots: LocalSnapshots,
-    pub recovered: Recovered,
+    pub recovered: RecoveredLog,
     /// Whether the state must be loaded from the snapshot at `recovered.base`.
     pub has_snapshot: bool,
 }
 
-impl LocalStore {
+impl LocalLogStore {
     /// The path of the watermark file of the log in `directory`.
     pub fn watermark(directory: &Path) -> std::path::PathBuf {
-        directory.join(super::watermark::NAME)
+        directory.join(super::watermark::FILE_NAME)
     }
 
     /// Creates a store whose first transaction is `first`, on top of `base`; atomic.
     pub fn create(
         directory: &Path,
-        owner: Owner,
+        owner: LogOwner,
         base: &SnapshotMeta,
-        first: &Persist,
+        first: &PersistRequest,
     ) -> Result<(Self, LocalSnapshots), StoreError> {
         std::fs::create_dir_all(directory).map_err(StoreError::io("create", directory))?;
-        let lock = Lock::take(directory)?;
-        if directory.join(super::log::NAME).exists() {
+        let lock = DirectoryLock::exclusive(directory)?;
+        if directory.join(super::log::FILE_NAME).exists() {
             return Err(StoreError::Exists { path: directory.into() });
         }
         // Create the watermark before the log is renamed into place, since a log without a
         // watermark counts as damaged.
         let start = Watermark { storage: owner.storage, sequence: 0, last: base.index };
         let mut watermark = WatermarkFile::create(directory, start)?;
-        let foundation = LogBase { owner, base: base.clone() };
-        let log = LogFile::create(directory, &foundation, first)?;
-        super::directory::sync_name(directory)?;
-        watermark.note(mark(owner, log.state()))?;
+        let log_base = LogBase { owner, base: base.clone() };
+        let log = LogFile::create(directory, &log_base, first)?;
+        super::directory::sync_parent(directory)?;
+        watermark.write(watermark_of(owner, log.state()))?;
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
         let directory = directory.into();
-        Ok((LocalStore { log, watermark, directory, poisoned: None, _lock: lock }, snapshots))
+        Ok((LocalLogStore { log, watermark, directory, poisoned: None, _lock: lock }, snapshots))
     }
 
     /// Whether nothing was ever acknowledged here, because the process died before the first write
     /// was durable. If the log was lost later, the watermark shows it.
-    pub fn never_began(directory: &Path) -> bool {
-        let watermark = directory.join(super::watermark::NAME);
-        !directory.join(super::log::NAME).exists()
+    pub fn is_uninitialized(directory: &Path) -> bool {
+        let watermark = directory.join(super::watermark::FILE_NAME);
+        !directory.join(super::log::FILE_NAME).exists()
             && match std::fs::metadata(&watermark) {
                 Err(error) => error.kind() == std::io::ErrorKind::NotFound,
                 // A watermark that was torn during its creation counts as none.
-                Ok(found) if found.len() == 0 => true,
+                Ok(metadata) if metadata.len() == 0 => true,
                 Ok(_) => {
                     WatermarkFile::open(directory).is_ok_and(|(_, highest)| highest.sequence == 0)
                 }
             }
     }
 
-    pub fn open(directory: &Path) -> Result<Opened, StoreError> {
-        if !directory.join(super::log::NAME).exists() {
+    pub fn open(directory: &Path) -> Result<OpenedStore, StoreError> {
+        if !directory.join(super::log::FILE_NAME).exists() {
             return Err(StoreError::NoLog { path: directory.into() });
         }
-        let lock = Lock::take(directory)?;
+        let lock = DirectoryLock::exclusive(directory)?;
         let (mut watermark, highest) = WatermarkFile::open(directory)?;
         let (mut log, contents) = LogFile::open(directory)?;
         let owner = log.owner();
         check_no_rollback(directory, owner, contents.state, highest)?;
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
-        snapshots.tidy()?;
+        snapshots.remove_partial_files()?;
         let newest = snapshots.newest()?;
-        let found = contents.entries.len();
-        let (recovered, has_snapshot) = together(directory, contents, newest)?;
-        if recovered.entries.len() < found || log.state().last < recovered.base.index {
+        let stored_entries = contents.entries.len();
+        let (recovered, has_snapshot) = reconcile(directory, contents, newest)?;
+        if recovered.entries.len() < stored_entries || log.state().last < recovered.base.index {
             // The process died after a leader's snapshot was durable, but before the log was
             // rebased.
             let (snapshot, hard_state) = (Some(recovered.base.clone()), recovered.hard_state);
-            let install =
-                Persist { token: Token::UNSOLICITED, snapshot, entries: vec![], hard_state };
-            watermark.note(mark(owner, log.persist(&install)?))?;
+            let install = PersistRequest {
+                token: WriteToken::UNSOLICITED,
+                snapshot,
+                entries: vec![],
+                hard_state,
+            };
+            watermark.write(watermark_of(owner, log.persist(&install)?))?;
         }
         let directory = directory.into();
-        let store = LocalStore { log, watermark, directory, poisoned: None, _lock: lock };
-        Ok(Opened { store, snapshots, owner, recovered, has_snapshot })
+        let store = LocalLogStore { log, watermark, directory, poisoned: None, _lock: lock };
+        Ok(OpenedStore { store, snapshots, owner, recovered, has_snapshot })
     }
 
     /// Reads a store under a shared lock, without changing it. The lock is released on return.
-    pub fn look(directory: &Path) -> Result<StoreContents, StoreError> {
-        if !directory.join(super::log::NAME).exists() {
+    pub fn read_only(directory: &Path) -> Result<StoreContents, StoreError> {
+        if !directory.join(super::log::FILE_NAME).exists() {
             return Err(StoreError::NoLog { path: directory.into() });
         }
-        let _lock = Lock::share(directory)?;
+        let _lock = DirectoryLock::shared(directory)?;
         let (_, highest) = WatermarkFile::open(directory)?;
-        let contents = LogFile::look(directory)?;
-        let owner = contents.foundation.owner;
+        let contents = LogFile::read_only(directory)?;
+        let owner = contents.log_base.owner;
         check_no_rollback(directory, owner, contents.state, highest)?;
         let snapshots = LocalSnapshots::new(directory, owner.cluster);
         let newest = snapshots.newest()?;
-        let (recovered, has_snapshot) = together(directory, contents, newest)?;
+        let (recovered, has_snapshot) = reconcile(directory, contents, newest)?;
         Ok(StoreContents { snapshots, recovered, has_snapshot })
     }
 
-    fn guarded<T>(
+    fn poison_on_error<T>(
         &mut self,
-        act: impl FnOnce(&mut Self) -> Result<T, StoreError>,
+        operation: impl FnOnce(&mut Self) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         if let Some(first) = &self.poisoned {
             return Err(StoreError::Poisoned { first: first.clone() });
         }
-        let done = act(self);
-        self.poisoned = done.as_ref().err().map(ToString::to_string);
-        done
+        let result = operation(self);
+        self.poisoned = result.as_ref().err().map(ToString::to_string);
+        result
     }
 }
 
-impl Store for LocalStore {
-    fn persist(&mut self, persist: &Persist) -> Result<(), StoreError> {
-        self.guarded(|store| {
+impl RaftLogStore for LocalLogStore {
+    fn persist(&mut self, persist: &PersistRequest) -> Result<(), StoreError> {
+        self.poison_on_error(|store| {
             let state = store.log.persist(persist)?;
             // The watermark follows the commit, so that it is never ahead of the log, and precedes
             // the acknowledgement, so that it covers every acknowledged write even if the process
             // dies now.
-            store.watermark.note(mark(store.log.owner(), state))
+            store.watermark.write(watermark_of(store.log.owner(), state))
         })
     }
 
     fn truncate_before(&mut self, index: LogIndex) -> Result<(), StoreError> {
         let snapshots = LocalSnapshots::new(&self.directory, self.log.owner().cluster);
-        let held = snapshots.newest()?.map_or(0, |meta| meta.index.0);
-        if index.0 > held + 1 {
+        let snapshot_index = snapshots.newest()?.map_or(0, |meta| meta.index.0);
+        if index.0 > snapshot_index + 1 {
             // Nothing was written, so the store stays usable.
-            return Err(StoreError::NotHeld { asked: index.0 - 1, held });
+            return Err(StoreError::NotSnapshotted { asked: index.0 - 1, held: snapshot_index });
         }
-        self.guarded(|store| {
+        self.poison_on_error(|store| {
             let state = store.log.truncate_before(index)?;
             // Usually entries stay for followers. Truncating up to the snapshot is a purge.
-            if index.0 == held {
+            if index.0 == snapshot_index {
                 store.log.rewrite_file(&store.directory)?;
             }
-            store.watermark.note(mark(store.log.owner(), state))
+            store.watermark.write(watermark_of(store.log.owner(), state))
         })
     }
 
     fn sync_watermark(&mut self) -> Result<(), StoreError> {
-        self.guarded(|store| store.watermark.sync())
+        self.poison_on_error(|store| store.watermark.sync())
     }
 }
 
-fn mark(owner: Owner, state: LogState) -> Watermark {
+fn watermark_of(owner: LogOwner, state: LogState) -> Watermark {
     Watermark { storage: owner.storage, sequence: state.sequence, last: state.last }
 }
 
 fn check_no_rollback(
     directory: &Path,
-    owner: Owner,
+    owner: LogOwner,
     state: LogState,
     highest: Watermark,
 ) -> Result<(), StoreError> {
     if owner.storage != highest.storage {
-        let what = "its watermark belongs to another log";
-        return Err(StoreError::corrupt(directory, what));
+        let message = "its watermark belongs to another log";
+        return Err(StoreError::corrupt(directory, message));
     }
     if state.sequence < highest.sequence {
-        let what = format!(
+        let message = format!(
             "the log went back: write {} (up to entry {}) was durable, and it ends with write {} \
              (entry {})",
             highest.sequence, highest.last, state.sequence, state.last
         );
-        return Err(StoreError::corrupt(directory, what));
+        return Err(StoreError::corrupt(directory, message));
     }
     Ok(())
 }
 
-/// Combines the log with its newest snapshot, or with its foundation if there is none.
-fn together(
+/// Combines the log with its newest snapshot, or with its base if there is none.
+fn reconcile(
     directory: &Path,
-    contents: Contents,
+    contents: LogContents,
     newest: Option<SnapshotMeta>,
-) -> Result<(Recovered, bool), StoreError> {
-    let Contents { foundation, state, entries } = contents;
-    let newest = newest.filter(|meta| meta.index >= foundation.base.index);
+) -> Result<(RecoveredLog, bool), StoreError> {
+    let LogContents { log_base, state, entries } = contents;
+    let newest = newest.filter(|meta| meta.index >= log_base.base.index);
     let has_snapshot = newest.is_some();
-    if !has_snapshot && foundation.base.index > BOOTSTRAP.0 {
-        let what = format!("the snapshot at entry {} is missing", foundation.base.index);
-        return Err(StoreError::corrupt(directory, what));
+    if !has_snapshot && log_base.base.index > BOOTSTRAP.0 {
+        let message = format!("the snapshot at entry {} is missing", log_base.base.index);
+        return Err(StoreError::corrupt(directory, message));
     }
-    let base = newest.unwrap_or(foundation.base);
-    let recovered = Recovered { hard_state: state.hard_state, base, entries };
+    let base = newest.unwrap_or(log_base.base);
+    let recovered = RecoveredLog { hard_state: state.hard_state, base, entries };
     match recovered.reconciled() {
         Ok(recovered) => Ok((recovered, has_snapshot)),
         Err(error) => Err(StoreError::corrupt(directory, error.to_string())),
@@ -231,10 +235,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_the_first_failed_write_the_log_refuses_everything() {
+    fn a_failed_write_poisons_the_log() {
         let (id, cluster, storage) = (ReplicaId(1), ClusterId(1), StorageId(1));
-        let owner = Owner { cluster, replica: id, storage };
-        let recovered = Recovered::bootstrap(&[id]);
+        let owner = LogOwner { cluster, replica: id, storage };
+        let recovered = RecoveredLog::bootstrap(&[id]);
         let base = recovered.base.clone();
         let config = ReplicaConfig { id, seed: 1, boot_nonce: 1 };
         let mut replica = Replica::new(config, recovered).unwrap();
@@ -242,25 +246,25 @@ mod tests {
             replica.campaign();
             replica.propose(text.to_vec()).unwrap();
             let persist = replica.ready().unwrap().persist.unwrap();
-            replica.persisted(persist.token);
+            replica.on_persisted(persist.token);
             while replica.ready().is_some() {}
             persist
         };
         let temp = tempfile::tempdir().unwrap();
         let directory = temp.path().join("log");
         let (mut store, _) =
-            LocalStore::create(&directory, owner, &base, &write(b"first")).unwrap();
-        store.log.break_disk();
+            LocalLogStore::create(&directory, owner, &base, &write(b"first")).unwrap();
+        store.log.inject_disk_failure();
         let lost = write(b"lost");
         let first = store.persist(&lost).unwrap_err();
         assert!(matches!(first, StoreError::Io { .. }), "{first}");
-        for again in [store.persist(&lost), store.sync_watermark()] {
-            let again = again.unwrap_err();
-            assert!(matches!(&again, StoreError::Poisoned { .. }), "{again}");
-            assert!(again.to_string().contains("the log is closed"), "{again}");
+        for retried in [store.persist(&lost), store.sync_watermark()] {
+            let retried = retried.unwrap_err();
+            assert!(matches!(&retried, StoreError::Poisoned { .. }), "{retried}");
+            assert!(retried.to_string().contains("the log is closed"), "{retried}");
         }
         drop(store);
-        let opened = LocalStore::open(&directory).unwrap();
-        assert_eq!(opened.recovered.entries.len(), 2, "its first transaction, and nothing else");
+        let opened = LocalLogStore::open(&directory).unwrap();
+        assert_eq!(opened.recovered.entries.len(), 2, "only the first transaction");
     }
 }

@@ -11,21 +11,21 @@ use rustix::io::Errno;
 
 use super::error::StoreError;
 
-const NAME: &str = "lock";
+const FILE_NAME: &str = "lock";
 /// How long to wait for a lock. A process killed a moment ago may not be gone yet, and a child
 /// shares its parent's files until it execs.
-const PATIENCE: Duration = Duration::from_millis(200);
-const BETWEEN_TRIES: Duration = Duration::from_millis(5);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A held lock; the kernel releases it however the process ends.
 #[derive(Debug)]
-pub(super) struct Lock {
+pub(super) struct DirectoryLock {
     _file: File,
 }
 
-impl Lock {
-    pub(super) fn take(directory: &Path) -> Result<Self, StoreError> {
-        let path = directory.join(NAME);
+impl DirectoryLock {
+    pub(super) fn exclusive(directory: &Path) -> Result<Self, StoreError> {
+        let path = directory.join(FILE_NAME);
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -33,46 +33,42 @@ impl Lock {
             .truncate(false)
             .open(&path)
             .map_err(StoreError::io("open", &path))?;
-        wait_for(&mut file, FlockOperation::NonBlockingLockExclusive, directory)?;
+        acquire(&mut file, FlockOperation::NonBlockingLockExclusive, directory)?;
         let pid = format!("{}\n", std::process::id());
         file.set_len(0)
             .and_then(|()| file.seek(SeekFrom::Start(0)))
             .and_then(|_| file.write_all(pid.as_bytes()))
             .map_err(StoreError::io("write", &path))?;
-        Ok(Lock { _file: file })
+        Ok(DirectoryLock { _file: file })
     }
 
     /// Takes the lock for reading. None if there is no lock file, so that nobody can hold it.
-    pub(super) fn share(directory: &Path) -> Result<Option<Self>, StoreError> {
-        let path = directory.join(NAME);
+    pub(super) fn shared(directory: &Path) -> Result<Option<Self>, StoreError> {
+        let path = directory.join(FILE_NAME);
         let mut file = match File::open(&path) {
             Ok(file) => file,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(StoreError::io("open", &path)(error)),
         };
-        wait_for(&mut file, FlockOperation::NonBlockingLockShared, directory)?;
-        Ok(Some(Lock { _file: file }))
+        acquire(&mut file, FlockOperation::NonBlockingLockShared, directory)?;
+        Ok(Some(DirectoryLock { _file: file }))
     }
 }
 
-fn wait_for(
-    file: &mut File,
-    operation: FlockOperation,
-    directory: &Path,
-) -> Result<(), StoreError> {
-    let started = Instant::now();
+fn acquire(file: &mut File, operation: FlockOperation, directory: &Path) -> Result<(), StoreError> {
+    let started_at = Instant::now();
     while let Err(errno) = flock(&*file, operation) {
         if errno != Errno::WOULDBLOCK {
-            return Err(StoreError::io("lock", &directory.join(NAME))(errno.into()));
+            return Err(StoreError::io("lock", &directory.join(FILE_NAME))(errno.into()));
         }
-        if started.elapsed() >= PATIENCE {
+        if started_at.elapsed() >= LOCK_TIMEOUT {
             let mut text = String::new();
             // The pid is only for the message, which does without it if necessary.
             let _ = file.read_to_string(&mut text);
             let pid = text.trim().parse().ok();
-            return Err(StoreError::Held { path: directory.into(), pid });
+            return Err(StoreError::Locked { path: directory.into(), pid });
         }
-        std::thread::sleep(BETWEEN_TRIES);
+        std::thread::sleep(RETRY_INTERVAL);
     }
     Ok(())
 }

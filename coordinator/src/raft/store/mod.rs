@@ -1,21 +1,16 @@
 //! The durable data of a replica: its log, its snapshots, and a watermark of both.
 
+#[cfg(test)]
+mod crash_tests;
 mod directory;
 mod error;
 mod file;
-mod form;
+mod format;
 mod local;
 mod lock;
 mod log;
 mod snapshots;
-#[cfg(test)]
-mod torn;
 mod watermark;
-
-pub use error::StoreError;
-pub use form::Owner;
-pub use local::{LocalStore, Opened, StoreContents};
-pub use snapshots::{CHUNK_BYTES_MAX, LocalSnapshots, read_file};
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -23,13 +18,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId};
 use dagmar_replica::durable::EntryKind;
-use dagmar_replica::{LogEntry, Persist, Recovered, SnapshotMeta, Token};
+use dagmar_replica::{LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
+pub use error::StoreError;
+pub use format::LogOwner;
+pub use local::{LocalLogStore, OpenedStore, StoreContents};
+pub use snapshots::{CHUNK_BYTES_MAX, LocalSnapshots, read_file};
 
 /// The log of one replica. After its first error a store refuses everything: whether that write is
 /// durable is unknown, and a repeated fsync may falsely report success.
-pub trait Store: Send {
+pub trait RaftLogStore: Send {
     /// Writes everything in one transaction; durable when this returns.
-    fn persist(&mut self, persist: &Persist) -> Result<(), StoreError>;
+    fn persist(&mut self, persist: &PersistRequest) -> Result<(), StoreError>;
 
     /// Removes the entries before `index`; a durable snapshot must hold them.
     fn truncate_before(&mut self, index: LogIndex) -> Result<(), StoreError>;
@@ -48,15 +47,15 @@ pub trait SnapshotStore: Send {
         chunks: &mut dyn Iterator<Item = Vec<u8>>,
     ) -> Result<(), StoreError>;
 
-    /// Passes each chunk to `each`, in order. The chunks are valid only if this returns `Ok`.
+    /// Passes each chunk to `visit`, in order. The chunks are valid only if this returns `Ok`.
     fn load(
         &self,
         meta: &SnapshotMeta,
-        each: &mut dyn FnMut(&[u8]) -> Result<(), String>,
+        visit: &mut dyn FnMut(&[u8]) -> Result<(), String>,
     ) -> Result<(), StoreError>;
 
-    /// Lists the kept snapshots, the oldest first.
-    fn kept(&self) -> Result<Vec<SnapshotMeta>, StoreError>;
+    /// Lists the retained snapshots, the oldest first.
+    fn list(&self) -> Result<Vec<SnapshotMeta>, StoreError>;
 }
 
 /// Measures `commits` durable commits of `bytes` each in a new log, as a baseline for benchmarks.
@@ -66,8 +65,8 @@ pub fn time_commits(
     commits: usize,
     bytes: usize,
 ) -> Result<Vec<Duration>, StoreError> {
-    let owner = Owner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
-    let Recovered { base, mut hard_state, .. } = Recovered::bootstrap(&[owner.replica]);
+    let owner = LogOwner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };
+    let RecoveredLog { base, mut hard_state, .. } = RecoveredLog::bootstrap(&[owner.replica]);
     let data = Bytes::from(vec![7; bytes]);
     let mut next = |index: u64| {
         hard_state.commit = LogIndex(index.saturating_sub(1)).max(base.index);
@@ -77,16 +76,21 @@ pub fn time_commits(
             kind: EntryKind::Data,
             data: data.clone(),
         };
-        Persist { token: Token::UNSOLICITED, snapshot: None, entries: vec![entry], hard_state }
+        PersistRequest {
+            token: WriteToken::UNSOLICITED,
+            snapshot: None,
+            entries: vec![entry],
+            hard_state,
+        }
     };
     let first = base.index.0 + 1;
-    let (mut store, _) = LocalStore::create(directory, owner, &base, &next(first))?;
-    let mut took = Vec::with_capacity(commits);
-    for place in 1..=commits as u64 {
-        let persist = next(first + place);
-        let begun = Instant::now();
+    let (mut store, _) = LocalLogStore::create(directory, owner, &base, &next(first))?;
+    let mut durations = Vec::with_capacity(commits);
+    for offset in 1..=commits as u64 {
+        let persist = next(first + offset);
+        let started_at = Instant::now();
         store.persist(&persist)?;
-        took.push(begun.elapsed());
+        durations.push(started_at.elapsed());
     }
-    Ok(took)
+    Ok(durations)
 }

@@ -8,18 +8,18 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::envelope::{EnvelopeError, HEAD_BYTES};
+use dagmar_common::envelope::{EnvelopeError, HEADER_BYTES};
 
 use super::error::StoreError;
-use super::form::{Form, Watermark};
+use super::format::{StoredRecord, Watermark};
 
-pub(super) const NAME: &str = "highest_durable";
+pub(super) const FILE_NAME: &str = "highest_durable";
 
 /// The size of a slot. The two slots are in separate sectors and written alternately, so that a
 /// torn write leaves the other intact.
 const SLOT_BYTES: u64 = 512;
 /// The size of a watermark in its envelope.
-const SEALED_BYTES: usize = HEAD_BYTES + 32;
+const SEALED_BYTES: usize = HEADER_BYTES + 32;
 
 /// The watermark file. Every log write updates it without an fsync, which survives a process crash.
 /// The caller fsyncs it periodically, to survive a power loss.
@@ -31,7 +31,7 @@ pub(super) struct WatermarkFile {
 
 impl WatermarkFile {
     pub(super) fn create(directory: &Path, first: Watermark) -> Result<Self, StoreError> {
-        let path = directory.join(NAME);
+        let path = directory.join(FILE_NAME);
         let file = OpenOptions::new()
             .write(true)
             .create(true)
@@ -39,13 +39,13 @@ impl WatermarkFile {
             .open(&path)
             .map_err(StoreError::io("create", &path))?;
         let mut watermark = WatermarkFile { file, path };
-        watermark.note(first)?;
+        watermark.write(first)?;
         watermark.sync()?;
         Ok(watermark)
     }
 
     pub(super) fn open(directory: &Path) -> Result<(Self, Watermark), StoreError> {
-        let path = directory.join(NAME);
+        let path = directory.join(FILE_NAME);
         let file = match OpenOptions::new().read(true).write(true).open(&path) {
             Ok(file) => file,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -56,15 +56,17 @@ impl WatermarkFile {
         let read = |slot: u64| -> Result<Result<Watermark, EnvelopeError>, StoreError> {
             let mut bytes = [0; SEALED_BYTES];
             match file.read_exact_at(&mut bytes, slot * SLOT_BYTES) {
-                Ok(()) => Ok(Watermark::opened(&bytes)),
+                Ok(()) => Ok(Watermark::open(&bytes)),
                 Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                    Ok(Err(EnvelopeError::Torn { have: 0, need: SEALED_BYTES }))
+                    Ok(Err(EnvelopeError::Torn { actual_len: 0, expected_len: SEALED_BYTES }))
                 }
                 Err(error) => Err(StoreError::io("read", &path)(error)),
             }
         };
         let slots = [read(0)?, read(1)?];
-        if let Some(Err(newer @ EnvelopeError::Newer { .. })) = slots.iter().find(is_newer) {
+        if let Some(Err(newer @ EnvelopeError::UnsupportedVersion { .. })) =
+            slots.iter().find(is_newer)
+        {
             return Err(StoreError::Newer { what: newer.to_string(), path });
         }
         let highest = slots.iter().flatten().max_by_key(|slot| slot.sequence).copied();
@@ -74,10 +76,10 @@ impl WatermarkFile {
         }
     }
 
-    pub(super) fn note(&mut self, watermark: Watermark) -> Result<(), StoreError> {
-        let at = (watermark.sequence % 2) * SLOT_BYTES;
-        let noted = self.file.write_all_at(&watermark.sealed(), at);
-        noted.map_err(StoreError::io("write", &self.path))
+    pub(super) fn write(&mut self, watermark: Watermark) -> Result<(), StoreError> {
+        let offset = (watermark.sequence % 2) * SLOT_BYTES;
+        let written = self.file.write_all_at(&watermark.seal(), offset);
+        written.map_err(StoreError::io("write", &self.path))
     }
 
     pub(super) fn sync(&mut self) -> Result<(), StoreError> {
@@ -86,5 +88,5 @@ impl WatermarkFile {
 }
 
 fn is_newer(slot: &&Result<Watermark, EnvelopeError>) -> bool {
-    matches!(slot, Err(EnvelopeError::Newer { .. }))
+    matches!(slot, Err(EnvelopeError::UnsupportedVersion { .. }))
 }

@@ -2,10 +2,10 @@
 
 use dagmar_common::context::RunContext;
 use dagmar_common::ids::{Digest, Fence, LogIndex, RequestId};
-use dagmar_common::lease::{ExitReason, LogPlace};
+use dagmar_common::lease::{ExitReason, LogRange};
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::follow::{AttemptEnd, Change, StepChange};
-use dagmar_common::record::{AttemptStatus, Counts, NodeStatus, RunStatus};
+use dagmar_common::record::watch::{AttemptEnd, RunChange, StepChange};
+use dagmar_common::record::{AttemptStatus, NodeCounts, NodeStatus, RunStatus};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
@@ -20,12 +20,12 @@ fn record() -> RunRecord {
         status: RunStatus::Cancelled,
         hold: None,
         reason: "cancelled by anna".into(),
-        submitted: WallTime(1_702_656_531_869_129),
-        ended: Some(WallTime(-1)),
-        parameters_at_start: vec![("n".into(), Value::infer("4"))],
-        parameters_at_end: vec![("n".into(), Value::infer("[1,2]"))],
+        submitted_at: WallTime(1_702_656_531_869_129),
+        ended_at: Some(WallTime(-1)),
+        initial_parameters: vec![("n".into(), Value::infer("4"))],
+        final_parameters: vec![("n".into(), Value::infer("[1,2]"))],
         context: RunContext { jobs: Some(3), ..RunContext::default() },
-        counts: Counts { succeeded: 1 << 40, cancelled: 3, ..Counts::default() },
+        counts: NodeCounts { succeeded: 1 << 40, cancelled: 3, ..NodeCounts::default() },
         first_index: LogIndex(1),
         last_index: LogIndex(u64::MAX),
     }
@@ -36,24 +36,24 @@ fn node(reason: ExitReason) -> NodeRecord {
         number: 1,
         status: AttemptStatus::Failed,
         reason: Some(reason),
-        began: WallTime(5),
-        took: Span(9_299),
+        started_at: WallTime(5),
+        duration: Span(9_299),
         worker: "here".into(),
-        log: Some(LogPlace { fence: Fence(9), segment: 1, offset: 2, length: 3, dropped: 4 }),
+        log: Some(LogRange { fence: Fence(9), segment: 1, offset: 2, length: 3, dropped_bytes: 4 }),
         last_lines: "no".into(),
         parameters: vec![("x".into(), Value::text("1"))],
-        granted: LogIndex(4),
-        recorded: LogIndex(5),
+        grant_index: LogIndex(4),
+        record_index: LogIndex(5),
     };
     NodeRecord {
         path: "m.1.w".into(),
         status: NodeStatus::Failed,
         reason: "".into(),
         attempts: vec![attempt],
-        ended: Some(LogIndex(0)),
+        end_index: Some(LogIndex(0)),
         outputs: vec![("y".into(), Value::infer("true"))],
         exported: vec!["y".into()],
-        frames: 0,
+        frame_count: 0,
         approval: None,
     }
 }
@@ -67,7 +67,7 @@ fn records_and_run_logs_round_trip() {
         ExitReason::Signal(9),
         ExitReason::TimeLimit,
         ExitReason::NotStarted(-2),
-        ExitReason::BadOutput,
+        ExitReason::InvalidOutput,
         ExitReason::OutOfMemory,
     ];
     for reason in reasons {
@@ -78,9 +78,9 @@ fn records_and_run_logs_round_trip() {
                 label: "b".into(),
                 status: NodeStatus::Ready,
             }),
-            RunLogEntry::Alike(Alike {
+            RunLogEntry::Repeated(RepeatedFrames {
                 composite: "m".into(),
-                first: 2,
+                first_index: 2,
                 count: 2,
                 labels: vec!["c".into(), "d".into()],
                 status: NodeStatus::Skipped,
@@ -104,7 +104,7 @@ fn changes_round_trip() {
             number: 1,
             status: AttemptStatus::Failed,
             reason: Some(ExitReason::Code(1)),
-            took: Span(4),
+            duration: Span(4),
             last_line: "no".into(),
         }),
         reason: "".into(),
@@ -112,36 +112,40 @@ fn changes_round_trip() {
         index: LogIndex(11),
     };
     let changes = [
-        Change::Started { at: WallTime(3) },
-        Change::Step(step),
-        Change::Missed { count: 9 },
-        Change::Ended { at: WallTime(9), status: RunStatus::Failed, reason: "time limit".into() },
+        RunChange::Started { at: WallTime(3) },
+        RunChange::Step(step),
+        RunChange::Missed { count: 9 },
+        RunChange::Ended {
+            at: WallTime(9),
+            status: RunStatus::Failed,
+            reason: "time limit".into(),
+        },
     ];
     for change in changes {
-        assert_eq!(Change::try_from(v1::WatchRunResponse::from(&change)), Ok(change));
+        assert_eq!(RunChange::try_from(v1::WatchRunResponse::from(&change)), Ok(change));
     }
 }
 
 #[test]
-fn a_submission_round_trips_sorted_and_an_invalid_one_is_refused() {
+fn a_submission_round_trips_sorted_and_an_invalid_one_is_rejected() {
     let submission_of = |names: &[&str]| Submission {
         request: RequestId(7 << 100),
         run: RunId::new("r"),
-        generated: true,
+        is_id_generated: true,
         tag: "t".into(),
         graph: bytes::Bytes::from_static(b"graph"),
         parameters: names.iter().map(|name| ((*name).into(), Value::text("v"))).collect(),
         context: Default::default(),
     };
-    let back = submission(submit_request(submission_of(&["b", "a"])));
-    assert_eq!(back, Ok(submission_of(&["a", "b"])));
+    let decoded = submission(submit_request(submission_of(&["b", "a"])));
+    assert_eq!(decoded, Ok(submission_of(&["a", "b"])));
     assert!(submission(submit_request(submission_of(&["a", "a"]))).is_err());
     let mut message = submit_request(submission_of(&["a"]));
     message.request_id.pop();
-    assert_eq!(submission(message), Err(Malformed("request_id")));
+    assert_eq!(submission(message), Err(MalformedMessage("request_id")));
     let mut message = submit_request(submission_of(&["a"]));
     message.parameters[0].json = "{".into();
-    assert_eq!(submission(message), Err(Malformed("json")));
+    assert_eq!(submission(message), Err(MalformedMessage("json")));
 }
 
 #[test]
@@ -150,7 +154,7 @@ fn the_kind_of_a_value_is_a_field_and_never_read_from_its_name() {
     assert_eq!((file.kind(), file.name.as_str()), (v1::OutputKind::File, "out.csv"));
     let decoded = |kind: i32, name: &str| {
         let value = v1::NamedValue { kind, name: name.to_owned(), ..file.clone() };
-        values_back(vec![value]).map(|values| OutputKind::of(&values[0].0)).ok()
+        values_from_wire(vec![value]).map(|values| OutputKind::of(&values[0].0)).ok()
     };
     assert_eq!(decoded(file.kind, "out.csv"), Some(OutputKind::File));
     assert_eq!(decoded(0, &OutputKind::File.key("out.csv")), Some(OutputKind::Parameter));

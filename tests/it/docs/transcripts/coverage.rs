@@ -1,10 +1,9 @@
 //! Checks that every code block in the user documentation has a test.
 
+use super::scenarios::SCENARIOS;
 use crate::docs::files::is_compiled;
 use crate::support::docs::{Block, block, blocks, pages, read};
 use crate::support::repository;
-
-use super::scenes::SCENES;
 
 /// Files that test all blocks of one language on a page, or that generate the page.
 const WHOLE_PAGES: [(&str, &str, &str); 6] = [
@@ -27,24 +26,24 @@ const NOT_RUN: [(&str, &str, &[usize], &str); 5] = [
 const NO_KIND: &str = "no test types the second step or opens the tunnel";
 
 /// The language tag of diagrams, which are not code.
-const DRAWING: &str = "text";
+const DIAGRAM: &str = "text";
 
 #[test]
 fn each_block_has_its_test() {
     let folders = ["tests/docs/", "tests/deploy/", "tests/it/", "tests/system/"];
     let tests = folders.into_iter().flat_map(repository::files);
     let tests = tests.filter(|(path, _)| !path.ends_with("/coverage.rs"));
-    let tests: String = tests.map(|(_, text)| words(text)).collect();
-    let mut lacking = Vec::new();
+    let tests: String = tests.map(|(_, text)| normalize(text)).collect();
+    let mut untested = Vec::new();
     for page in pages() {
         for block in blocks(&read(&page)) {
             let name = format!("{page} '{}' {}", block.section, block.number);
-            if !tests.contains(&words(&name)) && !needs_no_name(&page, &block) {
-                lacking.push(name);
+            if !tests.contains(&normalize(&name)) && !is_covered_implicitly(&page, &block) {
+                untested.push(name);
             }
         }
     }
-    assert!(lacking.is_empty(), "no test takes these blocks; see CONTRIBUTING.md: {lacking:#?}");
+    assert!(untested.is_empty(), "no test runs these blocks; see CONTRIBUTING.md: {untested:#?}");
 }
 
 #[test]
@@ -59,25 +58,26 @@ fn the_lists_of_blocks_are_up_to_date() {
 }
 
 /// Code without comments and punctuation, so that a call reads the same in Rust and in a script.
-fn words(code: &str) -> String {
+fn normalize(code: &str) -> String {
     let lines = code.lines().filter(|line| !line.trim_start().starts_with(['#', '/']));
     let words = lines.flat_map(|line| line.split([' ', ',', '"', '\'', '(', ')']));
     words.filter(|word| !word.is_empty()).flat_map(|word| [word, " "]).collect()
 }
 
-fn needs_no_name(page: &str, block: &Block) -> bool {
-    let (place, language) = ((page, &*block.section), &*block.language);
-    let is_in_scene = SCENES.iter().any(|scene| (scene.page, scene.section) == place);
+fn is_covered_implicitly(page: &str, block: &Block) -> bool {
+    let (location, language) = ((page, &*block.section), &*block.language);
+    let is_in_scenario =
+        SCENARIOS.iter().any(|scenario| (scenario.page, scenario.section) == location);
     let is_step_of_ci = || {
         let script = read(".ci/run").replace(" --locked", "");
         script
             .split_inclusive('\n')
             .any(|it| it.starts_with("  step ") && it.ends_with(&block.text))
     };
-    language == DRAWING
+    language == DIAGRAM
         || is_compiled(block)
-        || (is_in_scene && ["sh", "console"].contains(&language))
+        || (is_in_scenario && ["sh", "console"].contains(&language))
         || WHOLE_PAGES.iter().any(|row| (row.0, row.1) == (page, language))
-        || NOT_RUN.iter().any(|row| (row.0, row.1) == place && row.2.contains(&block.number))
+        || NOT_RUN.iter().any(|row| (row.0, row.1) == location && row.2.contains(&block.number))
         || is_step_of_ci()
 }

@@ -1,7 +1,7 @@
 //! Calls to the command-line tool of a job scheduler.
 
 use dagmar_common::error::{Code, Error};
-use dagmar_daemon::program;
+use dagmar_daemon::subprocess;
 use serde_json::Value as Json;
 
 /// A command line with its standard input.
@@ -28,8 +28,8 @@ impl SchedulerCommand {
     /// Runs the command, and returns its standard output.
     pub(super) fn run(&self) -> Result<String, Error> {
         let (name, stdin) = (&self.argv[0], self.stdin.as_bytes());
-        let mut command = program::command(name);
-        let stdout = program::run(command.args(&self.argv[1..]), stdin, program::TIMEOUT)
+        let mut command = subprocess::command(name);
+        let stdout = subprocess::run(command.args(&self.argv[1..]), stdin, subprocess::TIMEOUT)
             .map_err(|error| Error::new(Code::Unreachable, format!("`{name}` {error}")))?;
         Ok(String::from_utf8_lossy(&stdout).into_owned())
     }

@@ -2,7 +2,7 @@
 
 use dagmar_common::error::Error;
 use dagmar_common::plugin::Plugin;
-use dagmar_daemon::program;
+use dagmar_daemon::subprocess;
 use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
 use serde_json::json;
 
@@ -29,14 +29,15 @@ pub fn submit_call<'a>(
 
 pub fn cancel(plugin: &Plugin, job: &str, arguments: &[String]) -> Result<(), Error> {
     let params = json!({ "name": job, "arguments": arguments });
-    PluginCall { plugin, operation: PluginOperation::CancelJob, params }.send(program::command)?;
+    PluginCall { plugin, operation: PluginOperation::CancelJob, params }
+        .send(subprocess::command)?;
     Ok(())
 }
 
 pub fn list(plugin: &Plugin, pool: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
     let params = json!({ "pool": pool, "arguments": arguments });
     let call = PluginCall { plugin, operation: PluginOperation::ListJobs, params };
-    let names = strings(&call.send(program::command)?["jobs"])
+    let names = strings(&call.send(subprocess::command)?["jobs"])
         .ok_or_else(|| call.invalid_result("a list of strings in `result.jobs`"))?;
     Ok(names.into_iter().map(|name| (name, None)).collect())
 }

@@ -6,11 +6,11 @@ use dagmar_common::limits::UNHEALTHY_DURATION_MIN;
 use dagmar_common::time::Span;
 
 use super::Agent;
-use crate::io::{AgentOutput, Leaving};
+use crate::io::{AgentOutput, DisconnectReason};
 
 /// The name and the capacity of a worker, fixed for one incarnation.
 #[derive(Clone, Debug, Default)]
-pub struct Identity {
+pub struct WorkerIdentity {
     pub worker: WorkerId,
     pub incarnation: Incarnation,
     pub name: String,
@@ -18,9 +18,9 @@ pub struct Identity {
     /// Sorted by key.
     pub labels: Vec<(String, String)>,
     /// The version of the worker binary, for display.
-    pub program: String,
+    pub binary_version: String,
     /// The version of the lease messages that it speaks.
-    pub protocol: u32,
+    pub protocol_version: u32,
     /// Resources besides CPUs, as `memory` in bytes; sorted by name.
     pub resources: Vec<(String, u64)>,
     /// The time without contact after which its leases end; None: the coordinator decides.
@@ -29,40 +29,44 @@ pub struct Identity {
 
 impl Agent {
     /// Why this worker takes no leases; None if it is healthy.
-    pub fn unhealthy(&self) -> Option<&str> {
+    pub fn unhealthy_reason(&self) -> Option<&str> {
         self.unhealthy.as_ref().map(|(reason, _)| reason.as_str())
     }
 
     pub(super) fn hello(&self) -> Hello {
-        let me = self.identity.clone();
+        let identity = self.identity.clone();
         Hello {
-            worker: me.worker,
-            incarnation: me.incarnation,
-            name: me.name,
-            cpu_millis: me.cpu_millis,
-            labels: me.labels,
-            program: me.program,
-            protocol: me.protocol,
-            resources: me.resources,
-            lost_after: me.lost_after,
-            unhealthy: self.unhealthy().map(str::to_owned),
-            held: self.held(),
+            worker: identity.worker,
+            incarnation: identity.incarnation,
+            name: identity.name,
+            cpu_millis: identity.cpu_millis,
+            labels: identity.labels,
+            binary_version: identity.binary_version,
+            protocol_version: identity.protocol_version,
+            resources: identity.resources,
+            lost_after: identity.lost_after,
+            unhealthy_reason: self.unhealthy_reason().map(str::to_owned),
+            held: self.fences(),
         }
     }
 
     /// Takes the result of a health check. The leader learns of a change from the next hello, so
     /// that it cannot be lost; trials that have not started go back (lease rule L22).
-    pub(super) fn health_checked(&mut self, fault: Option<String>, out: &mut Vec<AgentOutput>) {
+    pub(super) fn on_health_checked(
+        &mut self,
+        unhealthy_reason: Option<String>,
+        out: &mut Vec<AgentOutput>,
+    ) {
         let now = self.now.boot;
-        let is_held =
+        let is_debounced =
             self.unhealthy.as_ref().is_some_and(|(_, at)| now < *at + UNHEALTHY_DURATION_MIN);
-        if is_held || fault.as_deref() == self.unhealthy() {
+        if is_debounced || unhealthy_reason.as_deref() == self.unhealthy_reason() {
             return;
         }
-        self.leave(Leaving::HealthChanged, out);
-        self.unhealthy = fault.map(|reason| (reason, now));
+        self.disconnect(DisconnectReason::HealthChanged, out);
+        self.unhealthy = unhealthy_reason.map(|reason| (reason, now));
         if self.unhealthy.is_some() {
-            let held = self.held.iter().map(|(fence, _)| fence).collect();
+            let held = self.fences.iter().map(|(fence, _)| fence).collect();
             self.recall(held, out);
         }
     }

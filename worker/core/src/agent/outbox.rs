@@ -3,50 +3,52 @@
 use std::mem;
 
 use dagmar_common::ids::Fence;
-use dagmar_common::lease::{Begun, Ending, FromWorker, Outcome, Returned};
+use dagmar_common::lease::{FromWorker, Outcome, ReturnedLease, StartedTrial, TrialStatus};
 use dagmar_common::limits::{OUTCOME_BATCH_DELAY, OUTCOME_BATCH_MAX, OUTCOMES_MESSAGE_BYTES_MAX};
 use dagmar_common::time::Span;
 
 use super::Agent;
-use crate::fence_table::Phase;
-use crate::io::{AgentOutput, Leaving};
+use crate::fence_table::LeasePhase;
+use crate::io::{AgentOutput, DisconnectReason};
 use crate::stream::Stream;
 
 /// The messages that a turn sends, one of each kind.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    pub begun: Vec<Begun>,
+    pub started: Vec<StartedTrial>,
     pub outcomes: Vec<Outcome>,
-    pub returned: Vec<Returned>,
+    pub returned: Vec<ReturnedLease>,
 }
 
 impl Agent {
     /// Adds the outcome or the return of a fence to this turn's messages. Does nothing before the
     /// hello is answered, because the answer makes the agent report everything.
     pub(super) fn report(&mut self, fence: Fence) {
-        let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_answered()) else {
+        let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_established()) else {
             return;
         };
-        let Some(lease) = self.held.get_mut(fence) else { return };
+        let Some(lease) = self.fences.get_mut(fence) else { return };
         match &lease.phase {
-            Phase::Queued | Phase::Running { .. } => return,
-            Phase::Finished(outcome) => self.outbox.outcomes.push((**outcome).clone()),
-            Phase::NoOp(began) => self.outbox.outcomes.push(Outcome {
+            LeasePhase::Queued | LeasePhase::Running { .. } => return,
+            LeasePhase::Finished(outcome) => self.outbox.outcomes.push((**outcome).clone()),
+            LeasePhase::NoOp(started_at) => self.outbox.outcomes.push(Outcome {
                 fence,
-                ending: Ending::Succeeded,
-                began: *began,
-                took: Span::default(),
+                status: TrialStatus::Succeeded,
+                started_at: *started_at,
+                duration: Span::default(),
                 outputs: Vec::new(),
                 log: None,
                 last_lines: self.no_lines.clone(),
             }),
-            Phase::Gone { started } => {
-                self.outbox.returned.push(Returned::new(fence, *started));
+            LeasePhase::Gone { started } => {
+                self.outbox.returned.push(ReturnedLease::new(fence, *started));
             }
-            Phase::NotStaged(why) => self.outbox.returned.push(Returned::not_staged(fence, why)),
+            LeasePhase::NotStaged(reason) => {
+                self.outbox.returned.push(ReturnedLease::not_staged(fence, reason))
+            }
         }
         if mem::take(&mut lease.start_reported) {
-            stream.toggle_begun(fence);
+            stream.toggle_started(fence);
         }
     }
 
@@ -54,25 +56,25 @@ impl Agent {
     pub(super) fn send_outbox(&mut self, out: &mut Vec<AgentOutput>) {
         let delayed = self.delay_outcomes();
         let outbox = mem::take(&mut self.outbox);
-        if self.stream.as_ref().is_some_and(|stream| stream.is_silent(self.now.boot)) {
-            self.leave(Leaving::Silent, out);
+        if self.stream.as_ref().is_some_and(|stream| stream.has_timed_out(self.now.boot)) {
+            self.disconnect(DisconnectReason::Silent, out);
         }
-        let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_answered()) else {
+        let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_established()) else {
             return;
         };
-        let mut begun = outbox.begun;
-        begun.retain(|one| {
-            let Some(lease) = self.held.get_mut(one.fence).filter(|lease| lease.is_running())
+        let mut started = outbox.started;
+        started.retain(|trial| {
+            let Some(lease) = self.fences.get_mut(trial.fence).filter(|lease| lease.is_running())
             else {
                 return false;
             };
             if !mem::replace(&mut lease.start_reported, true) {
-                stream.toggle_begun(one.fence);
+                stream.toggle_started(trial.fence);
             }
             true
         });
-        if !begun.is_empty() {
-            stream.send(FromWorker::Begun(begun), out);
+        if !started.is_empty() {
+            stream.send(FromWorker::Started(started), out);
         }
         if !outbox.outcomes.is_empty() {
             send_outcomes(stream, outbox.outcomes, out);
@@ -96,9 +98,14 @@ impl Agent {
             return Vec::new();
         }
         let since = *self.outcomes_wait_since.get_or_insert(now);
-        let heartbeats = self.stream.as_ref().is_none_or(|stream| now >= stream.wakes_at());
-        let few = self.outbox.outcomes.len() < OUTCOME_BATCH_MAX;
-        if few && !heartbeats && self.admission.has_waiting() && now < since + OUTCOME_BATCH_DELAY {
+        let is_heartbeat_due =
+            self.stream.as_ref().is_none_or(|stream| now >= stream.next_wakeup());
+        let is_below_batch_max = self.outbox.outcomes.len() < OUTCOME_BATCH_MAX;
+        if is_below_batch_max
+            && !is_heartbeat_due
+            && self.admission.has_waiting()
+            && now < since + OUTCOME_BATCH_DELAY
+        {
             return mem::take(&mut self.outbox.outcomes);
         }
         self.outcomes_wait_since = None;
@@ -113,15 +120,15 @@ fn send_outcomes(stream: &mut Stream, outcomes: Vec<Outcome>, out: &mut Vec<Agen
         stream.send(FromWorker::Outcomes(outcomes), out);
         return;
     }
-    let (mut part, mut bytes) = (Vec::new(), 0);
+    let (mut chunk, mut bytes) = (Vec::new(), 0);
     for outcome in outcomes {
         let size = outcome.bytes();
-        if bytes + size > limit && !part.is_empty() {
-            stream.send(FromWorker::Outcomes(mem::take(&mut part)), out);
+        if bytes + size > limit && !chunk.is_empty() {
+            stream.send(FromWorker::Outcomes(mem::take(&mut chunk)), out);
             bytes = 0;
         }
         bytes += size;
-        part.push(outcome);
+        chunk.push(outcome);
     }
-    stream.send(FromWorker::Outcomes(part), out);
+    stream.send(FromWorker::Outcomes(chunk), out);
 }

@@ -4,88 +4,88 @@ use dagmar_common::graph::ExecutionGuarantees;
 
 use super::*;
 
-fn exclusive(fence: u64, path: &str) -> Start {
+fn exclusive(fence: u64, path: &str) -> StartTrial {
     let mut start = process(fence, path, 1_000);
-    let care = ExecutionGuarantees { exclusive: true, once: false };
-    start.task = Arc::new(Task { care, ..(*start.task).clone() });
+    let guarantees = ExecutionGuarantees { exclusive: true, at_most_once: false };
+    start.task = Arc::new(Task { guarantees, ..(*start.task).clone() });
     start
 }
 
 /// An agent whose hello was answered at second 0; it sent its first heartbeat then.
-fn connected() -> Desk {
-    let mut desk = Desk::new();
-    desk.connect(None);
-    desk.answered(&[]);
-    desk.check("hello, beat");
-    desk
+fn connected() -> Harness {
+    let mut harness = Harness::new();
+    harness.connect(None);
+    harness.respond_to_hello(&[]);
+    harness.assert_actions("hello, beat");
+    harness
 }
 
 #[test]
 fn an_exclusive_trial_starts_only_before_its_deadline() {
-    let mut desk = connected();
-    desk.reported(ToWorker::Start(vec![exclusive(1, "a"), process(2, "b", 2_000)]));
-    desk.check("runs 2");
-    desk.ends(2, Ending::Succeeded);
-    desk.passes(1);
-    desk.check("outcomes 2:Succeeded");
+    let mut harness = connected();
+    harness.message_count(ToWorker::Start(vec![exclusive(1, "a"), process(2, "b", 2_000)]));
+    harness.assert_actions("runs 2");
+    harness.end_process(2, TrialStatus::Succeeded);
+    harness.advance(1);
+    harness.assert_actions("outcomes 2:Succeeded");
     // The deadline counts from the sending of the heartbeat, not from its acknowledgement.
-    desk.seconds = 4;
-    desk.reported(ToWorker::HeartbeatAcknowledged { number: 1 });
-    desk.check("until 22.7, runs 1");
-    desk.ends(1, Ending::Succeeded);
-    desk.seconds = 22;
-    desk.hears(AgentInput::Disconnected { stream: StreamNo(1) });
-    desk.connect(None);
-    desk.answered(&[(1, Verdict::Report)]);
-    desk.reported(ToWorker::Start(vec![exclusive(3, "c")]));
-    desk.check(
+    harness.seconds = 4;
+    harness.message_count(ToWorker::HeartbeatAck { number: 1 });
+    harness.assert_actions("until 22.7, runs 1");
+    harness.end_process(1, TrialStatus::Succeeded);
+    harness.seconds = 22;
+    harness.feed(AgentInput::Disconnected { stream: StreamNo(1) });
+    harness.connect(None);
+    harness.respond_to_hello(&[(1, LeaseVerdict::Report)]);
+    harness.message_count(ToWorker::Start(vec![exclusive(3, "c")]));
+    harness.assert_actions(
         "outcomes 1:Succeeded, hello 1=Finished 2=Finished, outcomes 1:Succeeded 2:Succeeded, beat",
     );
-    desk.reported(ToWorker::Recorded(vec![Fence(1), Fence(2)]));
-    desk.check("forgets [1, 2]");
-    desk.reported(ToWorker::HeartbeatAcknowledged { number: 2 });
-    desk.check("until 44.7, runs 3");
+    harness.message_count(ToWorker::Recorded(vec![Fence(1), Fence(2)]));
+    harness.assert_actions("forgets [1, 2]");
+    harness.message_count(ToWorker::HeartbeatAck { number: 2 });
+    harness.assert_actions("until 44.7, runs 3");
 }
 
 #[test]
-fn trials_with_special_care_are_not_dispatched_ahead() {
-    let mut desk = Desk::ready();
-    let mut once = process(2, "b", 1_000);
-    let care = ExecutionGuarantees { exclusive: false, once: true };
-    once.task = Arc::new(Task { care, ..(*once.task).clone() });
-    desk.reported(ToWorker::Start(vec![
+fn exclusive_and_non_idempotent_trials_are_not_dispatched_ahead() {
+    let mut harness = Harness::ready();
+    let mut non_idempotent = process(2, "b", 1_000);
+    let guarantees = ExecutionGuarantees { exclusive: false, at_most_once: true };
+    non_idempotent.task = Arc::new(Task { guarantees, ..(*non_idempotent.task).clone() });
+    harness.message_count(ToWorker::Start(vec![
         process(1, "a", 1_500),
-        once,
+        non_idempotent,
         exclusive(3, "c"),
         process(4, "d", 2_000),
     ]));
-    desk.check("runs 1");
-    desk.ends(1, Ending::Succeeded);
-    // Both start at once; the trial without special care waits behind them at the supervisor.
-    desk.check("runs 2, runs 3, runs 4");
+    harness.assert_actions("runs 1");
+    harness.end_process(1, TrialStatus::Succeeded);
+    // Both start at once; the trial without guarantees waits behind them at the supervisor.
+    harness.assert_actions("runs 2, runs 3, runs 4");
 }
 
 #[test]
 fn unknown_and_repeated_acknowledgements_move_no_deadline() {
-    let mut desk = connected();
-    desk.reported(ToWorker::HeartbeatAcknowledged { number: 7 });
-    desk.check("");
-    desk.passes(5);
-    desk.reported(ToWorker::HeartbeatAcknowledged { number: 2 });
-    desk.check("beat, until 27.7");
-    let mut desk = connected();
-    desk.passes(5);
-    desk.reported(ToWorker::HeartbeatAcknowledged { number: 2 });
-    desk.reported(ToWorker::HeartbeatAcknowledged { number: 1 });
-    desk.check("beat, until 27.7");
+    let mut harness = connected();
+    harness.message_count(ToWorker::HeartbeatAck { number: 7 });
+    harness.assert_actions("");
+    harness.advance(5);
+    harness.message_count(ToWorker::HeartbeatAck { number: 2 });
+    harness.assert_actions("beat, until 27.7");
+    let mut harness = connected();
+    harness.advance(5);
+    harness.message_count(ToWorker::HeartbeatAck { number: 2 });
+    harness.message_count(ToWorker::HeartbeatAck { number: 1 });
+    harness.assert_actions("beat, until 27.7");
 }
 
 #[test]
-fn in_the_process_of_its_only_coordinator_there_is_no_deadline() {
-    let mut desk = Desk::ready();
-    desk.reported(ToWorker::Start(vec![exclusive(1, "a")]));
-    desk.check("runs 1");
-    desk.passes(5);
-    desk.reported(ToWorker::HeartbeatAcknowledged { number: 1 });
-    desk.check("beat");
+fn an_in_process_worker_has_no_exclusive_deadline() {
+    let mut harness = Harness::ready();
+    harness.message_count(ToWorker::Start(vec![exclusive(1, "a")]));
+    harness.assert_actions("runs 1");
+    harness.advance(5);
+    harness.message_count(ToWorker::HeartbeatAck { number: 1 });
+    harness.assert_actions("beat");
 }

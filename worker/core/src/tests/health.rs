@@ -1,18 +1,19 @@
 //! An unhealthy worker, and trials that could not be staged.
 
-use dagmar_common::lease::Returned;
+use dagmar_common::lease::ReturnedLease;
 use dagmar_common::limits::WORKER_REASON_BYTES_MAX;
 
 use super::*;
 
-fn checked(desk: &mut Desk, fault: Option<&str>) {
-    desk.hears(AgentInput::HealthChecked { fault: fault.map(str::to_owned) });
+fn report_health(harness: &mut Harness, unhealthy_reason: Option<&str>) {
+    harness
+        .feed(AgentInput::HealthChecked { unhealthy_reason: unhealthy_reason.map(str::to_owned) });
 }
 
 /// The messages of one turn.
-fn sent(desk: &mut Desk, input: AgentInput) -> Vec<FromWorker> {
+fn messages_sent(harness: &mut Harness, input: AgentInput) -> Vec<FromWorker> {
     let mut out = Vec::new();
-    desk.agent.turn(Now::default(), &mut vec![input], &mut out);
+    harness.agent.turn(Now::default(), &mut vec![input], &mut out);
     let messages = out.into_iter().filter_map(|output| match output {
         AgentOutput::Send { message, .. } => Some(message.message),
         _ => None,
@@ -22,50 +23,57 @@ fn sent(desk: &mut Desk, input: AgentInput) -> Vec<FromWorker> {
 
 #[test]
 fn an_unhealthy_worker_returns_unstarted_trials() {
-    let mut desk = Desk::ready();
+    let mut harness = Harness::ready();
     let mut waiting = process(3, "c", 1_000);
-    waiting.code = Some(dagmar_common::ids::Digest::of(b""));
-    desk.reported(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 2_000), waiting]));
-    desk.hears(AgentInput::ProcessStarted { fence: Fence(1), at: WallTime(1) });
-    desk.check("runs 1, runs 2, begun [1]");
-    checked(&mut desk, Some("disk full"));
-    desk.check("leaves HealthChanged, takes back [2]");
-    desk.hears(AgentInput::ProcessNotStarted { fence: Fence(2) });
-    desk.connect(None);
-    desk.answered(&[]);
-    desk.check("hello 1=Running 2=Gone 3=Gone, begun [1], returned 2:false 3:false, beat");
-    desk.reported(ToWorker::Start(vec![process(4, "d", 1_000)]));
-    desk.check("returned 4:false");
+    waiting.code_snapshot = Some(dagmar_common::ids::Digest::of(b""));
+    harness.message_count(ToWorker::Start(vec![
+        process(1, "a", 2_000),
+        process(2, "b", 2_000),
+        waiting,
+    ]));
+    harness.feed(AgentInput::ProcessStarted { fence: Fence(1), at: WallTime(1) });
+    harness.assert_actions("runs 1, runs 2, begun [1]");
+    report_health(&mut harness, Some("disk full"));
+    harness.assert_actions("leaves HealthChanged, takes back [2]");
+    harness.feed(AgentInput::ProcessNotStarted { fence: Fence(2) });
+    harness.connect(None);
+    harness.respond_to_hello(&[]);
+    harness
+        .assert_actions("hello 1=Running 2=Gone 3=Gone, begun [1], returned 2:false 3:false, beat");
+    harness.message_count(ToWorker::Start(vec![process(4, "d", 1_000)]));
+    harness.assert_actions("returned 4:false");
 }
 
 #[test]
 fn a_hello_has_the_reason_until_the_worker_has_recovered() {
-    let mut desk = Desk::new();
-    let reason = |desk: &mut Desk| {
-        let connected = AgentInput::Connected { stream: StreamNo(1), born_ready: None };
-        match sent(desk, connected).pop() {
-            Some(FromWorker::Hello(hello)) => hello.unhealthy,
+    let mut harness = Harness::new();
+    let reason = |harness: &mut Harness| {
+        let connected = AgentInput::Connected { stream: StreamNo(1), local_session: None };
+        match messages_sent(harness, connected).pop() {
+            Some(FromWorker::Hello(hello)) => hello.unhealthy_reason,
             other => panic!("{other:?}"),
         }
     };
-    checked(&mut desk, Some("disk full"));
-    desk.passes(9);
-    checked(&mut desk, None);
-    assert_eq!(reason(&mut desk).as_deref(), Some("disk full"), "it does not flap");
-    desk.passes(1);
-    checked(&mut desk, None);
-    desk.check("leaves HealthChanged");
-    assert_eq!(reason(&mut desk), None);
-    checked(&mut desk, None);
-    desk.check("");
+    report_health(&mut harness, Some("disk full"));
+    harness.advance(9);
+    report_health(&mut harness, None);
+    assert_eq!(reason(&mut harness).as_deref(), Some("disk full"), "it does not flap");
+    harness.advance(1);
+    report_health(&mut harness, None);
+    harness.assert_actions("leaves HealthChanged");
+    assert_eq!(reason(&mut harness), None);
+    report_health(&mut harness, None);
+    harness.assert_actions("");
 }
 
 #[test]
 fn a_staging_failure_is_returned_with_a_bounded_reason() {
-    let mut desk = Desk::ready();
-    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    let mut harness = Harness::ready();
+    harness.message_count(ToWorker::Start(vec![process(1, "a", 1_000)]));
     let failed = AgentInput::StagingFailed { fence: Fence(1), reason: "€".repeat(9_000) };
-    let Some(FromWorker::Returned(returned)) = sent(&mut desk, failed).pop() else { panic!() };
+    let Some(FromWorker::Returned(returned)) = messages_sent(&mut harness, failed).pop() else {
+        panic!()
+    };
     let staging_failure = Some("€".repeat(WORKER_REASON_BYTES_MAX / 3).into());
-    assert_eq!(returned, [Returned { fence: Fence(1), started: false, staging_failure }]);
+    assert_eq!(returned, [ReturnedLease { fence: Fence(1), started: false, staging_failure }]);
 }

@@ -5,21 +5,21 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use dagmar_common::large;
-use dagmar_common::limits::GRACE;
+use dagmar_common::large_value;
+use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
 use crate::executor::gpus::GpuOffer;
 use crate::executor::unread;
 use crate::resources::{self, VISIBLE_GPUS};
-use crate::supervisor::{OnDisconnect, this_program};
+use crate::supervisor::{OnDisconnect, current_exe};
 use crate::task::environment::Environments;
-use crate::task::python::Python;
+use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
 
 #[derive(Clone)]
-pub struct Config {
+pub struct ExecutorConfig {
     /// The worker's own directory, for records, logs, and the files of tasks.
     pub root: PathBuf,
     /// The working directory of tasks.
@@ -29,7 +29,7 @@ pub struct Config {
     /// Further variables of the worker, visible only to steps that declare them as secrets.
     pub secrets: Vec<(OsString, OsString)>,
     /// The program started as supervisor; it must call [`dagmar_supervisor::main`] first.
-    pub program: PathBuf,
+    pub supervisor_binary: PathBuf,
     /// The time between TERM and KILL.
     pub grace: Span,
     /// Whether tasks keep running when this process ends. Tasks of a local run end with it;
@@ -42,7 +42,7 @@ pub struct Config {
     /// The directory in which trials have their own.
     pub workspaces: PathBuf,
     /// Reads the texts of large values.
-    pub texts: large::Read,
+    pub read_large_value: large_value::LargeValueReader,
     /// Secrets fetched from commands and services.
     pub secret_caches: Arc<SecretCaches>,
     /// The terminal that tasks read and write instead of pipes, for debuggers. A directory: the
@@ -50,23 +50,23 @@ pub struct Config {
     pub terminal: Option<PathBuf>,
 }
 
-impl Config {
+impl ExecutorConfig {
     /// Settings for tasks that run in `directory` with the environment of this process.
     pub fn in_place(root: PathBuf, directory: PathBuf) -> Self {
-        let on_disconnect = OnDisconnect::Exit { unread: root.join(unread::FILE) };
-        let for_others = std::env::var(VISIBLE_GPUS).ok();
-        Config {
+        let on_disconnect = OnDisconnect::Exit { unread_file: root.join(unread::FILE) };
+        let default_visible = std::env::var(VISIBLE_GPUS).ok();
+        ExecutorConfig {
             workspaces: root.join("workspaces"),
             root,
             directory,
             environment: std::env::vars_os().filter(|(name, _)| name != VISIBLE_GPUS).collect(),
-            gpus: GpuOffer { names: resources::gpus(), for_others },
+            gpus: GpuOffer { names: resources::detect_gpus(), default_visible },
             secrets: Vec::new(),
-            program: this_program(),
-            grace: GRACE,
+            supervisor_binary: current_exe(),
+            grace: TERMINATION_GRACE_PERIOD,
             on_disconnect,
             mutexes: None,
-            texts: large::no_catalog(),
+            read_large_value: large_value::no_catalog(),
             secret_caches: Arc::default(),
             terminal: None,
         }
@@ -80,27 +80,31 @@ impl Config {
     }
 
     /// The Python side of this worker.
-    pub(super) fn python(&self) -> io::Result<Python> {
-        Python::install(&self.root, &self.environment)
+    pub(super) fn install_python(&self) -> io::Result<PythonSdk> {
+        PythonSdk::install(&self.root, &self.environment)
             .map(|python| python.in_place(&self.directory))
     }
 
     /// The environments of tasks. The base environment is added to `hello`.
-    pub(super) fn environments(&self, python: &Python, hello: &mut RequestBatch) -> Environments {
+    pub(super) fn environments(
+        &self,
+        python: &PythonSdk,
+        hello: &mut RequestBatch,
+    ) -> Environments {
         let inherited = self.environment.iter().cloned();
         Environments::new(self.root.join("tasks"), inherited, python.library(), hello)
-            .on_cluster(self.outlives())
-            .reading(self.texts.clone(), self.workspaces.clone())
+            .on_cluster(self.outlives_daemon())
+            .with_large_values(self.read_large_value.clone(), self.workspaces.clone())
     }
 
     /// All variables in which secrets are looked up.
-    pub fn for_secrets(&self) -> Vec<(OsString, OsString)> {
+    pub fn secret_variables(&self) -> Vec<(OsString, OsString)> {
         self.environment.iter().chain(&self.secrets).cloned().collect()
     }
 
     /// Whether tasks keep running when this process ends. Their supervisor then keeps each end
     /// until it is acknowledged.
-    pub(super) fn outlives(&self) -> bool {
+    pub(super) fn outlives_daemon(&self) -> bool {
         matches!(self.on_disconnect, OnDisconnect::Keep { .. })
     }
 }

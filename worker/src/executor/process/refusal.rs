@@ -6,7 +6,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
 use rustix::io::Errno;
 
-use crate::executor::trials::{Report, not_started};
+use crate::executor::trials::{TrialReport, spawn_failure_outcome};
 
 /// The reason why the supervisor was not asked to start a trial.
 pub enum StartRefusal {
@@ -18,28 +18,30 @@ pub enum StartRefusal {
 
 impl StartRefusal {
     /// The host cannot write a file that the trial needs.
-    pub fn unwritten(what: &str, error: &io::Error) -> StartRefusal {
-        StartRefusal::Returned(Some(format!("cannot write {what} of steps: {error}")))
+    pub fn write_failed(subject: &str, error: &io::Error) -> StartRefusal {
+        StartRefusal::Returned(Some(format!("cannot write {subject} of steps: {error}")))
     }
 
     /// The parameters cannot be written. `InvalidData` means that one of them is lost.
-    pub fn without_parameters(fence: Fence, error: &io::Error) -> StartRefusal {
+    pub fn parameters_failed(fence: Fence, error: &io::Error) -> StartRefusal {
         match error.kind() {
-            io::ErrorKind::InvalidData => StartRefusal::never(fence, &error.to_string(), Errno::IO),
-            _ => StartRefusal::unwritten("the parameters", error),
+            io::ErrorKind::InvalidData => {
+                StartRefusal::permanent(fence, &error.to_string(), Errno::IO)
+            }
+            _ => StartRefusal::write_failed("the parameters", error),
         }
     }
 
-    pub fn report(self, fence: Fence) -> Report {
+    pub fn into_report(self, fence: Fence) -> TrialReport {
         match self {
-            StartRefusal::Failed(outcome) => Report::Finished(outcome),
-            StartRefusal::Returned(None) => Report::Returned { fence, started: false },
-            StartRefusal::Returned(Some(reason)) => Report::StagingFailed { fence, reason },
+            StartRefusal::Failed(outcome) => TrialReport::Finished(outcome),
+            StartRefusal::Returned(None) => TrialReport::Returned { fence, started: false },
+            StartRefusal::Returned(Some(reason)) => TrialReport::StagingFailed { fence, reason },
         }
     }
 
-    pub fn never(fence: Fence, why: &str, errno: Errno) -> StartRefusal {
-        let text = format!("cannot start this step: {why}");
-        StartRefusal::Failed(not_started(fence, &text, errno.raw_os_error()))
+    pub fn permanent(fence: Fence, reason: &str, errno: Errno) -> StartRefusal {
+        let text = format!("cannot start this step: {reason}");
+        StartRefusal::Failed(spawn_failure_outcome(fence, &text, errno.raw_os_error()))
     }
 }

@@ -10,26 +10,26 @@ type Rules = &'static [(u8, &'static str)];
 
 /// Between quotes in a shell: in `set -x` and `set` of bash, in `set` of dash and `shlex` of
 /// Python, and in `export -p` of bash.
-const QUOTED: [Rules; 3] = [
+const SHELL_QUOTES: [Rules; 3] = [
     &[(b'\'', r"'\''")],
     &[(b'\'', r#"'"'"'"#)],
     &[(b'"', r#"\""#), (b'\\', r"\\"), (b'$', r"\$"), (b'`', r"\`")],
 ];
 
 /// In `$'…'` of bash and in `repr` of Python, which escapes a quote only if there are both.
-const ESCAPED: [Rules; 2] = [
+const BACKSLASH_ESCAPES: [Rules; 2] = [
     &[(b'\'', r"\'"), (b'\\', r"\\"), (b'\n', r"\n"), (b'\r', r"\r"), (b'\t', r"\t")],
     &[(b'\\', r"\\"), (b'\n', r"\n"), (b'\r', r"\r"), (b'\t', r"\t")],
 ];
 
 const JSON: Rules =
     &[(b'"', r#"\""#), (b'\\', r"\\"), (b'\n', r"\n"), (b'\r', r"\r"), (b'\t', r"\t")];
-/// Rules of Go and PHP beside those.
-const JSON_BESIDE: [Rules; 3] =
+/// Additional rules of Go and PHP.
+const JSON_EXTRA: [Rules; 3] =
     [&[], &[(b'<', r"\u003c"), (b'>', r"\u003e"), (b'&', r"\u0026")], &[(b'/', r"\/")]];
 
 const HTML: Rules = &[(b'&', "&amp;"), (b'<', "&lt;"), (b'>', "&gt;")];
-/// Quotes in HTML, for which each library has other texts. Between tags they may stay.
+/// Quotes in HTML, which each library escapes differently, or not at all between tags.
 const HTML_QUOTES: [Rules; 6] = [
     &[],
     &[(b'"', "&quot;"), (b'\'', "&#x27;")],
@@ -45,7 +45,7 @@ const URLS: [(&[u8], &str); 5] =
     [(b"-_.~", "%20"), (b"-_.~/", "%20"), (b"-_.~", "+"), (b"-_.~!*'()", "%20"), (b"-_.*", "+")];
 
 /// The lengths of lines in base64: those of `base64` and Python, and of `openssl` and PEM.
-const WRAPPED_AT: [usize; 2] = [76, 64];
+const BASE64_LINE_WIDTHS: [usize; 2] = [76, 64];
 
 /// The secret itself and its lines, each in all forms.
 pub(super) fn forms_of(secret: &[u8]) -> Vec<Vec<u8>> {
@@ -54,17 +54,17 @@ pub(super) fn forms_of(secret: &[u8]) -> Vec<Vec<u8>> {
     let lines = lines.filter(|line| line.len() >= LINE_MIN);
     let mut forms = Vec::new();
     for text in [secret, trimmed].into_iter().chain(lines) {
-        let base64 = (0..3).filter_map(|before| in_base64(text, before));
-        let whole = in_base64(text, 0).unwrap_or_default();
-        forms.extend(WRAPPED_AT.iter().filter_map(|width| wrapped(&whole, *width)));
+        let base64 = (0..3).filter_map(|offset| base64_at_offset(text, offset));
+        let encoded = base64_at_offset(text, 0).unwrap_or_default();
+        forms.extend(BASE64_LINE_WIDTHS.iter().filter_map(|width| wrap(&encoded, *width)));
         // A secret is often in base64 itself.
         for form in base64.chain([text.to_vec()]) {
-            forms.push(form.iter().map(|byte| swapped(*byte)).collect());
+            forms.push(form.iter().map(|byte| to_url_safe(*byte)).collect());
             forms.push(form);
         }
         // Plain letters and digits are written as they are everywhere.
         if !text.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte)) {
-            add_written(text, &mut forms);
+            add_escaped(text, &mut forms);
         }
     }
     forms.retain(|form| form.len() >= LENGTH_MIN);
@@ -72,39 +72,39 @@ pub(super) fn forms_of(secret: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Adds the escaped forms of a text.
-fn add_written(text: &[u8], forms: &mut Vec<Vec<u8>>) {
-    forms.extend(QUOTED.iter().map(|rules| replaced(text, rules, |_| None)));
-    for rules in ESCAPED {
-        forms.push(replaced(text, rules, |_| None));
-        forms.push(replaced(text, rules, |byte| Some(format!("\\{byte:03o}"))));
-        forms.push(replaced(text, rules, |byte| Some(format!("\\x{byte:02x}"))));
+fn add_escaped(text: &[u8], forms: &mut Vec<Vec<u8>>) {
+    forms.extend(SHELL_QUOTES.iter().map(|rules| escape(text, rules, |_| None)));
+    for rules in BACKSLASH_ESCAPES {
+        forms.push(escape(text, rules, |_| None));
+        forms.push(escape(text, rules, |byte| Some(format!("\\{byte:03o}"))));
+        forms.push(escape(text, rules, |byte| Some(format!("\\x{byte:02x}"))));
     }
-    for beside in JSON_BESIDE {
-        let json = replaced(text, &[JSON, beside].concat(), |_| None);
-        for json in [as_ascii(&json), json] {
+    for extra in JSON_EXTRA {
+        let json = escape(text, &[JSON, extra].concat(), |_| None);
+        for json in [escape_non_ascii(&json), json] {
             // JSON can be a text in other JSON.
-            forms.push(replaced(&json, JSON, |_| None));
+            forms.push(escape(&json, JSON, |_| None));
             forms.push(json);
         }
     }
     let html = HTML_QUOTES.iter().map(|quotes| [HTML, quotes].concat());
-    forms.extend(html.map(|rules| replaced(text, &rules, |_| None)));
-    for (kept, space) in URLS {
-        forms.push(in_url(text, kept, space, true));
-        forms.push(in_url(text, kept, space, false));
+    forms.extend(html.map(|rules| escape(text, &rules, |_| None)));
+    for (unreserved, space) in URLS {
+        forms.push(url_encode(text, unreserved, space, true));
+        forms.push(url_encode(text, unreserved, space, false));
     }
 }
 
 /// Replaces the bytes of the rules, and by `encode` those that ASCII does not print.
-fn replaced(text: &[u8], rules: &[(u8, &str)], encode: impl Fn(u8) -> Option<String>) -> Vec<u8> {
+fn escape(text: &[u8], rules: &[(u8, &str)], encode: impl Fn(u8) -> Option<String>) -> Vec<u8> {
     let mut form = Vec::with_capacity(text.len());
     for byte in text {
         if let Some((_, to)) = rules.iter().find(|(from, _)| from == byte) {
             form.extend_from_slice(to.as_bytes());
             continue;
         }
-        let is_printed = matches!(byte, b' '..=b'~');
-        match encode(*byte).filter(|_| !is_printed) {
+        let is_printable = matches!(byte, b' '..=b'~');
+        match encode(*byte).filter(|_| !is_printable) {
             Some(to) => form.extend_from_slice(to.as_bytes()),
             None => form.push(*byte),
         }
@@ -113,13 +113,13 @@ fn replaced(text: &[u8], rules: &[(u8, &str)], encode: impl Fn(u8) -> Option<Str
 }
 
 /// Wraps base64 at `width`; None if it fits on one line.
-fn wrapped(letters: &[u8], width: usize) -> Option<Vec<u8>> {
+fn wrap(letters: &[u8], width: usize) -> Option<Vec<u8>> {
     let lines: Vec<&[u8]> = letters.chunks(width).collect();
     (lines.len() > 1).then(|| lines.join(&b'\n'))
 }
 
 /// Maps a character to the URL-safe base64 alphabet.
-fn swapped(byte: u8) -> u8 {
+fn to_url_safe(byte: u8) -> u8 {
     match byte {
         b'+' => b'-',
         b'/' => b'_',
@@ -128,24 +128,24 @@ fn swapped(byte: u8) -> u8 {
 }
 
 /// JSON as Python writes it: other characters than those of ASCII as `\u00e9`.
-fn as_ascii(json: &[u8]) -> Vec<u8> {
+fn escape_non_ascii(json: &[u8]) -> Vec<u8> {
     let mut ascii = String::with_capacity(json.len());
-    for symbol in String::from_utf8_lossy(json).chars() {
-        if symbol.is_ascii() {
-            ascii.push(symbol);
+    for character in String::from_utf8_lossy(json).chars() {
+        if character.is_ascii() {
+            ascii.push(character);
             continue;
         }
-        for unit in symbol.encode_utf16(&mut [0; 2]).iter() {
+        for unit in character.encode_utf16(&mut [0; 2]).iter() {
             ascii.push_str(&format!("\\u{unit:04x}"));
         }
     }
     ascii.into_bytes()
 }
 
-fn in_url(text: &[u8], kept: &[u8], space: &str, is_upper: bool) -> Vec<u8> {
+fn url_encode(text: &[u8], unreserved: &[u8], space: &str, is_upper: bool) -> Vec<u8> {
     let mut url = Vec::with_capacity(text.len());
     for byte in text {
-        if byte.is_ascii_alphanumeric() || kept.contains(byte) {
+        if byte.is_ascii_alphanumeric() || unreserved.contains(byte) {
             url.push(*byte);
         } else if *byte == b' ' {
             url.extend_from_slice(space.as_bytes());
@@ -157,17 +157,17 @@ fn in_url(text: &[u8], kept: &[u8], space: &str, is_upper: bool) -> Vec<u8> {
     url
 }
 
-/// The base64 characters that depend only on the text when it follows `before` other bytes.
-fn in_base64(text: &[u8], before: usize) -> Option<Vec<u8>> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let bits = (before + text.len()) * 8;
-    let byte = |at: usize| at.checked_sub(before).and_then(|at| text.get(at)).copied().unwrap_or(0);
+/// The base64 characters that depend only on the text when it follows `offset` other bytes.
+fn base64_at_offset(text: &[u8], offset: usize) -> Option<Vec<u8>> {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    let bits = (offset + text.len()) * 8;
+    let byte = |at: usize| at.checked_sub(offset).and_then(|at| text.get(at)).copied().unwrap_or(0);
     // A letter has six bits; those that it shares with other bytes are left out.
-    let letters = (before * 8).div_ceil(6)..bits / 6;
+    let letters = (offset * 8).div_ceil(6)..bits / 6;
     let letter = |at: usize| {
         let (first, shift) = (at * 6 / 8, at * 6 % 8);
         let two = u16::from(byte(first)) << 8 | u16::from(byte(first + 1));
-        LETTERS[usize::from(two >> (10 - shift) & 63)]
+        ALPHABET[usize::from(two >> (10 - shift) & 63)]
     };
     (letters.len() >= LENGTH_MIN).then(|| letters.map(letter).collect())
 }

@@ -1,19 +1,18 @@
 //! Decoding of messages. Arbitrary bytes yield a message or an error, never a panic.
 
 use super::{
-    Cause, Event, Exit, Exited, ListedTask, Malformed, OnClose, OutputHead, Request, Spawn,
-    StartStep,
+    Event, Exit, ExitCause, Exited, ListedTask, MalformedFrame, OnClose, OutputHeader, Request,
+    Spawn, SpawnStage, Started, Stream, VERSION, VERSION_MIN, kind,
 };
-use super::{Started, Stream, VERSION, VERSION_MIN, kind};
 use crate::packed::PackedView;
 
 impl<'a> Request<'a> {
-    pub fn read(body: &'a [u8]) -> Result<Self, Malformed> {
-        let (kind, mut fields) = open(body)?;
+    pub fn decode(body: &'a [u8]) -> Result<Self, MalformedFrame> {
+        let (kind, mut fields) = split_header(body)?;
         let request = match kind {
             kind::HELLO => read_hello(&mut fields),
-            kind::ENVIRONMENT => read_environment(&mut fields),
-            kind::FORGET => fields.u32().map(|number| Request::Forget { number }),
+            kind::DEFINE_ENVIRONMENT => read_environment(&mut fields),
+            kind::REMOVE_ENVIRONMENT => fields.u32().map(|id| Request::RemoveEnvironment { id }),
             kind::LOCK => read_lock(&mut fields),
             kind::SECRETS => read_secrets(&mut fields),
             kind::FORK => read_fork(&mut fields),
@@ -25,37 +24,37 @@ impl<'a> Request<'a> {
             kind::ACKNOWLEDGE => fields.u64().map(|fence| Request::Acknowledge { fence }),
             kind::DEADLINE => fields.u64().map(|at_us| Request::Deadline { at_us }),
             kind::SHUTDOWN => fields.u64().map(|grace_us| Request::Shutdown { grace_us }),
-            found => return Err(Malformed::Kind { found }),
+            found => return Err(MalformedFrame::Kind { found }),
         };
-        fields.end(kind, request)
+        fields.finish(kind, request)
     }
 }
 
 impl<'a> Event<'a> {
-    pub fn read(body: &'a [u8]) -> Result<Self, Malformed> {
-        let (kind, mut fields) = open(body)?;
+    pub fn decode(body: &'a [u8]) -> Result<Self, MalformedFrame> {
+        let (kind, mut fields) = split_header(body)?;
         let event = match kind {
             kind::WELCOME => fields.u32().map(|pid| Event::Welcome { pid }),
             kind::STARTED => read_started(&mut fields).map(Event::Started),
             kind::OUTPUT => read_output(&mut fields),
             kind::EXITED => read_exited(&mut fields).map(Event::Exited),
-            kind::NOT_STARTED => read_not_started(&mut fields),
-            kind::NEVER_BEGAN => fields.u64().map(|fence| Event::NeverBegan { fence }),
-            kind::REFUSED => read_refused(&mut fields),
-            kind::LISTED => read_listed(&mut fields).map(Event::Listed),
-            kind::STARTS_COLD => {
-                std::str::from_utf8(fields.rest()).ok().map(|why| Event::StartsCold { why })
-            }
-            found => return Err(Malformed::Kind { found }),
+            kind::SPAWN_FAILED => read_spawn_failed(&mut fields),
+            kind::DEQUEUED => fields.u64().map(|fence| Event::Dequeued { fence }),
+            kind::REJECTED => read_rejected(&mut fields),
+            kind::TASK_LIST => read_task_list(&mut fields).map(Event::TaskList),
+            kind::FORK_UNAVAILABLE => std::str::from_utf8(fields.rest())
+                .ok()
+                .map(|reason| Event::ForkUnavailable { reason }),
+            found => return Err(MalformedFrame::Kind { found }),
         };
-        fields.end(kind, event)
+        fields.finish(kind, event)
     }
 }
 
-fn open(body: &[u8]) -> Result<(u8, Fields<'_>), Malformed> {
-    let [version, kind, fields @ ..] = body else { return Err(Malformed::Fields { kind: 0 }) };
+fn split_header(body: &[u8]) -> Result<(u8, Fields<'_>), MalformedFrame> {
+    let [version, kind, fields @ ..] = body else { return Err(MalformedFrame::Fields { kind: 0 }) };
     if !(VERSION_MIN..=VERSION).contains(version) {
-        return Err(Malformed::Version { found: *version });
+        return Err(MalformedFrame::Version { found: *version });
     }
     Ok((*kind, Fields(fields)))
 }
@@ -71,13 +70,13 @@ fn read_hello<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
 }
 
 fn read_environment<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
-    let number = fields.u32()?;
-    let over = match fields.option()? {
-        Some(over) => Some(u32::try_from(over).ok()?),
+    let id = fields.u32()?;
+    let base_id = match fields.option()? {
+        Some(base_id) => Some(u32::try_from(base_id).ok()?),
         None => None,
     };
     let entries = PackedView::from_bytes(fields.rest())?;
-    Some(Request::Environment { number, over, entries })
+    Some(Request::DefineEnvironment { id, base_id, entries })
 }
 
 fn read_lock<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
@@ -94,8 +93,8 @@ fn read_secrets<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
 
 fn read_fork<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
     let (fence, environment) = (fields.u64()?, fields.u32()?);
-    let (changes, words) = (fields.texts()?, fields.texts()?);
-    Some(Request::Fork { fence, environment, changes, words })
+    let (changes, argv) = (fields.strings()?, fields.strings()?);
+    Some(Request::Fork { fence, environment, changes, argv })
 }
 
 fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {
@@ -106,16 +105,16 @@ fn read_spawn<'a>(fields: &mut Fields<'a>) -> Option<Spawn<'a>> {
     let output_max = fields.u64()?;
     let exclusive = fields.flag()?;
     let cpu_millis = fields.u32()?;
-    let directory = fields.texts()?;
-    let words = fields.texts()?;
-    let additions = fields.texts()?;
-    let whole = directory.iter().count() == 1 && !words.is_empty();
-    whole.then_some(Spawn {
+    let directory = fields.strings()?;
+    let argv = fields.strings()?;
+    let additions = fields.strings()?;
+    let is_valid = directory.iter().count() == 1 && !argv.is_empty();
+    is_valid.then_some(Spawn {
         fence,
         environment,
         additions,
         directory,
-        words,
+        argv,
         time_limit_us,
         grace_us,
         output_max,
@@ -146,8 +145,8 @@ fn read_output<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
     };
     let (at_us, omitted) = (fields.u64()? as i64, fields.u64()?);
     let position = fields.u64()?;
-    let head = OutputHead { fence, stream, at_us, omitted, position };
-    Some(Event::Output { head, bytes: fields.rest() })
+    let header = OutputHeader { fence, stream, at_us, omitted, position };
+    Some(Event::Output { header, bytes: fields.rest() })
 }
 
 fn read_exited(fields: &mut Fields<'_>) -> Option<Exited> {
@@ -158,42 +157,42 @@ fn read_exited(fields: &mut Fields<'_>) -> Option<Exited> {
         _ => return None,
     };
     let cause = fields.cause()?;
-    Some(Exited { fence, exit, cause, took_us: fields.u64()?, dropped: fields.u64()? })
+    Some(Exited { fence, exit, cause, duration_us: fields.u64()?, omitted: fields.u64()? })
 }
 
-fn read_not_started<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
+fn read_spawn_failed<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
     let fence = fields.u64()?;
-    let step = match fields.u8()? {
-        0 => StartStep::Pipes,
-        1 => StartStep::Directory,
-        2 => StartStep::Program,
-        3 => StartStep::Guard,
-        4 => StartStep::Lock,
+    let stage = match fields.u8()? {
+        0 => SpawnStage::Pipes,
+        1 => SpawnStage::Directory,
+        2 => SpawnStage::Program,
+        3 => SpawnStage::Guard,
+        4 => SpawnStage::Lock,
         _ => return None,
     };
-    Some(Event::NotStarted { fence, step, errno: fields.u32()? as i32 })
+    Some(Event::SpawnFailed { fence, stage, errno: fields.u32()? as i32 })
 }
 
-fn read_refused<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
+fn read_rejected<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
     let fence = fields.u64()?;
     let started = fields.flag()?;
-    Some(Event::Refused { fence, started })
+    Some(Event::Rejected { fence, started })
 }
 
-fn read_listed(fields: &mut Fields<'_>) -> Option<Vec<ListedTask>> {
-    let mut held = Vec::new();
+fn read_task_list(fields: &mut Fields<'_>) -> Option<Vec<ListedTask>> {
+    let mut tasks = Vec::new();
     while !fields.0.is_empty() {
         let fence = fields.u64()?;
-        let (has_begun, cause) = (fields.flag()?, fields.cause()?);
+        let (has_started, cause) = (fields.flag()?, fields.cause()?);
         let (pid, wall_us) = (fields.u32()?, fields.u64()? as i64);
         let started = Started { fence, pid, wall_us, boot_us: fields.u64()? };
-        let unbegun = Started { fence, pid: 0, wall_us: 0, boot_us: 0 };
-        if !has_begun && started != unbegun {
+        let placeholder = Started { fence, pid: 0, wall_us: 0, boot_us: 0 };
+        if !has_started && started != placeholder {
             return None;
         }
-        held.push(ListedTask { fence, began: has_begun.then_some(started), cause });
+        tasks.push(ListedTask { fence, started: has_started.then_some(started), cause });
     }
-    Some(held)
+    Some(tasks)
 }
 
 /// The undecoded rest of a message.
@@ -220,14 +219,14 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn cause(&mut self) -> Option<Cause> {
+    fn cause(&mut self) -> Option<ExitCause> {
         Some(match self.u8()? {
-            0 => Cause::Itself,
-            1 => Cause::TimeLimit,
-            2 => Cause::Stopped,
-            3 => Cause::Killed,
-            4 => Cause::Shutdown,
-            5 => Cause::Deadline,
+            0 => ExitCause::Natural,
+            1 => ExitCause::TimeLimit,
+            2 => ExitCause::Stopped,
+            3 => ExitCause::Killed,
+            4 => ExitCause::Shutdown,
+            5 => ExitCause::Deadline,
             _ => return None,
         })
     }
@@ -236,11 +235,11 @@ impl<'a> Fields<'a> {
         self.u64().map(|number| number.checked_sub(1))
     }
 
-    fn texts(&mut self) -> Option<PackedView<'a>> {
+    fn strings(&mut self) -> Option<PackedView<'a>> {
         let length = self.u32()? as usize;
-        let (texts, rest) = self.0.split_at_checked(length)?;
+        let (strings, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
-        PackedView::from_bytes(texts)
+        PackedView::from_bytes(strings)
     }
 
     fn rest(&mut self) -> &'a [u8] {
@@ -253,10 +252,10 @@ impl<'a> Fields<'a> {
         Some(chunk)
     }
 
-    fn end<T>(self, kind: u8, message: Option<T>) -> Result<T, Malformed> {
+    fn finish<T>(self, kind: u8, message: Option<T>) -> Result<T, MalformedFrame> {
         match message {
             Some(message) if self.0.is_empty() => Ok(message),
-            _ => Err(Malformed::Fields { kind }),
+            _ => Err(MalformedFrame::Fields { kind }),
         }
     }
 }

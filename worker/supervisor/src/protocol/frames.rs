@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 
-use super::Malformed;
+use super::MalformedFrame;
 use crate::limits::FRAME_BYTES_MAX;
 
 /// Free space offered to each read.
@@ -13,12 +13,12 @@ const READ_RESERVE: usize = 64 << 10;
 
 /// Received bytes that do not form a complete frame yet.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct FrameReader {
     bytes: Vec<u8>,
-    taken: usize,
+    consumed: usize,
 }
 
-impl Frames {
+impl FrameReader {
     /// Reads once. Returns the number of bytes, 0 at the end of the stream.
     pub fn read_from(&mut self, source: impl AsFd) -> Result<usize, Errno> {
         self.ensure_capacity();
@@ -32,29 +32,29 @@ impl Frames {
     }
 
     /// The body of the next complete frame: version, kind, fields.
-    pub fn next_body(&mut self) -> Result<Option<&[u8]>, Malformed> {
-        let Some(head) = self.bytes[self.taken..].first_chunk::<4>() else { return Ok(None) };
+    pub fn next_body(&mut self) -> Result<Option<&[u8]>, MalformedFrame> {
+        let Some(head) = self.bytes[self.consumed..].first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*head) as usize;
         if length > FRAME_BYTES_MAX {
-            return Err(Malformed::TooLong { bytes: length });
+            return Err(MalformedFrame::TooLong { bytes: length });
         }
-        let start = self.taken + 4;
+        let start = self.consumed + 4;
         if self.bytes.len() - start < length {
             return Ok(None);
         }
-        self.taken = start + length;
+        self.consumed = start + length;
         Ok(Some(&self.bytes[start..start + length]))
     }
 
     fn ensure_capacity(&mut self) {
-        if self.taken == self.bytes.len() {
+        if self.consumed == self.bytes.len() {
             self.bytes.clear();
             // Memory that one large frame needed is returned.
             self.bytes.shrink_to(4 * READ_RESERVE);
-        } else if self.taken > 0 {
-            self.bytes.drain(..self.taken);
+        } else if self.consumed > 0 {
+            self.bytes.drain(..self.consumed);
         }
-        self.taken = 0;
+        self.consumed = 0;
         self.bytes.reserve(READ_RESERVE);
     }
 }

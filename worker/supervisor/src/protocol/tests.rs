@@ -1,10 +1,10 @@
 //! Tests of the protocol: round trips, streams cut anywhere, and damaged messages.
 
 use super::*;
-use crate::packed::Packed;
+use crate::packed::PackedStrings;
 
-fn packed(texts: &[&str]) -> Packed {
-    let mut packed = Packed::new();
+fn packed(texts: &[&str]) -> PackedStrings {
+    let mut packed = PackedStrings::new();
     for text in texts {
         assert!(packed.push(text.as_bytes()));
     }
@@ -13,14 +13,14 @@ fn packed(texts: &[&str]) -> Packed {
 
 fn with_requests(check: impl FnOnce(&[Request<'_>])) {
     let (entries, directory) = (packed(&["A=1", "B="]), packed(&["/tmp"]));
-    let words = packed(&["/bin/echo", "", "two words"]);
+    let argv = packed(&["/bin/echo", "", "two words"]);
     let lock = packed(&["/tmp/lock", "run/step"]);
     let spawn = Spawn {
         fence: 1 << 48 | 7,
         environment: 3,
         additions: entries.view(),
         directory: directory.view(),
-        words: words.view(),
+        argv: argv.view(),
         time_limit_us: Some(0),
         grace_us: 10_000_000,
         output_max: 64 << 20,
@@ -29,20 +29,24 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
     };
     check(&[
         Request::Hello { on_close: OnClose::Kill, cpu_millis: 2_000, mark: b"mark" },
-        Request::Environment { number: 3, over: None, entries: entries.view() },
-        Request::Environment { number: 4, over: Some(u32::MAX), entries: PackedView::default() },
+        Request::DefineEnvironment { id: 3, base_id: None, entries: entries.view() },
+        Request::DefineEnvironment {
+            id: 4,
+            base_id: Some(u32::MAX),
+            entries: PackedView::default(),
+        },
         Request::Spawn(spawn),
         Request::Hello { on_close: OnClose::Keep { for_us: 0 }, cpu_millis: 0, mark: b"" },
         Request::Lock { fence: 7, lock: lock.view() },
         Request::Secrets { fence: 7, values: lock.view() },
-        Request::Fork { fence: 7, environment: 3, changes: entries.view(), words: words.view() },
+        Request::Fork { fence: 7, environment: 3, changes: entries.view(), argv: argv.view() },
         Request::Spawn(Spawn { time_limit_us: None, exclusive: true, ..spawn }),
         Request::Acknowledge { fence: 7 },
         Request::Deadline { at_us: 8 },
         Request::Stop { fence: 7, grace_us: 1 },
         Request::Kill { fence: u64::MAX },
         Request::Recall { fence: 8 },
-        Request::Forget { number: 3 },
+        Request::RemoveEnvironment { id: 3 },
         Request::List,
         Request::Shutdown { grace_us: 5 },
     ]);
@@ -50,51 +54,51 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
 
 fn output(stream: Stream, bytes: &[u8]) -> Event<'_> {
     let (omitted, position) = (1 << 40, 1 << 41);
-    Event::Output { head: OutputHead { fence: 9, stream, at_us: -5, omitted, position }, bytes }
+    Event::Output { header: OutputHeader { fence: 9, stream, at_us: -5, omitted, position }, bytes }
 }
 
 fn events() -> Vec<Event<'static>> {
     let exited = Exited {
         fence: 9,
         exit: Exit::Code(255),
-        cause: Cause::Itself,
-        took_us: 12,
-        dropped: 1 << 40,
+        cause: ExitCause::Natural,
+        duration_us: 12,
+        omitted: 1 << 40,
     };
     vec![
         Event::Welcome { pid: 77 },
         Event::Started(Started { fence: 9, pid: 1, wall_us: -5, boot_us: 6 }),
         output(Stream::Stderr, b"\0\xff\n"),
         Event::Exited(exited),
-        Event::Exited(Exited { exit: Exit::Signal(9), cause: Cause::TimeLimit, ..exited }),
-        Event::NotStarted { fence: 9, step: StartStep::Program, errno: 2 },
-        Event::NeverBegan { fence: 9 },
-        Event::StartsCold { why: "a thread runs" },
-        Event::Refused { fence: 9, started: true },
-        Event::Exited(Exited { cause: Cause::Deadline, ..exited }),
-        Event::NotStarted { fence: 9, step: StartStep::Guard, errno: 2 },
-        Event::Listed(vec![
-            ListedTask { fence: 1, began: None, cause: Cause::Itself },
+        Event::Exited(Exited { exit: Exit::Signal(9), cause: ExitCause::TimeLimit, ..exited }),
+        Event::SpawnFailed { fence: 9, stage: SpawnStage::Program, errno: 2 },
+        Event::Dequeued { fence: 9 },
+        Event::ForkUnavailable { reason: "a thread runs" },
+        Event::Rejected { fence: 9, started: true },
+        Event::Exited(Exited { cause: ExitCause::Deadline, ..exited }),
+        Event::SpawnFailed { fence: 9, stage: SpawnStage::Guard, errno: 2 },
+        Event::TaskList(vec![
+            ListedTask { fence: 1, started: None, cause: ExitCause::Natural },
             ListedTask {
                 fence: 2,
-                began: Some(Started { fence: 2, pid: 3, wall_us: -4, boot_us: 5 }),
-                cause: Cause::Stopped,
+                started: Some(Started { fence: 2, pid: 3, wall_us: -4, boot_us: 5 }),
+                cause: ExitCause::Stopped,
             },
         ]),
     ]
 }
 
 #[test]
-fn requests_survive_any_cut_of_the_stream() {
+fn requests_decode_wherever_the_stream_is_split() {
     with_requests(|requests| {
         let mut batch = RequestBatch::default();
         requests.iter().for_each(|request| batch.push(request));
-        for piece in 1..40 {
-            let (mut frames, mut seen) = (Frames::default(), 0);
-            for bytes in batch.bytes().chunks(piece) {
+        for chunk_size in 1..40 {
+            let (mut frames, mut seen) = (FrameReader::default(), 0);
+            for bytes in batch.bytes().chunks(chunk_size) {
                 frames.extend(bytes);
                 while let Some(body) = frames.next_body().unwrap() {
-                    assert_eq!(Request::read(body), Ok(requests[seen]));
+                    assert_eq!(Request::decode(body), Ok(requests[seen]));
                     seen += 1;
                 }
             }
@@ -107,24 +111,24 @@ fn requests_survive_any_cut_of_the_stream() {
 fn events_survive_a_round_trip() {
     let mut batch = EventBatch::default();
     events().iter().for_each(|event| batch.push(event));
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     frames.extend(batch.bytes());
     for event in events() {
-        assert_eq!(Event::read(frames.next_body().unwrap().unwrap()), Ok(event));
+        assert_eq!(Event::decode(frames.next_body().unwrap().unwrap()), Ok(event));
     }
     assert_eq!(frames.next_body(), Ok(None));
 }
 
 #[test]
-fn outputs_are_picked_from_a_batch() {
+fn take_outputs_keeps_only_output_events() {
     let mut batch = EventBatch::default();
     batch.push(&output(Stream::Stdout, b"one"));
-    batch.push(&Event::NeverBegan { fence: 2 });
+    batch.push(&Event::Dequeued { fence: 2 });
     batch.push(&output(Stream::Stderr, b"two"));
-    let mut frames = Frames::default();
+    let mut frames = FrameReader::default();
     frames.extend(batch.take_outputs().bytes());
     for expected in [output(Stream::Stdout, b"one"), output(Stream::Stderr, b"two")] {
-        assert_eq!(Event::read(frames.next_body().unwrap().unwrap()), Ok(expected));
+        assert_eq!(Event::decode(frames.next_body().unwrap().unwrap()), Ok(expected));
     }
     assert_eq!(frames.next_body(), Ok(None));
     assert!(batch.is_empty());
@@ -132,18 +136,18 @@ fn outputs_are_picked_from_a_batch() {
 
 #[test]
 fn errors_name_version_kind_and_length() {
-    assert_eq!(Request::read(&[2, 7]), Err(Malformed::Version { found: 2 }));
-    assert_eq!(Request::read(&[0, 7]), Err(Malformed::Version { found: 0 }));
-    assert_eq!(Request::read(&[1, 99]), Err(Malformed::Kind { found: 99 }));
-    assert_eq!(Request::read(&[1, 7, 0]), Err(Malformed::Fields { kind: 7 }));
-    let mut frames = Frames::default();
+    assert_eq!(Request::decode(&[2, 7]), Err(MalformedFrame::Version { found: 2 }));
+    assert_eq!(Request::decode(&[0, 7]), Err(MalformedFrame::Version { found: 0 }));
+    assert_eq!(Request::decode(&[1, 99]), Err(MalformedFrame::Kind { found: 99 }));
+    assert_eq!(Request::decode(&[1, 7, 0]), Err(MalformedFrame::Fields { kind: 7 }));
+    let mut frames = FrameReader::default();
     frames.extend(&u32::MAX.to_le_bytes());
-    assert_eq!(frames.next_body(), Err(Malformed::TooLong { bytes: u32::MAX as usize }));
+    assert_eq!(frames.next_body(), Err(MalformedFrame::TooLong { bytes: u32::MAX as usize }));
 }
 
 /// Random bytes, and real messages with a few bytes changed.
 #[test]
-fn any_bytes_are_a_message_or_an_error() {
+fn decoding_arbitrary_bytes_never_panics() {
     let mut bodies: Vec<Vec<u8>> = Vec::new();
     with_requests(|requests| {
         for request in requests {
@@ -162,17 +166,17 @@ fn any_bytes_are_a_message_or_an_error() {
         seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (seed >> 33) as usize % bound
     };
-    let (mut good, mut bad) = (0, 0);
+    let (mut decoded, mut rejected) = (0, 0);
     for _ in 0..200_000 {
         let mut body = bodies[random(bodies.len())].clone();
         for _ in 0..random(4) {
-            let place = random(body.len());
-            body[place] = random(256) as u8;
+            let index = random(body.len());
+            body[index] = random(256) as u8;
         }
         body.truncate(body.len() - random(3).min(body.len()));
-        for read in [Request::read(&body).is_ok(), Event::read(&body).is_ok()] {
-            *(if read { &mut good } else { &mut bad }) += 1;
+        for read in [Request::decode(&body).is_ok(), Event::decode(&body).is_ok()] {
+            *(if read { &mut decoded } else { &mut rejected }) += 1;
         }
     }
-    assert!(good > 1_000 && bad > 1_000, "{good} read, {bad} refused");
+    assert!(decoded > 1_000 && rejected > 1_000, "{decoded} read, {rejected} refused");
 }

@@ -1,0 +1,155 @@
+//! The symbol table of a section: declared steps and implicit terminals.
+
+use std::collections::HashMap;
+
+use dagmar_common::graph::NodeKind;
+use dagmar_common::ids::NodeNo;
+
+use super::node_at;
+use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
+use crate::source::Spanned;
+use crate::spec::{StepKind, StepSpec};
+use crate::suggest::did_you_mean;
+
+/// The maximum number of step names in a message.
+const LISTED_MAX: usize = 8;
+
+pub(super) struct SymbolTable<'t> {
+    nodes: HashMap<&'t str, NodeNo>,
+    /// All names in order of declaration, for suggestions.
+    names: Vec<&'t str>,
+    success: Terminal<'t>,
+    fail: Terminal<'t>,
+    implied: Vec<(&'static str, NodeKind)>,
+}
+
+/// A terminal of the section: declared, implied by a reference, or absent.
+#[derive(Clone, Copy)]
+enum Terminal<'t> {
+    Declared(&'t str),
+    Implied(NodeNo),
+    Unused,
+}
+
+impl<'t> SymbolTable<'t> {
+    /// Collects the names and checks the terminals.
+    pub fn of(steps: &[StepSpec<'t>], report: &mut Report<'_>) -> Self {
+        let mut names = SymbolTable {
+            nodes: HashMap::with_capacity(steps.len()),
+            names: steps.iter().map(|step| step.name.value).collect(),
+            success: Terminal::Unused,
+            fail: Terminal::Unused,
+            implied: Vec::new(),
+        };
+        let mut declared: [Option<Spanned<&str>>; 2] = [None; 2];
+        for (index, step) in steps.iter().enumerate() {
+            names.nodes.insert(step.name.value, node_at(index));
+            check_reserved(step, report);
+            let slot = match step.kind {
+                StepKind::Success => 0,
+                StepKind::Fail => 1,
+                _ => continue,
+            };
+            let keyword = ["success", "fail"][slot];
+            if let Some(first) = declared[slot] {
+                let message = format!("a second step of `type: {keyword}` in one section");
+                let diagnostic = PendingDiagnostic::error(Code::Terminal, step.name.span, message);
+                report
+                    .add(diagnostic.note(first.span, "the first").help("lead both to one of them"));
+                continue;
+            }
+            declared[slot] = Some(step.name);
+            let terminal = if slot == 0 { &mut names.success } else { &mut names.fail };
+            *terminal = Terminal::Declared(step.name.value);
+        }
+        names
+    }
+
+    /// Finds the node with this name. A terminal that was not declared is created at its first use.
+    pub fn find(&mut self, name: &str) -> Option<NodeNo> {
+        if let Some(node) = self.nodes.get(name) {
+            return Some(*node);
+        }
+        let next = node_at(self.names.len() + self.implied.len());
+        let (terminal, keyword, kind) = match name {
+            "success" => (&mut self.success, "success", NodeKind::Success),
+            "fail" => (&mut self.fail, "fail", NodeKind::Fail),
+            _ => return None,
+        };
+        match *terminal {
+            Terminal::Declared(_) => None,
+            Terminal::Implied(node) => Some(node),
+            Terminal::Unused => {
+                *terminal = Terminal::Implied(next);
+                self.implied.push((keyword, kind));
+                Some(next)
+            }
+        }
+    }
+
+    pub fn declared(&self, name: &str) -> Option<NodeNo> {
+        self.nodes.get(name).copied()
+    }
+
+    /// Reports that the step `reference` does not exist; `referrer` describes the reference.
+    pub fn report_unknown(
+        &self,
+        referrer: &str,
+        reference: Spanned<&str>,
+        report: &mut Report<'_>,
+    ) {
+        let name = reference.value;
+        if report.is_full() {
+            report.add(PendingDiagnostic::error(Code::UnknownStep, reference.span, ""));
+            return;
+        }
+        let message = format!("{referrer} `{}`, which does not exist", sanitize(name));
+        let declared = match (name, self.success, self.fail) {
+            ("success", Terminal::Declared(name), _) => Some(name),
+            ("fail", _, Terminal::Declared(name)) => Some(name),
+            _ => None,
+        };
+        let known = self.names.iter().copied().chain(["success", "fail"]);
+        let help = if let Some(declared) = declared {
+            Some(format!("the `{name}` of this section is named `{}`", sanitize(declared)))
+        } else if name.starts_with("x-") {
+            Some("keys that begin with `x-` are notes, not steps".to_owned())
+        } else if let Some(suggestion) = did_you_mean(name, known) {
+            Some(suggestion)
+        } else if self.names.len() <= LISTED_MAX {
+            let names: Vec<_> = self.names.iter().map(|name| sanitize(name)).collect();
+            Some(format!("steps here: {}", names.join(", ")))
+        } else {
+            None
+        };
+        report.add(
+            PendingDiagnostic::error(Code::UnknownStep, reference.span, message).help_if(help),
+        );
+    }
+
+    /// The terminals that were created by a reference; they come after all declared steps.
+    pub fn implied(self) -> Vec<(&'static str, NodeKind)> {
+        self.implied
+    }
+
+    /// The number of nodes, created terminals included.
+    pub fn count(&self) -> usize {
+        self.names.len() + self.implied.len()
+    }
+}
+
+/// Reports a step named `success` or `fail` that has a different type.
+fn check_reserved(step: &StepSpec<'_>, report: &mut Report<'_>) {
+    let name = step.name.value;
+    let is_valid = match (name, &step.kind) {
+        (_, StepKind::Invalid) => true,
+        ("success", kind) => matches!(kind, StepKind::Success),
+        ("fail", kind) => matches!(kind, StepKind::Fail),
+        _ => true,
+    };
+    if !is_valid {
+        let message = format!("a step named `{name}` must be of `type: {name}`");
+        let diagnostic = PendingDiagnostic::error(Code::Terminal, step.name.span, message);
+        report.add(diagnostic.help("give it another name"));
+    }
+}

@@ -1,0 +1,205 @@
+//! Rewrites the imports of Python programs and steps to use `dagmar`.
+
+use std::ops::Range;
+
+use super::edits::{Edit, apply};
+use super::{Conversion, ConversionNote};
+
+const SDK_INIT_SOURCE: &str = include_str!("../../../../sdk/python/src/dagmar/__init__.py");
+const LEGACY_PACKAGES: [&str; 2] = ["magnus", "runnable"];
+/// The package of runnable's plugins.
+const PLUGINS: &str = "extensions";
+const BYTE_ORDER_MARK: &str = "\u{feff}";
+
+/// Converts the imports of a Python file.
+pub fn convert_python(text: &str) -> Conversion {
+    let mut conversion = Conversion::default();
+    let (mut edits, mut at, mut lines) = (Vec::new(), 0, Vec::new());
+    let code = blank_non_code(text);
+    // The names to which the old package is bound.
+    let mut packages = Vec::new();
+    for (number, line) in (1..).zip(code.split_inclusive('\n')) {
+        let start = at + line.len() - line.trim_start().len();
+        at += line.len();
+        let edits_before = edits.len();
+        let mut add_unresolved =
+            |text| conversion.unresolved.push(ConversionNote { lines: vec![number], text });
+        let verb = first_word(line);
+        let mut offset = start + verb.len();
+        let rest = code[offset..at].split(';').next().unwrap_or_default();
+        let module = first_word(rest);
+        match verb {
+            "from" | "import" if is_in_package(module, PLUGINS) => {
+                add_unresolved(format!(
+                    "if `{module}` is a part of runnable: `dagmar` has no such module"
+                ));
+            }
+            "from" if LEGACY_PACKAGES.iter().any(|old| is_in_package(module, old)) => {
+                offset += rest.len() - rest.trim_start().len();
+                let names = ImportedNames::parse(&code[offset + module.len()..]);
+                if !names.unknown.is_empty() {
+                    let unknown: Vec<_> =
+                        names.unknown.iter().map(|name| first_word(name)).collect();
+                    add_unresolved(format!("`dagmar` has no `{}`", unknown.join("`, `")));
+                }
+                if !names.exported.is_empty() {
+                    edits.push(names.import_from_dagmar(text, start, offset, module));
+                }
+            }
+            "from" => {}
+            "import" => {
+                for part in rest.split_inclusive(',') {
+                    match import(part.trim_end_matches(','), offset, &mut packages) {
+                        Ok(edit) => edits.extend(edit),
+                        Err(text) => add_unresolved(text),
+                    }
+                    offset += part.len();
+                }
+            }
+            _ => {
+                for name in unknown_attributes(line, &packages) {
+                    add_unresolved(format!("`dagmar` has no `{name}`"));
+                }
+            }
+        }
+        if edits.len() > edits_before {
+            lines.push(number);
+        }
+    }
+    if !edits.is_empty() {
+        let text = "the API comes from `dagmar`".to_owned();
+        conversion.translated.push(ConversionNote { lines, text });
+    }
+    conversion.text = apply(text, edits);
+    conversion
+}
+
+/// Converts one `MODULE` or `MODULE as NAME` of an `import`, and adds its name to `packages`.
+fn import<'a>(
+    part: &'a str,
+    offset: usize,
+    packages: &mut Vec<&'a str>,
+) -> Result<Option<Edit>, String> {
+    let (module, name) = (first_word(part), part.split_whitespace().nth(2));
+    let Some(old) = LEGACY_PACKAGES.into_iter().find(|old| is_in_package(module, old)) else {
+        return Ok(None);
+    };
+    let new = match (&module[old.len()..], name) {
+        (inner @ ("" | ".sdk"), Some(_)) => format!("dagmar{inner}"),
+        // The rest of the program refers to the module by its old name.
+        ("", None) => format!("dagmar as {old}"),
+        (".sdk", None) => format!("dagmar.sdk, dagmar as {old}"),
+        _ => {
+            return Err(format!(
+                "`{module}` is no part of the API, and `dagmar` has no such module"
+            ));
+        }
+    };
+    packages.push(name.unwrap_or(old));
+    let offset = offset + part.len() - part.trim_start().len();
+    Ok(Some(Edit { range: offset..offset + module.len(), replacement: new }))
+}
+
+/// Each `NAME` of a `PACKAGE.NAME` in a line that `dagmar` does not have.
+fn unknown_attributes<'a>(line: &'a str, packages: &[&str]) -> Vec<&'a str> {
+    let words = line.split(|c: char| !c.is_alphanumeric() && !"_.".contains(c));
+    let dotted = words.filter_map(|word| word.split_once('.'));
+    let legacy = dotted.filter(|(package, _)| packages.contains(package));
+    let names = legacy.filter_map(|(_, rest)| rest.split('.').find(|name| *name != "sdk"));
+    names.filter(|name| !name.starts_with("__") && !is_exported(name)).collect()
+}
+
+/// Blanks out strings, comments and a byte order mark, preserving all offsets.
+fn blank_non_code(text: &str) -> String {
+    let mut code = text.replace(BYTE_ORDER_MARK, &" ".repeat(BYTE_ORDER_MARK.len())).into_bytes();
+    for offset in strings_and_comments(text).into_iter().flatten() {
+        if code[offset] != b'\n' {
+            code[offset] = b' ';
+        }
+    }
+    String::from_utf8_lossy(&code).into_owned()
+}
+
+fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
+    let (mut found, mut at) = (Vec::new(), 0);
+    while let Some(start) = text[at..].find(['#', '"', '\'']).map(|next| at + next) {
+        let rest = &text[start..];
+        if rest.starts_with('#') {
+            at = start + rest.find('\n').unwrap_or(rest.len());
+            found.push(start..at);
+            continue;
+        }
+        let quote = &rest[..1];
+        let triple = quote.repeat(3);
+        let quote = if rest.starts_with(&triple) { &triple } else { quote };
+        at = start + quote.len();
+        while at < text.len() && !text[at..].starts_with(quote) {
+            // An unterminated single-quoted string ends with its line.
+            if quote.len() == 1 && text[at..].starts_with('\n') {
+                break;
+            }
+            let length = if text[at..].starts_with('\\') { 2 } else { 1 };
+            at += text[at..].chars().take(length).map(char::len_utf8).sum::<usize>();
+        }
+        at = (at + quote.len()).min(text.len());
+        found.push(start..at);
+    }
+    found
+}
+
+fn is_in_package(module: &str, package: &str) -> bool {
+    module.strip_prefix(package).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// The names that an import statement takes from a module, as they are written there.
+struct ImportedNames {
+    exported: Vec<String>,
+    unknown: Vec<String>,
+    /// The length of the statement after the module.
+    length: usize,
+}
+
+impl ImportedNames {
+    /// `rest` is the result of [`blank_non_code`] after the module.
+    fn parse(rest: &str) -> ImportedNames {
+        let names = rest.trim_start().strip_prefix("import").unwrap_or_default().trim_start();
+        // Joining continuation lines preserves their length.
+        let before = rest.len() - names.len();
+        let names = names.replace("\\\n", "  ").replace("\\\r\n", "   ");
+        let end = if names.starts_with('(') {
+            names.find(')').map_or(names.len(), |bracket| bracket + 1)
+        } else {
+            names.split(['\n', ';']).next().unwrap_or_default().trim_end().len()
+        };
+        let names = names[..end].trim_matches(['(', ')']).split(',');
+        let names = names.map(|name| name.split_whitespace().collect::<Vec<_>>().join(" "));
+        let names = names.filter(|name| !name.is_empty());
+        let (exported, unknown) =
+            names.partition(|name| name == "*" || is_exported(first_word(name)));
+        ImportedNames { exported, unknown, length: before + end }
+    }
+
+    /// Imports from `dagmar` the names that it exports. The others stay in a separate statement.
+    fn import_from_dagmar(&self, text: &str, start: usize, offset: usize, module: &str) -> Edit {
+        let (end, new) = (offset + module.len(), "dagmar".to_owned());
+        if self.unknown.is_empty() {
+            return Edit { range: offset..end, replacement: new };
+        }
+        let indent = &text[text[..start].rfind('\n').map_or(0, |line| line + 1)..start];
+        let indent = indent.trim_start_matches(BYTE_ORDER_MARK);
+        let (exported, unknown) = (self.exported.join(", "), self.unknown.join(", "));
+        let new = format!("{new} import {exported}\n{indent}from {module} import {unknown}");
+        Edit { range: offset..end + self.length, replacement: new }
+    }
+}
+
+fn first_word(name: &str) -> &str {
+    name.split_whitespace().next().unwrap_or_default()
+}
+
+/// Whether the package exports this name: in its `__all__`, or as the module `names`.
+fn is_exported(name: &str) -> bool {
+    let all = SDK_INIT_SOURCE.split_once("__all__ = [").map_or("", |(_, rest)| rest);
+    let all = all.split(']').next().unwrap_or_default();
+    name == "names" || all.split(',').any(|entry| entry.trim().trim_matches('"') == name)
+}

@@ -1,0 +1,78 @@
+//! Dynamic sections, which steps generate at run time.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{Graph, SecretSource};
+use dagmar_common::plugin::Plugin;
+use dagmar_common::value::Value;
+
+use crate::configuration::Configuration;
+use crate::diagnostic::{Diagnostics, Report, Severity};
+use crate::finish;
+use crate::source::Source;
+
+/// Compiles a section from the value of a parameter: an object or a YAML string with the keys of a
+/// pipeline. The other arguments are inherited from the run's configuration. Only the first error
+/// is returned.
+pub fn compile_section(
+    value: &Value,
+    secrets: SecretSource,
+    data_folder: Option<String>,
+    executor: Option<Plugin>,
+) -> Result<Graph, String> {
+    // JSON escapes some characters as surrogate pairs, which YAML does not accept.
+    let text = value.as_text().unwrap_or_else(|| value.to_json().to_string());
+    let source = Source::new("the section", &text);
+    let mut report = Report::new(&source);
+    report.configuration =
+        Arc::new(Configuration::for_dynamic_section(secrets, data_folder, executor));
+    report.is_dynamic = true;
+    let compiled = finish(&source, report);
+    let Some(mut graph) = compiled.graph else {
+        return Err(describe_first_error(&compiled.diagnostics));
+    };
+    if let Some(parameter) = graph.parameters.first() {
+        let name = &parameter.name;
+        return Err(format!("it declares the parameter `{name}`; give it a value under `with`"));
+    }
+    if graph.time_limit.take().is_some() || compiled.schedule.is_some() {
+        return Err("only a whole pipeline has a time limit or a schedule".to_owned());
+    }
+    Ok(graph)
+}
+
+fn describe_first_error(diagnostics: &Diagnostics) -> String {
+    let Some(first) = diagnostics.iter().next() else { return String::new() };
+    let line = first
+        .location
+        .as_ref()
+        .map_or(String::new(), |location| format!("line {}: ", location.line));
+    let help = first.help.as_ref().map_or(String::new(), |help| format!(" ({help})"));
+    let others = match diagnostics.count(Severity::Error) {
+        ..=1 => String::new(),
+        errors => format!(", and {} more", errors - 1),
+    };
+    format!("{line}{}{help}{others}", first.message)
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::graph::CompositeMode;
+
+    use super::*;
+
+    #[test]
+    fn a_dynamic_section_inherits_the_secret_source() {
+        let source = SecretSource::Dotenv { file: "prod.env".to_owned() };
+        let compiled = |text: &str| compile_section(&Value::text(text), source.clone(), None, None);
+        let graph = compiled("steps: {a: {command: x, secrets: [K]}, b: {type: section, from: y}}");
+        let graph = graph.unwrap();
+        assert_eq!(graph.tasks[0].secrets.source, source);
+        let CompositeMode::Dynamic { secrets, .. } = &graph.composites[0].mode else { panic!() };
+        assert_eq!(*secrets, source);
+        let own = "secrets: {type: env}\nsteps: {a: {command: x, secrets: [K]}}";
+        let expected = "line 1: a section has the source of secrets that its pipeline names (leave \
+                        `secrets` out here, or move it into the pipeline file)";
+        assert_eq!(compiled(own), Err(expected.to_owned()));
+    }
+}

@@ -1,0 +1,101 @@
+//! Locates steps and parameters in a pipeline file by name.
+
+use crate::diagnostic::{Report, SourceLocation};
+use crate::source::{Source, Span};
+use crate::yaml::{self, View, Yaml};
+
+/// A part of a pipeline.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PipelineElement {
+    /// A step by its dot path, in which `*` stands for every item.
+    Step(String),
+    Parameter(String),
+}
+
+impl PipelineElement {
+    /// The name as written in the pipeline file.
+    pub fn name(&self) -> &str {
+        match self {
+            PipelineElement::Step(path) => path.rsplit('.').next().unwrap_or_default(),
+            PipelineElement::Parameter(name) => name,
+        }
+    }
+
+    /// The location of the name in a pipeline file. For a step of a nested file, that of the
+    /// enclosing composite.
+    pub fn location(&self, file: &str, text: &str) -> Option<SourceLocation> {
+        let source = Source::new(file, text);
+        let mut report = Report::new(&source);
+        let tree = yaml::load(text, &mut report)?;
+        let span = match self {
+            PipelineElement::Step(path) => find(tree.root(), tree.root(), path),
+            PipelineElement::Parameter(name) => {
+                entry_in(tree.root(), "parameters", name).map(|found| found.0)
+            }
+        };
+        span.map(|span| report.location_of(span))
+    }
+}
+
+/// Follows a dot path from a section, as far as the file has it.
+fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<Span> {
+    let mut parts = path.splitn(3, '.');
+    let (span, step) = entry_in(section, "steps", parts.next()?)?;
+    let Some((frame, rest)) = parts.next().zip(parts.next()) else { return Some(span) };
+    let branch = entry(step, "branches").and_then(|(_, branches)| entry(branches, frame));
+    let used = || match entry(step, "use")?.1.view() {
+        View::Scalar(name) => entry_in(root, "sections", name.text),
+        _ => None,
+    };
+    let inline = || entry(step, if frame == "*" { "branch" } else { frame });
+    let body = branch.or_else(used).or_else(inline);
+    find(root, body.map_or(step, |(_, body)| body), rest).or(Some(span))
+}
+
+/// An entry of a group such as `steps`. Files of Magnus have their groups under `dag`.
+fn entry_in<'t>(yaml: Yaml<'t>, group: &str, name: &str) -> Option<(Span, Yaml<'t>)> {
+    let direct = entry(yaml, group).and_then(|(_, group)| entry(group, name));
+    direct.or_else(|| entry_in(entry(yaml, "dag")?.1, group, name))
+}
+
+/// The span of a key in a mapping, and its value.
+fn entry<'t>(yaml: Yaml<'t>, name: &str) -> Option<(Span, Yaml<'t>)> {
+    let View::Map(map) = yaml.view() else { return None };
+    map.iter().find(|(key, _)| key.value == name).map(|(key, value)| (key.span, value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_is_found_at_any_depth() {
+        let text = "x: 1\nsteps:\n  a: {type: map, branch: {steps: {b c: {type: section}}}}\n";
+        let location_of =
+            |path: &str| PipelineElement::Step(path.to_owned()).location("p.yaml", text);
+        let location = location_of("a.*.b c").expect("the name exists");
+        assert_eq!((location.line, location.column), (3, 35));
+        assert!(location_of("d").is_none());
+    }
+
+    #[test]
+    fn steps_with_the_same_name_have_distinct_locations() {
+        let text = "dag:
+  steps:
+    p:
+      branches:
+        x: {steps: {a: {command: x}}}
+        y: {steps: {a: {command: x}}}
+    a: {command: x}
+    elsewhere: {type: dag, dag_definition: other.yaml}
+    named: {type: section, use: one}
+  sections:
+    one: {steps: {a: {command: x}}}
+";
+        let line = |path: &str| {
+            Some(PipelineElement::Step(path.to_owned()).location("p.yaml", text)?.line)
+        };
+        let paths = ["p.x.a", "p.y.a", "a", "elsewhere.dag.a", "named.dag.a"];
+        assert_eq!(paths.map(line), [5, 6, 7, 8, 11].map(Some));
+    }
+}

@@ -1,0 +1,168 @@
+//! Helper programs that a daemon runs, with a deadline and a limit on their output.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, ioctl_fionbio};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+/// The default time limit of a helper program.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+/// The limit on each of its stdout and stderr.
+pub const OUTPUT_BYTES_MAX: u64 = 1 << 20;
+/// The interval of checks whether a program that has closed its pipes has exited.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Why a program gave no result. The message continues a sentence that starts with its name.
+#[derive(Debug, thiserror::Error)]
+pub enum SubprocessError {
+    #[error("is not in PATH")]
+    NotFound,
+    #[error("cannot be run: {0}")]
+    Io(io::Error),
+    #[error("did not answer within {} s", .0.as_secs())]
+    TimedOut(Duration),
+    #[error("prints more than {} KiB", OUTPUT_BYTES_MAX >> 10)]
+    TooMuchOutput,
+    #[error("failed with {}", describe_failure(.0))]
+    Failed(Output),
+}
+
+/// A command in a process group of its own, which [`run`] can kill as a whole.
+pub fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.process_group(0);
+    command
+}
+
+/// Runs a program to its end, and returns its stdout. At a limit, it is killed together with the
+/// process group that it leads.
+pub fn run(
+    command: &mut Command,
+    input: &[u8],
+    timeout: Duration,
+) -> Result<Vec<u8>, SubprocessError> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let classify = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => SubprocessError::NotFound,
+        io::ErrorKind::TimedOut => SubprocessError::TimedOut(timeout),
+        io::ErrorKind::FileTooLarge => SubprocessError::TooMuchOutput,
+        _ => SubprocessError::Io(error),
+    };
+    let mut child = command.spawn().map_err(classify)?;
+    let result = communicate(&mut child, input, Instant::now() + timeout);
+    let (status, [stdout, stderr]) = result.map_err(|error| {
+        // Each of these fails only if there is nothing left to kill.
+        let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+        let _ = child.kill().and_then(|()| child.wait());
+        classify(error)
+    })?;
+    if status.success() {
+        Ok(stdout)
+    } else {
+        Err(SubprocessError::Failed(Output { status, stdout, stderr }))
+    }
+}
+
+/// The exit status, and the last line of stderr.
+fn describe_failure(output: &Output) -> String {
+    let status = output.status.code().map_or("a signal".to_owned(), |code| format!("exit {code}"));
+    match String::from_utf8_lossy(&output.stderr).lines().rfind(|line| !line.trim().is_empty()) {
+        Some(last) => format!("{status}: {last}"),
+        None => status,
+    }
+}
+
+/// Writes the input, and returns the exit status with stdout and stderr. No call blocks beyond the
+/// deadline: a descendant that has left the process group survives a kill with the pipes open.
+fn communicate(
+    child: &mut Child,
+    mut input: &[u8],
+    deadline: Instant,
+) -> io::Result<(ExitStatus, [Vec<u8>; 2])> {
+    let mut stdin = nonblocking(child.stdin.take())?;
+    let mut pipes = [nonblocking(child.stdout.take())?, nonblocking(child.stderr.take())?];
+    let mut outputs = [Vec::new(), Vec::new()];
+    loop {
+        stdin.take_if(|pipe| write(pipe, &mut input));
+        for (pipe, text) in pipes.iter_mut().zip(&mut outputs) {
+            pipe.take_if(|pipe| read(pipe, text));
+        }
+        if outputs[0].len() as u64 > OUTPUT_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        let mut remaining = deadline.saturating_duration_since(Instant::now());
+        if pipes.iter().all(Option::is_none) {
+            if let Some(status) = child.try_wait()? {
+                return Ok((status, outputs));
+            }
+            remaining = remaining.min(EXIT_POLL_INTERVAL);
+        }
+        if remaining.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let readable = pipes.iter().flatten().map(|pipe| PollFd::new(pipe, PollFlags::IN));
+        let writable = stdin.iter().map(|pipe| PollFd::new(pipe, PollFlags::OUT));
+        let mut awaited: Vec<_> = readable.chain(writable).collect();
+        match poll(&mut awaited, Some(&Timespec::try_from(remaining).map_err(io::Error::other)?)) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+}
+
+fn nonblocking(pipe: Option<impl Into<OwnedFd>>) -> io::Result<Option<File>> {
+    let pipe: Option<OwnedFd> = pipe.map(Into::into);
+    pipe.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
+    Ok(pipe.map(File::from))
+}
+
+/// Writes as much as fits, and returns whether the pipe can be closed.
+fn write(pipe: &mut File, input: &mut &[u8]) -> bool {
+    match pipe.write(input) {
+        Ok(written) => {
+            *input = &input[written..];
+            input.is_empty()
+        }
+        // A program that exits without reading reports the reason itself.
+        Err(error) => error.kind() != io::ErrorKind::WouldBlock,
+    }
+}
+
+/// Reads what has arrived, up to one byte more than the limit, and returns whether the
+/// pipe can be closed.
+fn read(pipe: &mut File, text: &mut Vec<u8>) -> bool {
+    let read = pipe.take(OUTPUT_BYTES_MAX + 1 - text.len() as u64).read_to_end(text);
+    !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shell(script: &str, input: &[u8], limit: Duration) -> Result<Vec<u8>, String> {
+        run(command("/bin/sh").args(["-c", script]), input, limit)
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn input_and_output_may_be_larger_than_a_pipe() {
+        let text = vec![b'x'; 500_000];
+        assert_eq!(shell("cat", &text, TIMEOUT), Ok(text));
+    }
+
+    #[test]
+    fn the_deadline_applies_even_if_the_pipes_are_inherited_or_closed() {
+        // The first descendant survives the kill, and ends when its pipe is closed.
+        let escapes = "setsid sh -c 'while echo; do sleep 0.1; done' &";
+        for script in [escapes, "exec sleep 1000 >&- 2>&-", "exec sleep 1000"] {
+            let result = shell(script, &vec![0; 500_000], Duration::from_millis(200));
+            assert_eq!(result, Err("did not answer within 0 s".to_owned()), "{script}");
+        }
+    }
+}

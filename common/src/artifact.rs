@@ -1,0 +1,293 @@
+//! Artifacts: the files that steps pass to each other, and the patterns that select them.
+//!
+//! Artifacts flow between steps like parameters, with the same visibility rules. Only the hash is
+//! passed, as an output of the kind [`OutputKind::File`].
+
+use std::path::{Component, Path};
+use std::sync::Arc;
+
+use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
+
+use crate::error::{Code, Error};
+use crate::ids::{Digest, RunId};
+use crate::lease::{OutputSource, OutputValue};
+use crate::limits::PATH_PATTERN_BYTES_MAX;
+use crate::output::OutputKind;
+use crate::value::Value;
+
+const EXECUTABLE_FLAG: &str = "program";
+const NOT_STORED_FLAG: &str = "not-copied";
+
+/// The cache status of a step that reuses the result of a step in another run.
+pub fn cache_hit_status(run: &RunId, step: &str) -> (Arc<str>, Value) {
+    let status = serde_json::json!({ "from": format!("{run}/{step}") });
+    (OutputKind::CacheStatus.key(""), Value::from_json(&status))
+}
+
+/// The directory of serialized Python objects: one subdirectory per parameter, with one file per
+/// map item.
+const OBJECTS_DIR: &str = ".dagmar/objects/";
+
+/// The directory of the files that a step's code requests at run time. It cannot collide with an
+/// object, since parameter names have no spaces.
+pub const REQUESTED_FILES_DIR: &str = ".dagmar/objects/of the run";
+
+/// The directory of links to the files that a step's code has put, since the code may delete the
+/// originals.
+pub const PUT_LINKS_DIR: &str = ".dagmar/objects/of the step";
+
+const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
+
+/// An artifact that a step produced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArtifactFile {
+    /// Relative to the directory of its step.
+    pub path: Arc<str>,
+    pub blob: Digest,
+    pub size: u64,
+    pub is_executable: bool,
+    /// False after `store_copy: false`: only the hash is known, and the file stays where it is.
+    pub is_stored: bool,
+}
+
+/// The output with which a step requests that a file be stored.
+pub fn file_request(path: &str) -> OutputValue {
+    let name = OutputKind::FileRequest.key(path);
+    OutputValue { name, value: Value::from_raw_json("null"), source: OutputSource::File }
+}
+
+/// The directory of an object that a function returns as the parameter `name`.
+pub fn object_dir(name: &str) -> String {
+    format!("{OBJECTS_DIR}{name}")
+}
+
+/// The pattern of all objects.
+pub fn all_objects_pattern() -> String {
+    format!("{OBJECTS_DIR}**")
+}
+
+/// True for the pattern of all objects. Graphs of earlier releases have one without directories,
+/// and `apply` must leave it as it is.
+pub fn is_all_objects_pattern(pattern: &str) -> bool {
+    matches!(pattern.strip_prefix(OBJECTS_DIR), Some("*" | "**"))
+}
+
+/// True for a pattern without wildcards.
+pub fn is_literal(pattern: &str) -> bool {
+    !pattern.contains(WILDCARDS)
+}
+
+/// The literal prefix of a pattern, up to its first wildcard.
+pub fn literal_prefix(pattern: &str) -> &str {
+    let pattern = pattern.strip_prefix("./").unwrap_or(pattern);
+    pattern.find(WILDCARDS).map_or(pattern, |wildcard| &pattern[..wildcard])
+}
+
+/// True for the file or pattern of an object, which users never have to list.
+pub fn is_object(path: &str) -> bool {
+    path.starts_with(OBJECTS_DIR)
+}
+
+impl ArtifactFile {
+    /// The file as an output. In a map the last item that wrote a name wins.
+    pub fn to_output(&self) -> OutputValue {
+        let mut text = format!("{} {}", self.blob, self.size);
+        let flags = [(self.is_executable, EXECUTABLE_FLAG), (!self.is_stored, NOT_STORED_FLAG)];
+        for (_, flag) in flags.into_iter().filter(|(is_set, _)| *is_set) {
+            text.push(' ');
+            text.push_str(flag);
+        }
+        let name = OutputKind::File.key(&self.path);
+        OutputValue { name, value: Value::text(&text), source: OutputSource::Variable }
+    }
+
+    /// Serializes a list of files as the content of a blob.
+    pub fn encode_list(files: &[ArtifactFile]) -> String {
+        let files = files.iter().map(ArtifactFile::to_output);
+        let entries =
+            files.map(|output| serde_json::json!([&*output.name, output.value.unquoted()]));
+        serde_json::Value::Array(entries.collect()).to_string()
+    }
+
+    /// Parses the result of [`ArtifactFile::encode_list`].
+    pub fn decode_list(text: &[u8]) -> Result<Vec<ArtifactFile>, Error> {
+        let entries: Vec<(String, String)> = serde_json::from_slice(text)
+            .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
+        let files =
+            entries.iter().map(|(name, text)| ArtifactFile::from_output(name, &Value::text(text)));
+        Ok(files.flatten().collect())
+    }
+
+    /// Reads one entry of a view; None for a parameter, or for a path that escapes the directory.
+    pub fn from_output(name: &str, value: &Value) -> Option<ArtifactFile> {
+        let path = OutputKind::File.name_in(name).filter(|path| is_artifact_path(path))?;
+        let text = value.as_text()?;
+        let mut words = text.split(' ');
+        let (blob, size) = (Digest::from_hex(words.next()?)?, words.next()?.parse().ok()?);
+        let mut file =
+            ArtifactFile { path: path.into(), blob, size, is_executable: false, is_stored: true };
+        for word in words {
+            match word {
+                EXECUTABLE_FLAG => file.is_executable = true,
+                NOT_STORED_FLAG => file.is_stored = false,
+                _ => return None,
+            }
+        }
+        Some(file)
+    }
+}
+
+/// True for a valid artifact path: a plain relative path without control characters.
+pub fn is_artifact_path(path: &str) -> bool {
+    let is_plain = |component| matches!(component, Component::Normal(_));
+    !path.is_empty()
+        && !path.ends_with('/')
+        && !path.contains(char::is_control)
+        && Path::new(path).components().all(is_plain)
+}
+
+/// One entry of `get` or `put`: the name of a file or directory, or a pattern of names. `*` stays
+/// in one directory, `**` does not.
+#[derive(Clone, Debug)]
+pub struct PathPattern {
+    text: String,
+    matcher: Matcher,
+}
+
+#[derive(Clone, Debug)]
+enum Matcher {
+    Literal,
+    /// `DIR/**`. Every function gets objects by such a pattern, and globs are slow to build.
+    Directory,
+    Glob(GlobSet),
+}
+
+impl PathPattern {
+    /// Validates a pattern. This is cheaper than [`PathPattern::new`].
+    pub fn validate(text: &str) -> Result<(), String> {
+        let text = normalize(text)?;
+        if text.contains(WILDCARDS) { parse_glob(&text).map(|_| ()) } else { Ok(()) }
+    }
+
+    pub fn new(text: &str) -> Result<PathPattern, String> {
+        let text = normalize(text)?;
+        let matcher = match text.strip_suffix("/**") {
+            Some(dir) if !dir.contains(WILDCARDS) => Matcher::Directory,
+            _ if !text.contains(WILDCARDS) => Matcher::Literal,
+            _ => {
+                let built = GlobSetBuilder::new().add(parse_glob(&text)?).build();
+                Matcher::Glob(built.map_err(|error| error.kind().to_string())?)
+            }
+        };
+        Ok(PathPattern { text, matcher })
+    }
+
+    pub fn matches(&self, path: &str) -> bool {
+        match &self.matcher {
+            Matcher::Glob(glob) => glob.is_match(path),
+            Matcher::Directory => path.starts_with(self.text.trim_end_matches('*')),
+            Matcher::Literal => path.strip_prefix(&*self.text).is_some_and(|rest| {
+                // A directory matches all files in it.
+                rest.is_empty() || rest.starts_with('/')
+            }),
+        }
+    }
+
+    /// The whole path components before the first wildcard. Every match is at or below this path.
+    pub fn base(&self) -> &str {
+        let Some(wildcard) = self.text.find(WILDCARDS) else { return &self.text };
+        self.text[..wildcard].rsplit_once('/').map_or("", |(base, _)| base)
+    }
+}
+
+/// The pattern without `.` and doubled slashes; `.` itself means everything.
+fn normalize(text: &str) -> Result<String, String> {
+    if text.is_empty() || text.contains(char::is_control) {
+        return Err("it is empty or holds a control character".to_owned());
+    }
+    if text.len() > PATH_PATTERN_BYTES_MAX {
+        return Err(format!("it is longer than {PATH_PATTERN_BYTES_MAX} bytes"));
+    }
+    let mut components = Vec::new();
+    for component in Path::new(text).components() {
+        match component {
+            Component::Normal(name) => components.push(name.to_string_lossy()),
+            Component::CurDir => {}
+            _ => return Err("it leads out of the directory of the step".to_owned()),
+        }
+    }
+    Ok(if components.is_empty() { "**".to_owned() } else { components.join("/") })
+}
+
+fn parse_glob(text: &str) -> Result<globset::Glob, String> {
+    let glob = GlobBuilder::new(text).literal_separator(true).build();
+    glob.map_err(|error| error.kind().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::parameter;
+
+    #[test]
+    fn a_file_is_an_output_that_no_parameter_can_replace() {
+        let plain = ArtifactFile {
+            path: "data/a b.csv".into(),
+            blob: Digest::of(b"x"),
+            size: 1,
+            is_executable: false,
+            is_stored: true,
+        };
+        let files = [
+            plain.clone(),
+            ArtifactFile { is_executable: true, ..plain.clone() },
+            ArtifactFile { is_executable: true, is_stored: false, ..plain.clone() },
+        ];
+        for file in files {
+            let output = file.to_output();
+            assert!(OutputKind::File.matches(&output.name) && !parameter::is_name(&output.name));
+            assert_eq!(ArtifactFile::from_output(&output.name, &output.value), Some(file));
+        }
+        let value = plain.to_output().value;
+        assert_eq!(ArtifactFile::from_output("x", &value), None);
+        let key = |path| OutputKind::File.key(path);
+        for path in ["", "../x", "/x", "a/../../x", "a\n", "a/"] {
+            assert_eq!(ArtifactFile::from_output(&key(path), &value), None, "{path:?}");
+        }
+        for value in ["", "x 1", "1"] {
+            assert_eq!(
+                ArtifactFile::from_output(&key("x"), &Value::text(value)),
+                None,
+                "{value:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_star_matches_one_component_and_a_literal_matches_a_directory() {
+        #[track_caller]
+        fn check(pattern: &str, base: &str, matches: &[&str]) {
+            let pattern = PathPattern::new(pattern).unwrap();
+            let all = ["a.csv", "data/a.csv", "data/b.txt", "data/raw/a.csv", "database"];
+            let found: Vec<&str> = all.into_iter().filter(|path| pattern.matches(path)).collect();
+            assert_eq!((pattern.base(), &*found), (base, matches));
+        }
+        check("*.csv", "", &["a.csv"]);
+        check("data/*.csv", "data", &["data/a.csv"]);
+        check("./data//?.csv", "data", &["data/a.csv"]);
+        check("**/*.csv", "", &["a.csv", "data/a.csv", "data/raw/a.csv"]);
+        check("data/", "data", &["data/a.csv", "data/b.txt", "data/raw/a.csv"]);
+        check("data/{a.csv,raw/*}", "data", &["data/a.csv", "data/raw/a.csv"]);
+        check("data/a.csv", "data/a.csv", &["data/a.csv"]);
+        check(".", "", &["a.csv", "data/a.csv", "data/b.txt", "data/raw/a.csv", "database"]);
+    }
+
+    #[test]
+    fn invalid_and_escaping_patterns_are_rejected() {
+        for text in ["", "../x", "/etc/passwd", "a/../../b", "a\0", "a[", &"x".repeat(5_000)] {
+            assert!(PathPattern::validate(text).is_err(), "{text}");
+            assert!(PathPattern::new(text).is_err(), "{text}");
+        }
+        assert_eq!(PathPattern::validate("data/**/*.csv"), Ok(()));
+    }
+}

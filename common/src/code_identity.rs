@@ -1,0 +1,23 @@
+//! Code identities that a worker determines while a step runs, such as the digest of an image.
+
+use crate::lease::{OutputSource, OutputValue};
+use crate::output::OutputKind;
+use crate::value::Value;
+
+/// The identity kind for the digest of a container image, as Magnus and runnable name it.
+pub const IMAGE: &str = "docker";
+
+/// The identity kind for the hash of all packages of a Python environment.
+pub const PACKAGES: &str = "python-packages";
+
+/// The kind with which a container reports an OOM kill. It never appears in a run log.
+pub const OUT_OF_MEMORY: &str = "out-of-memory";
+
+/// The environment variable that pins a task to the image in which it ran before.
+pub const PINNED_IMAGE_VARIABLE: &str = "_DAGMAR_EARLIER_IMAGE";
+
+/// An identity as an output: its kind, and the text that identifies the code.
+pub fn output(kind: &str, identifier: &str) -> OutputValue {
+    let name = OutputKind::CodeIdentity.key(kind);
+    OutputValue { name, value: Value::text(identifier), source: OutputSource::File }
+}

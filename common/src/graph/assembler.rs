@@ -1,0 +1,66 @@
+//! Incremental decoding of a graph: chunks are converted as they arrive, and checks run in steps.
+
+use super::decoder::StreamingDecoder;
+use super::verifier::Verifier;
+use super::{DecodeError, Graph};
+use crate::ids::Digest;
+
+/// Turns bytes into a verified graph. The state depends only on the number of bytes pushed and of
+/// units checked, not on how they were divided into calls, so that all replicas agree.
+#[derive(Debug, Default)]
+pub struct GraphAssembler {
+    reader: StreamingDecoder,
+    verification: Option<Verification>,
+}
+
+#[derive(Debug)]
+struct Verification {
+    graph: Graph,
+    digest: Digest,
+    verifier: Verifier,
+}
+
+impl GraphAssembler {
+    /// Takes the next bytes, of any length.
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
+        self.reader.push(bytes)
+    }
+
+    /// Rejects a graph that needs a higher rule level. Programs of that level reject it at the same
+    /// byte, so call this after each push.
+    pub fn check_level(&self, level: u32) -> Result<(), DecodeError> {
+        self.reader.required_level.check(level)
+    }
+
+    /// Checks up to `units` nodes and edges, after all bytes have arrived. Returns the unused
+    /// units: more than 0 once everything is checked.
+    pub fn advance(&mut self, mut units: u64) -> Result<u64, DecodeError> {
+        let verification = match &mut self.verification {
+            Some(verification) => verification,
+            None => {
+                let (graph, digest) = std::mem::take(&mut self.reader).finish()?;
+                self.verification.insert(Verification {
+                    graph,
+                    digest,
+                    verifier: Verifier::default(),
+                })
+            }
+        };
+        verification.verifier.advance(&verification.graph, &mut units)?;
+        Ok(units)
+    }
+
+    /// Completes the remaining checks and returns the graph with its hash.
+    pub fn finish(mut self) -> Result<(Graph, Digest), DecodeError> {
+        self.advance(u64::MAX)?;
+        let Some(Verification { mut graph, digest, verifier }) = self.verification else {
+            return Err(DecodeError::Malformed("there are no bytes".to_owned()));
+        };
+        for (section, derived) in graph.sections.iter_mut().zip(verifier.derived) {
+            section.incoming = derived.incoming;
+            section.ranks = derived.ranks;
+            section.parent = derived.parent;
+        }
+        Ok((graph, digest))
+    }
+}

@@ -1,0 +1,382 @@
+//! Streaming decoder of a graph: canonical bytes in chunks, each converted to rows at once.
+
+use std::ops::Range;
+
+use prost::Message;
+use sha2::Digest as _;
+
+use super::codec::{self, DecodeError, malformed, wire};
+use super::composite_codec::composite_from_wire;
+use super::condition::condition_from_wire;
+use super::required_level::RequiredLevel;
+use super::{EdgeKind, Graph, NodeKind, Section};
+use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
+use crate::limits::SECTION_NODES_MAX;
+use crate::time::Span;
+
+/// Wire types of protobuf: the low bits of each field's tag.
+const VARINT: u64 = 0;
+const LENGTH: u64 = 2;
+/// The placeholder for a task or composite index that has not been read yet.
+const UNKNOWN: u32 = u32::MAX;
+
+/// Decodes one graph from chunks of any length, and rejects bytes that are not canonical.
+#[derive(Debug, Default)]
+pub(super) struct StreamingDecoder {
+    graph: Graph,
+    hasher: sha2::Sha256,
+    /// The unread end of the last chunk: an incomplete value.
+    pending: Vec<u8>,
+    /// The number of the last field that was started.
+    field: u64,
+    section: Option<OpenSection>,
+    /// The highest level needed by what was read so far.
+    pub required_level: RequiredLevel,
+}
+
+/// A section that is being read.
+#[derive(Debug)]
+struct OpenSection {
+    rows: Section,
+    /// Bytes of the section after the current column.
+    remaining: u64,
+    field: u64,
+    column_remaining: usize,
+    /// The first node that may still lack its reference.
+    next_unresolved: usize,
+}
+
+impl StreamingDecoder {
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
+        self.hasher.update(bytes);
+        let mut rest = std::mem::take(&mut self.pending);
+        if rest.is_empty() {
+            let used = self.read(bytes)?;
+            rest.extend_from_slice(&bytes[used..]);
+        } else {
+            rest.extend_from_slice(bytes);
+            let used = self.read(&rest)?;
+            rest.drain(..used);
+        }
+        self.pending = rest;
+        Ok(())
+    }
+
+    /// Returns the decoded but unverified graph and its hash, after the last chunk.
+    pub fn finish(self) -> Result<(Graph, Digest), DecodeError> {
+        if self.field == 0 || !self.pending.is_empty() || self.section.is_some() {
+            return Err(malformed("the bytes end too early"));
+        }
+        Ok((self.graph, Digest(self.hasher.finalize().into())))
+    }
+
+    /// Reads as many complete values as there are and returns their length in bytes.
+    fn read(&mut self, bytes: &[u8]) -> Result<usize, DecodeError> {
+        let mut used = 0;
+        loop {
+            let rest = &bytes[used..];
+            let consumed = match &mut self.section {
+                Some(open) if open.column_remaining > 0 => open.read_column(rest)?,
+                Some(open) => open.begin_column(rest)?,
+                None => self.begin_field(rest)?,
+            };
+            used += consumed;
+            let is_complete =
+                |open: &mut OpenSection| open.remaining == 0 && open.column_remaining == 0;
+            if let Some(open) = self.section.take_if(is_complete) {
+                self.graph.sections.push(open.finish()?);
+            }
+            if consumed == 0 {
+                return Ok(used);
+            }
+        }
+    }
+
+    /// Reads one field of the graph; of a section only its header.
+    fn begin_field(&mut self, bytes: &[u8]) -> Result<usize, DecodeError> {
+        let Some((tag, mut used)) = read_varint(bytes)? else { return Ok(0) };
+        let (field, is_first) = (tag >> 3, self.field == 0);
+        if is_first && tag != (1 << 3 | VARINT) {
+            return Err(malformed("the version is missing"));
+        }
+        let repeats = matches!(field, 4..=7 | 10 | 11);
+        if field > 11 || field < self.field || (field == self.field && !repeats) {
+            return Err(DecodeError::NotCanonical);
+        }
+        if tag & 7 != if matches!(field, 1 | 8) { VARINT } else { LENGTH } {
+            return Err(malformed("a field has the wrong type"));
+        }
+        let Some((value, length)) = read_varint(&bytes[used..])? else { return Ok(0) };
+        used += length;
+        match field {
+            1 if value != u64::from(codec::VERSION) => {
+                let found = u32::try_from(value).unwrap_or(u32::MAX);
+                return Err(DecodeError::Newer { found });
+            }
+            1 => {}
+            8 => self.graph.time_limit = Some(Span(value)),
+            7 => self.section = Some(OpenSection::new(value)),
+            _ => {
+                let length = usize::try_from(value).unwrap_or(usize::MAX);
+                let Some(body) = bytes[used..].get(..length) else { return Ok(0) };
+                self.read_table_row(field, body)?;
+                used += length;
+            }
+        }
+        self.field = field;
+        Ok(used)
+    }
+
+    fn read_table_row(&mut self, field: u64, body: &[u8]) -> Result<(), DecodeError> {
+        let text = || match std::str::from_utf8(body) {
+            Ok("") => Err(DecodeError::NotCanonical),
+            Ok(text) => Ok(text.to_owned()),
+            Err(_) => Err(malformed("a text is not valid UTF-8")),
+        };
+        match field {
+            2 => self.graph.name = text()?,
+            3 => self.graph.description = text()?,
+            4 => self.graph.parameters.push(codec::parameter_from_wire(decode_canonical(body)?)?),
+            5 => {
+                let task = codec::task_from_wire(decode_canonical(body)?)?;
+                self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
+                self.graph.tasks.push(task);
+            }
+            11 if body.is_empty() => self.graph.approvals.push(String::new()),
+            11 => self.graph.approvals.push(text()?),
+            9 if body.is_empty() => return Err(DecodeError::NotCanonical),
+            9 => {
+                read_varint_column(body, true, |number| {
+                    self.graph.fail_fast.push(SectionNo(number));
+                    Ok(())
+                })?;
+            }
+            10 => {
+                let condition = condition_from_wire(decode_canonical(body)?)?;
+                self.graph.conditions.push(condition);
+            }
+            _ => {
+                let composite = composite_from_wire(decode_canonical(body)?)?;
+                self.graph.composites.push(composite);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl OpenSection {
+    fn new(remaining: u64) -> Self {
+        OpenSection {
+            rows: Section::default(),
+            remaining,
+            field: 0,
+            column_remaining: 0,
+            next_unresolved: 0,
+        }
+    }
+
+    fn begin_column(&mut self, bytes: &[u8]) -> Result<usize, DecodeError> {
+        let Some((tag, used)) = read_varint(bytes)? else { return Ok(0) };
+        let Some((length, length_bytes)) = read_varint(&bytes[used..])? else { return Ok(0) };
+        let (field, used) = (tag >> 3, used + length_bytes);
+        if field <= self.field || field > 8 || length == 0 {
+            return Err(DecodeError::NotCanonical);
+        }
+        let remaining = self
+            .remaining
+            .checked_sub(used as u64)
+            .and_then(|remaining| remaining.checked_sub(length));
+        match remaining {
+            Some(remaining) if tag & 7 == LENGTH => self.remaining = remaining,
+            _ => return Err(malformed("a column is longer than its section")),
+        }
+        self.field = field;
+        self.column_remaining = length as usize;
+        self.reserve();
+        Ok(used)
+    }
+
+    /// Reserves memory for the new column, if its length determines the number of rows.
+    fn reserve(&mut self) {
+        let capacity = self.column_remaining.min(SECTION_NODES_MAX);
+        let (nodes, rows) = (self.rows.kinds.len(), &mut self.rows);
+        match self.field {
+            1 => rows.names.reserve_exact(capacity),
+            2 => rows.name_ends.reserve_exact(capacity),
+            3 => rows.kinds.reserve_exact(capacity),
+            5 => rows.heads.reserve_exact(capacity),
+            6 => rows.edge_ends.reserve_exact(nodes.min(capacity)),
+            7 => {
+                let edges = rows.edge_ends.last().map_or(0, |edges| *edges as usize);
+                rows.targets.reserve_exact(edges.min(capacity));
+            }
+            8 => rows.edge_kinds.reserve_exact(capacity),
+            _ => {}
+        }
+    }
+
+    /// Reads as many complete rows of the column as there are.
+    fn read_column(&mut self, bytes: &[u8]) -> Result<usize, DecodeError> {
+        let bytes = &bytes[..bytes.len().min(self.column_remaining)];
+        let is_complete = bytes.len() == self.column_remaining;
+        let rows = &mut self.rows;
+        let used = match self.field {
+            1 => {
+                let text = utf8_prefix(bytes, is_complete)?;
+                rows.names.push_str(text);
+                text.len()
+            }
+            2 => read_varint_column(bytes, is_complete, |length| {
+                push_end(&mut rows.name_ends, length)
+            })?,
+            3 => read_byte_column(bytes, &mut rows.kinds, parse_node_kind)?,
+            4 => read_varint_column(bytes, is_complete, |number| {
+                set_reference(rows, &mut self.next_unresolved, number)
+            })?,
+            5 => read_byte_column(bytes, &mut rows.heads, parse_head_flag)?,
+            6 => read_varint_column(bytes, is_complete, |count| {
+                push_end(&mut rows.edge_ends, count)
+            })?,
+            7 => read_varint_column(bytes, is_complete, |target| {
+                rows.targets.push(NodeNo(target));
+                Ok(())
+            })?,
+            _ => read_byte_column(bytes, &mut rows.edge_kinds, parse_edge_kind)?,
+        };
+        self.column_remaining -= used;
+        Ok(used)
+    }
+
+    fn finish(mut self) -> Result<Section, DecodeError> {
+        match find_unresolved(&self.rows, &mut self.next_unresolved) {
+            Some(_) => Err(malformed("a node lacks its reference")),
+            None => Ok(self.rows),
+        }
+    }
+}
+
+/// The next node at or after `from` that needs a reference.
+fn find_unresolved(rows: &Section, from: &mut usize) -> Option<usize> {
+    let has_reference = |kind: &NodeKind| {
+        matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Approval(_))
+    };
+    let Range { start, end } = *from..rows.kinds.len();
+    *from = rows.kinds[start..].iter().position(has_reference).map_or(end, |index| start + index);
+    (*from < end).then_some(*from)
+}
+
+fn set_reference(rows: &mut Section, from: &mut usize, number: u32) -> Result<(), DecodeError> {
+    let Some(index) = find_unresolved(rows, from) else {
+        return Err(malformed("a reference belongs to no node"));
+    };
+    *from += 1;
+    match &mut rows.kinds[index] {
+        NodeKind::Task(task) => task.0 = number,
+        NodeKind::Composite(composite) => composite.0 = number,
+        NodeKind::Approval(approval) => approval.0 = number,
+        NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
+    }
+    Ok(())
+}
+
+fn parse_node_kind(byte: u8) -> Result<NodeKind, DecodeError> {
+    match wire::NodeKind::try_from(i32::from(byte)) {
+        Ok(wire::NodeKind::Task) => Ok(NodeKind::Task(TaskNo(UNKNOWN))),
+        Ok(wire::NodeKind::Composite) => Ok(NodeKind::Composite(CompositeNo(UNKNOWN))),
+        Ok(wire::NodeKind::Approval) => Ok(NodeKind::Approval(ApprovalNo(UNKNOWN))),
+        Ok(wire::NodeKind::Stub) => Ok(NodeKind::Stub),
+        Ok(wire::NodeKind::Success) => Ok(NodeKind::Success),
+        Ok(wire::NodeKind::Fail) => Ok(NodeKind::Fail),
+        Ok(wire::NodeKind::Unspecified) | Err(_) => Err(malformed("a node has an unknown kind")),
+    }
+}
+
+fn parse_head_flag(byte: u8) -> Result<bool, DecodeError> {
+    match byte {
+        0 | 1 => Ok(byte == 1),
+        _ => Err(malformed("a head flag is neither 0 nor 1")),
+    }
+}
+
+fn parse_edge_kind(byte: u8) -> Result<EdgeKind, DecodeError> {
+    match wire::EdgeKind::try_from(i32::from(byte)) {
+        Ok(wire::EdgeKind::Next) => Ok(EdgeKind::Next),
+        Ok(wire::EdgeKind::OnFailure) => Ok(EdgeKind::OnFailure),
+        Ok(wire::EdgeKind::Needs) => Ok(EdgeKind::Needs),
+        Ok(wire::EdgeKind::State) => Ok(EdgeKind::State),
+        Ok(wire::EdgeKind::Unspecified) | Err(_) => Err(malformed("an edge has an unknown kind")),
+    }
+}
+
+/// Converts a length, as it is stored, to an end offset, as it is kept in memory.
+fn push_end(ends: &mut Vec<u32>, length: u32) -> Result<(), DecodeError> {
+    let end = ends.last().copied().unwrap_or(0).checked_add(length);
+    ends.push(end.ok_or(malformed("a column is too long"))?);
+    Ok(())
+}
+
+/// Reads a column of one byte a row.
+fn read_byte_column<T>(
+    bytes: &[u8],
+    column: &mut Vec<T>,
+    row: impl Fn(u8) -> Result<T, DecodeError>,
+) -> Result<usize, DecodeError> {
+    for byte in bytes {
+        column.push(row(*byte)?);
+    }
+    Ok(bytes.len())
+}
+
+/// Reads the complete numbers of a column with one number a row.
+fn read_varint_column(
+    bytes: &[u8],
+    is_complete: bool,
+    mut row: impl FnMut(u32) -> Result<(), DecodeError>,
+) -> Result<usize, DecodeError> {
+    let mut used = 0;
+    while used < bytes.len() {
+        let Some((number, length)) = read_varint(&bytes[used..])? else {
+            return if is_complete { Err(malformed("a number is too long")) } else { Ok(used) };
+        };
+        used += length;
+        row(u32::try_from(number).map_err(|_| malformed("a number is out of range"))?)?;
+    }
+    Ok(used)
+}
+
+/// The part of `bytes` that ends at a character boundary.
+fn utf8_prefix(bytes: &[u8], is_complete: bool) -> Result<&str, DecodeError> {
+    let valid = match std::str::from_utf8(bytes) {
+        Ok(text) => return Ok(text),
+        Err(error) if error.error_len().is_none() && !is_complete => &bytes[..error.valid_up_to()],
+        Err(_) => return Err(malformed("a name is not valid UTF-8")),
+    };
+    std::str::from_utf8(valid).map_err(|_| malformed("a name is not valid UTF-8"))
+}
+
+/// Reads a number in its shortest form and returns it with its length; None if bytes are missing.
+fn read_varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, DecodeError> {
+    let mut number = 0_u64;
+    for (index, byte) in bytes.iter().enumerate() {
+        let bits = u64::from(byte & 0x7f);
+        if index > 9 || (index == 9 && bits > 1) {
+            return Err(malformed("a number is too long"));
+        }
+        number |= bits << (7 * index);
+        if byte & 0x80 == 0 {
+            let is_shortest = index == 0 || *byte != 0;
+            return if is_shortest {
+                Ok(Some((number, index + 1)))
+            } else {
+                Err(DecodeError::NotCanonical)
+            };
+        }
+    }
+    Ok(None)
+}
+
+/// Decodes a message of a table, and rejects it if it would be encoded differently.
+fn decode_canonical<M: Message + Default>(body: &[u8]) -> Result<M, DecodeError> {
+    let message = M::decode(body).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+    if message.encode_to_vec() == body { Ok(message) } else { Err(DecodeError::NotCanonical) }
+}

@@ -1,0 +1,461 @@
+//! Incremental verification of a graph, which also computes the derived columns.
+
+use std::collections::HashSet;
+use std::ops::Range;
+
+use super::duplicate_names::{BUCKET_NAMES, DuplicateNameFinder};
+use super::rank::{Ranking, next_batch};
+use super::verify::{NodeViolation, VerifyError, check_step_name, verify_composite, verify_task};
+use super::{EdgeKind, Graph, NodeKind, Section};
+use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
+use crate::limits::PIPELINE_DEPTH_MAX;
+use crate::parameter;
+use crate::scope::Rank;
+use crate::time::Span;
+
+/// The progress of the checks of one graph. One unit is a node, an edge or a row of a table, once
+/// for each pass over them.
+#[derive(Debug, Default)]
+pub(super) struct Verifier {
+    pass: Pass,
+    section: usize,
+    walk: Walk,
+    scratch: SectionScratch,
+    tree: SectionTree,
+    cursor: usize,
+    /// The derived columns of the sections checked so far.
+    pub derived: Vec<Derived>,
+}
+
+/// The passes in order. Each assumes that the earlier ones succeeded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Pass {
+    #[default]
+    Bodies,
+    Section,
+    Targets,
+    Ranks,
+    Rows,
+    Names,
+    Chains,
+    Tasks,
+    Tables,
+    Done,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Derived {
+    pub incoming: Vec<u32>,
+    pub ranks: Vec<Rank>,
+    pub parent: Option<(SectionNo, NodeNo)>,
+}
+
+/// Intermediate results for the section being checked.
+#[derive(Debug, Default)]
+struct SectionScratch {
+    incoming: Vec<u32>,
+    ranking: Ranking,
+    names: DuplicateNameFinder,
+    /// Node numbers in order of rank.
+    order: Vec<u32>,
+    /// For each node, the number of its chain's head plus one; 0 for terminals and nodes that no
+    /// head reaches. An array of zeros costs no memory until it is touched, whatever its size.
+    chains: Vec<u32>,
+    successes: u32,
+    fails: u32,
+}
+
+/// How sections are nested.
+#[derive(Debug, Default)]
+struct SectionTree {
+    uses: Vec<u32>,
+    /// The depth and parent of each section whose node was seen.
+    parents: Vec<Option<(usize, SectionNo, NodeNo)>>,
+}
+
+impl Graph {
+    /// Checks everything that [`super::decode`] promises beyond canonical bytes.
+    pub fn verify(&self) -> Result<(), VerifyError> {
+        Verifier::default().advance(self, &mut { u64::MAX }).map(|_| ())
+    }
+}
+
+impl Verifier {
+    /// Spends up to `budget` units; true once everything is checked.
+    pub fn advance(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
+        while *budget > 0 {
+            let is_pass_done = match self.pass {
+                Pass::Bodies => self.check_bodies(graph, budget)?,
+                Pass::Section => {
+                    *budget -= 1;
+                    self.begin_section(graph)?
+                }
+                Pass::Targets => self.check_targets(graph, budget)?,
+                Pass::Ranks => {
+                    let scratch = &mut self.scratch;
+                    scratch.ranking.advance(
+                        &graph.sections[self.section],
+                        &scratch.incoming,
+                        budget,
+                    )
+                }
+                Pass::Rows => self.check_rows(graph, budget)?,
+                Pass::Names => self.check_names(graph, budget)?,
+                Pass::Chains => self.check_chains(graph, budget)?,
+                Pass::Tasks => self.check_tasks(graph, budget)?,
+                Pass::Tables => {
+                    *budget -= 1;
+                    verify_tables(graph)?;
+                    true
+                }
+                Pass::Done => return Ok(true),
+            };
+            if is_pass_done {
+                self.walk = Walk::default();
+                self.cursor = 0;
+                self.pass = self.next_pass(graph);
+            }
+        }
+        Ok(self.pass == Pass::Done)
+    }
+
+    fn next_pass(&mut self, graph: &Graph) -> Pass {
+        match self.pass {
+            Pass::Bodies => Pass::Section,
+            Pass::Section => Pass::Targets,
+            Pass::Targets => Pass::Ranks,
+            Pass::Ranks => Pass::Rows,
+            Pass::Rows => Pass::Names,
+            Pass::Names => Pass::Chains,
+            Pass::Chains => {
+                let scratch = std::mem::take(&mut self.scratch);
+                let parent = self.tree.parents[self.section];
+                self.derived.push(Derived {
+                    incoming: scratch.incoming,
+                    ranks: scratch.ranking.ranks,
+                    parent: parent
+                        .filter(|_| self.section > 0)
+                        .map(|(_, parent_section, node)| (parent_section, node)),
+                });
+                self.section += 1;
+                if self.section < graph.sections.len() { Pass::Section } else { Pass::Tasks }
+            }
+            Pass::Tasks => Pass::Tables,
+            Pass::Tables | Pass::Done => Pass::Done,
+        }
+    }
+
+    /// Checks that the sections of every composite exist.
+    fn check_bodies(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
+        let sections = graph.sections.len();
+        if sections == 0 {
+            return Err(VerifyError::NoRoot);
+        }
+        if self.cursor == 0 {
+            self.tree.uses = vec![0; graph.composites.len()];
+            self.tree.parents = vec![None; sections];
+            self.tree.parents[0] = Some((0, SectionNo(0), NodeNo(0)));
+        }
+        let batch = next_batch(&(self.cursor..graph.composites.len()), *budget);
+        *budget -= (batch.len() as u64).max(1);
+        for index in batch.clone() {
+            let bodies = graph.composites[index].sections();
+            if bodies.iter().any(|body| body.0 as usize >= sections) {
+                let composite = CompositeNo(index as u32);
+                return Err(VerifyError::Composite { composite, rule: "its body is not there" });
+            }
+        }
+        self.cursor = batch.end;
+        Ok(batch.end == graph.composites.len())
+    }
+
+    fn begin_section(&mut self, graph: &Graph) -> Result<bool, VerifyError> {
+        let (rows, number) = (&graph.sections[self.section], SectionNo(self.section as u32));
+        rows.verify_columns(number)?;
+        match self.tree.parents[self.section] {
+            None => return Err(VerifyError::InvalidParent(number)),
+            Some((depth, ..)) if depth > PIPELINE_DEPTH_MAX => {
+                return Err(VerifyError::TooDeep(number));
+            }
+            Some(_) => {}
+        }
+        let nodes = rows.kinds.len();
+        self.scratch = SectionScratch {
+            incoming: vec![0; nodes],
+            ranking: Ranking::new(nodes),
+            names: DuplicateNameFinder::new(nodes),
+            order: vec![0; nodes],
+            chains: vec![0; nodes],
+            ..SectionScratch::default()
+        };
+        Ok(true)
+    }
+
+    /// Checks all references: a number out of range would be a panic later.
+    fn check_targets(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
+        let section = SectionNo(self.section as u32);
+        let rows = &graph.sections[self.section];
+        loop {
+            let violation = |node, violation| Err(VerifyError::Node { section, node, violation });
+            match self.walk.next(rows, None, budget) {
+                WalkStep::Node(node) => {
+                    if !rows.names.is_char_boundary(rows.name_ends[node.0 as usize] as usize) {
+                        return Err(VerifyError::Columns(section));
+                    }
+                    let is_valid = match rows.kind(node) {
+                        NodeKind::Task(task) => (task.0 as usize) < graph.tasks.len(),
+                        NodeKind::Composite(number) => (number.0 as usize) < graph.composites.len(),
+                        NodeKind::Approval(number) => (number.0 as usize) < graph.approvals.len(),
+                        NodeKind::Stub | NodeKind::Success | NodeKind::Fail => true,
+                    };
+                    if !is_valid {
+                        return violation(node, NodeViolation::Reference);
+                    }
+                }
+                WalkStep::Edges(node, edges) => {
+                    for target in &rows.targets[edges] {
+                        match self.scratch.incoming.get_mut(target.0 as usize) {
+                            Some(count) => *count += 1,
+                            None => return violation(node, NodeViolation::Target),
+                        }
+                    }
+                }
+                WalkStep::OutOfBudget => return Ok(false),
+                WalkStep::End => return Ok(true),
+            }
+        }
+    }
+
+    fn check_rows(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
+        let section = SectionNo(self.section as u32);
+        let rows = &graph.sections[self.section];
+        loop {
+            let to_error = |node| move |violation| VerifyError::Node { section, node, violation };
+            match self.walk.next(rows, None, budget) {
+                WalkStep::Node(node) => {
+                    self.scratch.check_row(rows, node).map_err(to_error(node))?;
+                    self.scratch.names.add(rows, node);
+                    self.tree.attach(graph, section, node)?;
+                }
+                WalkStep::Edges(node, edges) => {
+                    verify_edges(rows, node, edges).map_err(to_error(node))?
+                }
+                WalkStep::OutOfBudget => return Ok(false),
+                WalkStep::End if self.scratch.successes > 1 || self.scratch.fails > 1 => {
+                    return Err(VerifyError::Terminals(section));
+                }
+                WalkStep::End => return Ok(true),
+            }
+        }
+    }
+
+    /// Compares names one bucket at a time. The result is reported after the last bucket, so that
+    /// it does not depend on the order of buckets.
+    fn check_names(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
+        let rows = &graph.sections[self.section];
+        let batch = next_batch(&(self.cursor..rows.kinds.len()), *budget);
+        *budget -= batch.len() as u64;
+        self.cursor = batch.end;
+        self.scratch.names.compare(rows, batch.end.div_ceil(BUCKET_NAMES));
+        if batch.end < rows.kinds.len() {
+            return Ok(false);
+        }
+        let (section, violation) = (SectionNo(self.section as u32), NodeViolation::DuplicateName);
+        let to_error = |node| Err(VerifyError::Node { section, node, violation });
+        self.scratch.names.first_duplicate().map_or(Ok(true), to_error)
+    }
+
+    /// Follows the chains in order of rank, which an acyclic section has.
+    fn check_chains(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
+        let section = SectionNo(self.section as u32);
+        let rows = &graph.sections[self.section];
+        let scratch = &mut self.scratch;
+        loop {
+            match self.walk.next(rows, Some(&scratch.order), budget) {
+                WalkStep::Node(node) => {
+                    if rows.is_head(node) {
+                        scratch.chains[node.0 as usize] = node.0 + 1;
+                    }
+                }
+                WalkStep::Edges(node, edges) => {
+                    propagate_chain(rows, &mut scratch.chains, node, edges).map_err(
+                        |(node, violation)| VerifyError::Node { section, node, violation },
+                    )?
+                }
+                WalkStep::OutOfBudget => return Ok(false),
+                WalkStep::End => return Ok(true),
+            }
+        }
+    }
+
+    fn check_tasks(&mut self, graph: &Graph, budget: &mut u64) -> Result<bool, VerifyError> {
+        let batch = next_batch(&(self.cursor..graph.tasks.len()), *budget);
+        *budget -= (batch.len() as u64).max(1);
+        for index in batch.clone() {
+            let task = TaskNo(index as u32);
+            verify_task(&graph.tasks[index]).map_err(|rule| VerifyError::Task { task, rule })?;
+        }
+        self.cursor = batch.end;
+        if batch.end < graph.tasks.len() {
+            return Ok(false);
+        }
+        match self.tree.uses.iter().position(|uses| *uses != 1) {
+            Some(index) => Err(VerifyError::NotUsedOnce(CompositeNo(index as u32))),
+            None => Ok(true),
+        }
+    }
+}
+
+impl SectionScratch {
+    fn check_row(&mut self, rows: &Section, node: NodeNo) -> Result<(), NodeViolation> {
+        check_step_name(rows.name(node)).map_err(|_| NodeViolation::Name)?;
+        // Ranks count from 1; a node that kept 0 lies on a cycle.
+        let Some(index) = self.ranking.ranks[node.0 as usize].checked_sub(1) else {
+            return Err(NodeViolation::Cycle);
+        };
+        self.order[index as usize] = node.0;
+        let kind = rows.kind(node);
+        if kind.is_terminal() && (rows.is_head(node) || !rows.edge_range(node).is_empty()) {
+            return Err(NodeViolation::Terminal);
+        }
+        self.successes += u32::from(kind == NodeKind::Success);
+        self.fails += u32::from(kind == NodeKind::Fail);
+        Ok(())
+    }
+}
+
+impl SectionTree {
+    /// Every section but the root has exactly one parent node, and every composite is used once.
+    fn attach(
+        &mut self,
+        graph: &Graph,
+        parent_section: SectionNo,
+        node: NodeNo,
+    ) -> Result<(), VerifyError> {
+        let NodeKind::Composite(composite) = graph.section(parent_section).kind(node) else {
+            return Ok(());
+        };
+        self.uses[composite.0 as usize] += 1;
+        let depth = self.parents[parent_section.0 as usize].map_or(0, |(depth, ..)| depth + 1);
+        for body in graph.composite(composite).sections() {
+            let previous = self.parents[body.0 as usize].replace((depth, parent_section, node));
+            if previous.is_some() || body <= parent_section {
+                return Err(VerifyError::InvalidParent(body));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that the edges of one node are sorted, with at most one `next` and one `on_failure`.
+fn verify_edges(rows: &Section, node: NodeNo, edges: Range<usize>) -> Result<(), NodeViolation> {
+    let first = rows.edge_range(node).start;
+    let edge = |index: usize| (rows.edge_kinds[index], rows.targets[index]);
+    for index in edges.start.max(first + 1)..edges.end {
+        let (previous, current) = (edge(index - 1), edge(index));
+        if previous >= current {
+            return Err(NodeViolation::EdgeOrder);
+        }
+        if previous.0 == current.0 && current.0 < EdgeKind::Needs {
+            return Err(NodeViolation::MultipleSuccessors);
+        }
+    }
+    Ok(())
+}
+
+/// Marks everything that `node` reaches by `next` and `on_failure` as part of its chain.
+fn propagate_chain(
+    rows: &Section,
+    chains: &mut [u32],
+    node: NodeNo,
+    edges: Range<usize>,
+) -> Result<(), (NodeNo, NodeViolation)> {
+    let chain = chains[node.0 as usize];
+    for index in edges {
+        let (kind, target) = (rows.edge_kinds[index], rows.targets[index]);
+        let (is_head, is_terminal) = (rows.is_head(target), rows.kind(target).is_terminal());
+        match kind {
+            EdgeKind::Needs if is_terminal => return Err((target, NodeViolation::Terminal)),
+            EdgeKind::Needs if !is_head => return Err((target, NodeViolation::NeedsWithoutHead)),
+            EdgeKind::State if is_terminal => return Err((target, NodeViolation::Terminal)),
+            EdgeKind::Needs | EdgeKind::State => {}
+            _ if is_head => return Err((target, NodeViolation::ReachedHead)),
+            _ if is_terminal || chain == 0 => {}
+            _ => {
+                let target_chain = &mut chains[target.0 as usize];
+                if *target_chain != 0 && *target_chain != chain {
+                    return Err((target, NodeViolation::TwoChains));
+                }
+                *target_chain = chain;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
+    for (index, composite) in graph.composites.iter().enumerate() {
+        let composite_no = CompositeNo(index as u32);
+        verify_composite(composite)
+            .map_err(|rule| VerifyError::Composite { composite: composite_no, rule })?;
+    }
+    let sections = graph.fail_fast.iter().map(|section| section.0 as usize);
+    if !graph.fail_fast.is_sorted_by(|previous, next| previous < next)
+        || sections.clone().any(|section| section >= graph.sections.len())
+    {
+        return Err(VerifyError::FailFast);
+    }
+    graph.verify_conditions()?;
+    let mut names = HashSet::new();
+    for (index, parameter) in graph.parameters.iter().enumerate() {
+        if !parameter::is_name(&parameter.name) {
+            return Err(VerifyError::Parameter { index, rule: "has a name that is not allowed" });
+        }
+        if !names.insert(parameter.name.as_str()) {
+            return Err(VerifyError::Parameter {
+                index,
+                rule: "has the same name as another parameter",
+            });
+        }
+    }
+    if graph.time_limit == Some(Span(0)) { Err(VerifyError::TimeLimit) } else { Ok(()) }
+}
+
+/// An iterator over all nodes of a section, each followed by its edges.
+#[derive(Debug, Default)]
+struct Walk {
+    next: u32,
+    node: NodeNo,
+    edges: Range<usize>,
+}
+
+enum WalkStep {
+    Node(NodeNo),
+    Edges(NodeNo, Range<usize>),
+    OutOfBudget,
+    End,
+}
+
+impl Walk {
+    /// Returns the next node or edges and subtracts their cost from `budget`. Visits nodes in the
+    /// given `order`, else in order of declaration.
+    fn next(&mut self, rows: &Section, order: Option<&[u32]>, budget: &mut u64) -> WalkStep {
+        if *budget == 0 {
+            return WalkStep::OutOfBudget;
+        }
+        if !self.edges.is_empty() {
+            let batch = next_batch(&self.edges, *budget);
+            self.edges.start = batch.end;
+            *budget -= batch.len() as u64;
+            return WalkStep::Edges(self.node, batch);
+        }
+        if self.next == rows.len() {
+            return WalkStep::End;
+        }
+        *budget -= 1;
+        self.node = NodeNo(order.map_or(self.next, |order| order[self.next as usize]));
+        self.edges = rows.edge_range(self.node);
+        self.next += 1;
+        WalkStep::Node(self.node)
+    }
+}

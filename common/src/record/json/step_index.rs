@@ -1,0 +1,68 @@
+//! An index from step names to node kinds, so that a million lookups stay cheap.
+
+use std::collections::HashMap;
+
+use crate::graph::{CompositeMode, Graph, NodeKind};
+use crate::ids::{NodeNo, SectionNo};
+
+pub struct StepIndex<'a> {
+    graph: &'a Graph,
+    sections: Vec<HashMap<&'a str, NodeNo>>,
+}
+
+impl<'a> StepIndex<'a> {
+    pub fn of(graph: &'a Graph) -> Self {
+        let index = |section: &'a crate::graph::Section| {
+            section.nodes().map(|node| (section.name(node), node)).collect()
+        };
+        StepIndex { graph, sections: graph.sections.iter().map(index).collect() }
+    }
+
+    /// The kind of the node at a dot path.
+    pub(super) fn kind(&self, path: &str) -> Option<NodeKind> {
+        self.kind_in(SectionNo(0), path)
+    }
+
+    /// The noun for a frame of the composite at a dot path; None if frame numbers are meaningless.
+    pub fn frame_noun(&self, path: &str) -> Option<&'static str> {
+        let Some(NodeKind::Composite(composite)) = self.kind(path) else { return None };
+        match &self.graph.composite(composite).mode {
+            CompositeMode::Map { .. } => Some("item"),
+            CompositeMode::Parallel { .. } => Some("branch"),
+            CompositeMode::Loop { .. } => Some("iteration"),
+            _ => None,
+        }
+    }
+
+    fn kind_in(&self, section: SectionNo, path: &str) -> Option<NodeKind> {
+        let (name, rest) = match path.split_once('.') {
+            Some((name, rest)) => (name, Some(rest)),
+            None => (path, None),
+        };
+        let node = *self.sections.get(section.0 as usize)?.get(name)?;
+        let kind = self.graph.section(section).kind(node);
+        let Some(rest) = rest else { return Some(kind) };
+        let NodeKind::Composite(composite) = kind else { return None };
+        let (key, rest) = rest.split_once('.')?;
+        let frames = self.graph.composite(composite).frames_with_key(key);
+        frames.into_iter().find_map(|(_, section)| self.kind_in(section, rest))
+    }
+}
+
+/// The `step_type` of Magnus's run logs.
+pub(super) fn step_type(graph: &Graph, kind: NodeKind) -> &'static str {
+    match kind {
+        NodeKind::Task(_) => "task",
+        NodeKind::Composite(composite) => match &graph.composite(composite).mode {
+            CompositeMode::Map { .. } => "map",
+            CompositeMode::Parallel { .. } => "parallel",
+            CompositeMode::Nested { .. } | CompositeMode::Dynamic { .. } => "dag",
+            CompositeMode::Conditional { .. } => "conditional",
+            CompositeMode::Loop { .. } => "loop",
+        },
+        NodeKind::Approval(_) => "approval",
+        NodeKind::Stub => "stub",
+        NodeKind::Success => "success",
+        NodeKind::Fail => "fail",
+    }
+}

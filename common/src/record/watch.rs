@@ -1,0 +1,249 @@
+//! Types for following a run: changes, progress, reasons, output.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{AttemptStatus, NodeCounts, NodeStatus, RunStatus, RunSummary};
+use crate::ids::LogIndex;
+use crate::lease::ExitReason;
+use crate::time::{Span, WallTime};
+
+/// How much detail a follower wants.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WatchDetail {
+    /// Ended steps; inside maps only those that did not succeed.
+    #[default]
+    Steps,
+    /// Every change of every node.
+    AllChanges,
+}
+
+/// One change of a run. Changes arrive in the order in which they were applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunChange {
+    Started {
+        at: WallTime,
+    },
+    Step(StepChange),
+    /// The client read too slowly and missed this many changes; [`RunProgress`] has the current state.
+    Missed {
+        count: u64,
+    },
+    /// Always the last.
+    Ended {
+        at: WallTime,
+        status: RunStatus,
+        reason: Arc<str>,
+    },
+}
+
+/// The new status of a node other than a terminal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StepChange {
+    pub at: WallTime,
+    /// The dot path of the step.
+    pub path: Arc<str>,
+    pub status: NodeStatus,
+    /// The attempt that has this status; 0 for a node without trials.
+    pub attempt: u32,
+    /// The attempt whose end caused the change, also if the node will be tried again.
+    pub ended: Option<AttemptEnd>,
+    /// Why the node was skipped, or failed without a trial.
+    pub reason: Arc<str>,
+    /// The text of the map item in which a step failed; empty for all others.
+    pub item: Arc<str>,
+    /// The entry of the log that caused the change; 0 if the run log does not keep it.
+    pub index: LogIndex,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AttemptEnd {
+    pub number: u32,
+    pub status: AttemptStatus,
+    pub reason: Option<ExitReason>,
+    pub duration: Span,
+    pub last_line: Arc<str>,
+}
+
+/// A summary of a run for one screen, with a limited number of steps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RunProgress {
+    pub summary: RunSummary,
+    pub steps: Vec<StepProgress>,
+    /// The number of steps at the root that are not in `steps`.
+    pub omitted_step_count: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StepProgress {
+    pub name: Arc<str>,
+    pub status: NodeStatus,
+    pub attempt: u32,
+    pub started_at: Option<WallTime>,
+    pub duration: Option<Span>,
+    /// The number of frames of a composite, and how many have ended; 0 for other steps.
+    pub frame_count: u32,
+    pub ended_frame_count: u32,
+    /// The nodes in all frames of a composite, by status.
+    pub counts: NodeCounts,
+    pub reason: Arc<str>,
+}
+
+/// The explanation of a step's or run's status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Explanation {
+    /// The dot path of the step, or empty for the run itself.
+    pub path: Arc<str>,
+    pub message: String,
+    pub details: Vec<String>,
+    /// The step waits for the approval of a user.
+    pub awaiting_approval: bool,
+}
+
+/// A request for the log output of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogQuery {
+    /// The dot path of a step, or of a composite or frame, which selects all steps inside; None:
+    /// the whole run.
+    pub path: Option<Arc<str>>,
+    /// None: every attempt.
+    pub attempt: Option<u32>,
+    /// If true, the response continues until the run ends.
+    pub follow: bool,
+    /// If true, the response ends with the step at `path`, though a retry may run that step again.
+    pub stop_at_step_end: bool,
+    /// The number of bytes to skip at the start of each attempt.
+    pub offset: u64,
+}
+
+/// A fragment of a step's output as it was written, or the end of an attempt's output.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogFragment {
+    pub path: Arc<str>,
+    pub attempt: u32,
+    pub stream: LogStream,
+    /// When the bytes were written; None in logs of versions that did not store it.
+    pub at: Option<WallTime>,
+    /// Bytes that were left out right before these, because the step wrote too much.
+    pub omitted_bytes: u64,
+    pub bytes: Vec<u8>,
+    /// Set in the last fragment of an attempt.
+    pub end: Option<LogEnd>,
+}
+
+/// Consecutive bytes of one stream, as a worker stores them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogText<B> {
+    pub stream: LogStream,
+    /// When the bytes were written; None in logs of versions that did not store it.
+    pub at: Option<WallTime>,
+    /// Bytes of this stream that were left out right before these.
+    pub omitted_bytes: u64,
+    pub bytes: B,
+}
+
+impl LogText<&[u8]> {
+    /// The part after the first `skipped` bytes; None if nothing is left.
+    pub fn skip(self, skipped: usize) -> Option<Self> {
+        let bytes = self.bytes.get(skipped..).filter(|rest| !rest.is_empty())?;
+        let omitted = if skipped == 0 { self.omitted_bytes } else { 0 };
+        Some(LogText { omitted_bytes: omitted, bytes, ..self })
+    }
+
+    pub fn to_vec(self) -> LogText<Vec<u8>> {
+        let LogText { stream, at, omitted_bytes: omitted, bytes } = self;
+        LogText { stream, at, omitted_bytes: omitted, bytes: bytes.to_vec() }
+    }
+}
+
+/// The missing part of an attempt's output.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogEnd {
+    /// The number of bytes beyond the limit.
+    pub dropped_bytes: u64,
+    /// The process that captured the output died, so the last lines may be missing.
+    pub is_truncated: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LogStream {
+    Stdout,
+    Stderr,
+}
+
+/// Selects up to `limit` of `steps` by importance, in their original order, and counts the others.
+///
+/// Failed steps come first, then running ones, then the last that ended, then the first that wait.
+pub fn select_steps(
+    steps: impl Iterator<Item = StepProgress>,
+    limit: usize,
+) -> (Vec<StepProgress>, u64) {
+    let mut selected: BTreeMap<(u8, i64), (i64, StepProgress)> = BTreeMap::new();
+    let mut omitted = 0;
+    for (index, step) in (0_i64..).zip(steps) {
+        selected.insert(sort_key(&step, index), (index, step));
+        if selected.len() > limit {
+            selected.pop_last();
+            omitted += 1;
+        }
+    }
+    let mut chosen: Vec<_> = selected.into_values().collect();
+    chosen.sort_unstable_by_key(|(index, _)| *index);
+    (chosen.into_iter().map(|(_, step)| step).collect(), omitted)
+}
+
+/// A sort key: smaller is more important. The second part makes it unique.
+fn sort_key(step: &StepProgress, index: i64) -> (u8, i64) {
+    match step.status {
+        NodeStatus::Failed => (0, index),
+        NodeStatus::Leased => (1, index),
+        NodeStatus::Ready if step.frame_count > 0 || step.attempt > 1 => (1, index),
+        NodeStatus::Cancelled => (2, index),
+        NodeStatus::Succeeded | NodeStatus::Skipped => (3, -index),
+        NodeStatus::Ready => (4, index),
+        NodeStatus::Waiting => (5, index),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn step(name: &str, status: NodeStatus) -> StepProgress {
+        StepProgress {
+            name: name.into(),
+            status,
+            attempt: 1,
+            started_at: None,
+            duration: None,
+            frame_count: 0,
+            ended_frame_count: 0,
+            counts: NodeCounts::default(),
+            reason: "".into(),
+        }
+    }
+
+    #[test]
+    fn failed_running_and_recently_ended_steps_are_chosen_first() {
+        use NodeStatus::{Failed, Leased, Succeeded, Waiting};
+        let steps = [
+            ("a", Succeeded),
+            ("b", Failed),
+            ("c", Succeeded),
+            ("d", Leased),
+            ("e", Waiting),
+            ("f", Waiting),
+        ];
+        let check = |limit, expected: &str, expected_omitted| {
+            let all = steps.iter().map(|(name, status)| step(name, *status));
+            let (chosen, omitted) = select_steps(all, limit);
+            let names: String = chosen.iter().map(|step| &*step.name).collect();
+            assert_eq!((names.as_str(), omitted), (expected, expected_omitted));
+        };
+        check(6, "abcdef", 0);
+        check(5, "abcde", 1);
+        check(3, "bcd", 3);
+        check(1, "b", 5);
+        check(0, "", 6);
+    }
+}

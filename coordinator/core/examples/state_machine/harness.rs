@@ -1,0 +1,126 @@
+//! One state machine with timing.
+
+use std::time::{Duration, Instant};
+
+use dagmar_common::graph::{self, Graph};
+use dagmar_common::ids::{
+    Digest, Fence, Incarnation, LogIndex, RequestId, RunId, Session, Term, WorkerId,
+};
+use dagmar_common::lease::{Outcome, TrialStatus};
+use dagmar_common::limits::STAGE_CHUNK_BYTES;
+use dagmar_common::time::{LogTime, Span, WallTime};
+use dagmar_common::value::Value;
+use dagmar_coordinator_core::command::{
+    Command, CommandBatch, LogPosition, Payload, StagedPart, SubmitRun, WorkerHello,
+};
+use dagmar_coordinator_core::effect::{ApplyOutput, Effect};
+use dagmar_coordinator_core::{State, stored};
+
+pub struct Bench {
+    pub state: State,
+    index: u64,
+    pub total_time: Duration,
+    pub longest_entry: Duration,
+    pub applied: ApplyOutput,
+}
+
+pub const WORKER: WorkerId = WorkerId(1);
+
+impl Bench {
+    /// Starts a leader and these workers, with their capacities in milli-CPUs.
+    pub fn new(workers: &[(WorkerId, u32)]) -> Self {
+        let (state, applied) = (State::new(), ApplyOutput::default());
+        let (total_time, longest_entry) = Default::default();
+        let mut bench = Bench { state, index: 0, total_time, longest_entry, applied };
+        bench.apply(vec![Command::leader_up()]);
+        bench.apply(workers.iter().map(|worker| Command::Hello(hello(*worker))).collect());
+        bench
+    }
+
+    /// Stages the graph and its parameter `items`.
+    pub fn submission(&mut self, graph: &Graph, items: &str) -> SubmitRun {
+        let parameters = [("items".into(), Value::from_raw_json(items))];
+        SubmitRun {
+            request: RequestId(1),
+            run: RunId::new("bench"),
+            is_generated_id: false,
+            tag: String::new(),
+            graph: self.stage(StagedPart::Graph, &graph::encode(graph)),
+            parameters: self.stage(StagedPart::Parameters, &stored::encode_parameters(&parameters)),
+            context: Default::default(),
+        }
+    }
+
+    pub fn apply(&mut self, commands: Vec<Command>) {
+        self.index += 1;
+        let term = Term(1);
+        let at = LogTime(self.index * 100);
+        let batch = CommandBatch { term, at, wall: WallTime(1_700_000_000_000_000), commands };
+        let position = LogPosition { index: LogIndex(self.index), term };
+        let started_at = Instant::now();
+        self.state.apply(position, batch, &mut self.applied);
+        let elapsed = started_at.elapsed();
+        self.total_time += elapsed;
+        self.longest_entry = self.longest_entry.max(elapsed);
+    }
+
+    pub fn starts(&self) -> impl Iterator<Item = Fence> + '_ {
+        self.applied.effects.iter().filter_map(|effect| match effect {
+            Effect::Start { fence, .. } => Some(*fence),
+            _ => None,
+        })
+    }
+
+    fn stage(&mut self, part: StagedPart, bytes: &[u8]) -> Payload {
+        let digest = Digest::of(bytes);
+        for (number, chunk) in bytes.chunks(STAGE_CHUNK_BYTES).enumerate() {
+            let offset = (number * STAGE_CHUNK_BYTES) as u64;
+            let (total, bytes) = (bytes.len() as u64, chunk.to_vec());
+            self.apply(vec![Command::Stage { part, digest, offset, total, bytes }]);
+        }
+        while self.state.has_agenda() {
+            self.apply(vec![Command::Continue]);
+        }
+        Payload::Staged(digest)
+    }
+}
+
+pub fn outcome(fence: Fence, duration_us: u64) -> Outcome {
+    Outcome {
+        fence,
+        status: TrialStatus::Succeeded,
+        started_at: WallTime(1_700_000_000_000_000),
+        duration: Span(duration_us),
+        outputs: Vec::new(),
+        log: None,
+        last_lines: Default::default(),
+    }
+}
+
+fn hello((worker, cpu_millis): (WorkerId, u32)) -> WorkerHello {
+    WorkerHello {
+        worker,
+        incarnation: Incarnation { number: 1, nonce: 1 },
+        name: "bench".into(),
+        cpu_millis,
+        labels: Vec::new(),
+        held: Vec::new(),
+        local_session: Some(Session(1)),
+        lost_after: None,
+        ..WorkerHello::default()
+    }
+}
+
+/// The CPU time of this thread.
+pub fn cpu_time() -> Duration {
+    let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    let nanos = stat.split(' ').next().and_then(|nanos| nanos.parse().ok());
+    Duration::from_nanos(nanos.unwrap_or(0))
+}
+
+/// Resident memory of this process, in KiB.
+pub fn resident_kib() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    let pages = status.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
+    pages.unwrap_or(0) * 4
+}

@@ -1,0 +1,125 @@
+//! The leader's read access to the state, which it changes only through commands.
+
+use dagmar_common::graph::LIFETIME;
+use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
+use dagmar_common::lease::{Hello, StartTrial};
+use dagmar_common::time::LogTime;
+
+use crate::State;
+use crate::query::WorkerView;
+
+/// The state as a leader sees it: workers and their leases.
+pub trait StateView {
+    fn worker(&self, id: WorkerId) -> Option<WorkerInfo>;
+
+    fn worker_id(&self, number: WorkerNo) -> Option<WorkerId>;
+
+    /// All workers, in a fixed order.
+    fn workers(&self) -> impl Iterator<Item = WorkerInfo>;
+
+    /// Whether the state has the name, capacity, labels, health and `lost_after` of this hello.
+    fn matches_hello(&self, hello: &Hello) -> bool;
+
+    /// The live lease of this fence.
+    fn lease(&self, fence: Fence) -> Option<LeaseInfo>;
+
+    /// Whether another worker got the lease of this fence, also if it was lost since. False once
+    /// the trial has another lease or an outcome.
+    fn is_leased_to_another(&self, fence: Fence, worker: WorkerId) -> bool;
+
+    /// Whether the lease was taken from this worker and its trial still waits under that fence.
+    fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool;
+
+    /// The live leases of this worker, in order of fences.
+    fn leases_of(&self, worker: WorkerNo) -> Vec<Fence>;
+
+    /// The message that starts a lease; None if this worker no longer holds it.
+    fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial>;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WorkerInfo {
+    pub id: WorkerId,
+    pub number: WorkerNo,
+    pub incarnation: Incarnation,
+    /// The session under which the worker gets grants; None while it is suspended or lost.
+    pub ready_session: Option<Session>,
+    /// The worker was removed: its id is never accepted again.
+    pub is_removed: bool,
+    /// When the worker's leases may first be taken away; None while it is ready or holds none.
+    pub lost_at: Option<LogTime>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseInfo {
+    pub worker: WorkerNo,
+    /// The run was cancelled and waits for this trial to end.
+    pub is_cancelled: bool,
+}
+
+impl StateView for State {
+    fn worker(&self, id: WorkerId) -> Option<WorkerInfo> {
+        self.worker(self.worker_no(id)?).map(|worker| worker_info(&worker))
+    }
+
+    fn worker_id(&self, number: WorkerNo) -> Option<WorkerId> {
+        self.worker(number).map(|worker| worker.id)
+    }
+
+    fn workers(&self) -> impl Iterator<Item = WorkerInfo> {
+        self.workers().map(|worker| worker_info(&worker))
+    }
+
+    fn matches_hello(&self, hello: &Hello) -> bool {
+        let worker = self.worker_no(hello.worker).and_then(|number| self.worker(number));
+        // The state stores a worker's termination time instead of its remaining lifetime.
+        let is_same = |(stored, offered): (&(String, u64), &(String, u64))| {
+            stored.0 == offered.0 && (stored.1 == offered.1 || stored.0 == LIFETIME)
+        };
+        worker.is_some_and(|worker| {
+            **worker.name == hello.name
+                && worker.cpu_millis == hello.cpu_millis
+                && worker.labels == hello.labels
+                && worker.binary_version == hello.binary_version
+                && worker.protocol_version == hello.protocol_version
+                && worker.lost_after == self.ruleset.lost_after_for(hello.lost_after)
+                && worker.unhealthy_reason == hello.unhealthy_reason.as_deref()
+                && worker.resources.len() == hello.resources.len()
+                && worker.resources.iter().zip(&hello.resources).all(is_same)
+        })
+    }
+
+    fn lease(&self, fence: Fence) -> Option<LeaseInfo> {
+        let lease = self.lease(fence)?;
+        Some(LeaseInfo { worker: lease.worker, is_cancelled: lease.is_cancelled })
+    }
+
+    fn is_leased_to_another(&self, fence: Fence, worker: WorkerId) -> bool {
+        let holder = self.leases.get(fence).map(|lease| self.workers.get(lease.worker).id);
+        // The upper half of a worker's id changes with each restore, but its outcomes still count.
+        holder.is_some_and(|holder| holder.0 as u64 != worker.0 as u64)
+    }
+
+    fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool {
+        self.can_reacquire(worker, fence)
+    }
+
+    fn leases_of(&self, worker: WorkerNo) -> Vec<Fence> {
+        self.leases_of(worker).collect()
+    }
+
+    fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial> {
+        self.start_message(worker, fence)
+    }
+}
+
+fn worker_info(worker: &WorkerView<'_>) -> WorkerInfo {
+    WorkerInfo {
+        id: worker.id,
+        number: worker.number,
+        incarnation: worker.incarnation,
+        ready_session: worker.ready_session,
+        is_removed: worker.is_removed,
+        lost_at: worker.lost_at,
+    }
+}

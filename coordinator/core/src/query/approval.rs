@@ -1,0 +1,80 @@
+//! Steps that wait for an approval.
+
+use std::sync::Arc;
+
+use dagmar_common::error::{sanitize, shell_quote};
+use dagmar_common::graph::NodeKind;
+use dagmar_common::ids::RunNo;
+use dagmar_common::record::{ApprovalDecision, display};
+
+use super::decision::DecisionRequest;
+use super::wait_reasons::path_of;
+use crate::command::{Command, NodeDecision};
+use crate::state::State;
+use crate::state::run::RunRow;
+
+/// A step that waits for an approval.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingApproval {
+    pub path: Arc<str>,
+    run: RunNo,
+    node: u32,
+    ticket: u64,
+}
+
+impl PendingApproval {
+    /// Whether the decision request belongs to this step.
+    pub fn matches(&self, request: &DecisionRequest) -> bool {
+        (self.run, self.ticket) == (request.run, request.ticket)
+    }
+
+    pub fn decision_command(&self, decision: ApprovalDecision) -> Command {
+        let node_decision = NodeDecision::Approval(decision);
+        Command::Decided {
+            run: self.run,
+            node: self.node,
+            ticket: self.ticket,
+            decision: node_decision,
+        }
+    }
+}
+
+/// All approvals that a run waits for.
+pub fn pending_approvals(state: &State, run: RunNo) -> Vec<PendingApproval> {
+    let Some(slot) = state.runs.slot(run) else { return Vec::new() };
+    let row = state.runs.get(slot);
+    let awaiting = row.awaiting_approval.iter();
+    awaiting
+        .map(|node| PendingApproval {
+            path: path_of(row, *node).into(),
+            run,
+            node: *node,
+            ticket: row.nodes.get(*node).at,
+        })
+        .collect()
+}
+
+impl RunRow {
+    /// Names the steps that wait for an approval, if there are any.
+    pub(super) fn awaited_approvals(&self) -> Option<String> {
+        let first = self.awaiting_approval.first()?;
+        Some(display::awaiting_approval(&path_of(self, *first), self.awaiting_approval.len()))
+    }
+
+    /// The approval prompt and the command that answers it; empty for other nodes.
+    pub(super) fn approval_prompt(&self, row: u32) -> String {
+        let Some(message) = self.approval_message(row) else { return String::new() };
+        let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(message)) };
+        let step = shell_quote(&format!("{}/{}", self.id, path_of(self, row)));
+        format!("waits for `dagmar approve {step}`{message}")
+    }
+
+    /// The prompt of the approval for which the node at `row` waits.
+    pub(crate) fn approval_message(&self, row: u32) -> Option<&str> {
+        if !self.awaiting_approval.contains(&row) {
+            return None;
+        }
+        let NodeKind::Approval(approval) = self.kind(row) else { return None };
+        Some(self.graph.graph.approval_message(approval))
+    }
+}

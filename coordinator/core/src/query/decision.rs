@@ -1,0 +1,143 @@
+//! A step's request for a decision of the leader, with everything that the decision depends on.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::graph::{CompositeMode, SecretSource, Section};
+use dagmar_common::ids::{Digest, NodeNo, RunNo};
+use dagmar_common::large_value;
+use dagmar_common::plugin::Plugin;
+use dagmar_common::record::NodeStatus;
+use dagmar_common::scope::Scope;
+use dagmar_common::value::Value;
+
+use super::scope;
+use crate::rules::failure_causes;
+use crate::state::State;
+use crate::state::frame::FrameFlags;
+use crate::state::run::{RunRow, StopReason};
+
+/// A pending decision request.
+#[derive(Clone, Debug)]
+pub struct DecisionRequest {
+    pub run: RunNo,
+    pub node: u32,
+    /// Identifies this request in the decision, since rows are reused.
+    pub ticket: u64,
+    pub kind: DecisionKind,
+}
+
+#[derive(Clone, Debug)]
+pub enum DecisionKind {
+    /// The value of a condition.
+    Condition {
+        when: String,
+        parameters: Scope,
+        /// The states that the expression names.
+        states: Vec<(String, NodeStatus)>,
+        /// The value of `failure()`.
+        has_failed: bool,
+    },
+    /// A user's decision; the leader only sends notifications.
+    Approval { message: String },
+    /// The text of the list that a map iterates over.
+    List { text: Digest },
+    /// The graph of a section that a step generated.
+    Section {
+        value: Value,
+        /// Where the secrets of the section are looked up.
+        secrets: SecretSource,
+        /// The folder to which the names of files in the section are relative.
+        data_folder: Option<String>,
+        executor: Option<Plugin>,
+    },
+}
+
+impl State {
+    /// The decision request of the node at this row; None if it is no longer pending.
+    pub fn decision_request(&self, run: RunNo, node: u32) -> Option<DecisionRequest> {
+        let row = self.runs.get(self.runs.slot(run)?);
+        if !row.deciding.contains(&node) {
+            return None;
+        }
+        let request = |kind| DecisionRequest { run, node, ticket: row.nodes.get(node).at, kind };
+        if let Some(message) = row.approval_message(node) {
+            return Some(request(DecisionKind::Approval { message: message.to_owned() }));
+        }
+        if row.awaiting_content.contains(&node)
+            && let Some(list) = row.list_at(node)
+        {
+            return Some(request(DecisionKind::List { text: large_value::as_reference(&list)? }));
+        }
+        if row.awaiting_content.contains(&node) {
+            let CompositeMode::Dynamic { secrets, data_folder, executor, .. } =
+                &row.composite_at(node)?.mode
+            else {
+                return None;
+            };
+            return Some(request(DecisionKind::Section {
+                value: row.section_source(node)?,
+                secrets: secrets.clone(),
+                data_folder: data_folder.clone(),
+                executor: executor.clone(),
+            }));
+        }
+        let condition = row.condition(node)?;
+        let frame = row.frames.get(row.nodes.get(node).frame);
+        let section = row.graph.graph.section(condition.section);
+        let state =
+            |no: &NodeNo| (section.name(*no).to_owned(), row.nodes.get(frame.row(*no)).status);
+        let when = condition.when.clone()?;
+        // The search covers the whole section, so skip it unless needed.
+        let needs_failure = when.contains("failure");
+        Some(request(DecisionKind::Condition {
+            parameters: scope::of_node(row, node),
+            states: condition.referenced_steps.iter().map(state).collect(),
+            has_failed: if condition.ends_section {
+                section_has_failed(row, node)
+            } else {
+                needs_failure && has_upstream_failure(row, node, section)
+            },
+            when,
+        }))
+    }
+}
+
+/// Whether the section of a node failed, ignoring finalizers.
+fn section_has_failed(run: &RunRow, node: u32) -> bool {
+    let frame = run.frames.get(run.nodes.get(node).frame);
+    frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS) || run.stop == Some(StopReason::TimeLimit)
+}
+
+/// Whether a cause of failure is among the steps that lead to this node.
+fn has_upstream_failure(run: &RunRow, node: u32, section: &Section) -> bool {
+    let frame = run.frames.get(run.nodes.get(node).frame);
+    let mut predecessors: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
+    for from in section.nodes() {
+        section.edges(from).targets.iter().for_each(|to| predecessors[to.0 as usize].push(from));
+    }
+    let status = |no: NodeNo| run.nodes.get(frame.row(no)).status;
+    let led_to_fail = failure_causes(section, status);
+    let is_cause = |no: NodeNo| {
+        let is_unhandled = !section.has_on_failure(no) || led_to_fail.contains(&no);
+        // A step that ends its section comes after everything in it.
+        let ends_section = || {
+            let condition = run.graph.graph.condition(frame.section, no);
+            condition.is_some_and(|condition| condition.ends_section)
+        };
+        status(no) == NodeStatus::Cancelled
+            || (status(no) == NodeStatus::Failed && is_unhandled)
+            || (ends_section() && section_has_failed(run, frame.row(no)))
+    };
+    let (mut visited, mut stack) = (BTreeSet::new(), vec![frame.node(node)]);
+    while let Some(no) = stack.pop() {
+        for from in &predecessors[no.0 as usize] {
+            if is_cause(*from) {
+                return true;
+            }
+            if visited.insert(*from) {
+                stack.push(*from);
+            }
+        }
+    }
+    false
+}

@@ -1,0 +1,148 @@
+//! The cluster-wide queue: steps that wait for a worker, grouped by their requirements.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_common::graph::Placement;
+use dagmar_common::ids::Fence;
+use dagmar_common::time::Span;
+
+use super::wait_reasons::{UnschedulableReason, unschedulable_reason};
+use crate::state::State;
+use crate::state::lease::LeaseRow;
+use crate::state::run::RunRow;
+use crate::state::worker::Readiness;
+
+/// Steps with equal requirements that would start immediately if there were enough workers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkerDemand {
+    pub cpu_millis: u32,
+    /// The priority is ignored here, and is 0.
+    pub placement: Placement,
+    pub steps: u64,
+    /// The longest time limit among them; None if a step has none.
+    pub time_limit: Option<Span>,
+    /// Why no worker takes these steps now.
+    pub workers: UnavailableWorkers,
+}
+
+/// Numbers of unavailable workers, by reason.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UnavailableWorkers {
+    /// Workers that take these steps once they have capacity.
+    pub busy: u32,
+    /// Workers that are too small even when idle.
+    pub undersized: u32,
+    /// Workers that lack a label.
+    pub unlabeled: u32,
+    pub draining: u32,
+    pub disconnected: u32,
+    pub unhealthy: u32,
+}
+
+impl State {
+    /// The steps that wait for workers, by requirement; the kind with the most steps comes first.
+    pub fn demand(&self) -> Vec<WorkerDemand> {
+        self.demand_by(false)
+    }
+
+    /// Like [`State::demand`]; with `by_time_limit`, different time limits are counted separately.
+    pub fn demand_by(&self, by_time_limit: bool) -> Vec<WorkerDemand> {
+        let mut demands: BTreeMap<(u32, Placement, Option<Span>), WorkerDemand> = BTreeMap::new();
+        for ((slot, index), steps) in self.waiting_trials() {
+            let run = self.runs.get(slot);
+            let number = run.queues[index].class;
+            let class = &self.scheduler.classes[number as usize];
+            let time_limit = longest_time_limit(run, index);
+            let placement = class.placement.clone().with_lifetime(None);
+            let placement = Placement { priority: 0, ..placement };
+            let key = (class.cpu_millis(), placement, time_limit.filter(|_| by_time_limit));
+            let demand = demands.entry(key).or_insert_with_key(|key| WorkerDemand {
+                cpu_millis: key.0,
+                placement: key.1.clone(),
+                steps: 0,
+                time_limit,
+                workers: self.unavailable_workers(number),
+            });
+            demand.steps += steps;
+            demand.time_limit = demand.time_limit.zip(time_limit).map(|(a, b)| a.max(b));
+        }
+        let mut demands: Vec<WorkerDemand> = demands.into_values().collect();
+        demands.sort_by_key(|demand| Reverse(demand.steps));
+        demands
+    }
+
+    /// The number of waiting trials in each queue, by run slot and queue index.
+    fn waiting_trials(&self) -> BTreeMap<(u32, usize), u64> {
+        let mut waiting = BTreeMap::new();
+        let mut mutexes = BTreeSet::new();
+        for (slot, run) in self.runs.live() {
+            // Queues of a stopping run have no key.
+            let queues = run.queues.iter().enumerate().filter(|(_, queue)| queue.key.is_some());
+            for (index, queue) in queues {
+                let steps = match self.scheduler.classes[queue.class as usize].mutex {
+                    0 => u64::from(queue.len),
+                    _ if !self.scheduler.is_mutex_free(queue.class, self.log_time()) => 0,
+                    // Only one trial at a time can hold it.
+                    mutex => u64::from(mutexes.insert(mutex)),
+                };
+                if steps > 0 {
+                    waiting.insert((slot, index), steps);
+                }
+            }
+        }
+        // Prefetched leases wait on a busy worker.
+        for worker in &self.workers.rows {
+            let next = |lease: &&LeaseRow| self.leases.live(Fence(lease.next));
+            for lease in
+                std::iter::successors(self.leases.live(Fence(worker.first_prefetched)), next)
+            {
+                let queues = &self.runs.get(lease.slot).queues;
+                if let Some(index) = queues.iter().position(|queue| queue.class == lease.class) {
+                    *waiting.entry((lease.slot, index)).or_default() += 1;
+                }
+            }
+        }
+        waiting
+    }
+
+    fn unavailable_workers(&self, class: u32) -> UnavailableWorkers {
+        let mut unavailable = UnavailableWorkers::default();
+        for worker in &self.workers.rows {
+            if worker.readiness == Readiness::Removed {
+                continue;
+            }
+            let count = match unschedulable_reason(self, worker, class) {
+                UnschedulableReason::Suspended { .. } | UnschedulableReason::Lost => {
+                    &mut unavailable.disconnected
+                }
+                // A worker at the end of its lifetime offers nothing any more.
+                _ if worker.cpu_millis == 0 => &mut unavailable.draining,
+                UnschedulableReason::Draining | UnschedulableReason::Terminating { .. } => {
+                    &mut unavailable.draining
+                }
+                UnschedulableReason::InsufficientCpu { .. }
+                | UnschedulableReason::InsufficientResource { .. } => &mut unavailable.undersized,
+                UnschedulableReason::Unhealthy { .. } => &mut unavailable.unhealthy,
+                UnschedulableReason::LabelMismatch { .. } => &mut unavailable.unlabeled,
+                UnschedulableReason::Busy { .. }
+                | UnschedulableReason::ResourceInUse { .. }
+                | UnschedulableReason::Reserved
+                | UnschedulableReason::Avoided { .. }
+                | UnschedulableReason::Schedulable => &mut unavailable.busy,
+            };
+            *count += 1;
+        }
+        unavailable
+    }
+}
+
+/// The longest time limit of the tasks of a queue; None if one has none.
+fn longest_time_limit(run: &RunRow, queue: usize) -> Option<Span> {
+    // Isolated trials have their own queue, but tasks refer to the regular one.
+    let regular = run.queues.iter().position(|regular| regular.isolated == Some(queue as u32));
+    let regular = regular.unwrap_or(queue) as u32;
+    let tasks = run.queue_of.iter().zip(&run.graph.graph.tasks);
+    let mut limits = tasks.filter(|(index, _)| **index == regular).map(|(_, task)| task.time_limit);
+    limits.try_fold(Span(0), |longest, limit| Some(longest.max(limit?)))
+}

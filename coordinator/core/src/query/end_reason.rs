@@ -1,0 +1,163 @@
+//! A short description of why a step ended.
+
+use dagmar_common::error::sanitize;
+use dagmar_common::graph::{CompositeMode, NodeKind, SectionArgument};
+use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::large_value;
+use dagmar_common::limits::LARGE_VALUE_BYTES;
+use dagmar_common::record::{ApprovalDecision, NodeStatus};
+
+use super::records::FrameLocation;
+use crate::state::group::GroupRow;
+use crate::state::node::{EndReason, NONE, NodeSummary};
+use crate::state::run::RunRow;
+
+impl RunRow {
+    /// Empty if the step's trials show the reason.
+    pub(super) fn describe_end(
+        &self,
+        location: FrameLocation,
+        section: SectionNo,
+        no: NodeNo,
+        summary: &NodeSummary,
+        indices: &[u32],
+    ) -> String {
+        let rows = self.graph.graph.section(section);
+        let name = |cause: u32| rows.name(NodeNo(cause));
+        let group = || (summary.group != NONE).then(|| self.groups.get(summary.group));
+        let error = || {
+            let path = self.graph.graph.path(section, no, indices);
+            self.decision_errors.get(&*path).map_or("", |error| error)
+        };
+        if !summary.status.has_ended() {
+            return match location {
+                FrameLocation::Open { first } => self.approval_prompt(first + no.0),
+                _ => String::new(),
+            };
+        }
+        match summary.end_reason {
+            EndReason::Normal => String::new(),
+            EndReason::UpstreamFailed => format!("upstream failed: {}", name(summary.cause)),
+            EndReason::UpstreamSkipped => {
+                let is_cancelled = self.node_summary(location, NodeNo(summary.cause)).status
+                    == NodeStatus::Cancelled;
+                let verb = if is_cancelled { "cancelled" } else { "skipped" };
+                format!("upstream {verb}: {}", name(summary.cause))
+            }
+            EndReason::NotReached => "not reached".into(),
+            EndReason::CrashLimit => "crash limit".into(),
+            EndReason::NoParameter => self.describe_missing_parameter(rows.kind(no)),
+            EndReason::NotAList => match self.parameter_of(rows.kind(no)) {
+                Some(name) => format!("parameter `{name}` is not a list"),
+                None => String::new(),
+            },
+            EndReason::RunStopped => "the run was stopped".into(),
+            EndReason::CancelUnconfirmed => "cancel unconfirmed".into(),
+            EndReason::ItemsFailed => {
+                group().map(|group| self.describe_nested_failure(group)).unwrap_or_default()
+            }
+            EndReason::NoBranch => match group() {
+                Some(group) if large_value::as_reference(&group.items).is_some() => {
+                    let name = self.parameter_of(rows.kind(no)).unwrap_or_default();
+                    let max_kib = LARGE_VALUE_BYTES >> 10;
+                    format!(
+                        "`{name}` is longer than {max_kib} KiB, too long for the name of a branch"
+                    )
+                }
+                Some(group) => format!("no branch for {}", sanitize(group.items.raw_json())),
+                None => String::new(),
+            },
+            EndReason::FailFast => "stopped by `fail_fast`".into(),
+            EndReason::Disabled => "switched off: `enabled` is false".into(),
+            EndReason::Bypassed | EndReason::ConditionFalse => "its condition is false".into(),
+            EndReason::ApprovalDecided => self
+                .approval_decision(section, no, indices)
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            EndReason::ConditionError => format!("its condition has no value: {}", error()),
+            EndReason::SectionError => format!("its section cannot run: {}", error()),
+            EndReason::FinalizerTimeout => "it had no time left after the stop".into(),
+            // The reason is in the imported record.
+            EndReason::Reused => String::new(),
+            EndReason::OutcomeUnknown => "it may have run, and may not be started twice".into(),
+        }
+    }
+
+    /// The last decision on an approval step.
+    pub(super) fn approval_decision(
+        &self,
+        section: SectionNo,
+        no: NodeNo,
+        indices: &[u32],
+    ) -> Option<&ApprovalDecision> {
+        self.approvals.get(&*self.graph.graph.path(section, no, indices))
+    }
+
+    /// The parameter that a composite reads before it opens a frame.
+    fn parameter_of(&self, kind: NodeKind) -> Option<&str> {
+        let NodeKind::Composite(composite) = kind else { return None };
+        match &self.graph.graph.composite(composite).mode {
+            CompositeMode::Map { iterate_on, .. } => Some(iterate_on),
+            CompositeMode::Conditional { parameter, .. } => Some(parameter),
+            _ => None,
+        }
+    }
+
+    fn describe_missing_parameter(&self, kind: NodeKind) -> String {
+        let NodeKind::Composite(composite) = kind else { return String::new() };
+        match &self.graph.graph.composite(composite).mode {
+            CompositeMode::Map { iterate_on, .. } => {
+                format!("no parameter `{iterate_on}` to iterate on")
+            }
+            CompositeMode::Conditional { parameter, .. } => {
+                format!("no parameter `{parameter}` to choose a branch by")
+            }
+            CompositeMode::Nested { arguments: with, .. } => {
+                format!(
+                    "not every parameter of `with` exists: {}",
+                    referenced_parameters(with).join(", ")
+                )
+            }
+            CompositeMode::Dynamic { parameter, arguments: with, .. }
+                if referenced_parameters(with).is_empty() =>
+            {
+                format!("no parameter `{parameter}` with a section")
+            }
+            CompositeMode::Dynamic { parameter, arguments: with, .. } => {
+                let names = referenced_parameters(with).join(", ");
+                format!("not all of these parameters exist: `{parameter}`, {names}")
+            }
+            CompositeMode::Parallel { .. } | CompositeMode::Loop { .. } => String::new(),
+        }
+    }
+
+    fn describe_nested_failure(&self, group: &GroupRow) -> String {
+        let count = group.frame_count();
+        match self.mode(group) {
+            CompositeMode::Map { .. } if group.is_reducing => "the reducer failed".into(),
+            CompositeMode::Map { .. } => format!("{} of {count} items failed", group.failed),
+            CompositeMode::Parallel { .. } => {
+                format!("{} of {count} branches failed", group.failed)
+            }
+            CompositeMode::Loop { .. } => format!("iteration {} failed", group.count - 1),
+            CompositeMode::Conditional { .. } => {
+                format!(
+                    "the branch {} failed",
+                    self.composite(group).frame_key(group.first, group.body)
+                )
+            }
+            CompositeMode::Nested { .. } | CompositeMode::Dynamic { .. } => {
+                "a step inside failed".into()
+            }
+        }
+    }
+}
+
+/// The parameters that a section's `with` refers to.
+fn referenced_parameters(with: &[SectionArgument]) -> Vec<String> {
+    let from = with.iter().filter_map(|argument| match argument {
+        SectionArgument::Parameter { from, .. } => Some(format!("`{from}`")),
+        SectionArgument::Value { .. } => None,
+    });
+    from.collect()
+}

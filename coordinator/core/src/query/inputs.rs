@@ -1,0 +1,97 @@
+//! The inputs recorded for an attempt: parameters written by steps, and input files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dagmar_common::artifact::{ArtifactFile, PathPattern};
+use dagmar_common::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
+use dagmar_common::output::OutputKind;
+use dagmar_common::scope::{Rank, ValueView};
+use dagmar_common::value::Value;
+
+/// Deduplication state for the records of one frame.
+#[derive(Default)]
+pub(super) struct InputTracker {
+    /// Parameters already written to a record of this frame: name, and rank of the writer.
+    emitted: BTreeSet<(Arc<str>, Rank)>,
+    /// Subtrees of views already written whole, by identity; they are skipped.
+    visited: BTreeSet<usize>,
+    /// Whether only one record of this frame is requested. Watchers get one on every change, so its
+    /// cost must not grow with the number of parameters.
+    pub is_single_record: bool,
+}
+
+impl InputTracker {
+    /// Marks the outputs of a record of this frame as emitted.
+    pub fn mark_emitted<'a>(&mut self, outputs: impl Iterator<Item = (&'a Arc<str>, Rank)>) {
+        self.emitted.extend(outputs.map(|(name, rank)| (name.clone(), rank)));
+    }
+
+    /// Everything a step saw beyond the run's initial values. If that is too large, only what no
+    /// earlier record of this frame contains, or a long chain would repeat it at every step; a
+    /// single record then gets none of it. Files are included only if they match `input_patterns`.
+    pub fn inputs(
+        &mut self,
+        enclosing: &[ValueView],
+        view: &ValueView,
+        input_patterns: &[PathPattern],
+    ) -> Vec<(Arc<str>, Value)> {
+        let (mut parameters, mut budget) = (BTreeMap::new(), ATTEMPT_PARAMETERS_BYTES_MAX);
+        let mut views = enclosing.iter().chain([view]);
+        let is_within_budget =
+            views.all(|view| collect_within_budget(view, &mut parameters, &mut budget));
+        let mut unemitted = BTreeMap::new();
+        if !self.is_single_record {
+            self.collect_unemitted(view, &mut unemitted);
+        }
+        let mut inputs = if is_within_budget { parameters } else { unemitted };
+        if !input_patterns.is_empty() {
+            let mut add = |name: &Arc<str>, _, value: &Value| {
+                let file = ArtifactFile::from_output(name, value);
+                if file.is_some_and(|file| {
+                    input_patterns.iter().any(|pattern| pattern.matches(&file.path))
+                }) {
+                    inputs.insert(name.clone(), value.clone());
+                }
+            };
+            enclosing.iter().chain([view]).for_each(|view| view.for_each(&mut add));
+        }
+        inputs.into_iter().collect()
+    }
+
+    /// Collects what no record of this frame has written yet. Subtrees written whole are skipped by
+    /// identity, so a view that many steps share costs once; the result does not depend on sharing.
+    fn collect_unemitted(&mut self, view: &ValueView, unemitted: &mut BTreeMap<Arc<str>, Value>) {
+        let (Some(identity), Some((name, rank, value, left, right))) =
+            (view.identity(), view.parts())
+        else {
+            return;
+        };
+        if !self.visited.insert(identity) {
+            return;
+        }
+        self.collect_unemitted(left, unemitted);
+        if !OutputKind::File.matches(name) && self.emitted.insert((name.clone(), rank)) {
+            unemitted.insert(name.clone(), value.clone());
+        }
+        self.collect_unemitted(right, unemitted);
+    }
+}
+
+/// Overlays the parameters of `view` on `parameters`; false if they exceed the remaining budget.
+fn collect_within_budget(
+    view: &ValueView,
+    parameters: &mut BTreeMap<Arc<str>, Value>,
+    budget: &mut usize,
+) -> bool {
+    let Some((name, _, value, left, right)) = view.parts() else { return true };
+    if !OutputKind::File.matches(name) {
+        let Some(remaining) = budget.checked_sub(name.len() + value.raw_json().len() + 1) else {
+            return false;
+        };
+        *budget = remaining;
+        parameters.insert(name.clone(), value.clone());
+    }
+    collect_within_budget(left, parameters, budget)
+        && collect_within_budget(right, parameters, budget)
+}

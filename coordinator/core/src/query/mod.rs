@@ -1,0 +1,26 @@
+//! Queries over the state; none of them changes it.
+
+mod approval;
+mod decision;
+mod demand;
+mod end_reason;
+mod inputs;
+mod preceding_steps;
+mod records;
+mod run_view;
+mod running;
+pub(crate) mod scope;
+mod start;
+mod totals;
+mod wait_reasons;
+mod worker;
+
+pub use approval::{PendingApproval, pending_approvals};
+pub use decision::{DecisionKind, DecisionRequest};
+pub use demand::{UnavailableWorkers, WorkerDemand};
+pub use records::NodeRecords;
+pub use run_view::RunView;
+pub use running::RunningTrials;
+pub use totals::StateTotals;
+pub use wait_reasons::{UnschedulableReason, WaitReason, unschedulable_steps, wait_reasons};
+pub use worker::{LeaseView, WorkerView};

@@ -1,0 +1,193 @@
+//! The results of preceding steps, as passed to a failure handler or a finalizer.
+
+use dagmar_common::graph::{EdgeKind, NodeKind};
+use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::lease::PrecedingResults;
+use dagmar_common::limits::FAILURES_REPORTED_MAX;
+use dagmar_common::record::{NodeStatus, display};
+use dagmar_common::value::Value;
+
+use super::records::FrameLocation;
+use crate::rules::items;
+use crate::state::frame::FrameFlags;
+use crate::state::group::GroupRow;
+use crate::state::node::{NONE, NodeFlags, NodeSummary};
+use crate::state::run::{RunRow, StopReason, StoredContext};
+
+/// The size in bytes of the longest list that is searched for an item.
+const SEARCHED_LIST_BYTES_MAX: usize = 64 << 10;
+
+/// Failed steps, found depth first.
+struct FailureCollector<'a> {
+    run: &'a RunRow,
+    /// Each as a JSON object.
+    entries: Vec<String>,
+    /// The item around the current step, as JSON.
+    item: Option<String>,
+}
+
+impl RunRow {
+    /// None for a step that is neither a failure handler nor a finalizer, and is not nested in
+    /// one.
+    pub(super) fn preceding_steps(&self, row: u32) -> Option<PrecedingResults> {
+        if let Some(preceding) = self.context.preceding_steps() {
+            return Some(preceding);
+        }
+        let enclosing = || match self.frames.get(self.nodes.get(row).frame).group {
+            NONE => None,
+            group => self.preceding_steps(self.groups.get(group).node),
+        };
+        self.own_preceding_steps(row).or_else(enclosing)
+    }
+
+    fn own_preceding_steps(&self, row: u32) -> Option<PrecedingResults> {
+        let is_finalizer = self.finalizer(row).is_some();
+        if !is_finalizer && !self.nodes.get(row).flags.has(NodeFlags::IN_HANDLER) {
+            return None;
+        }
+        let frame = self.frames.get(self.nodes.get(row).frame);
+        let (section, location) = (frame.section, FrameLocation::Open { first: frame.first_row });
+        let rows = self.graph.graph.section(section);
+        let is_handled = |no: NodeNo| {
+            rows.edges(no).iter().any(|edge| edge == (EdgeKind::OnFailure, frame.node(row)))
+        };
+        let mut failures = FailureCollector { run: self, entries: Vec::new(), item: None };
+        for no in rows.nodes().filter(|no| is_finalizer || is_handled(*no)) {
+            failures.visit_node(location, section, no, &frame.indices);
+        }
+        // A later step in a handler's chain does not directly follow a failure.
+        if !is_finalizer && failures.entries.is_empty() {
+            return None;
+        }
+        let has_failed = !is_finalizer || frame.flags.has(FrameFlags::FAILED_BEFORE_FINALIZERS);
+        let state = match &self.stop {
+            Some(StopReason::Cancelled { .. }) => "cancelled",
+            Some(StopReason::TimeLimit) => "failed",
+            None if has_failed => "failed",
+            None => "succeeded",
+        };
+        Some(PrecedingResults {
+            state: state.into(),
+            failures: PrecedingResults::failures_json(&failures.entries).into(),
+        })
+    }
+}
+
+impl StoredContext {
+    /// The preceding steps of a step that runs on its own, as they ended in another run.
+    fn preceding_steps(&self) -> Option<PrecedingResults> {
+        let steps = self.fields.preceding_steps.as_ref()?;
+        Some(PrecedingResults {
+            state: steps.state.as_str().into(),
+            failures: steps.failures_json.as_str().into(),
+        })
+    }
+}
+
+impl FailureCollector<'_> {
+    fn visit_node(
+        &mut self,
+        location: FrameLocation,
+        section: SectionNo,
+        no: NodeNo,
+        indices: &[u32],
+    ) {
+        let (run, summary) = (self.run, self.run.node_summary(location, no));
+        if summary.status != NodeStatus::Failed || self.entries.len() == FAILURES_REPORTED_MAX {
+            return;
+        }
+        let kind = run.graph.graph.section(section).kind(no);
+        let count_before = self.entries.len();
+        if matches!(kind, NodeKind::Composite(_)) && summary.group != NONE {
+            self.visit_group(summary.group);
+        }
+        // A composite itself is reported only if nothing in it failed.
+        if self.entries.len() == count_before {
+            self.add_failure(location, section, no, &summary, indices);
+        }
+    }
+
+    fn visit_group(&mut self, group: u32) {
+        let row = self.run.groups.get(group);
+        // In item order, not in order of completion.
+        for index in row.range_by_item.iter().filter(|index| **index != NONE) {
+            let range = row.ranges.get(*index);
+            if self.entries.len() == FAILURES_REPORTED_MAX {
+                return;
+            }
+            let section = self.run.body(row, range.first);
+            let location = FrameLocation::Ended { block: range.block, ended: None };
+            for frame in range.first..range.first + range.count.min(FAILURES_REPORTED_MAX as u32) {
+                let indices: Vec<u32> = row.indices.iter().copied().chain([frame]).collect();
+                let outer_item = self.item.clone();
+                if self.run.composite(row).is_map() {
+                    self.item = item_text(row, frame);
+                }
+                for no in self.run.graph.graph.section(section).nodes() {
+                    self.visit_node(location, section, no, &indices);
+                }
+                self.item = outer_item;
+            }
+        }
+    }
+
+    fn add_failure(
+        &mut self,
+        location: FrameLocation,
+        section: SectionNo,
+        no: NodeNo,
+        summary: &NodeSummary,
+        indices: &[u32],
+    ) {
+        let path = self.run.graph.graph.path(section, no, indices);
+        let trial = (summary.last_trial != NONE).then(|| self.run.trials.get(summary.last_trial));
+        // Attempts of earlier generations. The last one is the failure that a retry reused.
+        let earlier = self.run.imported(section, no, indices);
+        let earlier = earlier.and_then(|mut earlier| earlier.attempts.pop());
+        let mut number = earlier.as_ref().map_or(0, |earlier| earlier.number);
+        let (reason, lines) = match trial {
+            Some(trial) => {
+                number += u32::from(trial.number);
+                (trial.reason, trial.details.as_ref().map(|details| details.last_lines.to_string()))
+            }
+            None => earlier.map_or((None, None), |earlier| {
+                (earlier.reason, Some(earlier.last_lines.to_string()))
+            }),
+        };
+        let text = self.run.describe_end(location, section, no, summary, indices);
+        let reason = match reason {
+            Some(reason) if text.is_empty() => display::exit_reason(reason),
+            _ => text,
+        };
+        let attempt = (number, &*reason, &*lines.unwrap_or_default());
+        self.entries.push(PrecedingResults::failure_json(&path, self.item.as_deref(), attempt));
+    }
+}
+
+impl RunRow {
+    /// The innermost map item around a frame, strings without quotes.
+    pub(super) fn enclosing_item(&self, section: SectionNo, indices: &[u32]) -> Option<String> {
+        let (frame, outer_indices) = indices.split_last()?;
+        let (parent, node) = self.graph.graph.section(section).parent()?;
+        let group = self.node_summary(self.locate_frame(parent, outer_indices)?, node).group;
+        if group == NONE {
+            return None;
+        }
+        let row = self.groups.get(group);
+        if self.composite(row).is_map() {
+            item_text(row, *frame).map(|text| Value::from_raw_json(text).unquoted())
+        } else {
+            self.enclosing_item(parent, outer_indices)
+        }
+    }
+}
+
+/// The text of an item; None if the list is too long to search.
+fn item_text(row: &GroupRow, frame: u32) -> Option<String> {
+    let list = row.items.raw_json();
+    if list.len() > SEARCHED_LIST_BYTES_MAX {
+        return None;
+    }
+    let (start, end) = items::nth(list, frame)?;
+    Some(list[start as usize..end as usize].to_owned())
+}

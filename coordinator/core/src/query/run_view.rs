@@ -1,0 +1,260 @@
+//! Read access to one run: its record, graph, counts, status and progress.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo};
+use dagmar_common::record::watch::StepProgress;
+use dagmar_common::record::{
+    NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus, display,
+};
+use dagmar_common::scope::Scope;
+use dagmar_common::value::Value;
+
+use super::records::FrameLocation;
+use super::{NodeRecords, RunningTrials};
+use crate::state::node::{EndReason, NONE, NodeSummary};
+use crate::state::run::{RunRow, StopReason};
+use crate::state::{ArchivedRunSummary, RunLocation, State};
+
+/// A run in the state: live, or ended and not archived yet.
+#[derive(Clone, Copy)]
+pub struct RunView<'a> {
+    pub(super) state: &'a State,
+    pub(super) run: &'a RunRow,
+    /// None: every leased trial is shown as running.
+    pub(super) running: Option<&'a RunningTrials>,
+}
+
+impl State {
+    pub fn run(&self, run: RunNo) -> Option<RunView<'_>> {
+        let run = self.runs.get(self.runs.slot(run)?);
+        Some(RunView { state: self, run, running: None })
+    }
+
+    /// Finds a run in the state by its id.
+    pub fn find_run(&self, run: &RunId) -> Option<RunView<'_>> {
+        match self.runs.by_id.get(run)? {
+            RunLocation::Live(slot) => {
+                Some(RunView { state: self, run: self.runs.get(*slot), running: None })
+            }
+            RunLocation::Archived(_) => None,
+        }
+    }
+
+    /// Finds the summary of an archived run.
+    pub fn find_summary(&self, run: &RunId) -> Option<&ArchivedRunSummary> {
+        match self.runs.by_id.get(run)? {
+            RunLocation::Live(_) => None,
+            RunLocation::Archived(index) => Some(self.runs.summaries.get(*index)),
+        }
+    }
+
+    /// The runs in the state, oldest first.
+    pub fn runs(&self) -> impl DoubleEndedIterator<Item = RunView<'_>> {
+        self.runs.live().map(|(_, run)| RunView { state: self, run, running: None })
+    }
+
+    /// Summaries of archived runs, in the order in which they left the state.
+    pub fn summaries(&self) -> impl Iterator<Item = &ArchivedRunSummary> {
+        self.runs.summaries.iter()
+    }
+
+    pub fn graph(&self, run: RunNo) -> Option<&Arc<Graph>> {
+        let run = self.runs.get(self.runs.slot(run)?);
+        Some(&run.graph.graph)
+    }
+
+    /// Every step of the run: the root's in order of declaration, each composite followed by its
+    /// frames. Records are made one at a time, so a run of any size can be read.
+    pub fn node_records(&self, run: RunNo) -> Option<NodeRecords<'_>> {
+        self.run(run).map(|view| view.node_records())
+    }
+}
+
+impl<'a> RunView<'a> {
+    /// The same view, in which only trials that have started are shown as running.
+    #[must_use]
+    pub fn with_running(self, running: &'a RunningTrials) -> Self {
+        RunView { running: Some(running), ..self }
+    }
+
+    pub fn number(&self) -> RunNo {
+        self.run.number
+    }
+
+    /// The index of the last applied entry.
+    pub fn as_of(&self) -> LogIndex {
+        self.state.last_applied()
+    }
+
+    pub fn run_id(&self) -> &'a RunId {
+        &self.run.id
+    }
+
+    pub fn status(&self) -> RunStatus {
+        self.run.status
+    }
+
+    /// Whether the run was cancelled or exceeded its time limit.
+    pub fn is_stopping(&self) -> bool {
+        self.run.stop.is_some()
+    }
+
+    pub fn graph(&self) -> &'a Arc<Graph> {
+        &self.run.graph.graph
+    }
+
+    pub fn counts(&self) -> NodeCounts {
+        match self.running {
+            Some(running) => running.counts(self.state, self.run),
+            None => self.run.counts,
+        }
+    }
+
+    pub fn node_records(&self) -> NodeRecords<'a> {
+        NodeRecords::new(self.state, self.run, self.running)
+    }
+
+    /// The top-level steps in order of declaration.
+    pub fn root_steps(&self) -> impl Iterator<Item = StepProgress> + use<'a> {
+        self.run.root_steps(self.running)
+    }
+
+    /// The number of top-level steps.
+    pub fn root_len(&self) -> u64 {
+        self.run.root_len()
+    }
+
+    /// One step, in the frame that `indices` name; None if that frame does not exist, or not yet.
+    pub fn step(
+        &self,
+        section: SectionNo,
+        node: NodeNo,
+        indices: &Arc<[u32]>,
+    ) -> Option<NodeRecord> {
+        self.run.step_record(self.state, section, node, indices)
+    }
+
+    /// Whether the frame that `indices` name has ended.
+    pub fn has_frame_ended(&self, section: SectionNo, indices: &[u32]) -> bool {
+        matches!(self.run.locate_frame(section, indices), Some(FrameLocation::Ended { .. }))
+    }
+
+    /// The text of the innermost map item that encloses a frame; None if there is none, or if the
+    /// list is too long to search.
+    pub fn item(&self, section: SectionNo, indices: &[u32]) -> Option<String> {
+        self.run.enclosing_item(section, indices)
+    }
+
+    pub fn record(&self) -> RunRecord {
+        let run = self.run;
+        let (hold, reason) = match (&run.stop, &run.paused_by) {
+            (Some(StopReason::TimeLimit), _) => (None, "time limit".to_owned()),
+            (Some(StopReason::Cancelled { reason }), _) => (None, reason.to_string()),
+            (None, Some(by)) => (run.is_live().then_some(RunHold::Paused), display::paused(by)),
+            (None, None) => match run.awaited_approvals() {
+                Some(text) => (Some(RunHold::AwaitingApproval), text),
+                None => (None, String::new()),
+            },
+        };
+        let start = flatten_parameters(&run.initial_scope);
+        RunRecord {
+            run_id: run.id.clone(),
+            tag: run.tag.to_string(),
+            generation: run.generation,
+            graph: run.graph.digest,
+            status: run.status,
+            hold,
+            reason,
+            submitted_at: run.submitted,
+            ended_at: run.ended,
+            final_parameters: if run.is_live() { start.clone() } else { self.parameters_at_end() },
+            initial_parameters: start,
+            context: (*run.context.fields).clone(),
+            counts: self.counts(),
+            first_index: run.first_index,
+            last_index: run.last_index,
+        }
+    }
+
+    /// The initial values overlaid by the outputs of the root frame's succeeded nodes.
+    fn parameters_at_end(&self) -> Vec<(Arc<str>, Value)> {
+        let overlay = self.run.frames.get(0).result.clone();
+        flatten_parameters(&Scope { overlay, base: Some(self.run.initial_scope.clone()) })
+    }
+}
+
+fn flatten_parameters(scope: &Scope) -> Vec<(Arc<str>, Value)> {
+    scope.flatten().into_iter().collect()
+}
+
+impl RunRow {
+    /// The root's steps in order of declaration.
+    pub(super) fn root_steps<'a>(
+        &'a self,
+        running: Option<&'a RunningTrials>,
+    ) -> impl Iterator<Item = StepProgress> + use<'a> {
+        let section = self.graph.graph.root();
+        let steps = section.nodes().filter(|no| !section.kind(*no).is_terminal());
+        steps.map(move |no| self.step_progress(no, running))
+    }
+
+    pub(super) fn root_len(&self) -> u64 {
+        let section = self.graph.graph.root();
+        section.nodes().filter(|no| !section.kind(*no).is_terminal()).count() as u64
+    }
+
+    fn step_progress(&self, no: NodeNo, running: Option<&RunningTrials>) -> StepProgress {
+        let section = self.graph.graph.root();
+        let first = self.frames.get(0).first_row;
+        let node = self.nodes.get(first + no.0);
+        let (fence, summary) = (Fence(node.fence), NodeSummary::from_row(node));
+        let is_group = matches!(section.kind(no), NodeKind::Composite(_)) && summary.group != NONE;
+        let group = is_group.then(|| self.groups.get(summary.group));
+        let trial = (summary.last_trial != NONE).then(|| self.trials.get(summary.last_trial));
+        let is_leased = summary.status == NodeStatus::Leased && !is_group;
+        let is_running = is_leased && running.is_none_or(|running| running.contains(fence));
+        let imported = self.imported(SectionNo(0), no, &[]);
+        let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
+        let reused = imported.filter(|_| summary.end_reason == EndReason::Reused);
+        let own = trial.map(|trial| {
+            (
+                earlier_attempts + u32::from(trial.number),
+                trial.started_at,
+                trial.status,
+                trial.duration,
+            )
+        });
+        let last = own.or_else(|| {
+            let last = reused.as_ref()?.attempts.last()?;
+            Some((last.number, last.started_at, last.status, last.duration))
+        });
+        let reason = match reused {
+            Some(reused) => reused.reason,
+            None => self
+                .describe_end(FrameLocation::Open { first }, SectionNo(0), no, &summary, &[])
+                .into(),
+        };
+        StepProgress {
+            name: section.name(no).into(),
+            status: if is_leased && !is_running { NodeStatus::Ready } else { summary.status },
+            // A lost attempt has the same number as the next one.
+            attempt: match last {
+                _ if is_running => earlier_attempts + u32::from(node.failed_attempts) + 1,
+                last => last.map_or(0, |(number, ..)| number),
+            },
+            started_at: match last {
+                _ if is_running => running.and_then(|running| running.started_at(fence)),
+                last => last.map(|(_, started_at, ..)| started_at),
+            },
+            duration: last
+                .filter(|(.., status, _)| summary.status.has_ended() && status.has_duration())
+                .map(|(.., duration)| duration),
+            frame_count: group.map_or(0, |group| group.frame_count()),
+            ended_frame_count: group.map_or(0, |group| group.ended.min(group.frame_count())),
+            counts: group.map_or_else(NodeCounts::default, |group| group.counts),
+            reason,
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The values that a node sees, by precedence: outputs of its ancestors, the values of its frame,
+//! and the views of the enfinalizer composites.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{CompositeMode, NodeKind};
+use dagmar_common::lease::MapNames;
+use dagmar_common::scope::{Rank, Scope, ValueView};
+use dagmar_common::value::Value;
+
+use crate::state::frame::FrameRow;
+use crate::state::group::GroupRow;
+use crate::state::node::NONE;
+use crate::state::run::RunRow;
+
+/// Finds one value by name, as the node at `row` sees it.
+pub(crate) fn find(run: &RunRow, row: u32, name: &str) -> Option<Value> {
+    let node = run.nodes.get(row);
+    match node.view.get(name) {
+        Some((_, value)) => Some(value.clone()),
+        None => find_inherited(run, run.frames.get(node.frame), name),
+    }
+}
+
+/// Finds one value as a step after all others of the frame would see it.
+pub(crate) fn find_at_end(run: &RunRow, frame: u32, name: &str) -> Option<Value> {
+    let frame = run.frames.get(frame);
+    match frame.result.get(name) {
+        Some((_, value)) => Some(value.clone()),
+        None => find_inherited(run, frame, name),
+    }
+}
+
+/// Finds one value as the first step of the frame sees it.
+fn find_inherited<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> Option<Value> {
+    while frame.group != NONE {
+        let group = run.groups.get(frame.group);
+        let node = run.nodes.get(group.node);
+        let found = frame_value(run, group, frame, name);
+        let found = found.or_else(|| node.view.get(name).map(|(_, value)| value.clone()));
+        if found.is_some() {
+            return found;
+        }
+        frame = run.frames.get(node.frame);
+    }
+    run.initial_scope.get(name).cloned()
+}
+
+/// The value that a frame gives to its steps under this name.
+fn frame_value(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<Value> {
+    let (item_name, index_name) = item_names(run, group, frame);
+    if item_name == Some(name) {
+        return Some(item_value(group, frame));
+    }
+    if index_name == Some(name) {
+        return Some(Value::from_raw_json(frame.item.to_string()));
+    }
+    let inputs = group.initial_values(frame.item, run.composite(group).is_loop());
+    inputs.get(name).map(|(_, value)| value.clone())
+}
+
+/// The full scope of the node at `row`, as a chain that shares its outer parts.
+pub(crate) fn of_node(run: &RunRow, row: u32) -> Scope {
+    let node = run.nodes.get(row);
+    Scope { overlay: node.view.clone(), base: Some(frame_scope(run, node.frame)) }
+}
+
+/// The scope with which every node of a frame starts.
+fn frame_scope(run: &RunRow, frame: u32) -> Arc<Scope> {
+    let frame = run.frames.get(frame);
+    if frame.group == NONE {
+        return run.initial_scope.clone();
+    }
+    let group = run.groups.get(frame.group);
+    let shared = group.scope.0.get_or_init(|| Arc::new(of_node(run, group.node)));
+    Arc::new(Scope { overlay: frame_values(run, frame), base: Some(shared.clone()) })
+}
+
+/// The values that a frame provides to its steps: an item and its index, the outputs of earlier
+/// iterations, or the arguments of a section.
+pub(crate) fn frame_values(run: &RunRow, frame: &FrameRow) -> ValueView {
+    let group = run.groups.get(frame.group);
+    let (item_name, index_name) = item_names(run, group, frame);
+    let mut view = group.initial_values(frame.item, run.composite(group).is_loop());
+    // The name of an item wins over that of its index, and both over what was written before.
+    if let Some(name) = item_name {
+        view = view.with(&name.into(), Rank::MAX, item_value(group, frame));
+    }
+    if let Some(name) = index_name {
+        view = view.with(&name.into(), Rank::MAX, Value::from_raw_json(frame.item.to_string()));
+    }
+    view
+}
+
+/// The names under which a frame finds its item and its number.
+fn item_names<'a>(
+    run: &'a RunRow,
+    group: &GroupRow,
+    frame: &FrameRow,
+) -> (Option<&'a str>, Option<&'a str>) {
+    match run.mode(group) {
+        _ if group.is_reducer(frame.item) => (None, None),
+        CompositeMode::Map { iterate_as, index_as, .. } => (Some(iterate_as), index_as.as_deref()),
+        CompositeMode::Loop { index_as, .. } => (None, index_as.as_deref()),
+        _ => (None, None),
+    }
+}
+
+/// The names that the composites around a frame give to their lists and items, outermost first;
+/// empty for those that have no items.
+pub(crate) fn map_names(run: &RunRow, mut frame: u32) -> Arc<[MapNames]> {
+    let mut names = Vec::new();
+    loop {
+        let parent = run.frames.get(frame).group;
+        if parent == NONE {
+            break;
+        }
+        let group = run.groups.get(parent);
+        let (list, item) = match run.mode(group) {
+            _ if group.is_reducer(run.frames.get(frame).item) => ("", ""),
+            CompositeMode::Map { iterate_on, iterate_as, .. } => (&**iterate_on, &**iterate_as),
+            _ => ("", ""),
+        };
+        names.push(MapNames { list: list.into(), item: item.into() });
+        frame = run.nodes.get(group.node).frame;
+    }
+    names.reverse();
+    names.into()
+}
+
+/// The numbers of the items and iterations around a frame, outermost first.
+pub(crate) fn item_numbers(run: &RunRow, frame: u32) -> Arc<[u32]> {
+    let frame = run.frames.get(frame);
+    let graph = &run.graph.graph;
+    let (mut numbers, mut section) = (Vec::new(), frame.section);
+    for index in frame.indices.iter().rev() {
+        let Some((parent, node)) = graph.section(section).parent() else { break };
+        if let NodeKind::Composite(composite) = graph.section(parent).kind(node)
+            && graph.composite(composite).is_numbered()
+            && graph.composite(composite).reducer() != Some(section)
+        {
+            numbers.push(*index);
+        }
+        section = parent;
+    }
+    numbers.reverse();
+    numbers.into()
+}
+
+fn item_value(group: &GroupRow, frame: &FrameRow) -> Value {
+    let text = group.items.raw_json();
+    Value::from_raw_json(&text[frame.item_start as usize..frame.item_end as usize])
+}

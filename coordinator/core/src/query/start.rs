@@ -1,0 +1,75 @@
+//! The message that starts a leased trial, made from the state when it is sent.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{Return, Task};
+use dagmar_common::ids::{Fence, LogIndex, TaskNo, WorkerNo};
+use dagmar_common::lease::{StartTrial, TrialName};
+
+use super::scope;
+use crate::rules::merge::list_names;
+use crate::state::State;
+use crate::state::run::RunRow;
+
+impl State {
+    /// Everything that `worker` needs to run the lease `fence`; None if it no longer holds that
+    /// lease. Large values are shared with the state.
+    pub fn start_message(&self, worker: WorkerNo, fence: Fence) -> Option<StartTrial> {
+        let lease = self.leases.live(fence).filter(|lease| lease.worker == worker)?;
+        let run = self.runs.get(lease.slot);
+        let row = lease.node;
+        let node = run.nodes.get(row);
+        let frame = run.frames.get(node.frame);
+        let no = frame.node(row);
+        let task = run.task_of(row)?;
+        let path: Arc<str> = if frame.is_root() {
+            run.section(node.frame).name(no).into()
+        } else {
+            run.graph.graph.path(frame.section, no, &frame.indices).into()
+        };
+        let context = &run.context.fields;
+        let code = context.step_snapshots.get(&*path).copied().or(context.code_snapshot);
+        Some(StartTrial {
+            fence,
+            name: TrialName {
+                run: run.number,
+                run_id: run.id.clone(),
+                origin: context.export_time.unwrap_or(run.submitted),
+                tag: run.tag.clone(),
+                path,
+                node: no,
+                attempt: run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1,
+                indices: if frame.is_root() {
+                    Arc::default()
+                } else {
+                    scope::item_numbers(run, node.frame)
+                },
+                maps: scope::map_names(run, node.frame),
+                granted: LogIndex(lease.granted_at),
+            },
+            task: task_at(run, row, task),
+            scope: scope::of_node(run, row),
+            kinds: Arc::clone(&run.graph.parameter_kinds),
+            code_snapshot: code,
+            preceding_steps: run.preceding_steps(row).map(Arc::new),
+        })
+    }
+}
+
+/// The task of a trial. A reducer returns what the items of its map have written, which is known
+/// once they have ended.
+fn task_at(run: &RunRow, row: u32, task: TaskNo) -> Arc<Task> {
+    let task = &run.graph.tasks[task.0 as usize];
+    let with_more_memory = run.memory_increases.get(&row).map(|memory_increase| {
+        let placement = task.placement.with_memory(memory_increase.memory);
+        Arc::new(Task { placement, ..(**task).clone() })
+    });
+    let task = with_more_memory.as_ref().unwrap_or(task);
+    let frame = run.frames.get(run.nodes.get(row).frame);
+    if frame.is_root() || !run.groups.get(frame.group).is_reducer(frame.item) {
+        return Arc::clone(task);
+    }
+    let lists = list_names(&run.groups.get(frame.group).inputs).into_iter();
+    let returns = lists.map(|name| Return::json(&name));
+    Arc::new(Task { returns: returns.collect(), ..(**task).clone() })
+}

@@ -1,0 +1,580 @@
+//! Reasons why a run or a step waits: a pure function of the state, equal on every replica.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
+use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::time::{LogTime, Span};
+
+use super::RunningTrials;
+use crate::schedule::SchedulingClass;
+use crate::state::State;
+use crate::state::node::{NONE, NodeFlags};
+use crate::state::run::{RunRow, StopReason};
+use crate::state::worker::{Readiness, WorkerRow};
+
+/// The maximum number of steps listed for a whole run; the rest are only counted.
+const STEPS_LISTED_MAX: usize = 10;
+
+/// One reason why a run or a step is not progressing, or what it is doing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WaitReason {
+    NoSuchRun,
+    NoSuchStep,
+    RunEnded {
+        status: RunStatus,
+    },
+    /// The run was cancelled, or its time limit passed; running steps are being stopped.
+    RunStopping {
+        reason: Arc<str>,
+    },
+    RunPaused {
+        by: Arc<str>,
+    },
+    Ended {
+        status: NodeStatus,
+    },
+    Upstream {
+        step: Arc<str>,
+        status: NodeStatus,
+    },
+    /// The step's item of the map has no frame yet.
+    ItemPending {
+        noun: &'static str,
+        open: u32,
+        next: u32,
+    },
+    Backoff {
+        until: LogTime,
+        attempt: u32,
+    },
+    Running {
+        worker: Arc<str>,
+        attempt: u32,
+        granted: LogIndex,
+        /// False while the trial waits on its worker for CPUs.
+        has_started: bool,
+        /// The step is `idempotent: false`: it is never started twice.
+        is_non_idempotent: bool,
+        /// Bytes of its inputs that the worker had already, as far as is known.
+        local_input_bytes: u64,
+        /// Set while the worker is disconnected.
+        suspended_since: Option<LogTime>,
+    },
+    /// The step waits for an approval.
+    Approval {
+        /// The prompt, and the command that answers it.
+        prompt: Arc<str>,
+    },
+    /// The step waits for its mutex.
+    Mutex {
+        name: Arc<str>,
+        attempt: u32,
+        /// The trial that holds it, as `RUN/STEP`; None if that is one of another coordinator.
+        holder: Option<Arc<str>>,
+    },
+    /// A composite whose items are running.
+    Items {
+        /// The noun for one of them: item, branch or iteration.
+        noun: &'static str,
+        open: u32,
+        ended: u32,
+        failed: u32,
+        count: u32,
+    },
+    /// The step is ready and no worker takes it: its requirements, and what each worker lacks.
+    Unschedulable {
+        cpu_millis: u32,
+        placement: Placement,
+        workers: Vec<(Arc<str>, UnschedulableReason)>,
+    },
+    /// Steps of the same run that became ready earlier.
+    BehindSteps {
+        ready: u32,
+    },
+    /// Runs that are served first: they have fewer leases, or the same number and are older.
+    BehindRuns {
+        runs: u32,
+    },
+    /// The agenda has not reached the step yet; the next entry continues it.
+    Agenda,
+    /// A reason of one step, in the reasons of a whole run.
+    Step {
+        path: Arc<str>,
+        reason: Box<WaitReason>,
+    },
+    /// The number of steps that are omitted.
+    MoreSteps {
+        count: u64,
+    },
+}
+
+/// Why one worker does not take a trial now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UnschedulableReason {
+    Suspended {
+        since: LogTime,
+    },
+    Lost,
+    /// The worker is being drained: it finishes its leases and gets no more.
+    Draining,
+    Unhealthy {
+        reason: Arc<str>,
+    },
+    /// The step has failed on this worker, and waits for another one until this time.
+    Avoided {
+        until: LogTime,
+    },
+    /// The worker is too small even when idle.
+    InsufficientCpu {
+        cpu_millis: u32,
+    },
+    Busy {
+        free: u64,
+    },
+    /// The worker has too little of a resource, even when idle.
+    InsufficientResource {
+        name: String,
+        amount: u64,
+    },
+    /// Other trials occupy the resource.
+    ResourceInUse {
+        name: String,
+        free: u64,
+    },
+    /// The worker has another value of this label, or no such label.
+    LabelMismatch {
+        key: String,
+        value: Option<String>,
+    },
+    /// An external scheduler terminates the worker before the trial's time limit.
+    Terminating {
+        remaining: Span,
+    },
+    /// The worker is reserved for a trial that has waited too long.
+    Reserved,
+    /// The worker lacks nothing: the next entry grants the lease.
+    Schedulable,
+}
+
+/// The replicated state, and the trials that one leader knows to be running.
+type LeaderView<'a> = (&'a State, &'a RunningTrials);
+
+/// The reasons why `run`, or its step at `path`, is not progressing. Whether a trial has started is
+/// only as current as `running`.
+pub fn wait_reasons(
+    state: &State,
+    running: &RunningTrials,
+    run: RunNo,
+    path: Option<&str>,
+) -> Vec<WaitReason> {
+    let Some(slot) = state.runs.slot(run) else { return vec![WaitReason::NoSuchRun] };
+    let row = state.runs.get(slot);
+    if !row.is_live() {
+        return vec![WaitReason::RunEnded { status: row.status }];
+    }
+    let mut reasons = Vec::new();
+    if let Some(stop) = &row.stop {
+        let stop_reason = match stop {
+            StopReason::Cancelled { reason } => reason.clone(),
+            StopReason::TimeLimit => "time limit".into(),
+        };
+        reasons.push(WaitReason::RunStopping { reason: stop_reason });
+    } else if let Some(by) = &row.paused_by {
+        reasons.push(WaitReason::RunPaused { by: by.clone() });
+    }
+    match path.map(|path| find_step(row, path)) {
+        None => add_run_reasons((state, running), row, &mut reasons),
+        Some(None) => reasons.push(WaitReason::NoSuchStep),
+        Some(Some(StepLocation::Row(at))) => {
+            add_node_reasons((state, running), row, at, &mut reasons)
+        }
+        Some(Some(StepLocation::Ended { status })) => reasons.push(WaitReason::Ended { status }),
+        Some(Some(StepLocation::Unopened { group })) => {
+            let group = row.groups.get(group);
+            let noun = row.frame_noun(group);
+            reasons.push(WaitReason::ItemPending { noun, open: group.open, next: group.next });
+        }
+    }
+    reasons
+}
+
+/// Reasons of the steps that wait for something other than another step.
+fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitReason>) {
+    let (mut listed, mut omitted) = (0, 0);
+    for frame in run.frames.iter().filter(|frame| !frame.is_free() && frame.remaining_nodes > 0) {
+        let section = run.graph.graph.section(frame.section);
+        for no in section.nodes() {
+            let row = frame.row(no);
+            let node = run.nodes.get(row);
+            let is_waiting = node.status == NodeStatus::Waiting
+                && !node.flags.has(NodeFlags::BACKOFF)
+                && run.approval_message(row).is_none();
+            if is_waiting || node.status.has_ended() {
+                continue;
+            }
+            if listed == STEPS_LISTED_MAX {
+                omitted += 1;
+                continue;
+            }
+            listed += 1;
+            let path: Arc<str> = path_of(run, row).into();
+            let mut step_reasons = Vec::new();
+            add_node_reasons(view, run, row, &mut step_reasons);
+            let steps = step_reasons.into_iter();
+            reasons.extend(
+                steps.map(|reason| WaitReason::Step {
+                    path: path.clone(),
+                    reason: Box::new(reason),
+                }),
+            );
+        }
+    }
+    if omitted > 0 {
+        reasons.push(WaitReason::MoreSteps { count: omitted });
+    }
+    if !run.agenda.is_empty() {
+        reasons.push(WaitReason::Agenda);
+    }
+}
+
+fn add_node_reasons(
+    (state, running): LeaderView<'_>,
+    run: &RunRow,
+    row: u32,
+    reasons: &mut Vec<WaitReason>,
+) {
+    let node = run.nodes.get(row);
+    let attempt = run.earlier_attempts(row) + u32::from(node.failed_attempts) + 1;
+    match node.status {
+        NodeStatus::Waiting if node.flags.has(NodeFlags::BACKOFF) => {
+            let until = state.timers.rows.get(node.link).deadline;
+            reasons.push(WaitReason::Backoff { until, attempt });
+        }
+        NodeStatus::Waiting => match run.approval_message(row) {
+            Some(_) => {
+                reasons.push(WaitReason::Approval { prompt: run.approval_prompt(row).into() });
+            }
+            None => add_upstream_reasons(running, run, row, reasons),
+        },
+        NodeStatus::Ready => add_ready_reasons(state, run, row, reasons),
+        NodeStatus::Leased if run.task_of(row).is_some() => {
+            let Some(lease) = state.leases.live(Fence(node.fence)) else { return };
+            let has_started = running.contains(Fence(node.fence));
+            let task = run.task_of(row).map(|task| &run.graph.tasks[task.0 as usize]);
+            if let Some(name) = task.and_then(|task| task.mutex.as_deref()).filter(|_| !has_started)
+            {
+                return reasons.push(WaitReason::Mutex {
+                    name: name.into(),
+                    attempt,
+                    holder: None,
+                });
+            }
+            let worker = state.workers.get(lease.worker);
+            reasons.push(WaitReason::Running {
+                worker: worker.name.clone(),
+                suspended_since: worker.suspended_since(state.leader_epoch),
+                attempt,
+                granted: LogIndex(lease.granted_at),
+                has_started,
+                local_input_bytes: state.local_input_bytes(
+                    run,
+                    row,
+                    (lease.worker, LogIndex(lease.granted_at)),
+                ),
+                is_non_idempotent: state.scheduler.classes[lease.class as usize]
+                    .guarantees
+                    .at_most_once,
+            });
+        }
+        NodeStatus::Leased if run.groups.get(node.link).is_reducing => {
+            let mut frames = run.frames.iter();
+            let reducer = frames.find(|frame| !frame.is_free() && frame.group == node.link);
+            reasons.extend(reducer.map(|frame| WaitReason::Upstream {
+                step: path_of(run, frame.first_row).into(),
+                status: run.nodes.get(frame.first_row).status,
+            }));
+        }
+        NodeStatus::Leased => {
+            let group = run.groups.get(node.link);
+            let (open, ended, failed, count) =
+                (group.open, group.ended, group.failed, group.frame_count());
+            let noun = run.frame_noun(group);
+            reasons.push(WaitReason::Items { noun, open, ended, failed, count });
+        }
+        status => reasons.push(WaitReason::Ended { status }),
+    }
+}
+
+/// Adds the steps before this one that have not ended.
+fn add_upstream_reasons(
+    running: &RunningTrials,
+    run: &RunRow,
+    row: u32,
+    reasons: &mut Vec<WaitReason>,
+) {
+    let frame = run.frames.get(run.nodes.get(row).frame);
+    let (section, no) = (run.graph.graph.section(frame.section), frame.node(row));
+    let count_before = reasons.len();
+    // A finalizer waits for its whole section, without an edge from each step.
+    let waits_for_all = run.condition(row).is_some_and(|condition| condition.ends_section);
+    let is_upstream = |from: &NodeNo| {
+        let is_step = !section.kind(*from).is_terminal() && *from != no;
+        section.edges(*from).targets.contains(&no)
+            || (waits_for_all && is_step && run.finalizer(frame.row(*from)).is_none())
+    };
+    for from in section.nodes().filter(is_upstream) {
+        if waits_for_all && reasons.len() - count_before == STEPS_LISTED_MAX {
+            break;
+        }
+        let node = run.nodes.get(frame.row(from));
+        if !node.status.has_ended() {
+            let is_idle =
+                run.task_of(frame.row(from)).is_some() && !running.contains(Fence(node.fence));
+            let status = if is_idle { NodeStatus::Waiting } else { node.status };
+            let step = path_of(run, frame.row(from)).into();
+            reasons.push(WaitReason::Upstream { step, status });
+        }
+    }
+    if reasons.len() == count_before {
+        reasons.push(WaitReason::Agenda);
+    }
+}
+
+fn add_ready_reasons(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<WaitReason>) {
+    let Some(task) = run.task_of(row) else { return };
+    let queue = &run.queues[run.queue_index(row, task)];
+    let class = &state.scheduler.classes[queue.class as usize];
+    let name = run.graph.tasks[task.0 as usize].mutex.as_deref();
+    if let Some(name) =
+        name.filter(|_| !state.scheduler.is_mutex_free(queue.class, state.log_time()))
+    {
+        let attempt = u32::from(run.nodes.get(row).failed_attempts) + 1;
+        let holder = mutex_holder(state, class.mutex);
+        return reasons.push(WaitReason::Mutex { name: name.into(), attempt, holder });
+    }
+    let need = class.cpu_millis();
+    let workers = (0..).map(WorkerNo).zip(&state.workers.rows);
+    let workers = workers.filter(|(_, worker)| worker.readiness != Readiness::Removed);
+    let reason_for = |number, worker: &WorkerRow| match (
+        unschedulable_reason(state, worker, queue.class),
+        state.avoided_until(run, row, queue.class, number),
+    ) {
+        (UnschedulableReason::Schedulable, Some(until)) => UnschedulableReason::Avoided { until },
+        (reason, _) => reason,
+    };
+    let worker_reasons =
+        workers.map(|(no, worker)| (worker.name.clone(), reason_for(no, worker))).collect();
+    let placement = class.placement.clone();
+    reasons.push(WaitReason::Unschedulable {
+        cpu_millis: need,
+        placement,
+        workers: worker_reasons,
+    });
+    let ahead = std::iter::successors(Some(run.nodes.get(row).back_link), |previous| {
+        (*previous != NONE).then(|| run.nodes.get(*previous).back_link)
+    });
+    let ahead = ahead.take_while(|previous| *previous != NONE).count() as u32;
+    if ahead > 0 {
+        reasons.push(WaitReason::BehindSteps { ready: ahead });
+    }
+    let runs = class.waiting.iter().take_while(|head| head.run != run.number).count() as u32;
+    if runs > 0 {
+        reasons.push(WaitReason::BehindRuns { runs });
+    }
+}
+
+fn mutex_holder(state: &State, mutex: u64) -> Option<Arc<str>> {
+    let classes = &state.scheduler.classes;
+    let mut live = state.leases.iter().filter(|(_, lease)| lease.is_live);
+    let (_, lease) = live.find(|(_, lease)| classes[lease.class as usize].mutex == mutex)?;
+    let run = state.runs.get(lease.slot);
+    Some(format!("{}/{}", run.id, path_of(run, lease.node)).into())
+}
+
+pub(super) fn unschedulable_reason(
+    state: &State,
+    worker: &WorkerRow,
+    number: u32,
+) -> UnschedulableReason {
+    let (class, now) = (&state.scheduler.classes[number as usize], state.log_time());
+    if let Some(since) = worker.suspended_since(state.leader_epoch) {
+        UnschedulableReason::Suspended { since }
+    } else if !worker.is_ready(state.leader_epoch) {
+        UnschedulableReason::Lost
+    } else if worker.is_draining {
+        UnschedulableReason::Draining
+    } else if let Some(reason) = permanent_reason(class, worker) {
+        reason
+    } else if let Some(reason) = &worker.unhealthy_reason {
+        UnschedulableReason::Unhealthy { reason: reason.clone() }
+    } else if let Some(end) = worker.terminates_at().filter(|_| !class.fits_lifetime(worker, now)) {
+        UnschedulableReason::Terminating { remaining: Span(end.0.saturating_sub(now.0)) }
+    } else if worker.reserved_for.is_some_and(|reserved| reserved != number) {
+        UnschedulableReason::Reserved
+    } else if let Some((name, _)) =
+        class.placement.amounts.iter().find(|(name, need)| worker.free_resource(name) < *need)
+    {
+        UnschedulableReason::ResourceInUse { name: name.clone(), free: worker.free_resource(name) }
+    } else if class.free_slots(worker) == 0
+        || worker.first_prefetched != 0
+        || worker.leases >= state.ruleset.worker_leases
+    {
+        UnschedulableReason::Busy { free: worker.free_cpu_millis() }
+    } else {
+        UnschedulableReason::Schedulable
+    }
+}
+
+/// Why a worker cannot run a trial of this class even when idle; None if it can.
+fn permanent_reason(class: &SchedulingClass, worker: &WorkerRow) -> Option<UnschedulableReason> {
+    let Placement { amounts, requires, .. } = &class.placement;
+    if class.cpu_millis() > worker.cpu_millis {
+        return Some(UnschedulableReason::InsufficientCpu { cpu_millis: worker.cpu_millis });
+    }
+    let amount = |name: &str| amount_of(&worker.resources, name);
+    if let Some((name, _)) = amounts.iter().find(|(name, need)| amount(name) < *need) {
+        return Some(UnschedulableReason::InsufficientResource {
+            name: name.clone(),
+            amount: amount(name),
+        });
+    }
+    let is_mismatch = |(key, value): &&(String, String)| {
+        let required =
+            Placement { requires: vec![(key.clone(), value.clone())], ..Placement::default() };
+        !required.allows(&worker.labels)
+    };
+    let (key, _) = requires.iter().find(is_mismatch)?;
+    let value = label_of(&worker.labels, key).map(str::to_owned);
+    Some(UnschedulableReason::LabelMismatch { key: key.clone(), value })
+}
+
+impl UnschedulableReason {
+    /// Whether the worker could not run the trial even when idle.
+    pub fn is_permanent(&self) -> bool {
+        matches!(
+            self,
+            UnschedulableReason::InsufficientCpu { .. }
+                | UnschedulableReason::InsufficientResource { .. }
+                | UnschedulableReason::LabelMismatch { .. }
+        )
+    }
+}
+
+/// The tasks of a run that no current worker can ever run: one step per requirement, with what it
+/// needs as [`WaitReason::Unschedulable`].
+pub fn unschedulable_steps(state: &State, run: RunNo) -> Vec<(Arc<str>, WaitReason)> {
+    let Some(slot) = state.runs.slot(run) else { return Vec::new() };
+    let run = state.runs.get(slot);
+    let is_registered = |worker: &&WorkerRow| worker.readiness != Readiness::Removed;
+    let mut steps = Vec::new();
+    for (index, queue) in run.queues.iter().enumerate() {
+        let class = &state.scheduler.classes[queue.class as usize];
+        let workers = state.workers.rows.iter().filter(is_registered);
+        let worker_reasons =
+            workers.map(|worker| Some((worker.name.clone(), permanent_reason(class, worker)?)));
+        let Some(workers) = worker_reasons.collect::<Option<Vec<_>>>() else { continue };
+        let (cpu_millis, placement) = (class.cpu_millis(), class.placement.clone());
+        let step = first_step(run, index as u32).into();
+        steps.push((step, WaitReason::Unschedulable { cpu_millis, placement, workers }));
+    }
+    steps
+}
+
+/// The path of the first step whose trials wait in this queue.
+fn first_step(run: &RunRow, queue: u32) -> String {
+    let graph = &run.graph.graph;
+    for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+        let uses_queue = |node: &NodeNo| match section.kind(*node) {
+            NodeKind::Task(task) => run.queue_of[task.0 as usize] == queue,
+            _ => false,
+        };
+        if let Some(node) = section.nodes().find(uses_queue) {
+            return graph.path(number, node, &[]);
+        }
+    }
+    String::new()
+}
+
+pub(super) fn path_of(run: &RunRow, row: u32) -> String {
+    let frame = run.frames.get(run.nodes.get(row).frame);
+    run.graph.graph.path(frame.section, NodeNo(row - frame.first_row), &frame.indices)
+}
+
+pub(crate) enum StepLocation {
+    /// The row of a node in an open frame.
+    Row(u32),
+    /// A node of a frame that has ended.
+    Ended { status: NodeStatus },
+    /// A node of a frame that is not open yet.
+    Unopened { group: u32 },
+}
+
+/// The rows in which the rest of the path is looked up: an open frame's, or the block of an ended
+/// one.
+#[derive(Clone, Copy)]
+enum FrameRows {
+    Open(u32),
+    Ended(u32),
+}
+
+pub(crate) fn find_step(run: &RunRow, path: &str) -> Option<StepLocation> {
+    let mut segments = path.split('.');
+    let mut rows = FrameRows::Open(run.frames.get(0).first_row);
+    let mut section = SectionNo(0);
+    loop {
+        let no = run.graph.graph.section(section).find(segments.next()?)?;
+        let (group, status) = match rows {
+            FrameRows::Open(first) => {
+                let node = run.nodes.get(first + no.0);
+                (node.link, node.status)
+            }
+            FrameRows::Ended(block) => {
+                let node = run.ended_nodes.get(block + no.0);
+                (node.group, node.status)
+            }
+        };
+        let Some(key) = segments.next() else {
+            return Some(match rows {
+                FrameRows::Open(first) => StepLocation::Row(first + no.0),
+                FrameRows::Ended(_) => StepLocation::Ended { status },
+            });
+        };
+        let NodeKind::Composite(composite) = run.graph.graph.section(section).kind(no) else {
+            return None;
+        };
+        let composite = run.graph.graph.composite(composite);
+        if group == NONE {
+            return None;
+        }
+        let row = run.groups.get(group);
+        // A composite runs only one of the sections that were generated for it.
+        let mut frames = composite.frames_with_key(key).into_iter();
+        let (item, body) = frames.find(|(_, body)| !composite.is_dynamic() || *body == row.body)?;
+        let is_reducer = composite.reducer() == Some(body);
+        if is_reducer && !row.is_reducing {
+            return Some(StepLocation::Unopened { group });
+        }
+        let item = if is_reducer { row.count - 1 } else { item };
+        if item >= row.count {
+            return None;
+        }
+        section = body;
+        rows = match item_rows(run, group, item) {
+            Some(rows) => rows,
+            None => return Some(StepLocation::Unopened { group }),
+        };
+    }
+}
+
+fn item_rows(run: &RunRow, group: u32, item: u32) -> Option<FrameRows> {
+    let mut frames = run.frames.iter().filter(|frame| !frame.is_free() && frame.group == group);
+    if let Some(frame) = frames.find(|frame| frame.item == item) {
+        return Some(FrameRows::Open(frame.first_row));
+    }
+    let group = run.groups.get(group);
+    let range =
+        group.ranges.iter().find(|range| (range.first..range.first + range.count).contains(&item));
+    range.map(|range| FrameRows::Ended(range.block))
+}

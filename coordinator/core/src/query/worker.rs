@@ -1,0 +1,149 @@
+//! Read access to workers and leases.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::ids::{Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
+use dagmar_common::record::NodeStatus;
+use dagmar_common::time::{LogTime, Span};
+
+use crate::state::State;
+use crate::state::node::NodeFlags;
+use crate::state::worker::{Readiness, WorkerRow};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WorkerView<'a> {
+    pub number: WorkerNo,
+    pub id: WorkerId,
+    pub incarnation: Incarnation,
+    pub name: &'a Arc<str>,
+    pub cpu_millis: u32,
+    /// Milli-CPUs in use, not counting prefetched leases.
+    pub used_cpu_millis: u64,
+    pub leases: u32,
+    pub labels: &'a [(String, String)],
+    pub binary_version: &'a str,
+    pub protocol_version: u32,
+    pub resources: &'a [(String, u64)],
+    /// The amounts of them that are in use.
+    pub used_resources: &'a BTreeMap<String, u64>,
+    /// The session under which the worker is ready; None while it is suspended or lost.
+    pub ready_session: Option<Session>,
+    /// Log time since which the worker is suspended.
+    pub suspended_since: Option<LogTime>,
+    pub is_lost: bool,
+    pub is_removed: bool,
+    pub is_draining: bool,
+    /// Why the worker gets no new leases; None if it is healthy.
+    pub unhealthy_reason: Option<&'a str>,
+    pub lost_after: Span,
+    /// When the first of its leases can end; None unless it is suspended and has some.
+    pub lost_at: Option<LogTime>,
+}
+
+/// One live lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseView {
+    pub worker: WorkerNo,
+    pub run: RunNo,
+    /// The run was cancelled or timed out, so the worker has to stop this trial.
+    pub is_cancelled: bool,
+    /// Whether the trial runs in isolation, because its workers were lost repeatedly.
+    pub is_isolated: bool,
+}
+
+impl State {
+    pub fn worker(&self, worker: WorkerNo) -> Option<WorkerView<'_>> {
+        let row = self.workers.rows.get(worker.0 as usize)?;
+        Some(self.worker_view(worker, row))
+    }
+
+    pub fn workers(&self) -> impl Iterator<Item = WorkerView<'_>> {
+        let numbered = (0..).map(WorkerNo).zip(&self.workers.rows);
+        numbered.map(|(number, row)| self.worker_view(number, row))
+    }
+
+    fn worker_view<'a>(&'a self, number: WorkerNo, row: &'a WorkerRow) -> WorkerView<'a> {
+        WorkerView {
+            number,
+            id: row.id,
+            incarnation: row.incarnation,
+            name: &row.name,
+            cpu_millis: row.cpu_millis,
+            used_cpu_millis: row.used_cpu_millis,
+            leases: row.leases,
+            labels: &row.labels,
+            binary_version: &row.binary_version,
+            protocol_version: row.protocol_version,
+            resources: &row.resources,
+            used_resources: &row.used_resources,
+            ready_session: row.is_ready(self.leader_epoch).then_some(row.session),
+            suspended_since: row.suspended_since(self.leader_epoch),
+            is_lost: row.readiness == Readiness::Lost,
+            is_removed: row.readiness == Readiness::Removed,
+            is_draining: row.is_draining,
+            unhealthy_reason: row.unhealthy_reason.as_deref(),
+            lost_after: row.lost_after,
+            lost_at: self.lost_at(number),
+        }
+    }
+
+    /// The time at which the first lease of an absent worker can end.
+    pub(crate) fn lost_at(&self, worker: WorkerNo) -> Option<LogTime> {
+        let since = self.workers.get(worker).suspended_since(self.leader_epoch)?;
+        self.leases_of(worker).map(|fence| since + self.lost_after(worker, fence)).min()
+    }
+
+    /// How long a worker keeps a lease without contact. The time limit of the task shortens that,
+    /// but never below the time in which an exclusive process stops by itself (lease rule L17).
+    pub(crate) fn lost_after(&self, worker: WorkerNo, fence: Fence) -> Span {
+        let worker_setting = self.workers.get(worker).lost_after;
+        let lease = self.leases.get(fence);
+        let class = lease.map(|lease| &self.scheduler.classes[lease.class as usize]);
+        let time_limit = class.and_then(|class| class.placement.required_lifetime());
+        time_limit.map_or(worker_setting, |limit| {
+            worker_setting.min(limit.max(self.ruleset.lost_after_min))
+        })
+    }
+
+    /// The leases of a worker, oldest first.
+    pub fn leases_of(&self, worker: WorkerNo) -> impl Iterator<Item = Fence> + '_ {
+        let first = self.workers.rows.get(worker.0 as usize).map_or(0, |row| row.first_lease);
+        let next = |fence: &Fence| self.leases.get(*fence).map(|lease| Fence(lease.next));
+        std::iter::successors(Some(Fence(first)), next).take_while(|fence| fence.0 != 0)
+    }
+
+    /// Live leases of `exclusive` and `idempotent: false` trials.
+    pub fn guarded_leases(&self) -> Vec<Fence> {
+        let live = self.leases.iter().filter(|(_, lease)| lease.is_live);
+        let guarded = live
+            .filter(|(_, row)| !self.scheduler.classes[row.class as usize].guarantees.is_none());
+        guarded.map(|(fence, _)| fence).collect()
+    }
+
+    /// Whether the lease was taken from this worker while its trial still waits under that fence,
+    /// so that the worker can reacquire it. Never for `exclusive` trials, which have stopped by
+    /// then, nor for `idempotent: false` ones, which do not wait.
+    pub fn can_reacquire(&self, worker: WorkerNo, fence: Fence) -> bool {
+        let lease = self.leases.get(fence).filter(|row| !row.is_live && row.worker == worker);
+        lease.is_some_and(|lease| {
+            let guarantees = self.scheduler.classes[lease.class as usize].guarantees;
+            guarantees.is_none() && self.runs.get(lease.slot).stop.is_none()
+        })
+    }
+
+    /// A live lease: neither ended nor taken from its worker.
+    pub fn lease(&self, fence: Fence) -> Option<LeaseView> {
+        let lease = self.leases.live(fence)?;
+        let run = self.runs.get(lease.slot);
+        let node = run.nodes.get(lease.node);
+        let is_cancelling =
+            node.status == NodeStatus::Leased && node.flags.has(NodeFlags::CANCELLING);
+        Some(LeaseView {
+            worker: lease.worker,
+            run: run.number,
+            is_cancelled: is_cancelling || run.stop.is_some(),
+            is_isolated: self.scheduler.classes[lease.class as usize].is_isolated,
+        })
+    }
+}

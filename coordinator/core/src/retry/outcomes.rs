@@ -1,0 +1,169 @@
+//! How the steps of an archived run ended, as far as a retry needs to know.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dagmar_common::graph::Graph;
+use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry};
+
+/// The end of one step.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum StepOutcome {
+    #[default]
+    Succeeded,
+    Failed,
+    /// Failed because the task may have run, and must not run twice.
+    Unknown,
+    Skipped,
+    /// Cancelled before it ran.
+    Cancelled,
+    /// Cancelled while it ran, or after that.
+    Interrupted,
+}
+
+/// Steps that did not succeed; succeeded items of a large map cost nothing.
+#[derive(Debug, Default)]
+pub(super) struct StepOutcomes {
+    steps: BTreeMap<Arc<str>, StepOutcome>,
+    /// By the path of a composite: the keys of frames to look into.
+    frames: BTreeMap<String, BTreeSet<Box<str>>>,
+    /// Selected paths that have not appeared yet.
+    unmatched: BTreeSet<String>,
+    /// The steps that must not run twice, by path with `*` for the numbers of frames.
+    non_idempotent: BTreeSet<String>,
+    /// The paths at which these may have run.
+    executed_non_idempotent: BTreeSet<Arc<str>>,
+}
+
+impl StepOutcomes {
+    /// Also looks for the given paths.
+    pub fn new(graph: &Graph, paths: &BTreeSet<String>) -> Self {
+        let non_idempotent =
+            (0..).map(SectionNo).zip(&graph.sections).flat_map(|(number, section)| {
+                let is_non_idempotent = move |node: &NodeNo| graph.runs_once(section.kind(*node));
+                section
+                    .nodes()
+                    .filter(is_non_idempotent)
+                    .map(move |node| wildcard_path(&graph.path(number, node, &[])))
+            });
+        let mut outcomes = StepOutcomes {
+            unmatched: paths.clone(),
+            non_idempotent: non_idempotent.collect(),
+            ..StepOutcomes::default()
+        };
+        paths.iter().for_each(|path| outcomes.mark_frames(path));
+        outcomes
+    }
+
+    pub fn add_non_idempotent(&mut self, paths: &BTreeSet<String>) {
+        self.non_idempotent.extend(paths.iter().cloned());
+    }
+
+    /// For a new run, in which every step may run once more.
+    pub fn clear_non_idempotent(&mut self) {
+        self.non_idempotent.clear();
+    }
+
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        match entry {
+            RunLogEntry::Frame(frame) => {
+                self.unmatched.remove(&*frame.path);
+                if frame.status != NodeStatus::Succeeded {
+                    self.mark_frames(&frame.path);
+                }
+            }
+            RunLogEntry::Node(node) => self.push_node(node),
+            RunLogEntry::Repeated(repeated) => {
+                let is_untracked = self.unmatched.is_empty() && self.non_idempotent.is_empty();
+                if repeated.status == NodeStatus::Succeeded && is_untracked {
+                    return;
+                }
+                for (frame, nodes) in repeated.unfold() {
+                    self.push(&RunLogEntry::Frame(frame));
+                    nodes.iter().for_each(|node| self.push_node(node));
+                }
+            }
+        }
+    }
+
+    fn push_node(&mut self, node: &NodeRecord) {
+        self.unmatched.remove(&*node.path);
+        let is_non_idempotent = !self.non_idempotent.is_empty()
+            && !node.attempts.is_empty()
+            && self.non_idempotent.contains(&wildcard_path(&node.path));
+        let outcome = match node.status {
+            NodeStatus::Failed => match node.attempts.last() {
+                Some(last) if last.status == AttemptStatus::Unknown => StepOutcome::Unknown,
+                _ => StepOutcome::Failed,
+            },
+            NodeStatus::Skipped => StepOutcome::Skipped,
+            NodeStatus::Succeeded => StepOutcome::Succeeded,
+            // An ended run has no other steps.
+            _ if node.attempts.is_empty() => StepOutcome::Cancelled,
+            _ => StepOutcome::Interrupted,
+        };
+        // An ordinary failure is known, and `retry` may repeat it.
+        if is_non_idempotent
+            && matches!(
+                outcome,
+                StepOutcome::Succeeded | StepOutcome::Unknown | StepOutcome::Interrupted
+            )
+        {
+            self.executed_non_idempotent.insert(node.path.clone());
+        }
+        if outcome == StepOutcome::Succeeded {
+            return;
+        }
+        let is_in_frame = node.path.contains('.');
+        if outcome == StepOutcome::Skipped && is_in_frame && !self.is_marked(&node.path) {
+            return;
+        }
+        self.mark_frames(&node.path);
+        self.steps.insert(node.path.clone(), outcome);
+    }
+
+    /// Whether the frame around a step is one to look into.
+    fn is_marked(&self, path: &str) -> bool {
+        let Some((frame, _)) = path.rsplit_once('.') else { return true };
+        let Some((composite, key)) = frame.rsplit_once('.') else { return true };
+        self.frames.get(composite).is_some_and(|keys| keys.contains(key))
+    }
+
+    /// Notes every frame that the path leads through.
+    fn mark_frames(&mut self, path: &str) {
+        let segments: Vec<&str> = path.split('.').collect();
+        // Names of steps and keys of frames alternate.
+        for index in (1..segments.len()).step_by(2) {
+            let frames = self.frames.entry(segments[..index].join(".")).or_default();
+            if !frames.contains(segments[index]) {
+                frames.insert(segments[index].into());
+            }
+        }
+    }
+
+    pub fn get(&self, path: &str) -> StepOutcome {
+        self.steps.get(path).copied().unwrap_or_default()
+    }
+
+    /// Whether a step that must not run twice may have run, and did not just fail.
+    pub fn is_executed_non_idempotent(&self, path: &str) -> bool {
+        self.executed_non_idempotent.contains(path)
+    }
+
+    /// Every such step.
+    pub fn executed_non_idempotent(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.executed_non_idempotent.iter()
+    }
+
+    /// The keys of the frames of a composite in which something did not succeed.
+    pub fn frames(&self, composite: &str) -> impl Iterator<Item = &str> {
+        self.frames.get(composite).into_iter().flatten().map(|key| &**key)
+    }
+
+    /// A selected path that is not in the run.
+    pub fn unmatched(&self) -> Option<String> {
+        self.unmatched.first().cloned()
+    }
+}

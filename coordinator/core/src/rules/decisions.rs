@@ -1,0 +1,120 @@
+//! Decision requests: a node waits until its `when` is evaluated, its section compiled, or
+//! its approval decided.
+//!
+//! All of that happens outside `apply`, so the decision enters the log as a command. A new leader
+//! receives all pending requests again.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::Condition;
+use dagmar_common::record::NodeStatus;
+
+use crate::command::NodeDecision;
+use crate::effect::Effect;
+use crate::rules::RunTurn;
+use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::run::RunRow;
+
+impl RunRow {
+    /// The condition of the node at `row`.
+    pub fn condition(&self, row: u32) -> Option<&Condition> {
+        if self.graph.graph.conditions.is_empty() {
+            return None;
+        }
+        let (section, node) = self.locate(row);
+        self.graph.graph.condition(section, node)
+    }
+}
+
+impl RunTurn<'_> {
+    /// Requests the evaluation of the node's condition, or starts the node if it has none.
+    pub(super) fn check_condition(&mut self, row: u32) {
+        let Some(condition) = self.run.condition(row) else { return self.start_node(row) };
+        if condition.when.is_none() {
+            return self.end_node(row, NodeStatus::Skipped, EndReason::Disabled, NONE);
+        }
+        self.request_decision(row);
+    }
+
+    /// Makes an approval node wait for a user. The request lets the leader send notifications.
+    pub(super) fn await_approval(&mut self, row: u32) {
+        self.run.awaiting_approval.insert(row);
+        self.request_decision(row);
+        self.report_status(row, NodeStatus::Waiting, NodeStatus::Waiting);
+    }
+
+    /// Requests the generated section or the list of the composite at `row`.
+    pub(super) fn request_content(&mut self, row: u32) {
+        self.run.awaiting_content.insert(row);
+        self.request_decision(row);
+    }
+
+    fn request_decision(&mut self, row: u32) {
+        *self.ready_sequence += 1;
+        let node = self.run.nodes.get_mut(row);
+        node.flags.set(NodeFlags::DECIDING);
+        node.at = *self.ready_sequence;
+        self.run.deciding.insert(row);
+        self.out.effects.push(Effect::Decide { run: self.run.number, node: row });
+    }
+
+    /// Applies the decision for a pending request.
+    pub fn apply_decision(&mut self, row: u32, decision: NodeDecision) {
+        let is_section = self.run.awaiting_content.contains(&row);
+        self.clear_decision_request(row);
+        match decision {
+            NodeDecision::Approval(approval) => {
+                let status =
+                    if approval.is_approved { NodeStatus::Succeeded } else { NodeStatus::Failed };
+                let path = self.path(row);
+                self.run.approvals.insert(path, approval);
+                self.end_node(row, status, EndReason::ApprovalDecided, NONE);
+            }
+            NodeDecision::True | NodeDecision::Section(_) | NodeDecision::List(_) => {
+                self.start_node(row)
+            }
+            NodeDecision::False => {
+                let reason = if self.is_bypassed_when_false(row) {
+                    EndReason::Bypassed
+                } else {
+                    EndReason::ConditionFalse
+                };
+                self.end_node(row, NodeStatus::Skipped, reason, NONE);
+            }
+            NodeDecision::Error(error) => {
+                let path = self.path(row);
+                self.run.decision_errors.insert(path, error);
+                let reason =
+                    if is_section { EndReason::SectionError } else { EndReason::ConditionError };
+                self.end_node(row, NodeStatus::Failed, reason, NONE);
+            }
+        }
+    }
+
+    fn path(&self, row: u32) -> Arc<str> {
+        let (section, node) = self.run.locate(row);
+        let indices = &self.run.frames.get(self.run.nodes.get(row).frame).indices;
+        self.run.graph.graph.path(section, node, indices).into()
+    }
+
+    /// Whether the chain continues after a node whose condition is false. A node whose condition
+    /// overrides its join may not have been reached at all.
+    fn is_bypassed_when_false(&self, row: u32) -> bool {
+        let (section, node) = self.run.locate(row);
+        let Some(condition) = self.run.condition(row) else { return true };
+        let overrides_join =
+            !condition.referenced_steps.is_empty() || condition.finalizer.is_some();
+        let is_head = self.run.graph.graph.section(section).is_head(node);
+        let is_reached = !is_head && self.run.nodes.get(row).flags.has(NodeFlags::EDGE_TAKEN);
+        !overrides_join || is_reached
+    }
+
+    pub(super) fn clear_decision_request(&mut self, row: u32) {
+        self.run.deciding.remove(&row);
+        self.run.awaiting_content.remove(&row);
+        self.run.awaiting_approval.remove(&row);
+        let node = self.run.nodes.get_mut(row);
+        node.flags.clear(NodeFlags::DECIDING);
+        node.at = 0;
+    }
+}

@@ -1,0 +1,195 @@
+//! Finalizers: `when: failure()` and `when: always()`, at the end of a section.
+//!
+//! Finalizers run after a stop, too, with one attempt and a time limit of their own.
+
+use dagmar_common::graph::{EdgeKind, FinalizerKind, NodeKind};
+use dagmar_common::ids::NodeNo;
+use dagmar_common::record::NodeStatus;
+
+use crate::rules::RunTurn;
+use crate::state::frame::FrameFlags;
+use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::run::{AgendaItem, RunRow, StopReason};
+use crate::state::timer::TimerEvent;
+
+impl RunRow {
+    /// Whether ready trials may be scheduled: never while paused. After a stop, only finalizers
+    /// remain, and they may start once the sweep has ended all others.
+    pub fn may_start(&self) -> bool {
+        let is_sweep = |item: &AgendaItem| matches!(item, AgendaItem::Sweep { .. });
+        match self.stop {
+            None => self.paused_by.is_none(),
+            Some(_) => !self.graph.finalizers.is_empty() && !self.agenda.iter().any(is_sweep),
+        }
+    }
+
+    /// The kind of finalizer that the node at `row` is, if any.
+    pub fn finalizer(&self, row: u32) -> Option<FinalizerKind> {
+        self.condition(row)?.finalizer
+    }
+
+    /// Whether the finalizers of its section wait for the node at `row`.
+    pub fn blocks_finalizers(&self, row: u32) -> bool {
+        let section = self.frames.get(self.nodes.get(row).frame).section;
+        self.graph.finalizers.contains_key(&section)
+            && !self.kind(row).is_terminal()
+            && self.finalizer(row).is_none()
+    }
+}
+
+impl RunTurn<'_> {
+    /// Counts an ended step; the last one triggers the finalizers of its frame.
+    pub(super) fn count_ended_step(&mut self, row: u32) {
+        if self.run.blocks_finalizers(row) {
+            let frame = self.run.nodes.get(row).frame;
+            let frame_row = self.run.frames.get_mut(frame);
+            frame_row.remaining_steps -= 1;
+            if frame_row.remaining_steps == 0 {
+                self.schedule_finalizers(frame);
+            }
+        }
+    }
+
+    /// Queues the finalizers last on the agenda, because an edge to `fail` may still be pending.
+    pub(super) fn schedule_finalizers(&mut self, frame: u32) {
+        self.run.agenda.insert(0, AgendaItem::StartFinalizers { frame, from: 0 });
+    }
+
+    /// Starts the finalizers one by one. All of them see the section as it was before the first:
+    /// whether it fails, and its outputs.
+    pub(super) fn start_next_finalizer(&mut self, frame: u32, from: u32) {
+        let section = self.run.frames.get(frame).section;
+        let graph = self.run.graph.clone();
+        let Some(finalizers) = graph.finalizers.get(&section) else { return };
+        if from == 0 {
+            let has_failed = self.has_failed_before_finalizers(frame);
+            let row = self.run.frames.get_mut(frame);
+            if has_failed {
+                row.flags.set(FrameFlags::FAILED_BEFORE_FINALIZERS);
+            }
+            let (first, mut result) = (row.first_row, row.result.clone());
+            // Like failure handlers, finalizers see the files of failed steps.
+            for no in graph.graph.section(section).nodes() {
+                let node = self.run.nodes.get(first + no.0);
+                if node.status == NodeStatus::Failed {
+                    result = result.join(&node.view);
+                }
+            }
+            for node in &finalizers.nodes {
+                let node = self.run.nodes.get_mut(first + node.0);
+                node.flags.set(NodeFlags::EDGE_TAKEN);
+                node.view = node.view.join(&result);
+            }
+        }
+        let Some(node) = finalizers.nodes.get(from as usize) else { return };
+        self.run.agenda.push(AgendaItem::StartFinalizers { frame, from: from + 1 });
+        let row = self.run.frames.get(frame).row(*node);
+        let waiting = self.run.nodes.get(row);
+        // An earlier finalizer may have ended the last edge and already started it.
+        let has_started =
+            waiting.status != NodeStatus::Waiting || waiting.flags.has(NodeFlags::DECIDING);
+        let is_due = waiting.ended_edges == graph.graph.section(section).incoming(*node);
+        if is_due && !has_started {
+            self.run_node(row);
+        }
+    }
+
+    /// Whether the regular steps make the frame fail. The `FAILED` mark is not enough, because
+    /// an ended finalizer may have set it.
+    fn has_failed_before_finalizers(&mut self, frame: u32) -> bool {
+        let row = self.run.frames.get(frame);
+        let section = self.run.graph.graph.section(row.section);
+        self.units += section.len() / self.ruleset.edges_per_unit;
+        let fails = |no: NodeNo| {
+            let node = self.run.nodes.get(row.row(no));
+            let leads_to_fail = |kind| {
+                let mut edges = section.edges(no).iter();
+                edges.any(|(edge_kind, to)| edge_kind == kind && section.kind(to) == NodeKind::Fail)
+            };
+            match node.status {
+                NodeStatus::Failed => {
+                    !section.has_on_failure(no) || leads_to_fail(EdgeKind::OnFailure)
+                }
+                NodeStatus::Succeeded => leads_to_fail(EdgeKind::Next),
+                _ => node.end_reason.is_bypassed() && leads_to_fail(EdgeKind::Next),
+            }
+        };
+        let is_finalizer = |no| self.run.finalizer(row.row(no)).is_some();
+        section.nodes().any(|no| !section.kind(no).is_terminal() && !is_finalizer(no) && fails(no))
+    }
+
+    /// Whether a node whose edges have all ended may proceed; a finalizer may also have to wait
+    /// for its section.
+    pub(super) fn may_proceed(&self, row: u32) -> bool {
+        let ends_section = self.run.condition(row).is_some_and(|condition| condition.ends_section);
+        !ends_section || self.run.nodes.get(row).flags.has(NodeFlags::EDGE_TAKEN)
+    }
+
+    /// Whether the node is a finalizer or nested in one.
+    pub(super) fn is_in_finalizer(&self, row: u32) -> bool {
+        let frame = self.run.nodes.get(row).frame;
+        let is_inside = self.run.frames.get(frame).flags.has(FrameFlags::IN_FINALIZER);
+        is_inside || self.run.finalizer(row).is_some()
+    }
+
+    /// Whether this node runs even after a stop.
+    pub(super) fn runs_after_stop(&self, row: u32) -> bool {
+        let frame = self.run.nodes.get(row).frame;
+        let frame_row = self.run.frames.get(frame);
+        if frame_row.flags.has(FrameFlags::IN_FINALIZER) {
+            // Time limits and `fail_fast` halt a finalizer composite like any other.
+            let group = self.run.groups.get(frame_row.group);
+            return !group.is_halted && self.runs_after_stop(group.node);
+        }
+        let Some(finalizer) = self.run.finalizer(row) else { return false };
+        let is_match = match self.run.stop {
+            Some(StopReason::Cancelled { .. }) => finalizer == FinalizerKind::Always,
+            Some(StopReason::TimeLimit) | None => true,
+        };
+        is_match && !self.run.is_force_cancelled && self.has_started(frame)
+    }
+
+    /// Whether anything in the frame was started before it was stopped.
+    fn has_started(&self, frame: u32) -> bool {
+        let row = self.run.frames.get(frame);
+        let section = self.run.graph.graph.section(row.section);
+        let started = |node: NodeNo| {
+            let (kind, node) = (section.kind(node), self.run.nodes.get(row.row(node)));
+            let has_run = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
+            let has_frames = matches!(kind, NodeKind::Composite(_)) && node.link != NONE;
+            !kind.is_terminal() && (has_run || has_frames || node.fence != 0)
+        };
+        section.nodes().any(started)
+    }
+
+    /// Sets the time limit of a finalizer of a stopped run, including its wait for a worker.
+    pub(super) fn set_finalizer_timer(&mut self, row: u32) {
+        if self.run.finalizer(row).is_none() || self.run.finalizer_timers.contains_key(&row) {
+            return;
+        }
+        let task_limit =
+            self.run.task_of(row).and_then(|task| self.run.graph.graph.task(task).time_limit);
+        let limit = task_limit.unwrap_or(self.ruleset.finalizer_timeout);
+        let event = TimerEvent::FinalizerTimeLimit { run: self.run.number, node: row };
+        let timer = self.timers.set(self.entry.now + limit, event);
+        self.run.finalizer_timers.insert(row, timer);
+    }
+
+    /// Handles a finalizer's timeout: it ends if it is waiting, and is cancelled if it is
+    /// running.
+    pub fn on_finalizer_timeout(&mut self, row: u32) {
+        self.run.finalizer_timers.remove(&row);
+        match self.run.nodes.get(row).status {
+            NodeStatus::Leased if self.run.task_of(row).is_some() => self.cancel_trial(row),
+            NodeStatus::Leased => self.halt_group(self.run.nodes.get(row).link),
+            status if status.has_ended() => {}
+            _ => self.end_waiting(row, NodeStatus::Cancelled, EndReason::FinalizerTimeout),
+        }
+    }
+
+    pub(super) fn clear_finalizer_timer(&mut self, row: u32) {
+        if let Some(timer) = self.run.finalizer_timers.remove(&row) {
+            self.timers.remove(timer);
+        }
+    }
+}

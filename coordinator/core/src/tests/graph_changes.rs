@@ -1,0 +1,204 @@
+//! Changed pipelines that reuse results of an earlier run.
+
+use dagmar_common::graph::{Function, Graph, TaskCommand};
+use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::NodeStatus;
+
+use super::builder::{Step, StepKind, graph as draw, map, stub, task, try_graph};
+use super::harness::Harness;
+use super::random::{self, PARAMETERS, Rng, records, seeds};
+use crate::command::{Command as Order, ImportRun, Payload};
+use crate::effect::Reply;
+use crate::retry::{ExternalChanges, GraphChanges, OutputNames, RetryPlan, RetryPlanner};
+
+/// Plans a run of the changed graph after the first run of a harness.
+fn plan(harness: &Harness, graph: &Graph, changed: &Graph) -> RetryPlan {
+    let run_log = || harness.state.node_records(RunNo(1)).expect("the run is not archived");
+    let output_names = || {
+        let mut output_names = OutputNames::default();
+        records(harness, RunNo(1)).iter().for_each(|node| output_names.push(node));
+        output_names
+    };
+    let external = ExternalChanges {
+        parameters: Default::default(),
+        reads_list: &|_, _| true,
+        changed_files: &|_, _| Vec::new(),
+        has_stand_ins: true,
+        output_names: &output_names,
+    };
+    let changes = GraphChanges::between(graph, changed, &external);
+    let mut planner = RetryPlanner::reusing(changed, RunId::new("run-1"), changes);
+    run_log().for_each(|entry| planner.push(&entry));
+    let mut plan = planner.finish().expect("a new run can run everything");
+    run_log().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
+    plan
+}
+
+/// A new run of the changed graph, in its own harness.
+fn start_run(plan: &RetryPlan, changed: &Graph) -> Harness {
+    let mut next = Harness::new(3);
+    next.expect_run(changed);
+    let import = ImportRun {
+        submit: next.submission("run-2", changed, &PARAMETERS),
+        generation: 0,
+        steps: Payload::Inline(plan.encode_steps()),
+    };
+    let replies = next.apply(vec![Order::Import(Box::new(import))]);
+    assert_eq!(replies, [Reply::Submitted { run: RunId::new("run-2"), number: RunNo(1) }]);
+    next.settle();
+    next
+}
+
+/// Gives the tasks of this name another command.
+fn change_command(graph: &mut Graph, name: &str) {
+    for task in &mut graph.tasks {
+        if let Function::Process(TaskCommand::Argv(words)) = &mut task.function
+            && words[0] == name
+        {
+            words.push("changed".to_owned());
+        }
+    }
+}
+
+#[test]
+fn steps_downstream_of_a_change_rerun_with_a_reason() {
+    let steps = |extra: &[Step]| {
+        let mut steps = vec![
+            task("load"),
+            task("clean").needs(&["load"]),
+            map("each", "xs", &[task("ask"), task("keep")]).needs(&["load"]),
+            task("tell").needs(&["each"]),
+            task("other"),
+        ];
+        steps.extend(extra.iter().cloned());
+        steps
+    };
+    let graph = draw(&steps(&[]));
+    let mut harness = Harness::new(9);
+    harness.submit(&graph, &PARAMETERS);
+    harness.run_to_end(&["clean", "each.1.keep"], &[]);
+    let mut changed = draw(&steps(&[task("more")]));
+    change_command(&mut changed, "ask");
+    let plan = plan(&harness, &graph, &changed);
+    let reported = plan.tasks().map(|step| {
+        let (path, kept, rerun) = (step.path, step.reused, step.rerun);
+        format!("{path} {kept}/{rerun} {}", step.reasons.join(", "))
+    });
+    assert_eq!(
+        reported.collect::<Vec<_>>(),
+        [
+            "load 1/0 ",
+            "clean 0/1 it failed",
+            "each.*.ask 0/3 command",
+            "each.*.keep 2/1 it failed",
+            "tell 0/1 it comes after each",
+            "other 1/0 ",
+            "more 0/0 it is new",
+        ]
+    );
+    let mut next = start_run(&plan, &changed);
+    next.run_to_end(&[], &[]);
+    let ran: Vec<&str> = next.inputs.keys().map(String::as_str).collect();
+    assert_eq!(
+        ran,
+        ["clean", "each.0.ask", "each.1.ask", "each.1.keep", "each.2.ask", "more", "tell"]
+    );
+}
+
+#[test]
+fn a_stub_reuses_the_result_of_the_step_it_replaces() {
+    let graph = draw(&[task("load").next("tell"), task("tell")]);
+    let mut harness = Harness::new(2);
+    harness.submit(&graph, &PARAMETERS);
+    harness.run_to_end(&["tell"], &[("load", "rows", "3")]);
+    let changed = draw(&[stub("load").next("tell"), task("tell")]);
+    let mut next = start_run(&plan(&harness, &graph, &changed), &changed);
+    assert_eq!(next.input("tell", "rows").as_deref(), Some("3"));
+    next.run_to_end(&[], &[]);
+    assert!(next.ended.contains_key(&RunNo(1)));
+}
+
+#[test]
+fn reordered_writers_of_one_value_rerun() {
+    let graph = draw(&[task("a"), task("b"), task("tell").needs(&["a", "b"]), task("other")]);
+    let mut harness = Harness::new(9);
+    harness.submit(&graph, &PARAMETERS);
+    harness.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
+    assert_eq!(harness.inputs["tell"]["y"], "2");
+    let changed = draw(&[task("b"), task("a"), task("other"), task("tell").needs(&["a", "b"])]);
+    let mut next = start_run(&plan(&harness, &graph, &changed), &changed);
+    next.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
+    assert_eq!(next.inputs["tell"]["y"], "1");
+    assert!(!next.inputs.contains_key("other"), "it keeps its result");
+}
+
+/// One random change: a removed step, or another condition, order or command.
+fn mutate(rng: &mut Rng, steps: &mut Vec<Step>) {
+    let position = rng.below(steps.len() as u64) as usize;
+    let nested = match &mut steps[position].kind {
+        StepKind::Map { body, .. } => Some(body),
+        StepKind::Composite { branches, .. } => branches.first_mut().map(|(_, steps)| steps),
+        _ => None,
+    };
+    if let Some(nested) = nested.filter(|steps| !steps.is_empty() && rng.chance(50)) {
+        return mutate(rng, nested);
+    }
+    match rng.below(4) {
+        0 if steps.len() > 1 => {
+            let removed = steps.remove(position).name;
+            for step in steps {
+                let is_removed = |name: &String| *name == removed;
+                step.next = step.next.take().filter(|name| !is_removed(name));
+                step.on_failure = step.on_failure.take().filter(|name| !is_removed(name));
+                step.needs.iter_mut().for_each(|needs| needs.retain(|name| !is_removed(name)));
+            }
+        }
+        1 if steps[position].finalizer().is_none() => {
+            let when = ["off", "flag", "no"][rng.below(3) as usize];
+            steps[position].when = Some(when.to_owned());
+        }
+        2 => {
+            let other = rng.below(steps.len() as u64) as usize;
+            steps.swap(position, other);
+        }
+        _ => {}
+    }
+}
+
+#[test]
+fn a_changed_run_ends_like_a_fresh_one() {
+    let run = RunNo(1);
+    for seed in 0..seeds() {
+        let mut rng = Rng(seed << 32);
+        let mut steps = random::random_steps(&mut rng, 0);
+        let graph = draw(&steps);
+        let mut harness = Harness::new(3);
+        harness.submit(&graph, &PARAMETERS);
+        while !harness.ended.contains_key(&run) {
+            random::random_event(&mut harness, &mut rng, seed);
+        }
+        mutate(&mut rng, &mut steps);
+        let Ok(mut changed) = try_graph(&steps) else { continue };
+        if rng.chance(30) {
+            let name = &steps[rng.below(steps.len() as u64) as usize].name;
+            change_command(&mut changed, name);
+        }
+        let mut next = start_run(&plan(&harness, &graph, &changed), &changed);
+        while !next.ended.contains_key(&run) {
+            random::random_event(&mut next, &mut rng, seed);
+        }
+        random::with_model_result(&changed, seed, false, |succeeds, outputs, model| {
+            for record in records(&next, run) {
+                let is_cache_hit =
+                    record.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
+                if is_cache_hit && record.status == NodeStatus::Succeeded {
+                    let path = &*record.path;
+                    let visible = [harness.inputs.get(path), model.inputs.get(path)];
+                    assert_eq!(visible[0], visible[1], "seed {seed}: what {path} sees");
+                }
+            }
+            random::check_against_model(&next, run, seed, succeeds, outputs, &model);
+        });
+    }
+}

@@ -1,0 +1,465 @@
+//! The test harness: one state machine and one simulated worker.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_common::graph::{self, Graph};
+use dagmar_common::ids::{
+    Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term, WorkerId,
+};
+use dagmar_common::lease::{
+    ExitReason, HeldFence, LeaseState, Outcome, OutputSource, OutputValue, ReturnedLease,
+    StartTrial, TrialStatus,
+};
+use dagmar_common::record::{NodeStatus, RunStatus};
+use dagmar_common::scope::Scope;
+use dagmar_common::time::{LogTime, Span, WallTime};
+use dagmar_common::value::Value;
+
+use crate::command::{
+    Command, CommandBatch, LogPosition, NodeDecision, Payload, RetryStep, SubmitRun, WorkerHello,
+};
+use crate::effect::{ApplyOutput, Effect, Refusal, Reply, RunEvent};
+use crate::query::{DecisionKind, DecisionRequest, RunningTrials, WaitReason, wait_reasons};
+use crate::{State, stored};
+
+pub const WORKER: WorkerId = WorkerId(7);
+
+pub struct Harness {
+    pub state: State,
+    /// Periodically restored from the state's own snapshot, and compared with the state after every
+    /// entry.
+    pub replica: State,
+    entries: u64,
+    pub time: u64,
+    pub applied: ApplyOutput,
+    /// Trials that the worker was asked to run and has not reported.
+    pub running: BTreeMap<Fence, StartTrial>,
+    /// The newest status of each node, by path.
+    pub statuses: BTreeMap<(RunNo, String), NodeStatus>,
+    pub ended: BTreeMap<RunNo, RunStatus>,
+    /// The values that each started task saw, by path.
+    pub inputs: BTreeMap<String, BTreeMap<String, String>>,
+    pub cancels: Vec<Fence>,
+    /// Pending requests for a decision of the leader.
+    pub decision_requests: Vec<(RunNo, u32)>,
+    /// The sections that the leader compiles, by their source value.
+    pub sections: BTreeMap<String, Graph>,
+    pub acks: Vec<(Fence, bool)>,
+    /// If set, collects each entry with the hash of the state after it.
+    pub recording: Option<Vec<(Vec<u8>, Digest)>>,
+    requests: u128,
+    incarnation: u64,
+    graphs: BTreeMap<RunNo, Graph>,
+}
+
+impl Harness {
+    /// A harness with a leader and one in-process worker.
+    pub fn new(cpus: u32) -> Self {
+        let mut harness = Harness::empty();
+        harness.apply(vec![Command::leader_up(), Command::Hello(hello(WORKER, 1, cpus))]);
+        harness
+    }
+
+    pub fn empty() -> Self {
+        Harness {
+            state: State::new(),
+            replica: State::new(),
+            entries: 0,
+            time: 0,
+            applied: ApplyOutput::default(),
+            running: BTreeMap::new(),
+            statuses: BTreeMap::new(),
+            ended: BTreeMap::new(),
+            inputs: BTreeMap::new(),
+            cancels: Vec::new(),
+            decision_requests: Vec::new(),
+            sections: BTreeMap::new(),
+            acks: Vec::new(),
+            recording: None,
+            requests: 0,
+            incarnation: 1,
+            graphs: BTreeMap::new(),
+        }
+    }
+
+    pub fn apply(&mut self, commands: Vec<Command>) -> Vec<Reply> {
+        let index = LogIndex(self.state.last_applied().0 + 1);
+        let (term, at) = (Term(1), LogTime(self.time));
+        let wall = WallTime(1_700_000_000_000_000 + self.time as i64);
+        let batch = CommandBatch { term, at, wall, commands };
+        let mut bytes = Vec::new();
+        stored::encode_batch(&batch, &mut bytes);
+        let decoded = stored::decode_batch(&bytes).expect("what was written can be read");
+        assert_eq!(decoded, batch);
+        let position = LogPosition { index, term };
+        self.state.apply(position, decoded.clone(), &mut self.applied);
+        self.apply_to_replica(position, decoded);
+        if let Some(recording) = &mut self.recording {
+            recording.push((bytes, self.state.freeze().write(&mut |_| Ok(())).unwrap()));
+        }
+        if let Err(violation) = self.state.check() {
+            panic!("after entry {index}: {violation}");
+        }
+        self.record_effects();
+        self.applied.replies.clone()
+    }
+
+    /// Applies the entry to the replica too, which is periodically restored again.
+    fn apply_to_replica(&mut self, position: LogPosition, batch: CommandBatch) {
+        let mut applied = ApplyOutput::default();
+        self.replica.apply(position, batch, &mut applied);
+        assert_eq!(applied.replies, self.applied.replies, "entry {}", position.index);
+        assert_eq!(applied.effects, self.applied.effects, "entry {}", position.index);
+        self.entries += 1;
+        if Fence(self.entries).hash().is_multiple_of(4) {
+            let chunks = snapshot(&mut self.state);
+            assert!(chunks == snapshot(&mut self.replica), "the replica's snapshot differs");
+            self.replica = State::restore(&chunks).expect("a snapshot can be restored");
+            assert!(chunks == snapshot(&mut self.replica), "the restored bytes differ");
+            self.compare_copies();
+        }
+    }
+
+    /// The copy of a run has the same record as the run in the whole state.
+    fn compare_copies(&mut self) {
+        let running: RunningTrials = self.running.keys().copied().step_by(2).collect();
+        let runs: Vec<RunId> = self.state.runs().map(|run| run.run_id().clone()).collect();
+        for run in runs {
+            let copy = self.state.clone_run(&run);
+            let [copied, original] = [&copy, &self.state].map(|state| {
+                let view = state.find_run(&run).expect("the run exists").with_running(&running);
+                (view.record(), view.node_records().take(20).collect::<Vec<_>>())
+            });
+            assert_eq!(copied, original);
+        }
+    }
+
+    fn record_effects(&mut self) {
+        for effect in &self.applied.effects {
+            match effect {
+                Effect::Start { worker, fence } => {
+                    let start = self.state.start_message(*worker, *fence);
+                    let start = start.expect("a grant can be started");
+                    let inputs = start.scope.flatten().into_iter();
+                    let inputs =
+                        inputs.map(|(name, value)| (name.to_string(), value.raw_json().into()));
+                    self.inputs.insert(start.name.path.to_string(), inputs.collect());
+                    self.running.insert(*fence, start);
+                }
+                Effect::Cancel { fence, .. } => self.cancels.push(*fence),
+                Effect::Decide { run, node } => self.decision_requests.push((*run, *node)),
+                Effect::Recorded { fence, .. } => self.acks.push((*fence, true)),
+                Effect::Refused { fence, .. } => self.acks.push((*fence, false)),
+                Effect::Event(RunEvent::Node { run, section, node, indices, status, .. }) => {
+                    let Some(submitted) = self.graphs.get(run) else { continue };
+                    // The graph grows when a step writes a section.
+                    let graph = self.state.graph(*run).map_or(submitted, |graph| graph);
+                    let path = graph.path(*section, *node, indices);
+                    self.statuses.insert((*run, path), *status);
+                }
+                Effect::Event(RunEvent::RunEnded { run, status, .. }) => {
+                    self.ended.insert(*run, *status);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub fn submit(&mut self, graph: &Graph, parameters: &[(&str, &str)]) -> RunNo {
+        let number = RunNo(self.state.last_run.0 + 1);
+        self.expect_run(graph);
+        let submit = self.submission(&format!("run-{number}"), graph, parameters);
+        let replies = self.apply(vec![Command::Submit(submit)]);
+        let run = RunId::new(&format!("run-{number}"));
+        assert_eq!(replies, [Reply::Submitted { run, number }]);
+        self.settle();
+        number
+    }
+
+    /// Follows the statuses of the next run, which is of this graph.
+    pub fn expect_run(&mut self, graph: &Graph) {
+        self.graphs.insert(RunNo(self.state.last_run.0 + 1), graph.clone());
+    }
+
+    /// The wait reasons, with every trial sent to the worker counted as started.
+    pub fn wait_reasons(&self, run: RunNo, path: Option<&str>) -> Vec<WaitReason> {
+        wait_reasons(&self.state, &self.running.keys().copied().collect(), run, path)
+    }
+
+    pub fn submission(
+        &mut self,
+        run: &str,
+        graph: &Graph,
+        parameters: &[(&str, &str)],
+    ) -> SubmitRun {
+        self.requests += 1;
+        let values = parameters.iter().map(|(name, text)| (Arc::from(*name), Value::infer(text)));
+        let parameters: Vec<_> = values.collect();
+        SubmitRun {
+            request: RequestId(self.requests),
+            run: RunId::new(run),
+            is_generated_id: false,
+            tag: String::new(),
+            graph: Payload::Inline(graph::encode(graph)),
+            parameters: Payload::Inline(stored::encode_parameters(&parameters)),
+            context: Default::default(),
+        }
+    }
+
+    /// Applies empty entries until the agenda is done and all conditions are decided.
+    pub fn settle(&mut self) {
+        while self.state.has_agenda() || !self.decision_requests.is_empty() {
+            let pending = std::mem::take(&mut self.decision_requests);
+            let pending =
+                pending.iter().filter_map(|(run, node)| self.state.decision_request(*run, *node));
+            // Approvals are answered by a user.
+            let pending =
+                pending.filter(|request| !matches!(request.kind, DecisionKind::Approval { .. }));
+            let decisions: Vec<Command> =
+                pending.map(|request| decide(&request, &self.sections)).collect();
+            self.apply(if decisions.is_empty() { vec![Command::Continue] } else { decisions });
+        }
+    }
+
+    /// The fence under which `path` runs.
+    #[track_caller]
+    pub fn fence(&self, path: &str) -> Fence {
+        let mut found = self.running.iter().filter(|(_, start)| &*start.name.path == path);
+        match found.next_back() {
+            Some((fence, _)) => *fence,
+            None => panic!("{path} does not run; {:?} do", self.running_paths()),
+        }
+    }
+
+    pub fn running_paths(&self) -> Vec<&str> {
+        self.running.values().map(|start| &*start.name.path).collect()
+    }
+
+    #[track_caller]
+    pub fn succeed(&mut self, path: &str, outputs: &[(&str, &str)]) {
+        let fence = self.fence(path);
+        self.finish(fence, TrialStatus::Succeeded, outputs);
+    }
+
+    #[track_caller]
+    pub fn fail(&mut self, path: &str) {
+        let fence = self.fence(path);
+        self.finish(fence, TrialStatus::Failed(ExitReason::Code(1)), &[("lost", "1")]);
+    }
+
+    pub fn finish(&mut self, fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) {
+        let outcome = outcome(fence, ending, outputs);
+        self.running.remove(&fence);
+        self.apply(vec![Command::Outcomes { worker: WORKER, outcomes: vec![outcome] }]);
+        self.settle();
+    }
+
+    pub fn return_lease(&mut self, fence: Fence) {
+        self.running.remove(&fence);
+        let returned = vec![ReturnedLease::new(fence, false)];
+        let incarnation = nth_incarnation(self.incarnation);
+        self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
+        self.settle();
+    }
+
+    /// Returns the lease of `path` as started and gone, as after the death of the supervisor.
+    #[track_caller]
+    pub fn lose_trial(&mut self, path: &str) {
+        let fence = self.fence(path);
+        self.running.remove(&fence);
+        let returned = vec![ReturnedLease::new(fence, true)];
+        let incarnation = nth_incarnation(self.incarnation);
+        self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
+        self.settle();
+    }
+
+    /// Returns every lease as after the death of the supervisor, which cannot tell what had
+    /// started.
+    pub fn kill_supervisor(&mut self) {
+        let held = std::mem::take(&mut self.running).into_keys();
+        let returned = held.map(|fence| ReturnedLease::new(fence, true)).collect();
+        let incarnation = nth_incarnation(self.incarnation);
+        self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
+        self.settle();
+    }
+
+    /// Restarts the worker as a new incarnation, after its process died with every trial it ran.
+    pub fn restart_worker(&mut self, cpus: u32) {
+        self.restart_worker_with(cpus, |_| LeaseState::Gone);
+    }
+
+    /// Like `restart_worker`, but the new process reports the state of each trial.
+    pub fn restart_worker_with(&mut self, cpus: u32, held_state: impl Fn(Fence) -> LeaseState) {
+        self.incarnation += 1;
+        let fences = std::mem::take(&mut self.running).into_keys();
+        let mut hello = hello(WORKER, self.incarnation, cpus);
+        hello.held = fences.map(|fence| HeldFence { fence, state: held_state(fence) }).collect();
+        self.apply(vec![Command::leader_up(), Command::Hello(hello)]);
+        self.settle();
+    }
+
+    /// Pauses or resumes a run.
+    pub fn pause(&mut self, run: RunNo, by: Option<&str>) {
+        self.requests += 1;
+        let (request, by) = (RequestId(self.requests), by.map(str::to_owned));
+        let run = RunId::new(&format!("run-{run}"));
+        self.apply(vec![Command::Pause { request, run, by }]);
+    }
+
+    /// Retries a step of a live run, or returns why that is refused.
+    pub fn retry(&mut self, run: RunNo, path: &str) -> Result<(), String> {
+        self.requests += 1;
+        let (request, run) = (RequestId(self.requests), RunId::new(&format!("run-{run}")));
+        let path = path.to_owned();
+        let reply =
+            self.apply(vec![Command::RetryStep(RetryStep { request, run, path })]).remove(0);
+        self.settle();
+        match reply {
+            Reply::Done => Ok(()),
+            Reply::Refused(Refusal::StepNotRetryable { reason, .. }) => Err(reason),
+            other => panic!("unexpected reply: {other:?}"),
+        }
+    }
+
+    pub fn cancel(&mut self, run: RunNo) {
+        self.requests += 1;
+        let request = RequestId(self.requests);
+        let run = RunId::new(&format!("run-{run}"));
+        self.apply(vec![Command::Cancel { request, run, reason: "enough".into() }]);
+        self.settle();
+    }
+
+    /// Ends running tasks, oldest first, until none is left: those named in `failing` fail, the
+    /// others write the values that `writes` gives them.
+    pub fn run_to_end(&mut self, failing: &[&str], writes: &[(&str, &str, &str)]) {
+        while let Some((fence, start)) = self.running.first_key_value() {
+            let (fence, path) = (*fence, start.name.path.to_string());
+            let last = path.rsplit('.').next().unwrap_or(&path);
+            if failing.contains(&&*path) || failing.contains(&last) {
+                self.finish(fence, TrialStatus::Failed(ExitReason::Code(1)), &[]);
+                continue;
+            }
+            let is_named = |name: &str| name == path || name == last;
+            let outputs = writes.iter().filter(|(step, ..)| is_named(step));
+            let outputs: Vec<_> = outputs.map(|(_, name, value)| (*name, *value)).collect();
+            self.finish(fence, TrialStatus::Succeeded, &outputs);
+        }
+    }
+
+    /// The status of every node that had an event: `a✓ b– c✗`, by path.
+    pub fn status_line(&self, run: RunNo) -> String {
+        let of_run = self.statuses.iter().filter(|((number, _), _)| *number == run);
+        let symbols = of_run.map(|((_, path), status)| format!("{path}{}", status_symbol(*status)));
+        symbols.collect::<Vec<_>>().join(" ")
+    }
+
+    pub fn input(&self, path: &str, name: &str) -> Option<String> {
+        let start = &self.running[&self.fence(path)];
+        start.scope.get(name).map(|value| value.raw_json().to_owned())
+    }
+}
+
+/// Evaluates the few expressions that these tests use, because the core knows no CEL: a word that
+/// is true or false, the name of a parameter, or `STEP is STATE`.
+fn decide(request: &DecisionRequest, sections: &BTreeMap<String, Graph>) -> Command {
+    let DecisionRequest { run, node, ticket, kind, .. } = request;
+    let decision = match kind {
+        DecisionKind::Condition { when, parameters, states, has_failed } => {
+            evaluate_condition(when, parameters, states, *has_failed)
+        }
+        DecisionKind::Approval { .. } => unreachable!("a user decides approvals"),
+        DecisionKind::List { text } => {
+            let list = sections.keys().find(|list| Digest::of(list.as_bytes()) == *text);
+            let list = list.expect("a list that the test knows");
+            NodeDecision::List(Payload::Inline(list.clone().into_bytes()))
+        }
+        DecisionKind::Section { value, .. } => match sections.get(&value.unquoted()) {
+            Some(section) => NodeDecision::Section(graph::encode(section)),
+            None => NodeDecision::Error("this is no section".into()),
+        },
+    };
+    Command::Decided { run: *run, node: *node, ticket: *ticket, decision }
+}
+
+fn evaluate_condition(
+    when: &str,
+    parameters: &Scope,
+    states: &[(String, NodeStatus)],
+    has_failed: bool,
+) -> NodeDecision {
+    let holds = match when.split_once(" is ") {
+        Some((step, state)) => {
+            let found = states.iter().find(|(name, _)| name == step);
+            Some(found.is_some_and(|(_, status)| format!("{status:?}") == state))
+        }
+        None => match when {
+            "always()" => Some(true),
+            "failure()" => Some(has_failed),
+            name => parameters.get(name).map(|value| value.raw_json() == "true"),
+        },
+    };
+    match holds {
+        Some(true) => NodeDecision::True,
+        Some(false) => NodeDecision::False,
+        None => NodeDecision::Error("there is no such parameter".into()),
+    }
+}
+
+pub fn snapshot(state: &mut State) -> Vec<Vec<u8>> {
+    let mut chunks = Vec::new();
+    let written = state.freeze().write(&mut |chunk| {
+        chunks.push(chunk.to_vec());
+        Ok(())
+    });
+    written.expect("writing to memory cannot fail");
+    chunks
+}
+
+pub fn nth_incarnation(number: u64) -> Incarnation {
+    Incarnation { number, nonce: 1 }
+}
+
+pub fn hello(worker: WorkerId, incarnation: u64, cpus: u32) -> WorkerHello {
+    WorkerHello {
+        worker,
+        incarnation: nth_incarnation(incarnation),
+        name: format!("w{}", worker.0),
+        cpu_millis: cpus * 1_000,
+        labels: Vec::new(),
+        held: Vec::new(),
+        local_session: Some(Session(incarnation)),
+        lost_after: None,
+        ..WorkerHello::default()
+    }
+}
+
+pub fn outcome(fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) -> Outcome {
+    let output = |(name, value): &(&str, &str)| OutputValue {
+        name: name.trim_start_matches('~').into(),
+        value: Value::infer(value),
+        // A leading tilde stands for an exported variable.
+        source: if name.starts_with('~') { OutputSource::Variable } else { OutputSource::File },
+    };
+    Outcome {
+        fence,
+        status: ending,
+        started_at: WallTime(1_700_000_000_000_000),
+        duration: Span(100),
+        outputs: outputs.iter().map(output).collect(),
+        log: None,
+        last_lines: "".into(),
+    }
+}
+
+pub fn status_symbol(status: NodeStatus) -> char {
+    match status {
+        NodeStatus::Waiting => '.',
+        NodeStatus::Ready => 'r',
+        NodeStatus::Leased => 'l',
+        NodeStatus::Succeeded => '✓',
+        NodeStatus::Failed => '✗',
+        NodeStatus::Skipped => '–',
+        NodeStatus::Cancelled => '⊘',
+    }
+}

@@ -1,0 +1,128 @@
+//! Replay of the changes that a client missed while it was disconnected, from the run log.
+
+use dagmar_api::RunLogEntries;
+use dagmar_common::error::Error;
+use dagmar_common::ids::LogIndex;
+use dagmar_common::record::watch::{AttemptEnd, StepChange, WatchDetail};
+use dagmar_common::record::{
+    AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, unfold,
+};
+use dagmar_common::time::WallTime;
+
+/// The latest change of each step that changed after a log index, in order. Steps that a retry
+/// keeps count as unchanged.
+pub fn missed_changes(
+    entries: RunLogEntries,
+    detail: WatchDetail,
+    after: LogIndex,
+    run: &RunRecord,
+) -> Result<Vec<StepChange>, Error> {
+    let (mut changes, mut enclosing_frame) = (Vec::new(), None);
+    // The first entry of a retry imports all steps that it keeps.
+    let after = if run.generation > 0 { after.max(run.first_index) } else { after };
+    for entry in entries {
+        unfold::<Error>(entry?, &mut |entry| {
+            match entry {
+                RunLogEntry::Frame(frame) => enclosing_frame = Some(frame),
+                RunLogEntry::Node(node) if is_selected(&node, detail) => {
+                    let change = latest_change(&node, enclosing_frame.as_ref())
+                        .filter(|change| change.index > after);
+                    changes.extend(change);
+                }
+                RunLogEntry::Node(_) | RunLogEntry::Repeated(_) => {}
+            }
+            Ok(())
+        })?;
+    }
+    changes.sort_by_key(|change| change.index);
+    // Steps without a process have no recorded time, so they get that of the previous change.
+    let mut previous = run.submitted_at;
+    for change in &mut changes {
+        match change.at {
+            WallTime(0) => change.at = previous,
+            at => previous = at,
+        }
+    }
+    Ok(changes)
+}
+
+fn is_selected(node: &NodeRecord, detail: WatchDetail) -> bool {
+    let is_at_root = !node.path.contains('.');
+    match detail {
+        WatchDetail::AllChanges => node.status > NodeStatus::Ready,
+        WatchDetail::Steps if is_at_root => node.status.has_ended(),
+        WatchDetail::Steps => node.status.has_ended() && node.status != NodeStatus::Succeeded,
+    }
+}
+
+fn latest_change(node: &NodeRecord, enclosing_frame: Option<&FrameRecord>) -> Option<StepChange> {
+    let last = node.deciding_attempt();
+    let ended = last
+        .filter(|last| last.status != AttemptStatus::Running)
+        .and_then(|last| attempt_end(node, last.number));
+    let is_inside = |frame: &&FrameRecord| {
+        node.path.rsplit_once('.').is_some_and(|(path, _)| path == &*frame.path)
+    };
+    let item = enclosing_frame.filter(is_inside).filter(|_| node.status == NodeStatus::Failed);
+    Some(StepChange {
+        at: ended.as_ref().map_or(WallTime(0), |(at, _)| *at),
+        path: node.path.clone(),
+        status: node.status,
+        attempt: node.last_attempt(),
+        ended: ended.map(|(_, end)| end),
+        reason: node.reason.clone(),
+        item: item.map(|frame| frame.label.clone()).unwrap_or_default(),
+        index: node.end_index.or_else(|| last.map(|last| last.grant_index))?,
+    })
+}
+
+pub fn attempt_end(record: &NodeRecord, number: u32) -> Option<(WallTime, AttemptEnd)> {
+    let attempt = record.attempts.iter().rfind(|candidate| {
+        candidate.number == number && candidate.status != AttemptStatus::Running
+    })?;
+    let last_line = attempt.last_lines.lines().last().unwrap_or_default();
+    let end = AttemptEnd {
+        number,
+        status: attempt.status,
+        reason: attempt.reason,
+        duration: attempt.duration,
+        last_line: last_line.into(),
+    };
+    Some((attempt.started_at.plus(attempt.duration), end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{node, record};
+
+    #[test]
+    fn only_later_changes_are_replayed_in_order() {
+        let ended = |path: &str, status, index| {
+            let ended = Some(LogIndex(index));
+            Ok(RunLogEntry::Node(NodeRecord { end_index: ended, ..node(path, status) }))
+        };
+        let first_index = LogIndex(2);
+        let run = RunRecord { submitted_at: WallTime(5), generation: 1, first_index, ..record() };
+        let replayed = |detail, after| {
+            let entries = vec![
+                ended("late", NodeStatus::Succeeded, 9),
+                ended("early", NodeStatus::Succeeded, 3),
+                ended("kept by a retry", NodeStatus::Succeeded, 2),
+                ended("map.0.fine", NodeStatus::Succeeded, 8),
+                ended("map.1.bad", NodeStatus::Failed, 7),
+                ended("waits", NodeStatus::Waiting, 9),
+            ];
+            let entries = Box::new(entries.into_iter());
+            let changes = missed_changes(entries, detail, LogIndex(after), &run).unwrap();
+            assert!(changes.iter().all(|change| change.at == WallTime(5)));
+            changes.iter().map(|change| change.path.to_string()).collect::<Vec<_>>()
+        };
+        assert_eq!(replayed(WatchDetail::Steps, 3), ["map.1.bad", "late"]);
+        assert_eq!(replayed(WatchDetail::Steps, 9), [""; 0]);
+        assert_eq!(
+            replayed(WatchDetail::AllChanges, 0),
+            ["early", "map.1.bad", "map.0.fine", "late"]
+        );
+    }
+}

@@ -1,0 +1,181 @@
+//! Offline commands on a coordinator's data: restore and recover.
+
+use std::io::Write as _;
+use std::path::Path;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::display::format_count;
+use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
+use dagmar_runs::RunHistory;
+use dagmar_storage::{SharedStore, files};
+use tokio::runtime::Runtime;
+
+use super::spawn_error;
+use crate::auth::authority::CertificateAuthority;
+use crate::background::mirror::ArchiveMirror;
+use crate::raft::backup;
+use crate::raft::restore::{self, FinishedRuns, RestoreSummary};
+use crate::raft::store::LocalLogStore;
+
+/// The temporary name of a downloaded backup in the data directory.
+const DOWNLOADED_BACKUP_FILE: &str = "backup";
+/// Marks a new log that has not been compared with the ended runs of a store yet.
+const RECONCILE_MARKER_FILE: &str = "restored";
+
+/// Refuses to create a new CA for an old state: nobody could authenticate any more.
+pub fn require_authority(data_dir: &Path) -> Result<(), Error> {
+    if CertificateAuthority::exists_in(data_dir) {
+        return Ok(());
+    }
+    let display = data_dir.display();
+    Err(Error::new(Code::Usage, format!("there is no authority in {display}"))
+        .with_detail("workers and people have certificates of the old one")
+        .with_help(format!("copy your authority.pem and authority.key into {display}"))
+        .with_help("coordinator init --data DIR    makes a new one; then all have to join again"))
+}
+
+/// Creates a new cluster from a backup in a file or a store.
+pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
+    let log = data_dir.join("log");
+    if !LocalLogStore::is_uninitialized(&log) {
+        return Err(Error::new(Code::Usage, "this coordinator has a log already")
+            .at(data_dir.display().to_string())
+            .with_help("--data with another, empty directory"));
+    }
+    let (restored, created_at) = if source.contains("://") {
+        let file = data_dir.join(DOWNLOADED_BACKUP_FILE);
+        let runtime = Runtime::new().map_err(|error| spawn_error(&error))?;
+        let store = SharedStore::open(source)?;
+        let created_at = runtime.block_on(async {
+            backup::check_format(&store).await?;
+            let (name, created_at) =
+                backup::newest(&store).await?.ok_or_else(|| no_backup_error(source))?;
+            store.get_file(&name, &file).await.map(|()| created_at)
+        })?;
+        let restored =
+            restore::from_backup(&file, &log, &fetch_finished_runs(&store, data_dir, &runtime)?)?;
+        // The contents are in the log now.
+        let _ = std::fs::remove_file(&file);
+        (restored, Some(created_at))
+    } else {
+        let restored = restore::from_backup(Path::new(source), &log, &FinishedRuns::default())?;
+        defer_reconciliation(data_dir)?;
+        (restored, None)
+    };
+    let since = created_at.map_or("after the backup was made".to_owned(), format_after);
+    print_summary(&restored, &format!("lost is only what happened {since}"))
+}
+
+/// Fetches the ended runs of a store.
+fn fetch_finished_runs(
+    store: &SharedStore,
+    data_dir: &Path,
+    runtime: &Runtime,
+) -> Result<FinishedRuns, Error> {
+    let history = RunHistory::at(data_dir);
+    let mirror =
+        ArchiveMirror::new(store.clone(), history.clone(), (runtime.handle().clone(), None));
+    mirror.fetch_missing()?;
+    let archived = history.list(|name| Some(RunId::new(name)))?.runs;
+    Ok(FinishedRuns { archived, removed: mirror.removals()? })
+}
+
+/// Defers the comparison to the first start, which has the store's URL and credentials.
+fn defer_reconciliation(data_dir: &Path) -> Result<(), Error> {
+    files::replace_durably(&data_dir.join(RECONCILE_MARKER_FILE), b"")
+}
+
+/// At the first start of a log that was made without its store, ends the runs that the store knows
+/// to have ended.
+pub fn reconcile_with_store(
+    store: Option<&SharedStore>,
+    data_dir: &Path,
+    runtime: &Runtime,
+) -> Result<(), Error> {
+    let (marker, log) = (data_dir.join(RECONCILE_MARKER_FILE), data_dir.join("log"));
+    if !marker.exists() {
+        return Ok(());
+    }
+    if let Some(store) = store.filter(|_| !LocalLogStore::is_uninitialized(&log)) {
+        let old_log = data_dir.join(format!("log-uncompared-{}", clock::wall().0));
+        let restored = restore::from_survivor(
+            &log,
+            &old_log,
+            &fetch_finished_runs(store, data_dir, runtime)?,
+        )?;
+        tracing::info!(live_runs = restored.live_runs, "knows the runs that ended in the store");
+        // The contents are in the log now.
+        let _ = std::fs::remove_dir_all(old_log);
+    }
+    std::fs::remove_file(&marker).map_err(|error| Error::storage("remove", &marker, &error))?;
+    files::sync(data_dir)
+}
+
+/// Refuses to start a single coordinator with an empty log while its store has something to
+/// restore: its own backups would replace the old ones.
+pub fn protect_backups(
+    store: Option<&SharedStore>,
+    data_dir: &Path,
+    runtime: &Runtime,
+) -> Result<(), Error> {
+    let store = store.filter(|_| LocalLogStore::is_uninitialized(&data_dir.join("log")));
+    let Some(store) = store else { return Ok(()) };
+    let Some((_, created_at)) = runtime.block_on(backup::newest(store))? else { return Ok(()) };
+    let (url, data_dir) = (store.url(), data_dir.display());
+    let message =
+        format!("{url} has a backup of another cluster, made at {}", created_at.rfc3339());
+    Err(Error::new(Code::Usage, message)
+        .with_detail(format!(
+            "{data_dir} has no log, and a new cluster would overwrite that backup"
+        ))
+        .with_help(format!("coordinator restore {url} --data {data_dir}    with the old authority"))
+        .with_help("--store with another place    for a new cluster"))
+}
+
+fn no_backup_error(store: &str) -> Error {
+    Error::new(Code::NotFound, format!("there is no backup in {store}"))
+        .with_detail("a coordinator with --store puts one there every few seconds")
+}
+
+/// Creates a new cluster from the log of a surviving coordinator.
+pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
+    let log = data_dir.join("log");
+    if !force {
+        return Err(Error::new(Code::Usage, "this gives up the other coordinators for good")
+            .with_detail(
+                "what they had acknowledged and this one had not received yet will be lost",
+            )
+            .with_detail("if they start again with their old --data, there are two clusters")
+            .with_help("coordinator recover --force    when they are gone for good")
+            .with_help("start them: two of three are enough, and nothing is lost"));
+    }
+    let old_log = data_dir.join(format!("log-until-{}", clock::now().wall.0 / 1_000_000));
+    let restored = restore::from_survivor(&log, &old_log, &FinishedRuns::default())?;
+    defer_reconciliation(data_dir)?;
+    let until = restored.last_time.map_or("after its last entry".to_owned(), format_after);
+    let lost = format!("what the others did {until} may be lost; the old log is in");
+    print_summary(&restored, &format!("{lost} {}", old_log.display()))
+}
+
+fn format_after(time: WallTime) -> String {
+    format!("after {}", time.rfc3339())
+}
+
+fn print_summary(restored: &RestoreSummary, lost: &str) -> Result<(), Error> {
+    let runs = format_count(restored.live_runs as u64, "live run");
+    let paused = restored.paused.iter().map(|(run, steps)| {
+        format!(
+            "{run} is paused: {} may have run since, with `idempotent: false`; \
+             if not, type: dagmar resume {run}\n",
+            steps.join(", ")
+        )
+    });
+    let paused = paused.collect::<Vec<_>>().concat();
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "a new cluster begins at entry {}, with {runs}", restored.last_index)
+        .and_then(|()| write!(out, "{lost}\n{paused}"))
+        .and_then(|()| writeln!(out, "start this coordinator, then the others with empty --data"))
+        .map_err(|error| Error::new(Code::Storage, error.to_string()))
+}

@@ -1,0 +1,78 @@
+//! Files that no run log references: checkpoints, and the files of failed attempts.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::Submission;
+
+use super::ClusterBlobs;
+use crate::grpc::checkpoints;
+
+impl ClusterBlobs {
+    /// The listings of the checkpoints from which the steps of some runs would continue.
+    pub fn current_checkpoints(&self, is_selected: impl Fn(&RunId) -> bool) -> BTreeSet<Digest> {
+        checkpoints::current(&self.store, is_selected)
+            .into_iter()
+            .map(|(listing, _)| listing)
+            .collect()
+    }
+
+    /// The listings of all checkpoints of a run, and of the files of its failed attempts. Call it
+    /// outside the async runtime.
+    pub fn all_checkpoints(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
+        let listings = checkpoints::history(&self.store, run)?
+            .into_iter()
+            .chain(self.shared_checkpoints(run)?);
+        Ok(listings.collect::<BTreeSet<_>>().into_iter().collect())
+    }
+
+    /// Records the checkpoints of a transferred run. Those from this cluster's own leases win.
+    pub fn import_checkpoints(&self, submission: &mut Submission) -> Result<(), Error> {
+        let run = submission.run.as_str();
+        let Some(transfer) = &mut submission.context.transfer else { return Ok(()) };
+        for (key, listing) in transfer
+            .checkpoints
+            .drain(..)
+            .filter_map(|checkpoint| checkpoint.key.zip(checkpoint.manifest))
+        {
+            // A record that points to anything but a listing would break every later deletion.
+            ArtifactFile::decode_list(&self.read(listing)?)?;
+            self.runtime.block_on(self.share_checkpoint(run, listing))?;
+            checkpoints::save(&self.store, key, (run, 0), Some(listing))?;
+        }
+        Ok(())
+    }
+
+    /// Removes the checkpoint records of these runs.
+    pub fn remove_checkpoints(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+        checkpoints::remove_runs(&self.store, runs)?;
+        let Some(store) = self.shared_store() else { return Ok(()) };
+        for run in runs {
+            for listing in self.shared_checkpoints(run)? {
+                let marker = format!("{}/{listing}", marker_dir(run.as_str()));
+                self.runtime.block_on(store.remove_file(&marker))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Shares a listing with the other coordinators, since any of them may remove the run.
+    pub(crate) async fn share_checkpoint(&self, run: &str, listing: Digest) -> Result<(), Error> {
+        let Some(store) = self.shared_store() else { return Ok(()) };
+        store.put_marker(&format!("{}/{listing}", marker_dir(run))).await
+    }
+
+    /// The listings of a run that any coordinator has recorded.
+    fn shared_checkpoints(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
+        let Some(store) = self.shared_store() else { return Ok(Vec::new()) };
+        let names = self.runtime.block_on(store.list_after(&marker_dir(run.as_str()), ""))?;
+        Ok(names.iter().filter_map(|name| Digest::from_hex(name)).collect())
+    }
+}
+
+/// The shared store's directory with a marker for each listing of a run.
+fn marker_dir(run: &str) -> String {
+    format!("kept/{}", Digest::of(run.as_bytes()))
+}

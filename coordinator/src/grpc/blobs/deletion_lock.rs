@@ -1,0 +1,70 @@
+//! Mutual exclusion between deleting blobs and starting runs, so that no run starts without its
+//! files.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_runs::blobs::visit_snapshot;
+use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use super::ClusterBlobs;
+
+/// Longer than a client takes between querying for missing blobs and submitting.
+const RECENT_REMOVAL_WINDOW: Duration = Duration::from_secs(3 * 3600);
+
+#[derive(Default)]
+pub struct DeletionLock {
+    /// Counts started runs. The lock is fair: a run waits for at most one batch of deletions.
+    started_runs: RwLock<AtomicU64>,
+    removed: Mutex<Vec<(Instant, Vec<Digest>)>>,
+}
+
+/// Held while a run starts. No `rm` deletes a blob meanwhile.
+pub type RunStartGuard<'a> = RwLockReadGuard<'a, AtomicU64>;
+
+impl ClusterBlobs {
+    /// Blocks deletions while a run with this code snapshot starts. Fails if the snapshot has lost
+    /// files since its upload. Call it outside the async runtime.
+    pub fn lock_for_run_start(&self, snapshot: Option<Digest>) -> Result<RunStartGuard<'_>, Error> {
+        let guard = self.deletion_lock.started_runs.blocking_read();
+        guard.fetch_add(1, Ordering::Relaxed);
+        if self.recently_removed().is_empty() {
+            return Ok(guard);
+        }
+        let mut referenced = HashSet::new();
+        if let Some(manifest) = snapshot {
+            visit_snapshot(manifest, &|blob| self.read(blob), &mut |blob| {
+                _ = referenced.insert(blob)
+            })?;
+        }
+        let mut maybe_removed: Vec<Digest> = Vec::new();
+        for (_, blobs) in self.recently_removed().iter() {
+            maybe_removed.extend(blobs.iter().filter(|blob| referenced.remove(*blob)));
+        }
+        if self.sizes(&maybe_removed)?.len() == maybe_removed.len() {
+            return Ok(guard);
+        }
+        Err(Error::new(Code::FilesMissing, "files of this project have just been removed")
+            .with_detail("a removed run had the same files")
+            .with_help("the same again    sends the files again"))
+    }
+
+    /// Blocks runs from starting, and returns how many have started so far. Call it outside the
+    /// async runtime.
+    pub fn lock_for_deletion(&self) -> (RwLockWriteGuard<'_, AtomicU64>, u64) {
+        let guard = self.deletion_lock.started_runs.blocking_write();
+        let started_runs = guard.load(Ordering::Relaxed);
+        (guard, started_runs)
+    }
+
+    /// Recently deleted blobs that a client may still believe to exist, with their deletion times.
+    pub(crate) fn recently_removed(&self) -> MutexGuard<'_, Vec<(Instant, Vec<Digest>)>> {
+        let mut removed = self.deletion_lock.removed.lock().unwrap_or_else(PoisonError::into_inner);
+        removed.retain(|(at, blobs)| !blobs.is_empty() && at.elapsed() < RECENT_REMOVAL_WINDOW);
+        removed
+    }
+}

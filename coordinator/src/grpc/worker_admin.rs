@@ -1,0 +1,187 @@
+//! `dagmar.v1.WorkerAdminService`: lists, drains and removes workers.
+
+use std::sync::Arc;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{LIFETIME, Placement};
+use dagmar_common::ids::WorkerId;
+use dagmar_common::time::{LogTime, Span};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::query::{WorkerDemand, WorkerView};
+use dagmar_proto::convert::{duration, to_status, worker_id, worker_id_bytes};
+use dagmar_proto::v1;
+use dagmar_proto::v1::worker_admin_service_server::{WorkerAdminService, WorkerAdminServiceServer};
+use tonic::{Request, Response, Status};
+
+use crate::auth::revocations::Revocations;
+use crate::live_runs::LiveRuns;
+
+pub struct WorkerAdminGrpc {
+    live: Arc<LiveRuns>,
+    revocations: Arc<Revocations>,
+}
+
+impl WorkerAdminGrpc {
+    pub fn server(
+        live: LiveRuns,
+        revocations: Arc<Revocations>,
+    ) -> WorkerAdminServiceServer<WorkerAdminGrpc> {
+        WorkerAdminServiceServer::new(WorkerAdminGrpc { live: Arc::new(live), revocations })
+    }
+
+    /// Runs a query on the blocking pool.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&LiveRuns) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Status> {
+        let live = self.live.clone();
+        let result = tokio::task::spawn_blocking(move || query(&live)).await;
+        let result = result
+            .map_err(|_| to_status(&Error::new(Code::Internal, "the question ended in a panic")))?;
+        result.map_err(|error| to_status(&error))
+    }
+
+    /// Proposes a command for an existing worker, and returns its id.
+    async fn propose_for_worker(
+        &self,
+        id: &[u8],
+        command: impl FnOnce(WorkerId) -> Command + Send + 'static,
+    ) -> Result<WorkerId, Status> {
+        let worker = worker_id(id)
+            .map_err(|malformed| to_status(&Error::new(Code::Usage, malformed.to_string())))?;
+        let propose = move |live: &LiveRuns| {
+            let exists = move |state: &State, _| {
+                state.workers().any(|candidate| candidate.id == worker && !candidate.is_removed)
+            };
+            if live.read_workers(exists)? {
+                live.propose(&command(worker)).map(|_| worker)
+            } else {
+                Err(Error::new(Code::NotFound, "there is no such worker")
+                    .with_help("dagmar worker ls    lists all"))
+            }
+        };
+        self.blocking(propose).await
+    }
+}
+
+impl LiveRuns {
+    pub(crate) fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
+        self.read_workers(|state: &State, now| {
+            let members = state.workers().filter(|worker| !worker.is_removed);
+            members.map(|worker| summary(&worker, now)).collect()
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl WorkerAdminService for WorkerAdminGrpc {
+    async fn list_workers(
+        &self,
+        _request: Request<v1::ListWorkersRequest>,
+    ) -> Result<Response<v1::ListWorkersResponse>, Status> {
+        let workers = self.blocking(LiveRuns::workers).await?;
+        Ok(Response::new(v1::ListWorkersResponse { workers }))
+    }
+
+    async fn get_queue(
+        &self,
+        request: Request<v1::GetQueueRequest>,
+    ) -> Result<Response<v1::GetQueueResponse>, Status> {
+        let v1::GetQueueRequest { group_by_time_limit: by_time_limit } = request.into_inner();
+        let list = move |state: &State, _| {
+            state.demand_by(by_time_limit).into_iter().map(queued_steps).collect()
+        };
+        let waiting = self.blocking(move |live| live.read_workers(list)).await?;
+        Ok(Response::new(v1::GetQueueResponse { groups: waiting }))
+    }
+
+    async fn drain_worker(
+        &self,
+        request: Request<v1::DrainWorkerRequest>,
+    ) -> Result<Response<v1::DrainWorkerResponse>, Status> {
+        let v1::DrainWorkerRequest { worker_id, undrain: undo } = request.into_inner();
+        self.propose_for_worker(&worker_id, move |worker| Command::Drain {
+            worker,
+            enabled: !undo,
+        })
+        .await?;
+        Ok(Response::new(v1::DrainWorkerResponse {}))
+    }
+
+    async fn remove_worker(
+        &self,
+        request: Request<v1::RemoveWorkerRequest>,
+    ) -> Result<Response<v1::RemoveWorkerResponse>, Status> {
+        let id = request.into_inner().worker_id;
+        let worker =
+            self.propose_for_worker(&id, |worker| Command::RemoveWorker { worker }).await?;
+        let revocations = self.revocations.clone();
+        // The certificate of a worker has its id as its name.
+        self.blocking(move |_| revocations.revoke(&format!("{:032x}", worker.0))).await?;
+        Ok(Response::new(v1::RemoveWorkerResponse {}))
+    }
+}
+
+fn queued_steps(demand: WorkerDemand) -> v1::QueuedSteps {
+    let Placement { amounts, requires, .. } = demand.placement;
+    let amounts = amounts.into_iter().map(|(name, amount)| v1::ResourceAmount { name, amount });
+    v1::QueuedSteps {
+        step_count: demand.steps,
+        cpu_millis: demand.cpu_millis,
+        resources: amounts.collect(),
+        labels: requires.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
+        time_limit: demand.time_limit.map(duration),
+        busy_worker_count: demand.workers.busy,
+        undersized_worker_count: demand.workers.undersized,
+        unlabeled_worker_count: demand.workers.unlabeled,
+        draining_worker_count: demand.workers.draining,
+        disconnected_worker_count: demand.workers.disconnected,
+        unhealthy_worker_count: demand.workers.unhealthy,
+    }
+}
+
+fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
+    let status = match (worker.ready_session, worker.is_lost) {
+        (Some(_), _) if worker.unhealthy_reason.is_some() => v1::WorkerStatus::Unhealthy,
+        (Some(_), _) => v1::WorkerStatus::Ready,
+        (None, true) => v1::WorkerStatus::Lost,
+        (None, false) => v1::WorkerStatus::Disconnected,
+    };
+    let amount = |(name, amount): (&String, &u64)| v1::ResourceAmount {
+        name: name.clone(),
+        amount: *amount,
+    };
+    let end = worker.resources.iter().find(|(name, _)| name == LIFETIME);
+    v1::WorkerSummary {
+        worker_id: worker_id_bytes(worker.id),
+        name: worker.name.to_string(),
+        status: status.into(),
+        time_since_contact: worker
+            .suspended_since
+            .map(|since| duration(Span(now.0.saturating_sub(since.0)))),
+        draining: worker.is_draining,
+        cpu_millis: worker.cpu_millis,
+        cpu_millis_used: worker.used_cpu_millis,
+        resources: worker
+            .resources
+            .iter()
+            .filter(|(name, _)| name != LIFETIME)
+            .map(|(name, total)| amount((name, total)))
+            .collect(),
+        resources_used: worker
+            .used_resources
+            .iter()
+            .filter(|(_, used)| **used > 0)
+            .map(amount)
+            .collect(),
+        labels: (worker.labels.iter().cloned())
+            .map(|(key, value)| v1::Label { key, value })
+            .collect(),
+        lease_count: worker.leases,
+        remaining_lifetime: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
+        binary_version: worker.binary_version.to_owned(),
+        unhealthy_reason: worker.ready_session.and(worker.unhealthy_reason).map(str::to_owned),
+        lost_after: Some(duration(worker.lost_after)),
+    }
+}

@@ -1,0 +1,268 @@
+//! Cluster bootstrap: an empty coordinator either forms a new cluster with its peers, or joins
+//! theirs.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use dagmar_client::connection::Address;
+use dagmar_common::error::Error;
+use dagmar_common::ids::{ClusterId, ReplicaId, StorageId};
+use dagmar_replica::RecoveredLog;
+use dagmar_storage::{SharedStore, files};
+
+use super::PeerNetwork;
+use super::roster::{PeerHandshake, Roster};
+use crate::raft::backup;
+use crate::raft::open::{OpenError, OpenLog, random_u128};
+use crate::raft::store::LogOwner;
+
+/// The file with the storage id, in the log directory. A wiped disk gets a new id and so becomes a
+/// new member, because the old one may have voted.
+const IDENTITY_FILE: &str = "identity";
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const NOT_LISTED: &str = "no address in --members leads to this coordinator";
+/// Waiting is logged only after this delay, since hosts that start together wait briefly.
+const LOG_DELAY: Duration = Duration::from_secs(2);
+
+/// The next step of an empty coordinator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum BootstrapStep {
+    Wait(String),
+    /// All are empty, and this one is first in the list, so it bootstraps the cluster.
+    Bootstrap(Vec<ReplicaId>),
+    /// The cluster already lists this member, and will replicate to it.
+    Join(ClusterId),
+    /// Request admission from this coordinator, whose cluster does not list this member.
+    RequestAdmission(Address),
+}
+
+/// Reads or creates the storage id. It is durable before any peer learns of it.
+pub fn storage_id(log_dir: &Path) -> Result<StorageId, Error> {
+    let path = log_dir.join(IDENTITY_FILE);
+    let stored = files::read_if_exists(&path)?
+        .and_then(|bytes| u128::from_str_radix(std::str::from_utf8(&bytes).ok()?.trim(), 16).ok());
+    if let Some(id) = stored {
+        return Ok(StorageId(id));
+    }
+    fs::create_dir_all(log_dir).map_err(|error| Error::storage("make", log_dir, &error))?;
+    let id = random_u128()
+        .map_err(|error| Error::new(dagmar_common::error::Code::Internal, error.to_string()))?;
+    files::replace_durably(&path, format!("{id:032x}\n").as_bytes())?;
+    Ok(StorageId(id))
+}
+
+/// The member that an empty disk becomes: a new disk is a new member.
+pub fn replica_id_of(storage: StorageId) -> ReplicaId {
+    ReplicaId(((storage.0 >> 64) as u64).max(1))
+}
+
+/// An empty coordinator that is looking for its cluster.
+pub struct JoiningMember {
+    pub log_dir: PathBuf,
+    pub storage: StorageId,
+    /// The same list at every coordinator.
+    pub addresses: Vec<Address>,
+    pub roster: Arc<Roster>,
+    pub network: Arc<PeerNetwork>,
+    /// The store with the backups of a cluster that these coordinators may have lost.
+    pub store: Option<SharedStore>,
+    /// Set when the process is asked to stop.
+    pub is_stopping: Arc<AtomicBool>,
+}
+
+impl JoiningMember {
+    /// Waits until there is a cluster, and returns its initial log; `None` if the process is
+    /// stopped first.
+    pub fn wait_for_cluster(self) -> Result<Option<OpenLog>, OpenError> {
+        let local_id = self.roster.local_id();
+        let owner = |cluster| LogOwner { cluster, replica: local_id, storage: self.storage };
+        let (mut logged, mut last, mut since) = (String::new(), String::new(), Instant::now());
+        while !self.is_stopping.load(Ordering::Relaxed) {
+            let step =
+                next_step(&self.roster.handshake(), &self.addresses, &self.roster.handshakes());
+            let reason = match self.protect_backups(step) {
+                BootstrapStep::Bootstrap(voters) => {
+                    let cluster = ClusterId(random_u128()?);
+                    self.roster.set_cluster(cluster);
+                    tracing::info!(members = voters.len(), "founds a cluster");
+                    let recovered = RecoveredLog::bootstrap(&voters);
+                    return Ok(Some(OpenLog::create_from(
+                        &self.log_dir,
+                        owner(cluster),
+                        recovered,
+                    )));
+                }
+                BootstrapStep::Join(cluster) => {
+                    self.roster.set_cluster(cluster);
+                    tracing::info!("joins the cluster of the others");
+                    let recovered = RecoveredLog::joining();
+                    return Ok(Some(OpenLog::create_from(
+                        &self.log_dir,
+                        owner(cluster),
+                        recovered,
+                    )));
+                }
+                BootstrapStep::RequestAdmission(address) => {
+                    match self.network.request_admission(&address, local_id) {
+                        Ok(()) => format!("waits until the cluster of {address} has let it in"),
+                        Err(error) => format!("is not let in by {address}: {error}"),
+                    }
+                }
+                BootstrapStep::Wait(reason) => reason,
+            };
+            if reason != last {
+                (last, since) = (reason, Instant::now());
+            } else if last != logged && since.elapsed() > LOG_DELAY {
+                tracing::info!("{last}");
+                logged.clone_from(&last);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(None)
+    }
+}
+
+impl JoiningMember {
+    /// Prevents a bootstrap while there is a backup to restore: the new cluster would overwrite the
+    /// old backups.
+    fn protect_backups(&self, step: BootstrapStep) -> BootstrapStep {
+        let (BootstrapStep::Bootstrap(_), Some(store)) = (&step, &self.store) else { return step };
+        match self.network.runtime().block_on(backup::newest(store)) {
+            Ok(None) => step,
+            Ok(Some((_, created_at))) => BootstrapStep::Wait(format!(
+                "{url} has a backup of another cluster, made at {created_at}; type `coordinator restore \
+                 {url} --data DIR` on one host, or give this cluster another --store",
+                url = store.url(),
+                created_at = created_at.rfc3339(),
+            )),
+            Err(error) => BootstrapStep::Wait(format!("cannot look for backups: {error}")),
+        }
+    }
+}
+
+/// Decides from the responses of all addresses. Only the first in the list bootstraps, so that
+/// there are never two clusters.
+fn next_step(
+    local: &PeerHandshake,
+    addresses: &[Address],
+    handshakes: &[(Address, Result<PeerHandshake, String>)],
+) -> BootstrapStep {
+    let responses = handshakes
+        .iter()
+        .filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
+    let clustered =
+        responses.clone().filter_map(|(address, reply)| Some((address, reply, reply.cluster?)));
+    for (_, handshake, cluster) in clustered.clone() {
+        if handshake.members.iter().any(|(replica, _)| *replica == local.replica) {
+            return BootstrapStep::Join(cluster);
+        }
+    }
+    let is_listed =
+        responses.clone().any(|(_, handshake)| handshake.instance_id == local.instance_id);
+    if let Some((address, ..)) =
+        clustered.clone().find(|(_, handshake, _)| !handshake.members.is_empty())
+    {
+        // If no listed address leads here, the others could not reach this member.
+        return if is_listed {
+            BootstrapStep::RequestAdmission(address.clone())
+        } else {
+            BootstrapStep::Wait(NOT_LISTED.to_owned())
+        };
+    }
+    // A member that has just joined knows nobody yet.
+    if let Some((address, ..)) = clustered.clone().next() {
+        return BootstrapStep::Wait(format!("waits for the cluster that {address} joins"));
+    }
+    let response =
+        |address| handshakes.iter().find(|(source, _)| source == address).map(|(_, reply)| reply);
+    let mut replicas = Vec::new();
+    for address in addresses {
+        match response(address) {
+            Some(Ok(handshake)) => replicas.push((handshake.instance_id, handshake.replica)),
+            Some(Err(reason)) => {
+                return BootstrapStep::Wait(format!("waits for {address}: {reason}"));
+            }
+            None => return BootstrapStep::Wait(format!("waits for {address}")),
+        }
+    }
+    let local_position = replicas.iter().position(|(process, _)| *process == local.instance_id);
+    let (first, voters) = (&addresses[0], replicas.iter().map(|(_, replica)| *replica));
+    match local_position {
+        Some(0) => BootstrapStep::Bootstrap(voters.collect()),
+        Some(_) => BootstrapStep::Wait(format!("waits for {first}, which founds the cluster")),
+        None => BootstrapStep::Wait(NOT_LISTED.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::peers::MemberReport;
+
+    fn address(text: &str) -> Address {
+        Address::parse(text).unwrap()
+    }
+
+    /// The handshake of a coordinator whose number is also that of its process.
+    fn handshake(number: u64, cluster: Option<u128>, members: &[u64]) -> PeerHandshake {
+        PeerHandshake {
+            instance_id: number.into(),
+            replica: ReplicaId(number),
+            cluster: cluster.map(ClusterId),
+            members: members.iter().map(|id| (ReplicaId(*id), None)).collect(),
+            report: MemberReport::default(),
+        }
+    }
+
+    /// The next step of coordinator `local`, with the handshakes of `c1`, `c2` and so on.
+    fn check(local: u64, responses: &[Option<PeerHandshake>], expected: BootstrapStep) {
+        let addresses: Vec<_> =
+            (1..=responses.len()).map(|number| address(&format!("c{number}"))).collect();
+        let handshakes = addresses.iter().cloned().zip(
+            responses
+                .iter()
+                .map(|response| response.clone().ok_or_else(|| "nobody answers".to_owned())),
+        );
+        let handshakes: Vec<_> = handshakes.collect();
+        assert_eq!(next_step(&handshake(local, None, &[]), &addresses, &handshakes), expected);
+    }
+
+    #[test]
+    fn the_first_member_bootstraps_a_cluster_when_all_are_empty() {
+        let empty = |number| Some(handshake(number, None, &[]));
+        let voters = [empty(1), empty(2), empty(3)];
+        check(1, &voters, BootstrapStep::Bootstrap([1, 2, 3].map(ReplicaId).to_vec()));
+        let message = "waits for c1:7420, which founds the cluster";
+        check(2, &voters, BootstrapStep::Wait(message.to_owned()));
+        let message = "waits for c3:7420: nobody answers";
+        check(1, &[empty(1), empty(2), None], BootstrapStep::Wait(message.to_owned()));
+        check(4, &voters, BootstrapStep::Wait(NOT_LISTED.to_owned()));
+    }
+
+    #[test]
+    fn an_empty_member_joins_the_cluster_of_a_peer() {
+        let founder = Some(handshake(1, Some(9), &[1, 2, 3]));
+        check(2, &[founder.clone(), None, None], BootstrapStep::Join(ClusterId(9)));
+        // The first has lost its disk: it must not bootstrap another cluster.
+        let joining = Some(handshake(2, Some(9), &[]));
+        let member = Some(handshake(3, Some(9), &[1, 2, 3]));
+        let local = Some(handshake(4, None, &[]));
+        check(
+            4,
+            &[local.clone(), joining.clone(), member.clone()],
+            BootstrapStep::RequestAdmission(address("c3")),
+        );
+        check(4, &[None, joining.clone(), member], BootstrapStep::Wait(NOT_LISTED.to_owned()));
+        let message = "waits for the cluster that c2:7420 joins";
+        for third in [None, Some(handshake(3, None, &[]))] {
+            check(
+                4,
+                &[local.clone(), joining.clone(), third],
+                BootstrapStep::Wait(message.to_owned()),
+            );
+        }
+    }
+}

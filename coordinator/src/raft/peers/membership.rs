@@ -1,0 +1,266 @@
+//! Membership maintenance by the leader: promotes new members, and removes those whose disk was
+//! replaced.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::bounded;
+use dagmar_client::connection::Address;
+use dagmar_common::ids::ReplicaId;
+use dagmar_replica::{MembershipChange, MembershipChangeError};
+use dagmar_storage::{SharedStore, files};
+
+use super::roster::{LeaderLocation, MemberStatus, Roster, StateComparison};
+use super::{PeerInput, Peers};
+use crate::raft::handle::{DriverHandle, DriverInput};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The file with the addresses of all members, beside the log.
+const MEMBERS_FILE: &str = "members";
+
+/// Maintains the membership for as long as the driver lives.
+pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_dir: PathBuf) {
+    let (mut was_removed, mut last_comparison, mut is_current) =
+        (false, StateComparison::Equal, false);
+    let path = log_dir.with_file_name(MEMBERS_FILE);
+    let mut saved = load_addresses(&path);
+    roster.restore_addresses(saved.clone());
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let addresses = roster.addresses();
+        if addresses != saved && save_addresses(&path, &addresses) {
+            saved = addresses;
+        }
+        if !log_dir.exists() {
+            // A driver that has stopped needs no report.
+            let _ = driver.send(DriverInput::DiskFailed(format!(
+                "{} was deleted while the coordinator ran; start the coordinator again, and it \
+                 joins the others with an empty log",
+                log_dir.display()
+            )));
+            return;
+        }
+        let comparison = roster.compare_states();
+        if comparison != std::mem::replace(&mut last_comparison, comparison) {
+            report_divergence(comparison, &driver);
+        }
+        if roster.is_removed() && !was_removed {
+            tracing::warn!(
+                "the other coordinators have removed this one; stop it, or start it with an empty \
+                 --data to join again"
+            );
+        }
+        was_removed = roster.is_removed();
+        if roster.leader() != LeaderLocation::Local {
+            continue;
+        }
+        let members = roster.members();
+        if let Some((next, reason)) = better_leader(&members) {
+            let to = next.address.as_ref().map(tracing::field::display);
+            tracing::warn!(to, "hands the leadership over, since {reason}");
+            // A stopped driver has no leadership to transfer.
+            let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
+            continue;
+        }
+        let levels = roster.levels();
+        is_current = is_current || is_at_level(levels.own, &driver).await;
+        if !is_current && levels.common == levels.own {
+            let next = members
+                .iter()
+                .find(|member| !member.is_leader && member.is_voter && member.is_reachable);
+            if let Some(next) = next {
+                tracing::info!(
+                    "all coordinators have this version; the next leader uses its rules"
+                );
+                let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
+                continue;
+            }
+        }
+        // Whatever remains is retried in the next iteration.
+        for change in pending_changes(&members) {
+            match Peers::change_membership(&driver, change).await {
+                Some(Ok(())) => tracing::info!(?change, "the membership changes"),
+                Some(Err(refused)) => tracing::debug!(?change, %refused, "not yet"),
+                None => return,
+            }
+        }
+    }
+}
+
+/// Loads the members' addresses. An unreadable file counts as empty, since members also exchange
+/// their addresses.
+fn load_addresses(path: &Path) -> BTreeMap<ReplicaId, Address> {
+    let text = files::read_if_exists(path).ok().flatten().unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let parse_line = |line: &str| {
+        let (replica, address) = line.split_once(' ')?;
+        Some((ReplicaId(replica.parse().ok()?), Address::parse(address).ok()?))
+    };
+    text.lines().filter_map(parse_line).collect()
+}
+
+/// Saves the addresses for the next start. After all coordinators restart, nothing else identifies
+/// a member whose disk is gone.
+fn save_addresses(path: &Path, addresses: &BTreeMap<ReplicaId, Address>) -> bool {
+    let lines = addresses.iter().map(|(replica, address)| format!("{} {address}\n", replica.0));
+    let written = files::replace(path, lines.collect::<String>().as_bytes());
+    written.inspect_err(|error| tracing::debug!("{error}")).is_ok()
+}
+
+/// Reports a state divergence, and stops this member if it is the one that diverged.
+fn report_divergence(comparison: StateComparison, driver: &DriverHandle) {
+    match comparison {
+        StateComparison::Equal => {}
+        StateComparison::Undecided(index) => tracing::error!(
+            "the states of two coordinators differ at or before entry {index}; a third one decides \
+             which of them stops"
+        ),
+        StateComparison::LocalDiverged(index) => {
+            // A driver that has stopped needs no report.
+            let _ = driver.send(DriverInput::Peer(PeerInput::Diverged(index)));
+        }
+    }
+}
+
+/// Whether the replicated state is at this rule level.
+async fn is_at_level(level: u32, driver: &DriverHandle) -> bool {
+    let driver = driver.clone();
+    let read = move || driver.read(|state| state.level());
+    tokio::task::spawn_blocking(read)
+        .await
+        .is_ok_and(|result| result.is_ok_and(|current| current == level))
+}
+
+/// A member that should take over because the leader cannot accept runs, and the reason.
+fn better_leader(members: &[MemberStatus]) -> Option<(&MemberStatus, &str)> {
+    let reason = members.iter().find(|member| member.is_leader).and_then(impairment)?;
+    let can_lead = |member: &&MemberStatus| {
+        member.is_voter && member.is_reachable && impairment(member).is_none()
+    };
+    Some((members.iter().find(can_lead)?, reason))
+}
+
+fn impairment(member: &MemberStatus) -> Option<&str> {
+    let is_full = member.report.is_disk_low.then_some("its disk is nearly full");
+    is_full.or(member.report.store_error.as_deref())
+}
+
+/// Monitors whether this coordinator can use the store, for as long as the process lives.
+pub async fn monitor_store(store: SharedStore, roster: Arc<Roster>) {
+    loop {
+        // One request that fails is no reason to move the leadership.
+        let failure = match store.check().await {
+            Ok(()) => None,
+            Err(_) => store.check().await.err(),
+        };
+        match (&failure, roster.store_error()) {
+            (Some(error), None) => tracing::error!("{}", error.report()),
+            (None, Some(_)) => tracing::info!("can use the store again"),
+            _ => {}
+        }
+        roster.set_store_error(failure.map(|error| error.message));
+        tokio::time::sleep(STORE_CHECK_INTERVAL).await;
+    }
+}
+
+/// The next change for each learner: remove the old member at its address, then promote it. A
+/// learner that has not responded at its address waits: as a voter, it would be indistinguishable
+/// from the old member.
+fn pending_changes(members: &[MemberStatus]) -> Vec<MembershipChange> {
+    let learners = members.iter().filter(|member| !member.is_voter && member.is_reachable);
+    let next = |learner: &MemberStatus| {
+        let is_old =
+            |member: &&MemberStatus| member.address == learner.address && !member.is_reachable;
+        match members.iter().find(is_old) {
+            Some(old) => MembershipChange::Remove(old.replica),
+            None => MembershipChange::Promote(learner.replica),
+        }
+    };
+    learners.map(next).collect()
+}
+
+impl Peers {
+    /// Asks the driver of a leader for a change; None if the driver has stopped.
+    pub async fn change_membership(
+        driver: &DriverHandle,
+        change: MembershipChange,
+    ) -> Option<Result<(), MembershipChangeError>> {
+        let (sender, changed) = bounded(1);
+        driver.send(DriverInput::Peer(PeerInput::Change(change, sender))).ok()?;
+        let changed = tokio::task::spawn_blocking(move || changed.recv()).await;
+        Some(changed.ok()?.ok()?.map(|_| ()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::peers::MemberReport;
+
+    /// A member: its id, its address, whether it votes, and whether it is reachable.
+    type Member = (u64, &'static str, bool, bool);
+
+    fn check(members: &[Member], expected: &[MembershipChange]) {
+        let statuses =
+            members.iter().map(|(replica, address, is_voter, is_reachable)| MemberStatus {
+                replica: ReplicaId(*replica),
+                address: Address::parse(address).ok(),
+                is_leader: false,
+                is_voter: *is_voter,
+                is_reachable: *is_reachable,
+                report: MemberReport::default(),
+            });
+        assert_eq!(pending_changes(&statuses.collect::<Vec<_>>()), expected);
+    }
+
+    #[test]
+    fn a_new_disk_replaces_the_old_member_at_its_address_and_is_promoted() {
+        let (one, two) = ((1, "c1", true, true), (2, "c2", true, true));
+        check(&[one, two, (3, "c3", true, true)], &[]);
+        let (old, new) = ((3, "c3", true, false), (4, "c3", false, true));
+        check(&[one, two, old, new], &[MembershipChange::Remove(ReplicaId(3))]);
+        check(&[one, two, new], &[MembershipChange::Promote(ReplicaId(4))]);
+        // The disk was wiped twice, and the first new member was never promoted.
+        let newest = (5, "c3", false, true);
+        check(
+            &[one, two, (4, "c3", false, false), newest],
+            &[MembershipChange::Remove(ReplicaId(4))],
+        );
+    }
+
+    #[test]
+    fn a_learner_is_not_promoted_until_it_is_reachable() {
+        let (one, two, old) =
+            ((1, "c1", true, true), (2, "c2", true, true), (3, "c3", true, false));
+        check(&[one, two, old, (4, "", false, false)], &[]);
+        check(&[one, two, old, (4, "c3", false, false)], &[]);
+        // An unreachable learner blocks no other.
+        let (dead, new) = ((4, "c4", false, false), (5, "c5", false, true));
+        check(&[one, two, dead, new], &[MembershipChange::Promote(ReplicaId(5))]);
+    }
+
+    #[test]
+    fn a_leader_with_a_full_disk_transfers_leadership() {
+        let check = |is_disk_low: [bool; 3], expected: Option<u64>| {
+            let members = [1, 2, 3].map(|id: u64| MemberStatus {
+                replica: ReplicaId(id),
+                address: None,
+                is_leader: id == 1,
+                is_voter: true,
+                is_reachable: true,
+                report: MemberReport {
+                    is_disk_low: is_disk_low[id as usize - 1],
+                    ..MemberReport::default()
+                },
+            });
+            let next = better_leader(&members).map(|(member, _)| member.replica);
+            assert_eq!(next, expected.map(ReplicaId));
+        };
+        check([false, true, false], None);
+        check([true, true, false], Some(3));
+        check([true, true, true], None);
+    }
+}

@@ -1,0 +1,342 @@
+//! The on-disk formats of the log, its snapshots and its watermark. No other file knows them.
+//!
+//! Numbers are little-endian. A version is frozen once it has been written: a change adds a new
+//! version, and the golden bytes below stay.
+
+use bytes::Bytes;
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
+use dagmar_common::ids::{ClusterId, Digest, LogIndex, ReplicaId, StorageId, Term};
+use dagmar_replica::durable::EntryKind;
+use dagmar_replica::{HardState, LogEntry, Membership, SnapshotMeta};
+
+const VERSION: u16 = 1;
+/// The largest plausible number of members of one kind; more means damage.
+const MEMBERS_MAX: u32 = 1_000;
+
+/// The owner of a log. A replica that finds another storage id than its own has lost its disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogOwner {
+    pub cluster: ClusterId,
+    pub replica: ReplicaId,
+    pub storage: StorageId,
+}
+
+/// The hard state, and the extent of the log after this write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LogState {
+    pub(super) hard_state: HardState,
+    /// The number of writes so far. Unlike an index, it never decreases.
+    pub(super) sequence: u64,
+    /// The log holds all entries from `first` to `last`, or it is damaged. `last` before `first`
+    /// means none.
+    pub(super) first: LogIndex,
+    pub(super) last: LogIndex,
+}
+
+/// The owner of a log, and its base snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LogBase {
+    pub(super) owner: LogOwner,
+    pub(super) base: SnapshotMeta,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SnapshotFooter {
+    pub(super) cluster: ClusterId,
+    pub(super) meta: SnapshotMeta,
+    pub(super) chunks: u32,
+    pub(super) bytes: u64,
+    pub(super) digest: Digest,
+}
+
+/// The furthest write that was ever acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Watermark {
+    pub(super) storage: StorageId,
+    pub(super) sequence: u64,
+    pub(super) last: LogIndex,
+}
+
+/// A stored record with its kind and encoding.
+pub(super) trait StoredRecord: Sized {
+    const KIND: EnvelopeKind;
+    fn write(&self, out: &mut Vec<u8>);
+    fn read(reader: &mut Reader<'_>) -> Option<Self>;
+
+    fn seal(&self) -> Vec<u8> {
+        let mut body = Vec::new();
+        self.write(&mut body);
+        envelope::seal(Self::KIND, VERSION, &body)
+    }
+
+    fn open(bytes: &[u8]) -> Result<Self, EnvelopeError> {
+        let (_, body) = envelope::open(Self::KIND, VERSION, bytes)?;
+        let mut reader = Reader(body);
+        // A valid envelope with an invalid body: the format changed without a version bump.
+        Self::read(&mut reader).filter(|_| reader.0.is_empty()).ok_or(EnvelopeError::BadMagic)
+    }
+}
+
+impl StoredRecord for LogState {
+    const KIND: EnvelopeKind = EnvelopeKind::HardState;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        let HardState { term, vote, commit } = self.hard_state;
+        let vote = vote.map_or(0, |id| id.0);
+        for number in [term.0, vote, commit.0, self.sequence, self.first.0, self.last.0] {
+            put_u64(out, number);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let term = Term(reader.u64()?);
+        let vote = Some(ReplicaId(reader.u64()?)).filter(|id| id.0 != 0);
+        let hard_state = HardState { term, vote, commit: LogIndex(reader.u64()?) };
+        let sequence = reader.u64()?;
+        let (first, last) = (LogIndex(reader.u64()?), LogIndex(reader.u64()?));
+        Some(LogState { hard_state, sequence, first, last })
+    }
+}
+
+impl StoredRecord for LogBase {
+    const KIND: EnvelopeKind = EnvelopeKind::Membership;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        let LogOwner { cluster, replica, storage } = self.owner;
+        out.extend_from_slice(&cluster.0.to_le_bytes());
+        put_u64(out, replica.0);
+        out.extend_from_slice(&storage.0.to_le_bytes());
+        put_meta(out, &self.base);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let cluster = ClusterId(reader.u128()?);
+        let replica = ReplicaId(reader.u64()?);
+        let storage = StorageId(reader.u128()?);
+        Some(LogBase { owner: LogOwner { cluster, replica, storage }, base: reader.meta()? })
+    }
+}
+
+impl StoredRecord for SnapshotFooter {
+    const KIND: EnvelopeKind = EnvelopeKind::SnapshotHead;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.cluster.0.to_le_bytes());
+        put_meta(out, &self.meta);
+        out.extend_from_slice(&self.chunks.to_le_bytes());
+        put_u64(out, self.bytes);
+        out.extend_from_slice(&self.digest.0);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let cluster = ClusterId(reader.u128()?);
+        let meta = reader.meta()?;
+        let (chunks, bytes) = (reader.u32()?, reader.u64()?);
+        Some(SnapshotFooter { cluster, meta, chunks, bytes, digest: Digest(reader.array()?) })
+    }
+}
+
+impl StoredRecord for Watermark {
+    const KIND: EnvelopeKind = EnvelopeKind::Watermark;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.storage.0.to_le_bytes());
+        put_u64(out, self.sequence);
+        put_u64(out, self.last.0);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let storage = StorageId(reader.u128()?);
+        Some(Watermark { storage, sequence: reader.u64()?, last: LogIndex(reader.u64()?) })
+    }
+}
+
+/// Encodes an entry; `body` and `out` are buffers for reuse.
+pub(super) fn seal_entry(entry: &LogEntry, body: &mut Vec<u8>, out: &mut Vec<u8>) {
+    body.clear();
+    put_u64(body, entry.index.0);
+    put_u64(body, entry.term.0);
+    body.push(entry.kind as u8);
+    body.extend_from_slice(&entry.data);
+    out.clear();
+    envelope::seal_into(EnvelopeKind::LogEntry, VERSION, body, out);
+}
+
+pub(super) fn open_entry(bytes: &[u8]) -> Result<LogEntry, EnvelopeError> {
+    let (_, body) = envelope::open(EnvelopeKind::LogEntry, VERSION, bytes)?;
+    let mut reader = Reader(body);
+    let read = |reader: &mut Reader<'_>| {
+        let (index, term) = (LogIndex(reader.u64()?), Term(reader.u64()?));
+        let kind = EntryKind::from_number(u8::from_le_bytes(reader.array()?))?;
+        Some(LogEntry { index, term, kind, data: Bytes::copy_from_slice(reader.0) })
+    };
+    read(&mut reader).ok_or(EnvelopeError::BadMagic)
+}
+
+/// Encodes a numbered chunk, so that one in the wrong place is noticed.
+pub(super) fn seal_chunk(number: u32, chunk: &[u8], body: &mut Vec<u8>, out: &mut Vec<u8>) {
+    body.clear();
+    body.extend_from_slice(&number.to_le_bytes());
+    body.extend_from_slice(chunk);
+    out.clear();
+    envelope::seal_into(EnvelopeKind::SnapshotChunk, VERSION, body, out);
+}
+
+pub(super) fn open_chunk(number: u32, bytes: &[u8]) -> Result<&[u8], EnvelopeError> {
+    let (_, body) = envelope::open(EnvelopeKind::SnapshotChunk, VERSION, bytes)?;
+    let mut reader = Reader(body);
+    match reader.u32() {
+        Some(found) if found == number => Ok(reader.0),
+        _ => Err(EnvelopeError::BadMagic),
+    }
+}
+
+fn put_u64(out: &mut Vec<u8>, number: u64) {
+    out.extend_from_slice(&number.to_le_bytes());
+}
+
+fn put_meta(out: &mut Vec<u8>, meta: &SnapshotMeta) {
+    put_u64(out, meta.index.0);
+    put_u64(out, meta.term.0);
+    for members in [&meta.membership.voters, &meta.membership.learners] {
+        out.extend_from_slice(&(members.len() as u32).to_le_bytes());
+        for id in members {
+            put_u64(out, id.0);
+        }
+    }
+}
+
+/// The unread rest of a body.
+pub(super) struct Reader<'a>(&'a [u8]);
+
+impl Reader<'_> {
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (bytes, rest) = self.0.split_first_chunk::<N>()?;
+        self.0 = rest;
+        Some(*bytes)
+    }
+
+    fn u32(&mut self) -> Option<u32> {
+        self.array().map(u32::from_le_bytes)
+    }
+
+    fn u64(&mut self) -> Option<u64> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    fn u128(&mut self) -> Option<u128> {
+        self.array().map(u128::from_le_bytes)
+    }
+
+    fn members(&mut self) -> Option<Vec<ReplicaId>> {
+        let count = self.u32().filter(|count| *count <= MEMBERS_MAX)?;
+        (0..count).map(|_| self.u64().map(ReplicaId)).collect()
+    }
+
+    fn meta(&mut self) -> Option<SnapshotMeta> {
+        let (index, term) = (LogIndex(self.u64()?), Term(self.u64()?));
+        let membership = Membership { voters: self.members()?, learners: self.members()? };
+        Some(SnapshotMeta { index, term, membership })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::fmt::Debug;
+
+    use super::*;
+
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    fn check<F: StoredRecord + PartialEq + Debug>(record: &F, golden: &str) {
+        let sealed = record.seal();
+        assert_eq!(hex(&sealed), golden, "the encoding must never change");
+        assert_eq!(F::open(&sealed).as_ref(), Ok(record));
+        let mut body = Vec::new();
+        record.write(&mut body);
+        body.push(0);
+        let longer = envelope::seal(F::KIND, VERSION, &body);
+        assert!(F::open(&longer).is_err(), "a byte too many");
+        let shorter = envelope::seal(F::KIND, VERSION, &body[..body.len() - 2]);
+        assert!(F::open(&shorter).is_err(), "a byte too few");
+    }
+
+    fn meta() -> SnapshotMeta {
+        let membership =
+            Membership { voters: vec![ReplicaId(1), ReplicaId(2)], learners: vec![ReplicaId(3)] };
+        SnapshotMeta { index: LogIndex(0x1122), term: Term(7), membership }
+    }
+
+    #[test]
+    fn the_log_state_encoding_is_stable() {
+        let vote = Some(ReplicaId(2));
+        let hard_state = HardState { term: Term(7), vote, commit: LogIndex(0x1122) };
+        let (first, last) = (LogIndex(3), LogIndex(0x1133));
+        check(&LogState { hard_state, sequence: 99, first, last }, GOLDEN_STATE);
+    }
+
+    #[test]
+    fn the_log_base_encoding_is_stable() {
+        let owner =
+            LogOwner { cluster: ClusterId(5), replica: ReplicaId(2), storage: StorageId(6) };
+        check(&LogBase { owner, base: meta() }, GOLDEN_BASE);
+    }
+
+    #[test]
+    fn the_snapshot_footer_encoding_is_stable() {
+        let digest = Digest([0xab; 32]);
+        let footer =
+            SnapshotFooter { cluster: ClusterId(5), meta: meta(), chunks: 3, bytes: 4_000, digest };
+        check(&footer, GOLDEN_FOOTER);
+    }
+
+    #[test]
+    fn the_watermark_encoding_is_stable() {
+        let (storage, last) = (StorageId(6), LogIndex(0x1133));
+        check(&Watermark { storage, sequence: 99, last }, GOLDEN_WATERMARK);
+    }
+
+    #[test]
+    fn entry_and_chunk_encodings_are_stable() {
+        let entry = LogEntry {
+            index: LogIndex(0x1122),
+            term: Term(7),
+            kind: EntryKind::MembershipChange,
+            data: Bytes::from_static(b"data"),
+        };
+        let (mut body, mut sealed) = (Vec::new(), Vec::new());
+        seal_entry(&entry, &mut body, &mut sealed);
+        assert_eq!(hex(&sealed), GOLDEN_ENTRY);
+        assert_eq!(open_entry(&sealed).unwrap(), entry);
+        assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body[..16])).is_err());
+        body[16] = 2;
+        assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body)).is_err());
+        seal_chunk(3, b"chunk", &mut body, &mut sealed);
+        assert_eq!(hex(&sealed), GOLDEN_CHUNK);
+        assert_eq!(open_chunk(3, &sealed).unwrap(), b"chunk");
+        assert!(open_chunk(4, &sealed).is_err(), "wrong chunk number");
+    }
+
+    const GOLDEN_STATE: &str = "\
+        4441474d020001003000000080c3cf13070000000000000002000000000000002211000000000000\
+        630000000000000003000000000000003311000000000000";
+    const GOLDEN_BASE: &str = "\
+        4441474d0300010058000000491aa7c1050000000000000000000000000000000200000000000000\
+        06000000000000000000000000000000221100000000000007000000000000000200000001000000\
+        000000000200000000000000010000000300000000000000";
+    const GOLDEN_FOOTER: &str = "\
+        4441474d050001006c000000fd280d53050000000000000000000000000000002211000000000000\
+        07000000000000000200000001000000000000000200000000000000010000000300000000000000\
+        03000000a00f000000000000abababababababababababababababababababababababababababab\
+        abababab";
+    const GOLDEN_WATERMARK: &str = "\
+        4441474d0600010020000000c4c38408060000000000000000000000000000006300000000000000\
+        3311000000000000";
+    const GOLDEN_ENTRY: &str =
+        "4441474d0a00010015000000e135e832221100000000000007000000000000000164617461";
+    const GOLDEN_CHUNK: &str = "4441474d0400010009000000bae782a8030000006368756e6b";
+}

@@ -1,0 +1,26 @@
+//! The driver's streams to workers: a channel in this process, or gRPC.
+
+use dagmar_common::ids::{Session, StreamNo};
+use dagmar_common::lease::{Sequenced, ToWorker};
+use dagmar_common::time::BootTime;
+use dagmar_member::StreamEvent;
+
+/// The transport of worker messages. When something arrives, the transport wakes the driver.
+pub trait WorkerTransport {
+    /// A new term has given the in-process worker a session on this stream.
+    fn on_local_worker_ready(&mut self, stream: StreamNo, session: Session);
+
+    fn send(&mut self, stream: StreamNo, message: Sequenced<ToWorker>);
+
+    fn close(&mut self, stream: StreamNo);
+
+    /// Closes all streams, because this replica is no longer the leader. A single coordinator
+    /// always is.
+    fn close_all(&mut self) {}
+
+    /// Transmits what was sent, and appends what came back, in order. An error ends the driver.
+    fn exchange(&mut self, events: &mut Vec<(StreamNo, StreamEvent)>) -> std::io::Result<()>;
+
+    /// When `exchange` must be called again without a wake-up.
+    fn next_wakeup(&self) -> Option<BootTime>;
+}

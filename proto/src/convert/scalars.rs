@@ -1,0 +1,223 @@
+//! Conversion of times, statuses, values and ids, which all messages share.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use dagmar_common::ids::{Digest, Fence, RequestId};
+use dagmar_common::lease::{ExitReason, LogRange};
+use dagmar_common::output::{OutputId, OutputKind};
+use dagmar_common::record::{AttemptStatus, NodeCounts, NodeStatus, RunState, RunStatus};
+use dagmar_common::time::{Span, WallTime};
+use dagmar_common::value::Value;
+
+use super::MalformedMessage;
+use crate::v1;
+
+pub fn timestamp(at: WallTime) -> prost_types::Timestamp {
+    let (seconds, micros) = (at.0.div_euclid(1_000_000), at.0.rem_euclid(1_000_000));
+    prost_types::Timestamp { seconds, nanos: micros as i32 * 1_000 }
+}
+
+pub fn wall_time(timestamp: &prost_types::Timestamp) -> WallTime {
+    let micros = timestamp.seconds.saturating_mul(1_000_000);
+    WallTime(micros.saturating_add(i64::from(timestamp.nanos) / 1_000))
+}
+
+/// Converts to a file time. Times before 1970 are clamped to 1970.
+pub fn system_time(timestamp: &prost_types::Timestamp) -> SystemTime {
+    let micros = u64::try_from(wall_time(timestamp).0).unwrap_or(0);
+    SystemTime::UNIX_EPOCH + Duration::from_micros(micros)
+}
+
+pub fn duration(span: Span) -> prost_types::Duration {
+    let seconds = i64::try_from(span.0 / 1_000_000).unwrap_or(i64::MAX);
+    prost_types::Duration { seconds, nanos: (span.0 % 1_000_000) as i32 * 1_000 }
+}
+
+pub fn span(duration: &prost_types::Duration) -> Span {
+    let seconds = u64::try_from(duration.seconds).unwrap_or(0);
+    let micros = u64::try_from(duration.nanos / 1_000).unwrap_or(0);
+    Span(seconds.saturating_mul(1_000_000).saturating_add(micros))
+}
+
+/// Unwraps a field that proto3 makes optional and this API requires.
+pub(super) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, MalformedMessage> {
+    field.ok_or(MalformedMessage(name))
+}
+
+pub(super) fn digest(bytes: &[u8]) -> Result<Digest, MalformedMessage> {
+    bytes.try_into().map(Digest).map_err(|_| MalformedMessage("digest"))
+}
+
+/// Parses a request id, which has exactly 16 bytes.
+pub fn request_id(bytes: &[u8]) -> Result<RequestId, MalformedMessage> {
+    let bytes = bytes.try_into().map_err(|_| MalformedMessage("request_id"))?;
+    Ok(RequestId(u128::from_be_bytes(bytes)))
+}
+
+pub fn request_id_bytes(id: RequestId) -> Vec<u8> {
+    id.0.to_be_bytes().to_vec()
+}
+
+fn output_kind(kind: OutputKind) -> v1::OutputKind {
+    match kind {
+        OutputKind::Parameter => v1::OutputKind::Parameter,
+        OutputKind::File => v1::OutputKind::File,
+        OutputKind::Metric => v1::OutputKind::Metric,
+        OutputKind::CodeIdentity => v1::OutputKind::CodeIdentity,
+        OutputKind::FileRequest => v1::OutputKind::FileRequest,
+        OutputKind::UnstoredFiles => v1::OutputKind::UnstoredFiles,
+        OutputKind::CacheStatus => v1::OutputKind::CacheStatus,
+    }
+}
+
+/// The key of the output that a message names.
+pub(super) fn output_key(kind: i32, name: &str) -> Result<Arc<str>, MalformedMessage> {
+    if kind == i32::from(v1::OutputKind::Unspecified) {
+        return Ok(OutputKind::Parameter.key(name));
+    }
+    let known = OutputKind::ALL.into_iter().find(|known| i32::from(output_kind(*known)) == kind);
+    Ok(known.ok_or(MalformedMessage("output kind"))?.key(name))
+}
+
+pub fn named_value(key: &str, value: &Value) -> v1::NamedValue {
+    let OutputId { kind, name } = OutputId::from_key(key);
+    v1::NamedValue {
+        name: name.to_owned(),
+        json: value.raw_json().to_owned(),
+        kind: output_kind(kind).into(),
+        exported: false,
+    }
+}
+
+pub(super) fn values_to_wire(pairs: &[(Arc<str>, Value)]) -> Vec<v1::NamedValue> {
+    pairs.iter().map(|(key, value)| named_value(key, value)).collect()
+}
+
+/// Normalizes the JSON, because clients may format it in any way.
+pub(super) fn values_from_wire(
+    pairs: Vec<v1::NamedValue>,
+) -> Result<Vec<(Arc<str>, Value)>, MalformedMessage> {
+    pairs
+        .into_iter()
+        .map(|pair| Ok((output_key(pair.kind, &pair.name)?, parse_json(&pair.json)?)))
+        .collect()
+}
+
+pub(super) fn parse_json(text: &str) -> Result<Value, MalformedMessage> {
+    Value::parse(text).map_err(|_| MalformedMessage("json"))
+}
+
+impl From<NodeCounts> for v1::NodeCounts {
+    fn from(counts: NodeCounts) -> Self {
+        let NodeCounts { waiting, active, succeeded, failed, skipped, cancelled } = counts;
+        v1::NodeCounts { waiting, active, succeeded, failed, skipped, cancelled }
+    }
+}
+
+impl From<v1::NodeCounts> for NodeCounts {
+    fn from(counts: v1::NodeCounts) -> Self {
+        let v1::NodeCounts { waiting, active, succeeded, failed, skipped, cancelled } = counts;
+        NodeCounts { waiting, active, succeeded, failed, skipped, cancelled }
+    }
+}
+
+/// Defines the conversions between one of our status types and its enum on the wire.
+macro_rules! statuses {
+    ($ours:ident, $wire:ident, $to:ident, $back:ident, $($name:ident),+) => {
+        pub fn $to(status: $ours) -> i32 {
+            match status {
+                $($ours::$name => v1::$wire::$name as i32,)+
+            }
+        }
+
+        pub(super) fn $back(number: i32) -> Result<$ours, MalformedMessage> {
+            match v1::$wire::try_from(number) {
+                $(Ok(v1::$wire::$name) => Ok($ours::$name),)+
+                _ => Err(MalformedMessage("status")),
+            }
+        }
+    };
+}
+
+statuses!(
+    RunState,
+    RunState,
+    run_state,
+    run_state_back,
+    Running,
+    Paused,
+    AwaitingApproval,
+    Interrupted,
+    Succeeded,
+    Failed,
+    Cancelled
+);
+statuses!(RunStatus, RunStatus, run_status, run_status_back, Running, Succeeded, Failed, Cancelled);
+statuses!(
+    NodeStatus,
+    NodeStatus,
+    node_status,
+    node_status_back,
+    Waiting,
+    Ready,
+    Leased,
+    Succeeded,
+    Failed,
+    Skipped,
+    Cancelled
+);
+statuses!(
+    AttemptStatus,
+    AttemptStatus,
+    attempt_status,
+    attempt_status_back,
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled,
+    Lost,
+    Unknown
+);
+
+pub(super) fn exit_reason_to_wire(reason: ExitReason) -> v1::ExitReason {
+    use v1::exit_reason::Reason;
+    let reason = match reason {
+        ExitReason::Code(code) => Reason::Code(code.into()),
+        ExitReason::Signal(signal) => Reason::Signal(signal.into()),
+        ExitReason::TimeLimit => Reason::TimeLimit(true),
+        ExitReason::NotStarted(errno) => Reason::NotStarted(errno),
+        ExitReason::InvalidOutput => Reason::InvalidOutput(true),
+        ExitReason::OutOfMemory => Reason::OutOfMemory(true),
+    };
+    v1::ExitReason { reason: Some(reason) }
+}
+
+pub(super) fn exit_reason_from_wire(
+    message: v1::ExitReason,
+) -> Result<ExitReason, MalformedMessage> {
+    use v1::exit_reason::Reason;
+    let byte = |number| u8::try_from(number).map_err(|_| MalformedMessage("exit_reason"));
+    Ok(match required(message.reason, "exit_reason")? {
+        Reason::Code(code) => ExitReason::Code(byte(code)?),
+        Reason::Signal(signal) => ExitReason::Signal(byte(signal)?),
+        Reason::TimeLimit(_) => ExitReason::TimeLimit,
+        Reason::NotStarted(errno) => ExitReason::NotStarted(errno),
+        Reason::InvalidOutput(_) => ExitReason::InvalidOutput,
+        Reason::OutOfMemory(_) => ExitReason::OutOfMemory,
+    })
+}
+
+impl From<LogRange> for v1::LogRange {
+    fn from(range: LogRange) -> Self {
+        let LogRange { fence, segment, offset, length, dropped_bytes: dropped } = range;
+        v1::LogRange { segment, offset, length, dropped_bytes: dropped, fence: fence.0 }
+    }
+}
+
+impl From<v1::LogRange> for LogRange {
+    fn from(range: v1::LogRange) -> Self {
+        let v1::LogRange { segment, offset, length, dropped_bytes: dropped, fence } = range;
+        LogRange { fence: Fence(fence), segment, offset, length, dropped_bytes: dropped }
+    }
+}

@@ -1,0 +1,262 @@
+//! Encoding of trials to start. Shared tasks and parameters are sent once per stream.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use dagmar_common::context::PrecedingSteps;
+use dagmar_common::graph::{
+    ParameterKinds, Task, decode_kinds, decode_task, encode_kinds, encode_task,
+};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
+use dagmar_common::lease::{MapNames, PrecedingResults, StartTrial, TrialName};
+use dagmar_common::scope::{Scope, ValueView};
+use dagmar_common::time::WallTime;
+use prost::Message;
+
+use super::MalformedMessage;
+use super::scalars::{digest, named_value, output_key, required};
+use super::worker::parse_canonical_json;
+use crate::v1;
+
+/// Slots of each kind that both ends of a stream remember.
+const SLOTS: usize = 1_024;
+
+/// The leader's end: which shared values this stream has defined.
+#[derive(Default)]
+pub struct StartEncoder {
+    tasks: Slots<Task>,
+    scopes: Slots<Scope>,
+}
+
+impl StartEncoder {
+    /// Encodes to bytes, for storing in a file.
+    pub fn encode_bytes(&mut self, starts: &[StartTrial]) -> Vec<u8> {
+        self.encode(starts).encode_to_vec()
+    }
+
+    pub fn encode(&mut self, starts: &[StartTrial]) -> v1::StartTrials {
+        let mut entries = Vec::with_capacity(starts.len() + 1);
+        for start in starts {
+            let task = self.task(start, &mut entries);
+            let base = start.scope.base.as_ref().map(|base| self.scope(base, &mut entries));
+            let TrialName { run, run_id, tag, path, node, attempt, indices, maps, granted, .. } =
+                &start.name;
+            let trial = v1::StartTrial {
+                fence: start.fence.0,
+                task,
+                scope: Some(v1::Scope { values: values(&start.scope.overlay), base }),
+                run_number: run.0,
+                run_id: run_id.as_str().to_owned(),
+                origin_micros: start.name.origin.0,
+                tag: tag.to_string(),
+                path: path.to_string(),
+                node: node.0,
+                attempt: *attempt,
+                indices: indices.to_vec(),
+                items: maps.iter().map(|map| map.item.to_string()).collect(),
+                grant_index: granted.0,
+                lists: maps.iter().map(|map| map.list.to_string()).collect(),
+                code_snapshot: start.code_snapshot.map_or_else(Vec::new, |code| code.0.to_vec()),
+                preceding_steps: start.preceding_steps.as_deref().map(|preceding| PrecedingSteps {
+                    state: preceding.state.to_string(),
+                    failures_json: preceding.failures.to_string(),
+                }),
+            };
+            entries.push(entry(v1::start_entry::Entry::Trial(trial)));
+        }
+        v1::StartTrials { entries }
+    }
+
+    /// A task belongs to one graph, and so do its declared types.
+    fn task(&mut self, start: &StartTrial, entries: &mut Vec<v1::StartEntry>) -> u32 {
+        self.tasks.find(&start.task).unwrap_or_else(|| {
+            let slot = self.tasks.allocate(&start.task);
+            let definition = v1::TaskDefinition {
+                slot,
+                task: encode_task(&start.task),
+                declared_types: encode_kinds(&start.kinds),
+            };
+            entries.push(entry(v1::start_entry::Entry::Task(definition)));
+            slot
+        })
+    }
+
+    /// Underlying scopes come first, since a definition refers only to earlier ones.
+    fn scope(&mut self, scope: &Arc<Scope>, entries: &mut Vec<v1::StartEntry>) -> u32 {
+        if let Some(slot) = self.scopes.find(scope) {
+            return slot;
+        }
+        let base = scope.base.as_ref().map(|base| self.scope(base, entries));
+        let slot = self.scopes.allocate(scope);
+        let scope = v1::Scope { values: values(&scope.overlay), base };
+        let definition = v1::ScopeDefinition { slot, scope: Some(scope) };
+        entries.push(entry(v1::start_entry::Entry::Scope(definition)));
+        slot
+    }
+}
+
+/// Values keyed by pointer. An entry keeps its value alive, so its address is not reused.
+struct Slots<T> {
+    by_address: HashMap<usize, u32>,
+    entries: Vec<(Arc<T>, bool)>,
+    /// The clock hand: the next candidate for eviction.
+    hand: usize,
+}
+
+impl<T> Default for Slots<T> {
+    fn default() -> Self {
+        Slots { by_address: HashMap::new(), entries: Vec::new(), hand: 0 }
+    }
+}
+
+impl<T> Slots<T> {
+    fn find(&mut self, value: &Arc<T>) -> Option<u32> {
+        let slot = *self.by_address.get(&address(value))?;
+        self.entries[slot as usize].1 = true;
+        Some(slot)
+    }
+
+    /// A free slot, else one that was not used since the hand last passed it.
+    fn allocate(&mut self, value: &Arc<T>) -> u32 {
+        let slot = if self.entries.len() < SLOTS {
+            self.entries.push((value.clone(), false));
+            self.entries.len() - 1
+        } else {
+            while std::mem::take(&mut self.entries[self.hand].1) {
+                self.hand = (self.hand + 1) % SLOTS;
+            }
+            let slot = self.hand;
+            self.hand = (slot + 1) % SLOTS;
+            let (evicted, _) = std::mem::replace(&mut self.entries[slot], (value.clone(), false));
+            self.by_address.remove(&address(&evicted));
+            slot
+        };
+        self.by_address.insert(address(value), slot as u32);
+        slot as u32
+    }
+}
+
+fn address<T>(value: &Arc<T>) -> usize {
+    Arc::as_ptr(value) as usize
+}
+
+fn entry(entry: v1::start_entry::Entry) -> v1::StartEntry {
+    v1::StartEntry { entry: Some(entry) }
+}
+
+fn values(view: &ValueView) -> Vec<v1::NamedValue> {
+    let mut values = Vec::new();
+    view.for_each(&mut |name, _, value| {
+        values.push(named_value(name, value));
+    });
+    values
+}
+
+/// The worker's end: what this stream has defined, by slot.
+#[derive(Default)]
+pub struct StartDecoder {
+    tasks: Vec<(Arc<Task>, Arc<ParameterKinds>)>,
+    scopes: Vec<Arc<Scope>>,
+}
+
+impl StartDecoder {
+    pub fn decode_bytes(&mut self, bytes: &[u8]) -> Result<Vec<StartTrial>, MalformedMessage> {
+        let message =
+            v1::StartTrials::decode(bytes).map_err(|_| MalformedMessage("start message"))?;
+        self.decode(message)
+    }
+
+    pub fn decode(
+        &mut self,
+        message: v1::StartTrials,
+    ) -> Result<Vec<StartTrial>, MalformedMessage> {
+        let mut starts = Vec::with_capacity(message.entries.len());
+        for entry in message.entries {
+            match required(entry.entry, "start entry")? {
+                v1::start_entry::Entry::Task(definition) => {
+                    let task =
+                        decode_task(&definition.task).map_err(|_| MalformedMessage("task"))?;
+                    let kinds = decode_kinds(&definition.declared_types);
+                    let kinds = kinds.map_err(|_| MalformedMessage("declared types"))?;
+                    define_slot(
+                        &mut self.tasks,
+                        definition.slot,
+                        (Arc::new(task), Arc::new(kinds)),
+                    )?;
+                }
+                v1::start_entry::Entry::Scope(definition) => {
+                    let scope = self.scope(required(definition.scope, "scope")?)?;
+                    define_slot(&mut self.scopes, definition.slot, Arc::new(scope))?;
+                }
+                v1::start_entry::Entry::Trial(trial) => starts.push(self.start(trial)?),
+            }
+        }
+        Ok(starts)
+    }
+
+    fn start(&self, trial: v1::StartTrial) -> Result<StartTrial, MalformedMessage> {
+        let (task, kinds) =
+            self.tasks.get(trial.task as usize).ok_or(MalformedMessage("task slot"))?.clone();
+        if trial.items.len() != trial.lists.len() {
+            return Err(MalformedMessage("names of maps"));
+        }
+        let names = trial.lists.into_iter().zip(trial.items);
+        let maps = names.map(|(list, item)| MapNames { list: list.into(), item: item.into() });
+        let code = match &*trial.code_snapshot {
+            [] => None,
+            bytes => Some(digest(bytes)?),
+        };
+        Ok(StartTrial {
+            fence: Fence(trial.fence),
+            name: TrialName {
+                run: RunNo(trial.run_number),
+                run_id: RunId::new(&trial.run_id),
+                origin: WallTime(trial.origin_micros),
+                tag: trial.tag.into(),
+                path: trial.path.into(),
+                node: NodeNo(trial.node),
+                attempt: trial.attempt,
+                indices: trial.indices.into(),
+                maps: maps.collect(),
+                granted: LogIndex(trial.grant_index),
+            },
+            task,
+            scope: self.scope(required(trial.scope, "scope")?)?,
+            kinds,
+            code_snapshot: code,
+            preceding_steps: trial.preceding_steps.map(|preceding| {
+                let (state, failures) = (preceding.state.into(), preceding.failures_json.into());
+                Arc::new(PrecedingResults { state, failures })
+            }),
+        })
+    }
+
+    fn scope(&self, message: v1::Scope) -> Result<Scope, MalformedMessage> {
+        let base = match message.base {
+            Some(slot) => {
+                Some(self.scopes.get(slot as usize).ok_or(MalformedMessage("scope slot"))?.clone())
+            }
+            None => None,
+        };
+        let mut overlay = ValueView::default();
+        for value in message.values {
+            overlay = overlay.with(
+                &output_key(value.kind, &value.name)?,
+                0,
+                parse_canonical_json(&value.json)?,
+            );
+        }
+        Ok(Scope { overlay, base })
+    }
+}
+
+/// Defines the next free slot, or redefines an existing one.
+fn define_slot<T>(slots: &mut Vec<T>, slot: u32, value: T) -> Result<(), MalformedMessage> {
+    let slot = slot as usize;
+    if slot == slots.len() && slot < SLOTS {
+        slots.push(value);
+    } else {
+        *slots.get_mut(slot).ok_or(MalformedMessage("slot"))? = value;
+    }
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! One process's part of an exported run: an engine seeded with the records of the other processes.
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::lease::TrialName;
+use dagmar_common::record::Submission;
+use dagmar_common::record::watch::{RunChange, WatchDetail};
+
+use super::ExportStore;
+use super::records::StepRecords;
+use crate::Project;
+use crate::embedded::{EmbeddedCluster, OpenMode, ProcessShare, SecretVariables};
+use crate::live::LiveRun;
+
+/// Steps of other processes use no CPUs here, but the scheduler counts them.
+const JOBS: u32 = 1_000_000;
+
+pub struct ExportedProcess {
+    pub live: LiveRun,
+    pub engine: EmbeddedCluster,
+    pub changes: Receiver<RunChange>,
+    /// Paths of ready steps that belong to other processes.
+    pub foreign_steps: Receiver<Arc<str>>,
+}
+
+impl ExportedProcess {
+    /// Starts the run with the records of all ended steps. Only trials for which `owns` is true
+    /// run here. For an archive, the output of all steps is downloaded too.
+    pub fn start(
+        (project, export_store, secrets): (&Project, &ExportStore, &SecretVariables),
+        submission: &Submission,
+        (records, is_for_archive): (&mut StepRecords, bool),
+        owns: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
+    ) -> Result<ExportedProcess, Error> {
+        let live = LiveRun::claim(project, &submission.run)?.ok_or_else(|| {
+            let message = format!("another process works on {} in this directory", submission.run);
+            Error::new(Code::RunIdTaken, message)
+        })?;
+        live.record_jobs(Some(JOBS))?;
+        if is_for_archive {
+            records.download_logs(export_store, &live.logs())?;
+        }
+        let (sender, foreign_steps): (Sender<Arc<str>>, _) = unbounded();
+        let share = ProcessShare {
+            store: export_store.clone(),
+            owns: Arc::new(owns),
+            foreign_steps: sender,
+            secrets: secrets.clone(),
+        };
+        let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share))?;
+        let started = engine.runs().follow(WatchDetail::AllChanges).and_then(|changes| {
+            engine.runs().import(submission, 0, &records.to_import()?).map(|_| changes)
+        });
+        match started {
+            Ok(changes) => Ok(ExportedProcess { live, engine, changes, foreign_steps }),
+            Err(error) => {
+                drop(engine);
+                live.remove().and(Err(error))
+            }
+        }
+    }
+
+    /// Stops the engine and removes its local state.
+    pub fn shut_down(self) -> Result<(), Error> {
+        drop(self.engine);
+        self.live.remove()
+    }
+}

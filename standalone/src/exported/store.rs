@@ -1,0 +1,112 @@
+//! The store that all processes of an exported run share, with a local cache.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::large_value;
+use dagmar_storage::{BlobStore, SharedStore};
+use dagmar_worker::stages::RemoteStore;
+use tokio::runtime::{Builder, Handle, Runtime};
+
+#[derive(Clone)]
+pub struct ExportStore {
+    pub shared: SharedStore,
+    pub cache: Arc<BlobStore>,
+    runtime: Arc<Runtime>,
+}
+
+impl ExportStore {
+    /// Opens the store at a URL, with its cache in the directory `cache`.
+    pub fn open(url: &str, cache: &Path) -> Result<ExportStore, Error> {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.map_err(|error| {
+            Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
+        })?;
+        let (shared, cache) = (SharedStore::open(url)?, Arc::new(BlobStore::open(cache)?));
+        Ok(ExportStore { shared, cache, runtime: Arc::new(runtime) })
+    }
+
+    /// Blocks on a request to the shared store.
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
+    }
+
+    /// Stores bytes by content hash, both locally and in the shared store.
+    pub fn put(&self, bytes: &[u8]) -> Result<Digest, Error> {
+        let digest = Digest::of(bytes);
+        let mut writer = self.cache.writer()?;
+        writer.append(digest, bytes, true)?;
+        writer.commit()?;
+        self.block_on(self.shared.upload(&self.cache, &[digest])).map(|()| digest)
+    }
+
+    /// Stores a file by content hash, both locally and in the shared store.
+    pub fn put_file(&self, path: &Path) -> Result<Digest, Error> {
+        let mut writer = self.cache.writer()?;
+        let (digest, _) = writer.add_file(path)?;
+        writer.commit()?;
+        self.block_on(self.shared.upload(&self.cache, &[digest])).map(|()| digest)
+    }
+
+    pub fn handle(&self) -> Handle {
+        self.runtime.handle().clone()
+    }
+
+    /// Downloads the blobs that are not cached yet.
+    pub fn download(&self, mut blobs: Vec<Digest>) -> Result<(), Error> {
+        blobs.retain(|blob| !self.cache.contains(*blob));
+        self.block_on(self.shared.fetch(&self.cache, &blobs))
+    }
+
+    pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
+        self.download(vec![blob])?;
+        self.cache.content(blob)
+    }
+
+    /// Reads the texts of large values.
+    pub fn large_value_reader(&self) -> large_value::LargeValueReader {
+        let export_store = self.clone();
+        Arc::new(move |text| {
+            let read =
+                || export_store.download(vec![text]).and_then(|()| export_store.cache.text(text));
+            // The first read removes a damaged copy, so the second downloads it again.
+            read().or_else(|_| read())
+        })
+    }
+}
+
+impl RemoteStore for ExportStore {
+    fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+        self.block_on(self.shared.fetch(store, blobs))
+    }
+
+    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+        self.block_on(self.shared.upload(store, blobs))
+    }
+
+    /// Adds a numbered marker, because objects in the store are never overwritten.
+    fn set_checkpoint(
+        &self,
+        key: Digest,
+        _: (&str, Fence),
+        list: Option<Digest>,
+    ) -> Result<(), Error> {
+        let number = self.block_on(self.shared.list_after(&checkpoint_prefix(key), ""))?.len();
+        let list = list.map_or_else(|| "none".to_owned(), |list| list.to_string());
+        self.block_on(
+            self.shared.put_marker(&format!("{}/{number:010}-{list}", checkpoint_prefix(key))),
+        )
+    }
+
+    fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
+        let markers = self.block_on(self.shared.list_after(&checkpoint_prefix(key), ""))?;
+        Ok(markers.iter().max().and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
+    }
+}
+
+/// The prefix of the markers that record the checkpoints of one step.
+fn checkpoint_prefix(key: Digest) -> String {
+    format!("progress/{key}")
+}

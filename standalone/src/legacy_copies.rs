@@ -1,0 +1,135 @@
+//! Copies an ended run to the locations that Magnus and runnable use, for existing scripts.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::context::StoreConfig;
+use dagmar_common::error::Error;
+use dagmar_common::lease::LogRange;
+use dagmar_integrations::sinks::EndedRun;
+use dagmar_runs::archive::Archive;
+use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::{BlobStore, SharedStore};
+
+use super::{Project, logs};
+
+/// The destination of a copy.
+enum Destination {
+    Directory(PathBuf),
+    Bucket(SharedStore),
+}
+
+/// Writes the copies that the configuration of a run asks for.
+pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Result<(), Error> {
+    let (run, context) = (&ended.record.run_id, &ended.record.context);
+    let destination = |store: &Option<StoreConfig>| {
+        let destination = store.as_ref().and_then(|store| store.location.as_deref());
+        // Dagmar's own folders need no copy.
+        let destination = destination
+            .filter(|destination| !destination.starts_with(dagmar_submission::STATE_DIR));
+        destination.map(|destination| Destination::parse(destination, project.root())).transpose()
+    };
+    let logs = destination(&context.run_log_store)?;
+    let catalog = destination(&context.catalog)?;
+    if let Some(destination) = logs {
+        let name = format!("{run}.json");
+        let path = match &destination {
+            Destination::Directory(dir) => dir.join(&name),
+            // Never committed: the file only exists for the upload.
+            Destination::Bucket(_) => project.root().join(dagmar_submission::STATE_DIR).join(&name),
+        };
+        create_private_dir(path.parent().unwrap_or(project.root()))?;
+        let to_error = |error| Error::storage("write", &path, &error);
+        let file = AtomicFile::create(&path).map_err(to_error)?;
+        ended.write_run_log(file.as_file(), &path)?;
+        match &destination {
+            Destination::Directory(_) => drop(file.commit(Durability::None).map_err(to_error)?),
+            Destination::Bucket(bucket) => {
+                bucket.put_files_blocking(&[(name, file.temp_path().to_owned())])?
+            }
+        }
+    }
+    catalog.map_or(Ok(()), |destination| copy_files(project, archive, ended, &destination))
+}
+
+impl Destination {
+    fn parse(location: &str, root: &Path) -> Result<Destination, Error> {
+        if location.starts_with("s3://") {
+            SharedStore::open(location).map(Destination::Bucket)
+        } else {
+            Ok(Destination::Directory(root.join(location)))
+        }
+    }
+}
+
+/// Copies all artifacts, and the output of each step as `STEP.execution.log`.
+fn copy_files(
+    project: &Project,
+    archive: &Archive,
+    ended: &EndedRun<'_>,
+    destination: &Destination,
+) -> Result<(), Error> {
+    let (files, mut logs) = (ended.artifacts()?, Vec::new());
+    ended.for_each_node(|node| {
+        let log = node.attempts.last().and_then(|last| last.log);
+        // A step name can contain a slash.
+        let name = format!("{}.execution.log", node.path.replace('/', "_"));
+        logs.extend(log.map(|log| (name, log)));
+        Ok(())
+    })?;
+    let (store, run) = (BlobStore::open(&project.catalog())?, &ended.record.run_id);
+    // An artifact takes precedence over a log with the same name.
+    logs.retain(|(name, _)| !files.contains_key(name.as_str()));
+    match destination {
+        Destination::Directory(dir) => {
+            let dir = dir.join(run.as_str());
+            write_outputs(archive, &logs, &dir)?;
+            files.into_iter().try_for_each(|(path, file)| {
+                let path = dir.join(&*path);
+                create_private_dir(path.parent().unwrap_or(&dir))?;
+                store.copy(file.blob, &path)
+            })
+        }
+        Destination::Bucket(bucket) => {
+            let staging =
+                project.root().join(dagmar_submission::STATE_DIR).join(format!(".{run}.logs"));
+            let written = write_outputs(archive, &logs, &staging);
+            let copied = written.and_then(|()| {
+                let files = files.into_iter().map(|(path, file)| (path, store.path(file.blob)));
+                let logs = logs.iter().map(|(name, _)| (name.as_str().into(), staging.join(name)));
+                let all = files.chain(logs).map(|(name, path)| (format!("{run}/{name}"), path));
+                bucket.put_files_blocking(&all.collect::<Vec<_>>())
+            });
+            fs::remove_dir_all(&staging).map_err(|it| Error::storage("remove", &staging, &it))?;
+            copied
+        }
+    }
+}
+
+/// Writes the recorded output of each step to a separate file.
+fn write_outputs(
+    archive: &Archive,
+    outputs: &[(String, LogRange)],
+    dir: &Path,
+) -> Result<(), Error> {
+    create_private_dir(dir)?;
+    for (name, output) in outputs {
+        let path = dir.join(name);
+        let to_error = |error: io::Error| Error::storage("write", &path, &error);
+        let mut file = BufWriter::new(File::create(&path).map_err(to_error)?);
+        let mut written = Ok(());
+        logs::read(&archive.logs(), output, &mut |text| {
+            written = file.write_all(text.bytes);
+            written.is_ok()
+        })?;
+        written.and_then(|()| file.flush()).map_err(to_error)?;
+    }
+    Ok(())
+}
+
+fn create_private_dir(dir: &Path) -> Result<(), Error> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|error| Error::storage("make", dir, &error))
+}

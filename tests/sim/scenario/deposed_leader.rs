@@ -1,0 +1,26 @@
+//! A leader that loses its term between forming a batch and its entry; the batch has no effect.
+
+use dagmar_common::ids::{LogIndex, Term};
+use dagmar_common::time::{LogTime, Span, WallTime};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
+use dagmar_coordinator_core::effect::{ApplyOutput, Reply};
+
+use crate::worker::Worker;
+
+#[test]
+fn the_batch_of_a_deposed_leader_is_dropped() {
+    let (mut state, mut applied) = (State::new(), ApplyOutput::default());
+    let hello = Worker::new(0, 1_000).hello(Span::from_secs(60));
+    let batch = CommandBatch {
+        term: Term(1),
+        at: LogTime(500),
+        wall: WallTime(0),
+        commands: vec![Command::leader_up(), Command::Hello(hello)],
+    };
+    let position = LogPosition { index: LogIndex(2), term: Term(2) };
+    state.apply(position, batch, &mut applied);
+    assert_eq!(applied.replies, [Reply::Dropped, Reply::Dropped], "the commands are dropped");
+    assert_eq!(state.workers().count(), 0, "the hello has no effect");
+    assert_eq!(state.log_time(), LogTime(0), "log time does not advance");
+}

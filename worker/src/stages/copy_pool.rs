@@ -1,0 +1,132 @@
+//! A pool of unused project copies: prepared ahead of time, or returned by finished trials.
+
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::Digest;
+
+use super::project_copy::ProjectCopy;
+use super::workspaces::{Workspaces, lock};
+use crate::removal::remove_all;
+
+/// How many copies are retained while idle. Each takes as much space as its project.
+const IDLE_COPIES_MAX: usize = 2;
+/// How long copies beyond that number are retained.
+const SURPLUS_TTL: Duration = Duration::from_secs(1);
+
+pub struct CopyPool {
+    /// Each copy with the time at which it was added, oldest first.
+    copies: Mutex<Vec<(ProjectCopy, Instant)>>,
+    /// The number in the name of the next copy.
+    next: AtomicU64,
+}
+
+impl CopyPool {
+    pub fn new() -> CopyPool {
+        // Copies of an earlier daemon may still wait for their removal.
+        let first = getrandom::u64().unwrap_or_default();
+        CopyPool { copies: Mutex::default(), next: AtomicU64::new(first) }
+    }
+
+    pub fn take(&self, code: Digest) -> Option<ProjectCopy> {
+        let mut copies = lock(&self.copies);
+        let index = copies.iter().rposition(|(copy, _)| copy.code == code)?;
+        Some(copies.remove(index).0)
+    }
+
+    fn add(&self, copy: ProjectCopy) {
+        lock(&self.copies).push((copy, Instant::now()));
+    }
+
+    fn has(&self, code: Digest) -> bool {
+        lock(&self.copies).iter().any(|(copy, _)| copy.code == code)
+    }
+
+    /// Takes the oldest copy if it has expired.
+    fn take_surplus(&self, now: Instant) -> Option<ProjectCopy> {
+        let mut copies = lock(&self.copies);
+        (next_expiry(&copies)? <= now).then(|| copies.remove(0).0)
+    }
+
+    /// When the next copy expires.
+    pub fn next_expiry(&self) -> Option<Instant> {
+        next_expiry(&lock(&self.copies))
+    }
+}
+
+fn next_expiry(copies: &[(ProjectCopy, Instant)]) -> Option<Instant> {
+    (copies.len() > IDLE_COPIES_MAX).then(|| copies[0].1 + SURPLUS_TTL)
+}
+
+impl Workspaces {
+    /// Puts a copy of a project at `path`.
+    pub(super) fn copy_to(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Error> {
+        let mut copy = self.copy_pool.take(code).map_or_else(|| self.new_copy(code), Ok)?;
+        if let Err(error) = copy.move_to(path.to_owned()) {
+            self.remove(&copy.path);
+            return Err(Error::storage("move", &copy.path, &error));
+        }
+        Ok(copy)
+    }
+
+    /// Copies a project for the next trial that needs it, which then starts without a wait.
+    pub fn prepare_ahead(&self, code: Digest) {
+        // The directory of a local run is removed at its end, which waits for no copy.
+        let is_needed = self.remote.is_some() && !self.is_detached() && !self.copy_pool.has(code);
+        if is_needed && let Ok(copy) = self.new_copy(code) {
+            self.copy_pool.add(copy);
+        }
+    }
+
+    /// Keeps the copy of an ended trial for the next one, or removes it.
+    pub fn recycle(&self, mut copy: ProjectCopy) {
+        // Root must not write where steps of another user can put links in its way.
+        let is_reusable = self.run_as.is_none()
+            && !self.is_detached()
+            && copy.restore()
+            // The removal of a local run's directory would miss a new name.
+            && (self.remote.is_none() || copy.move_to(self.next_pool_path()).is_ok())
+            && self.is_verified(copy.code);
+        if is_reusable { self.copy_pool.add(copy) } else { self.remove(&copy.path) }
+    }
+
+    /// Removes one expired copy.
+    pub fn remove_surplus(&self, now: Instant) {
+        self.copy_pool.take_surplus(now).iter().for_each(|copy| self.remove(&copy.path));
+    }
+
+    pub(super) fn clear_pool(&self) {
+        let copies = std::mem::take(&mut *lock(&self.copy_pool.copies));
+        copies.iter().for_each(|(copy, _)| self.remove(&copy.path));
+    }
+
+    fn next_pool_path(&self) -> PathBuf {
+        let number = self.copy_pool.next.fetch_add(1, Ordering::Relaxed);
+        self.directory.join(format!(".spare-{number:x}"))
+    }
+
+    fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Error> {
+        let unpack = |path: &Path| {
+            let (manifest, verified_at) = self.project(code)?;
+            manifest.unpack(self.store()?, path, verified_at)?;
+            let copy = ProjectCopy::new(code, manifest, path.to_owned());
+            copy.map_err(|error| Error::storage("read", path, &error))
+        };
+        // A project that cannot be fetched gets no second try.
+        self.project(code)?;
+        let path = self.next_pool_path();
+        let result = unpack(&path).or_else(|_| {
+            // A file may be missing in the store, or damaged: all of them are checked again.
+            self.invalidate(code);
+            if path.exists() {
+                let removed = remove_all(&path);
+                removed.map_err(|error| Error::storage("remove", &path, &error))?;
+            }
+            unpack(&path)
+        });
+        result.inspect_err(|_| self.remove(&path))
+    }
+}

@@ -1,0 +1,79 @@
+//! Tests of the copies of projects that wait for a trial.
+
+use super::super::jobs::perform;
+use super::*;
+
+#[test]
+fn a_project_is_copied_ahead_for_the_next_trial() {
+    let remote = MemoryStore::default();
+    let code = project(&remote);
+    let mut fixture = Fixture::isolated(&remote);
+    let start = StartTrial { code_snapshot: Some(code), ..testing::start(1, "true") };
+    let _first = fixture.prepare(start).unwrap().unwrap();
+    let pooled = loop {
+        match fixture.stages.workspaces.copy_pool.take(code) {
+            Some(pooled) => break pooled,
+            None => std::thread::yield_now(),
+        }
+    };
+    assert_eq!(fs::read(pooled.path.join("a/b.csv")).unwrap(), TEXT);
+}
+
+/// Ends a trial that has added a file, and returns how many copies then wait for a trial.
+fn pooled_after(ending: TrialStatus, run_as: Option<RunAs>) -> usize {
+    let (remote, directory) = (MemoryStore::default(), TempDir::new().unwrap());
+    let start = StartTrial { code_snapshot: Some(project(&remote)), ..testing::start(1, "true") };
+    // No thread is started, so no copy is made ahead.
+    let mut stages = Stages::isolated(directory.path(), Box::new(remote), run_as, || ()).unwrap();
+    let ((job_queue, _), workspaces) =
+        (stages.unstarted_channels.take().unwrap(), &stages.workspaces);
+    let mut workspace = stages.workspace(workspaces.prepare(&start).unwrap().unwrap(), None);
+    workspace.is_reusable = true;
+    let (path, task) = (workspace.path().to_owned(), start.task.clone());
+    fs::write(path.join("a/secret"), "").unwrap();
+    let (directory, output) = (path.clone(), directory.path().join("output"));
+    let ended = EndedTrial { task, directory, output, workspace: Some(workspace), masks: None };
+    let (outcome, is_awaited) = (outcome(start.fence, ending), Arc::default());
+    drop(perform(workspaces, Job::Publish { outcome, ended, is_awaited, lock: None }));
+    perform(workspaces, job_queue.recv().unwrap());
+    assert!(!path.exists());
+    for pooled in workspaces.list() {
+        assert_eq!(fs::read(pooled.join("a/b.csv")).unwrap(), TEXT);
+        assert!(!pooled.join("a/secret").exists());
+    }
+    workspaces.list().len()
+}
+
+#[test]
+fn only_the_copy_of_a_successful_trial_is_reused() {
+    assert_eq!(pooled_after(TrialStatus::Succeeded, None), 1);
+    assert_eq!(pooled_after(TrialStatus::Failed(ExitReason::TimeLimit), None), 0);
+}
+
+#[test]
+fn a_copy_owned_by_another_user_is_not_reused() {
+    // With the current user as the task user, file owners stay the same, so this needs no root.
+    let mut run_as = RunAs::find(&rustix::process::geteuid().as_raw().to_string()).unwrap();
+    run_as.gid = rustix::process::getegid().as_raw();
+    assert_eq!(pooled_after(TrialStatus::Succeeded, Some(run_as)), 0);
+}
+
+#[test]
+fn an_idle_pool_shrinks_to_two_copies() {
+    let remote = MemoryStore::default();
+    let code = project(&remote);
+    let fixture = Fixture::isolated(&remote);
+    let workspaces = &fixture.stages.workspaces;
+    let copies =
+        [1, 2, 3, 4].map(|fence| workspaces.copy_to(code, &workspaces.workspace_of(Fence(fence))));
+    let started_at = Instant::now();
+    copies.into_iter().for_each(|copy| workspaces.recycle(copy.unwrap()));
+    workspaces.remove_surplus(started_at);
+    assert_eq!(workspaces.list().len(), 4);
+    while let Some(due) = workspaces.copy_pool.next_expiry() {
+        workspaces.remove_surplus(due);
+    }
+    assert_eq!(workspaces.list().len(), 2);
+    workspaces.purge(&[], true).unwrap();
+    assert_eq!(workspaces.list().len(), 0);
+}

@@ -1,0 +1,138 @@
+//! Warm starts of Python functions: which of them are forked, and from which process.
+
+use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use dagmar_common::graph::{Function, SecretSource, Task, TaskCommand};
+use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::lease::{ExitReason, StartTrial, TrialName, TrialStatus};
+use dagmar_supervisor::packed::PackedStrings;
+use dagmar_supervisor::protocol::{Request, RequestBatch};
+
+use super::environment::{BASE_ID, PYTHON_PATH, with_library};
+use super::python::PythonSdk;
+use crate::regular;
+use crate::stages::task_directory;
+use crate::virtual_environment::VirtualEnvironment;
+
+/// The variable with the file in which the first function records the modules that it has loaded.
+const PRELOAD_VARIABLE: &str = "DAGMAR_AHEAD";
+
+/// Files in which a shim in PATH looks up what `python3` is in a directory.
+const VERSION_FILES: [&str; 3] = [".python-version", ".tool-versions", "mise.toml"];
+/// A larger one of these files is ignored.
+const VERSION_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Steps that are not forked any more, since a fork of theirs was killed or timed out.
+#[derive(Default)]
+pub struct ColdSteps(BTreeSet<StepKey>);
+
+/// A step of a run, with all of its items and iterations.
+pub type StepKey = (RunNo, String);
+
+impl ColdSteps {
+    /// Lets the next spawn of this trial be a fork, if its task is a function that can be one.
+    /// `is_copy` means that its `project` is a directory for this trial alone.
+    pub fn request_fork(
+        &self,
+        (python, environment): (&PythonSdk, Option<&VirtualEnvironment>),
+        start: &StartTrial,
+        (project, is_copy): (&Path, bool),
+        additions: &mut PackedStrings,
+        batch: &mut RequestBatch,
+    ) -> Option<StepKey> {
+        let Function::Process(TaskCommand::Python(function)) = &start.task.function else {
+            return None;
+        };
+        let step = step_of(&start.name);
+        // Another worker may have seen what ended the last attempt.
+        let is_direct = crate::executor::for_task(&start.task).is_direct();
+        if function.cold_start || !is_direct || start.name.attempt > 1 || self.0.contains(&step) {
+            return None;
+        }
+        if environment.is_some_and(|environment| !environment.is_built) {
+            return None;
+        }
+        let interpreter =
+            python.interpreter(function.interpreter.as_deref(), &start.task, project, environment);
+        if is_copy && interpreter.starts_with(project) {
+            return None;
+        }
+        let changes = environment_changes(python, &start.task);
+        let mut argv = PackedStrings::new();
+        argv.push(interpreter.as_os_str().as_bytes());
+        argv.push(python.library().join("dagmar").join("_warm.py").as_os_str().as_bytes());
+        let mut extra_arguments = PackedStrings::new();
+        // The project in a copy changes with each trial.
+        extra_arguments.push(if is_copy { b"" } else { project.as_os_str().as_bytes() });
+        function.preload.iter().for_each(|module| {
+            extra_arguments.push(module.as_bytes());
+        });
+        // Each combination of settings has its own file.
+        let mut key =
+            [argv.view().bytes(), extra_arguments.view().bytes(), changes.view().bytes()].concat();
+        if interpreter.is_relative() {
+            // Above their own directories, all copies find the same files.
+            let top = if is_copy { project } else { Path::new("") };
+            key.extend(version_files(&task_directory(&start.task, project), top));
+        }
+        let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
+        let file = python.library().with_file_name(name);
+        argv.push(file.as_os_str().as_bytes());
+        extra_arguments.view().iter().for_each(|word| {
+            argv.push(word.to_bytes());
+        });
+        additions.push_entry(PRELOAD_VARIABLE, file.as_os_str().as_bytes());
+        batch.push(&Request::Fork {
+            fence: start.fence.0,
+            environment: BASE_ID,
+            changes: changes.view(),
+            argv: argv.view(),
+        });
+        Some(step)
+    }
+
+    /// Records how a fork has ended.
+    pub fn record_ending(&mut self, step: Option<StepKey>, ending: &TrialStatus) {
+        let failed = |reason: &_| matches!(reason, ExitReason::Signal(_) | ExitReason::TimeLimit);
+        if matches!(ending, TrialStatus::Failed(reason) if failed(reason)) {
+            self.0.extend(step);
+        }
+    }
+}
+
+fn step_of(name: &TrialName) -> StepKey {
+    let is_index = |part: &&str| part.bytes().all(|byte| byte.is_ascii_digit());
+    let parts: Vec<&str> = name.path.split('.').filter(|part| !is_index(part)).collect();
+    (name.run, parts.join("."))
+}
+
+/// The files by which a shim in PATH chooses a version of Python, up to the directory `top`.
+fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
+    let dirs = directory.ancestors().take_while(|dir| dir.starts_with(top));
+    let read = |file: &Path| regular::read(file, VERSION_FILE_BYTES_MAX).ok();
+    let nearest = |name| dirs.clone().find_map(|dir| read(&dir.join(name)));
+    VERSION_FILES.into_iter().filter_map(nearest).flatten().collect()
+}
+
+/// The variables of the step alone, and without a value those that hold secrets: the process must
+/// not have them.
+fn environment_changes(python: &PythonSdk, task: &Task) -> PackedStrings {
+    let mut changes = PackedStrings::new();
+    for (name, value) in &task.environment.env {
+        let value = value.as_bytes();
+        if name == PYTHON_PATH {
+            changes.push_entry(name, &with_library(value, python.library()));
+        } else if !task.secrets.all().any(|(_, secret)| secret == name) {
+            changes.push_entry(name, value);
+        }
+    }
+    for (source, name) in task.secrets.all() {
+        changes.push(name.as_bytes());
+        if let SecretSource::Environment { prefix, suffix } = source {
+            changes.push(format!("{prefix}{name}{suffix}").as_bytes());
+        }
+    }
+    changes
+}
