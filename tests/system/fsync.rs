@@ -56,9 +56,10 @@ fn a_start_is_recorded_before_it_is_sent_to_the_supervisor() {
         }
         _ => {}
     });
-    if let [(_, first), (_, second), ..] = requests[..] {
-        assert!(first > 0 && second > first, "started before it was recorded: {requests:?}");
-    }
+    let [(_, first), (_, second), ..] = requests[..] else {
+        panic!("the trace lacks a request to the supervisor: {requests:?}");
+    };
+    assert!(first > 0 && second > first, "started before it was recorded: {requests:?}");
 }
 
 #[test]
@@ -108,7 +109,7 @@ fn the_watermark_is_synced_during_continuous_writes() {
             synced += u32::from(path.ends_with("/highest_durable"));
         }
     });
-    assert_ne!(synced, 1, "only a new log has a durable watermark");
+    assert!(synced > 1, "the watermark was synced only when the log was created");
 }
 
 /// Files that a daemon recreates when it starts, or fetches again.

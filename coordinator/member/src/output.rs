@@ -53,7 +53,7 @@ pub enum MemberOutput<T, L> {
     /// Evaluate the condition of a step, then propose `Decided`.
     Decide(Box<DecisionRequest>),
     /// Freeze the state before requesting the next output, and save it with this metadata; answered
-    /// by [`snapshot_saved`](crate::Member::snapshot_saved).
+    /// by [`Member::on_snapshot_saved`](crate::Member::on_snapshot_saved).
     SnapshotDue(SnapshotMeta),
     /// Entries before this index may be removed: a durable snapshot holds them.
     TruncateBefore(LogIndex),
