@@ -128,7 +128,7 @@ mod tests {
                         --gres=gpu:1 --time=61 --partition=gpu";
         assert_eq!(call.argv.join(" "), expected);
         let command = "'/opt/my tools/dagmar' worker --join c1:7420 --name p-1-2 --cpus 4 \
-                       --resource memory=512MiB --resource gpus=1 --exit-when-idle_timeout 300s \
+                       --resource memory=512MiB --resource gpus=1 --exit-when-idle 300s \
                        --max-lifetime 3600s --token-file /shared/token --label zone=a \
                        --secret API_TOKEN --resource licences=2 --data \"$data\" \
                        $(\n  squeue";
