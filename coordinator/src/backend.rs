@@ -16,12 +16,10 @@ use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::logs::LogReader;
 use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, paging};
 use dagmar_storage::CodeManifest;
 
 use crate::background::mirror::ArchiveMirror;
-use crate::background::run_sinks::RunSinks;
 use crate::free_space;
 use crate::grpc::blobs::{ClusterBlobs, RunStartGuard};
 use crate::live_runs::LiveRuns;
@@ -38,55 +36,31 @@ pub struct ClusterBackend {
     live: LiveRuns,
     history: RunHistory,
     mirror: Option<Arc<ArchiveMirror>>,
-    logs: Arc<dyn LogReader>,
     /// Holds the code snapshots of runs.
-    blobs: Option<ClusterBlobs>,
-    output: Option<Arc<WorkerLogs>>,
+    blobs: ClusterBlobs,
+    output: Arc<WorkerLogs>,
     backups: Option<Arc<Backups>>,
     destinations: Arc<Destinations>,
 }
 
 impl ClusterBackend {
-    pub fn new(
+    pub(crate) fn new(
         live: LiveRuns,
-        (history, mirror): (RunHistory, Option<Arc<ArchiveMirror>>),
-        logs: Arc<dyn LogReader>,
-    ) -> Self {
-        ClusterBackend {
-            live,
-            history,
-            mirror,
-            logs,
-            blobs: None,
-            output: None,
-            backups: None,
-            destinations: Arc::default(),
-        }
-    }
-
-    /// Adds the stores in which runs have data besides their archives.
-    pub(crate) fn with_stores(
-        self,
+        history: RunHistory,
+        mirror: Option<Arc<ArchiveMirror>>,
         blobs: ClusterBlobs,
         output: Arc<WorkerLogs>,
         backups: Option<Arc<Backups>>,
+        destinations: Arc<Destinations>,
     ) -> Self {
-        ClusterBackend { blobs: Some(blobs), output: Some(output), backups, ..self }
-    }
-
-    /// Accepts runs with the destinations that these sinks deliver to.
-    pub fn with_destinations(self, run_sinks: &RunSinks) -> Self {
-        ClusterBackend { destinations: run_sinks.destinations().clone(), ..self }
+        ClusterBackend { live, history, mirror, blobs, output, backups, destinations }
     }
 
     /// Checks a run's destinations, and blocks blob deletion until the run is in the state. Every
     /// way of starting a run goes through here.
-    fn admit(&self, submission: &Submission) -> Result<Option<RunStartGuard<'_>>, Error> {
+    fn admit(&self, submission: &Submission) -> Result<RunStartGuard<'_>, Error> {
         self.destinations.check(&submission.context)?;
-        self.blobs
-            .as_ref()
-            .map(|blobs| blobs.lock_for_run_start(submission.context.code_snapshot))
-            .transpose()
+        self.blobs.lock_for_run_start(submission.context.code_snapshot)
     }
 
     /// Waits for the archive of a run that has just ended.
@@ -106,7 +80,7 @@ impl ClusterBackend {
 
     fn merge(live: Vec<RunSummary>, history: &RunHistory) -> Result<Vec<RunSummary>, Error> {
         let live_ids: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
-        let ended = history.list(|name| Some(RunId::new(name)))?;
+        let ended = history.list()?;
         for damage in &ended.damage {
             tracing::warn!("{damage}");
         }
@@ -140,7 +114,7 @@ impl RunBackend for ClusterBackend {
         call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let shared = self.mirror.as_ref().and_then(|mirror| mirror.output_of(run));
-        let logs = shared.unwrap_or_else(|| self.logs.clone());
+        let logs = shared.unwrap_or_else(|| self.live.logs.clone());
         // A live run has the output of its earlier generations, too.
         let mut live = self.live.clone();
         live.logs = logs.clone();
@@ -197,8 +171,8 @@ impl RunBackend for ClusterBackend {
                 .with_help(format!("dagmar show {run} --on ADDRESS")));
         }
         let _guard = self.admit(&launch.submission)?;
-        if let Some(blobs) = self.blobs.as_ref().filter(|_| launch.import.is_some()) {
-            blobs.import_checkpoints(&mut launch.submission)?;
+        if launch.import.is_some() {
+            self.blobs.import_checkpoints(&mut launch.submission)?;
         }
         let run = self.live.launch(&launch)?;
         // The run is accepted even if its warnings cannot be computed.

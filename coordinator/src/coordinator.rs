@@ -16,7 +16,6 @@ use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
 use dagmar_runs::RunHistory;
 use dagmar_runs::logs::LogReader;
 
-use crate::ClusterBackend;
 use crate::background::archiver::Archiver;
 use crate::background::evaluator::Evaluator;
 use crate::background::mirror::ArchiveMirror;
@@ -72,16 +71,16 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Starts the driver on a thread of its own. `handle` and `inputs` are [`DriverHandle::new`]'s, made
-    /// by the caller so that `links` can wake the driver.
+    /// by the caller so that `transport` can wake the driver.
     pub fn start<L: WorkerTransport + Send + 'static>(
         config: CoordinatorConfig,
         (handle, inputs): (DriverHandle, Receiver<DriverInput>),
-        links: L,
+        transport: L,
     ) -> io::Result<Coordinator> {
         let exit: Arc<DriverExit> = Arc::default();
         let (exit_slot, driver) = (exit.clone(), handle.clone());
         let work = move || {
-            let failure = drive(config, driver, inputs, links).err();
+            let failure = drive(config, driver, inputs, transport).err();
             // This thread alone sets the reason, so it cannot be set already.
             let _ = exit_slot.set(failure.map(|error| error.to_string()));
         };
@@ -105,16 +104,6 @@ impl Coordinator {
             exit.get().cloned().flatten()
         };
         LiveRuns::new(self.handle.clone(), logs, failure)
-    }
-
-    /// The runs in the state, and those in the archives of `history`.
-    pub fn backend(
-        &self,
-        history: RunHistory,
-        mirror: Option<Arc<ArchiveMirror>>,
-        logs: Arc<dyn LogReader>,
-    ) -> ClusterBackend {
-        ClusterBackend::new(self.live_runs(logs.clone()), (history, mirror), logs)
     }
 
     /// Whether the driver has ended, by itself or because it was asked to.
@@ -148,7 +137,7 @@ fn drive<L: WorkerTransport>(
     config: CoordinatorConfig,
     handle: DriverHandle,
     inputs: Receiver<DriverInput>,
-    links: L,
+    transport: L,
 ) -> Result<(), DriverError> {
     let CoordinatorConfig {
         initial_log,
@@ -187,11 +176,11 @@ fn drive<L: WorkerTransport>(
     let disk = DiskThread::start(log, handle.clone()).map_err(DriverError::Thread)?;
     let evaluator = Evaluator::new(handle.clone(), read_large, run_sinks.clone());
     let archiver =
-        history.map(|history| Archiver::start((history, mirror), run_sinks, handle.clone()));
+        history.map(|history| Archiver::start(history, mirror, run_sinks, handle.clone()));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;
     let peers = peers.map(|(roster, network, log)| {
         roster.set_cluster(owner.cluster);
-        Peers::new((roster, network), handle.clone(), log, owner.cluster)
+        Peers::new(roster, network, handle.clone(), log, owner.cluster)
     });
     let quarantine = handle.quarantine().clone();
     let snapshots = SnapshotWriter::new(Box::new(snapshots), handle);
@@ -203,7 +192,7 @@ fn drive<L: WorkerTransport>(
         evaluator,
         quarantine,
         waits_for_first_command,
-        links,
+        transport,
         peers,
     };
     Driver::new(parts, inputs).run()

@@ -9,14 +9,13 @@ pub(crate) mod log_streams;
 pub(crate) mod testing;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, bounded, never};
 use dagmar_api::{RunLog, RunLogEntries};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::ids::{Digest, RunId, RunNo};
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
 use dagmar_common::record::watch::{RunProgress, select_steps};
 use dagmar_common::record::{FrameFolder, RunLogEntry, RunRecord, RunSummary, display};
@@ -30,13 +29,10 @@ use dagmar_daemon::spawn_thread;
 use dagmar_runs::logs::LogReader;
 pub use interrupted::InterruptedRuns;
 
-use crate::raft::handle::{DriverHandle, DriverStopped};
+use crate::raft::handle::{
+    DriverHandle, DriverStopped, PROPOSAL_ATTEMPTS_MAX, Subscription, WatchFilter,
+};
 
-/// The attempt limit for a command that a change of leader dropped, and for a submission whose
-/// staged parts another client consumed.
-pub(crate) const PROPOSAL_ATTEMPTS_MAX: u32 = 10;
-/// The poll interval for a submission whose graph is still being verified.
-const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Run log entries buffered for a reader.
 const ENTRIES_MAX: usize = 256;
 
@@ -45,7 +41,7 @@ const ENTRIES_MAX: usize = 256;
 pub struct LiveRuns {
     pub(crate) handle: DriverHandle,
     pub(crate) logs: Arc<dyn LogReader>,
-    /// Disconnects when the client of a stream has gone; see [`super::RunAccess::for_stream`].
+    /// Disconnects when the client of a stream has gone; see [`dagmar_api::RunAccess::for_stream`].
     pub(crate) closed: Receiver<()>,
     /// The reason why the driver ended, once it has.
     failure: Arc<dyn Fn() -> Option<String> + Send + Sync>,
@@ -61,11 +57,26 @@ impl LiveRuns {
     }
 
     pub(crate) fn stopped_error(&self, stopped: DriverStopped) -> Error {
-        let error = Error::new(Code::Interrupted, stopped.to_string());
+        let error = Error::from(stopped);
         match (self.failure)() {
             Some(reason) => error.with_detail(reason),
             None => error,
         }
+    }
+
+    pub(crate) fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.handle.read(read).map_err(|stopped| self.stopped_error(stopped))
+    }
+
+    pub(crate) fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Error> {
+        self.handle.copy_of_run(run).map_err(|stopped| self.stopped_error(stopped))
+    }
+
+    pub(crate) fn subscribe(&self, run: RunNo) -> Result<Subscription, Error> {
+        self.handle.watch(WatchFilter::Run(run)).map_err(|stopped| self.stopped_error(stopped))
     }
 
     pub(crate) fn read_run<T: Send + 'static>(
@@ -91,11 +102,8 @@ impl LiveRuns {
         self.handle.read_with_running_trials(read).map_err(|stopped| self.stopped_error(stopped))
     }
 
-    pub(crate) fn propose(&self, command: &Command) -> Result<Reply, Error> {
-        match self.propose_with_retries(command)? {
-            Reply::Refused(refusal) => Err(refusal_error(refusal)),
-            reply => Ok(reply),
-        }
+    pub(crate) fn propose(&self, command: &Command) -> Result<(), Error> {
+        check_reply(self.propose_with_retries(command)?)
     }
 
     /// Proposes commands that share an entry of the log.
@@ -103,31 +111,15 @@ impl LiveRuns {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
             let replies = self.handle.propose_all(commands.to_vec());
             let replies = replies.map_err(|stopped| self.stopped_error(stopped))?;
-            if replies.contains(&Reply::Dropped) {
-                continue;
+            if !replies.contains(&Reply::Dropped) {
+                return replies.into_iter().try_for_each(check_reply);
             }
-            let refusal = replies.into_iter().find_map(|reply| match reply {
-                Reply::Refused(refusal) => Some(refusal_error(refusal)),
-                _ => None,
-            });
-            return refusal.map_or(Ok(()), Err);
         }
         Err(leader_changed_error())
     }
 
-    /// Proposes a command, and repeats the same request where a change of leader dropped it.
     pub(crate) fn propose_with_retries(&self, command: &Command) -> Result<Reply, Error> {
-        let mut attempts = 0;
-        while attempts < PROPOSAL_ATTEMPTS_MAX {
-            match self.handle.propose(command.clone()) {
-                Ok(Reply::Dropped) => attempts += 1,
-                // The graph is still being verified; verification finishes by itself, so poll.
-                Ok(Reply::RetryLater) => std::thread::sleep(VERIFICATION_POLL_INTERVAL),
-                Ok(reply) => return Ok(reply),
-                Err(stopped) => return Err(self.stopped_error(stopped)),
-            }
-        }
-        Err(leader_changed_error())
+        self.handle.propose_with_retries(command).map_err(|stopped| self.stopped_error(stopped))
     }
 
     /// Stages a part that is too large for the submission itself. None if a chunk was lost and
@@ -233,7 +225,7 @@ fn stream_entries(
             let _ = failures.send(Err(error));
         }
     };
-    spawn_thread("story", produce)?;
+    spawn_thread("run-log", produce)?;
     Ok(Box::new(receiver.into_iter()))
 }
 
@@ -246,12 +238,12 @@ pub(crate) fn summary(view: &RunView<'_>) -> RunSummary {
 
 /// The summary of a run, with at most `max_steps` steps of its root.
 pub(crate) fn progress_of(view: &RunView<'_>, max_steps: usize) -> RunProgress {
-    let (steps, omitted) = match max_steps {
+    let (steps, omitted_step_count) = match max_steps {
         // A frequent query, so avoid visiting every step on the driver's thread.
         0 => (Vec::new(), view.root_len()),
         max_steps => select_steps(view.root_steps(), max_steps),
     };
-    RunProgress { summary: summary(view), steps, omitted_step_count: omitted }
+    RunProgress { summary: summary(view), steps, omitted_step_count }
 }
 
 /// The record without its parameters, which listings do not need.
@@ -260,6 +252,20 @@ fn record_without_parameters(view: &RunView<'_>) -> RunRecord {
     record.initial_parameters.clear();
     record.final_parameters.clear();
     record
+}
+
+/// Proposes a command, and returns when it is durable and applied.
+pub(crate) fn propose_durably(driver: &DriverHandle, command: &Command) -> Result<(), Error> {
+    check_reply(driver.propose_with_retries(command)?)
+}
+
+/// Fails if the command was dropped or refused.
+pub(crate) fn check_reply(reply: Reply) -> Result<(), Error> {
+    match reply {
+        Reply::Dropped => Err(leader_changed_error()),
+        Reply::Refused(refusal) => Err(refusal_error(refusal)),
+        Reply::Done | Reply::RetryLater | Reply::Submitted { .. } => Ok(()),
+    }
 }
 
 /// The error for a call interrupted by a change of leader. Clients retry it, and the new leader

@@ -17,7 +17,7 @@ use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_storage::files;
-use dagmar_storage::segments::{LogSegmentError, complete_chunks, segment_path, segments_in};
+use dagmar_storage::segments::{self, LogSegmentError, complete_chunks, segment_path, segments_in};
 
 use crate::background::tombstones::{Tombstone, Tombstones};
 
@@ -63,7 +63,7 @@ struct AttemptChunks {
 
 impl WorkerLogs {
     pub fn open(root: &Path) -> Result<Self, Error> {
-        fs::create_dir_all(root).map_err(|error| Error::storage("make", root, &error))?;
+        files::create_dir_all(root)?;
         let (inner, appended) = (Mutex::default(), Condvar::new());
         let tombstones = Tombstones::open(&root.with_file_name("notices"))?;
         Ok(WorkerLogs { root: root.to_owned(), tombstones, inner, appended })
@@ -113,8 +113,7 @@ impl WorkerLogs {
         write_at(&path, offset, bytes).map_err(|e| Error::storage("write", &path, &e))?;
         if is_late {
             let since = SystemTime::UNIX_EPOCH;
-            let redacted =
-                dagmar_storage::segments::redact(&directory, number, &inner.redacted, since);
+            let redacted = segments::redact(&directory, number, &inner.redacted, since);
             redacted.map_err(|error| read_error(&directory, &error))?;
         }
         let chunks = parsed
@@ -178,8 +177,7 @@ impl WorkerLogs {
             for number in segments_in(&directory).map_err(to_error)? {
                 // Keeps workers from appending to the segment meanwhile.
                 let _inner = self.lock();
-                let redacted =
-                    dagmar_storage::segments::redact(&directory, number, attempts, since);
+                let redacted = segments::redact(&directory, number, attempts, since);
                 redacted.map_err(|error| read_error(&directory, &error))?;
             }
         }
@@ -203,8 +201,7 @@ impl WorkerLogs {
             .and_then(|bytes| String::from_utf8(bytes).ok()?.parse().ok());
         let recorded: u64 = recorded.unwrap_or(0);
         if applied > recorded {
-            let created = fs::create_dir_all(&directory);
-            created.map_err(|error| Error::storage("make", &directory, &error))?;
+            files::create_dir_all(&directory)?;
             files::replace(&path, applied.to_string().as_bytes())?;
         }
         self.tombstones.next_after(applied.max(recorded))
@@ -246,9 +243,9 @@ impl LogReader for WorkerLogs {
         let directory = self.directory(worker);
         let read = if location.is_truncated() {
             // The worker was lost before it could report the output's location.
-            dagmar_storage::segments::search(&directory, location.fence, visit)
+            segments::search(&directory, location.fence, visit)
         } else {
-            dagmar_storage::segments::read(&directory, location.fence, location, visit)
+            segments::read(&directory, location.fence, location, visit)
         };
         read.map_err(|error| read_error(&directory, &error))
     }
@@ -266,7 +263,7 @@ impl LogReader for WorkerLogs {
             let length = range.end - range.start;
             let location =
                 LogRange { fence, segment, offset: range.start, length, dropped_bytes: 0 };
-            let read = dagmar_storage::segments::read(&directory, fence, &location, &mut |text| {
+            let read = segments::read(&directory, fence, &location, &mut |text| {
                 let skipped =
                     usize::try_from(live.next.saturating_sub(position)).unwrap_or(usize::MAX);
                 position += text.bytes.len() as u64;
@@ -300,7 +297,7 @@ impl WorkerLogs {
         };
         let Some((worker, location)) = found else { return Ok(false) };
         let directory = self.directory(worker);
-        match dagmar_storage::segments::read(&directory, location.fence, &location, visit) {
+        match segments::read(&directory, location.fence, &location, visit) {
             Err(LogSegmentError::Missing(_)) => Ok(false),
             read => read.map(|()| true).map_err(|error| read_error(&directory, &error)),
         }
@@ -332,10 +329,10 @@ impl WorkerLogs {
             let Some(worker) = id.map(WorkerId) else { continue };
             let directory = self.directory(worker);
             let is_present = if location.is_truncated() {
-                let located = dagmar_storage::segments::locate(&directory, location.fence);
+                let located = segments::locate(&directory, location.fence);
                 located.map_err(|error| read_error(&directory, &error))?.is_some()
             } else {
-                dagmar_storage::segments::contains(&directory, location)
+                segments::contains(&directory, location)
             };
             if is_present {
                 return Ok(Some(worker));
@@ -350,7 +347,7 @@ impl LogIndexState {
         if let Some(length) = self.lengths.get(&(worker, number)) {
             return Ok(*length);
         }
-        let chunks = dagmar_storage::segments::chunks_in(directory, number);
+        let chunks = segments::chunks_in(directory, number);
         let chunks = chunks.map_err(|error| read_error(directory, &error))?;
         let length = chunks.last().map_or(0, |(_, range)| range.end);
         self.add(worker, number, chunks);

@@ -143,7 +143,7 @@ fn unsaved_path(project: &Project, file: &ArtifactFile, directory: &Path) -> Opt
 /// Whether a file was last modified while a step of `archive` or of another ended run was running.
 fn is_written_by_step(project: &Project, archive: &Archive, path: &Path) -> Result<bool, Error> {
     let (history, time) = (project.history(), modified_at(path).unwrap_or_default());
-    let runs = history.list(|name| Some(RunId::new(name)))?.runs;
+    let runs = history.list()?.runs;
     for run in runs.iter().filter(|run| run.ended_at >= Some(time)) {
         if let Some(other) = Archive::newest(&history, &run.run_id)?
             && !running_at(&other, time)?.is_empty()

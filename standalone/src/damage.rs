@@ -38,10 +38,10 @@ pub fn open_log_error(live_dir: &Path, error: &OpenError) -> Error {
 fn store_error(live_dir: &Path, error: &StoreError) -> Error {
     let run = run_name(live_dir);
     match error {
-        StoreError::Corrupt { what, path, .. } => log_error(live_dir, path, what),
+        StoreError::Corrupt { reason, path } => log_error(live_dir, path, reason),
         StoreError::NoLog { path } => log_error(live_dir, path, "the log file is missing"),
-        StoreError::Newer { what, path } => {
-            newer_version_error(&format!("the log of {run} was"), path, what)
+        StoreError::Newer { reason, path } => {
+            newer_version_error(&format!("the log of {run} was"), path, reason)
         }
         StoreError::Locked { pid, .. } => {
             let holder =
@@ -49,7 +49,7 @@ fn store_error(live_dir: &Path, error: &StoreError) -> Error {
             Error::new(Code::StillRunning, format!("{holder} has the log of {run} open"))
                 .with_help("try again in a moment")
         }
-        StoreError::Io { what, path, source } => Error::storage(what, path, source),
+        StoreError::Io { action, path, source } => Error::storage(action, path, source),
         StoreError::Exists { .. }
         | StoreError::Poisoned { .. }
         | StoreError::NotSnapshotted { .. } => Error::new(Code::Internal, error.to_string()),

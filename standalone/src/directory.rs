@@ -145,7 +145,7 @@ impl StandaloneBackend {
         let (history, name) = (self.project.history(), |name: &str| check_run_id(name).ok());
         let index = match limit {
             Some(limit) => history.newest(limit, name)?.0,
-            None => history.list(name)?,
+            None => history.list_with(name)?,
         };
         index.damage.iter().for_each(|damage| on_damage(damage));
         let mut runs: Vec<_> =

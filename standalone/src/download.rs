@@ -132,7 +132,7 @@ pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>
     let (history, export_store) = (project.history(), ExportStore::open(url, &project.catalog())?);
     let indexed = || index::read(&history).map(|it| it.runs.into_iter().map(|run| run.run_id));
     let existing: BTreeSet<RunId> = indexed()?.collect();
-    ArchiveMirror::new(export_store.shared.clone(), history.clone(), (export_store.handle(), None))
+    ArchiveMirror::new(export_store.shared.clone(), history.clone(), export_store.handle(), None)
         .fetch_missing()?;
     let new: Vec<RunId> = indexed()?.filter(|run| !existing.contains(run)).collect();
     for run in &new {

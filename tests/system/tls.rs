@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use dagmar_client::connection::{MemberCertificate, now};
+use dagmar_client::connection::MemberCertificate;
 use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::auth::authority::{CertificateAuthority, JoinGrant};
+use dagmar_daemon::clock;
 
 use crate::support::assertions::assert_fails_with;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, wait_until};
@@ -117,7 +118,8 @@ fn reissue_certificate(cluster: &Cluster, signed_at: impl Fn(WallTime) -> WallTi
     let current = MemberCertificate::read(&path).expect("the person has joined");
     let member = current.claims.member.clone().expect("a member");
     let request = current.signing_request().expect("the key is there");
-    let signed = authority.sign(&request, (member.role, &member.name), None, signed_at(now()));
+    let signed =
+        authority.sign(&request, member.role, &member.name, None, signed_at(clock::wall()));
     let signed = signed.expect("the authority signs");
     let addresses = current.addresses.clone().expect("the file has it");
     current.replace(&path, &addresses, [&signed, authority.pem()]).expect("the file is writable");
@@ -213,7 +215,7 @@ fn a_wrong_address_and_a_foreign_token_get_clear_errors() {
         "serves",
     );
     let other = CertificateAuthority::open(&cluster.project.path("")).expect("another cluster");
-    let until = WallTime(now().0 + 60_000_000);
+    let until = WallTime(clock::wall().0 + 60_000_000);
     let token = other
         .issue_join_token(JoinGrant { role: Role::Viewer, expires_at: until, uses: 1 })
         .expect("a token");

@@ -111,7 +111,7 @@ pub fn token(
     let (role, hours, uses, quiet) = match action {
         TokenAction::Create { role, program: Some(program), days, quiet, .. } => {
             let created =
-                client.create_token(*role, Span::from_secs(days * DAY), (1, Some(program)))?;
+                client.create_token(*role, Span::from_secs(days * DAY), 1, Some(program))?;
             let mut out = stdout();
             writeln!(out, "{}", created.token)?;
             out.flush()?;
@@ -138,7 +138,7 @@ pub fn token(
             return Ok(Exit::Success);
         }
     };
-    let created = client.create_token(*role, Span::from_secs(hours * HOUR), (*uses, None))?;
+    let created = client.create_token(*role, Span::from_secs(hours * HOUR), *uses, None)?;
     let mut out = stdout();
     if *quiet {
         writeln!(out, "{}", created.token)?;
@@ -234,7 +234,7 @@ fn add(
     }
     let member = member.map_or_else(default_member_name, str::to_owned);
     let key = MemberKey::generate()?;
-    runtime()?.block_on(connection::join(&endpoints, &token, (&key, &member), &path))?;
+    runtime()?.block_on(connection::join(&endpoints, &token, &key, &member, &path))?;
     discover_coordinators(&endpoints, &path);
     let role = MemberCertificate::read(&path)?.claims.member.map(|member| member.role);
     let role = role.map_or("member", Role::as_str);

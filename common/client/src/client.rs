@@ -161,15 +161,25 @@ impl Client {
         self.call_with_timeout(self.target.timeout, send)
     }
 
-    /// Makes a slow read-only call, and repeats it while the coordinator is unreachable.
+    /// Makes an idempotent call, and repeats it while the coordinator is unreachable.
+    fn call_idempotent<R: Clone, M>(
+        &self,
+        timeout: Duration,
+        request: R,
+        call: impl AsyncFn(RunServiceClient<Connection>, R) -> Result<tonic::Response<M>, tonic::Status>,
+    ) -> Result<M, Error> {
+        self.call_with_retries(RETRIES_MAX, || {
+            self.call_with_timeout(timeout, |rpc| call(rpc, request.clone()))
+        })
+    }
+
+    /// Makes a slow read-only call.
     fn analyze<R: Clone, M>(
         &self,
         request: R,
         call: impl AsyncFn(RunServiceClient<Connection>, R) -> Result<tonic::Response<M>, tonic::Status>,
     ) -> Result<M, Error> {
-        self.call_with_retries(RETRIES_MAX, || {
-            self.call_with_timeout(ANALYSIS_TIMEOUT, |rpc| call(rpc, request.clone()))
-        })
+        self.call_idempotent(ANALYSIS_TIMEOUT, request, call)
     }
 
     /// Reads a response stream, with the time limit of a query for each message.
@@ -311,15 +321,12 @@ impl Client {
             skip_finalizers,
         };
         // Safe to retry: the coordinator recognizes the request id.
-        let cancelled = self.call_with_retries(RETRIES_MAX, || {
-            let request = request.clone();
-            self.call(|mut service| async move { service.cancel_run(request).await })
-        });
-        cancelled.map(|_| ())
+        self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
+            rpc.cancel_run(request).await
+        })
+        .map(drop)
     }
-}
 
-impl Client {
     fn call_retry(
         &self,
         request: RetryRequest,
@@ -340,9 +347,7 @@ impl Client {
             dry_run,
         };
         // Planning reads the whole run log.
-        self.call_with_timeout(SUBMIT_TIMEOUT, |mut service| async move {
-            service.retry_run(request).await
-        })
+        self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.retry_run(request).await)
     }
 }
 
@@ -356,12 +361,8 @@ impl RunService for Client {
         }
         // The coordinator recognizes the request id, so a retry creates no second run.
         let v1::SubmitRunResponse { run_id, warnings, plan } =
-            self.call_with_retries(RETRIES_MAX, || {
-                let message = message.clone();
-                let submit = |mut service: RunServiceClient<_>| async move {
-                    service.submit_run(message).await
-                };
-                self.call_with_timeout(SUBMIT_TIMEOUT, submit)
+            self.call_idempotent(SUBMIT_TIMEOUT, message, async |mut rpc, request| {
+                rpc.submit_run(request).await
             })?;
         Ok(StartedRun { run: RunId::new(&run_id), plan, warnings, foreground: None })
     }
@@ -374,7 +375,7 @@ impl RunService for Client {
     ) -> Result<StartedRun, Error> {
         let request =
             v1::ResumeRunRequest { request_id: request_id_bytes(request), run_id: run.to_string() };
-        self.call(|mut service| async move { service.resume_run(request).await })?;
+        self.call(async |mut rpc| rpc.resume_run(request).await)?;
         Ok(StartedRun::detached(run.clone()))
     }
 
@@ -392,11 +393,8 @@ impl RunService for Client {
             run_id_generated: request.is_id_generated,
         };
         let v1::ReproduceRunResponse { run_id, warnings } =
-            self.call_with_retries(RETRIES_MAX, || {
-                let request = request.clone();
-                self.call_with_timeout(SUBMIT_TIMEOUT, |mut service| async move {
-                    service.reproduce_run(request).await
-                })
+            self.call_idempotent(SUBMIT_TIMEOUT, request, async |mut rpc, request| {
+                rpc.reproduce_run(request).await
             })?;
         Ok(StartedRun { warnings, ..StartedRun::detached(RunId::new(&run_id)) })
     }
@@ -410,9 +408,8 @@ impl RunService for Client {
         let submission =
             Some(v1::SubmitRunRequest { use_cached_run_id, ..submit_request(submission) });
         let request = v1::PlanRunRequest { submission };
-        let response = self.call_with_timeout(SUBMIT_TIMEOUT, |mut service| async move {
-            service.plan_run(request).await
-        })?;
+        let response =
+            self.call_with_timeout(SUBMIT_TIMEOUT, async |mut rpc| rpc.plan_run(request).await)?;
         Ok(response.plan.unwrap_or_default())
     }
 
@@ -422,22 +419,21 @@ impl RunService for Client {
 
     fn caller(&self) -> Result<Submitter, Error> {
         let request = v1::GetCallerRequest {};
-        let caller = self.call(|mut service| async move { service.get_caller(request).await })?;
+        let caller = self.call(async |mut rpc| rpc.get_caller(request).await)?;
         Ok(Submitter { name: caller.name, role: caller.role })
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {
         let response = self.call_with_retries(1, || {
             let request = v1::ResolveRunRequest { reference: reference.to_owned() };
-            self.call(|mut service| async move { service.resolve_run(request).await })
+            self.call(async |mut rpc| rpc.resolve_run(request).await)
         })?;
         dagmar_common::ids::check_run_id(&response.run_id)
     }
 
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {
         let request = v1::EstimateEndTimeRequest { run_id: run.to_string() };
-        self.call(|mut service| async move { service.estimate_end_time(request).await })
-            .map(Into::into)
+        self.call(async |mut rpc| rpc.estimate_end_time(request).await).map(Into::into)
     }
 
     fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
@@ -497,7 +493,7 @@ impl RunService for Client {
         let request = list_request(query);
         let page = self.call_with_retries(1, || {
             let request = request.clone();
-            self.call(|mut service| async move { service.list_runs(request).await })
+            self.call(async |mut rpc| rpc.list_runs(request).await)
         })?;
         let runs = page.runs.into_iter().map(RunSummary::try_from).collect::<Result<_, _>>();
         Ok(RunPage { runs: runs.map_err(malformed_error)?, next_page_token: page.next_page_token })
@@ -516,8 +512,7 @@ impl RunAccess for Client {
     fn progress(&self, run: &RunId, max_steps: usize) -> Result<RunProgress, Error> {
         let max_steps = u32::try_from(max_steps).unwrap_or(u32::MAX);
         let request = v1::GetProgressRequest { run_id: run.as_str().to_owned(), max_steps };
-        let response =
-            self.call(|mut service| async move { service.get_progress(request).await })?;
+        let response = self.call(async |mut rpc| rpc.get_progress(request).await)?;
         response.try_into().map_err(malformed_error)
     }
 
@@ -555,11 +550,10 @@ impl RunAccess for Client {
             resume: by.is_none(),
             user: by.unwrap_or_default().to_owned(),
         };
-        let paused = self.call_with_retries(RETRIES_MAX, || {
-            let request = request.clone();
-            self.call(|mut service| async move { service.pause_run(request).await })
-        });
-        paused.map(|_| ())
+        self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
+            rpc.pause_run(request).await
+        })
+        .map(drop)
     }
 
     fn approve(&self, run: &RunId, approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
@@ -570,7 +564,7 @@ impl RunAccess for Client {
             comment: approval.comment.clone(),
             caller: approval.user.clone(),
         };
-        let approved = self.call(|mut service| async move { service.approve_step(request).await });
+        let approved = self.call(async |mut rpc| rpc.approve_step(request).await);
         approved.map(|approval| approval.path.into())
     }
 
@@ -586,8 +580,7 @@ impl RunAccess for Client {
     fn explain(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Explanation>, Error> {
         let path = path.unwrap_or_default().to_owned();
         let request = v1::ExplainRunRequest { run_id: run.as_str().to_owned(), path };
-        let response =
-            self.call(|mut service| async move { service.explain_run(request).await })?;
+        let response = self.call(async |mut rpc| rpc.explain_run(request).await)?;
         Ok(response.explanations.into_iter().map(Into::into).collect())
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 use std::{env, fs};
 
+use dagmar_common::context::Submitter;
 use rustix::process::geteuid;
 
 /// The name in `/etc/passwd`. Users of a directory service or of a container may have no entry there;
@@ -16,4 +17,9 @@ pub fn name() -> &'static str {
         listed.or_else(|| env::var("USER").ok().filter(|name| !name.is_empty())).unwrap_or(uid)
     });
     &NAME
+}
+
+/// This user as the submitter of a run.
+pub fn submitter() -> Submitter {
+    Submitter { name: name().to_owned(), role: String::new() }
 }

@@ -38,13 +38,9 @@ impl BlockingHttpClient {
             .redirect(Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT);
-        let client =
-            HttpClient::new(client.build().map_err(|error| HttpError::from_error(&error))?);
-        let runtime = Builder::new_current_thread().enable_all().build();
-        Ok(BlockingHttpClient {
-            runtime: runtime.map_err(|error| HttpError::from_error(&error))?,
-            client,
-        })
+        let client = HttpClient::new(client.build()?);
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        Ok(BlockingHttpClient { runtime, client })
     }
 
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
@@ -53,9 +49,7 @@ impl BlockingHttpClient {
 
     /// Sends a request and ignores the response body.
     pub fn send(&self, request: HttpRequest) -> Result<(), HttpError> {
-        let response = self
-            .block_on(self.client.execute(request))
-            .map_err(|error| HttpError::from_error(&error))?;
+        let response = self.block_on(self.client.execute(request))?;
         match response.status() {
             status if status.is_success() => Ok(()),
             status => Err(HttpError { message: status.to_string(), body: Json::Null }),
@@ -65,11 +59,7 @@ impl BlockingHttpClient {
     /// Sends a request and parses the response. An empty body is `null`.
     pub fn fetch_json(&self, request: HttpRequest) -> Result<Json, HttpError> {
         self.block_on(async {
-            let response = self
-                .client
-                .execute(request)
-                .await
-                .map_err(|error| HttpError::from_error(&error))?;
+            let response = self.client.execute(request).await?;
             let status = response.status();
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
             let body = body.map_err(|error| HttpError::from_error(&*error))?.to_bytes();
@@ -89,12 +79,18 @@ impl BlockingHttpClient {
 
 impl HttpError {
     /// The innermost error has the reason, such as a refused connection.
-    pub fn from_error(error: &dyn std::error::Error) -> Self {
+    fn from_error(error: &dyn std::error::Error) -> Self {
         let mut innermost = error;
         while let Some(inner) = innermost.source() {
             innermost = inner;
         }
         HttpError { message: innermost.to_string(), body: Json::Null }
+    }
+}
+
+impl<E: std::error::Error> From<E> for HttpError {
+    fn from(error: E) -> Self {
+        HttpError::from_error(&error)
     }
 }
 
@@ -104,9 +100,9 @@ pub(crate) fn post(
     headers: &[(&str, &str)],
     body: &Json,
 ) -> Result<HttpRequest, HttpError> {
-    let url = WebUrl::parse(url).map_err(|error| HttpError::from_error(&error))?;
+    let url = WebUrl::parse(url)?;
     let request = Request::post(url.as_str());
     let request =
         headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-    request.body(body.to_string().into()).map_err(|error| HttpError::from_error(&error))
+    Ok(request.body(body.to_string().into())?)
 }

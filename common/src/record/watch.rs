@@ -100,6 +100,14 @@ pub struct Explanation {
     pub awaiting_approval: bool,
 }
 
+impl Explanation {
+    /// An explanation without details.
+    pub fn new(path: impl Into<Arc<str>>, message: impl Into<String>) -> Self {
+        let (path, message) = (path.into(), message.into());
+        Explanation { path, message, details: Vec::new(), awaiting_approval: false }
+    }
+}
+
 /// A request for the log output of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogQuery {

@@ -106,7 +106,7 @@ impl BlobStore {
         for entry in fs::read_dir(&self.root).map_err(to_error)? {
             let entry = entry.map_err(to_error)?;
             let blob = entry.file_name().to_str().and_then(Digest::from_hex);
-            let at = entry.metadata().and_then(|blobs| blobs.modified());
+            let at = entry.metadata().and_then(|metadata| metadata.modified());
             blobs.extend(blob.filter(|_| at.is_ok_and(|at| at < time)));
         }
         Ok(blobs)
@@ -114,15 +114,7 @@ impl BlobStore {
 
     /// Missing blobs are ignored.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
-        for path in blobs.iter().map(|blob| self.path(*blob)) {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(Error::storage("remove", &path, &error));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
+        blobs.iter().try_for_each(|blob| files::remove_if_exists(&self.path(*blob)))
     }
 
     /// Verifies a blob and opens it. A corrupt blob is removed, so that it can be stored again.
@@ -324,8 +316,12 @@ impl BlobWriter<'_> {
         Ok(())
     }
 
+    fn staged_path(&self, blob: Digest) -> PathBuf {
+        self.directory.path().join(blob.to_string())
+    }
+
     fn start_blob(&self, blob: Digest) -> Result<PartialBlob, Error> {
-        let path = self.directory.path().join(blob.to_string());
+        let path = self.staged_path(blob);
         let file = File::create(&path).map_err(|e| Error::storage("create", &path, &e))?;
         Ok(PartialBlob { blob, path, file, hash: Sha256::new() })
     }
@@ -348,7 +344,7 @@ impl BlobWriter<'_> {
         let mut copy = File::create(&path).map_err(to_error)?;
         let blob = hash_into(source, &mut copy).map_err(to_error)?;
         let size = copy.metadata().map_err(to_error)?.len();
-        fs::rename(&path, self.directory.path().join(blob.to_string())).map_err(to_error)?;
+        fs::rename(&path, self.staged_path(blob)).map_err(to_error)?;
         self.complete.insert(blob);
         Ok((blob, size))
     }
@@ -368,7 +364,7 @@ impl BlobWriter<'_> {
 
     /// The files of the complete blobs, for callers that sync them before the commit.
     pub fn staged_paths(&self) -> Vec<PathBuf> {
-        self.complete.iter().map(|blob| self.directory.path().join(blob.to_string())).collect()
+        self.complete.iter().map(|blob| self.staged_path(*blob)).collect()
     }
 
     /// Moves all blobs into the store.
@@ -378,10 +374,9 @@ impl BlobWriter<'_> {
         }
         let mut bytes = 0;
         for blob in &self.complete {
-            let path = self.store.path(*blob);
-            bytes += fs::metadata(self.directory.path().join(blob.to_string()))
-                .map_or(0, |metadata| metadata.len());
-            let moved = fs::rename(self.directory.path().join(blob.to_string()), &path);
+            let (staged, path) = (self.staged_path(*blob), self.store.path(*blob));
+            bytes += fs::metadata(&staged).map_or(0, |metadata| metadata.len());
+            let moved = fs::rename(staged, &path);
             moved.map_err(|error| Error::storage("write", &path, &error))?;
         }
         self.store.record_growth(bytes);

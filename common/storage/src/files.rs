@@ -169,11 +169,24 @@ pub fn private_temp_dir() -> Result<TempDir, Error> {
     created.map_err(|error| Error::storage("write into", &tempfile::env::temp_dir(), &error))
 }
 
+pub fn create_dir_all(path: &Path) -> Result<(), Error> {
+    fs::create_dir_all(path).map_err(|error| Error::storage("make", path, &error))
+}
+
 pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Error::storage("read", path, &error)),
+    }
+}
+
+pub fn remove_if_exists(path: &Path) -> Result<(), Error> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Error::storage("remove", path, &error))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -21,6 +21,7 @@ use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
 use dagmar_common::record::display;
 
 use crate::blob_store::{BlobStore, hash, hash_into};
+use crate::files;
 
 const VERSION: u16 = 1;
 const FILE: u8 = 0;
@@ -142,21 +143,17 @@ impl CodeManifest {
         into: &Path,
         verified_at: SystemTime,
     ) -> Result<(), Error> {
-        let make = |directory: &Path| {
-            let created = fs::create_dir_all(directory);
-            created.map_err(|error| Error::storage("make", directory, &error))
-        };
-        make(into)?;
+        files::create_dir_all(into)?;
         let mut last = into.to_owned();
         for ManifestEntry { path, content } in &self.entries {
             let path = into.join(path);
             if let Some(parent) = path.parent().filter(|parent| *parent != last) {
-                make(parent)?;
+                files::create_dir_all(parent)?;
                 last = parent.to_owned();
             }
             let written = match content {
                 ManifestContent::File { blob, is_executable, .. } => {
-                    copy(store, (*blob, verified_at), &path, *is_executable)
+                    copy(store, *blob, verified_at, &path, *is_executable)
                 }
                 ManifestContent::Link { target } => symlink(target, &path),
             };
@@ -235,7 +232,7 @@ fn parse_entry(rest: &mut &[u8]) -> Option<ManifestEntry> {
             let (blob, size) = (Digest(*blob), u64::from_le_bytes(*size));
             ManifestContent::File { blob, size, is_executable: *kind == EXECUTABLE }
         }
-        LINK => ManifestContent::Link { target: self::parse_path(rest)? },
+        LINK => ManifestContent::Link { target: parse_path(rest)? },
         _ => return None,
     };
     Some(ManifestEntry { path, content })
@@ -270,7 +267,8 @@ fn has_mtime(metadata: &fs::Metadata, time: u64) -> bool {
 /// `io::copy` uses a reflink where the file system supports it.
 fn copy(
     store: &BlobStore,
-    (blob, verified_at): (Digest, SystemTime),
+    blob: Digest,
+    verified_at: SystemTime,
     to: &Path,
     is_executable: bool,
 ) -> io::Result<()> {

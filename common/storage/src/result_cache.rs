@@ -61,13 +61,11 @@ impl ResultCache {
         struct EntryOwner {
             run: String,
         }
-        let (mut removed, entries) = (
-            Vec::new(),
-            match fs::read_dir(&self.directory) {
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-                entries => entries?,
-            },
-        );
+        let entries = match fs::read_dir(&self.directory) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut removed = Vec::new();
         for entry in entries {
             let entry = entry?;
             // Skips the temporary files of concurrent writes.

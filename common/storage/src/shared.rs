@@ -205,12 +205,7 @@ impl SharedStore {
     pub async fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
         let remove = |blob: Digest| {
             let shared = self.clone();
-            async move {
-                match shared.store.delete(&shared.key(blob)).await {
-                    Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
-                    Err(error) => Err(shared.error("removing", &error)),
-                }
-            }
+            async move { shared.delete(&shared.key(blob)).await }
         };
         for_each_concurrent(blobs.iter().copied(), remove, |()| Ok(())).await
     }
@@ -417,8 +412,8 @@ impl SharedStore {
             return last.clone();
         }
         let key = self.key(blob);
-        let outcome = match self.store.delete(&key).await {
-            Ok(()) | Err(StoreError::NotFound { .. }) => "the damaged object is removed".to_owned(),
+        let outcome = match self.delete(&key).await {
+            Ok(()) => "the damaged object is removed".to_owned(),
             Err(_) => format!("this host cannot remove the object {key}, which has to go first"),
         };
         self.damaged(blob).with_detail(outcome).with_help(HELP_RESUBMIT).with_help(HELP_RETRY_STEP)
@@ -512,7 +507,12 @@ impl SharedStore {
 
     /// A missing file is ignored.
     pub async fn remove_file(&self, name: &str) -> Result<(), Error> {
-        match self.store.delete(&self.file_key(name)).await {
+        self.delete(&self.file_key(name)).await
+    }
+
+    /// A missing object is ignored.
+    async fn delete(&self, key: &Key) -> Result<(), Error> {
+        match self.store.delete(key).await {
             Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.error("removing", &error)),
         }

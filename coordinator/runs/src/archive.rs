@@ -59,9 +59,7 @@ pub fn write(
     let run_directory = history.run_directory(&run_log.record.run_id)?;
     let target = run_directory.join(generation.to_string());
     if target.exists() {
-        match Archive::open_at(target.clone())
-            .and_then(|archive| archive.verify().map(|()| archive.manifest))
-        {
+        match Archive::open_verified(&target).map(|archive| archive.manifest) {
             // Damaged since it was written; the live directory still has everything to write it
             // again.
             Err(error) if error.code == Code::Damaged => move_damaged(&target)?,
@@ -73,7 +71,7 @@ pub fn write(
         fs::remove_dir_all(&staging).map_err(|e| Error::storage("remove", &staging, &e))?;
     }
     let segments = staging.join("segments");
-    fs::create_dir_all(&segments).map_err(|e| Error::storage("make", &segments, &e))?;
+    files::create_dir_all(&segments)?;
 
     let graph = envelope::seal(EnvelopeKind::Graph, GRAPH_VERSION, &run_log.graph);
     files::write_new(&staging.join("graph"), &graph)?;
@@ -100,7 +98,7 @@ pub fn write(
     written.extend(sources.map(|_| staging.join(SOURCES_FILE)));
     files::sync_all(&written)?;
 
-    Archive::open_at(staging.clone())?.verify()?;
+    Archive::open_verified(&staging)?;
     fs::rename(&staging, &target).map_err(|error| Error::storage("name", &target, &error))?;
     files::sync_all(&[run_directory, history.runs_dir()])?;
     Ok(manifest)
@@ -108,9 +106,9 @@ pub fn write(
 
 /// Renames a damaged archive instead of deleting it, so that it can be examined.
 fn move_damaged(target: &Path) -> Result<(), Error> {
-    let staging = (0..).map(|number| target.with_extension(format!("damaged-{number}")));
-    let free = staging.into_iter().find(|staging| !staging.exists());
-    let renamed = free.map_or(Ok(()), |staging| fs::rename(target, staging));
+    let mut names = (0..).map(|number| target.with_extension(format!("damaged-{number}")));
+    let unused = names.find(|name| !name.exists());
+    let renamed = unused.map_or(Ok(()), |name| fs::rename(target, name));
     renamed.map_err(|error| Error::storage("set aside", target, &error))
 }
 
@@ -155,7 +153,7 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
     if !from.is_dir() {
         return Ok(names);
     }
-    fs::create_dir_all(to).map_err(|error| Error::storage("make", to, &error))?;
+    files::create_dir_all(to)?;
     let entries = fs::read_dir(from).map_err(|error| Error::storage("read", from, &error))?;
     for entry in entries {
         let entry = entry.map_err(|error| Error::storage("read", from, &error))?;
@@ -221,9 +219,8 @@ impl Archive {
         let record = run_log.record;
         let dir =
             history.runs_dir().join(record.run_id.as_str()).join(record.generation.to_string());
-        let (pipeline, code, segments, logs, program) = Default::default();
-        let manifest =
-            ArchiveManifest { record, pipeline, code, segments, logs, binary_version: program };
+        let (pipeline, code, segments, logs, binary_version) = Default::default();
+        let manifest = ArchiveManifest { record, pipeline, code, segments, logs, binary_version };
         let draft = Some(Arc::new(Draft { graph: run_log.graph, entries, sources }));
         Ok(Archive { dir, manifest, draft })
     }

@@ -96,8 +96,8 @@ impl RunAccess for ArchivedRuns {
                 }
             }
         }
-        let (steps, omitted) = select_steps(steps.into_iter(), max_steps);
-        Ok(RunProgress { summary: self.archive.summary(), steps, omitted_step_count: omitted })
+        let (steps, omitted_step_count) = select_steps(steps.into_iter(), max_steps);
+        Ok(RunProgress { summary: self.archive.summary(), steps, omitted_step_count })
     }
 
     fn watch(&self, _run: &RunId, _detail: WatchDetail) -> Result<Receiver<RunChange>, Error> {

@@ -37,14 +37,14 @@ pub(crate) fn diff(
         0 => DEFAULT_STEPS,
         requested => ITEMS_MAX.min(requested as usize),
     };
-    let omitted_steps = comparison.steps.len().saturating_sub(max_steps) as u64;
+    let omitted_step_count = comparison.steps.len().saturating_sub(max_steps) as u64;
     let steps = comparison.steps.into_iter().take(max_steps).map(|(path, differences)| {
         v1::StepDifference { path: path.to_string(), differences: to_messages(differences) }
     });
     Ok(v1::DiffRunsResponse {
         causes: to_messages(causes),
         steps: steps.collect(),
-        omitted_step_count: omitted_steps,
+        omitted_step_count,
     })
 }
 

@@ -69,14 +69,8 @@ fn plan_from_cache(
             Some(reasons) => (StepAction::Run, reasons),
             None => (StepAction::Run, Vec::from_iter(task.cache.then(|| UNLESS_CACHED.to_owned()))),
         };
-        let kept = (action == StepAction::Reuse).into();
-        v1::PlannedStep {
-            path,
-            action: action.into(),
-            reused_count: kept,
-            reasons,
-            ..Default::default()
-        }
+        let reused_count = (action == StepAction::Reuse).into();
+        v1::PlannedStep { path, action: action.into(), reused_count, reasons, ..Default::default() }
     };
     let mut steps = graph.steps();
     plan.steps = steps.by_ref().take(Listing::All.limit()).map(step).collect();
@@ -150,17 +144,19 @@ fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, Str
     let (parameters, mut conditions) = (initial_scope(submission), ConditionEvaluator::default());
     let mut is_false = |when: &str| {
         // A condition on a large value stays undecided.
-        let resolved = large_value::resolve_scope(&parameters, |it| when.contains(it), &mut |_| {
-            Err(String::new())
-        });
+        let resolved =
+            large_value::resolve_scope(&parameters, |name| when.contains(name), &mut |_| {
+                Err(String::new())
+            });
         resolved.is_ok_and(|parameters| {
             let bindings =
                 ConditionBindings { parameters: &parameters, states: &[], has_failure: false };
             conditions.evaluate(when, &bindings) == Ok(false)
         })
     };
-    let depends_on_states =
-        |it: &Condition| it.finalizer.is_some() || !it.referenced_steps.is_empty();
+    let depends_on_states = |condition: &Condition| {
+        condition.finalizer.is_some() || !condition.referenced_steps.is_empty()
+    };
     let mut pending = Vec::new();
     for condition in &graph.conditions {
         let reason = match &condition.when {

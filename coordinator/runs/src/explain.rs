@@ -23,12 +23,7 @@ pub fn why(
         if !record.reason.is_empty() {
             message += &format!(", {}", record.reason);
         }
-        reasons.push(Explanation {
-            path: "".into(),
-            message,
-            details: Vec::new(),
-            awaiting_approval: false,
-        });
+        reasons.push(Explanation::new("", message));
     }
     let (mut item, mut omitted) = (None, 0_u64);
     for entry in entries {
@@ -58,8 +53,7 @@ pub fn why(
         })?;
     }
     if omitted > 0 {
-        let (message, details) = (format!("{omitted} more steps failed"), Vec::new());
-        reasons.push(Explanation { path: "".into(), message, details, awaiting_approval: false });
+        reasons.push(Explanation::new("", format!("{omitted} more steps failed")));
     }
     Ok(reasons)
 }
@@ -97,10 +91,6 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     let item =
         item.filter(|item| !item.label.is_empty()).map(|item| format!("item: {}", item.label));
     let item = item.into_iter().filter(|_| node.status == NodeStatus::Failed);
-    Explanation {
-        path: node.path.clone(),
-        message,
-        details: item.chain(details).collect(),
-        awaiting_approval: false,
-    }
+    let details = item.chain(details).collect();
+    Explanation { details, ..Explanation::new(node.path.clone(), message) }
 }

@@ -80,8 +80,13 @@ impl RunHistory {
     }
 
     /// Lists all ended runs. The index is only a cache: archives that are missing from it are read
-    /// directly. `parse_name` accepts the names of directories that may be runs.
-    pub fn list(&self, parse_name: impl Fn(&str) -> Option<RunId>) -> Result<RunIndex, Error> {
+    /// directly.
+    pub fn list(&self) -> Result<RunIndex, Error> {
+        self.list_with(|name| Some(RunId::new(name)))
+    }
+
+    /// Like [`list`](Self::list); `parse_name` accepts the names of directories that may be runs.
+    pub fn list_with(&self, parse_name: impl Fn(&str) -> Option<RunId>) -> Result<RunIndex, Error> {
         let (mut index, directories) = self.with_directories(|| index::read(self))?;
         let listed = index.runs.iter().map(|run| run.run_id.clone()).collect();
         self.add_unlisted(&mut index, &listed, &directories, parse_name);
@@ -138,7 +143,7 @@ impl RunHistory {
     /// writes.
     pub fn complete_index(&self) -> Result<(), Error> {
         let listed = index::read(self)?.runs.len();
-        let listing = self.list(|parse_name| Some(RunId::new(parse_name)))?;
+        let listing = self.list()?;
         listing.runs.iter().skip(listed).try_for_each(|run| index::append(self, run))
     }
 }

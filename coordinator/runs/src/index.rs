@@ -321,7 +321,7 @@ impl LineV1<'_> {
 
     /// None if `graph` is not a digest.
     fn summary(self) -> Option<RunSummary> {
-        let [waiting, active, succeeded, to_error, skipped, cancelled] = self.counts;
+        let [waiting, active, succeeded, failed, skipped, cancelled] = self.counts;
         Some(RunSummary {
             run_id: RunId::new(&self.run),
             tag: self.tag,
@@ -339,7 +339,7 @@ impl LineV1<'_> {
             submitted_at: WallTime(self.submitted),
             ended_at: self.ended.map(WallTime),
             first_submitted_at: self.first.map(WallTime),
-            counts: NodeCounts { waiting, active, succeeded, failed: to_error, skipped, cancelled },
+            counts: NodeCounts { waiting, active, succeeded, failed, skipped, cancelled },
         })
     }
 }

@@ -59,12 +59,8 @@ pub(crate) fn search(
             runs.push(lineage);
         }
     }
-    let omitted_steps = matches.saturating_sub(STEPS_PER_PAGE);
-    Ok(v1::GetLineageResponse {
-        runs,
-        next_page_token: page.next_page_token,
-        omitted_step_count: omitted_steps,
-    })
+    let omitted_step_count = matches.saturating_sub(STEPS_PER_PAGE);
+    Ok(v1::GetLineageResponse { runs, next_page_token: page.next_page_token, omitted_step_count })
 }
 
 /// The last artifact with this path in a run log.

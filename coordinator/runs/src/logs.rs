@@ -138,7 +138,7 @@ pub fn send_attempt(
 }
 
 pub fn fragment(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogFragment {
-    let LogText { stream, at, omitted_bytes: omitted, bytes } = text;
+    let LogText { stream, at, omitted_bytes, bytes } = text;
     let (path, attempt) = (path.clone(), attempt.number);
-    LogFragment { path, attempt, stream, at, omitted_bytes: omitted, bytes, end: None }
+    LogFragment { path, attempt, stream, at, omitted_bytes, bytes, end: None }
 }

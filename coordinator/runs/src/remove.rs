@@ -70,10 +70,12 @@ pub fn add_footprint(
     footprint: &mut RunFootprint,
 ) -> Result<(), Error> {
     for listing in backend.checkpoints_of(run)? {
-        blobs::visit_checkpoint(listing, backend, &mut |it| _ = footprint.blobs.insert(it))?;
+        blobs::visit_checkpoint(listing, backend, &mut |blob| _ = footprint.blobs.insert(blob))?;
     }
     let archives = Archive::all_generations(history, run)?;
-    archives.iter().try_for_each(|it| footprint.add(it.run_log()?, it.entries(), backend))
+    archives
+        .iter()
+        .try_for_each(|archive| footprint.add(archive.run_log()?, archive.entries(), backend))
 }
 
 /// Deletes the candidates that no other run references or is about to reference. Returns the number
@@ -163,11 +165,12 @@ fn count_fitting(
         }
         let mut footprint = RunFootprint::default();
         add_footprint(backend, &history, run, &mut footprint)?;
-        let new: Vec<_> = footprint.blobs.into_iter().filter(|it| counted.insert(*it)).collect();
+        let new: Vec<_> =
+            footprint.blobs.into_iter().filter(|blob| counted.insert(*blob)).collect();
         bytes += backend.blob_sizes(&new)?.iter().map(|(_, size)| size).sum::<u64>();
         bytes += history.bytes_of(run)?;
         // The archives of a directory contain the output; those of a cluster do not.
-        if Archive::newest(&history, run)?.is_some_and(|it| it.manifest.logs.is_empty()) {
+        if Archive::newest(&history, run)?.is_some_and(|archive| archive.manifest.logs.is_empty()) {
             bytes += footprint.output_bytes;
         }
         if bytes > limit {

@@ -22,8 +22,7 @@ pub(crate) fn reproduce(
     request: ReproduceRequest,
     mode: StartMode,
 ) -> Result<StartedRun, Error> {
-    let ReproduceRequest { request, original, run, is_id_generated: generated, submitter } =
-        request;
+    let ReproduceRequest { request, original, run, is_id_generated, submitter } = request;
     check_run_id(run.as_str())?;
     let archive = backend.archive_if_ended(&original)?.ok_or_else(|| not_ended_error(&original))?;
     let record = &archive.manifest.record;
@@ -31,7 +30,7 @@ pub(crate) fn reproduce(
     // A cache hit would prove nothing.
     graph.tasks.iter_mut().for_each(|task| task.cache = false);
     let recorded = Submission::from_record(record.clone(), graph::encode(&graph).into(), request);
-    let mut submission = Submission { run, is_id_generated: generated, ..recorded };
+    let mut submission = Submission { run, is_id_generated, ..recorded };
     submission.context.submitter = submitter;
 
     let mut warnings = Vec::new();

@@ -19,7 +19,7 @@ use dagmar_common::record::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,
 };
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, user};
 use dagmar_proto::v1;
 use dagmar_storage::{BlobStore, CodeManifest};
 
@@ -67,7 +67,7 @@ impl<B: RunBackend> RunService for Runs<B> {
     }
 
     fn caller(&self) -> Result<Submitter, Error> {
-        Ok(Submitter { name: dagmar_daemon::user::name().to_owned(), role: String::new() })
+        Ok(user::submitter())
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {

@@ -9,12 +9,11 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use dagmar_client::connection::{
-    CHALLENGE_HEADER, CertificateClaims, LocalToken, PROOF_HEADER, now,
-};
+use dagmar_client::connection::{CHALLENGE_HEADER, CertificateClaims, LocalToken, PROOF_HEADER};
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::member::Role;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_daemon::clock;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
 use http_body_util::Limited;
@@ -203,7 +202,7 @@ impl Authorizer {
         let (authorizer, origin) = (self.clone(), OriginalCaller::of(request));
         let check_access = move || match &origin {
             OriginalCaller::Member(claims) => {
-                authorizer.authenticate_member(claims, now()).map(drop)
+                authorizer.authenticate_member(claims, clock::wall()).map(drop)
             }
             OriginalCaller::Local | OriginalCaller::Anonymous => Ok(()),
         };
@@ -246,14 +245,16 @@ impl Authorizer {
     fn authenticate(&self, request: &Request) -> Result<Caller, Error> {
         let connection = request.extensions().get::<ConnectionInfo>();
         if let Some(claims) = connection.and_then(|connection| connection.certificate.as_deref()) {
-            let caller = self.authenticate_member(claims, now())?;
+            let caller = self.authenticate_member(claims, clock::wall())?;
             let is_peer = matches!(&caller, Caller::Member(member) if member.role == Role::Peer);
             // A forwarded call is made on behalf of its original caller, who may be revoked.
             return match OriginalCaller::from_headers(request.headers()).filter(|_| is_peer) {
                 None => Ok(caller),
                 Some(OriginalCaller::Local) => Ok(Caller::Local),
                 Some(OriginalCaller::Anonymous) => Ok(Caller::Anonymous),
-                Some(OriginalCaller::Member(claims)) => self.authenticate_member(&claims, now()),
+                Some(OriginalCaller::Member(claims)) => {
+                    self.authenticate_member(&claims, clock::wall())
+                }
             };
         }
         let is_local = connection.is_some_and(|connection| connection.is_local);

@@ -3,9 +3,8 @@
 use dagmar_common::context::Submitter;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::{MemberName, Role};
+use dagmar_daemon::user;
 use tonic::Extensions;
-
-use crate::live_runs::commands::local_submitter;
 
 /// The identity behind a call. The auth middleware adds it to the extensions of each request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +27,7 @@ impl Caller {
     /// socket of this process, so it has the rights of this process's user.
     pub fn submitter(&self) -> Submitter {
         match self {
-            Caller::Local => local_submitter(),
+            Caller::Local => user::submitter(),
             Caller::Member(member) => {
                 Submitter { name: member.name.clone(), role: member.role.to_string() }
             }

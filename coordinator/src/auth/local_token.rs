@@ -4,7 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use dagmar_client::connection::{LocalToken, token_file, write_private_file};
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
+
+use super::random_hex;
 
 const TOKEN_FILE: &str = "token";
 const TOKEN_BYTES: usize = 32;
@@ -19,7 +21,7 @@ pub struct PublishedToken {
 pub fn token(data_dir: &Path) -> Result<(PathBuf, LocalToken), Error> {
     let path = data_dir.join(TOKEN_FILE);
     if !path.exists() {
-        write_private_file(&path, &random_token()?)?;
+        write_private_file(&path, &random_hex::<TOKEN_BYTES>()?)?;
     }
     let token = LocalToken::read(&path)?;
     Ok((path, token))
@@ -49,12 +51,4 @@ impl Drop for PublishedToken {
         // A leftover copy is replaced by the next coordinator on this port.
         let _ = fs::remove_file(&self.copy_path);
     }
-}
-
-fn random_token() -> Result<String, Error> {
-    let mut bytes = [0_u8; TOKEN_BYTES];
-    getrandom::fill(&mut bytes).map_err(|error| {
-        Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))
-    })?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use dagmar_client::connection::{CertificateClaims, now};
+use dagmar_client::connection::CertificateClaims;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::effect::Reply;
+use dagmar_daemon::clock;
 
 use crate::auth::authority::SigningHighWaterMark;
-use crate::live_runs::{PROPOSAL_ATTEMPTS_MAX, leader_changed_error};
+use crate::live_runs::propose_durably;
 use crate::raft::handle::{DriverHandle, DriverStopped};
 
 /// A cache of the replicated list, so that calls need no round trip to the driver.
@@ -37,7 +37,7 @@ impl Revocations {
         let revocations =
             Arc::new(Revocations { driver, high_water_mark, members: RwLock::default() });
         if is_single_node {
-            revocations.refresh().map_err(|stopped| stopped_error(&stopped))?;
+            revocations.refresh()?;
             return Ok(revocations);
         }
         let shared = revocations.clone();
@@ -46,7 +46,7 @@ impl Revocations {
                 std::thread::sleep(REFRESH_INTERVAL);
             }
         };
-        let thread = std::thread::Builder::new().name("expelled".to_owned()).spawn(work);
+        let thread = std::thread::Builder::new().name("revocations".to_owned()).spawn(work);
         thread.map_err(|error| Error::new(Code::Busy, format!("no thread: {error}")))?;
         Ok(revocations)
     }
@@ -71,16 +71,10 @@ impl Revocations {
     pub fn revoke(&self, member: &str) -> Result<(), Error> {
         let command = Command::RevokeMember {
             member: member.to_owned(),
-            until: self.high_water_mark.at_least(now()),
+            until: self.high_water_mark.at_least(clock::wall()),
         };
-        for _ in 0..PROPOSAL_ATTEMPTS_MAX {
-            match self.driver.propose(command.clone()).map_err(|stopped| stopped_error(&stopped))? {
-                // A change of leader dropped the command.
-                Reply::Dropped => {}
-                _ => return self.refresh().map_err(|stopped| stopped_error(&stopped)),
-            }
-        }
-        Err(leader_changed_error())
+        propose_durably(&self.driver, &command)?;
+        Ok(self.refresh()?)
     }
 
     /// The time up to which this member's certificates are revoked.
@@ -104,8 +98,4 @@ impl Revocations {
         *self.members.write().unwrap_or_else(PoisonError::into_inner) = Some(members);
         Ok(())
     }
-}
-
-fn stopped_error(stopped: &DriverStopped) -> Error {
-    Error::new(Code::Interrupted, stopped.to_string())
 }

@@ -4,8 +4,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dagmar_client::connection::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate, now};
+use dagmar_client::connection::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate};
 use dagmar_common::error::{Code, Error};
+use dagmar_daemon::clock;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -70,7 +71,7 @@ impl OwnCertificate {
             let MemberCertificate { chain, key, .. } = MemberCertificate::read(path)?;
             return self.certified_key(chain, key);
         }
-        let now = now();
+        let now = clock::wall();
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((claims, key)) = &*current
             && !claims.is_due_for_renewal(now)

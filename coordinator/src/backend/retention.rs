@@ -16,24 +16,20 @@ use dagmar_daemon::panics::isolated;
 use dagmar_runs::remove::{add_footprint, not_ended_error};
 use dagmar_runs::{BlobSource, Retention, RunBackend, RunFootprint, blobs, gc};
 
-use super::ClusterBackend;
+use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
 use crate::background::mirror::POLL_INTERVAL;
 use crate::background::tombstones::Tombstone;
 use crate::background::{scheduler, sweeper};
-use crate::grpc::blobs::ClusterBlobs;
-use crate::raft::handle::DriverStopped;
-use crate::worker_logs::WorkerLogs;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
-const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl BlobSource for ClusterBackend {
     fn open_blob(&self, blob: Digest) -> Result<File, Error> {
-        self.blobs()?.open_file(blob)
+        self.blobs.open_file(blob)
     }
 
     fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
-        self.blobs()?.sizes(blobs)
+        self.blobs.sizes(blobs)
     }
 }
 
@@ -49,7 +45,7 @@ impl Retention for ClusterBackend {
     }
 
     fn unreadable_runs(&self) -> Result<Vec<String>, Error> {
-        Ok(self.history.list(|name| Some(RunId::new(name)))?.damage)
+        Ok(self.history.list()?.damage)
     }
 
     fn await_archive(&self, run: &RunId) -> Result<bool, Error> {
@@ -75,7 +71,7 @@ impl Retention for ClusterBackend {
     }
 
     fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
-        self.blobs()?.all_checkpoints(run)
+        self.blobs.all_checkpoints(run)
     }
 
     fn visit_roots(
@@ -83,7 +79,7 @@ impl Retention for ClusterBackend {
         removed: &BTreeSet<RunId>,
         visit: &mut dyn FnMut(Digest),
     ) -> Result<(), Error> {
-        for listing in self.blobs()?.current_checkpoints(|run| !removed.contains(run)) {
+        for listing in self.blobs.current_checkpoints(|run| !removed.contains(run)) {
             blobs::visit_checkpoint(listing, self, visit)?;
         }
         for snapshot in scheduler::code_snapshots(&self.live.handle)? {
@@ -93,24 +89,23 @@ impl Retention for ClusterBackend {
     }
 
     fn has_shared_store(&self) -> bool {
-        self.blobs.as_ref().is_some_and(ClusterBlobs::is_shared)
+        self.blobs.is_shared()
     }
 
     fn blobs_older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
-        self.blobs()?.older_than(time)
+        self.blobs.older_than(time)
     }
 
     fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
-        let store = self.blobs()?;
-        let unused = store.unused_since(time, blobs.iter().copied());
-        store.remove(&unused).map(|()| unused)
+        let unused = self.blobs.unused_since(time, blobs.iter().copied());
+        self.blobs.remove(&unused).map(|()| unused)
     }
 
     fn block_submissions(
         &self,
         work: &mut dyn FnMut(u64) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (_guard, submissions) = self.blobs()?.lock_for_deletion();
+        let (_guard, submissions) = self.blobs.lock_for_deletion();
         work(submissions)
     }
 
@@ -151,7 +146,7 @@ impl Retention for ClusterBackend {
             return Ok(());
         }
         let (attempts, blobs) = (BTreeSet::new(), deleted.iter().copied().collect());
-        self.output()?.tombstones.add(&Tombstone { attempts, blobs, since: clock::wall() })
+        self.output.tombstones.add(&Tombstone { attempts, blobs, since: clock::wall() })
     }
 }
 
@@ -179,7 +174,7 @@ impl ClusterBackend {
             blobs = gc::unreferenced(self, blobs, &runs)?;
         }
         let blobs = Vec::from_iter(blobs);
-        self.blobs()?.remove_local_copies(&blobs)?;
+        self.blobs.remove_local_copies(&blobs)?;
         self.purge(&runs, footprint, &blobs)?;
         self.history.remove(&runs)
     }
@@ -190,13 +185,12 @@ impl ClusterBackend {
         let live = self.live.handle.read(|state| {
             let runs = state.runs().map(|run| (run.run_id().clone(), run.record().submitted_at));
             runs.collect::<BTreeMap<_, _>>()
-        });
-        let live = live.map_err(stopped_error)?;
-        let expired = sweeper::expire(&self.history, self.output()?, &live, horizon)?;
+        })?;
+        let expired = sweeper::expire(&self.history, &self.output, &live, horizon)?;
         if !expired.is_empty() {
             self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.delete_from_store(&expired))?;
-            self.blobs()?.remove_cached_results(&expired)?;
-            self.blobs()?.remove_checkpoints(&expired)?;
+            self.blobs.remove_cached_results(&expired)?;
+            self.blobs.remove_checkpoints(&expired)?;
         }
         Ok(expired.len())
     }
@@ -208,9 +202,9 @@ impl ClusterBackend {
         if !has_all_archives || !self.live.handle.quarantine().is_empty() {
             return Ok(0);
         }
-        let old = self.blobs()?.expired(now)?.into_iter().collect();
+        let old = self.blobs.expired(now)?.into_iter().collect();
         let garbage = Vec::from_iter(gc::unreferenced(self, old, &BTreeSet::new())?);
-        self.blobs()?.remove(&garbage)?;
+        self.blobs.remove(&garbage)?;
         self.finish_collection(&garbage).map(|()| garbage.len())
     }
 
@@ -221,22 +215,21 @@ impl ClusterBackend {
         footprint: RunFootprint,
         deleted: &[Digest],
     ) -> Result<(), Error> {
-        let (output, blobs) = (self.output()?, self.blobs()?);
         let since = clock::minus_max_skew(footprint.period.unwrap_or_default().0);
-        output.redact(&footprint.attempts, clock::system(since))?;
+        self.output.redact(&footprint.attempts, clock::system(since))?;
         let (attempts, deleted) = (footprint.attempts, deleted.iter().copied().collect());
-        output.tombstones.add(&Tombstone { attempts, blobs: deleted, since })?;
-        blobs.remove_cached_results(runs)?;
-        blobs.remove_checkpoints(runs)?;
-        self.live.handle.compact_log().map_err(stopped_error)
+        self.output.tombstones.add(&Tombstone { attempts, blobs: deleted, since })?;
+        self.blobs.remove_cached_results(runs)?;
+        self.blobs.remove_checkpoints(runs)?;
+        Ok(self.live.handle.compact_log()?)
     }
 
     /// Takes an ended run out of the state without archiving it.
     fn discard_quarantined(&self, run: &RunId, footprint: &mut RunFootprint) -> Result<(), Error> {
         let run_logs = isolated(|| Ok((self.live.run_log(run)?, self.live.run_log(run)?)));
         // Before the entries are read: if they crash this process, the run is gone all the same.
-        let reply = self.live.handle.propose(Command::Archived { run: run.clone() });
-        if reply.map_err(stopped_error)? == Reply::Dropped {
+        let reply = self.live.handle.propose(Command::Archived { run: run.clone() })?;
+        if reply == Reply::Dropped {
             return Err(Error::new(Code::Busy, "another coordinator has become the leader")
                 .with_help("try again"));
         }
@@ -254,7 +247,7 @@ impl ClusterBackend {
         runs: &BTreeSet<RunId>,
         footprint: &mut RunFootprint,
     ) -> Result<(), Error> {
-        for listing in self.blobs()?.current_checkpoints(|run| runs.contains(run)) {
+        for listing in self.blobs.current_checkpoints(|run| runs.contains(run)) {
             blobs::visit_checkpoint(listing, self, &mut |blob| _ = footprint.blobs.insert(blob))?;
         }
         Ok(())
@@ -263,23 +256,6 @@ impl ClusterBackend {
     /// The status of a run that is in the state. Unlike a query, this also works in quarantine.
     fn live_status(&self, run: &RunId) -> Result<Option<RunStatus>, Error> {
         let run = run.clone();
-        let status = self.live.handle.read(move |state| Some(state.find_run(&run)?.status()));
-        status.map_err(stopped_error)
+        Ok(self.live.handle.read(move |state| Some(state.find_run(&run)?.status()))?)
     }
-
-    fn blobs(&self) -> Result<&ClusterBlobs, Error> {
-        self.blobs.as_ref().ok_or_else(no_stores_error)
-    }
-
-    fn output(&self) -> Result<&WorkerLogs, Error> {
-        self.output.as_deref().ok_or_else(no_stores_error)
-    }
-}
-
-fn no_stores_error() -> Error {
-    Error::new(Code::Internal, "this coordinator stores neither blobs nor output")
-}
-
-fn stopped_error(stopped: DriverStopped) -> Error {
-    Error::new(Code::Interrupted, stopped.to_string())
 }

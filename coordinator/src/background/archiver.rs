@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::record::{FrameFolder, RunSummary};
 use dagmar_coordinator_core::State;
@@ -37,7 +37,8 @@ pub struct Archiver {
 impl Archiver {
     /// `mirror` shares each archive with the other coordinators, if there are any.
     pub fn start(
-        (history, mirror): (RunHistory, Option<Arc<ArchiveMirror>>),
+        history: RunHistory,
+        mirror: Option<Arc<ArchiveMirror>>,
         run_sinks: RunSinks,
         driver: DriverHandle,
     ) -> io::Result<Archiver> {
@@ -150,9 +151,7 @@ impl ArchiverThread {
     }
 
     fn write(&self, run: &RunId) -> Result<(), Error> {
-        let copied = self.driver.copy_of_run(run);
-        let (state, running_trials) =
-            copied.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))?;
+        let (state, running_trials) = self.driver.copy_of_run(run)?;
         let pipeline = state.find_run(run).map(|view| summary(&view).pipeline);
         let pipeline = &pipeline.unwrap_or_default();
         // Step output is not archived: the last of it may still be in transit.

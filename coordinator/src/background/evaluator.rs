@@ -54,7 +54,7 @@ impl Evaluator {
                     (self.run_sinks.clone(), ConditionEvaluator::default());
                 let mut work = EvaluatorThread { driver, read_large, run_sinks, conditions };
                 let work = move || work.serve(&requests).unwrap_or_default();
-                let thread = std::thread::Builder::new().name("decider".to_owned());
+                let thread = std::thread::Builder::new().name("evaluator".to_owned());
                 thread.stack_size(CONDITION_THREAD_STACK_BYTES).spawn(work)?;
                 self.queue.insert(queue)
             }
@@ -140,14 +140,14 @@ impl EvaluatorThread {
         else {
             return Ok(command);
         };
-        let verdict = loop {
+        let decision = loop {
             match stage(&self.driver, StagedPart::List, &list)? {
                 Ok(payload) => break NodeDecision::List(payload),
                 Err(Refusal::NotStaged) => {}
                 Err(refusal) => break NodeDecision::Error(format!("its list: {refusal:?}").into()),
             }
         };
-        Ok(Some(Command::Decided { run, node, ticket, decision: verdict }))
+        Ok(Some(Command::Decided { run, node, ticket, decision }))
     }
 }
 
@@ -159,30 +159,30 @@ pub fn evaluate(
     read_large: &large_value::LargeValueReader,
 ) -> Option<Command> {
     let DecisionRequest { run, node, ticket, kind, .. } = request;
-    let verdict =
-        isolate(|| compute_verdict(kind, conditions, read_large)).unwrap_or_else(|panicked| {
+    let decision =
+        isolate(|| compute_decision(kind, conditions, read_large)).unwrap_or_else(|panicked| {
             *conditions = ConditionEvaluator::default();
             Some(NodeDecision::Error(panicked.to_string().into()))
         })?;
-    Some(Command::Decided { run: *run, node: *node, ticket: *ticket, decision: verdict })
+    Some(Command::Decided { run: *run, node: *node, ticket: *ticket, decision })
 }
 
-fn compute_verdict(
+fn compute_decision(
     kind: &DecisionKind,
     conditions: &mut ConditionEvaluator,
     read_large: &large_value::LargeValueReader,
 ) -> Option<NodeDecision> {
     let read_large = |text| read_large(text).map_err(|error| error.to_string());
     let read = &mut |text| read_large(text);
-    let verdict = match kind {
+    let decision = match kind {
         DecisionKind::Approval { .. } => return None,
-        DecisionKind::Condition { when, parameters, states, has_failed: fails } => {
+        DecisionKind::Condition { when, parameters, states, has_failed } => {
             // Load only the large values that the condition mentions.
             let parameters =
                 large_value::resolve_scope(parameters, |name| when.contains(name), read);
             parameters.and_then(|parameters| {
                 let bindings =
-                    ConditionBindings { parameters: &parameters, states, has_failure: *fails };
+                    ConditionBindings { parameters: &parameters, states, has_failure: *has_failed };
                 conditions
                     .evaluate(when, &bindings)
                     .map(|value| if value { NodeDecision::True } else { NodeDecision::False })
@@ -193,16 +193,16 @@ fn compute_verdict(
                 .and_then(|value| {
                     compile_section(&value, secrets.clone(), data_folder.clone(), executor.clone())
                 })
-                .and_then(|graph| section_verdict(&graph))
+                .and_then(|graph| section_decision(&graph))
         }
         DecisionKind::List { text } => {
             read_large(*text).map(|list| NodeDecision::List(Payload::Inline(list.into_bytes())))
         }
     };
-    Some(verdict.unwrap_or_else(|reason| NodeDecision::Error(reason.into())))
+    Some(decision.unwrap_or_else(|reason| NodeDecision::Error(reason.into())))
 }
 
-fn section_verdict(graph: &Graph) -> Result<NodeDecision, String> {
+fn section_decision(graph: &Graph) -> Result<NodeDecision, String> {
     let graph = graph::encode(graph);
     match graph.len() {
         ..=DYNAMIC_SECTION_BYTES_MAX => Ok(NodeDecision::Section(graph)),
@@ -224,10 +224,10 @@ mod tests {
     fn a_panic_fails_only_the_step_being_evaluated() {
         let read_large: large_value::LargeValueReader = Arc::new(|_| panic!("a bug"));
         let mut conditions = ConditionEvaluator::default();
-        let mut verdict_of = |kind| {
+        let mut decision_of = |kind| {
             let request = DecisionRequest { run: RunNo(1), node: 0, ticket: 1, kind };
             match evaluate(&request, &mut conditions, &read_large) {
-                Some(Command::Decided { decision: verdict, .. }) => verdict,
+                Some(Command::Decided { decision, .. }) => decision,
                 other => panic!("{other:?}"),
             }
         };
@@ -248,8 +248,8 @@ mod tests {
             executor: None,
         };
         for kind in [condition("params.large == 1"), section, DecisionKind::List { text }] {
-            assert_eq!(verdict_of(kind), NodeDecision::Error("internal error: a bug".into()));
-            assert_eq!(verdict_of(condition("1 < 2")), NodeDecision::True);
+            assert_eq!(decision_of(kind), NodeDecision::Error("internal error: a bug".into()));
+            assert_eq!(decision_of(condition("1 < 2")), NodeDecision::True);
         }
     }
 }

@@ -3,13 +3,13 @@
 //! The replicated state stores notes alongside the schedules. A note is separate from its schedule
 //! because the scheduler would otherwise overwrite a user's concurrent change.
 
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
 use dagmar_common::ids::RunNo;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use serde_json::Value as Json;
 
-use crate::grpc::schedules::propose_durably;
+use crate::live_runs::propose_durably;
 use crate::raft::handle::DriverHandle;
 
 /// The prefix of note names. Schedule names cannot contain spaces.
@@ -30,16 +30,13 @@ pub fn read(driver: &DriverHandle, key: String) -> Result<Json, Error> {
         let note = notes(state).find(|(existing, _)| *existing == key);
         note.and_then(|(_, text)| serde_json::from_slice(text).ok()).unwrap_or_default()
     };
-    driver.read(lookup).map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
+    Ok(driver.read(lookup)?)
 }
 
 /// Returns when the note is durable.
 pub fn write(driver: &DriverHandle, key: &str, note: &Json) -> Result<(), Error> {
-    let encoded = Some(note.to_string().into_bytes());
-    propose_durably(
-        driver,
-        &Command::PutSchedule { name: format!("{NOTE_PREFIX}{key}"), definition: encoded },
-    )
+    let (name, definition) = (format!("{NOTE_PREFIX}{key}"), Some(note.to_string().into_bytes()));
+    propose_durably(driver, &Command::PutSchedule { name, definition })
 }
 
 pub fn delete_command(key: &str) -> Command {

@@ -66,7 +66,8 @@ impl ArchiveMirror {
     pub fn new(
         store: SharedStore,
         history: RunHistory,
-        (runtime, roster): (Handle, Option<Arc<Roster>>),
+        runtime: Handle,
+        roster: Option<Arc<Roster>>,
     ) -> ArchiveMirror {
         let (polled_at, latest_order) = (Mutex::default(), AtomicI64::default());
         ArchiveMirror {
@@ -87,7 +88,8 @@ impl ArchiveMirror {
         store: SharedStore,
         history: RunHistory,
         logs: Arc<WorkerLogs>,
-        (runtime, roster): (Handle, Option<Arc<Roster>>),
+        runtime: Handle,
+        roster: Option<Arc<Roster>>,
         quarantine: Quarantine,
     ) -> io::Result<Arc<ArchiveMirror>> {
         let output = SharedOutput::start(
@@ -97,7 +99,7 @@ impl ArchiveMirror {
             runtime.clone(),
             quarantine.clone(),
         )?;
-        let this = ArchiveMirror::new(store, history, (runtime, roster));
+        let this = ArchiveMirror::new(store, history, runtime, roster);
         let this = Arc::new(ArchiveMirror { output: Some(output), quarantine, ..this });
         let mirror = this.clone();
         let work = move || {
@@ -225,8 +227,7 @@ impl ArchiveMirror {
             for name in self.store.list_after(&prefix, "").await? {
                 let path = staging.join(&name);
                 let directory = path.parent().unwrap_or(&staging);
-                let created = fs::create_dir_all(directory);
-                created.map_err(|error| Error::storage("make", directory, &error))?;
+                files::create_dir_all(directory)?;
                 self.store.get_file(&format!("{prefix}/{name}"), &path).await?;
                 written.push(path);
             }
@@ -347,7 +348,7 @@ mod tests {
     }
 
     fn run_ids(history: &RunHistory) -> Vec<String> {
-        let index = history.list(|name| Some(RunId::new(name))).unwrap();
+        let index = history.list().unwrap();
         assert_eq!(index.damage, Vec::<String>::new());
         index.runs.iter().map(|run| run.run_id.to_string()).collect()
     }
@@ -361,8 +362,12 @@ mod tests {
         let mirror = |dir: &TempDir| {
             let shared = SharedStore::open(&url).unwrap();
             let roster = Arc::new(Roster::new(1, ReplicaId(1), 1, Vec::new()));
-            let context = (runtime.handle().clone(), Some(roster));
-            ArchiveMirror::new(shared, RunHistory::at(dir.path()), context)
+            ArchiveMirror::new(
+                shared,
+                RunHistory::at(dir.path()),
+                runtime.handle().clone(),
+                Some(roster),
+            )
         };
         let (leader, follower) = (mirror(&leader_dir), mirror(&follower_dir));
         for run in ["a-b-1", "c"] {

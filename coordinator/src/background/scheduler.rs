@@ -73,12 +73,12 @@ impl Scheduler {
 
 /// Parses and validates the schedule in a message.
 pub fn parse_schedule(message: &v1::Schedule) -> Result<Schedule, Error> {
-    let times = message
+    let cron = message
         .cron
         .parse::<CronExpression>()
         .map_err(|error| Error::new(Code::Usage, error.to_string()))?;
     let time_zone = Some(message.time_zone.clone()).filter(|zone| !zone.is_empty());
-    let schedule = Schedule { cron: times, time_zone };
+    let schedule = Schedule { cron, time_zone };
     match next_fire_time(&schedule, clock::wall()) {
         Some(_) => Ok(schedule),
         None => Err(Error::new(Code::Usage, "the schedule has no next time: is its zone known?")),
@@ -93,7 +93,7 @@ pub fn list_schedules(driver: &DriverHandle) -> Result<Vec<StoredSchedule>, Erro
         let schedules = state.schedules().filter(|(name, _)| !leader_state::is_note(name));
         schedules.map(|(name, encoded)| (name.clone(), encoded.clone())).collect()
     };
-    driver.read(list).map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
+    Ok(driver.read(list)?)
 }
 
 /// The code snapshots that schedules refer to.
@@ -116,7 +116,8 @@ type ScheduleEvent = (&'static str, String);
 /// Handles all due times up to `now`. `start_run` is called with the run of the latest one, unless
 /// that is too old, and returns the earlier run that blocks it, if any.
 fn process_due_times(
-    (message, schedule): (&v1::Schedule, &Schedule),
+    message: &v1::Schedule,
+    schedule: &Schedule,
     history: &mut ScheduleHistory,
     now: WallTime,
     run_exists: impl Fn(&RunId) -> bool,
@@ -259,7 +260,7 @@ impl SchedulerContext {
         let run_exists = |run: &RunId| self.runs.progress(run, 0).is_ok();
         let start_run = |run: &RunId| self.start_run(&message, run);
         let events =
-            process_due_times((&message, &schedule), &mut history, now, run_exists, start_run)?;
+            process_due_times(&message, &schedule, &mut history, now, run_exists, start_run)?;
         if history.handled_until != previous
             && let Err(error) = history.write(&self.driver, &message.name)
         {
@@ -306,8 +307,7 @@ impl SchedulerContext {
             });
             found.map(|run| run.run_id().clone())
         };
-        let found = self.driver.read(read);
-        found.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
+        Ok(self.driver.read(read)?)
     }
 
     fn notify(&self, event: &str, text: &str) {
@@ -336,7 +336,8 @@ mod tests {
                 Ok((*hour == busy).then(|| RunId::new("earlier")))
             };
             let events = process_due_times(
-                (&message, &times),
+                &message,
+                &times,
                 &mut history,
                 WallTime(hour * HOUR),
                 |_| false,

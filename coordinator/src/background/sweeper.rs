@@ -91,7 +91,7 @@ pub(crate) fn expire(
     live: &BTreeMap<RunId, WallTime>,
     horizon: WallTime,
 ) -> Result<BTreeSet<RunId>, Error> {
-    let ended = history.list(|name| Some(RunId::new(name)))?.runs;
+    let ended = history.list()?.runs;
     let (old, recent): (Vec<_>, Vec<_>) = ended.into_iter().partition(|run| {
         run.ended_at.is_some_and(|ended| ended < horizon) && !live.contains_key(&run.run_id)
     });
@@ -158,7 +158,7 @@ mod tests {
         let live = BTreeMap::from([(RunId::new("again"), WallTime(15 * DAY))]);
         let sweep = || expire(&history, &logs, &live, WallTime(10 * DAY)).map(|old| old.len());
         assert_eq!(sweep(), Ok(1));
-        let remaining = history.list(|name| Some(RunId::new(name))).unwrap();
+        let remaining = history.list().unwrap();
         let names: Vec<&str> = remaining.runs.iter().map(|run| run.run_id.as_str()).collect();
         assert_eq!((names, remaining.damage), (vec!["long", "young", "again"], Vec::new()));
         assert!(

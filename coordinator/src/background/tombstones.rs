@@ -38,8 +38,7 @@ pub struct Tombstones {
 
 impl Tombstones {
     pub fn open(directory: &Path) -> Result<Tombstones, Error> {
-        let created = fs::create_dir_all(directory);
-        created.map_err(|error| Error::storage("make", directory, &error))?;
+        files::create_dir_all(directory)?;
         Ok(Tombstones { directory: directory.to_owned(), subscribe: watch::Sender::new(()) })
     }
 

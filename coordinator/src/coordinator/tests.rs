@@ -12,11 +12,16 @@ use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::time::BootTime;
 use dagmar_member::StreamEvent;
+use dagmar_runs::Runs;
+use tokio::runtime::Runtime;
 
 use super::*;
+use crate::ClusterBackend;
+use crate::grpc::blobs::ClusterBlobs;
 use crate::live_runs::testing::{NoLogs, stubs, submission};
+use crate::worker_logs::WorkerLogs;
 
-/// The links of a coordinator without workers.
+/// The transport of a coordinator without workers.
 struct NoWorkers;
 
 impl WorkerTransport for NoWorkers {
@@ -52,6 +57,17 @@ fn open(data_dir: &Path) -> Coordinator {
     Coordinator::start(config, DriverHandle::new(), NoWorkers).unwrap()
 }
 
+fn run_service(
+    coordinator: &Coordinator,
+    data_dir: &Path,
+    runtime: &Runtime,
+) -> Runs<ClusterBackend> {
+    let blobs = ClusterBlobs::open(&data_dir.join("blobs"), None, runtime.handle()).unwrap();
+    let output = Arc::new(WorkerLogs::open(&data_dir.join("output")).unwrap());
+    let (live, history) = (coordinator.live_runs(output.clone()), RunHistory::at(data_dir));
+    Runs(ClusterBackend::new(live, history, None, blobs, output, None, Arc::default()))
+}
+
 fn wait_until_archived(live: &LiveRuns) {
     while !live.list().unwrap().is_empty() {
         std::thread::sleep(POLL_INTERVAL);
@@ -62,9 +78,8 @@ fn wait_until_archived(live: &LiveRuns) {
 fn ended_runs_leave_the_state_and_are_served_from_their_archives() {
     let data_dir = tempfile::tempdir().unwrap();
     let coordinator = open(data_dir.path());
-    let (live, history) =
-        (coordinator.live_runs(Arc::new(NoLogs)), RunHistory::at(data_dir.path()));
-    let service = dagmar_runs::Runs(coordinator.backend(history, None, Arc::new(NoLogs)));
+    let (live, runtime) = (coordinator.live_runs(Arc::new(NoLogs)), Runtime::new().unwrap());
+    let service = run_service(&coordinator, data_dir.path(), &runtime);
     let first_run = RunId::new("one");
     for (number, run) in [(1, "one"), (2, "two")] {
         assert_eq!(
@@ -79,11 +94,7 @@ fn ended_runs_leave_the_state_and_are_served_from_their_archives() {
     drop((live, service));
 
     let coordinator = open(data_dir.path());
-    let service = dagmar_runs::Runs(coordinator.backend(
-        RunHistory::at(data_dir.path()),
-        None,
-        Arc::new(NoLogs),
-    ));
+    let service = run_service(&coordinator, data_dir.path(), &runtime);
     let listed = dagmar_runs::Retention::all_runs(&service.0).unwrap();
     let names: Vec<_> = listed.iter().map(|run| (run.run_id.as_str(), run.status)).collect();
     assert_eq!(names, [("one", RunStatus::Succeeded), ("two", RunStatus::Succeeded)]);

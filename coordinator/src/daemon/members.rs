@@ -11,7 +11,7 @@ use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
 use dagmar_runs::RunHistory;
 use dagmar_storage::SharedStore;
-use tokio::runtime::{self, Runtime};
+use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tonic::service::Routes;
 
@@ -47,17 +47,19 @@ impl ClusterMember {
     /// Opens the log, and finds the other coordinators if there are any.
     pub fn start(
         data_dir: &Path,
-        (arguments, store): (&CoordinatorArguments, Option<SharedStore>),
+        arguments: &CoordinatorArguments,
+        store: Option<SharedStore>,
         authority: &Arc<CertificateAuthority>,
-        handles: (&DriverHandle, &Runtime),
+        driver: &DriverHandle,
+        runtime: &Runtime,
     ) -> Result<(Option<ClusterMember>, InitialLog), Error> {
-        recovery::reconcile_with_store(store.as_ref(), data_dir, handles.1)?;
+        recovery::reconcile_with_store(store.as_ref(), data_dir, runtime)?;
         if !arguments.members.is_empty() {
             let (members, initial_log) =
-                ClusterMember::open(data_dir, (arguments, store), authority, handles)?;
+                ClusterMember::open(data_dir, arguments, store, authority, driver, runtime)?;
             return Ok((Some(members), initial_log));
         }
-        recovery::protect_backups(store.as_ref(), data_dir, handles.1)?;
+        recovery::protect_backups(store.as_ref(), data_dir, runtime)?;
         let log = open_log(data_dir)?;
         let members = log.recovered.base.membership.voters.len();
         if members > 1 {
@@ -72,24 +74,26 @@ impl ClusterMember {
     /// Opens a member's log, or prepares to find a cluster for it.
     fn open(
         data_dir: &Path,
-        (arguments, store): (&CoordinatorArguments, Option<SharedStore>),
+        arguments: &CoordinatorArguments,
+        store: Option<SharedStore>,
         authority: &Arc<CertificateAuthority>,
-        (driver, runtime): (&DriverHandle, &Runtime),
+        driver: &DriverHandle,
+        runtime: &Runtime,
     ) -> Result<(ClusterMember, InitialLog), Error> {
         let log = data_dir.join("log");
-        let internal = |error: String| Error::new(Code::Internal, error);
-        let process = random_u128().map_err(|error| internal(error.to_string()))?;
+        let instance_id =
+            random_u128().map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         let network = Arc::new(PeerNetwork::new(authority.clone(), runtime.handle().clone()));
         let is_stopping = Arc::new(AtomicBool::new(false));
-        let CoordinatorArguments { members: places, level, .. } = arguments;
-        let roster = |local| Arc::new(Roster::new(process, local, *level, places.clone()));
+        let CoordinatorArguments { members: addresses, level, .. } = arguments;
+        let roster = |local| Arc::new(Roster::new(instance_id, local, *level, addresses.clone()));
         let (roster, initial_log) = if LocalLogStore::is_uninitialized(&log) {
             let storage = storage_id(&log)?;
             let roster = roster(replica_id_of(storage));
             let joining = JoiningMember {
                 log_dir: log.clone(),
                 storage,
-                addresses: places.clone(),
+                addresses: addresses.clone(),
                 roster: roster.clone(),
                 network: network.clone(),
                 store,
@@ -156,23 +160,25 @@ pub fn start_mirror_and_backups(
     history: &RunHistory,
     output: &Arc<WorkerLogs>,
     driver: &DriverHandle,
-    (runtime, roster): (runtime::Handle, Option<Arc<Roster>>),
+    runtime: &Runtime,
+    roster: Option<Arc<Roster>>,
 ) -> Result<(Arc<ArchiveMirror>, Arc<Backups>), Error> {
     if let Some(roster) = &roster {
         runtime.spawn(monitor_store(store.clone(), roster.clone()));
     }
-    let (handles, quarantine) = ((runtime.clone(), roster.clone()), driver.quarantine().clone());
+    let (peers, quarantine) = (roster.clone(), driver.quarantine().clone());
     let backups = Arc::new(Backups {
         store: store.clone(),
         driver: driver.clone(),
-        runtime,
+        runtime: runtime.handle().clone(),
         staging_dir: history.directory().join("backup").into(),
         is_leader: Box::new(move || {
             roster.as_ref().is_none_or(|roster| roster.leader() == LeaderLocation::Local)
         }),
     });
     let mirror = backups.clone().start().and_then(|()| {
-        ArchiveMirror::start(store.clone(), history.clone(), output.clone(), handles, quarantine)
+        let (history, runtime) = (history.clone(), runtime.handle().clone());
+        ArchiveMirror::start(store.clone(), history, output.clone(), runtime, peers, quarantine)
     });
     Ok((mirror.map_err(|error| spawn_error(&error))?, backups))
 }

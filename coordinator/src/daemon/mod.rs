@@ -22,7 +22,7 @@ use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_daemon::systemd;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_runs::RunHistory;
-use dagmar_storage::{SharedStore, ignore_if_empty, prerelease};
+use dagmar_storage::{SharedStore, files, ignore_if_empty, prerelease};
 use members::ClusterMember;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
@@ -38,7 +38,8 @@ use crate::auth::tls;
 use crate::background::run_sinks::RunSinks;
 use crate::background::scheduler::{Scheduler, SchedulerContext};
 use crate::background::sweeper::Sweeper;
-use crate::grpc::blobs::ClusterBlobs;
+use crate::grpc::access::AccessGrpc;
+use crate::grpc::blobs::{ClusterBlobs, NamedStore};
 use crate::grpc::cluster::ClusterGrpc;
 use crate::grpc::connections::{self, Connection};
 use crate::grpc::leases::worker_streams;
@@ -49,10 +50,9 @@ use crate::grpc::worker_admin::WorkerAdminGrpc;
 use crate::quarantine::Quarantine;
 use crate::raft::handle::DriverHandle;
 use crate::raft::open::OpenLog;
-use crate::raft::peers::Roster;
 use crate::raft::store::LocalLogStore;
 use crate::worker_logs::WorkerLogs;
-use crate::{Coordinator, CoordinatorConfig, web};
+use crate::{ClusterBackend, Coordinator, CoordinatorConfig, web};
 
 /// The file with the listen address: the only way to learn a port that the kernel chose.
 const ADDRESS_FILE: &str = "address";
@@ -129,24 +129,28 @@ fn run_daemon(
     let (handle, inputs) =
         DriverHandle::with_quarantine(Quarantine::with_warnings(&arguments.quarantine));
     let shared = runtime.block_on(open_store(arguments, authority.cluster(), data_dir))?;
-    let member_config = (arguments, shared.as_ref().map(|shared| shared.store.clone()));
+    let store = shared.as_ref().map(|shared| shared.store.clone());
     let (members, initial_log) =
-        ClusterMember::start(data_dir, member_config, &authority, (&handle, runtime))?;
-    dagmar_storage::files::replace(
-        &data_dir.join(ADDRESS_FILE),
-        format!("{address}\n").as_bytes(),
-    )?;
+        ClusterMember::start(data_dir, arguments, store, &authority, &handle, runtime)?;
+    files::replace(&data_dir.join(ADDRESS_FILE), format!("{address}\n").as_bytes())?;
     let metrics = monitoring::install_recorder()?;
     let (history, output) =
         (RunHistory::at(data_dir), Arc::new(WorkerLogs::open(&data_dir.join("output"))?));
     let roster = members.as_ref().map(|members| members.roster.clone());
     let store = shared.as_ref().map(|shared| &shared.store).filter(|store| !store.is_private());
-    let handles = (runtime.handle().clone(), roster.clone());
-    let mirror = store
-        .map(|store| members::start_mirror_and_backups(store, &history, &output, &handle, handles));
+    let mirror = store.map(|store| {
+        members::start_mirror_and_backups(
+            store,
+            &history,
+            &output,
+            &handle,
+            runtime,
+            roster.clone(),
+        )
+    });
     let (mirror, backups) = mirror.transpose()?.unzip();
     let blobs = ClusterBlobs::open(&data_dir.join("blobs"), shared, runtime.handle())?;
-    let ((links, leases), driver) = (worker_streams(handle.clone()), handle.clone());
+    let ((transport, leases), driver) = (worker_streams(handle.clone()), handle.clone());
     let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
         .with_blobs(blobs.locator());
     let config = CoordinatorConfig {
@@ -160,32 +164,42 @@ fn run_daemon(
         run_sinks: run_sinks.clone(),
         read_large: blobs.large_value_reader(),
     };
-    let coordinator =
-        Coordinator::start(config, (handle, inputs), links).map_err(|error| spawn_error(&error))?;
+    let coordinator = Coordinator::start(config, (handle, inputs), transport)
+        .map_err(|error| spawn_error(&error))?;
     let token_store = mirror.as_ref().map(|mirror| mirror.store().clone());
-    let backend = coordinator.backend(history, mirror, output.clone());
-    let backend =
-        backend.with_stores(blobs.clone(), output.clone(), backups).with_destinations(&run_sinks);
+    let (live, destinations) = (coordinator.live_runs(output.clone()), run_sinks.destinations());
+    let backend = ClusterBackend::new(
+        live.clone(),
+        history,
+        mirror,
+        blobs.clone(),
+        output.clone(),
+        backups,
+        destinations.clone(),
+    );
     let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
-    let _background =
-        start_background_threads(backend, (&driver, &runs, &roster), &run_sinks, arguments)?;
+    let _sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone())
+        .map_err(|error| spawn_error(&error))?;
+    let scheduler = SchedulerContext {
+        driver: driver.clone(),
+        runs: runs.clone(),
+        roster: roster.clone(),
+        run_sinks: run_sinks.clone(),
+    };
+    let _scheduler = Scheduler::start(scheduler).map_err(|error| spawn_error(&error))?;
     let revocations =
         Revocations::open(driver.clone(), authority.high_water_mark.clone(), members.is_none())?;
-    let status = ClusterGrpc::server(&driver, (authority.cluster(), data_dir), roster.clone());
+    let status = ClusterGrpc::server(&driver, authority.cluster(), data_dir, roster.clone());
     let monitoring_routes = monitoring::routes(driver, data_dir, metrics, roster);
-    let (issuer, revoked) = (authority.clone(), revocations.clone());
     let advertised = arguments.advertise.as_ref();
-    let access_service = crate::grpc::access::AccessGrpc::server(
-        issuer,
-        revoked,
-        external_address(advertised, address),
-        token_store,
-    );
+    let external = external_address(advertised, address);
+    let access_service =
+        AccessGrpc::server(authority.clone(), revocations.clone(), external, token_store);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::diagram_server(runs.clone()))
-        .add_service(ScheduleGrpc::server(coordinator.handle().clone(), runs, &run_sinks))
-        .add_service(WorkerGrpc::server(leases, output.clone()))
-        .add_service(WorkerAdminGrpc::server(coordinator.live_runs(output), revocations.clone()))
+        .add_service(ScheduleGrpc::server(coordinator.handle().clone(), runs, destinations.clone()))
+        .add_service(WorkerGrpc::server(leases, output))
+        .add_service(WorkerAdminGrpc::server(live, revocations.clone()))
         .add_service(blobs.server())
         .add_service(status)
         .add_service(access_service);
@@ -219,21 +233,6 @@ fn router(
         None => routes.into_axum_router(),
         Some(members) => members.add_routes(routes, driver, advertised),
     })
-}
-
-/// Starts the sweeper and the scheduler.
-fn start_background_threads(
-    backend: crate::ClusterBackend,
-    (driver, runs, roster): (&DriverHandle, &Arc<dyn RunService>, &Option<Arc<Roster>>),
-    run_sinks: &RunSinks,
-    arguments: &CoordinatorArguments,
-) -> Result<(Sweeper, Scheduler), Error> {
-    let sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone());
-    let sweeper = sweeper.map_err(|error| spawn_error(&error))?;
-    let (driver, runs, roster) = (driver.clone(), runs.clone(), roster.clone());
-    let scheduler =
-        Scheduler::start(SchedulerContext { driver, runs, roster, run_sinks: run_sinks.clone() });
-    Ok((sweeper, scheduler.map_err(|error| spawn_error(&error))?))
 }
 
 /// A runtime that is never shut down: other threads use it to access the store until the process
@@ -287,7 +286,7 @@ async fn open_store(
     arguments: &CoordinatorArguments,
     cluster: &str,
     data_dir: &Path,
-) -> Result<Option<crate::grpc::blobs::NamedStore>, Error> {
+) -> Result<Option<NamedStore>, Error> {
     let Some(url) = arguments.store.as_deref() else { return Ok(None) };
     let (store, record_path) = (SharedStore::open(url)?, data_dir.join(STORE_FILE));
     let recorded = fs::read_to_string(&record_path).unwrap_or_default();
@@ -299,7 +298,7 @@ async fn open_store(
     let name = match (probed, previous) {
         (Ok(name), None) => {
             crate::raft::backup::check_format(&store).await?;
-            dagmar_storage::files::replace(&record_path, format!("{url}\n{name}").as_bytes())?;
+            files::replace(&record_path, format!("{url}\n{name}").as_bytes())?;
             name
         }
         (Ok(name), Some((_, previous))) if name == previous => name,
@@ -311,7 +310,7 @@ async fn open_store(
         (Err(error), None) => return Err(error),
     };
     tracing::info!(store = url, "keeps files in a shared store");
-    Ok(Some(crate::grpc::blobs::NamedStore { store, id: name }))
+    Ok(Some(NamedStore { store, id: name }))
 }
 
 /// The error for a different store at the same URL, typically an empty mount point.
@@ -413,13 +412,13 @@ fn external_address(advertised: Option<&Address>, address: SocketAddr) -> Option
     Some(format!("{host}:{}", address.port()))
 }
 
-fn listen_error(address: SocketAddr, cause: &std::io::Error) -> Error {
+fn listen_error(address: SocketAddr, cause: &io::Error) -> Error {
     let error = Error::new(Code::Unreachable, format!("cannot listen on {address}"))
         .with_detail(describe_io_error(cause));
     match cause.kind() {
-        std::io::ErrorKind::AddrInUse => error.with_help("--listen with another port"),
-        std::io::ErrorKind::PermissionDenied => error.with_help("--listen with a port above 1023"),
-        std::io::ErrorKind::AddrNotAvailable => error.with_help(format!(
+        io::ErrorKind::AddrInUse => error.with_help("--listen with another port"),
+        io::ErrorKind::PermissionDenied => error.with_help("--listen with a port above 1023"),
+        io::ErrorKind::AddrNotAvailable => error.with_help(format!(
             "--listen 0.0.0.0:{}    serves on every address of this machine",
             address.port()
         )),
@@ -449,7 +448,7 @@ fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
     fs::set_permissions(data_dir, Permissions::from_mode(0o700)).map_err(to_error)
 }
 
-fn spawn_error(error: &std::io::Error) -> Error {
+fn spawn_error(error: &io::Error) -> Error {
     Error::new(Code::Busy, "this process cannot start its threads")
         .with_detail(error.to_string())
         .with_help("fewer processes of this user, or a higher `ulimit -u`")

@@ -12,7 +12,6 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{GPUS, MEMORY, Placement, amount_of};
-use dagmar_coordinator_core::State as Coordinated;
 use dagmar_coordinator_core::query::{StateTotals, WorkerDemand};
 use metrics::gauge;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -144,7 +143,7 @@ impl MonitoringState {
     /// Reads the state; None if the driver is too busy, or has stopped.
     async fn read<T: Send + 'static>(
         &self,
-        query: impl FnOnce(&Coordinated) -> T + Send + 'static,
+        query: impl FnOnce(&dagmar_coordinator_core::State) -> T + Send + 'static,
     ) -> Option<T> {
         if self.roster.as_ref().is_some_and(|roster| roster.leader() == LeaderLocation::Unknown) {
             // The read would block a thread until there is a leader.

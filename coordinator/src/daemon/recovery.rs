@@ -4,7 +4,6 @@ use std::io::Write as _;
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
 use dagmar_common::record::display::format_count;
 use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
@@ -75,10 +74,9 @@ fn fetch_finished_runs(
     runtime: &Runtime,
 ) -> Result<FinishedRuns, Error> {
     let history = RunHistory::at(data_dir);
-    let mirror =
-        ArchiveMirror::new(store.clone(), history.clone(), (runtime.handle().clone(), None));
+    let mirror = ArchiveMirror::new(store.clone(), history.clone(), runtime.handle().clone(), None);
     mirror.fetch_missing()?;
-    let archived = history.list(|name| Some(RunId::new(name)))?.runs;
+    let archived = history.list()?.runs;
     Ok(FinishedRuns { archived, removed: mirror.removals()? })
 }
 
@@ -151,7 +149,7 @@ pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
             .with_help("coordinator recover --force    when they are gone for good")
             .with_help("start them: two of three are enough, and nothing is lost"));
     }
-    let old_log = data_dir.join(format!("log-until-{}", clock::now().wall.0 / 1_000_000));
+    let old_log = data_dir.join(format!("log-until-{}", clock::wall().0 / 1_000_000));
     let restored = restore::from_survivor(&log, &old_log, &FinishedRuns::default())?;
     defer_reconciliation(data_dir)?;
     let until = restored.last_time.map_or("after its last entry".to_owned(), format_after);
@@ -172,7 +170,7 @@ fn print_summary(restored: &RestoreSummary, lost: &str) -> Result<(), Error> {
             steps.join(", ")
         )
     });
-    let paused = paused.collect::<Vec<_>>().concat();
+    let paused = paused.collect::<String>();
     let mut out = std::io::stdout().lock();
     writeln!(out, "a new cluster begins at entry {}, with {runs}", restored.last_index)
         .and_then(|()| write!(out, "{lost}\n{paused}"))

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use dagmar_client::connection::now;
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::member::{MemberName, Role, is_name};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_daemon::clock;
 use dagmar_proto::convert::{role_from_wire, span, timestamp, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_server::{AccessService, AccessServiceServer};
 use dagmar_storage::SharedStore;
 use tonic::{Request, Response, Status};
 
-use super::worker::blocking;
+use super::handlers::{blocking, malformed_status};
 use crate::auth::authority::{
     CertificateAuthority, JoinAttempt, JoinGrant, check_client_name, is_coordinator_name,
 };
@@ -70,22 +70,23 @@ impl AccessGrpc {
                 .with_help("dagmar token create worker    without --for"));
         }
         let client = MemberName { cluster: self.authority.cluster().to_owned(), role, name };
-        let issued_at = now();
+        let issued_at = clock::wall();
         self.authority.high_water_mark.record(issued_at)?;
-        Ok(self.authority.tokens.issue_api_token(&client, (issued_at, expires_at)))
+        Ok(self.authority.tokens.issue_api_token(&client, issued_at, expires_at))
     }
 
     /// Synchronizes the used tokens with the other coordinators.
     async fn sync_token_uses(&self) -> Result<(), Status> {
         let Some(shared) = &self.shared else { return Ok(()) };
-        let stored = shared.list_after(USED_TOKENS_DIR, "").await.map_err(|it| to_status(&it))?;
+        let stored =
+            shared.list_after(USED_TOKENS_DIR, "").await.map_err(|error| to_status(&error))?;
         let tokens = &self.authority.tokens;
         tokens.merge_uses(stored.iter().map(String::as_str));
-        for new in tokens.uses().into_iter().filter(|it| !stored.contains(it)) {
+        for new in tokens.uses().into_iter().filter(|entry| !stored.contains(entry)) {
             shared
                 .put_marker(&format!("{USED_TOKENS_DIR}/{new}"))
                 .await
-                .map_err(|it| to_status(&it))?;
+                .map_err(|error| to_status(&error))?;
         }
         Ok(())
     }
@@ -103,14 +104,14 @@ impl AccessService for AccessGrpc {
             let (token, signing_request) = (&*token, &*signing_request);
             let revoked_until = &|name: &str| revocations.revoked_until(name);
             let attempt = JoinAttempt { token, signing_request, name: &name, revoked_until };
-            authority.admit(&attempt, now())
+            authority.admit(&attempt, clock::wall())
         };
         self.sync_token_uses().await?;
         let certificate = blocking(&self.authority, sign).await?;
         // The others must know of the use before the new member gets its certificate.
         self.sync_token_uses().await?;
-        let authority = self.authority.pem().to_owned();
-        Ok(Response::new(v1::JoinResponse { certificate, ca_certificate: authority }))
+        let ca_certificate = self.authority.pem().to_owned();
+        Ok(Response::new(v1::JoinResponse { certificate, ca_certificate }))
     }
 
     async fn renew_certificate(
@@ -125,11 +126,11 @@ impl AccessService for AccessGrpc {
         let revoked_until = self.revocations.revoked_until(&member.name);
         let sign = move |authority: &CertificateAuthority| {
             // A member that rejoined after a revocation needs a start time after it.
-            authority.sign(&request, (member.role, &member.name), revoked_until, now())
+            authority.sign(&request, member.role, &member.name, revoked_until, clock::wall())
         };
         let certificate = blocking(&self.authority, sign).await?;
-        let authority = self.authority.pem().to_owned();
-        Ok(Response::new(v1::RenewCertificateResponse { certificate, ca_certificate: authority }))
+        let ca_certificate = self.authority.pem().to_owned();
+        Ok(Response::new(v1::RenewCertificateResponse { certificate, ca_certificate }))
     }
 
     async fn remove_member(
@@ -158,8 +159,7 @@ impl AccessService for AccessGrpc {
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
         let request = request.into_inner();
-        let role = role_from_wire(request.role)
-            .map_err(|malformed| to_status(&Error::new(Code::Usage, malformed.to_string())))?;
+        let role = role_from_wire(request.role).map_err(malformed_status)?;
         if role == Role::Peer {
             let error = Error::new(Code::Usage, "a coordinator does not join with a token")
                 .with_help("copy authority.pem and authority.key into its data directory");
@@ -168,13 +168,13 @@ impl AccessService for AccessGrpc {
         let lifetime = request.ttl.as_ref().map(span);
         let (token, expires_at) = if request.client_name.is_empty() {
             let lifetime = lifetime.unwrap_or(JOIN_TOKEN_LIFETIME);
-            let expires_at = now().plus(lifetime.min(JOIN_TOKEN_LIFETIME_MAX));
+            let expires_at = clock::wall().plus(lifetime.min(JOIN_TOKEN_LIFETIME_MAX));
             let grant =
                 JoinGrant { role, expires_at, uses: request.max_uses.clamp(1, TOKEN_USES_MAX) };
             (self.authority.issue_join_token(grant), expires_at)
         } else {
             let lifetime = lifetime.unwrap_or(API_TOKEN_LIFETIME);
-            let expires_at = now().plus(lifetime.min(API_TOKEN_LIFETIME_MAX));
+            let expires_at = clock::wall().plus(lifetime.min(API_TOKEN_LIFETIME_MAX));
             (self.issue_api_token(role, request.client_name, expires_at), expires_at)
         };
         let token = token.map_err(|error| to_status(&error))?;

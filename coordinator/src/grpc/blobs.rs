@@ -33,8 +33,8 @@ use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) use self::deletion_lock::RunStartGuard;
+use super::handlers::{blocking, malformed_error, malformed_status};
 use super::streams::{FILE_CHUNK_BYTES, ResponseStream, stream_blocking};
-use super::worker::blocking;
 use crate::free_space;
 use crate::grpc::checkpoints;
 
@@ -205,7 +205,8 @@ impl ClusterBlobs {
         self.shared.as_ref().map(|shared| &shared.store).filter(|store| !store.is_private())
     }
 
-    /// Fetches a cache entry from the shared store. An unreadable entry is a cache miss.
+    /// Fetches a cache entry from the shared store. An unreadable entry is a cache miss: the local
+    /// copy is dropped, since another coordinator may have removed its run.
     async fn fetch_cache_entry(&self, store: &SharedStore, name: &str) {
         let (path, cache) = (self.result_cache().path(name), self.result_cache());
         let created = std::fs::create_dir_all(cache.path(""));
@@ -295,8 +296,8 @@ impl BlobService for ClusterBlobs {
             let sent = store.with_health_checks(store.upload(&self.store, &stored)).await;
             sent.map_err(status_with_host)?;
         }
-        let has_removed = !self.recently_removed().is_empty();
-        Ok(Response::new(v1::PutBlobsResponse { has_recent_deletions: has_removed }))
+        let has_recent_deletions = !self.recently_removed().is_empty();
+        Ok(Response::new(v1::PutBlobsResponse { has_recent_deletions }))
     }
 
     async fn get_blobs(
@@ -323,10 +324,8 @@ impl BlobService for ClusterBlobs {
         if let Some(listing) = listing {
             self.share_checkpoint(&run_id, listing).await.map_err(|error| to_status(&error))?;
         }
-        blocking(&self.store, move |store| {
-            checkpoints::save(store, key, (&run_id, fence), listing)
-        })
-        .await?;
+        blocking(&self.store, move |store| checkpoints::save(store, key, &run_id, fence, listing))
+            .await?;
         Ok(Response::new(v1::PutCheckpointResponse {}))
     }
 
@@ -336,10 +335,8 @@ impl BlobService for ClusterBlobs {
     ) -> Result<Response<v1::PutCacheEntryResponse>, Status> {
         let v1::PutCacheEntryRequest { key: name, entry } = request.into_inner();
         check_entry_name(&name)?;
-        let (cache, file) = (
-            self.result_cache(),
-            (format!("{RESULTS_DIR}/{name}"), self.result_cache().path(&name)),
-        );
+        let cache = self.result_cache();
+        let file = (format!("{RESULTS_DIR}/{name}"), cache.path(&name));
         let write = move |_: &BlobStore| {
             let written = cache.write(&name, &entry);
             written.map_err(|error| Error::storage("write", &cache.path(&name), &error))
@@ -435,14 +432,6 @@ fn read_chunks(
         Ok(Some(v1::BlobChunk { digest: blob.0.to_vec(), data, is_last }))
     };
     std::iter::from_fn(move || next().transpose())
-}
-
-fn malformed_error(malformed: MalformedMessage) -> Error {
-    Error::new(Code::Usage, malformed.to_string())
-}
-
-fn malformed_status(error: MalformedMessage) -> Status {
-    to_status(&malformed_error(error))
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::io::Write;
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use dagmar_common::error::Error;
@@ -28,7 +28,8 @@ fn history_file(store: &BlobStore, run: &str) -> PathBuf {
 pub fn save(
     store: &BlobStore,
     key: Digest,
-    (run, fence): (&str, u64),
+    run: &str,
+    fence: u64,
     listing: Option<Digest>,
 ) -> Result<(), Error> {
     if let Some(listing) = listing {
@@ -40,11 +41,10 @@ pub fn save(
     let (dir, path) = (records_dir(store), records_dir(store).join(key.to_string()));
     match listing {
         Some(listing) => {
-            let created = fs::create_dir_all(&dir);
-            created.map_err(|error| Error::storage("make", &dir, &error))?;
+            files::create_dir_all(&dir)?;
             files::replace(&path, format!("{fence} {listing} {run}").as_bytes())
         }
-        None => remove(&path),
+        None => files::remove_if_exists(&path),
     }
 }
 
@@ -67,17 +67,10 @@ pub fn history(store: &BlobStore, run: &RunId) -> Result<Vec<Digest>, Error> {
 
 /// Removes all records of these runs.
 pub fn remove_runs(store: &BlobStore, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-    current(store, |run| runs.contains(run)).iter().try_for_each(|(_, path)| remove(path))?;
-    runs.iter().try_for_each(|run| remove(&history_file(store, run.as_str())))
-}
-
-fn remove(path: &Path) -> Result<(), Error> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(Error::storage("remove", path, &error))
-        }
-        _ => Ok(()),
-    }
+    current(store, |run| runs.contains(run))
+        .iter()
+        .try_for_each(|(_, path)| files::remove_if_exists(path))?;
+    runs.iter().try_for_each(|run| files::remove_if_exists(&history_file(store, run.as_str())))
 }
 
 /// The latest listing, with the fence of its lease.
@@ -87,11 +80,11 @@ pub fn find(store: &BlobStore, key: Digest) -> Result<Option<(u64, Digest)>, Err
     Ok(parse_record(&String::from_utf8_lossy(&text)).map(|(fence, listing, _)| (fence, listing)))
 }
 
-/// Parses `FENCE LIST RUN`. Records of earlier releases have no run.
+/// Parses `FENCE LISTING RUN`.
 fn parse_record(text: &str) -> Option<(u64, Digest, &str)> {
     let mut fields = text.splitn(3, ' ');
     let (fence, listing) = (fields.next()?.parse().ok()?, Digest::from_hex(fields.next()?)?);
-    Some((fence, listing, fields.next().unwrap_or_default()))
+    Some((fence, listing, fields.next()?))
 }
 
 /// The current listings of the selected runs, with the paths of their records.
@@ -112,7 +105,7 @@ pub fn expire(store: &BlobStore, cutoff: SystemTime) -> Result<(), Error> {
         let is_old =
             entry.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|at| at < cutoff);
         if is_old {
-            remove(&entry.path())?;
+            files::remove_if_exists(&entry.path())?;
         }
     }
     Ok(())
@@ -129,13 +122,13 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(&dir.path().join("blobs")).unwrap();
         let [key, old, new] = [1, 2, 3].map(|byte| Digest([byte; 32]));
-        save(&store, key, ("r", 7), Some(new)).unwrap();
-        save(&store, key, ("r", 5), Some(old)).unwrap();
-        save(&store, key, ("r", 5), None).unwrap();
+        save(&store, key, "r", 7, Some(new)).unwrap();
+        save(&store, key, "r", 5, Some(old)).unwrap();
+        save(&store, key, "r", 5, None).unwrap();
         assert_eq!(find(&store, key), Ok(Some((7, new))));
         let count_of = |run| current(&store, |owner| owner.as_str() == run).len();
         assert_eq!((count_of("r"), count_of("other")), (1, 0));
-        save(&store, key, ("r", 7), None).unwrap();
+        save(&store, key, "r", 7, None).unwrap();
         assert_eq!(find(&store, key), Ok(None));
     }
 }

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dagmar_client::connection::{Address, now};
+use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ReplicaId;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
+use dagmar_daemon::clock;
 use dagmar_proto::convert::{timestamp, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
@@ -44,17 +45,16 @@ pub struct ClusterGrpc {
 impl ClusterGrpc {
     pub fn server(
         handle: &DriverHandle,
-        (cluster, data_dir): (&str, &Path),
+        cluster: &str,
+        data_dir: &Path,
         roster: Option<Arc<Roster>>,
     ) -> ClusterServiceServer<ClusterGrpc> {
-        let (handle, cluster, started_at) = (handle.clone(), cluster.to_owned(), now());
+        let (handle, cluster, started_at) = (handle.clone(), cluster.to_owned(), clock::wall());
         let (data_dir, backup_count) = (data_dir.to_owned(), AtomicU64::new(0));
         let service = ClusterGrpc { handle, cluster, started_at, roster, data_dir, backup_count };
         ClusterServiceServer::new(service)
     }
-}
 
-impl ClusterGrpc {
     fn member(&self, id: u64) -> Result<MemberStatus, Status> {
         let members = self.roster.iter().flat_map(|roster| roster.members());
         members.into_iter().find(|member| member.replica.0 == id).ok_or_else(|| {

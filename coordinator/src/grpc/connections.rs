@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use dagmar_client::connection::{CertificateClaims, now};
+use dagmar_client::connection::CertificateClaims;
 use dagmar_common::member::Role;
+use dagmar_daemon::clock;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -126,12 +127,12 @@ impl ConnectionAcceptor {
             let slot = self.limiter.acquire(address.ip(), socket);
             let acceptor = self.clone();
             tokio::spawn(async move {
-                let handshake = acceptor.handshake(stream, address, (permit, slot));
+                let handshake = acceptor.handshake(stream, address, permit, slot);
                 match timeout(HANDSHAKE_TIMEOUT, handshake).await {
                     // The server may have stopped.
                     Ok(Ok(connection)) => drop(acceptor.accepted.send(Ok(connection)).await),
-                    Ok(Err(error)) => tracing::debug!(%address, %error, "a visitor was refused"),
-                    Err(_) => tracing::debug!(%address, "a visitor said nothing"),
+                    Ok(Err(error)) => tracing::debug!(%address, %error, "the handshake failed"),
+                    Err(_) => tracing::debug!(%address, "the handshake timed out"),
                 }
             });
         }
@@ -141,7 +142,8 @@ impl ConnectionAcceptor {
         &self,
         mut stream: TcpStream,
         address: SocketAddr,
-        (permit, slot): (OwnedSemaphorePermit, ConnectionSlot),
+        permit: OwnedSemaphorePermit,
+        slot: ConnectionSlot,
     ) -> io::Result<Connection> {
         // Otherwise each small message waits for the previous one to be acknowledged.
         stream.set_nodelay(true)?;
@@ -198,8 +200,9 @@ impl Connection {
         let is_authenticated_in_time = !self.info.slot.is_unauthenticated()
             || self.opened_at.elapsed() < AUTHENTICATION_TIMEOUT;
         let certificate = self.info.certificate.as_deref();
-        let is_certificate_valid = certificate
-            .is_none_or(|claims| claims.not_after > now() && !self.revocations.is_revoked(claims));
+        let is_certificate_valid = certificate.is_none_or(|claims| {
+            claims.not_after > clock::wall() && !self.revocations.is_revoked(claims)
+        });
         // A follower resets the streams that it has forwarded, and is about to forward more.
         let is_abandoned = self.info.calls.are_abandoned() && !self.info.is_peer();
         is_authenticated_in_time && is_certificate_valid && !is_abandoned

@@ -7,8 +7,8 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramService;
 use tonic::{Request, Response, Status};
 
-use super::runs::{malformed_status, parse_run_id};
-use crate::grpc::runs::RunGrpc;
+use super::handlers::malformed_status;
+use super::runs::{RunGrpc, parse_run_id};
 
 #[tonic::async_trait]
 impl DiagramService for RunGrpc {

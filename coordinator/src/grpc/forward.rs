@@ -197,10 +197,10 @@ impl OriginalCaller {
             OriginalCaller::Local => "local".to_owned(),
             OriginalCaller::Member(CertificateClaims {
                 member: Some(member),
-                not_before: from,
-                not_after: until,
+                not_before,
+                not_after,
             }) => {
-                format!("{} {} {member}", from.0, until.0)
+                format!("{} {} {member}", not_before.0, not_after.0)
             }
             OriginalCaller::Member(_) | OriginalCaller::Anonymous => "nobody".to_owned(),
         };

@@ -12,12 +12,13 @@ use dagmar_common::time::BootTime;
 use dagmar_member::{FIRST_REMOTE_STREAM, StreamEvent};
 use dagmar_proto::convert::{StartEncoder, from_worker, lease_response, to_status, worker_id};
 use dagmar_proto::v1;
+use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
-use tokio::sync::mpsc::{self};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Status, Streaming};
 
+use super::handlers::malformed_error;
 use crate::auth::caller::Caller;
 use crate::raft::handle::DriverHandle;
 use crate::raft::worker_transport::WorkerTransport;
@@ -40,8 +41,8 @@ enum IncomingEvent {
 pub fn worker_streams(handle: DriverHandle) -> (WorkerStreams, Arc<LeaseGrpc>) {
     let (sender, incoming) = mpsc::channel(INCOMING_MAX);
     let next_stream = AtomicU64::new(FIRST_REMOTE_STREAM);
-    let links = WorkerStreams { incoming, outgoing: HashMap::new(), closed: Vec::new() };
-    (links, Arc::new(LeaseGrpc { incoming: sender, next_stream, handle }))
+    let streams = WorkerStreams { incoming, outgoing: HashMap::new(), closed: Vec::new() };
+    (streams, Arc::new(LeaseGrpc { incoming: sender, next_stream, handle }))
 }
 
 /// The streams of worker daemons, as the driver sees them.
@@ -150,8 +151,7 @@ impl LeaseGrpc {
             if let Some(v1::lease_request::Message::Hello(hello)) = &request.message {
                 check_hello(caller, hello)?;
             }
-            let mut message = from_worker(request)
-                .map_err(|malformed| Error::new(Code::Usage, malformed.to_string()))?;
+            let mut message = from_worker(request).map_err(malformed_error)?;
             if let FromWorker::Hello(hello) = &mut message.message {
                 let Some(worker) = self.local_worker_id(hello.worker).await else { break };
                 hello.worker = worker;

@@ -8,6 +8,7 @@ pub(crate) mod connection_limits;
 pub(crate) mod connections;
 pub(crate) mod diagrams;
 pub(crate) mod forward;
+mod handlers;
 pub(crate) mod leader_streams;
 pub(crate) mod leases;
 pub(crate) mod peers;

@@ -12,7 +12,7 @@ use dagmar_proto::convert::to_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::peer_service_server::{PeerService, PeerServiceServer};
 use dagmar_replica::{MembershipChange, MembershipChangeError};
-use tokio::runtime::Handle as Runtime;
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -75,10 +75,7 @@ impl PeerService for PeerGrpc {
         }
         let PeerHandshake { instance_id, replica, cluster, members, report } =
             self.roster.handshake();
-        let to_checksum = |to_checksum: StateHash| v1::StateChecksum {
-            index: to_checksum.index.0,
-            hash: to_checksum.hash,
-        };
+        let to_checksum = |StateHash { index, hash }| v1::StateChecksum { index: index.0, hash };
         let text = |address: Option<&Address>| address.map_or_else(String::new, Address::to_string);
         let member = |(replica, address): (ReplicaId, Option<Address>)| v1::PeerAddress {
             replica_id: replica.0,
@@ -141,10 +138,10 @@ impl PeerService for PeerGrpc {
         };
         let (sender, responses) = mpsc::channel(RESPONSES_MAX);
         let (log_dir, driver, runtime) =
-            (self.log_dir.clone(), self.driver.clone(), Runtime::current());
+            (self.log_dir.clone(), self.driver.clone(), Handle::current());
         tokio::task::spawn_blocking(move || {
             let _guard = guard;
-            let received = receive(&log_dir, first, chunks, (&runtime, &sender));
+            let received = receive(&log_dir, first, chunks, &runtime, &sender);
             let sent = received.and_then(|received| {
                 send_to_driver(&driver, PeerInput::Snapshot(Box::new(received)))
             });
@@ -157,6 +154,5 @@ impl PeerService for PeerGrpc {
 }
 
 fn send_to_driver(driver: &DriverHandle, input: PeerInput) -> Result<(), Error> {
-    let sent = driver.send(DriverInput::Peer(input));
-    sent.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
+    Ok(driver.send(DriverInput::Peer(input))?)
 }

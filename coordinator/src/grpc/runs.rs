@@ -15,13 +15,14 @@ use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 use dagmar_common::record::watch::{LogQuery, WatchDetail};
 use dagmar_common::record::{RunLogEntry, Submission};
 use dagmar_daemon::panics::isolated;
-use dagmar_proto::convert::{MalformedMessage, list_query, request_id, submission, to_status};
+use dagmar_proto::convert::{list_query, request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_server::DiagramServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+use super::handlers::{blocking, malformed_error, malformed_status};
 use super::streams::{ResponseStream, relay, stream_blocking};
 use crate::auth::caller::Caller;
 use crate::grpc::submit;
@@ -67,13 +68,7 @@ impl RunGrpc {
         &self,
         query: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Status> {
-        let runs = self.runs.clone();
-        let result = tokio::task::spawn_blocking(move || isolated(|| query(&*runs))).await;
-        match result {
-            Ok(Ok(result)) => Ok(result),
-            Ok(Err(error)) => Err(to_status(&error)),
-            Err(_) => Err(to_status(&Error::new(Code::Internal, "the question ended in a panic"))),
-        }
+        blocking(&self.runs, move |runs| isolated(|| query(runs))).await
     }
 
     /// Runs a memory-intensive query. It keeps its permit until it ends, even if it is cancelled.
@@ -326,19 +321,19 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ApproveStepRequest>,
     ) -> Result<Response<v1::ApproveStepResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::ApproveStepRequest { run_id: run, path, reject: refuse, comment, caller: local } =
+        let v1::ApproveStepRequest { run_id, path, reject, comment, caller: local_user } =
             request.into_inner();
-        let by = match caller {
+        let user = match caller {
             Caller::Member(member) => member.name,
-            Caller::Local | Caller::Anonymous => local,
+            Caller::Local | Caller::Anonymous => local_user,
         };
-        if by.len() + comment.len() > APPROVAL_BYTES_MAX {
+        if user.len() + comment.len() > APPROVAL_BYTES_MAX {
             let error = Error::new(Code::Usage, "the comment is too long");
             return Err(to_status(&error.with_detail(format!("limit {APPROVAL_BYTES_MAX} bytes"))));
         }
-        let run = parse_run_id(&run)?;
+        let run = parse_run_id(&run_id)?;
         let path = (!path.is_empty()).then_some(path);
-        let approval = ApprovalRequest { path, is_approved: !refuse, user: by, comment };
+        let approval = ApprovalRequest { path, is_approved: !reject, user, comment };
         let path = self.blocking(move |runs| runs.approve(&run, &approval)).await?;
         Ok(Response::new(v1::ApproveStepResponse { path: path.to_string() }))
     }
@@ -440,8 +435,7 @@ fn validate_submission(
     request: v1::SubmitRunRequest,
     submitter: Submitter,
 ) -> Result<Submission, Error> {
-    submission(submit::compile_request(request, submitter)?)
-        .map_err(|error| malformed_error(&error))
+    submission(submit::compile_request(request, submitter)?).map_err(malformed_error)
 }
 
 fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status> {
@@ -477,20 +471,6 @@ fn next_entries(
         entries.push((&entry).into());
     }
     Ok((!entries.is_empty()).then_some(v1::RunLogEntries { entries }))
-}
-
-pub(crate) fn malformed_status(malformed: MalformedMessage) -> Status {
-    to_status(&malformed_error(&malformed))
-}
-
-fn malformed_error(malformed: &MalformedMessage) -> Error {
-    let error = Error::new(Code::Usage, malformed.to_string());
-    match malformed.0 {
-        "request_id" => error
-            .with_detail("16 random bytes tell a repeated request from a new one")
-            .with_help("head -c 16 /dev/urandom | base64    makes a `requestId` for JSON"),
-        _ => error,
-    }
 }
 
 /// Run ids name directories, so a request with anything else is refused.

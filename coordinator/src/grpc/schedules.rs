@@ -12,7 +12,6 @@ use dagmar_common::schedule::Schedule;
 use dagmar_common::time::WallTime;
 use dagmar_compiler::{latest_fire_time, next_fire_time};
 use dagmar_coordinator_core::command::Command;
-use dagmar_coordinator_core::effect::Reply;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_integrations::destinations::Destinations;
@@ -22,15 +21,14 @@ use dagmar_proto::v1::schedule_service_server::{ScheduleService, ScheduleService
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::worker::blocking;
+use super::handlers::blocking;
 use crate::auth::caller::Caller;
 use crate::background::leader_state;
-use crate::background::run_sinks::RunSinks;
 use crate::background::scheduler::{
     self, LATE_THRESHOLD, RECENT_MAX, ScheduleHistory, parse_schedule, run_id_at,
 };
 use crate::grpc::submit;
-use crate::live_runs::{PROPOSAL_ATTEMPTS_MAX, leader_changed_error, refusal_error};
+use crate::live_runs::propose_durably;
 use crate::raft::handle::DriverHandle;
 
 /// Leaves space for the timestamp in a run id.
@@ -48,29 +46,11 @@ impl ScheduleGrpc {
     pub fn server(
         driver: DriverHandle,
         runs: Arc<dyn RunService>,
-        run_sinks: &RunSinks,
+        destinations: Arc<Destinations>,
     ) -> ScheduleServiceServer<ScheduleGrpc> {
-        let destinations = run_sinks.destinations().clone();
-        ScheduleServiceServer::new(ScheduleGrpc(Arc::new(ScheduleStore {
-            driver,
-            runs,
-            destinations,
-        })))
+        let store = ScheduleStore { driver, runs, destinations };
+        ScheduleServiceServer::new(ScheduleGrpc(Arc::new(store)))
     }
-}
-
-/// Changes a schedule or a note, and returns when the change is durable.
-pub(crate) fn propose_durably(driver: &DriverHandle, command: &Command) -> Result<(), Error> {
-    for _ in 0..PROPOSAL_ATTEMPTS_MAX {
-        let reply = driver.propose(command.clone());
-        match reply.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))? {
-            // A change of leader dropped the command.
-            Reply::Dropped => {}
-            Reply::Refused(refusal) => return Err(refusal_error(refusal)),
-            _ => return Ok(()),
-        }
-    }
-    Err(leader_changed_error())
 }
 
 impl ScheduleStore {

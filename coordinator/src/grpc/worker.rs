@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_daemon::clock::minus_max_skew;
-use dagmar_proto::convert::{MalformedMessage, digest_bytes, timestamp, to_status, worker_id};
+use dagmar_proto::convert::{digest_bytes, timestamp, to_status, worker_id};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_server::{WorkerService, WorkerServiceServer};
 use tokio::sync::mpsc;
@@ -14,6 +14,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::handlers::{blocking, malformed_status};
 use super::leases::{LeaseGrpc, LeaseResponses};
 use crate::auth::caller::Caller;
 use crate::worker_logs::WorkerLogs;
@@ -74,10 +75,10 @@ impl WorkerService for WorkerGrpc {
         request: Request<v1::GetNextRemovalRequest>,
     ) -> Result<Response<v1::Removal>, Status> {
         let caller = Caller::of(request.extensions());
-        let v1::GetNextRemovalRequest { worker_id: worker, after_sequence: after } =
-            request.into_inner();
-        let worker = authorized_worker_id(&caller, &worker)?;
-        let next = blocking(&self.logs, move |logs| logs.next_removal(worker, after)).await?;
+        let v1::GetNextRemovalRequest { worker_id, after_sequence } = request.into_inner();
+        let worker = authorized_worker_id(&caller, &worker_id)?;
+        let next =
+            blocking(&self.logs, move |logs| logs.next_removal(worker, after_sequence)).await?;
         let horizon = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
         let removal = next.map_or_else(v1::Removal::default, |(number, tombstone)| v1::Removal {
             sequence: number,
@@ -144,20 +145,4 @@ async fn receive_logs(
             return Ok(());
         }
     }
-}
-
-/// Runs disk I/O on the blocking pool.
-pub(crate) async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
-    store: &Arc<S>,
-    work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
-) -> Result<T, Status> {
-    let store = store.clone();
-    match tokio::task::spawn_blocking(move || work(&store)).await {
-        Ok(result) => result.map_err(|error| to_status(&error)),
-        Err(_) => Err(to_status(&Error::new(Code::Internal, "access to the disk panicked"))),
-    }
-}
-
-fn malformed_status(malformed: MalformedMessage) -> Status {
-    to_status(&Error::new(Code::Usage, malformed.to_string()))
 }

@@ -9,11 +9,12 @@ use dagmar_common::time::{LogTime, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::query::{WorkerDemand, WorkerView};
-use dagmar_proto::convert::{duration, to_status, worker_id, worker_id_bytes};
+use dagmar_proto::convert::{duration, worker_id, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_admin_service_server::{WorkerAdminService, WorkerAdminServiceServer};
 use tonic::{Request, Response, Status};
 
+use super::handlers::{blocking, malformed_status};
 use crate::auth::revocations::Revocations;
 use crate::live_runs::LiveRuns;
 
@@ -30,38 +31,25 @@ impl WorkerAdminGrpc {
         WorkerAdminServiceServer::new(WorkerAdminGrpc { live: Arc::new(live), revocations })
     }
 
-    /// Runs a query on the blocking pool.
-    async fn blocking<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&LiveRuns) -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Status> {
-        let live = self.live.clone();
-        let result = tokio::task::spawn_blocking(move || query(&live)).await;
-        let result = result
-            .map_err(|_| to_status(&Error::new(Code::Internal, "the question ended in a panic")))?;
-        result.map_err(|error| to_status(&error))
-    }
-
     /// Proposes a command for an existing worker, and returns its id.
     async fn propose_for_worker(
         &self,
         id: &[u8],
         command: impl FnOnce(WorkerId) -> Command + Send + 'static,
     ) -> Result<WorkerId, Status> {
-        let worker = worker_id(id)
-            .map_err(|malformed| to_status(&Error::new(Code::Usage, malformed.to_string())))?;
+        let worker = worker_id(id).map_err(malformed_status)?;
         let propose = move |live: &LiveRuns| {
             let exists = move |state: &State, _| {
                 state.workers().any(|candidate| candidate.id == worker && !candidate.is_removed)
             };
             if live.read_workers(exists)? {
-                live.propose(&command(worker)).map(|_| worker)
+                live.propose(&command(worker)).map(|()| worker)
             } else {
                 Err(Error::new(Code::NotFound, "there is no such worker")
                     .with_help("dagmar worker ls    lists all"))
             }
         };
-        self.blocking(propose).await
+        blocking(&self.live, propose).await
     }
 }
 
@@ -80,7 +68,7 @@ impl WorkerAdminService for WorkerAdminGrpc {
         &self,
         _request: Request<v1::ListWorkersRequest>,
     ) -> Result<Response<v1::ListWorkersResponse>, Status> {
-        let workers = self.blocking(LiveRuns::workers).await?;
+        let workers = blocking(&self.live, LiveRuns::workers).await?;
         Ok(Response::new(v1::ListWorkersResponse { workers }))
     }
 
@@ -88,22 +76,22 @@ impl WorkerAdminService for WorkerAdminGrpc {
         &self,
         request: Request<v1::GetQueueRequest>,
     ) -> Result<Response<v1::GetQueueResponse>, Status> {
-        let v1::GetQueueRequest { group_by_time_limit: by_time_limit } = request.into_inner();
+        let v1::GetQueueRequest { group_by_time_limit } = request.into_inner();
         let list = move |state: &State, _| {
-            state.demand_by(by_time_limit).into_iter().map(queued_steps).collect()
+            state.demand_by(group_by_time_limit).into_iter().map(queued_steps).collect()
         };
-        let waiting = self.blocking(move |live| live.read_workers(list)).await?;
-        Ok(Response::new(v1::GetQueueResponse { groups: waiting }))
+        let groups = blocking(&self.live, move |live| live.read_workers(list)).await?;
+        Ok(Response::new(v1::GetQueueResponse { groups }))
     }
 
     async fn drain_worker(
         &self,
         request: Request<v1::DrainWorkerRequest>,
     ) -> Result<Response<v1::DrainWorkerResponse>, Status> {
-        let v1::DrainWorkerRequest { worker_id, undrain: undo } = request.into_inner();
+        let v1::DrainWorkerRequest { worker_id, undrain } = request.into_inner();
         self.propose_for_worker(&worker_id, move |worker| Command::Drain {
             worker,
-            enabled: !undo,
+            enabled: !undrain,
         })
         .await?;
         Ok(Response::new(v1::DrainWorkerResponse {}))
@@ -116,9 +104,11 @@ impl WorkerAdminService for WorkerAdminGrpc {
         let id = request.into_inner().worker_id;
         let worker =
             self.propose_for_worker(&id, |worker| Command::RemoveWorker { worker }).await?;
-        let revocations = self.revocations.clone();
         // The certificate of a worker has its id as its name.
-        self.blocking(move |_| revocations.revoke(&format!("{:032x}", worker.0))).await?;
+        blocking(&self.revocations, move |revocations| {
+            revocations.revoke(&format!("{:032x}", worker.0))
+        })
+        .await?;
         Ok(Response::new(v1::RemoveWorkerResponse {}))
     }
 }

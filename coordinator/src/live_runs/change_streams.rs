@@ -30,10 +30,7 @@ pub fn watch(
     detail: WatchDetail,
 ) -> Result<Receiver<RunChange>, Error> {
     let number = live.read_run(run, |view| view.number())?;
-    let events = live
-        .handle
-        .watch(WatchFilter::Run(number))
-        .map_err(|stopped| live.stopped_error(stopped))?;
+    let events = live.subscribe(number)?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
     // A run that had ended before the watcher held it may leave the state at any moment.
@@ -51,14 +48,10 @@ pub fn watch_after(
 ) -> Result<Receiver<RunChange>, Error> {
     let number = live.read_run(run, |view| view.number())?;
     // Subscribe before copying. A change in between is deduplicated by its index.
-    let events = live
-        .handle
-        .watch(WatchFilter::Run(number))
-        .map_err(|stopped| live.stopped_error(stopped))?;
+    let events = live.subscribe(number)?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let mut watcher = Watcher::new(live.clone(), run.clone(), number, detail, changes);
-    let (state, running_trials) =
-        live.handle.copy_of_run(run).map_err(|stopped| live.stopped_error(stopped))?;
+    let (state, running_trials) = live.copy_of_run(run)?;
     watcher.sent_until = state.last_applied();
     let run_log = run_log_of(state, running_trials, run)?;
     let end = end_of(&run_log.record);

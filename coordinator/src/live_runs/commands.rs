@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 use dagmar_api::{ApprovalRequest, RunAccess, RunLog};
-use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::record::retry::RetrySelection;
@@ -17,23 +16,19 @@ use dagmar_coordinator_core::command::{Command, ImportRun, RetryStep, StagedPart
 use dagmar_coordinator_core::effect::{Refusal, Reply};
 use dagmar_coordinator_core::query::{self, RunningTrials};
 use dagmar_coordinator_core::{State, stored};
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, user};
 use dagmar_runs::RunLaunch;
 
 use super::explain::{self, Liveness, LockHolders};
 use crate::live_runs::{
-    LiveRuns, PROPOSAL_ATTEMPTS_MAX, change_streams, leader_changed_error, log_streams,
-    no_such_run, progress_of, refusal_error, run_log_of, summary,
+    LiveRuns, change_streams, check_reply, leader_changed_error, log_streams, no_such_run,
+    progress_of, refusal_error, run_log_of, summary,
 };
 use crate::quarantine;
+use crate::raft::handle::PROPOSAL_ATTEMPTS_MAX;
 
 /// How many pending approvals an error message lists.
 const LISTED_APPROVALS_MAX: usize = 5;
-
-/// The operating system user of this process.
-pub fn local_submitter() -> Submitter {
-    Submitter { name: dagmar_daemon::user::name().to_owned(), role: String::new() }
-}
 
 impl LiveRuns {
     /// Finds the pending approval that a response refers to.
@@ -46,8 +41,7 @@ impl LiveRuns {
         let read = move |state: &State| {
             Some(query::pending_approvals(state, state.find_run(&id)?.number()))
         };
-        let pending = self.handle.read(read).map_err(|stopped| self.stopped_error(stopped))?;
-        let pending = pending.ok_or_else(|| no_such_run(run))?;
+        let pending = self.read(read)?.ok_or_else(|| no_such_run(run))?;
         let mut matching = pending
             .iter()
             .filter(|approval| decision.path.as_deref().is_none_or(|path| path == &*approval.path));
@@ -75,21 +69,15 @@ impl LiveRuns {
                 None => Some(format!("no step can start on this host: {reason}")),
                 Some(id) => Some(format!("worker {} {reason}", name(id)?)),
             });
-            let reason = |message| {
-                let details = Vec::new();
-                Explanation { path: "".into(), message, details, awaiting_approval: false }
-            };
-            messages.map(reason).collect()
+            messages.map(|message| Explanation::new("", message)).collect()
         })
     }
 
     /// The reason to show for a quarantined run.
     fn quarantine_reason(&self, run: &RunId) -> Option<Explanation> {
         self.handle.quarantine().contains(run).then(|| Explanation {
-            path: "".into(),
-            message: format!("the run is quarantined: {}", quarantine::DESCRIPTION),
             details: vec![format!("restart the coordinators without `--quarantine {run}`")],
-            awaiting_approval: false,
+            ..Explanation::new("", format!("the run is quarantined: {}", quarantine::DESCRIPTION))
         })
     }
 
@@ -122,7 +110,7 @@ impl LiveRuns {
     ) -> Result<RunId, Error> {
         let mut context = submission.context.clone();
         // Only a submission of this process itself has no submitter yet.
-        context.submitter.get_or_insert_with(local_submitter);
+        context.submitter.get_or_insert_with(user::submitter);
         context.validate()?;
         let context = Vec::from(context.to_bytes());
         let bytes = stored::encode_parameters(&submission.parameters);
@@ -145,8 +133,8 @@ impl LiveRuns {
             match self.propose_with_retries(&command)? {
                 Reply::Submitted { run, .. } => return Ok(run),
                 Reply::Refused(Refusal::NotStaged) => {}
-                Reply::Refused(refusal) => return Err(refusal_error(refusal)),
-                _ => {
+                reply => {
+                    check_reply(reply)?;
                     let message = "a submission was answered with nothing";
                     return Err(Error::new(Code::Internal, message));
                 }
@@ -154,9 +142,7 @@ impl LiveRuns {
         }
         Err(refusal_error(Refusal::NotStaged))
     }
-}
 
-impl LiveRuns {
     pub fn submit(&self, submission: Submission) -> Result<RunId, Error> {
         self.stage_and_propose(&submission, |submit| Ok(Some(Command::Submit(submit))))
     }
@@ -183,7 +169,7 @@ impl LiveRuns {
                 run.map_or_else(Vec::new, |run| query::unschedulable_steps(state, run.number())),
             )
         };
-        self.handle.read(read).map_err(|stopped| self.stopped_error(stopped))
+        self.read(read)
     }
 
     pub fn list(&self) -> Result<Vec<RunSummary>, Error> {
@@ -196,15 +182,13 @@ impl LiveRuns {
 
 impl RunAccess for LiveRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
-        let (state, running_trials) =
-            self.handle.copy_of_run(run).map_err(|stopped| self.stopped_error(stopped))?;
+        let (state, running_trials) = self.copy_of_run(run)?;
         run_log_of(state, running_trials, run)
     }
 
     /// Reads the state directly, because the web UI polls this even for large runs.
     fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
-        let (state, running_trials) =
-            self.handle.copy_of_run(run).map_err(|stopped| self.stopped_error(stopped))?;
+        let (state, running_trials) = self.copy_of_run(run)?;
         let view =
             state.find_run(run).ok_or_else(|| no_such_run(run))?.with_running(&running_trials);
         let entries = view.node_records().map(Ok);
@@ -242,7 +226,7 @@ impl RunAccess for LiveRuns {
             return self.cancel_without_finalizers(run, request, reason);
         }
         let (run, reason) = (run.clone(), reason.to_owned());
-        self.propose(&Command::Cancel { request, run, reason }).map(|_| ())
+        self.propose(&Command::Cancel { request, run, reason })
     }
 
     fn cancel_without_finalizers(
@@ -262,7 +246,7 @@ impl RunAccess for LiveRuns {
 
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         let (run, by) = (run.clone(), by.map(str::to_owned));
-        self.propose(&Command::Pause { request, run, by }).map(|_| ())
+        self.propose(&Command::Pause { request, run, by })
     }
 
     fn retry_steps(
@@ -295,11 +279,11 @@ impl RunAccess for LiveRuns {
     fn approve(&self, run: &RunId, decision: &ApprovalRequest) -> Result<Arc<str>, Error> {
         for _ in 0..PROPOSAL_ATTEMPTS_MAX {
             let approval = self.find_pending_approval(run, decision)?;
-            let ApprovalRequest { is_approved, user: by, comment, .. } = decision;
-            let by = if by.is_empty() { "the local token" } else { by };
+            let ApprovalRequest { is_approved, user, comment, .. } = decision;
+            let user = if user.is_empty() { "the local token" } else { user };
             let command = approval.decision_command(record::ApprovalDecision {
                 is_approved: *is_approved,
-                user: by.to_owned(),
+                user: user.to_owned(),
                 comment: comment.clone(),
                 decided_at: clock::wall(),
             });

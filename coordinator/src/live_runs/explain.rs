@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use dagmar_common::error::escape_invisible;
 use dagmar_common::graph::SecretLocation;
+use dagmar_common::record::NodeStatus;
 use dagmar_common::record::display::{
     self, format_amount, format_count, format_cpus, format_requirements,
 };
-use dagmar_common::record::{NodeStatus, watch};
+use dagmar_common::record::watch::Explanation;
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::query::{UnschedulableReason, WaitReason};
 
@@ -38,7 +39,7 @@ pub fn render_reasons(
     now: LogTime,
     liveness: Liveness,
     holders: LockHolders<'_>,
-) -> Vec<watch::Explanation> {
+) -> Vec<Explanation> {
     let path: Arc<str> = path.unwrap_or_default().into();
     let is_paused = matches!(reasons.first(), Some(WaitReason::RunPaused { .. }));
     let render = |reason| {
@@ -51,13 +52,7 @@ pub fn render_reasons(
             // While the run is paused, neither workers nor queues are what blocks a ready step.
             WaitReason::BehindSteps { .. } | WaitReason::BehindRuns { .. } if is_paused => None,
             WaitReason::Unschedulable { .. } if is_paused => {
-                let message = "it is ready, and waits for the end of the pause".to_owned();
-                Some(watch::Explanation {
-                    path,
-                    message,
-                    details: Vec::new(),
-                    awaiting_approval: false,
-                })
+                Some(Explanation::new(path, "it is ready, and waits for the end of the pause"))
             }
             reason => Some(render_reason(path, reason, now, liveness, holders)),
         }
@@ -93,14 +88,14 @@ fn render_reason(
     now: LogTime,
     liveness: Liveness,
     holders: LockHolders<'_>,
-) -> watch::Explanation {
+) -> Explanation {
     if let WaitReason::Running { attempt, has_started: false, .. }
     | WaitReason::Mutex { attempt, .. } = &reason
         && let Some((holder, pattern)) = (holders.of_paths)(&path)
     {
         let message = format!("attempt {attempt} waits for files that another run uses");
         let details = vec![format!("{holder} holds `{pattern}`")];
-        return watch::Explanation { path, message, details, awaiting_approval: false };
+        return Explanation { path, message, details, awaiting_approval: false };
     }
     let details = match &reason {
         WaitReason::Unschedulable { workers, .. } => {
@@ -133,14 +128,14 @@ fn render_reason(
         {
             vec![format!("{worker} was not heard of for {}", format_seconds_between(now, *since))]
         }
-        WaitReason::Running { worker, local_input_bytes: near @ 1.., .. }
+        WaitReason::Running { worker, local_input_bytes: bytes @ 1.., .. }
             if liveness == Liveness::Live =>
         {
-            vec![format!("{worker} had {} of its files already", display::format_bytes(*near))]
+            vec![format!("{worker} had {} of its files already", display::format_bytes(*bytes))]
         }
         _ => Vec::new(),
     };
-    let needs_approval = matches!(reason, WaitReason::Approval { .. });
+    let awaiting_approval = matches!(reason, WaitReason::Approval { .. });
     let message = match reason {
         WaitReason::Running { attempt, has_started: true, is_non_idempotent: true, .. }
             if liveness == Liveness::Interrupted =>
@@ -167,7 +162,7 @@ fn render_reason(
         }
         reason => reason_message(reason, now),
     };
-    watch::Explanation { path, message, details, awaiting_approval: needs_approval }
+    Explanation { path, message, details, awaiting_approval }
 }
 
 fn reason_message(reason: WaitReason, now: LogTime) -> String {
@@ -180,16 +175,16 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::RunPaused { by } => {
             format!("the run is {}: steps that run end, and no other begins", display::paused(&by))
         }
-        WaitReason::RunStopping { reason: cause } => format!("the run is being stopped: {cause}"),
+        WaitReason::RunStopping { reason } => format!("the run is being stopped: {reason}"),
         WaitReason::Ended { status } => {
             format!("it has ended: {}", display::node_status_label(status))
         }
         WaitReason::Upstream { step, status } => {
             format!("it waits for {step}, which is {}", display::node_status_label(status))
         }
-        WaitReason::ItemPending { noun: each, open, next } => {
-            let open = format_count(u64::from(open), each);
-            format!("its {each} waits for a place: {open} at work, {each} {next} is next")
+        WaitReason::ItemPending { noun, open, next } => {
+            let open = format_count(u64::from(open), noun);
+            format!("its {noun} waits for a place: {open} at work, {noun} {next} is next")
         }
         WaitReason::Backoff { until, attempt } => {
             format!("attempt {attempt} begins in {}", format_seconds_between(until, now))
@@ -204,8 +199,8 @@ fn reason_message(reason: WaitReason, now: LogTime) -> String {
         WaitReason::Mutex { name, attempt, .. } => {
             format!("attempt {attempt} waits for the mutex `{name}`")
         }
-        WaitReason::Items { noun: each, open, ended, failed, count } => {
-            let items = format_count(u64::from(count), each);
+        WaitReason::Items { noun, open, ended, failed, count } => {
+            let items = format_count(u64::from(count), noun);
             let have = if ended == 1 { "has" } else { "have" };
             let are = if open == 1 { "is" } else { "are" };
             format!("{ended} of {items} {have} ended, {failed} of them failed; {open} {are} open")
@@ -281,8 +276,8 @@ fn unschedulable_message(obstacle: &UnschedulableReason, now: LogTime) -> String
         UnschedulableReason::LabelMismatch { key, value: Some(value) } => {
             format!("is {key}={value}")
         }
-        UnschedulableReason::Terminating { remaining: left } => {
-            format!("ends in {}", display::format_span_short(*left))
+        UnschedulableReason::Terminating { remaining } => {
+            format!("ends in {}", display::format_span_short(*remaining))
         }
         UnschedulableReason::Reserved => "kept for a step that has waited longer".to_owned(),
         UnschedulableReason::Schedulable => "takes it with the next entry".to_owned(),

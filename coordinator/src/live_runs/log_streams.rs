@@ -24,7 +24,7 @@ use dagmar_runs::logs::{self, FRAGMENTS_MAX};
 use merge::LogMerger;
 
 use crate::live_runs::{LiveRuns, no_such_run};
-use crate::raft::handle::{HoldGuard, WatchFilter, WatchItem};
+use crate::raft::handle::{HoldGuard, WatchItem};
 
 /// The poll interval for the output of running attempts. Polling reads the worker's segments, never
 /// the state.
@@ -38,10 +38,7 @@ pub fn logs(
     let number = live.read_run(run, |view| view.number())?;
     let hold = live.handle.hold(number);
     // Subscribe before the first read, so that a change in between is seen twice, not missed.
-    let events = live
-        .handle
-        .watch(WatchFilter::Run(number))
-        .map_err(|stopped| live.stopped_error(stopped))?;
+    let events = live.subscribe(number)?;
     let (fragments, receiver) = bounded(FRAGMENTS_MAX);
     let mut follower = LogFollower {
         live: live.clone(),
@@ -153,8 +150,7 @@ impl LogFollower {
 
     /// Reads all attempts from a copy of the state; true if the run has ended.
     fn reload(&mut self) -> Result<bool, Error> {
-        let copied = self.live.handle.copy_of_run(&self.run);
-        let (state, _) = copied.map_err(|stopped| self.live.stopped_error(stopped))?;
+        let (state, _) = self.live.copy_of_run(&self.run)?;
         // The copy does not know which attempts have started, so those waiting for CPUs on their
         // worker count as running: they may start at any moment, without an event.
         let view = state.run(self.number).ok_or_else(|| no_such_run(&self.run))?;
@@ -195,7 +191,7 @@ impl LogFollower {
         }
         if !nodes.is_empty() {
             let number = self.number;
-            let changed = self.live.handle.read(move |state| {
+            let changed = self.live.read(move |state| {
                 let view = state.run(number)?;
                 let steps = nodes.iter();
                 let steps = steps.filter_map(|(section, node, indices)| {
@@ -205,8 +201,7 @@ impl LogFollower {
                     ))
                 });
                 Some(steps.collect::<Vec<_>>())
-            });
-            let changed = changed.map_err(|stopped| self.live.stopped_error(stopped))?;
+            })?;
             for (node, has_frame_ended) in changed.ok_or_else(|| no_such_run(&self.run))? {
                 // Frames have no events: the end of a frame shows in that of its last step.
                 let frame = node.path.rsplit_once('.').filter(|_| has_frame_ended);

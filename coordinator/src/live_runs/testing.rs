@@ -2,10 +2,14 @@
 
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, NodeKind, SectionBuilder, encode};
-use dagmar_common::ids::{Fence, RequestId, RunId};
+use dagmar_common::ids::{Fence, LogIndex, RequestId, RunId, Term};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::Submission;
 use dagmar_common::record::watch::LogText;
+use dagmar_common::time::{LogTime, WallTime};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
+use dagmar_coordinator_core::effect::{ApplyOutput, Reply};
 use dagmar_runs::logs::{LiveOutput, LogReader};
 
 /// A submission of a graph without parameters.
@@ -28,6 +32,25 @@ pub(crate) fn stubs(names: &[&str]) -> Graph {
         section.node(name, NodeKind::Stub, true);
     }
     Graph { name: "s".into(), sections: vec![section.finish()], ..Graph::default() }
+}
+
+/// The wall clock of the entry with this index.
+pub(crate) fn wall(index: LogIndex) -> WallTime {
+    WallTime(index.0 as i64 * 1_000_000)
+}
+
+/// Applies a command as the next entry of the log.
+pub(crate) fn apply_entry(state: &mut State, command: Command) -> ApplyOutput {
+    let index = LogIndex(state.last_applied().0 + 1);
+    let batch =
+        CommandBatch { term: Term(1), at: LogTime(0), wall: wall(index), commands: vec![command] };
+    let mut applied = ApplyOutput::default();
+    state.apply(LogPosition { index, term: Term(1) }, batch, &mut applied);
+    applied
+}
+
+pub(crate) fn apply(state: &mut State, command: Command) -> Reply {
+    apply_entry(state, command).replies.remove(0)
 }
 
 pub(crate) struct NoLogs;

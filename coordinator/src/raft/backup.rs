@@ -12,7 +12,7 @@ use dagmar_daemon::clock;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_storage::{SharedStore, prerelease};
-use tokio::runtime::Handle as Runtime;
+use tokio::runtime::Handle;
 
 use crate::raft::driver::snapshotting;
 use crate::raft::handle::DriverHandle;
@@ -28,10 +28,7 @@ const RETAINED_BACKUPS: usize = 10;
 
 /// Writes a copy of the state, as it is now, to a file in `directory`.
 pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex, PathBuf), Error> {
-    let stopped = |error: crate::raft::handle::DriverStopped| {
-        Error::new(Code::Interrupted, error.to_string())
-    };
-    let frozen = driver.freeze().map_err(stopped)?;
+    let frozen = driver.freeze()?;
     // A restored state starts a new log, so the term and the members do not matter.
     let (index, term) = (frozen.last_applied(), BOOTSTRAP.1);
     let meta = SnapshotMeta { index, term, ..SnapshotMeta::default() };
@@ -47,7 +44,7 @@ pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex
 pub struct Backups {
     pub store: SharedStore,
     pub driver: DriverHandle,
-    pub runtime: Runtime,
+    pub runtime: Handle,
     /// The staging directory for uploads, locked by one backup at a time.
     pub staging_dir: Mutex<PathBuf>,
     /// Whether this coordinator leads.
@@ -95,7 +92,7 @@ impl Backups {
     fn store_one(&self, retained: usize) -> Result<LogIndex, Error> {
         let staging_dir = self.staging_dir.lock().unwrap_or_else(PoisonError::into_inner);
         let (index, path) = write_backup(&self.driver, &staging_dir)?;
-        let now = clock::now().wall;
+        let now = clock::wall();
         let stored = self.runtime.block_on(async {
             let last = self.store.list_after(BACKUPS_DIR, "").await?.pop();
             let name = format!("{BACKUPS_DIR}/{}", backup_name(last.as_deref(), index, now));

@@ -4,8 +4,10 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
@@ -14,11 +16,17 @@ use dagmar_coordinator_core::query::RunningTrials;
 use dagmar_coordinator_core::stored::FrozenState;
 use dagmar_daemon::panics::{self, Panicked};
 use dagmar_replica::SnapshotMeta;
-use thiserror::Error;
 
 use crate::quarantine::Quarantine;
 use crate::raft::peers::PeerInput;
 use crate::raft::store::SnapshotStore;
+
+/// The attempt limit for a command that a change of leader dropped, and for a submission whose
+/// staged parts another client consumed.
+pub(crate) const PROPOSAL_ATTEMPTS_MAX: u32 = 10;
+
+/// The poll interval for a submission whose graph is still being verified.
+const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A durable snapshot, and the store that wrote it.
 pub struct SavedSnapshot {
@@ -102,9 +110,15 @@ impl Deref for Subscription {
 pub const WATCHER_BACKLOG_MAX: usize = 16 << 10;
 
 /// The driver has stopped; the request may or may not have taken effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the coordinator in this process has stopped")]
 pub struct DriverStopped;
+
+impl From<DriverStopped> for Error {
+    fn from(stopped: DriverStopped) -> Error {
+        Error::new(Code::Interrupted, stopped.to_string())
+    }
+}
 
 /// A cloneable handle to the driver, for any thread.
 #[derive(Clone)]
@@ -157,6 +171,21 @@ impl DriverHandle {
         let (reply_to, reply) = bounded(1);
         self.send(DriverInput::Propose(vec![Proposal { command, reply_to: Some(reply_to) }]))?;
         reply.recv().map_err(|_| DriverStopped)
+    }
+
+    /// Like [`propose`](Self::propose), but repeats a command that a change of leader dropped. The
+    /// reply is [`Reply::Dropped`] only if every attempt was.
+    pub(crate) fn propose_with_retries(&self, command: &Command) -> Result<Reply, DriverStopped> {
+        let mut attempts = 0;
+        while attempts < PROPOSAL_ATTEMPTS_MAX {
+            match self.propose(command.clone())? {
+                Reply::Dropped => attempts += 1,
+                // The graph is still being verified; verification finishes by itself, so poll.
+                Reply::RetryLater => std::thread::sleep(VERIFICATION_POLL_INTERVAL),
+                reply => return Ok(reply),
+            }
+        }
+        Ok(Reply::Dropped)
     }
 
     /// Proposes many commands at once, in order, so that they share entries of the log.

@@ -166,7 +166,8 @@ impl ExportedRun {
         let mirror = ArchiveMirror::new(
             self.store.shared.clone(),
             self.project.history(),
-            (self.store.handle(), None),
+            self.store.handle(),
+            None,
         );
         let mut is_stopped = false;
         let completion = loop {

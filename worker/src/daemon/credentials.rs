@@ -10,6 +10,7 @@ use dagmar_client::connection::{
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::Role;
+use dagmar_daemon::clock;
 use dagmar_daemon::systemd;
 
 /// The extension of the file that holds the hash of the token used to obtain the certificate.
@@ -61,7 +62,7 @@ fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
         // The certificate was issued elsewhere, or the worker died before it recorded the token.
         Err(_) => {
             let certificate = MemberCertificate::read(path)?;
-            Ok(certificate.claims.check_expiry(connection::now()).is_err()
+            Ok(certificate.claims.check_expiry(clock::wall()).is_err()
                 || !token.is_for(&certificate))
         }
     }
@@ -80,7 +81,7 @@ fn join(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Crede
     let runtime = runtime
         .map_err(|error| Error::new(Code::Internal, format!("cannot connect to join: {error}")))?;
     let key = MemberKey::generate()?;
-    let attempt = || runtime.block_on(connection::join(endpoints, token, (&key, "worker"), path));
+    let attempt = || runtime.block_on(connection::join(endpoints, token, &key, "worker", path));
     retry_while_unreachable(endpoints, attempt)?;
     connection::write_private_file(
         &path.with_extension(TOKEN_HASH_EXTENSION),

@@ -21,7 +21,8 @@ impl Client {
         &self,
         role: Role,
         ttl: Span,
-        (max_uses, client_name): (u32, Option<&str>),
+        max_uses: u32,
+        client_name: Option<&str>,
     ) -> Result<v1::CreateTokenResponse, Error> {
         let (ttl, client_name) = (Some(duration(ttl)), client_name.unwrap_or_default().to_owned());
         let request =

@@ -117,7 +117,7 @@ impl Client {
         let (sender, receiver) = bounded(STREAM_BUFFER_MAX);
         let client = self.clone();
         let pump = move || client.pump(&mut follower, stream, &sender);
-        let spawned = std::thread::Builder::new().name("visitor".to_owned()).spawn(pump);
+        let spawned = std::thread::Builder::new().name("follow".to_owned()).spawn(pump);
         match spawned {
             Ok(_) => Ok(receiver),
             Err(error) => Err(Error::new(Code::Internal, format!("no thread to read: {error}"))),

@@ -9,28 +9,29 @@ use dagmar_common::record::{RunLogEntry, RunRecord};
 use dagmar_proto::convert::{MalformedMessage, timeline_from_wire, timeline_request};
 use dagmar_proto::v1;
 use dagmar_proto::v1::diagram_service_client::DiagramServiceClient;
+use dagmar_proto::v1::get_run_response::Part;
 
-use super::{RESPONSE_BYTES_MAX, RETRIES_MAX, malformed_error};
+use super::{RESPONSE_BYTES_MAX, malformed_error};
 use crate::Client;
 
 impl Client {
     pub(super) fn read_run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let request = v1::GetRunRequest { run_id: run.as_str().to_owned() };
-        let stream = self.call_with_retries(RETRIES_MAX, || {
-            let request = request.clone();
-            self.call(|mut service| async move { service.get_run(request).await })
-        })?;
+        let stream =
+            self.call_idempotent(self.target.timeout, request, async |mut rpc, request| {
+                rpc.get_run(request).await
+            })?;
         let mut parts = self
             .messages(stream)
             .map(|message| message?.part.ok_or_else(|| malformed_error(MalformedMessage("part"))));
-        let Some(v1::get_run_response::Part::Record(record)) = parts.next().transpose()? else {
+        let Some(Part::Record(record)) = parts.next().transpose()? else {
             return Err(malformed_error(MalformedMessage("record")));
         };
         let record = RunRecord::try_from(record).map_err(malformed_error)?;
         let (mut graph, mut first) = (Vec::new(), None);
         while let Some(part) = parts.next().transpose()? {
             match part {
-                v1::get_run_response::Part::Graph(chunk) => graph.extend_from_slice(&chunk),
+                Part::Graph(chunk) => graph.extend_from_slice(&chunk),
                 other => {
                     first = Some(other);
                     break;
@@ -39,7 +40,7 @@ impl Client {
         }
         let parts = first.map(Ok).into_iter().chain(parts);
         let entries = parts.flat_map(|part| match part {
-            Ok(v1::get_run_response::Part::Entries(batch)) => {
+            Ok(Part::Entries(batch)) => {
                 let decode =
                     |entry: v1::RunLogEntry| RunLogEntry::try_from(entry).map_err(malformed_error);
                 batch.entries.into_iter().map(decode).collect()

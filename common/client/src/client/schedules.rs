@@ -60,8 +60,8 @@ fn find_by_file(
 ) -> Result<String, Error> {
     let matches = schedules
         .iter()
-        .filter(|response| response.project == project && Path::new(&response.file) == file);
-    let names: Vec<&str> = matches.map(|response| &*response.name).collect();
+        .filter(|schedule| schedule.project == project && Path::new(&schedule.file) == file);
+    let names: Vec<&str> = matches.map(|schedule| &*schedule.name).collect();
     let (stem, file) = (file.file_stem().unwrap_or_default().to_string_lossy(), file.display());
     let (code, message) = match names[..] {
         [] => (Code::NotFound, format!("no schedule runs {file} of {project}")),

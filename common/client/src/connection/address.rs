@@ -17,7 +17,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// Parses `HOST`, `HOST:DEFAULT_PORT` or `[IPV6]:PORT`, optionally prefixed with `http://`.
+    /// Parses `HOST`, `HOST:PORT` or `[IPV6]:PORT`, optionally prefixed with `http://`.
     pub fn parse(text: &str) -> Result<Address, Error> {
         let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
         let (host, port) = match bare.strip_prefix('[').and_then(|rest| rest.split_once(']')) {

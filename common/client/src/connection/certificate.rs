@@ -1,7 +1,6 @@
 //! Member certificates: the file that holds one with its key, and its claims.
 
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::member::MemberName;
@@ -182,9 +181,4 @@ pub(super) fn clock_skew_error(now: WallTime, expired_at: WallTime) -> Error {
     Error::new(Code::Forbidden, message)
         .with_detail(format!("the coordinator's certificate ended at {}", expired_at.rfc3339()))
         .with_help("timedatectl set-ntp true    then the same again")
-}
-
-pub fn now() -> WallTime {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    WallTime(i64::try_from(since_epoch.as_micros()).unwrap_or(i64::MAX))
 }

@@ -16,7 +16,7 @@ use super::{Address, LocalToken, connect_error, unresponsive_error};
 
 /// The request header with the random challenge.
 pub const CHALLENGE_HEADER: &str = "dagmar-question";
-/// The response header with the [proof](Token::proof) for the challenge.
+/// The response header with the [proof](LocalToken::proof) for the challenge.
 pub const PROOF_HEADER: &str = "dagmar-proof";
 
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);

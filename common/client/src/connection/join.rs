@@ -5,12 +5,13 @@ use std::path::Path;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::Role;
+use dagmar_daemon::clock;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_client::AccessServiceClient;
 use rcgen::KeyPair;
 
-use super::certificate::{MemberCertificate, now, signing_request};
+use super::certificate::{MemberCertificate, signing_request};
 use super::tls::{self, Trust};
 use super::{AddressList, Connection, authorized, join_channel, unresponsive_error};
 
@@ -70,7 +71,8 @@ impl MemberKey {
 pub async fn join(
     addresses: &AddressList,
     token: &JoinToken,
-    (key, name): (&MemberKey, &str),
+    key: &MemberKey,
+    name: &str,
     path: &Path,
 ) -> Result<(), Error> {
     let connection = connect(addresses, token).await?;
@@ -108,7 +110,7 @@ pub async fn renew_if_due(
     connection: Connection,
 ) -> Result<(), Error> {
     let current = MemberCertificate::read(path)?;
-    if current.is_externally_issued() || !current.claims.is_due_for_renewal(now()) {
+    if current.is_externally_issued() || !current.claims.is_due_for_renewal(clock::wall()) {
         return Ok(());
     }
     let request = v1::RenewCertificateRequest { signing_request: current.signing_request()? };

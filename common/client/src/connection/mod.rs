@@ -16,9 +16,10 @@ use std::time::Duration;
 
 pub use address::{Address, DEFAULT_PORT};
 pub use address_list::AddressList;
-pub use certificate::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate, now};
+pub use certificate::{CERTIFICATE_FILE, CertificateClaims, MemberCertificate};
 pub use challenge::{CHALLENGE_HEADER, PROOF_HEADER};
 use dagmar_common::error::{Code, Error, describe_io_error};
+use dagmar_daemon::clock;
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
 use dagmar_storage::files::{AtomicFile, Durability};
@@ -228,7 +229,7 @@ async fn open(address: &Address, credentials: &Credentials) -> Result<Box<dyn St
         }
         Credentials::Certificate(path) => {
             let certificate = MemberCertificate::read(path)?;
-            certificate.claims.check_expiry(now())?;
+            certificate.claims.check_expiry(clock::wall())?;
             Ok(Box::new(tls::open(address, member_tls_config(address, certificate)?).await?))
         }
     }

@@ -37,13 +37,11 @@ impl SecretsManager {
                 ));
             }
         };
-        let store = builder
-            .with_region(&region)
-            .build()
-            .map_err(|error| HttpError::from_error(&error).message)?;
+        let store =
+            builder.with_region(&region).build().map_err(|error| HttpError::from(error).message)?;
         let credential = http.block_on(store.credentials().get_credential());
         let credential = credential.map_err(|error| {
-            format!("no credentials for AWS: {}", HttpError::from_error(&error).message)
+            format!("no credentials for AWS: {}", HttpError::from(error).message)
         })?;
         let url = ["AWS_ENDPOINT_URL_SECRETS_MANAGER", "AWS_ENDPOINT_URL"]
             .into_iter()
@@ -62,7 +60,7 @@ impl SecretsManager {
         let mut request = request.map_err(|error| error.message)?;
         AwsAuthorizer::new(&self.credential, SERVICE, &self.region)
             .try_authorize(&mut request, None)
-            .map_err(|error| HttpError::from_error(&error).message)?;
+            .map_err(|error| HttpError::from(error).message)?;
         let response = self.http.fetch_json(request).map_err(|error| {
             let message = ["Message", "message", "__type"]
                 .iter()

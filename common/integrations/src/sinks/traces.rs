@@ -10,6 +10,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::{AttemptStatus, NodeRecord, RunStatus, display};
 use dagmar_common::time::WallTime;
 use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, span_id, trace_id};
+use percent_encoding::percent_decode_str;
 use serde_json::{Value as Json, json};
 
 use super::{EndedRun, RunSink};
@@ -79,23 +80,7 @@ fn key_value_pairs(variable: &str) -> Vec<(String, String)> {
 }
 
 fn percent_decode(text: &str) -> String {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        let code = tail.get(..2).and_then(|code| std::str::from_utf8(code).ok());
-        let code = code.and_then(|code| u8::from_str_radix(code, 16).ok());
-        match code.filter(|_| *first == b'%') {
-            Some(byte) => {
-                out.push(byte);
-                rest = &tail[2..];
-            }
-            None => {
-                out.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// The spans of a run: the root, and one for each attempt, frame and composite.
@@ -114,10 +99,10 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
     let ids = |path: &str| (span_id(run, path, 0), parent_of(run, path));
     for (path, (start, ended)) in &parent_spans {
         let (id, parent) = ids(path);
-        spans.push(span((&id, Some(&parent)), path, (*start, *ended)));
+        spans.push(span(&id, Some(&parent), path, (*start, *ended)));
     }
     let name = if archived.pipeline.is_empty() { "run" } else { archived.pipeline };
-    let mut root = span((&span_id(run, "", 0), None), name, (record.submitted_at, ended));
+    let mut root = span(&span_id(run, "", 0), None, name, (record.submitted_at, ended));
     root["attributes"] = json!([
         string_attribute("dagmar.run", run.as_str()),
         string_attribute("dagmar.tag", &record.tag),
@@ -157,9 +142,8 @@ impl Trace<'_> {
                 continue;
             }
             for (end, _) in node.path.match_indices('.') {
-                let parent_spans =
-                    self.parent_spans.entry(node.path[..end].to_owned()).or_insert(times);
-                *parent_spans = (parent_spans.0.min(times.0), parent_spans.1.max(times.1));
+                let parent = self.parent_spans.entry(node.path[..end].to_owned()).or_insert(times);
+                *parent = (parent.0.min(times.0), parent.1.max(times.1));
             }
             self.spans.push(self.attempt_span(node, index, times));
         }
@@ -175,7 +159,7 @@ impl Trace<'_> {
             span_id(self.run, &node.path, attempt.number)
         };
         let parent = parent_of(self.run, &node.path);
-        let mut span = span((&id, Some(&parent)), &node.path, times);
+        let mut span = span(&id, Some(&parent), &node.path, times);
         span["attributes"] = json!([
             string_attribute("dagmar.step", &node.path),
             string_attribute("dagmar.worker", &attempt.worker),
@@ -198,11 +182,7 @@ fn parent_of(run: &RunId, path: &str) -> String {
     span_id(run, path.rsplit_once('.').map_or("", |(parent, _)| parent), 0)
 }
 
-fn span(
-    (id, parent): (&str, Option<&str>),
-    name: &str,
-    (start, ended): (WallTime, WallTime),
-) -> Json {
+fn span(id: &str, parent: Option<&str>, name: &str, (start, ended): (WallTime, WallTime)) -> Json {
     let nanoseconds = |at: WallTime| (i128::from(at.0) * 1_000).to_string();
     json!({
         "spanId": id,

@@ -33,7 +33,7 @@ pub fn start_run(
         let server = WebUrl::parse(&url).map_err(|reason| delivery_error(&reason.to_string()))?;
         MlflowClient::new(&server, MlflowCredentials::FromEnvironment)
             .and_then(|mlflow| {
-                mlflow.create_run(experiment(tag), name, milliseconds(clock::now().wall))
+                mlflow.create_run(experiment(tag), name, milliseconds(clock::wall()))
             })
             .map_err(|reason| delivery_error(&reason))
     };

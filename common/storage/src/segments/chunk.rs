@@ -46,12 +46,12 @@ impl ChunkBuilder {
 
     /// Adds bytes to the last record if they belong to it, else as a new one.
     pub fn push(&mut self, text: LogText<&[u8]>) {
-        let LogText { stream, at, omitted_bytes: omitted, bytes } = text;
+        let LogText { stream, at, omitted_bytes, bytes } = text;
         let at = at.map_or(0, |at| at.0);
         let header = match self.last {
             Some((header, last, since))
                 if last == stream
-                    && omitted == 0
+                    && omitted_bytes == 0
                     && (since..since + RECORD_WINDOW_MICROS).contains(&at) =>
             {
                 header
@@ -60,7 +60,7 @@ impl ChunkBuilder {
                 let header = self.bytes.len();
                 self.bytes.push(stream_number(stream));
                 self.bytes.extend(at.to_le_bytes());
-                self.bytes.extend(omitted.to_le_bytes());
+                self.bytes.extend(omitted_bytes.to_le_bytes());
                 self.bytes.extend([0; 4]);
                 self.last = Some((header, stream, at));
                 header
@@ -142,19 +142,14 @@ impl<'a> Iterator for ChunkRecords<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let (stream, rest) = self.rest.split_first()?;
         let (at, rest) = rest.split_first_chunk()?;
-        let (omitted, rest) = rest.split_first_chunk()?;
-        let (at, omitted) = (i64::from_le_bytes(*at), u64::from_le_bytes(*omitted));
+        let (omitted_bytes, rest) = rest.split_first_chunk()?;
+        let (at, omitted_bytes) = (i64::from_le_bytes(*at), u64::from_le_bytes(*omitted_bytes));
         let (length, rest) = rest.split_first_chunk()?;
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         self.rest = rest;
         let is_stderr = *stream == stream_number(LogStream::Stderr);
         let stream = if is_stderr { LogStream::Stderr } else { LogStream::Stdout };
-        Some(LogText {
-            stream,
-            at: (at != 0).then_some(WallTime(at)),
-            omitted_bytes: omitted,
-            bytes,
-        })
+        Some(LogText { stream, at: (at != 0).then_some(WallTime(at)), omitted_bytes, bytes })
     }
 }
 
@@ -169,8 +164,8 @@ fn stream_number(stream: LogStream) -> u8 {
 mod tests {
     use super::*;
 
-    fn text(stream: LogStream, at: i64, omitted: u64, bytes: &[u8]) -> LogText<&[u8]> {
-        LogText { stream, at: Some(WallTime(at)), omitted_bytes: omitted, bytes }
+    fn text(stream: LogStream, at: i64, omitted_bytes: u64, bytes: &[u8]) -> LogText<&[u8]> {
+        LogText { stream, at: Some(WallTime(at)), omitted_bytes, bytes }
     }
 
     #[test]

@@ -125,7 +125,8 @@ pub fn redact(
     attempts: &BTreeSet<Fence>,
     since: SystemTime,
 ) -> Result<(), LogSegmentError> {
-    let stat = fs::metadata(segment_path(directory, number)).and_then(|it| it.modified());
+    let stat =
+        fs::metadata(segment_path(directory, number)).and_then(|metadata| metadata.modified());
     if stat.map_err(LogSegmentError::Read)? < since {
         return Ok(());
     }
@@ -142,7 +143,7 @@ pub fn redact(
         let mut bytes = vec![0; (range.end - range.start) as usize];
         file.read_exact_at(&mut bytes, range.start).map_err(LogSegmentError::Read)?;
         let redacted =
-            chunk::redacted(&bytes).map_err(|it| LogSegmentError::Damaged(number, it))?;
+            chunk::redacted(&bytes).map_err(|error| LogSegmentError::Damaged(number, error))?;
         file.write_all_at(&redacted, range.start).map_err(LogSegmentError::Read)?;
     }
     // The age of a segment decides when it is removed.
@@ -223,8 +224,8 @@ fn walk(
                     visit(start..end, fence, records);
                     rest = remainder;
                 }
-                Err(EnvelopeError::Torn { expected_len: need, .. }) if need > READ_BYTES => {
-                    return Err(LogSegmentError::TooLong(number, need));
+                Err(EnvelopeError::Torn { expected_len, .. }) if expected_len > READ_BYTES => {
+                    return Err(LogSegmentError::TooLong(number, expected_len));
                 }
                 Err(EnvelopeError::Torn { .. }) if read > 0 => break,
                 Err(error) => return Err(LogSegmentError::Damaged(number, error)),

@@ -75,18 +75,16 @@ pub(crate) fn describe(plan: &RetryPlan, listing: Listing) -> v1::RunPlan {
     let is_notable = |task: &TaskPlan| task.action != TaskAction::Skip && !task.reasons.is_empty();
     let mut tasks = plan.tasks().filter(|task| listing == Listing::All || is_notable(task));
     let steps = tasks.by_ref().take(listing.limit()).map(planned_step).collect();
-    let omitted_steps = tasks.count() as u64;
+    let omitted_step_count = tasks.count() as u64;
     v1::RunPlan {
         reused_count: plan.reused_count(),
         steps,
-        omitted_step_count: omitted_steps,
+        omitted_step_count,
         ..Default::default()
     }
 }
 
-fn planned_step(
-    TaskPlan { path, action, reused: kept, rerun, reasons }: TaskPlan,
-) -> v1::PlannedStep {
+fn planned_step(TaskPlan { path, action, reused, rerun, reasons }: TaskPlan) -> v1::PlannedStep {
     let action = match action {
         TaskAction::Run => v1::StepAction::Run,
         TaskAction::Reuse => v1::StepAction::Reuse,
@@ -95,7 +93,7 @@ fn planned_step(
     v1::PlannedStep {
         path,
         action: action.into(),
-        reused_count: kept,
+        reused_count: reused,
         rerun_count: rerun,
         reasons,
         ..Default::default()

@@ -16,6 +16,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::{MemberName, Role};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_daemon::clock;
 use dagmar_storage::files::sync_all;
 pub use high_water_mark::SigningHighWaterMark;
 pub use names::{check_client_name, is_coordinator_name};
@@ -29,6 +30,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
+
+use super::random_hex;
 
 /// The CA's files in a data directory. The other coordinators of the cluster get copies.
 const CERTIFICATE_FILE: &str = "authority.pem";
@@ -122,7 +125,7 @@ impl CertificateAuthority {
 
     /// Issues a join token.
     pub fn issue_join_token(&self, grant: JoinGrant) -> Result<String, Error> {
-        let nonce = random_id()?;
+        let nonce = random_hex::<ID_BYTES>()?;
         Ok(self.tokens.issue_join_token(&authority_hash(&self.certificate), grant, &nonce))
     }
 
@@ -136,7 +139,7 @@ impl CertificateAuthority {
         if let Some(revoked_until) = revoked_until {
             wait_past_revocation(revoked_until, now)?;
         }
-        self.sign(admission.signing_request, (role, &name), revoked_until, now)
+        self.sign(admission.signing_request, role, &name, revoked_until, now)
     }
 
     /// Signs a member's certificate and returns it in PEM. It becomes valid later than
@@ -144,7 +147,8 @@ impl CertificateAuthority {
     pub fn sign(
         &self,
         request: &[u8],
-        (role, name): (Role, &str),
+        role: Role,
+        name: &str,
         revoked_until: Option<WallTime>,
         now: WallTime,
     ) -> Result<String, Error> {
@@ -159,17 +163,16 @@ impl CertificateAuthority {
         self.high_water_mark.record(now)?;
         let certificate = certificate_params(&member, not_before, now.plus(MEMBER_LIFETIME))?;
         let certificate = certificate.signed_by(&request, &self.issuer);
-        certificate.map(|signed| signed.pem()).map_err(|error| signing_error(&error))
+        certificate.map(|signed| signed.pem()).map_err(signing_error)
     }
 
     /// A new certificate for this coordinator.
     pub fn server_identity(&self, now: WallTime) -> Result<ServerIdentity, Error> {
-        let key = KeyPair::generate().map_err(|error| signing_error(&error))?;
+        let key = KeyPair::generate().map_err(signing_error)?;
         let name = names::COORDINATOR.to_owned();
         let member = MemberName { cluster: self.cluster.clone(), role: Role::Peer, name };
         let certificate = certificate_params(&member, backdated(now), now.plus(MEMBER_LIFETIME))?;
-        let signed =
-            certificate.signed_by(&key, &self.issuer).map_err(|error| signing_error(&error))?;
+        let signed = certificate.signed_by(&key, &self.issuer).map_err(signing_error)?;
         let chain = vec![signed.der().clone(), self.certificate.clone()];
         let key = PrivateKeyDer::try_from(key.serialize_der());
         let key = key.map_err(|reason| Error::new(Code::Internal, reason))?;
@@ -196,15 +199,15 @@ fn wait_past_revocation(revoked_at: WallTime, now: WallTime) -> Result<(), Error
 
 /// Creates the CA of a new cluster. The key is written before the certificate that needs it.
 fn create_ca(certificate: &Path, key: &Path) -> Result<(), Error> {
-    let key_pair = KeyPair::generate().map_err(|error| signing_error(&error))?;
+    let key_pair = KeyPair::generate().map_err(signing_error)?;
     let name = names::AUTHORITY.to_owned();
-    let member = MemberName { cluster: random_id()?, role: Role::Peer, name };
-    let now = dagmar_client::connection::now();
+    let member = MemberName { cluster: random_hex::<ID_BYTES>()?, role: Role::Peer, name };
+    let now = clock::wall();
     let mut parameters = certificate_params(&member, backdated(now), now.plus(AUTHORITY_LIFETIME))?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters.extended_key_usages = Vec::new();
-    let signed = parameters.self_signed(&key_pair).map_err(|error| signing_error(&error))?;
+    let signed = parameters.self_signed(&key_pair).map_err(signing_error)?;
     write_private_file(key, &key_pair.serialize_pem())?;
     write_private_file(certificate, &signed.pem())
 }
@@ -230,12 +233,12 @@ fn certificate_params(
     subject.push(DnType::OrganizationName, format!("Dagmar cluster {}", member.cluster));
     subject.push(DnType::CommonName, format!("{} {}", member.role, member.name));
     parameters.distinguished_name = subject;
-    let uri = member.to_string().try_into().map_err(|error| signing_error(&error))?;
+    let uri = member.to_string().try_into().map_err(signing_error)?;
     parameters.subject_alt_names.push(SanType::URI(uri));
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if member.role == Role::Peer {
-        let name = SERVER_NAME.try_into().map_err(|error| signing_error(&error))?;
+        let name = SERVER_NAME.try_into().map_err(signing_error)?;
         parameters.subject_alt_names.push(SanType::DnsName(name));
         parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
@@ -246,27 +249,18 @@ fn certificate_params(
 /// Verifies a certificate signing request and returns its public key. The request may be signed
 /// with a hash that is not the default for that key type.
 fn verify_signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
-    let invalid = |error: &rcgen::Error| {
+    let invalid = |error: rcgen::Error| {
         Error::new(Code::Usage, format!("the request for a certificate is not valid: {error}"))
     };
-    CertificateSigningRequestParams::from_der(&der.into()).map_err(|error| invalid(&error))?;
+    CertificateSigningRequestParams::from_der(&der.into()).map_err(invalid)?;
     let (_, request) = X509CertificationRequest::from_der(der)
-        .map_err(|_| invalid(&rcgen::Error::CouldNotParseCertificationRequest))?;
+        .map_err(|_| invalid(rcgen::Error::CouldNotParseCertificationRequest))?;
     let key = request.certification_request_info.subject_pki.raw;
-    SubjectPublicKeyInfo::from_der(key).map_err(|error| invalid(&error))
+    SubjectPublicKeyInfo::from_der(key).map_err(invalid)
 }
 
-fn signing_error(error: &rcgen::Error) -> Error {
+fn signing_error(error: rcgen::Error) -> Error {
     Error::new(Code::Internal, format!("the certificate cannot be signed: {error}"))
-}
-
-/// A random id in hexadecimal.
-fn random_id() -> Result<String, Error> {
-    let mut bytes = [0_u8; ID_BYTES];
-    getrandom::fill(&mut bytes).map_err(|error| {
-        Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))
-    })?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ fn a_certificate_has_the_key_of_its_request() {
     let authority = CertificateAuthority::open(dir.path()).unwrap();
     let byte = |at| u8::from_str_radix(&P384_SIGNING_REQUEST[at..at + 2], 16).unwrap();
     let request_der: Vec<u8> = (0..P384_SIGNING_REQUEST.len()).step_by(2).map(byte).collect();
-    let signed = authority.sign(&request_der, (Role::Viewer, "anna"), None, NOW).unwrap();
+    let signed = authority.sign(&request_der, Role::Viewer, "anna", None, NOW).unwrap();
     let der = Der::from_pem_slice(signed.as_bytes()).unwrap();
     let (_, certificate) = X509Certificate::from_der(&der).unwrap();
     let (_, request) = X509CertificationRequest::from_der(&request_der).unwrap();

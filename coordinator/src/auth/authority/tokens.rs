@@ -14,6 +14,7 @@ use dagmar_common::member::{MemberName, Role};
 use dagmar_common::time::WallTime;
 
 use super::check_client_name;
+use crate::auth::hex;
 
 /// The prefix of join tokens.
 const JOIN_TOKEN_PREFIX: &str = "dagmar1";
@@ -78,11 +79,7 @@ impl TokenIssuer {
 
     /// Issues an API token, which a client sends with each call. It has the claims of a
     /// certificate.
-    pub fn issue_api_token(
-        &self,
-        client: &MemberName,
-        (from, until): (WallTime, WallTime),
-    ) -> String {
+    pub fn issue_api_token(&self, client: &MemberName, from: WallTime, until: WallTime) -> String {
         let MemberName { role, name, .. } = client;
         // The name comes last because it can contain dots.
         self.sign(&format!("{API_TOKEN_PREFIX}.{role}.{}.{}.{name}", from.0, until.0))
@@ -111,7 +108,7 @@ impl TokenIssuer {
     /// Verifies a token's signature and returns the signed part.
     fn verify<'a>(&self, token: &'a str) -> Option<&'a str> {
         let (claims, tag) = token.rsplit_once('.')?;
-        hmac::verify(&self.secret, claims.as_bytes(), &unhex(tag)?).ok()?;
+        hmac::verify(&self.secret, claims.as_bytes(), &Digest::from_hex(tag)?.0).ok()?;
         Some(claims)
     }
 
@@ -195,12 +192,4 @@ impl TokenIssuer {
         });
         written.map_err(|error| Error::storage("write", &self.path, &error))
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(text: &str) -> Option<[u8; 32]> {
-    Digest::from_hex(text).map(|digest| digest.0)
 }

@@ -192,13 +192,13 @@ fn every_streaming_method_counts_as_a_stream() {
 
 #[tokio::test]
 async fn revocation_never_applies_to_peers() {
-    let peer = for_revoked_member(claims(Role::Peer, "c", now()));
+    let peer = for_revoked_member(claims(Role::Peer, "c", clock::wall()));
     assert_eq!(call("/dagmar.v1.PeerService/SendRaftMessages", Some(peer), None).await, None);
 }
 
 #[tokio::test]
 async fn a_client_with_a_reserved_name_is_refused() {
-    let mut viewer = claims(Role::Viewer, "c", now());
+    let mut viewer = claims(Role::Viewer, "c", clock::wall());
     viewer.member.as_mut().unwrap().name = "coordinator".to_owned();
     let refused = call("/dagmar.v1.RunService/ListRuns", Some(viewer), None).await;
     assert_eq!(refused.unwrap().code, Code::Forbidden);
@@ -208,14 +208,14 @@ async fn a_client_with_a_reserved_name_is_refused() {
 async fn only_coordinators_call_on_behalf_of_others() {
     let (submit, get_run) = ("/dagmar.v1.RunService/SubmitRun", "/dagmar.v1.RunService/GetRun");
     let is_refused = async |role, path, caller: &str| {
-        let certificate = Some(claims(role, "c", now()));
+        let certificate = Some(claims(role, "c", clock::wall()));
         call_on_behalf_of(path, certificate, None, Some(caller)).await.is_some()
     };
     assert!(!is_refused(Role::Peer, submit, "local").await);
     assert!(is_refused(Role::Viewer, submit, "local").await);
     assert!(is_refused(Role::Peer, get_run, "nobody").await);
     let caller_header = |role, name| {
-        let now = now();
+        let now = clock::wall();
         format!("{} {} dagmar://c/{role}/{name}", now.0, now.plus(DAY).0)
     };
     assert!(!is_refused(Role::Peer, get_run, &caller_header(Role::Viewer, "anna")).await);
@@ -228,7 +228,7 @@ async fn only_coordinators_call_on_behalf_of_others() {
 
 #[tokio::test]
 async fn each_role_may_call_exactly_its_listed_methods() {
-    let now = now();
+    let now = clock::wall();
     let mut actual = String::from("\n");
     for method in methods() {
         let mut letters = String::new();
@@ -259,10 +259,10 @@ async fn the_local_token_is_valid_only_on_this_machine() {
 
 #[tokio::test]
 async fn an_api_token_works_from_other_machines() {
-    let now = now();
+    let now = clock::wall();
     let token = |role, name: &str, until| {
         let client = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
-        tokens().issue_api_token(&client, (now, until))
+        tokens().issue_api_token(&client, now, until)
     };
     let (list, submit) = ("/dagmar.v1.RunService/ListRuns", "/dagmar.v1.RunService/SubmitRun");
     let tomorrow = now.plus(DAY);
@@ -284,7 +284,7 @@ async fn an_api_token_works_from_other_machines() {
 #[tokio::test]
 async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
     let list = "/dagmar.v1.RunService/ListRuns";
-    let now = now();
+    let now = clock::wall();
     let yesterday = WallTime(now.0 - 2 * DAY.0 as i64);
     for (certificate, expected) in [
         (claims(Role::Admin, "c", yesterday), "your access ended at"),

@@ -76,7 +76,7 @@ fn a_run_whose_archiving_panics_stays_in_the_state_and_is_retried() {
     let dir = TempDir::new().unwrap();
     let history = RunHistory::at(dir.path());
     let run_sinks = RunSinks::new(Default::default(), Default::default());
-    let archiver = Archiver::start((history.clone(), None), run_sinks, handle).unwrap();
+    let archiver = Archiver::start(history.clone(), None, run_sinks, handle).unwrap();
     archiver.archive(RunNo(1));
     archiver.archive(RunNo(2));
     let mut archived_runs =

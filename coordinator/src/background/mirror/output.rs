@@ -90,7 +90,7 @@ impl SharedOutput {
     }
 
     fn serve(&self, ended: &Receiver<RunId>, quarantine: &Quarantine) {
-        let archived = self.history.list(|name| Some(RunId::new(name))).unwrap_or_default().runs;
+        let archived = self.history.list().unwrap_or_default().runs;
         let first_attempt = |run| (Instant::now() + BACKOFF_INITIAL, run, BACKOFF_INITIAL);
         let mut due: BTreeSet<_> =
             archived.into_iter().map(|run| first_attempt(run.run_id)).collect();

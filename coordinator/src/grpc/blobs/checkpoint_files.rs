@@ -40,7 +40,7 @@ impl ClusterBlobs {
             // A record that points to anything but a listing would break every later deletion.
             ArtifactFile::decode_list(&self.read(listing)?)?;
             self.runtime.block_on(self.share_checkpoint(run, listing))?;
-            checkpoints::save(&self.store, key, (run, 0), Some(listing))?;
+            checkpoints::save(&self.store, key, run, 0, Some(listing))?;
         }
         Ok(())
     }

@@ -2,28 +2,17 @@
 //! clock.
 #![allow(clippy::unwrap_used)]
 
-use dagmar_common::ids::Term;
-use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition};
-use dagmar_coordinator_core::effect::{ApplyOutput, Effect, Reply};
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::effect::{Effect, Reply};
 use dagmar_coordinator_core::query::RunningTrials;
 
 use super::*;
-use crate::live_runs::testing::{NoLogs, stubs, submission};
+use crate::live_runs::testing::{NoLogs, apply_entry, stubs, submission, wall};
 use crate::raft::handle::{DriverHandle, DriverInput};
 
-/// The wall clock of the entry with this index.
-fn wall(index: LogIndex) -> WallTime {
-    WallTime(index.0 as i64 * 1_000_000)
-}
-
 fn apply(state: &mut State, command: Command, watcher: Option<&Sender<WatchItem>>) -> Reply {
-    let index = LogIndex(state.last_applied().0 + 1);
-    let batch =
-        CommandBatch { term: Term(1), at: LogTime(0), wall: wall(index), commands: vec![command] };
-    let mut applied = ApplyOutput::default();
-    state.apply(LogPosition { index, term: Term(1) }, batch, &mut applied);
+    let mut applied = apply_entry(state, command);
     for effect in &applied.effects {
         if let (Effect::Event(event), Some(watcher)) = (effect, watcher) {
             watcher.send(WatchItem::Event(event.clone())).unwrap();

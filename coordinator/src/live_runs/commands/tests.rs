@@ -7,13 +7,10 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use dagmar_common::graph::{Graph, NodeKind, SectionBuilder, encode};
-use dagmar_common::ids::{LogIndex, Term};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
-use dagmar_common::time::{LogTime, WallTime};
-use dagmar_coordinator_core::command::{CommandBatch, LogPosition};
 
 use super::*;
-use crate::live_runs::testing::NoLogs;
+use crate::live_runs::testing::{NoLogs, apply};
 use crate::raft::handle::{DriverHandle, DriverInput};
 
 /// A graph of more than one chunk.
@@ -39,15 +36,6 @@ fn submission(run: &str, request: u128) -> Submission {
         parameters: Vec::new(),
         context: Default::default(),
     }
-}
-
-fn apply(state: &mut State, command: Command) -> Reply {
-    let index = LogIndex(state.last_applied().0 + 1);
-    let batch =
-        CommandBatch { term: Term(1), at: LogTime(0), wall: WallTime(0), commands: vec![command] };
-    let mut applied = Default::default();
-    state.apply(LogPosition { index, term: Term(1) }, batch, &mut applied);
-    applied.replies.remove(0)
 }
 
 /// A coordinator without a disk. `intercept` sees each command first, and may reply to it.

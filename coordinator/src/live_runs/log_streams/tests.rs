@@ -5,18 +5,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_api::RunAccess;
 use dagmar_common::graph::{Function, Graph, NodeKind, Resources, SectionBuilder, Task};
-use dagmar_common::ids::{Fence, Incarnation, Session, TaskNo, Term, WorkerId};
+use dagmar_common::ids::{Fence, Incarnation, Session, TaskNo, WorkerId};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogStream, LogText};
-use dagmar_common::time::{LogTime, WallTime};
 use dagmar_coordinator_core::State;
-use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, WorkerHello};
-use dagmar_coordinator_core::effect::Reply;
+use dagmar_coordinator_core::command::{Command, WorkerHello};
 use dagmar_coordinator_core::query::RunningTrials;
 use dagmar_runs::logs::{LiveOutput, LogReader};
 
 use super::*;
-use crate::live_runs::testing::submission;
+use crate::live_runs::testing::{apply, submission};
 use crate::raft::handle::{DriverHandle, DriverInput};
 
 /// A running attempt that writes one byte after another.
@@ -32,15 +30,6 @@ impl LogReader for ChattyLogs {
             LogText { stream: LogStream::Stdout, at: None, omitted_bytes: 0, bytes: vec![b'x'] };
         Ok(Some(LiveOutput { records: vec![text], next: from + 1 }))
     }
-}
-
-fn apply(state: &mut State, command: Command) -> Reply {
-    let index = LogIndex(state.last_applied().0 + 1);
-    let commands = vec![command];
-    let batch = CommandBatch { term: Term(1), at: LogTime(0), wall: WallTime(0), commands };
-    let mut applied = Default::default();
-    state.apply(LogPosition { index, term: Term(1) }, batch, &mut applied);
-    applied.replies.remove(0)
 }
 
 fn worker() -> WorkerHello {

@@ -39,7 +39,7 @@ pub enum DriverError {
     #[error("{0}")]
     Disk(String),
     #[error("the worker in this process cannot go on: {0}")]
-    Links(std::io::Error),
+    Transport(std::io::Error),
     #[error("a thread cannot be started: {0}")]
     Thread(std::io::Error),
     #[error("{0}")]
@@ -57,7 +57,7 @@ pub struct DriverParts<L> {
     pub quarantine: Quarantine,
     /// Whether to write nothing until the first command, with which a new log then starts.
     pub waits_for_first_command: bool,
-    pub links: L,
+    pub transport: L,
     /// The other coordinators; None if this one is alone.
     pub peers: Option<Peers>,
 }
@@ -120,7 +120,7 @@ impl<L: WorkerTransport> Driver<L> {
         }
         while let Some(output) = self.parts.member.next_output(clock::now()) {
             if !self.is_quarantined(&output) {
-                self.perform(output)?;
+                self.handle_output(output)?;
             }
         }
         let DriverParts { member, peers, .. } = &mut self.parts;
@@ -163,8 +163,9 @@ impl<L: WorkerTransport> Driver<L> {
 
     fn next_timeout(&mut self) -> Duration {
         let now = clock::boot();
-        let (links, member) = (self.parts.links.next_wakeup(), self.parts.member.next_wakeup(now));
-        let deadline = links.into_iter().fold(member, BootTime::min);
+        let (transport, member) =
+            (self.parts.transport.next_wakeup(), self.parts.member.next_wakeup(now));
+        let deadline = transport.into_iter().fold(member, BootTime::min);
         let timeout = Duration::from_micros(deadline.0.saturating_sub(now.0));
         if self.watchers.send_resets() { timeout.min(RESET_RETRY_INTERVAL) } else { timeout }
     }
@@ -180,19 +181,19 @@ impl<L: WorkerTransport> Driver<L> {
             DriverInput::Read(read) => member.read(read),
             DriverInput::Freeze(callback) => callback(member.freeze()),
             DriverInput::CopyRun(run, callback) => callback(member.clone_run(&run)),
-            DriverInput::Watch(interest, events, alive) => {
+            DriverInput::Watch(filter, events, alive) => {
                 // The stream of an ended run ends at once: no event would ever close it.
                 let is_live = |run| {
                     let run = member.state().run(run);
                     run.is_some_and(|view| view.status() == RunStatus::Running)
                 };
-                if !matches!(interest, WatchFilter::Run(run) if !is_live(run)) {
-                    self.watchers.add(interest, events, alive);
+                if !matches!(filter, WatchFilter::Run(run) if !is_live(run)) {
+                    self.watchers.add(filter, events, alive);
                 }
             }
             DriverInput::Persisted(token) => member.on_persisted(clock::now(), token),
-            DriverInput::SnapshotSaved(snapshotted) => {
-                let (meta, bytes) = snapshots.finish(snapshotted);
+            DriverInput::SnapshotSaved(saved) => {
+                let (meta, bytes) = snapshots.finish(saved);
                 member.on_snapshot_saved(meta, bytes);
             }
             DriverInput::Stop => {
@@ -207,11 +208,11 @@ impl<L: WorkerTransport> Driver<L> {
         Ok(())
     }
 
-    fn perform(
+    fn handle_output(
         &mut self,
         output: MemberOutput<Sender<Reply>, StateRead>,
     ) -> Result<(), DriverError> {
-        let DriverParts { member, disk, snapshots, archiver, evaluator, links, .. } =
+        let DriverParts { member, disk, snapshots, archiver, evaluator, transport, .. } =
             &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
@@ -232,22 +233,22 @@ impl<L: WorkerTransport> Driver<L> {
             MemberOutput::ReadReady(read) => read(member.state(), &|| member.running_trials()),
             MemberOutput::LocalWorkerReady { stream, session } => {
                 tracing::debug!(stream = stream.0, session = session.0, "its worker is ready");
-                links.on_local_worker_ready(stream, session);
+                transport.on_local_worker_ready(stream, session);
             }
             MemberOutput::ToWorker { stream, message } => {
-                let (number, what) = (message.sequence, message.message.name());
-                tracing::debug!(stream = stream.0, number, what, "to a worker");
-                links.send(stream, message);
+                let (sequence, kind) = (message.sequence, message.message.name());
+                tracing::debug!(stream = stream.0, sequence, kind, "to a worker");
+                transport.send(stream, message);
             }
-            MemberOutput::CloseWorker { stream, reason: why } => {
-                tracing::info!(stream = stream.0, ?why, "a worker's stream is closed");
-                links.close(stream);
+            MemberOutput::CloseWorker { stream, reason } => {
+                tracing::info!(stream = stream.0, ?reason, "a worker's stream is closed");
+                transport.close(stream);
             }
             MemberOutput::PollWorkers => {
-                links.exchange(&mut self.worker_events).map_err(DriverError::Links)?;
-                for (stream, what) in self.worker_events.drain(..) {
-                    tracing::debug!(stream = stream.0, what = what.name(), "from a worker");
-                    member.on_stream_event(stream, what);
+                transport.exchange(&mut self.worker_events).map_err(DriverError::Transport)?;
+                for (stream, event) in self.worker_events.drain(..) {
+                    tracing::debug!(stream = stream.0, kind = event.name(), "from a worker");
+                    member.on_stream_event(stream, event);
                 }
             }
             MemberOutput::SnapshotDue(meta) => {
@@ -255,7 +256,7 @@ impl<L: WorkerTransport> Driver<L> {
                 snapshots.start(member.freeze(), meta);
             }
             MemberOutput::TruncateBefore(index) => disk.truncate_before(index),
-            MemberOutput::Halt(why) => return Err(DriverError::Halted(why)),
+            MemberOutput::Halt(reason) => return Err(DriverError::Halted(reason)),
             MemberOutput::Archive { run } => {
                 if let Some(archiver) = archiver {
                     archiver.archive(run);
@@ -264,10 +265,10 @@ impl<L: WorkerTransport> Driver<L> {
             MemberOutput::Decide(request) => {
                 evaluator.enqueue(request).map_err(DriverError::Thread)?;
             }
-            MemberOutput::RoleChanged(standing) => {
-                tracing::debug!(?standing, "a new standing");
-                if standing.role != RaftRole::Leader {
-                    links.close_all();
+            MemberOutput::RoleChanged(role_state) => {
+                tracing::debug!(?role_state, "the role has changed");
+                if role_state.role != RaftRole::Leader {
+                    transport.close_all();
                 }
             }
             MemberOutput::ToPeer(message) => self.send(message),
@@ -275,7 +276,7 @@ impl<L: WorkerTransport> Driver<L> {
                 tracing::info!(index = %meta.index, "the state is that of the leader's snapshot");
                 self.watchers.reset_all();
             }
-            MemberOutput::Refused(why) => tracing::warn!("{why}"),
+            MemberOutput::Refused(reason) => tracing::warn!("{reason}"),
         }
         Ok(())
     }
@@ -293,8 +294,8 @@ fn handle_peer_input(member: &mut DriverMember, input: PeerInput) {
     match input {
         PeerInput::Message(from, bytes) => member.on_peer_message(from, &bytes),
         PeerInput::Snapshot(received) => {
-            let ReceivedSnapshot { from, raft_message: announcement, meta, state } = *received;
-            member.on_peer_snapshot(from, &announcement, meta, state);
+            let ReceivedSnapshot { from, raft_message, meta, state } = *received;
+            member.on_peer_snapshot(from, &raft_message, meta, state);
         }
         PeerInput::Unreachable(peer) => member.report_unreachable(peer),
         PeerInput::SnapshotSent(peer, is_durable) => member.report_snapshot(peer, is_durable),

@@ -29,7 +29,7 @@ impl SnapshotWriter {
         let driver = self.driver.clone();
         let work = move || {
             let input = match write(frozen, meta, store) {
-                Ok(snapshotted) => DriverInput::SnapshotSaved(snapshotted),
+                Ok(saved) => DriverInput::SnapshotSaved(saved),
                 Err(error) => {
                     DriverInput::DiskFailed(format!("no snapshot could be written: {error}"))
                 }
@@ -44,8 +44,8 @@ impl SnapshotWriter {
         }
     }
 
-    pub fn finish(&mut self, snapshotted: SavedSnapshot) -> (SnapshotMeta, u64) {
-        let SavedSnapshot { meta, bytes, store } = snapshotted;
+    pub fn finish(&mut self, saved: SavedSnapshot) -> (SnapshotMeta, u64) {
+        let SavedSnapshot { meta, bytes, store } = saved;
         self.store = Some(store);
         (meta, bytes)
     }

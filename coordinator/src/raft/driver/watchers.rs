@@ -29,13 +29,13 @@ struct Watcher {
 }
 
 impl Watchers {
-    pub fn add(&mut self, interest: WatchFilter, events: Sender<WatchItem>, alive: Weak<()>) {
+    pub fn add(&mut self, filter: WatchFilter, events: Sender<WatchItem>, alive: Weak<()>) {
         // Otherwise a client that watches an idle run again and again would fill the memory.
         self.by_run.retain(|_, watchers| {
             watchers.retain(|watcher| watcher.alive.strong_count() > 0);
             !watchers.is_empty()
         });
-        let watchers = match interest {
+        let watchers = match filter {
             WatchFilter::Run(run) => self.by_run.entry(run).or_default(),
             WatchFilter::Lifecycle => &mut self.lifecycle,
             WatchFilter::All => &mut self.all_events,
@@ -190,9 +190,9 @@ mod tests {
     fn a_watcher_gets_only_the_events_that_it_subscribed_to() {
         let mut watchers = Watchers::default();
         let alive = Arc::new(());
-        let mut watch = |interest| {
+        let mut watch = |filter| {
             let (events, watched) = bounded(100);
-            watchers.add(interest, events, Arc::downgrade(&alive));
+            watchers.add(filter, events, Arc::downgrade(&alive));
             watched
         };
         let (one, ends, all) = (

@@ -1,14 +1,13 @@
 //! Cluster bootstrap: an empty coordinator either forms a new cluster with its peers, or joins
 //! theirs.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dagmar_client::connection::Address;
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, ReplicaId, StorageId};
 use dagmar_replica::RecoveredLog;
 use dagmar_storage::{SharedStore, files};
@@ -47,9 +46,8 @@ pub fn storage_id(log_dir: &Path) -> Result<StorageId, Error> {
     if let Some(id) = stored {
         return Ok(StorageId(id));
     }
-    fs::create_dir_all(log_dir).map_err(|error| Error::storage("make", log_dir, &error))?;
-    let id = random_u128()
-        .map_err(|error| Error::new(dagmar_common::error::Code::Internal, error.to_string()))?;
+    files::create_dir_all(log_dir)?;
+    let id = random_u128().map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     files::replace_durably(&path, format!("{id:032x}\n").as_bytes())?;
     Ok(StorageId(id))
 }
@@ -78,7 +76,11 @@ impl JoiningMember {
     /// stopped first.
     pub fn wait_for_cluster(self) -> Result<Option<OpenLog>, OpenError> {
         let local_id = self.roster.local_id();
-        let owner = |cluster| LogOwner { cluster, replica: local_id, storage: self.storage };
+        let create_log = |cluster, recovered| {
+            self.roster.set_cluster(cluster);
+            let owner = LogOwner { cluster, replica: local_id, storage: self.storage };
+            OpenLog::create_from(&self.log_dir, owner, recovered)
+        };
         let (mut logged, mut last, mut since) = (String::new(), String::new(), Instant::now());
         while !self.is_stopping.load(Ordering::Relaxed) {
             let step =
@@ -86,24 +88,12 @@ impl JoiningMember {
             let reason = match self.protect_backups(step) {
                 BootstrapStep::Bootstrap(voters) => {
                     let cluster = ClusterId(random_u128()?);
-                    self.roster.set_cluster(cluster);
                     tracing::info!(members = voters.len(), "founds a cluster");
-                    let recovered = RecoveredLog::bootstrap(&voters);
-                    return Ok(Some(OpenLog::create_from(
-                        &self.log_dir,
-                        owner(cluster),
-                        recovered,
-                    )));
+                    return Ok(Some(create_log(cluster, RecoveredLog::bootstrap(&voters))));
                 }
                 BootstrapStep::Join(cluster) => {
-                    self.roster.set_cluster(cluster);
                     tracing::info!("joins the cluster of the others");
-                    let recovered = RecoveredLog::joining();
-                    return Ok(Some(OpenLog::create_from(
-                        &self.log_dir,
-                        owner(cluster),
-                        recovered,
-                    )));
+                    return Ok(Some(create_log(cluster, RecoveredLog::joining())));
                 }
                 BootstrapStep::RequestAdmission(address) => {
                     match self.network.request_admission(&address, local_id) {
@@ -123,9 +113,7 @@ impl JoiningMember {
         }
         Ok(None)
     }
-}
 
-impl JoiningMember {
     /// Prevents a bootstrap while there is a backup to restore: the new cluster would overwrite the
     /// old backups.
     fn protect_backups(&self, step: BootstrapStep) -> BootstrapStep {

@@ -80,7 +80,8 @@ pub struct Peers {
 
 impl Peers {
     pub fn new(
-        (roster, network): (Arc<Roster>, Arc<PeerNetwork>),
+        roster: Arc<Roster>,
+        network: Arc<PeerNetwork>,
         driver: DriverHandle,
         log_dir: PathBuf,
         cluster: ClusterId,
@@ -206,8 +207,8 @@ impl PeerStream {
         };
         tokio::select! {
             result = call => {
-                let why = result.err().map(|status| status.message().to_owned());
-                tracing::debug!(member = self.to.0, ?why, "the stream to a member ended");
+                let reason = result.err().map(|status| status.message().to_owned());
+                tracing::debug!(member = self.to.0, ?reason, "the stream to a member ended");
             }
             () = feed => {}
         }

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use dagmar_client::connection::{self, Address, CertificateClaims, MemberCertificate, now};
+use dagmar_client::connection::{self, Address, CertificateClaims, MemberCertificate};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
 use dagmar_member::StateHash;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
@@ -81,7 +82,7 @@ impl PeerNetwork {
         let _runtime = self.runtime.enter();
         let authority = self.authority.clone();
         connection::peer_channel(address, move || {
-            let identity = authority.server_identity(now())?;
+            let identity = authority.server_identity(clock::wall())?;
             let claims = identity.chain.first().and_then(|leaf| CertificateClaims::from_der(leaf));
             let unreadable = || Error::new(Code::Internal, "our own certificate is not readable");
             let claims = claims.ok_or_else(unreadable)?;

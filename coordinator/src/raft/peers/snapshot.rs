@@ -115,7 +115,8 @@ pub fn receive(
     log_dir: &Path,
     first: v1::InstallSnapshotRequest,
     mut requests: Streaming<v1::InstallSnapshotRequest>,
-    (runtime, responses): (&Handle, &ResponseSender),
+    runtime: &Handle,
+    responses: &ResponseSender,
 ) -> Result<ReceivedSnapshot, Error> {
     let unreadable = || Error::new(Code::Usage, "the message announces no snapshot");
     let header = first.header.as_ref().ok_or_else(unreadable)?;

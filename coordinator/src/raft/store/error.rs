@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::envelope::EnvelopeError;
 use thiserror::Error;
 
 #[derive(Debug, Error)]
@@ -14,12 +15,12 @@ pub enum StoreError {
     NoLog { path: PathBuf },
     #[error("{}: a log is here already; name another directory", .path.display())]
     Exists { path: PathBuf },
-    #[error("{}: {what}; {next}", .path.display())]
-    Corrupt { what: String, path: PathBuf, next: &'static str },
-    #[error("{}: {what}; start the program that wrote it, or a newer one", .path.display())]
-    Newer { what: String, path: PathBuf },
-    #[error("{}: cannot {what}: {source}", .path.display())]
-    Io { what: &'static str, path: PathBuf, source: io::Error },
+    #[error("{}: {reason}; {}", .path.display(), RESTORE_HELP)]
+    Corrupt { reason: String, path: PathBuf },
+    #[error("{}: {reason}; start the program that wrote it, or a newer one", .path.display())]
+    Newer { reason: String, path: PathBuf },
+    #[error("{}: cannot {action}: {source}", .path.display())]
+    Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error("the store refuses to go on after its first error ({first}); start the process anew")]
     Poisoned { first: String },
     #[error("entries up to {asked} cannot go: snapshots hold only up to {held}; take one first")]
@@ -32,11 +33,22 @@ const RESTORE_HELP: &str = "keep a copy of the directory; then restore it from a
     other replicas are alive, remove this one and add a new one with an empty directory";
 
 impl StoreError {
-    pub(super) fn corrupt(path: &Path, what: impl Into<String>) -> Self {
-        StoreError::Corrupt { what: what.into(), path: path.into(), next: RESTORE_HELP }
+    pub(super) fn corrupt(path: &Path, reason: impl Into<String>) -> Self {
+        StoreError::Corrupt { reason: reason.into(), path: path.into() }
     }
 
-    pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        move |source| StoreError::Io { what, path: path.into(), source }
+    /// The error for a part of a file that cannot be decoded.
+    pub(super) fn decode(path: &Path, part: &str, error: EnvelopeError) -> Self {
+        let reason = format!("its {part} {error}");
+        match error {
+            EnvelopeError::UnsupportedVersion { .. } => {
+                StoreError::Newer { reason, path: path.into() }
+            }
+            _ => StoreError::corrupt(path, reason),
+        }
+    }
+
+    pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| StoreError::Io { action, path: path.into(), source }
     }
 }

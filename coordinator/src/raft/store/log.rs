@@ -3,7 +3,6 @@
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::ids::LogIndex;
 use dagmar_replica::{LogEntry, PersistRequest, SnapshotMeta, WriteToken};
 use redb::backends::InMemoryBackend;
@@ -305,7 +304,7 @@ fn read_record<F: StoredRecord>(
         Ok(records.get(name)?.map(|value| value.value().to_vec()))
     };
     match read().map_err(|error| redb_error(path, error))? {
-        Some(bytes) => F::open(&bytes).map_err(|error| decode_error(path, name, error)),
+        Some(bytes) => F::open(&bytes).map_err(|error| StoreError::decode(path, name, error)),
         None => Err(StoreError::corrupt(path, format!("its {name} is missing"))),
     }
 }
@@ -323,7 +322,7 @@ fn read_entries(
         let (key, value) = item.map_err(|error| redb_error(path, error))?;
         let expected = state.first.0 + entries.len() as u64;
         let entry = format::open_entry(value.value())
-            .map_err(|error| decode_error(path, &format!("entry {expected}"), error))?;
+            .map_err(|error| StoreError::decode(path, &format!("entry {expected}"), error))?;
         if key.value() != expected || entry.index.0 != expected {
             let message = format!("entry {} stands where entry {expected} belongs", entry.index);
             return Err(StoreError::corrupt(path, message));
@@ -338,16 +337,6 @@ fn read_entries(
     Ok(entries)
 }
 
-fn decode_error(path: &Path, subject: &str, error: EnvelopeError) -> StoreError {
-    let subject = format!("its {subject} {error}");
-    match error {
-        EnvelopeError::UnsupportedVersion { .. } => {
-            StoreError::Newer { what: subject, path: path.into() }
-        }
-        _ => StoreError::corrupt(path, subject),
-    }
-}
-
 fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
     use std::io::ErrorKind;
     match error.into() {
@@ -355,7 +344,7 @@ fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
             StoreError::corrupt(path, "it is shorter than it says")
         }
         redb::Error::Io(source) if source.kind() != ErrorKind::InvalidData => {
-            StoreError::Io { what: "read or write", path: path.into(), source }
+            StoreError::Io { action: "read or write", path: path.into(), source }
         }
         error => StoreError::corrupt(path, error.to_string()),
     }

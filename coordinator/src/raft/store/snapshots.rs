@@ -9,7 +9,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::envelope::{EnvelopeError, HEADER_BYTES};
+use dagmar_common::envelope::HEADER_BYTES;
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, Term};
 use dagmar_replica::SnapshotMeta;
 
@@ -58,10 +58,13 @@ impl LocalSnapshots {
     }
 
     pub(super) fn newest(&self) -> Result<Option<SnapshotMeta>, StoreError> {
-        let Some(key) = self.keys()?.pop() else { return Ok(None) };
+        self.keys()?.pop().map(|key| self.read_meta(key)).transpose()
+    }
+
+    fn read_meta(&self, key: SnapshotKey) -> Result<SnapshotMeta, StoreError> {
         let path = self.path(key);
         let file = File::open(&path).map_err(StoreError::io("open", &path))?;
-        self.read_verified_footer(&file, &path, key).map(|(footer, _)| Some(footer.meta))
+        self.read_verified_footer(&file, &path, key).map(|(footer, _)| footer.meta)
     }
 
     /// Writes a snapshot; durable when this returns. An error among the chunks leaves none.
@@ -246,17 +249,13 @@ impl SnapshotStore for LocalSnapshots {
     ) -> Result<(), StoreError> {
         let path = self.file(meta);
         let file = File::open(&path).map_err(StoreError::io("open", &path))?;
-        let footer = self.read_verified_footer(&file, &path, (meta.index, meta.term))?;
-        read_chunks(file, &path, footer, visit)
+        let (footer, chunks_end) =
+            self.read_verified_footer(&file, &path, (meta.index, meta.term))?;
+        read_chunks(file, &path, footer, chunks_end, visit)
     }
 
     fn list(&self) -> Result<Vec<SnapshotMeta>, StoreError> {
-        let read = |key| {
-            let path = self.path(key);
-            let file = File::open(&path).map_err(StoreError::io("open", &path))?;
-            self.read_verified_footer(&file, &path, key).map(|(footer, _)| footer.meta)
-        };
-        self.keys()?.into_iter().map(read).collect()
+        self.keys()?.into_iter().map(|key| self.read_meta(key)).collect()
     }
 }
 
@@ -267,13 +266,14 @@ pub fn read_file(
 ) -> Result<(), StoreError> {
     let file = File::open(path).map_err(StoreError::io("open", path))?;
     let (footer, chunks_end) = read_footer(&file, path)?;
-    read_chunks(file, path, (footer, chunks_end), visit)
+    read_chunks(file, path, footer, chunks_end, visit)
 }
 
 fn read_chunks(
     file: File,
     path: &Path,
-    (footer, chunks_end): (SnapshotFooter, u64),
+    footer: SnapshotFooter,
+    chunks_end: u64,
     visit: &mut dyn FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), StoreError> {
     let mut actual =
@@ -283,7 +283,7 @@ fn read_chunks(
     for number in 0..footer.chunks {
         next_envelope(&mut file, &mut sealed).map_err(StoreError::io("read", path))?;
         let chunk = format::open_chunk(number, &sealed)
-            .map_err(|error| decode_error(path, &format!("chunk {number}"), error))?;
+            .map_err(|error| StoreError::decode(path, &format!("chunk {number}"), error))?;
         add_chunk(&mut actual, chunk);
         visit(chunk).map_err(|reason| StoreError::corrupt(path, reason))?;
     }
@@ -309,7 +309,7 @@ fn read_footer(file: &File, path: &Path) -> Result<(SnapshotFooter, u64), StoreE
     let mut sealed = vec![0; footer_bytes as usize];
     file.read_exact_at(&mut sealed, start).map_err(io)?;
     let footer =
-        SnapshotFooter::open(&sealed).map_err(|error| decode_error(path, "head", error))?;
+        SnapshotFooter::open(&sealed).map_err(|error| StoreError::decode(path, "head", error))?;
     Ok((footer, start))
 }
 
@@ -331,16 +331,6 @@ fn next_envelope(file: &mut impl Read, sealed: &mut Vec<u8>) -> std::io::Result<
     let length = length.min(CHUNK_BYTES_MAX + 4);
     file.by_ref().take(length as u64).read_to_end(sealed)?;
     Ok(())
-}
-
-fn decode_error(path: &Path, subject: &str, error: EnvelopeError) -> StoreError {
-    let subject = format!("its {subject} {error}");
-    match error {
-        EnvelopeError::UnsupportedVersion { .. } => {
-            StoreError::Newer { what: subject, path: path.into() }
-        }
-        _ => StoreError::corrupt(path, subject),
-    }
 }
 
 #[cfg(test)]

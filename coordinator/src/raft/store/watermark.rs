@@ -67,7 +67,7 @@ impl WatermarkFile {
         if let Some(Err(newer @ EnvelopeError::UnsupportedVersion { .. })) =
             slots.iter().find(is_newer)
         {
-            return Err(StoreError::Newer { what: newer.to_string(), path });
+            return Err(StoreError::Newer { reason: newer.to_string(), path });
         }
         let highest = slots.iter().flatten().max_by_key(|slot| slot.sequence).copied();
         match highest {
