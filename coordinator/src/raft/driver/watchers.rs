@@ -204,7 +204,7 @@ mod tests {
             watchers.publish(&event);
         }
         let events = |watched: &crossbeam_channel::Receiver<WatchItem>| {
-            let received = watched.try_iter().map(|one| match one {
+            let received = watched.try_iter().map(|item| match item {
                 WatchItem::Event(event) => event,
                 WatchItem::Reset { .. } => panic!("the channel has capacity"),
             });
