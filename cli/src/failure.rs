@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_compiler::Diagnostics;
-use dagmar_submission::RetryError;
+use dagmar_submission::RetryRequestError;
 
 use crate::exit::Exit;
 use crate::render::{Screen, error};
@@ -29,11 +29,11 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<RetryError> for Failure {
-    fn from(error: RetryError) -> Self {
+impl From<RetryRequestError> for Failure {
+    fn from(error: RetryRequestError) -> Self {
         match error {
-            RetryError::Invalid(diagnostics) => Failure::Rejected(diagnostics),
-            RetryError::Other(error) => error.into(),
+            RetryRequestError::Invalid(diagnostics) => Failure::Rejected(diagnostics),
+            RetryRequestError::Other(error) => error.into(),
         }
     }
 }

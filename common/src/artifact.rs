@@ -52,8 +52,8 @@ pub struct ArtifactFile {
 
 /// The output with which a step requests that a file be stored.
 pub fn file_request(path: &str) -> OutputValue {
-    let name = OutputKind::FileRequest.key(path);
-    OutputValue { name, value: Value::from_raw_json("null"), source: OutputSource::File }
+    let key = OutputKind::FileRequest.key(path);
+    OutputValue { key, value: Value::from_raw_json("null"), source: OutputSource::File }
 }
 
 /// The directory of an object that a function returns as the parameter `name`.
@@ -97,15 +97,15 @@ impl ArtifactFile {
             text.push(' ');
             text.push_str(flag);
         }
-        let name = OutputKind::File.key(&self.path);
-        OutputValue { name, value: Value::text(&text), source: OutputSource::Variable }
+        let key = OutputKind::File.key(&self.path);
+        OutputValue { key, value: Value::text(&text), source: OutputSource::Variable }
     }
 
     /// Serializes a list of files as the content of a blob.
     pub fn encode_list(files: &[ArtifactFile]) -> String {
         let files = files.iter().map(ArtifactFile::to_output);
         let entries =
-            files.map(|output| serde_json::json!([&*output.name, output.value.unquoted()]));
+            files.map(|output| serde_json::json!([&*output.key, output.value.unquoted()]));
         serde_json::Value::Array(entries.collect()).to_string()
     }
 
@@ -245,8 +245,8 @@ mod tests {
         ];
         for file in files {
             let output = file.to_output();
-            assert!(OutputKind::File.matches(&output.name) && !parameter::is_name(&output.name));
-            assert_eq!(ArtifactFile::from_output(&output.name, &output.value), Some(file));
+            assert!(OutputKind::File.matches(&output.key) && !parameter::is_name(&output.key));
+            assert_eq!(ArtifactFile::from_output(&output.key, &output.value), Some(file));
         }
         let value = plain.to_output().value;
         assert_eq!(ArtifactFile::from_output("x", &value), None);

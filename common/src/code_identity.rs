@@ -18,6 +18,6 @@ pub const PINNED_IMAGE_VARIABLE: &str = "_DAGMAR_EARLIER_IMAGE";
 
 /// An identity as an output: its kind, and the text that identifies the code.
 pub fn output(kind: &str, identifier: &str) -> OutputValue {
-    let name = OutputKind::CodeIdentity.key(kind);
-    OutputValue { name, value: Value::text(identifier), source: OutputSource::File }
+    let key = OutputKind::CodeIdentity.key(kind);
+    OutputValue { key, value: Value::text(identifier), source: OutputSource::File }
 }

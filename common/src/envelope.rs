@@ -23,8 +23,8 @@ pub enum EnvelopeKind {
     Membership = 3,
     /// One chunk of a snapshot of the state.
     SnapshotChunk = 4,
-    /// The head of a snapshot: a list of its chunks.
-    SnapshotHead = 5,
+    /// The footer of a snapshot: a list of its chunks.
+    SnapshotFooter = 5,
     /// The `highest_durable` file.
     Watermark = 6,
     /// A segment of a run's archive.
@@ -56,7 +56,7 @@ impl EnvelopeKind {
             2 => EnvelopeKind::HardState,
             3 => EnvelopeKind::Membership,
             4 => EnvelopeKind::SnapshotChunk,
-            5 => EnvelopeKind::SnapshotHead,
+            5 => EnvelopeKind::SnapshotFooter,
             6 => EnvelopeKind::Watermark,
             7 => EnvelopeKind::Segment,
             8 => EnvelopeKind::Manifest,

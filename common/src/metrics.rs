@@ -32,8 +32,8 @@ pub fn is_variable(variable: &str) -> bool {
 
 /// A metric as an output.
 pub fn output(name: &str, value: Value) -> OutputValue {
-    let name = OutputKind::Metric.key(name);
-    OutputValue { name, value, source: OutputSource::Variable }
+    let key = OutputKind::Metric.key(name);
+    OutputValue { key, value, source: OutputSource::Variable }
 }
 
 /// Metrics from environment variables: `MAGNUS_TRACK_loss`, or `MAGNUS_TRACK_loss_STEP_3`.
@@ -87,11 +87,11 @@ mod tests {
         }
         assert!(!tracked.add("MAGNUS_PRM_x", "1") && !tracked.add("MAGNUS_TRACK_", "1"));
         let outputs: Vec<_> = tracked.outputs().collect();
-        assert!(outputs.iter().all(|output| !parameter::is_name(&output.name)));
+        assert!(outputs.iter().all(|output| !parameter::is_name(&output.key)));
         let found: Vec<_> = outputs
             .iter()
             .map(|output| {
-                (OutputKind::Metric.name_in(&output.name).unwrap(), output.value.raw_json())
+                (OutputKind::Metric.name_in(&output.key).unwrap(), output.value.raw_json())
             })
             .collect();
         let expected = [

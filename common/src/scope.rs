@@ -335,7 +335,7 @@ mod tests {
         let seen = |files: &[(&str, Rank)]| {
             let overlay = files.iter().fold(ValueView::default(), |view, (path, rank)| {
                 let output = file(path).to_output();
-                view.with(&output.name, *rank, output.value)
+                view.with(&output.key, *rank, output.value)
             });
             let files = Scope { overlay, base: None }.files();
             files.keys().map(|path| path.to_string()).collect::<Vec<_>>()

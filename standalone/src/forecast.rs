@@ -54,9 +54,9 @@ pub(crate) fn cache_hits(
             continue;
         }
         for output in
-            outputs.into_iter().filter(|output| !OutputKind::of(&output.name).is_log_only())
+            outputs.into_iter().filter(|output| !OutputKind::of(&output.key).is_log_only())
         {
-            view = view.with(&output.name, root.rank(node), output.value);
+            view = view.with(&output.key, root.rank(node), output.value);
         }
         for (_, target) in root.edges(node).iter().filter(|edge| edge.0 != EdgeKind::OnFailure) {
             let (edges, joined) = &mut incoming[target.0 as usize];

@@ -263,7 +263,7 @@ impl Executor {
         let output = |name: &str| {
             let value = random.pick(&["[1, 2]", "[]", "\"a value of some length\"", "7"]);
             let way = random.pick(&[OutputSource::File, OutputSource::Variable]);
-            OutputValue { name: name.into(), value: Value::infer(value), source: way }
+            OutputValue { key: name.into(), value: Value::infer(value), source: way }
         };
         written.into_iter().map(output).collect()
     }

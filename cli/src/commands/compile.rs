@@ -54,7 +54,7 @@ pub fn execute(session: &Session, arguments: &CompileArguments) -> CommandResult
         ParameterArguments { config: arguments.config.clone(), ..ParameterArguments::default() };
     let source = source::collect(session, "compile", arguments.file.as_deref(), &parameters)?;
     // Parameter values are supplied when the graph is run.
-    let source = PipelineSource { is_for_later: true, ..source };
+    let source = PipelineSource { is_graph_only: true, ..source };
     let compiled = source.compile().map_err(Failure::Rejected)?;
     session.print_warnings(&compiled.warnings);
     let output = match (arguments.to, &arguments.output) {

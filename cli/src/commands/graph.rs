@@ -69,7 +69,7 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     }
     if !arguments.timeline && session.project.root().join(file).is_file() {
         let mut source = source::collect(session, "graph", Some(file), &arguments.parameters)?;
-        source.is_for_later = true;
+        source.is_graph_only = true;
         let compiled = source.compile().map_err(Failure::Rejected)?;
         let damaged = |error| Error::new(Code::Internal, format!("the graph is damaged: {error}"));
         let graph = decode(&compiled.graph).map_err(damaged)?;

@@ -38,7 +38,7 @@ pub fn execute(session: &Session, arguments: &LintArguments) -> CommandResult {
         }
     }
     let mut source = source?;
-    source.is_for_later = true;
+    source.is_graph_only = true;
     let file = source.file.display().to_string();
     let (diagnostics, steps) = match source.compile() {
         Ok(compiled) => (compiled.warnings, Some(compiled.step_count)),

@@ -3,7 +3,7 @@
 use clap::Args;
 use dagmar_common::record::display::format_count;
 use dagmar_common::time::WallTime;
-use dagmar_proto::convert::{run_status, timestamp};
+use dagmar_proto::convert::{run_status_to_wire, timestamp};
 use dagmar_proto::v1;
 use serde_json::json;
 
@@ -76,7 +76,7 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
 fn policy(arguments: &RemoveArguments) -> v1::RetentionPolicy {
     let filter = &arguments.filter;
     v1::RetentionPolicy {
-        statuses: filter.query().statuses.into_iter().map(run_status).collect(),
+        statuses: filter.query().statuses.into_iter().map(run_status_to_wire).collect(),
         pipeline: filter.pipeline.clone(),
         tag: filter.tag.clone(),
         submitted_since: filter.since.map(timestamp),

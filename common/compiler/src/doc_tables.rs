@@ -120,12 +120,12 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::diagnostic::Code;
+    use crate::diagnostic::DiagnosticCode;
     use crate::spec::keys;
 
     #[test]
     fn every_code_is_explained() {
-        for code in Code::ALL {
+        for code in DiagnosticCode::ALL {
             let found = explain(code.as_str());
             assert!(found.len() == 1 && !found[0].cells[0].1.is_empty(), "{code}: {found:?}");
         }

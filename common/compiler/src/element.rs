@@ -1,7 +1,7 @@
 //! Locates steps and parameters in a pipeline file by name.
 
 use crate::diagnostic::{Report, SourceLocation};
-use crate::source::{Source, Span};
+use crate::source::{Source, SourceSpan};
 use crate::yaml::{self, View, Yaml};
 
 /// A part of a pipeline.
@@ -38,7 +38,7 @@ impl PipelineElement {
 }
 
 /// Follows a dot path from a section, as far as the file has it.
-fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<Span> {
+fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<SourceSpan> {
     let mut parts = path.splitn(3, '.');
     let (span, step) = entry_in(section, "steps", parts.next()?)?;
     let Some((frame, rest)) = parts.next().zip(parts.next()) else { return Some(span) };
@@ -53,13 +53,13 @@ fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<Span> {
 }
 
 /// An entry of a group such as `steps`. Files of Magnus have their groups under `dag`.
-fn entry_in<'t>(yaml: Yaml<'t>, group: &str, name: &str) -> Option<(Span, Yaml<'t>)> {
+fn entry_in<'t>(yaml: Yaml<'t>, group: &str, name: &str) -> Option<(SourceSpan, Yaml<'t>)> {
     let direct = entry(yaml, group).and_then(|(_, group)| entry(group, name));
     direct.or_else(|| entry_in(entry(yaml, "dag")?.1, group, name))
 }
 
 /// The span of a key in a mapping, and its value.
-fn entry<'t>(yaml: Yaml<'t>, name: &str) -> Option<(Span, Yaml<'t>)> {
+fn entry<'t>(yaml: Yaml<'t>, name: &str) -> Option<(SourceSpan, Yaml<'t>)> {
     let View::Map(map) = yaml.view() else { return None };
     map.iter().find(|(key, _)| key.value == name).map(|(key, value)| (key.span, value))
 }

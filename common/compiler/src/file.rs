@@ -6,8 +6,8 @@ use std::path::Path;
 
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 
-use crate::diagnostic::{Code, Diagnostics, PendingDiagnostic, Report};
-use crate::source::{Source, Span};
+use crate::diagnostic::{DiagnosticCode, Diagnostics, PendingDiagnostic, Report};
+use crate::source::{Source, SourceSpan};
 
 /// Reads the text of a pipeline or parameters file.
 pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
@@ -48,12 +48,12 @@ fn read(path: &Path, name: &str) -> Result<String, PendingDiagnostic> {
 }
 
 fn diagnostic(message: String) -> PendingDiagnostic {
-    PendingDiagnostic::error(Code::File, Span::default(), message)
+    PendingDiagnostic::error(DiagnosticCode::File, SourceSpan::default(), message)
 }
 
 pub(crate) fn too_large() -> PendingDiagnostic {
     let message = format!("the file is larger than {} MiB", PIPELINE_FILE_BYTES_MAX >> 20);
-    PendingDiagnostic::error(Code::TooLarge, Span::default(), message)
+    PendingDiagnostic::error(DiagnosticCode::TooLarge, SourceSpan::default(), message)
         .help("larger pipelines come through the API as a graph")
         .without_location()
 }
@@ -97,7 +97,7 @@ mod tests {
         let diagnostics = read_file(Path::new("/dev/zero")).expect_err("an oversized file");
         assert_eq!(
             diagnostics.iter().next().map(|diagnostic| diagnostic.code),
-            Some(Code::TooLarge)
+            Some(DiagnosticCode::TooLarge)
         );
     }
 

@@ -8,7 +8,7 @@ use dagmar_common::envelope::{self, EnvelopeKind};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::Digest;
 
-use crate::{Code, Compilation, Diagnostics, ParameterDeclarations, check_conditions};
+use crate::{Compilation, DiagnosticCode, Diagnostics, ParameterDeclarations, check_conditions};
 
 /// Version of the file, which is also that of the graph in a run's archive.
 const VERSION: u16 = 1;
@@ -37,7 +37,7 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     let graph = read.and_then(|_| open(&bytes)).map_err(|reason| {
         let name = path.display();
         let message = format!("{name} is no graph that this program can run: {reason}");
-        Diagnostics::file_error(Code::File, message, "compile the pipeline again")
+        Diagnostics::file_error(DiagnosticCode::File, message, "compile the pipeline again")
     });
     Some(graph.map(|graph| GraphFile { graph, digest: Digest::of(&bytes) }))
 }

@@ -40,7 +40,9 @@ use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_common::schedule::Schedule;
 use diagnostic::Report;
-pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Severity, SourceLocation};
+pub use diagnostic::{
+    DIAGNOSTICS_MAX, Diagnostic, DiagnosticCode, Diagnostics, Severity, SourceLocation,
+};
 pub use doc_tables::{DocEntry, explain};
 pub use dynamic_section::compile_section;
 pub use element::PipelineElement;

@@ -34,7 +34,7 @@ pub struct PipelineSource {
     pub environment: Vec<(String, String)>,
     pub configuration: ConfigurationSource,
     /// Whether only the graph is needed. Parameter values are validated, but may be missing.
-    pub is_for_later: bool,
+    pub is_graph_only: bool,
 }
 
 /// The configuration files of a run.
@@ -96,19 +96,19 @@ impl PipelineSource {
             ),
         };
 
-        let given = ParameterSources {
+        let sources = ParameterSources {
             file: parameters_file.as_ref().map(|(name, text)| (name.as_str(), text.as_str())),
             environment: &self.environment,
             arguments: &self.arguments,
             values: Some(&self.values),
-            allows_missing: self.is_for_later,
+            allows_missing: self.is_graph_only,
         };
         // If the parameters file is unreadable, there is no way to know which values are missing.
         let has_all_values = self.parameters_file.is_none() || parameters_file.is_some();
         let declarations = compiled.declarations.filter(|_| has_all_values);
-        let initial = declarations.map(|declarations| initial_values(&declarations, &given));
+        let initial = declarations.map(|declarations| initial_values(&declarations, &sources));
         let (values, found) = initial.map(|it| (it.values, it.diagnostics)).unwrap_or_default();
-        let values = if self.is_for_later { Some(Vec::new()) } else { values };
+        let values = if self.is_graph_only { Some(Vec::new()) } else { values };
         let diagnostics = diagnostics.merge(compiled.diagnostics).merge(found);
         let graph = compiled.graph.filter(|_| !diagnostics.has_errors());
         let (Some(graph), Some(parameters)) = (graph, values) else { return Err(diagnostics) };

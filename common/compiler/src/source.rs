@@ -7,15 +7,15 @@ use crate::diagnostic::SourceLocation;
 
 /// A range of bytes in one source. Pipeline files are much smaller than 4 GiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Span {
+pub struct SourceSpan {
     pub start: u32,
     pub end: u32,
 }
 
-impl Span {
+impl SourceSpan {
     pub fn new(range: Range<usize>) -> Self {
         let clamp = |offset| u32::try_from(offset).unwrap_or(u32::MAX);
-        Span { start: clamp(range.start), end: clamp(range.end) }
+        SourceSpan { start: clamp(range.start), end: clamp(range.end) }
     }
 }
 
@@ -23,7 +23,7 @@ impl Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spanned<T> {
     pub value: T,
-    pub span: Span,
+    pub span: SourceSpan,
 }
 
 /// A named text with a lazily built line index.
@@ -57,7 +57,7 @@ impl<'a> Source<'a> {
         (line, column)
     }
 
-    pub fn location_of(&self, span: Span) -> SourceLocation {
+    pub fn location_of(&self, span: SourceSpan) -> SourceLocation {
         let (line, column) = self.line_and_column(span.start);
         SourceLocation { file: self.name.to_owned(), line, column }
     }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
 use dagmar_common::ids::{NodeNo, SectionNo};
-use serde_json::{Value, json as object};
+use serde_json::{Value, json};
 
 use crate::StepStates;
 
@@ -27,11 +27,11 @@ enum Language {
 
 pub fn dot(graph: &Graph, states: &StepStates) -> String {
     let head = "digraph pipeline {\n  rankdir=LR;\n  compound=true;\n  node [shape=box];\n";
-    render((graph, states), Language::Dot, head) + "}\n"
+    render(graph, states, Language::Dot, head) + "}\n"
 }
 
 pub fn mermaid(graph: &Graph, states: &StepStates) -> String {
-    let mut out = render((graph, states), Language::Mermaid, "flowchart LR\n");
+    let mut out = render(graph, states, Language::Mermaid, "flowchart LR\n");
     for (class, color) in COLORS.iter().filter(|_| !states.is_empty()) {
         let _ = writeln!(out, "  classDef {class} stroke:{color}");
     }
@@ -48,7 +48,7 @@ const COLORS: [(&str, &str); 6] = [
     ("skipped", "#c9ced5"),
 ];
 
-fn render((graph, states): (&Graph, &StepStates), language: Language, head: &str) -> String {
+fn render(graph: &Graph, states: &StepStates, language: Language, head: &str) -> String {
     let (out, anchors) = (head.to_owned(), HashMap::new());
     let mut writer = Writer { graph, states, out, depth: 1, language, anchors };
     writer.section(SectionNo(0));
@@ -182,16 +182,16 @@ pub fn json(graph: &Graph, states: &StepStates) -> Value {
                         EdgeKind::State => "when",
                     };
                     let target = graph.path(number, target, &[]);
-                    edges.push(object!({ "from": path, "to": target, "kind": kind }));
+                    edges.push(json!({ "from": path, "to": target, "kind": kind }));
                 }
             }
             let is_composite = matches!(section.kind(node), NodeKind::Composite(_));
-            let mut step = object!({ "path": path, "is_composite": is_composite });
+            let mut step = json!({ "path": path, "is_composite": is_composite });
             if !states.is_empty() {
                 step["state"] = states.label(&path).into();
             }
             nodes.push(step);
         }
     }
-    object!({ "name": graph.name, "steps": nodes, "edges": edges })
+    json!({ "name": graph.name, "steps": nodes, "edges": edges })
 }

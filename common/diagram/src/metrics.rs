@@ -60,8 +60,8 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
 fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64, f64)) {
     // Runs with a single value are plotted side by side.
     let is_single = panel.curves.iter().all(|(_, points)| points.len() == 1);
-    let place = |run: &str| runs.iter().position(|candidate| *candidate == run).unwrap_or(0);
-    let at = |run: &str, at: f64| if is_single { place(run) as f64 } else { at };
+    let index_of = |run: &str| runs.iter().position(|candidate| *candidate == run).unwrap_or(0);
+    let at = |run: &str, at: f64| if is_single { index_of(run) as f64 } else { at };
     let points = || {
         panel.curves.iter().flat_map(|(run, points)| {
             points.iter().map(move |(position, value)| (at(run, *position), *value))
@@ -85,16 +85,16 @@ fn draw_panel(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top):
     }
     if !is_single {
         for (x, anchor) in [(first, "start"), (last, "end")] {
-            let (place, y, x) = (x_of(x), base + 16.0, format_number(x));
+            let (x, y, label) = (x_of(x), base + 16.0, format_number(x));
             let _ = write!(
                 out,
-                "<text x=\"{place:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{x}</text>"
+                "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{label}</text>"
             );
         }
     }
     out.push_str("</g>\n");
     for (run, points) in &panel.curves {
-        let color = color(place(run));
+        let color = color(index_of(run));
         let coordinates = points.iter().map(|(x, y)| (x_of(at(run, *x)), y_of(*y)));
         let line: Vec<String> =
             coordinates.clone().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();

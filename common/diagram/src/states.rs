@@ -70,10 +70,11 @@ impl StepStates {
                 }
             }
             RunLogEntry::Frame(frame) => drop(self.count(&frame.path, frame.status, 1)),
-            RunLogEntry::Repeated(alike) => {
-                for node in &alike.nodes {
-                    let path = format!("{}.{}.{}", alike.composite, alike.first_index, node.path);
-                    self.count(&path, node.status, alike.count.into());
+            RunLogEntry::Repeated(repeated) => {
+                for node in &repeated.nodes {
+                    let path =
+                        format!("{}.{}.{}", repeated.composite, repeated.first_index, node.path);
+                    self.count(&path, node.status, repeated.count.into());
                 }
             }
         }

@@ -164,9 +164,7 @@ pub fn decode_kinds(bytes: &[u8]) -> Result<ParameterKinds, DecodeError> {
 fn task_to_wire(task: &Task) -> wire::Task {
     use wire::task::Function as Wire;
     let function = match &task.function {
-        Function::Process(TaskCommand::Argv(words)) => {
-            Wire::Argv(wire::Argv { args: words.clone() })
-        }
+        Function::Process(TaskCommand::Argv(argv)) => Wire::Argv(wire::Argv { args: argv.clone() }),
         Function::Process(TaskCommand::Script { text, shell }) => {
             Wire::Script(script_to_wire(text.clone(), shell))
         }
@@ -274,15 +272,15 @@ fn script_to_wire(text: String, shell: &Shell) -> wire::Script {
         Shell::Sh => (wire::Shell::Sh, Vec::new()),
         Shell::Bash => (wire::Shell::Bash, Vec::new()),
         Shell::ShNoErrexit => (wire::Shell::ShNoErrexit, Vec::new()),
-        Shell::Custom(words) => (wire::Shell::Custom, words.clone()),
+        Shell::Custom(argv) => (wire::Shell::Custom, argv.clone()),
     };
     wire::Script { text, shell: shell.into(), program }
 }
 
 fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
     let shell = match (wire::Shell::try_from(script.shell), script.program) {
-        (Ok(wire::Shell::Custom), words) => Shell::Custom(words),
-        (_, words) if !words.is_empty() => return Err(malformed("a shell has a program")),
+        (Ok(wire::Shell::Custom), argv) => Shell::Custom(argv),
+        (_, argv) if !argv.is_empty() => return Err(malformed("a shell has a program")),
         (Ok(wire::Shell::Sh), _) => Shell::Sh,
         (Ok(wire::Shell::Bash), _) => Shell::Bash,
         (Ok(wire::Shell::ShNoErrexit), _) => Shell::ShNoErrexit,
@@ -296,7 +294,7 @@ fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
 pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
     use wire::task::Function as Wire;
     let function = match message.function {
-        Some(Wire::Argv(words)) => Function::Process(TaskCommand::Argv(words.args)),
+        Some(Wire::Argv(argv)) => Function::Process(TaskCommand::Argv(argv.args)),
         Some(Wire::Script(script)) => Function::Process(script_from_wire(script)?),
         Some(Wire::Notebook(notebook)) => Function::Process(TaskCommand::Notebook(Notebook {
             path: notebook.path,

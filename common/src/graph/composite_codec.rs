@@ -24,20 +24,20 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             branches: branches_to_wire(branches),
             max_parallel: *max_parallel,
         }),
-        CompositeMode::Nested { body, arguments: with } => Mode::Nested(wire::Nested {
+        CompositeMode::Nested { body, arguments } => Mode::Nested(wire::Nested {
             body: body.0,
-            arguments: with.iter().map(argument_to_wire).collect(),
+            arguments: arguments.iter().map(argument_to_wire).collect(),
         }),
         CompositeMode::Dynamic {
             parameter,
-            arguments: with,
+            arguments,
             data_folder,
             secrets,
             executor,
             sections,
         } => Mode::Dynamic(wire::Dynamic {
             parameter: parameter.clone(),
-            arguments: with.iter().map(argument_to_wire).collect(),
+            arguments: arguments.iter().map(argument_to_wire).collect(),
             sections: sections.iter().map(dynamic_section_to_wire).collect(),
             data_folder: data_folder.clone(),
             executor: executor.as_ref().map(ToString::to_string),

@@ -125,19 +125,18 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
             parameters.extend([iterate_on.as_str(), iterate_as]);
             parameters.extend(index_as.as_deref());
         }
-        CompositeMode::Nested { arguments: with, .. }
-        | CompositeMode::Dynamic { arguments: with, .. } => {
+        CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
             if let CompositeMode::Dynamic { parameter, secrets: source, .. } = &composite.mode {
                 secrets::verify(&Secrets { source: source.clone(), ..Secrets::default() })?;
                 parameters.push(parameter);
             }
-            for argument in with {
+            for argument in arguments {
                 parameters.push(argument.name());
                 if let SectionArgument::Parameter { from, .. } = argument {
                     parameters.push(from);
                 }
             }
-            let mut names: Vec<&str> = with.iter().map(SectionArgument::name).collect();
+            let mut names: Vec<&str> = arguments.iter().map(SectionArgument::name).collect();
             names.sort_unstable();
             if names.windows(2).any(|pair| pair[0] == pair[1]) {
                 return Err("a parameter is given twice");
@@ -204,10 +203,10 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
 }
 
 fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
-    if let TaskCommand::Argv(words) | TaskCommand::Script { shell: Shell::Custom(words), .. } =
+    if let TaskCommand::Argv(argv) | TaskCommand::Script { shell: Shell::Custom(argv), .. } =
         command
     {
-        verify_argv(words)?;
+        verify_argv(argv)?;
     }
     if let TaskCommand::Notebook(Notebook {
         path,

@@ -16,7 +16,7 @@ pub struct Outcome {
     /// The start by the worker's clock.
     pub started_at: WallTime,
     pub duration: Span,
-    /// Sorted by name, without duplicates. Only the outputs of a success become parameters.
+    /// Sorted by key, without duplicates. Only the outputs of a success become parameters.
     pub outputs: Vec<OutputValue>,
     /// Where the worker keeps stdout and stderr; None if the trial wrote nothing.
     pub log: Option<LogRange>,
@@ -32,7 +32,7 @@ impl Outcome {
         const FIXED_OUTPUT: usize = 24;
         let outputs = self.outputs.iter();
         let outputs =
-            outputs.map(|output| FIXED_OUTPUT + output.name.len() + output.value.raw_json().len());
+            outputs.map(|output| FIXED_OUTPUT + output.key.len() + output.value.raw_json().len());
         let log = if self.log.is_some() { FIXED_LOG } else { 0 };
         FIXED + log + self.last_lines.len() + outputs.sum::<usize>()
     }
@@ -53,13 +53,20 @@ impl Outcome {
         };
         let mut hasher = WordHasher(fence.hash());
         hasher.write_words(&[kind, detail, started_at.0 as u64, duration.0]);
-        for OutputValue { name, value, source } in outputs {
+        for OutputValue { key, value, source } in outputs {
             hasher.write_word(1 + *source as u64);
-            hasher.write_text(name);
+            hasher.write_text(key);
             hasher.write_text(value.raw_json());
         }
-        if let Some(LogRange { fence, segment, offset, length, dropped_bytes: dropped }) = log {
-            hasher.write_words(&[3, fence.0, u64::from(*segment), *offset, *length, *dropped]);
+        if let Some(LogRange { fence, segment, offset, length, dropped_bytes }) = log {
+            hasher.write_words(&[
+                3,
+                fence.0,
+                u64::from(*segment),
+                *offset,
+                *length,
+                *dropped_bytes,
+            ]);
         }
         hasher.write_text(last_lines);
         Fence(hasher.0).hash()
@@ -115,7 +122,7 @@ pub enum ExitReason {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OutputValue {
     /// The kind and the name, as [`crate::output`] encodes them.
-    pub name: Arc<str>,
+    pub key: Arc<str>,
     pub value: Value,
     pub source: OutputSource,
 }
@@ -158,7 +165,7 @@ mod tests {
     #[test]
     fn every_field_of_an_outcome_affects_its_digest() {
         let output = |name: &str, value: &str, source| OutputValue {
-            name: name.into(),
+            key: name.into(),
             value: Value::infer(value),
             source,
         };

@@ -44,7 +44,7 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, StepAttributes> {
             let mut predecessors = needs.remove(node).unwrap_or_default();
             predecessors.sort_unstable();
             add("needs", predecessors.join(", "));
-            describe_condition(graph, (number, *node), &mut add);
+            describe_condition(graph, number, *node, &mut add);
             match section.kind(*node) {
                 NodeKind::Task(index) => describe_task(graph.task(index), &mut add),
                 NodeKind::Composite(index) => {
@@ -97,10 +97,11 @@ fn describe_edge(kind: EdgeKind, name: &str) -> String {
 
 fn describe_condition(
     graph: &Graph,
-    position: (SectionNo, NodeNo),
+    section: SectionNo,
+    node: NodeNo,
     add: &mut impl FnMut(&str, String),
 ) {
-    let Some(condition) = graph.condition(position.0, position.1) else { return };
+    let Some(condition) = graph.condition(section, node) else { return };
     match &condition.when {
         None => add("enabled", "false".to_owned()),
         Some(when) => add("when", when.clone()),
@@ -150,13 +151,13 @@ fn describe_task(task: &Task, add: &mut impl FnMut(&str, String)) {
 fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
     let command = match function {
         Function::Noop => "none".to_owned(),
-        Function::Process(TaskCommand::Argv(words)) => words.join(" "),
+        Function::Process(TaskCommand::Argv(argv)) => argv.join(" "),
         Function::Process(TaskCommand::Script { text, shell }) => {
             let shell = match shell {
                 Shell::Sh => "sh".to_owned(),
                 Shell::Bash => "bash".to_owned(),
                 Shell::ShNoErrexit => "sh, where the last line decides".to_owned(),
-                Shell::Custom(words) => words.join(" "),
+                Shell::Custom(argv) => argv.join(" "),
             };
             add("shell", shell);
             text.clone()
@@ -174,12 +175,12 @@ fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
 }
 
 fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
-    let given = |with: &[SectionArgument]| {
-        let describe_argument = |given: &SectionArgument| match given {
+    let describe_arguments = |arguments: &[SectionArgument]| {
+        let describe_argument = |argument: &SectionArgument| match argument {
             SectionArgument::Value { name, value } => format!("{name}: {}", value.raw_json()),
             SectionArgument::Parameter { name, from } => format!("{name}: ${from}"),
         };
-        with.iter().map(describe_argument).collect::<Vec<_>>().join(", ")
+        arguments.iter().map(describe_argument).collect::<Vec<_>>().join(", ")
     };
     let kind = match mode {
         CompositeMode::Map { iterate_on, iterate_as, .. } => {
@@ -188,13 +189,13 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
             "map"
         }
         CompositeMode::Parallel { .. } => "parallel",
-        CompositeMode::Nested { arguments: with, .. } => {
-            add("with", given(with));
+        CompositeMode::Nested { arguments, .. } => {
+            add("with", describe_arguments(arguments));
             "nested"
         }
-        CompositeMode::Dynamic { parameter, arguments: with, .. } => {
+        CompositeMode::Dynamic { parameter, arguments, .. } => {
             add("parameter", parameter.clone());
-            add("with", given(with));
+            add("with", describe_arguments(arguments));
             "written by a step"
         }
         CompositeMode::Conditional { parameter, .. } => {

@@ -154,13 +154,13 @@ impl LogText<&[u8]> {
     /// The part after the first `skipped` bytes; None if nothing is left.
     pub fn skip(self, skipped: usize) -> Option<Self> {
         let bytes = self.bytes.get(skipped..).filter(|rest| !rest.is_empty())?;
-        let omitted = if skipped == 0 { self.omitted_bytes } else { 0 };
-        Some(LogText { omitted_bytes: omitted, bytes, ..self })
+        let omitted_bytes = if skipped == 0 { self.omitted_bytes } else { 0 };
+        Some(LogText { omitted_bytes, bytes, ..self })
     }
 
     pub fn to_vec(self) -> LogText<Vec<u8>> {
-        let LogText { stream, at, omitted_bytes: omitted, bytes } = self;
-        LogText { stream, at, omitted_bytes: omitted, bytes: bytes.to_vec() }
+        let LogText { stream, at, omitted_bytes, bytes } = self;
+        LogText { stream, at, omitted_bytes, bytes: bytes.to_vec() }
     }
 }
 

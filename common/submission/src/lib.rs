@@ -25,4 +25,4 @@ pub mod source;
 
 pub use builder::{RunOptions, SubmissionBuilder, local_images, run_context};
 pub use project_dir::{ProjectDir, STATE_DIR};
-pub use retry::{RetryError, RetryOptions};
+pub use retry::{RetryOptions, RetryRequestError};

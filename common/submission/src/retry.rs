@@ -27,15 +27,15 @@ pub struct RetryOptions {
 }
 
 #[derive(Debug)]
-pub enum RetryError {
+pub enum RetryRequestError {
     /// The current pipeline or its parameters have errors.
     Invalid(Diagnostics),
     Other(Error),
 }
 
-impl From<Error> for RetryError {
+impl From<Error> for RetryRequestError {
     fn from(error: Error) -> Self {
-        RetryError::Other(error)
+        RetryRequestError::Other(error)
     }
 }
 
@@ -46,7 +46,7 @@ impl SubmissionBuilder<'_> {
         record: &RunRecord,
         graph: Bytes,
         options: &RetryOptions,
-    ) -> Result<RetryRequest, RetryError> {
+    ) -> Result<RetryRequest, RetryRequestError> {
         let request = new_request_id()?;
         let recorded = Submission::from_record(record.clone(), graph, request);
         Ok(RetryRequest {
@@ -64,7 +64,7 @@ impl SubmissionBuilder<'_> {
         record: &RunRecord,
         mut recorded: Submission,
         options: &RetryOptions,
-    ) -> Result<RetrySource, RetryError> {
+    ) -> Result<RetrySource, RetryRequestError> {
         let (run, context) = (&record.run_id, &record.context);
         let has_overrides = options.file.is_some() || options.overrides != Overrides::default();
         let names_steps = options.selection.named().is_some();
@@ -143,7 +143,7 @@ impl SubmissionBuilder<'_> {
         recorded: &Submission,
         file: PipelineFile,
         overrides: Overrides,
-    ) -> Result<Submission, RetryError> {
+    ) -> Result<Submission, RetryRequestError> {
         let context = &record.context;
         let builder = self.clone().with_options(RunOptions {
             run_id: Some(record.run_id.clone()),
@@ -160,7 +160,7 @@ impl SubmissionBuilder<'_> {
         let pipeline = builder.compile(&source).map_err(|diagnostics| {
             let run = shell_quote(record.run_id.as_str());
             self.notices.info(format!("dagmar retry {run} --original    ignores the working tree"));
-            RetryError::Invalid(diagnostics)
+            RetryRequestError::Invalid(diagnostics)
         })?;
         let mut current = builder.with_code(pipeline)?;
         // All generations log to one MLflow run.

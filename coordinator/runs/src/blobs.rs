@@ -164,7 +164,7 @@ mod tests {
         let output = output.to_output();
         let mut step = node("step", NodeStatus::Succeeded);
         step.outputs =
-            vec![(output.name, output.value), ("x".into(), large_value::reference(text, 9))];
+            vec![(output.key, output.value), ("x".into(), large_value::reference(text, 9))];
         let mut run_log = run_log_of(vec![RunLogEntry::Node(step)]);
         run_log.record.context.code_snapshot = Some(snapshot);
 

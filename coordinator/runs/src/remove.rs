@@ -6,7 +6,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_daemon::clock;
-use dagmar_proto::convert::{run_status, wall_time};
+use dagmar_proto::convert::{run_status_to_wire, wall_time};
 use dagmar_proto::v1;
 
 use crate::archive::Archive;
@@ -182,7 +182,7 @@ fn count_fitting(
 
 /// Whether a run has ended and matches the filters of a policy.
 fn matches(policy: &v1::RetentionPolicy, run: &RunSummary) -> bool {
-    let status = run_status(run.status);
+    let status = run_status_to_wire(run.status);
     run.status != RunStatus::Running
         && (policy.statuses.is_empty() || policy.statuses.contains(&status))
         && policy.pipeline.as_ref().is_none_or(|pipeline| run.is_of_pipeline(pipeline))

@@ -41,7 +41,7 @@ use crate::background::sweeper::Sweeper;
 use crate::grpc::access::AccessGrpc;
 use crate::grpc::blobs::{ClusterBlobs, NamedStore};
 use crate::grpc::cluster::ClusterGrpc;
-use crate::grpc::connections::{self, Connection};
+use crate::grpc::connections::{self, AcceptedConnection};
 use crate::grpc::leases::worker_streams;
 use crate::grpc::runs::RunGrpc;
 use crate::grpc::schedules::ScheduleGrpc;
@@ -252,7 +252,7 @@ fn shut_down(mut coordinator: Coordinator) -> Result<(), Error> {
 /// Serves until the process is asked to stop, or its driver ends.
 async fn serve(
     routes: Routes,
-    accepted: ReceiverStream<io::Result<Connection>>,
+    accepted: ReceiverStream<io::Result<AcceptedConnection>>,
     coordinator: &Coordinator,
     members: Option<&ClusterMember>,
 ) -> Result<(), Error> {

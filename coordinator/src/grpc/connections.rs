@@ -68,8 +68,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// An accepted connection.
-pub struct Connection {
+pub struct AcceptedConnection {
     stream: Box<dyn Stream>,
     info: ConnectionInfo,
     revocations: Arc<Revocations>,
@@ -86,7 +85,7 @@ struct ConnectionAcceptor {
     limiter: ConnectionLimiter,
     revocations: Arc<Revocations>,
     permits: Arc<Semaphore>,
-    accepted: mpsc::Sender<io::Result<Connection>>,
+    accepted: mpsc::Sender<io::Result<AcceptedConnection>>,
 }
 
 /// Accepts connections until the receiver is dropped. Handshakes run concurrently.
@@ -94,7 +93,7 @@ pub fn accept(
     listeners: Vec<std::net::TcpListener>,
     tls: &TlsAcceptor,
     revocations: &Arc<Revocations>,
-) -> io::Result<ReceiverStream<io::Result<Connection>>> {
+) -> io::Result<ReceiverStream<io::Result<AcceptedConnection>>> {
     let (accepted, connections) = mpsc::channel(ACCEPT_BACKLOG);
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (tls, limiter, revocations) =
@@ -144,7 +143,7 @@ impl ConnectionAcceptor {
         address: SocketAddr,
         permit: OwnedSemaphorePermit,
         slot: ConnectionSlot,
-    ) -> io::Result<Connection> {
+    ) -> io::Result<AcceptedConnection> {
         // Otherwise each small message waits for the previous one to be acknowledged.
         stream.set_nodelay(true)?;
         let local_address = stream.local_addr()?;
@@ -164,10 +163,10 @@ impl ConnectionAcceptor {
             info.certificate = certificate
                 .and_then(|certificate| CertificateClaims::from_der(certificate))
                 .map(Arc::new);
-            return Ok(Connection::new(self, stream, info, permit));
+            return Ok(AcceptedConnection::new(self, stream, info, permit));
         }
         if is_local {
-            return Ok(Connection::new(self, stream, info, permit));
+            return Ok(AcceptedConnection::new(self, stream, info, permit));
         }
         stream.write_all(PLAINTEXT_REJECTION).await?;
         stream.shutdown().await?;
@@ -175,7 +174,7 @@ impl ConnectionAcceptor {
     }
 }
 
-impl Connection {
+impl AcceptedConnection {
     fn new(
         acceptor: &ConnectionAcceptor,
         stream: impl Stream + 'static,
@@ -184,7 +183,7 @@ impl Connection {
     ) -> Self {
         let check_timer = Box::pin(tokio::time::sleep(CHECK_INTERVAL));
         let (revocations, opened_at) = (acceptor.revocations.clone(), Instant::now());
-        Connection {
+        AcceptedConnection {
             stream: Box::new(stream),
             info,
             revocations,
@@ -220,7 +219,7 @@ impl Connection {
     }
 }
 
-impl Connected for Connection {
+impl Connected for AcceptedConnection {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
@@ -228,7 +227,7 @@ impl Connected for Connection {
     }
 }
 
-impl AsyncRead for Connection {
+impl AsyncRead for AcceptedConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -239,7 +238,7 @@ impl AsyncRead for Connection {
     }
 }
 
-impl AsyncWrite for Connection {
+impl AsyncWrite for AcceptedConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

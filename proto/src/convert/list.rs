@@ -4,7 +4,7 @@ use dagmar_common::record::eta::Eta;
 use dagmar_common::record::list::{ListRunsQuery, RunPage};
 
 use super::MalformedMessage;
-use super::scalars::{duration, run_status, run_status_back, timestamp, wall_time};
+use super::scalars::{duration, run_status_from_wire, run_status_to_wire, timestamp, wall_time};
 use crate::v1;
 
 /// The default page size.
@@ -13,7 +13,7 @@ const PAGE_SIZE_MAX: u32 = 1_000;
 
 pub fn list_query(request: v1::ListRunsRequest) -> Result<ListRunsQuery, MalformedMessage> {
     let limit = if request.page_size == 0 { PAGE_SIZE_DEFAULT } else { request.page_size };
-    let statuses = request.statuses.into_iter().map(run_status_back);
+    let statuses = request.statuses.into_iter().map(run_status_from_wire);
     Ok(ListRunsQuery {
         statuses: statuses.collect::<Result<_, _>>()?,
         pipeline: request.pipeline,
@@ -29,7 +29,7 @@ pub fn list_request(query: &ListRunsQuery) -> v1::ListRunsRequest {
     v1::ListRunsRequest {
         page_size: u32::try_from(query.limit).unwrap_or(PAGE_SIZE_MAX),
         page_token: query.page_token.clone(),
-        statuses: query.statuses.iter().map(|status| run_status(*status)).collect(),
+        statuses: query.statuses.iter().map(|status| run_status_to_wire(*status)).collect(),
         pipeline: query.pipeline.clone(),
         tag: query.tag.clone(),
         since: query.since.map(timestamp),

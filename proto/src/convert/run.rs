@@ -10,10 +10,11 @@ use dagmar_common::record::{
 
 use super::MalformedMessage;
 use super::scalars::{
-    attempt_status, attempt_status_back, digest, duration, exit_reason_from_wire,
-    exit_reason_to_wire, named_value, node_status, node_status_back, output_key, request_id,
-    request_id_bytes, required, run_state, run_state_back, run_status, run_status_back, span,
-    timestamp, values_from_wire, values_to_wire, wall_time,
+    attempt_status_from_wire, attempt_status_to_wire, digest, duration, exit_reason_from_wire,
+    exit_reason_to_wire, named_value, node_status_from_wire, node_status_to_wire, output_key,
+    request_id, request_id_bytes, required, run_state_from_wire, run_state_to_wire,
+    run_status_from_wire, run_status_to_wire, span, timestamp, values_from_wire, values_to_wire,
+    wall_time,
 };
 use crate::v1;
 
@@ -76,8 +77,8 @@ impl From<&RunSummary> for v1::RunSummary {
             pipeline: summary.pipeline.clone(),
             generation: summary.generation,
             graph_digest: summary.graph.0.to_vec(),
-            status: run_status(summary.status),
-            state: run_state(summary.state()),
+            status: run_status_to_wire(summary.status),
+            state: run_state_to_wire(summary.state()),
             reason: summary.reason.clone(),
             submit_time: Some(timestamp(summary.submitted_at)),
             end_time: summary.ended_at.map(timestamp),
@@ -97,8 +98,8 @@ impl TryFrom<v1::RunSummary> for RunSummary {
             pipeline: message.pipeline,
             generation: message.generation,
             graph: digest(&message.graph_digest)?,
-            status: run_status_back(message.status)?,
-            hold: run_state_back(message.state)?.hold(),
+            status: run_status_from_wire(message.status)?,
+            hold: run_state_from_wire(message.state)?.hold(),
             reason: message.reason,
             submitted_at: wall_time(&required(message.submit_time, "submit_time")?),
             ended_at: message.end_time.as_ref().map(wall_time),
@@ -154,14 +155,14 @@ impl From<&RunLogEntry> for v1::RunLogEntry {
             RunLogEntry::Frame(frame) => Wire::Frame(v1::FrameRecord {
                 path: frame.path.to_string(),
                 label: frame.label.to_string(),
-                status: node_status(frame.status),
+                status: node_status_to_wire(frame.status),
             }),
             RunLogEntry::Repeated(repeated) => Wire::RepeatedFrames(v1::RepeatedFrames {
                 composite: repeated.composite.to_string(),
                 first_index: repeated.first_index,
                 count: repeated.count,
                 labels: repeated.labels.iter().map(ToString::to_string).collect(),
-                status: node_status(repeated.status),
+                status: node_status_to_wire(repeated.status),
                 nodes: repeated.nodes.iter().map(Into::into).collect(),
             }),
         };
@@ -179,7 +180,7 @@ impl TryFrom<v1::RunLogEntry> for RunLogEntry {
             Wire::Frame(frame) => RunLogEntry::Frame(FrameRecord {
                 path: frame.path.into(),
                 label: frame.label.into(),
-                status: node_status_back(frame.status)?,
+                status: node_status_from_wire(frame.status)?,
             }),
             Wire::RepeatedFrames(repeated) => {
                 RunLogEntry::Repeated(repeated_frames_from_wire(repeated)?)
@@ -196,7 +197,7 @@ fn repeated_frames_from_wire(
         first_index: message.first_index,
         count: message.count,
         labels: message.labels.into_iter().map(Into::into).collect(),
-        status: node_status_back(message.status)?,
+        status: node_status_from_wire(message.status)?,
         nodes: message.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
     };
     if repeated.is_valid() { Ok(repeated) } else { Err(MalformedMessage("count of equal items")) }
@@ -206,7 +207,7 @@ impl From<&NodeRecord> for v1::NodeRecord {
     fn from(node: &NodeRecord) -> Self {
         v1::NodeRecord {
             path: node.path.to_string(),
-            status: node_status(node.status),
+            status: node_status_to_wire(node.status),
             reason: node.reason.to_string(),
             attempts: node.attempts.iter().map(Into::into).collect(),
             end_index: node.end_index.map(|index| index.0),
@@ -231,7 +232,7 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
         let attempts = message.attempts.into_iter().map(TryInto::try_into);
         Ok(NodeRecord {
             path: message.path.into(),
-            status: node_status_back(message.status)?,
+            status: node_status_from_wire(message.status)?,
             reason: message.reason.into(),
             attempts: attempts.collect::<Result<_, _>>()?,
             end_index: message.end_index.map(LogIndex),
@@ -253,12 +254,12 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
 
 impl From<&ApprovalDecision> for v1::ApprovalDecision {
     fn from(decision: &ApprovalDecision) -> Self {
-        let ApprovalDecision { is_approved, user: by, comment, decided_at: at } = decision.clone();
+        let ApprovalDecision { is_approved, user, comment, decided_at } = decision.clone();
         v1::ApprovalDecision {
             approved: is_approved,
-            user: by,
+            user,
             comment,
-            decide_time: Some(timestamp(at)),
+            decide_time: Some(timestamp(decided_at)),
         }
     }
 }
@@ -267,9 +268,9 @@ impl TryFrom<v1::ApprovalDecision> for ApprovalDecision {
     type Error = MalformedMessage;
 
     fn try_from(message: v1::ApprovalDecision) -> Result<Self, MalformedMessage> {
-        let v1::ApprovalDecision { approved, user: by, comment, decide_time } = message;
-        let at = wall_time(&required(decide_time, "decide_time")?);
-        Ok(ApprovalDecision { is_approved: approved, user: by, comment, decided_at: at })
+        let v1::ApprovalDecision { approved, user, comment, decide_time } = message;
+        let decided_at = wall_time(&required(decide_time, "decide_time")?);
+        Ok(ApprovalDecision { is_approved: approved, user, comment, decided_at })
     }
 }
 
@@ -277,7 +278,7 @@ impl From<&AttemptRecord> for v1::AttemptRecord {
     fn from(attempt: &AttemptRecord) -> Self {
         v1::AttemptRecord {
             number: attempt.number,
-            status: attempt_status(attempt.status),
+            status: attempt_status_to_wire(attempt.status),
             exit_reason: attempt.reason.map(exit_reason_to_wire),
             start_time: Some(timestamp(attempt.started_at)),
             duration: Some(duration(attempt.duration)),
@@ -297,7 +298,7 @@ impl TryFrom<v1::AttemptRecord> for AttemptRecord {
     fn try_from(message: v1::AttemptRecord) -> Result<Self, MalformedMessage> {
         Ok(AttemptRecord {
             number: message.number,
-            status: attempt_status_back(message.status)?,
+            status: attempt_status_from_wire(message.status)?,
             reason: message.exit_reason.map(exit_reason_from_wire).transpose()?,
             started_at: wall_time(&required(message.start_time, "start_time")?),
             duration: span(&required(message.duration, "duration")?),

@@ -143,8 +143,8 @@ macro_rules! statuses {
 statuses!(
     RunState,
     RunState,
-    run_state,
-    run_state_back,
+    run_state_to_wire,
+    run_state_from_wire,
     Running,
     Paused,
     AwaitingApproval,
@@ -153,12 +153,21 @@ statuses!(
     Failed,
     Cancelled
 );
-statuses!(RunStatus, RunStatus, run_status, run_status_back, Running, Succeeded, Failed, Cancelled);
+statuses!(
+    RunStatus,
+    RunStatus,
+    run_status_to_wire,
+    run_status_from_wire,
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled
+);
 statuses!(
     NodeStatus,
     NodeStatus,
-    node_status,
-    node_status_back,
+    node_status_to_wire,
+    node_status_from_wire,
     Waiting,
     Ready,
     Leased,
@@ -170,8 +179,8 @@ statuses!(
 statuses!(
     AttemptStatus,
     AttemptStatus,
-    attempt_status,
-    attempt_status_back,
+    attempt_status_to_wire,
+    attempt_status_from_wire,
     Running,
     Succeeded,
     Failed,
@@ -210,14 +219,14 @@ pub(super) fn exit_reason_from_wire(
 
 impl From<LogRange> for v1::LogRange {
     fn from(range: LogRange) -> Self {
-        let LogRange { fence, segment, offset, length, dropped_bytes: dropped } = range;
-        v1::LogRange { segment, offset, length, dropped_bytes: dropped, fence: fence.0 }
+        let LogRange { fence, segment, offset, length, dropped_bytes } = range;
+        v1::LogRange { segment, offset, length, dropped_bytes, fence: fence.0 }
     }
 }
 
 impl From<v1::LogRange> for LogRange {
     fn from(range: v1::LogRange) -> Self {
-        let v1::LogRange { segment, offset, length, dropped_bytes: dropped, fence } = range;
-        LogRange { fence: Fence(fence), segment, offset, length, dropped_bytes: dropped }
+        let v1::LogRange { segment, offset, length, dropped_bytes, fence } = range;
+        LogRange { fence: Fence(fence), segment, offset, length, dropped_bytes }
     }
 }

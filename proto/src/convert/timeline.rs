@@ -6,7 +6,8 @@ use dagmar_common::record::{AttemptRecord, RunSummary};
 
 use super::MalformedMessage;
 use super::scalars::{
-    node_status, node_status_back, timestamp, values_from_wire, values_to_wire, wall_time,
+    node_status_from_wire, node_status_to_wire, timestamp, values_from_wire, values_to_wire,
+    wall_time,
 };
 use crate::v1;
 
@@ -16,7 +17,7 @@ const PAGE_SIZE_MAX: u32 = 1_000;
 
 pub fn timeline_query(request: v1::GetTimelineRequest) -> Result<TimelineQuery, MalformedMessage> {
     let limit = if request.page_size == 0 { PAGE_SIZE_DEFAULT } else { request.page_size };
-    let statuses = request.statuses.into_iter().map(node_status_back);
+    let statuses = request.statuses.into_iter().map(node_status_from_wire);
     Ok(TimelineQuery {
         path: request.path,
         statuses: statuses.collect::<Result<_, _>>()?,
@@ -29,7 +30,7 @@ pub fn timeline_request(run: &RunId, query: &TimelineQuery) -> v1::GetTimelineRe
     v1::GetTimelineRequest {
         run_id: run.as_str().to_owned(),
         path: query.path.clone(),
-        statuses: query.statuses.iter().map(|status| node_status(*status)).collect(),
+        statuses: query.statuses.iter().map(|status| node_status_to_wire(*status)).collect(),
         page_size: u32::try_from(query.limit).unwrap_or(PAGE_SIZE_MAX),
         offset: query.offset as u64,
     }
@@ -66,7 +67,7 @@ impl From<&TimelineRow> for v1::TimelineRow {
         v1::TimelineRow {
             path: row.path.to_string(),
             label: row.label.to_string(),
-            status: node_status(row.status),
+            status: node_status_to_wire(row.status),
             reason: row.reason.to_string(),
             ready_time: row.ready_at.map(timestamp),
             start_time: row.started_at.map(timestamp),
@@ -87,7 +88,7 @@ impl TryFrom<v1::TimelineRow> for TimelineRow {
         Ok(TimelineRow {
             path: row.path.into(),
             label: row.label.into(),
-            status: node_status_back(row.status)?,
+            status: node_status_from_wire(row.status)?,
             reason: row.reason.into(),
             ready_at: row.ready_time.as_ref().map(wall_time),
             started_at: row.start_time.as_ref().map(wall_time),

@@ -8,9 +8,9 @@ use dagmar_common::record::watch::{
 
 use super::MalformedMessage;
 use super::scalars::{
-    attempt_status, attempt_status_back, duration, exit_reason_from_wire, exit_reason_to_wire,
-    node_status, node_status_back, required, run_status, run_status_back, span, timestamp,
-    wall_time,
+    attempt_status_from_wire, attempt_status_to_wire, duration, exit_reason_from_wire,
+    exit_reason_to_wire, node_status_from_wire, node_status_to_wire, required,
+    run_status_from_wire, run_status_to_wire, span, timestamp, wall_time,
 };
 use crate::v1;
 
@@ -25,7 +25,7 @@ impl From<&RunChange> for v1::WatchRunResponse {
             RunChange::Missed { count } => Wire::Missed(v1::ChangesMissed { count: *count }),
             RunChange::Ended { at, status, reason } => Wire::Ended(v1::RunEnded {
                 time: Some(timestamp(*at)),
-                status: run_status(*status),
+                status: run_status_to_wire(*status),
                 reason: reason.to_string(),
             }),
         };
@@ -46,7 +46,7 @@ impl TryFrom<v1::WatchRunResponse> for RunChange {
             Wire::Missed(missed) => RunChange::Missed { count: missed.count },
             Wire::Ended(ended) => RunChange::Ended {
                 at: wall_time(&required(ended.time, "time")?),
-                status: run_status_back(ended.status)?,
+                status: run_status_from_wire(ended.status)?,
                 reason: ended.reason.into(),
             },
         })
@@ -58,11 +58,11 @@ impl From<&StepChange> for v1::StepChange {
         v1::StepChange {
             time: Some(timestamp(step.at)),
             path: step.path.to_string(),
-            status: node_status(step.status),
+            status: node_status_to_wire(step.status),
             attempt: step.attempt,
             ended: step.ended.as_ref().map(|ended| v1::AttemptEnd {
                 number: ended.number,
-                status: attempt_status(ended.status),
+                status: attempt_status_to_wire(ended.status),
                 exit_reason: ended.reason.map(exit_reason_to_wire),
                 duration: Some(duration(ended.duration)),
                 last_line: ended.last_line.to_string(),
@@ -81,7 +81,7 @@ impl TryFrom<v1::StepChange> for StepChange {
         let ended = |ended: v1::AttemptEnd| {
             Ok(AttemptEnd {
                 number: ended.number,
-                status: attempt_status_back(ended.status)?,
+                status: attempt_status_from_wire(ended.status)?,
                 reason: ended.exit_reason.map(exit_reason_from_wire).transpose()?,
                 duration: span(&required(ended.duration, "duration")?),
                 last_line: ended.last_line.into(),
@@ -90,7 +90,7 @@ impl TryFrom<v1::StepChange> for StepChange {
         Ok(StepChange {
             at: wall_time(&required(message.time, "time")?),
             path: message.path.into(),
-            status: node_status_back(message.status)?,
+            status: node_status_from_wire(message.status)?,
             attempt: message.attempt,
             ended: message.ended.map(ended).transpose()?,
             reason: message.reason.into(),
@@ -104,7 +104,7 @@ impl From<&RunProgress> for v1::GetProgressResponse {
     fn from(progress: &RunProgress) -> Self {
         let step = |step: &StepProgress| v1::StepProgress {
             name: step.name.to_string(),
-            status: node_status(step.status),
+            status: node_status_to_wire(step.status),
             attempt: step.attempt,
             start_time: step.started_at.map(timestamp),
             duration: step.duration.map(duration),
@@ -128,7 +128,7 @@ impl TryFrom<v1::GetProgressResponse> for RunProgress {
         let step = |step: v1::StepProgress| {
             Ok(StepProgress {
                 name: step.name.into(),
-                status: node_status_back(step.status)?,
+                status: node_status_from_wire(step.status)?,
                 attempt: step.attempt,
                 started_at: step.start_time.as_ref().map(wall_time),
                 duration: step.duration.as_ref().map(span),
@@ -155,8 +155,8 @@ impl From<LogFragment> for v1::ReadLogsResponse {
             data: fragment.bytes,
             time: fragment.at.map(timestamp),
             omitted_bytes: fragment.omitted_bytes,
-            end: fragment.end.map(|LogEnd { dropped_bytes: dropped, is_truncated }| v1::LogEnd {
-                dropped_bytes: dropped,
+            end: fragment.end.map(|LogEnd { dropped_bytes, is_truncated }| v1::LogEnd {
+                dropped_bytes,
                 is_truncated,
             }),
             next_offset: 0,
@@ -173,8 +173,8 @@ impl From<v1::ReadLogsResponse> for LogFragment {
             at: message.time.as_ref().map(wall_time),
             omitted_bytes: message.omitted_bytes,
             bytes: message.data,
-            end: message.end.map(|v1::LogEnd { dropped_bytes: dropped, is_truncated }| LogEnd {
-                dropped_bytes: dropped,
+            end: message.end.map(|v1::LogEnd { dropped_bytes, is_truncated }| LogEnd {
+                dropped_bytes,
                 is_truncated,
             }),
         }
@@ -182,15 +182,15 @@ impl From<v1::ReadLogsResponse> for LogFragment {
 }
 
 impl From<Explanation> for v1::Explanation {
-    fn from(reason: Explanation) -> Self {
-        let Explanation { path, message: text, details, awaiting_approval } = reason;
-        v1::Explanation { path: path.to_string(), message: text, details, awaiting_approval }
+    fn from(explanation: Explanation) -> Self {
+        let Explanation { path, message, details, awaiting_approval } = explanation;
+        v1::Explanation { path: path.to_string(), message, details, awaiting_approval }
     }
 }
 
 impl From<v1::Explanation> for Explanation {
-    fn from(message: v1::Explanation) -> Self {
-        let v1::Explanation { path, message: text, details, awaiting_approval } = message;
-        Explanation { path: path.into(), message: text, details, awaiting_approval }
+    fn from(explanation: v1::Explanation) -> Self {
+        let v1::Explanation { path, message, details, awaiting_approval } = explanation;
+        Explanation { path: path.into(), message, details, awaiting_approval }
     }
 }

@@ -20,7 +20,7 @@ use crate::v1;
 
 pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
     use v1::lease_request::Message;
-    let Sequenced { sequence: number, message } = message;
+    let Sequenced { sequence, message } = message;
     let message = match message {
         FromWorker::Hello(hello) => Message::Hello(hello_to_wire(*hello)),
         FromWorker::Heartbeat(heartbeat) => {
@@ -28,8 +28,8 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
             Message::Heartbeat(v1::Heartbeat { received, sent, started_checksum })
         }
         FromWorker::Started(started) => {
-            let trials = started.iter().map(|StartedTrial { fence, started_at: at }| {
-                v1::StartedTrial { fence: fence.0, start_time: Some(timestamp(*at)) }
+            let trials = started.iter().map(|StartedTrial { fence, started_at }| {
+                v1::StartedTrial { fence: fence.0, start_time: Some(timestamp(*started_at)) }
             });
             Message::Started(v1::StartedTrials { trials: trials.collect() })
         }
@@ -46,7 +46,7 @@ pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
             Message::Returned(v1::ReturnedLeases { leases: leases.collect() })
         }
     };
-    v1::LeaseRequest { sequence: number, message: Some(message) }
+    v1::LeaseRequest { sequence, message: Some(message) }
 }
 
 pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, MalformedMessage> {
@@ -58,8 +58,8 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, M
         }
         Message::Started(started) => {
             let started = started.trials.into_iter().map(|trial| {
-                let at = wall_time(&required(trial.start_time, "start_time")?);
-                Ok(StartedTrial { fence: Fence(trial.fence), started_at: at })
+                let started_at = wall_time(&required(trial.start_time, "start_time")?);
+                Ok(StartedTrial { fence: Fence(trial.fence), started_at })
             });
             FromWorker::Started(started.collect::<Result<_, _>>()?)
         }
@@ -86,7 +86,7 @@ pub fn lease_response(
     starts: &mut StartEncoder,
 ) -> v1::LeaseResponse {
     use v1::lease_response::Message;
-    let Sequenced { sequence: number, message } = message;
+    let Sequenced { sequence, message } = message;
     let message = match message {
         ToWorker::HelloResponse(hello_response) => Message::HelloResponse(v1::HelloResponse {
             session: hello_response.session.0,
@@ -101,7 +101,7 @@ pub fn lease_response(
         ToWorker::Recall(fences) => Message::Recall(fences_to_wire(&fences)),
         ToWorker::Stale => Message::Stale(v1::Stale {}),
     };
-    v1::LeaseResponse { sequence: number, message: Some(message) }
+    v1::LeaseResponse { sequence, message: Some(message) }
 }
 
 /// `starts` holds what this stream has defined so far.
@@ -243,7 +243,7 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
         TrialStatus::Cancelled => (v1::AttemptStatus::Cancelled, None),
     };
     let outputs = outcome.outputs.iter().map(|output| {
-        let v1::NamedValue { name, json, kind, .. } = named_value(&output.name, &output.value);
+        let v1::NamedValue { name, json, kind, .. } = named_value(&output.key, &output.value);
         let source = match output.source {
             OutputSource::File => v1::OutputSource::File,
             OutputSource::Variable => v1::OutputSource::Variable,
@@ -282,13 +282,13 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
             }
         };
         outputs.push(OutputValue {
-            name: output_key(output.kind, &output.name)?,
+            key: output_key(output.kind, &output.name)?,
             value: parse_canonical_json(&output.json)?,
             source,
         });
     }
-    outputs.sort_by(|a, b| a.name.cmp(&b.name));
-    if outputs.windows(2).any(|pair| pair[0].name == pair[1].name) {
+    outputs.sort_by(|a, b| a.key.cmp(&b.key));
+    if outputs.windows(2).any(|pair| pair[0].key == pair[1].key) {
         return Err(MalformedMessage("outputs (a name stands twice)"));
     }
     Ok(Outcome {

@@ -40,7 +40,7 @@ impl Pipeline {
     pub fn compile(&self, file: &Path) -> Result<(), Error> {
         let project = ProjectDir::current()?;
         // Parameter values are supplied when the graph is run.
-        let pipeline = PipelineSource { is_for_later: true, ..self.source(&project) }.compile()?;
+        let pipeline = PipelineSource { is_graph_only: true, ..self.source(&project) }.compile()?;
         cluster::stderr().info(pipeline.warnings.render(false));
         Ok(files::replace(&project.root().join(file), &graph_file::seal(&pipeline.graph))?)
     }

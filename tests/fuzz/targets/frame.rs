@@ -6,8 +6,8 @@ use std::os::unix::net::UnixStream;
 
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{
-    Event, EventBatch, Exit, ExitCause, Exited, FrameReader, ListedTask, OnClose, OutputHeader,
-    Request, RequestBatch, Spawn, SpawnStage, Started, Stream, VERSION,
+    Event, EventBatch, ExitCause, Exited, FrameReader, ListedTask, OnClose, OutputHeader,
+    ProcessExit, Request, RequestBatch, Spawn, SpawnStage, Started, Stream, VERSION,
 };
 
 /// The capacity of a socket.
@@ -42,7 +42,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     requests.push(&Request::List);
     let exited = Exited {
         fence: 9,
-        exit: Exit::Code(255),
+        exit: ProcessExit::Code(255),
         cause: ExitCause::Natural,
         duration_us: 12,
         omitted: 1,

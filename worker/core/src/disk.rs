@@ -9,7 +9,7 @@ const FREE_INODES_MIN: u64 = 64;
 
 /// The state of one file system.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct DiskSpace {
+pub struct FileSystemStats {
     pub free_bytes: u64,
     pub total_bytes: u64,
     /// None if the file system has no such limit.
@@ -25,7 +25,7 @@ pub enum DiskShortage {
     ReadOnly,
 }
 
-impl DiskSpace {
+impl FileSystemStats {
     /// Checks the disk against `--min-free-space`, or against the default.
     pub fn shortage(&self, min_free_bytes: Option<u64>) -> Option<DiskShortage> {
         let default = MIN_FREE_BYTES.min(self.total_bytes / DEFAULT_DIVISOR);
@@ -61,8 +61,12 @@ mod tests {
 
     const MB: u64 = 1_000_000;
 
-    fn disk(free_mb: u64, total_mb: u64) -> DiskSpace {
-        DiskSpace { free_bytes: free_mb * MB, total_bytes: total_mb * MB, ..DiskSpace::default() }
+    fn disk(free_mb: u64, total_mb: u64) -> FileSystemStats {
+        FileSystemStats {
+            free_bytes: free_mb * MB,
+            total_bytes: total_mb * MB,
+            ..FileSystemStats::default()
+        }
     }
 
     #[test]
@@ -79,9 +83,9 @@ mod tests {
 
     #[test]
     fn exhausted_inodes_and_read_only_disks_are_shortages() {
-        let without_inodes = DiskSpace { free_inodes: Some(3), ..disk(900, 1_000) };
+        let without_inodes = FileSystemStats { free_inodes: Some(3), ..disk(900, 1_000) };
         assert_eq!(without_inodes.shortage(None), Some(DiskShortage::NoInodes));
-        let read_only = DiskSpace { is_read_only: true, ..disk(900, 1_000) };
+        let read_only = FileSystemStats { is_read_only: true, ..disk(900, 1_000) };
         assert_eq!(read_only.shortage(None), Some(DiskShortage::ReadOnly));
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use dagmar_common::graph::{Function, Resources, Task, TaskCommand};
 use dagmar_common::ids::{Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, StreamNo};
 use dagmar_common::lease::{
-    ExitReason, FromWorker, HelloResponse, LeaseVerdict, Outcome, OutputSource,
-    OutputValue as Written, Sequenced, StartTrial, ToWorker, TrialName, TrialStatus,
+    ExitReason, FromWorker, HelloResponse, LeaseVerdict, Outcome, OutputSource, OutputValue,
+    Sequenced, StartTrial, ToWorker, TrialName, TrialStatus,
 };
 use dagmar_common::limits::{OUTCOME_BATCH_DELAY, SUPERVISOR_QUEUE_FACTOR};
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
@@ -474,7 +474,7 @@ fn an_oversized_outcome_becomes_a_failure() {
     harness.message_count(ToWorker::Start(vec![process(1, "a", 1_000)]));
     let mut outcome = outcome(1, TrialStatus::Succeeded);
     let value = Value::text(&"x".repeat(70_000));
-    outcome.outputs.push(Written { name: "big".into(), value, source: OutputSource::File });
+    outcome.outputs.push(OutputValue { key: "big".into(), value, source: OutputSource::File });
     harness.feed(AgentInput::ProcessEnded(outcome));
     harness.assert_actions("runs 1, outcomes 1:Failed(InvalidOutput)");
 }

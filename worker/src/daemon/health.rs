@@ -6,7 +6,7 @@ use dagmar_common::graph::parse_bytes;
 use dagmar_common::lease::truncate_reason;
 use dagmar_common::record::display::format_bytes;
 use dagmar_common::time::{BootTime, Span};
-use dagmar_worker_core::{DiskShortage, DiskSpace};
+use dagmar_worker_core::{DiskShortage, FileSystemStats};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use crate::driver::WorkerDriver;
@@ -53,7 +53,7 @@ impl HealthCheck {
         driver.report_health(fault);
     }
 
-    fn find_fault(&self) -> Option<(&Path, DiskSpace, DiskShortage)> {
+    fn find_fault(&self) -> Option<(&Path, FileSystemStats, DiskShortage)> {
         self.directories.iter().find_map(|directory| {
             let space = measure(directory)?;
             Some((directory.as_path(), space, space.shortage(self.min_free_bytes)?))
@@ -67,9 +67,9 @@ pub fn parse_min_free_space(text: &str) -> Result<u64, &'static str> {
     bytes.ok_or("a size has a unit, such as 500MB or 10GB; 0 turns the floor off")
 }
 
-fn measure(directory: &Path) -> Option<DiskSpace> {
+fn measure(directory: &Path) -> Option<FileSystemStats> {
     let stats = statvfs(directory).ok()?;
-    Some(DiskSpace {
+    Some(FileSystemStats {
         free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
         total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
         free_inodes: (stats.f_files > 0).then_some(stats.f_favail),

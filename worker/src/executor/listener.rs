@@ -9,7 +9,7 @@ use dagmar_common::lease::{ExitReason, Outcome, OutputValue, StartedTrial, Trial
 use dagmar_common::output::OutputKind;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_supervisor::protocol::{
-    self, Event, Exit, ExitCause, Exited, ListedTask, SpawnStage, Started,
+    self, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started,
 };
 use rustix::io::Errno;
 use tracing::{debug, error, info, warn};
@@ -155,7 +155,7 @@ impl Listener {
                 outputs::remove(&running.output, running.parameters.is_some());
                 let identities = code_outputs.len();
                 code_outputs.retain(|output| {
-                    OutputKind::CodeIdentity.name_in(&output.name)
+                    OutputKind::CodeIdentity.name_in(&output.key)
                         != Some(code_identity::OUT_OF_MEMORY)
                 });
                 let is_reported_oom = code_outputs.len() < identities;
@@ -284,9 +284,11 @@ fn ending_of(exited: &Exited) -> Option<TrialStatus> {
         (ExitCause::Killed | ExitCause::Shutdown | ExitCause::Deadline, _) => return None,
         (ExitCause::Stopped, _) => TrialStatus::Cancelled,
         (ExitCause::TimeLimit, _) => TrialStatus::Failed(ExitReason::TimeLimit),
-        (ExitCause::Natural, Exit::Code(0)) => TrialStatus::Succeeded,
-        (ExitCause::Natural, Exit::Code(code)) => TrialStatus::Failed(ExitReason::Code(code)),
-        (ExitCause::Natural, Exit::Signal(signal)) => {
+        (ExitCause::Natural, ProcessExit::Code(0)) => TrialStatus::Succeeded,
+        (ExitCause::Natural, ProcessExit::Code(code)) => {
+            TrialStatus::Failed(ExitReason::Code(code))
+        }
+        (ExitCause::Natural, ProcessExit::Signal(signal)) => {
             TrialStatus::Failed(ExitReason::Signal(signal))
         }
     })

@@ -82,7 +82,7 @@ pub struct FinishedLog {
 
 /// The output of a running attempt from some position on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LiveOutput {
+pub struct LiveLogPage {
     pub texts: Vec<LogText<Vec<u8>>>,
     /// The position of the next read, in bytes of both streams together.
     pub next: u64,
@@ -200,7 +200,7 @@ impl LogStore {
         fence: Fence,
         from: u64,
         max_bytes: usize,
-    ) -> Result<Option<LiveOutput>, LogSegmentError> {
+    ) -> Result<Option<LiveLogPage>, LogSegmentError> {
         self.lock().read_live(fence, from, max_bytes)
     }
 
@@ -373,9 +373,9 @@ impl Inner {
         fence: Fence,
         from: u64,
         max_bytes: usize,
-    ) -> Result<Option<LiveOutput>, LogSegmentError> {
+    ) -> Result<Option<LiveLogPage>, LogSegmentError> {
         let Some(attempt) = self.attempts.get(&fence) else { return Ok(None) };
-        let mut live = LiveOutput { texts: Vec::new(), next: from };
+        let mut live = LiveLogPage { texts: Vec::new(), next: from };
         let mut position = 0;
         if from < attempt.stored {
             let segment = attempt.segment.unwrap_or(0);
@@ -413,7 +413,7 @@ impl Inner {
     }
 }
 
-impl LiveOutput {
+impl LiveLogPage {
     /// Appends the part of a text that was not read before; `position` is where the text starts.
     fn push_unread(&mut self, text: LogText<&[u8]>, position: &mut u64) {
         let skipped = usize::try_from(self.next.saturating_sub(*position)).unwrap_or(usize::MAX);

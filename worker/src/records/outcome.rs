@@ -39,7 +39,7 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
             OutputSource::File => 0,
             OutputSource::Variable => 1,
         });
-        write_text(&output.name, out);
+        write_text(&output.key, out);
         write_text(output.value.raw_json(), out);
     }
 }
@@ -88,7 +88,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
             _ => return None,
         };
         let (name, value) = (fields.text()?.into(), Value::from_raw_json(fields.text()?));
-        outputs.push(OutputValue { name, value, source: channel });
+        outputs.push(OutputValue { key: name, value, source: channel });
     }
     Some(Outcome { fence, status: ending, started_at, duration, outputs, log, last_lines })
 }
@@ -116,7 +116,7 @@ mod tests {
 
     fn full_outcome(ending: TrialStatus) -> Outcome {
         let output = |name: &str, value: &str, channel| OutputValue {
-            name: name.into(),
+            key: name.into(),
             value: Value::from_raw_json(value),
             source: channel,
         };

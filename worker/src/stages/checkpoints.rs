@@ -146,7 +146,7 @@ impl Workspaces {
     /// names only those of the last attempt.
     pub fn register_failed_files(&self, run: &RunId, outcome: &Outcome) -> Result<(), Error> {
         let files =
-            outcome.outputs.iter().filter_map(|it| ArtifactFile::from_output(&it.name, &it.value));
+            outcome.outputs.iter().filter_map(|it| ArtifactFile::from_output(&it.key, &it.value));
         let files: Vec<_> = files.filter(|file| file.is_stored).collect();
         let Some(remote) = self.remote.as_ref().filter(|_| !files.is_empty()) else {
             return Ok(());

@@ -214,7 +214,7 @@ impl Workspaces {
             Lookup::Hit(entry) => {
                 let (store, outputs) = (self.store()?, entry.outputs());
                 let is_stored = |output: &OutputValue| {
-                    large_value::blobs_of(&output.name, &output.value)
+                    large_value::blobs_of(&output.key, &output.value)
                         .into_iter()
                         .all(|blob| store.contains(blob))
                 };
@@ -234,7 +234,7 @@ impl Workspaces {
     /// Restores the files of a cached result. If one is missing, fails before writing any.
     fn restore(&self, outputs: &[OutputValue], current: &FileSnapshot) -> Result<(), Error> {
         let blobs =
-            outputs.iter().flat_map(|output| large_value::blobs_of(&output.name, &output.value));
+            outputs.iter().flat_map(|output| large_value::blobs_of(&output.key, &output.value));
         let (blobs, store): (Vec<Digest>, _) = (blobs.collect(), self.store()?);
         self.ensure_local(blobs.iter().copied())?;
         if let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) {
@@ -258,14 +258,14 @@ impl Workspaces {
         let (run, step) = (start.name.run_id.to_string(), start.name.path.to_string());
         let outputs = outcome.outputs.iter().map(|output| {
             let is_variable = output.source == OutputSource::Variable;
-            (output.name.to_string(), output.value.raw_json().to_owned(), is_variable)
+            (output.key.to_string(), output.value.raw_json().to_owned(), is_variable)
         });
         // The files as the step leaves them: those that it wrote must be there the next time.
         let base = ended.workspace.as_ref().map_or(&*self.root, Workspace::path);
         let image = outcome
             .outputs
             .iter()
-            .find(|it| OutputKind::CodeIdentity.name_in(&it.name) == Some(code_identity::IMAGE));
+            .find(|it| OutputKind::CodeIdentity.name_in(&it.key) == Some(code_identity::IMAGE));
         let image = image.map(|output| output.value.unquoted());
         let stored_result = self.cache_key(&start, base, image).and_then(|cache_key| {
             let (store, put) = (self.store()?, files_in(&outcome.outputs));
@@ -361,13 +361,13 @@ impl Workspaces {
 
 fn to_output((name, json, is_variable): (String, String, bool)) -> OutputValue {
     let way = if is_variable { OutputSource::Variable } else { OutputSource::File };
-    OutputValue { name: name.into(), value: Value::from_raw_json(json), source: way }
+    OutputValue { key: name.into(), value: Value::from_raw_json(json), source: way }
 }
 
 /// The files among outputs, without objects.
 fn files_in(outputs: &[OutputValue]) -> Vec<ArtifactFile> {
     let files =
-        outputs.iter().filter_map(|output| ArtifactFile::from_output(&output.name, &output.value));
+        outputs.iter().filter_map(|output| ArtifactFile::from_output(&output.key, &output.value));
     files.filter(|file| !is_object(&file.path)).collect()
 }
 
@@ -393,13 +393,13 @@ fn latest_entry_name(start: &StartTrial) -> String {
 
 /// Outputs are sorted by name.
 fn insert_sorted(outputs: &mut Vec<OutputValue>, output: OutputValue) {
-    let index = outputs.partition_point(|other| other.name < output.name);
+    let index = outputs.partition_point(|other| other.key < output.key);
     outputs.insert(index, output);
 }
 
 fn annotation(status: &serde_json::Value) -> OutputValue {
     OutputValue {
-        name: OutputKind::CacheStatus.key(""),
+        key: OutputKind::CacheStatus.key(""),
         value: Value::from_json(status),
         source: OutputSource::File,
     }

@@ -141,9 +141,9 @@ fn start(fence: u64, get: &[&str], put: &[&str], upstream: &[OutputValue]) -> St
     let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
     let catalog = Catalog { get: texts(get), put: texts(put), ..Catalog::default() };
     start.task = Arc::new(Task { catalog, ..(*start.task).clone() });
-    let overlay = upstream.iter().fold(ValueView::default(), |view, output| {
-        view.with(&output.name, 0, output.value.clone())
-    });
+    let overlay = upstream
+        .iter()
+        .fold(ValueView::default(), |view, output| view.with(&output.key, 0, output.value.clone()));
     start.scope = Scope { overlay, base: None };
     start
 }
@@ -240,7 +240,7 @@ fn artifacts_pass_between_workers() {
     let program = fs::Permissions::from_mode(0o755);
     fs::set_permissions(root.join("tool"), program).unwrap();
     let put = first_worker.publish(&first, Some(workspace), TrialStatus::Succeeded);
-    let keys: Vec<_> = put.outputs.iter().map(|output| output.name.clone()).collect();
+    let keys: Vec<_> = put.outputs.iter().map(|output| output.key.clone()).collect();
     let file = |path| OutputKind::File.key(path);
     assert_eq!(keys, [file("out/a.csv"), file("tool"), OutputKind::UnstoredFiles.key("")]);
     assert_eq!(put.outputs[2].value.unquoted(), "out/a.log (10 bytes)");
@@ -380,7 +380,7 @@ fn a_directory_is_stored_without_unchanged_project_files() {
         write(&workspace.path().join("a"));
         let outcome = fixture.publish(&start, Some(workspace), TrialStatus::Succeeded);
         let files =
-            outcome.outputs.iter().filter_map(|it| ArtifactFile::from_output(&it.name, &it.value));
+            outcome.outputs.iter().filter_map(|it| ArtifactFile::from_output(&it.key, &it.value));
         files.map(|file| file.path.to_string()).collect::<Vec<_>>()
     };
     let new = |dir: &Path| fs::write(dir.join("new"), "").unwrap();

@@ -43,7 +43,11 @@ pub fn summary(
         text += &format!(" and {} more", unstored.len() - LISTED_MAX);
     }
     let (name, value) = (OutputKind::UnstoredFiles.key(""), Value::text(&text));
-    (!unstored.is_empty()).then_some(OutputValue { name, value, source: OutputSource::Variable })
+    (!unstored.is_empty()).then_some(OutputValue {
+        key: name,
+        value,
+        source: OutputSource::Variable,
+    })
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.

@@ -288,7 +288,7 @@ impl Workspaces {
         let mut catalog = ended.task.catalog.clone();
         // Files that the step has named while it ran.
         outcome.outputs.retain(|output| {
-            let path = OutputKind::FileRequest.name_in(&output.name);
+            let path = OutputKind::FileRequest.name_in(&output.key);
             catalog.put.extend(path.map(str::to_owned));
             path.is_none()
         });
@@ -451,7 +451,7 @@ fn add_artifacts(
             outcome.outputs.pop();
         }
     }
-    outcome.outputs.sort_by(|a, b| a.name.cmp(&b.name));
+    outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(outcome)
 }
 

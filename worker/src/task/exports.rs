@@ -169,7 +169,7 @@ pub fn outputs(
             };
             let value = kinds.parse_variable(&name, text);
             let output = OutputValue {
-                name: OutputKind::Parameter.key(&name),
+                key: OutputKind::Parameter.key(&name),
                 value,
                 source: OutputSource::Variable,
             };
@@ -183,11 +183,8 @@ pub fn outputs(
             return Err(BadOutput { location: OutputLocation::Variable(name.clone()), reason });
         };
         let value = kinds.parse(name, text);
-        let output = OutputValue {
-            name: OutputKind::Parameter.key(name),
-            value,
-            source: OutputSource::File,
-        };
+        let output =
+            OutputValue { key: OutputKind::Parameter.key(name), value, source: OutputSource::File };
         changed.insert(name.clone(), output);
     }
     let metrics = metrics_in(&exported, returns, &changed);

@@ -55,10 +55,10 @@ pub fn collect(
     let exported = exported.ok_or_else(deleted)?;
     let mut merged = exports::outputs(&exported, parameters, returns, kinds)?;
     // A line of the file wins over a variable.
-    merged.extend(lines.into_iter().map(|output| (output.name.to_string(), output)));
+    merged.extend(lines.into_iter().map(|output| (output.key.to_string(), output)));
     let merged: Vec<OutputValue> = merged.into_values().collect();
     let size: usize =
-        merged.iter().map(|output| output.name.len() + output.value.raw_json().len()).sum();
+        merged.iter().map(|output| output.key.len() + output.value.raw_json().len()).sum();
     if size > VALUES_BYTES_MAX {
         Err(too_large(OutputLocation::All, "hold more", VALUES_BYTES_MAX))
     } else {
@@ -71,7 +71,7 @@ pub fn collect(
 pub fn needs_catalog(outputs: &[OutputValue]) -> bool {
     let bytes: usize = outputs.iter().map(|output| output.value.raw_json().len()).sum();
     bytes > LARGE_VALUE_BYTES
-        || outputs.iter().any(|output| OutputKind::FileRequest.matches(&output.name))
+        || outputs.iter().any(|output| OutputKind::FileRequest.matches(&output.key))
 }
 
 /// None if there is no such file.
@@ -107,7 +107,7 @@ fn read(
 
 /// Adds a code identity to the file of a task that has ended.
 pub fn append_identity(path: &Path, identity: &OutputValue) -> io::Result<()> {
-    let kind = OutputKind::CodeIdentity.name_in(&identity.name).unwrap_or_default();
+    let kind = OutputKind::CodeIdentity.name_in(&identity.key).unwrap_or_default();
     // The task may have left a line without an end.
     let line = format!("\n{CODE}{kind}={}\n", identity.value.raw_json());
     // As above: the task may have left a link or a FIFO here.
@@ -233,7 +233,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
 /// All outputs, sorted by name.
 fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<OutputValue> {
     let output = |(name, (precedence, value))| OutputValue {
-        name: OutputKind::Parameter.key(name),
+        key: OutputKind::Parameter.key(name),
         value,
         source: if precedence == Precedence::Set {
             OutputSource::Variable
@@ -243,7 +243,7 @@ fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<Outp
     };
     let all = others.into_iter().chain(values.into_iter().map(output));
     let sorted: BTreeMap<Arc<str>, OutputValue> =
-        all.map(|output| (output.name.clone(), output)).collect();
+        all.map(|output| (output.key.clone(), output)).collect();
     sorted.into_values().collect()
 }
 
@@ -338,7 +338,7 @@ mod tests {
     fn check(file: &[u8], expected: &[(&str, &str)]) {
         let outputs = parse(file, &ParameterKinds::default()).unwrap();
         let outputs: Vec<_> =
-            outputs.iter().map(|output| (&*output.name, output.value.raw_json())).collect();
+            outputs.iter().map(|output| (&*output.key, output.value.raw_json())).collect();
         assert_eq!(outputs, expected);
     }
 
@@ -441,7 +441,7 @@ mod tests {
         let outputs = parse(file.as_bytes(), &kinds.into_iter().collect()).unwrap();
         let found: Vec<_> = outputs
             .iter()
-            .map(|output| (&*output.name, output.value.raw_json(), output.source))
+            .map(|output| (&*output.key, output.value.raw_json(), output.source))
             .collect();
         use OutputSource::{File, Variable};
         let metric = OutputKind::Metric.key("b");
@@ -514,7 +514,7 @@ mod tests {
         let all = create("x=1\nb=2\n", "export MAGNUS_PRM_x=9\nexport MAGNUS_PRM_a=3\n").unwrap();
         let all: Vec<_> = all
             .iter()
-            .map(|output| (&*output.name, output.value.raw_json(), output.source))
+            .map(|output| (&*output.key, output.value.raw_json(), output.source))
             .collect();
         use OutputSource::{File, Variable};
         assert_eq!(all, [("a", "3", Variable), ("b", "2", File), ("x", "1", File)]);

@@ -146,7 +146,7 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
     for output in outputs {
         let original = output.clone();
         mask_value(masks, output);
-        let OutputId { kind, name } = OutputId::from_key(&original.name);
+        let OutputId { kind, name } = OutputId::from_key(&original.key);
         // The path of a file that is yet to be stored must stay intact.
         if kind != OutputKind::FileRequest {
             let mut masked = masks.mask_str(name);
@@ -156,10 +156,10 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
                 masked = String::from_utf8_lossy(MASK).into_owned();
                 output.value = Value::text(&masked);
             }
-            output.name = kind.key(&masked);
+            output.key = kind.key(&masked);
         }
         if *output != original && !kind.is_log_only() {
-            let name = OutputId::from_key(&output.name).name;
+            let name = OutputId::from_key(&output.key).name;
             warnings +=
                 &format!("dagmar: `{name}` holds a secret; later steps get *** in its place\n");
         }
@@ -359,9 +359,9 @@ mod tests {
         let masks = Masks::from_secrets([&b"12345678"[..], b"pass\"word"].into_iter()).unwrap();
         let check = |name: &str, value: &str, expected: [&str; 2]| {
             let (name, value) = (name.into(), Value::infer(value));
-            let mut output = OutputValue { name, value, source: OutputSource::File };
+            let mut output = OutputValue { key: name, value, source: OutputSource::File };
             mask_outputs(&masks, std::slice::from_mut(&mut output));
-            assert_eq!([&*output.name, output.value.raw_json()], expected);
+            assert_eq!([&*output.key, output.value.raw_json()], expected);
         };
         check("x", "12345678", ["x", "\"***\""]);
         check("x", "pass\"word!", ["x", "\"***!\""]);

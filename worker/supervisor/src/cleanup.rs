@@ -12,7 +12,7 @@ use crate::limits::{
     DRAIN_BYTES_MAX, KILL_POLL_INTERVAL_US, KILL_TIMEOUT_US, SURVIVOR_POLL_INTERVAL_US,
 };
 use crate::procfs::{self, ProcessStat};
-use crate::protocol::{Exit, Exited, Stream};
+use crate::protocol::{Exited, ProcessExit, Stream};
 use crate::task::{LeaderExit, Process};
 
 impl Supervisor {
@@ -106,14 +106,14 @@ impl Supervisor {
         }
         // A status is missing only if another thread reaped the process, and none does.
         let exit = reap(&process.pidfd, process.fork.as_ref());
-        let exit = exit.unwrap_or(Exit::Signal(0));
+        let exit = exit.unwrap_or(ProcessExit::Signal(0));
         // Released first, so that the next task can start while the exit is reported.
         self.spawners.release(task.cpu_millis);
         self.finish(slot, exit, leader_exit.at, now);
     }
 
     /// Removes a task whose processes are all gone, and reports its exit.
-    pub(crate) fn finish(&mut self, slot: u32, exit: Exit, at_us: u64, now: u64) {
+    pub(crate) fn finish(&mut self, slot: u32, exit: ProcessExit, at_us: u64, now: u64) {
         let Some(task) = self.tasks.remove(slot) else { return };
         let Some(mut process) = task.process else { return };
         let flush_by = self.flush_by(now);

@@ -20,7 +20,7 @@ use crate::limits::{
 use crate::locks::Lock;
 use crate::masks::Masks;
 use crate::outgoing::Outgoing;
-use crate::output::ReadResult;
+use crate::output::PipeState;
 use crate::procfs::Orphans;
 use crate::protocol::{Event, FrameReader, OnClose, Stream};
 use crate::spawn::{SpawnError, Spawned};
@@ -390,9 +390,9 @@ impl Supervisor {
                 continue;
             }
             match self.read_pipe(slot, stream, PIPE_READ_BYTES_MAX, now) {
-                ReadResult::More => self.polling.readable.push_back((slot, fence, stream)),
-                ReadResult::Empty => self.unqueue_pipe(slot, stream),
-                ReadResult::Closed => self.clean_up(slot, now),
+                PipeState::More => self.polling.readable.push_back((slot, fence, stream)),
+                PipeState::Empty => self.unqueue_pipe(slot, stream),
+                PipeState::Closed => self.clean_up(slot, now),
             }
         }
     }
@@ -409,11 +409,11 @@ impl Supervisor {
         stream: Stream,
         budget: usize,
         now: u64,
-    ) -> ReadResult {
+    ) -> PipeState {
         let flush_by = self.flush_by(now);
-        let Some(task) = self.tasks.get_mut(slot) else { return ReadResult::Closed };
+        let Some(task) = self.tasks.get_mut(slot) else { return PipeState::Closed };
         let Some(Process { pipes, output, .. }) = &mut task.process else {
-            return ReadResult::Closed;
+            return PipeState::Closed;
         };
         let mut send = |event: &Event<'_>| self.outgoing.push_lazily(event, flush_by);
         pipes[stream as usize].read(budget, &mut self.polling.buffer, |bytes| {

@@ -27,7 +27,7 @@ use crate::limits::{
     COLD_KEY_TTL_US, FORK_KEYS_MAX, FORK_SERVER_TIMEOUT_US, FORK_SERVERS_MAX, IMPORT_WAIT_US,
 };
 use crate::packed::PackedStrings;
-use crate::protocol::Exit;
+use crate::protocol::ProcessExit;
 use crate::spawn::Job;
 use crate::{clock, task};
 
@@ -334,12 +334,12 @@ impl ForkServer {
     }
 
     /// The exit status of a fork. The server reaps it after responding.
-    fn exit_status(&self, pid: Pid) -> Result<Exit, Errno> {
+    fn exit_status(&self, pid: Pid) -> Result<ProcessExit, Errno> {
         let _request = lock(&self.request_lock);
         let pid = pid.as_raw_nonzero().get();
         send(&self.control, &pid.to_ne_bytes(), SendFlags::NOSIGNAL)?;
         let [exited, status] = receive::<2>(&self.control)?;
-        Ok(if exited == 1 { Exit::Code(status) } else { Exit::Signal(status) })
+        Ok(if exited == 1 { ProcessExit::Code(status) } else { ProcessExit::Signal(status) })
     }
 
     /// Kills and reaps the process.
@@ -358,7 +358,7 @@ impl Drop for ForkServer {
 impl Fork {
     /// Waits for the exit, and lets the server reap the process. An error means that the server is
     /// gone and the process now belongs to this supervisor.
-    pub fn wait(&self) -> Result<Exit, Errno> {
+    pub fn wait(&self) -> Result<ProcessExit, Errno> {
         self.server.exit_status(self.pid).inspect_err(|_| self.server.kill())
     }
 }
@@ -370,7 +370,7 @@ impl Drop for Fork {
 }
 
 /// Reaps the main process of a task, which has ended. Afterwards its pid may be reused.
-pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<Exit> {
+pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<ProcessExit> {
     fork.and_then(|fork| fork.wait().ok()).or_else(|| task::reap(pidfd))
 }
 

@@ -21,7 +21,7 @@ pub struct Pipe {
 
 /// Result of reading a pipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadResult {
+pub enum PipeState {
     /// There may be more data.
     More,
     Empty,
@@ -47,9 +47,9 @@ impl Pipe {
         mut budget: usize,
         buffer: &mut Vec<u8>,
         mut consume: impl FnMut(&[u8]),
-    ) -> ReadResult {
+    ) -> PipeState {
         while budget > 0 {
-            let Some(file) = &self.file else { return ReadResult::Closed };
+            let Some(file) = &self.file else { return PipeState::Closed };
             buffer.clear();
             buffer.reserve(READ_BYTES);
             match rustix::io::read(file, spare_capacity(buffer)) {
@@ -57,15 +57,15 @@ impl Pipe {
                     consume(buffer);
                     budget = budget.saturating_sub(length);
                 }
-                Err(Errno::AGAIN) => return ReadResult::Empty,
+                Err(Errno::AGAIN) => return PipeState::Empty,
                 Err(Errno::INTR) => {}
                 Ok(0) | Err(_) => {
                     self.file = None;
-                    return ReadResult::Closed;
+                    return PipeState::Closed;
                 }
             }
         }
-        ReadResult::More
+        PipeState::More
     }
 }
 

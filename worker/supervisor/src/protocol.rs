@@ -191,7 +191,7 @@ pub struct Started {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exited {
     pub fence: u64,
-    pub exit: Exit,
+    pub exit: ProcessExit,
     pub cause: ExitCause,
     pub duration_us: u64,
     /// Bytes of both streams that were read and left out.
@@ -199,7 +199,7 @@ pub struct Exited {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
+pub enum ProcessExit {
     Code(u8),
     Signal(u8),
 }

@@ -15,7 +15,7 @@ use crate::fork_servers::{ForkServers, reap};
 use crate::limits::{EXCLUSIVE_MARGIN_US, EXTRA_SPAWN_THREADS, READ_BYTES};
 use crate::locks::Lock;
 use crate::procfs::Orphans;
-use crate::protocol::Exit;
+use crate::protocol::ProcessExit;
 use crate::spawn::{Job, SpawnContext, SpawnError, Spawned, abort_spawn};
 
 /// Result of a job.
@@ -25,7 +25,7 @@ pub enum JobOutcome {
     /// The process has ended, its streams are closed, and it left no other process.
     Exited {
         spawned: Spawned,
-        exit: Exit,
+        exit: ProcessExit,
         at_us: u64,
     },
     SpawnFailed(SpawnError),

@@ -18,7 +18,7 @@ use crate::guard::Guard;
 use crate::limits::LINGER_US;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
-use crate::protocol::{Exit, ExitCause, Spawn, Started};
+use crate::protocol::{ExitCause, ProcessExit, Spawn, Started};
 use crate::spawn::Spawned;
 
 pub struct Task {
@@ -236,12 +236,12 @@ impl Process {
 }
 
 /// Reaps a child of this process.
-pub fn reap(pidfd: &OwnedFd) -> Option<Exit> {
+pub fn reap(pidfd: &OwnedFd) -> Option<ProcessExit> {
     let id = WaitId::PidFd(pidfd.as_fd());
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
     let status = rustix::process::waitid(id, options).ok()??;
     if let Some(code) = status.exit_status() {
-        return Some(Exit::Code(code as u8));
+        return Some(ProcessExit::Code(code as u8));
     }
-    status.terminating_signal().map(|signal| Exit::Signal(signal as u8))
+    status.terminating_signal().map(|signal| ProcessExit::Signal(signal as u8))
 }

@@ -86,7 +86,7 @@ pub fn outputs_come_from_their_file() {
     );
     assert_eq!(outcome.status, TrialStatus::Succeeded);
     let outputs: Vec<_> =
-        outcome.outputs.iter().map(|output| (&*output.name, output.value.raw_json())).collect();
+        outcome.outputs.iter().map(|output| (&*output.key, output.value.raw_json())).collect();
     assert_eq!(outputs, [("lines", r#""a\nb""#), ("text", "\"hello world\""), ("x", "2")]);
     let failed = fixture.script(2, r#"echo x=1 > "$DAGMAR_OUTPUT"; exit 1"#);
     assert_eq!((failed.status, failed.outputs), (TrialStatus::Failed(ExitReason::Code(1)), vec![]));

@@ -51,7 +51,7 @@ fn check(text: &str, expected: Result<&[(&str, &str)], &str>) {
         match (&values, expected) {
             (Ok(values), Ok(expected)) => {
                 let values: Vec<_> =
-                    values.iter().map(|value| (&*value.name, value.value.raw_json())).collect();
+                    values.iter().map(|value| (&*value.key, value.value.raw_json())).collect();
                 assert_eq!(values, expected, "{shell}: {text}");
             }
             (Err(error), Err(prefix)) => {
@@ -169,7 +169,7 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
     fixture.run(&[start]);
     let outcome = fixture.outcome(1);
     let values =
-        outcome.outputs.iter().map(|value| (&*value.name, value.value.raw_json(), value.source));
+        outcome.outputs.iter().map(|value| (&*value.key, value.value.raw_json(), value.source));
     let values: Vec<_> = values.collect();
     assert_eq!(values, [("x", "2", OutputSource::Variable), ("z", "1", OutputSource::File)]);
     // As on a full disk: nothing can be written to files, and the script does not notice.

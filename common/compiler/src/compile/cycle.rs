@@ -4,7 +4,7 @@ use dagmar_common::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
 use crate::spec::StepSpec;
 
 /// The maximum number of steps listed for a cycle; a longer cycle is shown by its two ends.
@@ -123,7 +123,7 @@ fn diagnostic(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo]) -> Pendin
         links.outgoing(*last).iter().find(|link| link.to == cycle[0]).map(|link| link.span)
     });
     let start = steps[cycle[0].0 as usize].name.span;
-    PendingDiagnostic::error(Code::Cycle, start, message)
+    PendingDiagnostic::error(DiagnosticCode::Cycle, start, message)
         .note(back_edge.unwrap_or(start), "this closes it")
         .help("leave out one of these references")
 }

@@ -5,8 +5,8 @@ use dagmar_common::ids::NodeNo;
 
 use super::node_at;
 use super::symbols::SymbolTable;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
-use crate::source::{Span, Spanned};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::source::{SourceSpan, Spanned};
 use crate::spec::{SectionSpec, StepSpec};
 
 /// Edges grouped by source, each with the reference that created it.
@@ -20,7 +20,7 @@ pub(super) struct Link {
     pub from: NodeNo,
     pub kind: EdgeKind,
     pub to: NodeNo,
-    pub span: Span,
+    pub span: SourceSpan,
 }
 
 impl Links {
@@ -96,14 +96,15 @@ fn resolve_needs<'t>(
         if let Some(first) = seen.insert(need.value, span) {
             let message = format!("step `{name}` needs `{}` twice", sanitize(need.value));
             report.add(
-                PendingDiagnostic::error(Code::Needs, span, message).note(first, "first here"),
+                PendingDiagnostic::error(DiagnosticCode::Needs, span, message)
+                    .note(first, "first here"),
             );
             continue;
         }
         match from {
             Some(from) if from == node => {
                 let message = format!("step `{name}` needs itself");
-                report.add(PendingDiagnostic::error(Code::Needs, span, message));
+                report.add(PendingDiagnostic::error(DiagnosticCode::Needs, span, message));
             }
             Some(from)
                 if spec.steps.get(from.0 as usize).is_none_or(|step| step.kind.is_terminal()) =>
@@ -142,7 +143,7 @@ fn resolve_states<'t>(
             None => names.report_unknown(&referrer, Spanned { value: name, span }, report),
             Some(from) if from == node => {
                 let message = format!("{referrer} its own state");
-                report.add(PendingDiagnostic::error(Code::Condition, span, message));
+                report.add(PendingDiagnostic::error(DiagnosticCode::Condition, span, message));
             }
             Some(from) => {
                 // A finalizer may also list it in `needs`.
@@ -158,6 +159,6 @@ fn resolve_states<'t>(
 
 fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'_>) {
     let message = format!("step `{step}` needs the terminal `{}`", sanitize(need.value));
-    let diagnostic = PendingDiagnostic::error(Code::Needs, need.span, message);
+    let diagnostic = PendingDiagnostic::error(DiagnosticCode::Needs, need.span, message);
     report.add(diagnostic.help("a terminal ends the section; name the step before it"));
 }

@@ -17,7 +17,7 @@ use dagmar_common::graph::{
 use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 use symbols::SymbolTable;
 
-use crate::diagnostic::{Code, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
 use crate::spec::{
     BodySpec, CompositeSpec, ConditionSpec, ModeSpec, PipelineSpec, SectionSpec, StepKind, StepSpec,
 };
@@ -64,7 +64,7 @@ impl Lowering {
         }
         if spec.steps.iter().all(|step| step.kind.is_terminal()) {
             let message = "there is nothing to run: every step here is a terminal";
-            report.add(PendingDiagnostic::error(Code::Empty, spec.span, message));
+            report.add(PendingDiagnostic::error(DiagnosticCode::Empty, spec.span, message));
         }
         let mut names = SymbolTable::of(&spec.steps, report);
         let plan = chains::plan(&spec, &mut names, report);
@@ -187,12 +187,12 @@ fn lower_mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
             CompositeMode::Map { body, iterate_on, iterate_as, index_as, max_parallel, reducer }
         }
         ModeSpec::Parallel { max_parallel } => CompositeMode::Parallel { branches, max_parallel },
-        ModeSpec::Nested { arguments: with } => CompositeMode::Nested { body, arguments: with },
-        ModeSpec::Dynamic { parameter, arguments: with, data_folder, secrets, executor } => {
+        ModeSpec::Nested { arguments } => CompositeMode::Nested { body, arguments },
+        ModeSpec::Dynamic { parameter, arguments, data_folder, secrets, executor } => {
             let sections = Vec::new();
             CompositeMode::Dynamic {
                 parameter,
-                arguments: with,
+                arguments,
                 data_folder,
                 secrets,
                 executor,

@@ -11,8 +11,8 @@ use dagmar_common::plugin::Plugin;
 use super::{
     Configuration, DO_NOTHING, Executor, ExportTarget, LocalSettings, Patch, PatchCommand,
 };
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
-use crate::source::Span;
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::source::SourceSpan;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{ModeSpec, StepKind};
 use crate::suggest::did_you_mean;
@@ -61,8 +61,11 @@ impl Configuration {
                 sanitize(name)
             );
             let help = did_you_mean(name, tasks.iter().copied());
-            let diagnostic =
-                PendingDiagnostic::warning(Code::UnusedPatch, Span::default(), message);
+            let diagnostic = PendingDiagnostic::warning(
+                DiagnosticCode::UnusedPatch,
+                SourceSpan::default(),
+                message,
+            );
             report.add(diagnostic.help_if(help).without_location());
         }
     }
@@ -146,7 +149,9 @@ pub(super) fn selected_override<'a, T>(
         } else {
             format!("there are: {}", known.join(", "))
         };
-        report.add(PendingDiagnostic::error(Code::Service, choice.span, message).help(help));
+        report.add(
+            PendingDiagnostic::error(DiagnosticCode::Service, choice.span, message).help(help),
+        );
     }
     found
 }
@@ -171,7 +176,7 @@ impl PatchCommand {
     /// A command of the same type as `old`, if the text is valid for that type.
     fn replacing(&self, old: &TaskCommand) -> TaskCommand {
         let text = match self {
-            PatchCommand::Words(words) => return TaskCommand::Argv(words.clone()),
+            PatchCommand::Argv(argv) => return TaskCommand::Argv(argv.clone()),
             PatchCommand::Text(text) => text.clone(),
         };
         match old {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use dagmar_common::context::ExecutorConfig;
 use dagmar_common::graph::{Task, TaskEnvironment};
-use serde_json::{Map as Members, Value as Json};
+use serde_json::{Map as JsonMap, Value as Json};
 
 use super::apply::selected_override;
 use super::kubernetes;
 use super::services::Service;
-use crate::diagnostic::{Code, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
 use crate::spec::fields::{Field, Fields};
 use crate::spec::keys;
 use crate::yaml::Map;
@@ -36,10 +36,10 @@ pub struct ArgoSettings {
     /// The store that all steps share; defaults to the run log store.
     pub store: Option<String>,
     /// Fields of the workflow's metadata and of its specification, as Argo names them.
-    pub metadata: Members<String, Json>,
-    pub spec: Members<String, Json>,
+    pub metadata: JsonMap<String, Json>,
+    pub spec: JsonMap<String, Json>,
     /// Fields of each container, as Kubernetes names them.
-    pub container: Members<String, Json>,
+    pub container: JsonMap<String, Json>,
     pub secrets: Vec<Secret>,
     /// Persistent volume claims with their mount paths.
     pub claims: Vec<(String, String)>,
@@ -50,8 +50,8 @@ pub struct ArgoSettings {
 /// Settings for the pods of some steps, as Argo names them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Override {
-    pub template: Members<String, Json>,
-    pub container: Members<String, Json>,
+    pub template: JsonMap<String, Json>,
+    pub container: JsonMap<String, Json>,
 }
 
 /// An environment variable that is set from a Kubernetes secret.
@@ -92,7 +92,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     };
     let Some(image) = get("image") else {
         let message = "`type: argo` needs the `image` in which steps run";
-        let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
+        let diagnostic =
+            PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
         report.add(diagnostic.help("such as `image: python:3.12`"));
         return None;
     };
@@ -148,7 +149,7 @@ fn read_members<'t>(
     get: &dyn Fn(&str) -> Option<Field<'t>>,
     names: &[(&str, &str)],
     report: &mut Report<'_>,
-) -> Members<String, Json> {
+) -> JsonMap<String, Json> {
     let member = |(option, field): &(&str, &str)| {
         Some(((*field).to_owned(), kubernetes::read(get(option)?, report)?))
     };
@@ -171,7 +172,11 @@ fn read_rows<const N: usize>(
         for name in keys.known {
             let Some(found) = fields.get(name) else {
                 let message = format!("an entry of `{}` has no `{name}`", field.key.value);
-                report.add(PendingDiagnostic::error(Code::MissingKey, entry.span(), message));
+                report.add(PendingDiagnostic::error(
+                    DiagnosticCode::MissingKey,
+                    entry.span(),
+                    message,
+                ));
                 return None;
             };
             texts.push(found.text(report)?.value.to_owned());

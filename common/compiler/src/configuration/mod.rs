@@ -104,7 +104,7 @@ struct Patch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PatchCommand {
     Text(String),
-    Words(Vec<String>),
+    Argv(Vec<String>),
 }
 
 /// A store of run logs or files.
@@ -321,7 +321,7 @@ impl Tracker {
     fn to_config(&self) -> TrackerConfig {
         let (address, autolog) = match self.clone() {
             Tracker::Named(name) => (ServiceAddress::Name(name), false),
-            Tracker::Server { url, autolog: is_enabled } => (ServiceAddress::Url(url), is_enabled),
+            Tracker::Server { url, autolog } => (ServiceAddress::Url(url), autolog),
         };
         TrackerConfig { target: Some(address.into()), autolog, mlflow_run_id: None }
     }

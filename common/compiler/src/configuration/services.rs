@@ -8,7 +8,7 @@ use super::{
     LocalSettings, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo, containers,
     step_functions,
 };
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{keys, plugin, returns, secrets};
@@ -26,7 +26,7 @@ const REPLACED_TYPES: [(&[&str], &str); 4] = [
     (&["db"], "use `type: database` with a `url`"),
 ];
 
-/// Services that a `read_service_name` selects on a cluster, with their default types.
+/// Services that a `name` selects on a cluster, with their default types.
 const NAMED_SERVICES: [(&[&str], &str); 3] = [
     (&["notifier"], "webhook"),
     (&["experiment-tracker", "experiment_tracker"], "mlflow"),
@@ -59,7 +59,8 @@ pub(super) fn read(
         View::Invalid => return,
         View::List(_) | View::Scalar(_) => {
             let message = format!("a configuration is a mapping, found {}", root.kind());
-            let diagnostic = PendingDiagnostic::error(Code::WrongType, root.span(), message);
+            let diagnostic =
+                PendingDiagnostic::error(DiagnosticCode::WrongType, root.span(), message);
             report.add(diagnostic.help("such as `catalog: {type: file-system}`"));
             return;
         }
@@ -119,7 +120,8 @@ impl<'t> Service<'t> {
                 return Some(Service { kind, options: Some(block), block });
             }
             let message = format!("`{}` has no `type`", block.key.value);
-            let diagnostic = PendingDiagnostic::error(Code::MissingKey, block.key.span, message);
+            let diagnostic =
+                PendingDiagnostic::error(DiagnosticCode::MissingKey, block.key.span, message);
             report.add(diagnostic.help("such as `type: file-system`"));
             return None;
         };
@@ -149,7 +151,9 @@ impl<'t> Service<'t> {
                 (format!("unknown type `{kind}` of {service}"), help)
             }
         };
-        report.add(PendingDiagnostic::error(Code::Service, self.kind.span, message).help(help));
+        report.add(
+            PendingDiagnostic::error(DiagnosticCode::Service, self.kind.span, message).help(help),
+        );
         None
     }
 }
@@ -208,14 +212,14 @@ fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
     let fields = Fields::read(field.map(report)?, keys::PATCH, "a patch", report);
     let Some(command) = fields.get("command") else {
         let message = format!("the patch of `{}` has no `command`", sanitize(field.key.value));
-        report.add(PendingDiagnostic::error(Code::MissingKey, field.key.span, message));
+        report.add(PendingDiagnostic::error(DiagnosticCode::MissingKey, field.key.span, message));
         return None;
     };
     let command = match command.value.view() {
         View::List(list) => {
             let words = list.iter().map(|value| Field { key: command.key, value }.text(report));
             let words = words.map(|word| Some(word?.value.to_owned()));
-            PatchCommand::Words(words.collect::<Option<_>>()?)
+            PatchCommand::Argv(words.collect::<Option<_>>()?)
         }
         _ => PatchCommand::Text(command.text(report)?.value.to_owned()),
     };
@@ -262,7 +266,7 @@ fn read_store(
     }
     let folder = service.options(keys::STORE, report).and_then(|options| options.get(option));
     let folder = match folder {
-        Some(folder) => read_folder(folder, report)?,
+        Some(folder) => read_location(folder, report)?,
         None => default.to_owned(),
     };
     let folder = (kind == "file-system").then_some(folder);
@@ -284,13 +288,14 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
                 return Some(ServiceAddress::Url(url.value.to_owned()));
             }
             let message = format!("`{}` is no address of a database", sanitize(url.value));
-            let diagnostic = PendingDiagnostic::error(Code::Service, url.span, message);
+            let diagnostic = PendingDiagnostic::error(DiagnosticCode::Service, url.span, message);
             report.add(diagnostic.help("`url: sqlite:runs.db` or `url: postgres://HOST/NAME`"));
             None
         }
         (None, None) => {
             let message = "the database has no `url`";
-            let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
+            let diagnostic =
+                PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
             let help = "`url: sqlite:runs.db`, or `url_variable: NAME`, which keeps a password out \
                         of the run log";
             report.add(diagnostic.help(help));
@@ -303,7 +308,7 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
 fn read_data_folder(service: &Service<'_>, report: &mut Report<'_>) -> Option<String> {
     let options = service.options?.map(report)?;
     let (key, value) = options.iter().find(|(key, _)| key.value == "compute_data_folder")?;
-    read_folder(Field { key, value }, report)
+    read_location(Field { key, value }, report)
 }
 
 /// Reads an experiment tracker; None for one that does nothing.
@@ -317,7 +322,8 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
     }
     let Some(url) = options.as_ref().and_then(|options| options.get("server_url")) else {
         let message = "the experiment tracker has no `server_url`";
-        let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
+        let diagnostic =
+            PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
         report.add(diagnostic.help("such as `server_url: http://127.0.0.1:5000`"));
         return None;
     };
@@ -350,7 +356,8 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
         (Some(url), None) => ServiceAddress::Url(check_http_url(url, "a webhook", report)?),
         (None, None) => {
             let message = "the notifier has no `url`";
-            let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
+            let diagnostic =
+                PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
             let help = "`url_variable: NAME` reads it from the environment when a run ends, so \
                         that it is in no run log";
             report.add(diagnostic.help(help));
@@ -365,7 +372,7 @@ fn read_failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Optio
     let when = when.text(report)?;
     if !["always", "failure"].contains(&when.value) {
         let message = format!("`when: {}` is unknown", sanitize(when.value));
-        let diagnostic = PendingDiagnostic::error(Code::Service, when.span, message);
+        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Service, when.span, message);
         report.add(diagnostic.help("`when: failure` or `when: always`"));
         return None;
     }
@@ -382,7 +389,7 @@ fn read_service_name(
     let name = options.get("name")?.text(report)?;
     for other in others.iter().filter_map(|other| options.get(other)) {
         let message = format!("`{}` cannot be combined with `name`", other.key.value);
-        let diagnostic = PendingDiagnostic::error(Code::Service, other.key.span, message);
+        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Service, other.key.span, message);
         report.add(diagnostic.help("`name` selects a service that the cluster's operator defines"));
     }
     Some(name.value.to_owned())
@@ -401,7 +408,7 @@ fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) ->
         "it begins with http:// or https://".to_owned()
     };
     let message = format!("`{}` is no address of {service}", sanitize(url.value));
-    report.add(PendingDiagnostic::error(Code::Service, url.span, message).help(help));
+    report.add(PendingDiagnostic::error(DiagnosticCode::Service, url.span, message).help(help));
     None
 }
 
@@ -410,7 +417,7 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     let options = service.options(keys::BUCKET, report);
     let mut text = |names: &[&str]| {
         let field = names.iter().find_map(|name| options.as_ref()?.get(name));
-        field.and_then(|field| read_folder(field, report))
+        field.and_then(|field| read_location(field, report))
     };
     let (name, prefix) = (text(&["bucket", "s3_bucket"]), text(&["prefix"]));
     let endpoint = text(&["endpoint_url"])
@@ -423,7 +430,11 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     }
     let Some(name) = name else {
         let message = format!("`type: {kind}` needs a `bucket`");
-        report.add(PendingDiagnostic::error(Code::MissingKey, service.kind.span, message));
+        report.add(PendingDiagnostic::error(
+            DiagnosticCode::MissingKey,
+            service.kind.span,
+            message,
+        ));
         return None;
     };
     let prefix = prefix.map(|prefix| format!("/{}", prefix.trim_matches('/')));
@@ -431,12 +442,14 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     Some(format!("s3://{name}{}{}", prefix.unwrap_or_default(), endpoint.unwrap_or_default()))
 }
 
-fn read_folder(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let folder = field.text(report)?;
     if let Some(name) = first_placeholder(folder.value) {
         let message = format!("`${name}` has no value");
         let help = format!("export DAGMAR_VAR_{name}=…");
-        report.add(PendingDiagnostic::error(Code::Template, folder.span, message).help(help));
+        report.add(
+            PendingDiagnostic::error(DiagnosticCode::Template, folder.span, message).help(help),
+        );
         return None;
     }
     let folder = folder.value.trim_end_matches('/');

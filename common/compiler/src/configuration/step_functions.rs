@@ -1,10 +1,10 @@
 //! Settings of the executor `type: step-functions`.
 
 use dagmar_common::context::ExecutorConfig;
-use serde_json::{Map as Members, Value as Json};
+use serde_json::{Map as JsonMap, Value as Json};
 
 use super::services::Service;
-use crate::diagnostic::{Code, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
 use crate::spec::fields::Field;
 use crate::spec::keys;
 use crate::yaml::View;
@@ -21,7 +21,7 @@ pub struct StepFunctionsSettings {
     pub output_file: String,
     pub store: Option<String>,
     /// The network configuration, with AWS's field names.
-    pub network: Members<String, Json>,
+    pub network: JsonMap<String, Json>,
 }
 
 pub(super) fn read(
@@ -38,7 +38,11 @@ pub(super) fn read(
         None if !default.is_empty() => Some(default.to_owned()),
         None => {
             let message = format!("`type: step-functions` needs a `{name}`");
-            report.add(PendingDiagnostic::error(Code::MissingKey, service.kind.span, message));
+            report.add(PendingDiagnostic::error(
+                DiagnosticCode::MissingKey,
+                service.kind.span,
+                message,
+            ));
             None
         }
     };

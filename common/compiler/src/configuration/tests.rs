@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{CompositeMode, Function, Graph, LocalCapacity, TaskCommand};
 
 use super::{Configuration, read_configuration};
-use crate::{Code, compile_file};
+use crate::{DiagnosticCode, compile_file};
 
 fn read(files: &[&str]) -> Result<Configuration, Vec<String>> {
     let files: Vec<_> = files.iter().map(|text| ("c.yaml".to_owned(), (*text).into())).collect();
@@ -146,7 +146,7 @@ fn an_unused_patch_is_reported() {
         .map(|diagnostic| (diagnostic.code, diagnostic.message.clone(), diagnostic.help.clone()));
     let message = "the configuration has a patch for `laod`, which is no task here".to_owned();
     let help = Some("did you mean `load`?".to_owned());
-    assert_eq!(found.collect::<Vec<_>>(), [(Code::UnusedPatch, message, help)]);
+    assert_eq!(found.collect::<Vec<_>>(), [(DiagnosticCode::UnusedPatch, message, help)]);
 }
 
 #[test]

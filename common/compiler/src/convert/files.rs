@@ -9,7 +9,7 @@ use super::{Conversion, ConversionNote, argo};
 use crate::compile_file;
 use crate::configuration::{Configuration, placeholders, read_configuration};
 use crate::diagnostic::{Diagnostics, Report, Severity};
-use crate::source::{Source, Span, Spanned};
+use crate::source::{Source, SourceSpan, Spanned};
 use crate::yaml::{self, Map, View, Yaml};
 
 /// A conversion rule: a summary for the user, and a function that computes the edits.
@@ -240,7 +240,7 @@ fn steps(root: Map<'_>) -> Vec<Map<'_>> {
     steps.flat_map(|steps| steps.iter().filter_map(|(_, step)| map_of(step))).collect()
 }
 
-fn replace(span: Span, new: &str) -> Edit {
+fn replace(span: SourceSpan, new: &str) -> Edit {
     Edit { range: span.start as usize..span.end as usize, replacement: new.to_owned() }
 }
 

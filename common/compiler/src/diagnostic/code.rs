@@ -5,19 +5,19 @@ macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
         /// The kind of a diagnostic. Errors have numbers below 0200, warnings above.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Code {
+        pub enum DiagnosticCode {
             $($(#[$doc])* $name,)*
         }
 
-        impl Code {
+        impl DiagnosticCode {
             pub fn as_str(self) -> &'static str {
                 match self {
-                    $(Code::$name => $number,)*
+                    $(DiagnosticCode::$name => $number,)*
                 }
             }
 
             #[cfg(test)]
-            pub(crate) const ALL: &'static [Code] = &[$(Code::$name,)*];
+            pub(crate) const ALL: &'static [DiagnosticCode] = &[$(DiagnosticCode::$name,)*];
         }
     };
 }
@@ -32,7 +32,7 @@ codes! {
     WrongType = "E0104",
     /// The file is empty, or a section has no steps.
     Empty = "E0105",
-    SeveralDocuments = "E0106",
+    MultipleDocuments = "E0106",
     /// The file is larger or nested more deeply than allowed.
     TooLarge = "E0107",
     /// An alias has no anchor, or lies inside its own anchor.
@@ -71,7 +71,7 @@ codes! {
     /// An argument `-p` lacks its name or value, or repeats a name.
     ParameterArgument = "E0132",
     /// A parameter without a default was not given.
-    ParameterMissing = "E0133",
+    MissingParameter = "E0133",
     /// The name of a mutex is not allowed.
     MutexName = "E0134",
     /// `env` cannot set this variable, or not to this value.
@@ -79,7 +79,7 @@ codes! {
     /// A condition has a syntax error, or refers to something that does not exist.
     Condition = "E0150",
     /// A finalizer is reached, needed or followed by a step that is not a finalizer.
-    Closing = "E0151",
+    Finalizer = "E0151",
     /// A configuration selects a service that Dagmar does not have.
     Service = "E0152",
     /// A `$name` in a configuration has no value.
@@ -89,17 +89,17 @@ codes! {
     /// A pattern in `catalog` is malformed, or escapes the directory of the step.
     CatalogPath = "E0160",
     /// A step is unreachable.
-    Unreached = "E0201",
+    Unreachable = "E0201",
     /// A key next to `dag:` resembles a key of the language.
-    BesideDag = "E0202",
+    KeyOutsideDag = "E0202",
     /// Tasks cannot see a parameter under its plain name.
     HiddenParameter = "E0203",
     /// A value was given for a parameter that the pipeline does not declare.
     UndeclaredParameter = "E0204",
     /// A map iterates over a parameter whose declared type is not a list.
-    NoList = "E0205",
+    NotAList = "E0205",
     /// An `x-…` key among the steps looks like a step, but is an annotation.
-    Note = "E0206",
+    StepLikeAnnotation = "E0206",
     /// `next` and `on_failure` lead to the same step, which masks the failure.
     MaskedFailure = "E0207",
     /// Two unordered steps return the same name.
@@ -110,7 +110,7 @@ codes! {
     ExceedsCapacity = "E0217",
 }
 
-impl std::fmt::Display for Code {
+impl std::fmt::Display for DiagnosticCode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.as_str())
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub use code::Code;
+pub use code::DiagnosticCode;
 pub(crate) use dagmar_common::error::sanitize;
 use dagmar_common::graph::LocalCapacity;
 use dagmar_common::ids::Digest;
@@ -17,7 +17,7 @@ use origin::Origins;
 
 use crate::configuration::Configuration;
 use crate::nesting::FileStack;
-use crate::source::{Source, Span};
+use crate::source::{Source, SourceSpan};
 use crate::spec::implicit::ImplicitRequests;
 
 /// The maximum number of diagnostics for one text; further ones are only counted.
@@ -37,7 +37,7 @@ pub enum Severity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     pub severity: Severity,
-    pub code: Code,
+    pub code: DiagnosticCode,
     /// One sentence that names the error.
     pub message: String,
     /// The location in the text; None for a command-line argument, for example.
@@ -98,11 +98,13 @@ impl Diagnostics {
     }
 
     /// An error about a file that cannot be read as text.
-    pub fn file_error(code: Code, message: String, help: &str) -> Self {
+    pub fn file_error(code: DiagnosticCode, message: String, help: &str) -> Self {
         let source = Source::new("", "");
         let mut report = Report::new(&source);
         report.add(
-            PendingDiagnostic::error(code, Span::default(), message).help(help).without_location(),
+            PendingDiagnostic::error(code, SourceSpan::default(), message)
+                .help(help)
+                .without_location(),
         );
         report.finish()
     }
@@ -132,15 +134,15 @@ impl<'a> IntoIterator for &'a Diagnostics {
 #[derive(Debug)]
 pub(crate) struct PendingDiagnostic {
     severity: Severity,
-    code: Code,
+    code: DiagnosticCode,
     message: String,
-    span: Option<Span>,
-    notes: Vec<(Span, String)>,
+    span: Option<SourceSpan>,
+    notes: Vec<(SourceSpan, String)>,
     help: Option<String>,
 }
 
 impl PendingDiagnostic {
-    pub fn error(code: Code, span: Span, message: impl Into<String>) -> Self {
+    pub fn error(code: DiagnosticCode, span: SourceSpan, message: impl Into<String>) -> Self {
         PendingDiagnostic {
             severity: Severity::Error,
             code,
@@ -151,7 +153,7 @@ impl PendingDiagnostic {
         }
     }
 
-    pub fn warning(code: Code, span: Span, message: impl Into<String>) -> Self {
+    pub fn warning(code: DiagnosticCode, span: SourceSpan, message: impl Into<String>) -> Self {
         PendingDiagnostic {
             severity: Severity::Warning,
             ..PendingDiagnostic::error(code, span, message)
@@ -165,7 +167,7 @@ impl PendingDiagnostic {
     }
 
     /// Adds a labelled secondary span.
-    pub fn note(mut self, span: Span, label: impl Into<String>) -> Self {
+    pub fn note(mut self, span: SourceSpan, label: impl Into<String>) -> Self {
         self.notes.push((span, label.into()));
         self
     }
@@ -207,7 +209,7 @@ pub(crate) struct Report<'a> {
     omitted: [usize; 2],
     /// Diagnostics reported so far. The content of an anchor is read again for each alias, but its
     /// errors are reported once.
-    seen: HashSet<(Code, Option<Span>, String)>,
+    seen: HashSet<(DiagnosticCode, Option<SourceSpan>, String)>,
 }
 
 impl<'a> Report<'a> {
@@ -254,7 +256,7 @@ impl<'a> Report<'a> {
     }
 
     /// The location of a span, mapped to the generating program if there is one.
-    pub fn location_of(&self, span: Span) -> SourceLocation {
+    pub fn location_of(&self, span: SourceSpan) -> SourceLocation {
         let (location, _) = self.locate(Some(span), Vec::new());
         location.unwrap_or_else(|| self.source.location_of(span))
     }
@@ -262,7 +264,7 @@ impl<'a> Report<'a> {
     /// Resolves location and excerpts, mapped to the generating program if there is one.
     fn locate(
         &self,
-        span: Option<Span>,
+        span: Option<SourceSpan>,
         marks: Vec<LabeledSpan>,
     ) -> (Option<SourceLocation>, Vec<Excerpt>) {
         let Some(origin) = span.and_then(|span| self.origins.find(self.source, span)) else {
@@ -273,7 +275,7 @@ impl<'a> Report<'a> {
         let program = Source::new(&origin.file, &text);
         let line = program.line_range(origin.line);
         let indent = text[line.clone()].len() - text[line.clone()].trim_start().len();
-        let line = Span::new(line.start + indent..line.end);
+        let line = SourceSpan::new(line.start + indent..line.end);
         let location =
             SourceLocation { file: origin.file.clone(), line: origin.line, column: indent + 1 };
         (Some(location), excerpts(&program, vec![(line, None, true)]))
@@ -305,7 +307,7 @@ impl<'a> Report<'a> {
 }
 
 /// A span with its label, and whether it is the primary one.
-type LabeledSpan = (Span, Option<String>, bool);
+type LabeledSpan = (SourceSpan, Option<String>, bool);
 
 /// Copies the lines around the marks. Marks close to each other share an excerpt.
 fn excerpts(source: &Source<'_>, marks: Vec<LabeledSpan>) -> Vec<Excerpt> {
@@ -359,7 +361,7 @@ mod tests {
 
     #[test]
     fn codes_are_unique_and_in_order() {
-        let numbers: Vec<_> = Code::ALL.iter().map(|code| code.as_str()).collect();
+        let numbers: Vec<_> = DiagnosticCode::ALL.iter().map(|code| code.as_str()).collect();
         assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
         let docs = include_str!("../../../../docs/errors.md");
         let missing: Vec<_> =
@@ -373,8 +375,8 @@ mod tests {
         let mut report = Report::new(&source);
         for index in 0..DIAGNOSTICS_MAX + 5 {
             report.add(PendingDiagnostic::error(
-                Code::Syntax,
-                Span::default(),
+                DiagnosticCode::Syntax,
+                SourceSpan::default(),
                 format!("no {index}"),
             ));
         }

@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use crate::file::read_file;
-use crate::source::{Source, Span};
+use crate::source::{Source, SourceSpan};
 
 /// The key with which a program marks its output: `x-written-at: report.py:12`.
 pub(crate) const KEY: &str = "x-written-at";
 
 /// The origins in one text, innermost first.
 #[derive(Debug, Default)]
-pub(crate) struct Origins(Vec<(Span, Origin)>);
+pub(crate) struct Origins(Vec<(SourceSpan, Origin)>);
 
 /// A line of a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(crate) struct Origin {
 
 impl Origins {
     /// Records the origin of a mapping. A value without a line number is a user's annotation.
-    pub fn add(&mut self, mapping: Span, mark: &str) {
+    pub fn add(&mut self, mapping: SourceSpan, mark: &str) {
         let named = mark.rsplit_once(':').and_then(|(file, line)| {
             Some(Origin { file: file.to_owned(), line: line.parse().ok()? })
         });
@@ -30,8 +30,8 @@ impl Origins {
 
     /// Finds the line that generated the text at `span`. The name of a step precedes its mapping on
     /// the same line.
-    pub fn find(&self, source: &Source<'_>, span: Span) -> Option<&Origin> {
-        let contains = |(mapping, _): &&(Span, Origin)| {
+    pub fn find(&self, source: &Source<'_>, span: SourceSpan) -> Option<&Origin> {
+        let contains = |(mapping, _): &&(SourceSpan, Origin)| {
             let line = source.line_range(source.line_of(mapping.start));
             line.start <= span.start as usize && span.start < mapping.end
         };

@@ -12,8 +12,10 @@ use dagmar_common::graph::{Parameter, ParameterKind};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
-use crate::diagnostic::{Code, Diagnostics, PendingDiagnostic, Report, SourceLocation, sanitize};
-use crate::source::{Source, Span};
+use crate::diagnostic::{
+    DiagnosticCode, Diagnostics, PendingDiagnostic, Report, SourceLocation, sanitize,
+};
+use crate::source::{Source, SourceSpan};
 use crate::spec::describe_kind;
 use crate::suggest::did_you_mean;
 
@@ -82,8 +84,11 @@ pub fn initial_values(
             let message =
                 format!("parameter {name} has no value{}", declared.describe_declaration(name));
             let help = format!("give it with `-p {name}=…`, or declare a default");
-            let diagnostic =
-                PendingDiagnostic::error(Code::ParameterMissing, Span::default(), message);
+            let diagnostic = PendingDiagnostic::error(
+                DiagnosticCode::MissingParameter,
+                SourceSpan::default(),
+                message,
+            );
             report.add(diagnostic.without_location().help(help));
         }
     }
@@ -116,8 +121,11 @@ impl<'a> DeclarationIndex<'a> {
         if self.is_exhaustive && !self.parameters.is_empty() && self.find(name).is_none() {
             let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
             let message = format!("the pipeline declares no parameter {name}");
-            let diagnostic =
-                PendingDiagnostic::warning(Code::UndeclaredParameter, Span::default(), message);
+            let diagnostic = PendingDiagnostic::warning(
+                DiagnosticCode::UndeclaredParameter,
+                SourceSpan::default(),
+                message,
+            );
             report.add(diagnostic.without_location().help_if(did_you_mean(name, names)));
         }
     }

@@ -4,7 +4,7 @@ use dagmar_common::limits::TIME_LIMIT_MAX;
 use dagmar_common::time::Span;
 
 use super::fields::{Field, describe_value};
-use crate::diagnostic::{Code, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
 use crate::yaml::View;
 
 const DAY_MICROS: u64 = 24 * 3_600_000_000;
@@ -28,7 +28,7 @@ impl Field<'_> {
             None => format!("`{key}` wants a length of time, found {}", describe_value(self.value)),
         };
         report.add(
-            PendingDiagnostic::error(Code::Duration, self.span(), message)
+            PendingDiagnostic::error(DiagnosticCode::Duration, self.span(), message)
                 .help("write `90s`, `5m`, `2h`, `1d` or `500ms`; a bare number is seconds"),
         );
         None

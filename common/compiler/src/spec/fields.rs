@@ -1,8 +1,8 @@
 //! Reading of mappings whose keys are checked against a table.
 
 use super::keys::{self, Keys};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
-use crate::source::{Span, Spanned};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::source::{SourceSpan, Spanned};
 use crate::suggest::{did_you_mean, nearest};
 use crate::yaml::{List, Map, View, Yaml};
 
@@ -74,8 +74,11 @@ impl<'t> Fields<'t> {
                     (second, first)
                 };
                 let message = format!("`{key}` and `{synonym}` mean the same");
-                let diagnostic =
-                    PendingDiagnostic::error(Code::SynonymousKeys, second.key.span, message);
+                let diagnostic = PendingDiagnostic::error(
+                    DiagnosticCode::SynonymousKeys,
+                    second.key.span,
+                    message,
+                );
                 report.add(diagnostic.note(first.key.span, "and here").help("keep one of them"));
                 Some(first)
             }
@@ -95,7 +98,7 @@ impl<'t> Field<'t> {
             View::Invalid => None,
             View::Scalar(_) => {
                 report.add(PendingDiagnostic::error(
-                    Code::WrongType,
+                    DiagnosticCode::WrongType,
                     self.key.span,
                     format!("`{key}` has no value"),
                 ));
@@ -149,7 +152,7 @@ impl<'t> Field<'t> {
             self.key.value,
             describe_value(self.value)
         );
-        report.add(PendingDiagnostic::error(Code::Number, self.value.span(), message));
+        report.add(PendingDiagnostic::error(DiagnosticCode::Number, self.value.span(), message));
         None
     }
 
@@ -158,13 +161,13 @@ impl<'t> Field<'t> {
         if !matches!(self.value.view(), View::Invalid) {
             let found = self.value.kind();
             let message = format!("`{}` wants {expected}, found {found}", self.key.value);
-            report.add(PendingDiagnostic::error(Code::WrongType, self.span(), message));
+            report.add(PendingDiagnostic::error(DiagnosticCode::WrongType, self.span(), message));
         }
         None
     }
 
     /// The position of the value, or of its key if the value is empty.
-    pub fn span(self) -> Span {
+    pub fn span(self) -> SourceSpan {
         let span = self.value.span();
         if span.start == span.end { self.key.span } else { span }
     }
@@ -184,14 +187,14 @@ fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'
     let name = key.value;
     if keys.planned.contains(&name) {
         let message = format!("`{name}` is not supported yet");
-        report.add(PendingDiagnostic::error(Code::NotImplemented, key.span, message));
+        report.add(PendingDiagnostic::error(DiagnosticCode::NotImplemented, key.span, message));
         return;
     }
     if keys.allows_unknown {
         return;
     }
     let message = format!("unknown key `{}` in {owner}", sanitize(name));
-    let diagnostic = PendingDiagnostic::error(Code::UnknownKey, key.span, message);
+    let diagnostic = PendingDiagnostic::error(DiagnosticCode::UnknownKey, key.span, message);
     let known = keys.known.iter().chain(keys.planned).copied();
     if report.is_full() {
         report.add(diagnostic);

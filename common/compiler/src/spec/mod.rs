@@ -24,12 +24,12 @@ mod step;
 use dagmar_common::graph::{Graph, SecretSource, SectionArgument, Task};
 use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
-use dagmar_common::time;
+use dagmar_common::time::Span;
 pub(crate) use parameter::{ParameterSpec, describe_kind, read_typed};
 pub(crate) use pipeline::{read, report_empty};
 
 use crate::condition::References;
-use crate::source::{Span, Spanned};
+use crate::source::{SourceSpan, Spanned};
 
 /// A whole pipeline file.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(crate) struct PipelineSpec<'t> {
     pub name: String,
     pub description: String,
     pub parameters: Vec<ParameterSpec<'t>>,
-    pub time_limit: Option<time::Span>,
+    pub time_limit: Option<Span>,
     pub schedule: Option<Schedule>,
     pub root: SectionSpec<'t>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct PipelineSpec<'t> {
 #[derive(Debug)]
 pub(crate) struct SectionSpec<'t> {
     /// The position of the key `steps`.
-    pub span: Span,
+    pub span: SourceSpan,
     pub start_at: Option<Spanned<&'t str>>,
     pub steps: Vec<StepSpec<'t>>,
     pub fail_fast: bool,
@@ -64,14 +64,14 @@ pub(crate) struct StepSpec<'t> {
 
 #[derive(Debug)]
 pub(crate) struct NeedsSpec<'t> {
-    pub key: Span,
+    pub key: SourceSpan,
     pub names: Vec<Spanned<&'t str>>,
 }
 
 /// The keys `when` and `enabled`.
 #[derive(Debug)]
 pub(crate) struct ConditionSpec {
-    pub span: Span,
+    pub span: SourceSpan,
     /// None: `enabled: false`.
     pub when: Option<String>,
     pub references: References,

@@ -6,8 +6,8 @@ use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 use super::defaults::Defaults;
 use super::fields::{Field, Fields};
 use super::{PipelineSpec, SectionSpec, confusables, keys, parameter, schedule, secrets, step};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
-use crate::source::{Span, Spanned};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::source::{SourceSpan, Spanned};
 use crate::suggest::nearest;
 use crate::yaml::{Map, View, Yaml};
 
@@ -25,13 +25,13 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     };
     if top.iter().all(|(key, _)| keys::CONFIGURATION.known.contains(&key.value)) {
         let message = "this is a configuration, not a pipeline";
-        let diagnostic = PendingDiagnostic::error(Code::WrongType, top.span, message);
+        let diagnostic = PendingDiagnostic::error(DiagnosticCode::WrongType, top.span, message);
         report.add(diagnostic.help("give it to a run with `dagmar run PIPELINE -c FILE`"));
         return None;
     }
     let Some((key, value)) = top.iter().find(|(key, _)| key.value == "dag") else {
         let fields = Fields::read(top, keys::PIPELINE, "a pipeline", report);
-        let start = Span { start: top.span.start, end: top.span.start };
+        let start = SourceSpan { start: top.span.start, end: top.span.start };
         return read_pipeline(start, &fields, fields.get("parameters"), false, report);
     };
     warn_beside_dag(top, report);
@@ -43,7 +43,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
         (Some(inside), Some(outside)) => {
             let message = "`parameters` stands in `dag` and beside it";
             let diagnostic =
-                PendingDiagnostic::error(Code::SynonymousKeys, outside.key.span, message);
+                PendingDiagnostic::error(DiagnosticCode::SynonymousKeys, outside.key.span, message);
             report.add(diagnostic.note(inside.key.span, "and here").help("keep one of them"));
             Some(inside)
         }
@@ -54,18 +54,19 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
 
 pub(crate) fn report_empty(report: &mut Report<'_>) {
     let message = "this file is empty: it has no `steps`";
-    let diagnostic = PendingDiagnostic::error(Code::Empty, Span::default(), message);
+    let diagnostic =
+        PendingDiagnostic::error(DiagnosticCode::Empty, SourceSpan::default(), message);
     report.add(diagnostic.help("such as `steps: {hello: {command: echo hello}}`"));
 }
 
 fn reject_root<T>(root: Yaml<'_>, report: &mut Report<'_>) -> Option<T> {
     let message = format!("a pipeline is a mapping with `steps`, found {}", root.kind());
-    report.add(PendingDiagnostic::error(Code::WrongType, root.span(), message));
+    report.add(PendingDiagnostic::error(DiagnosticCode::WrongType, root.span(), message));
     None
 }
 
 fn read_pipeline<'t>(
-    span: Span,
+    span: SourceSpan,
     fields: &Fields<'t>,
     parameters: Option<Field<'t>>,
     is_magnus: bool,
@@ -85,7 +86,8 @@ fn read_pipeline<'t>(
     let own_secrets = fields.get("secrets");
     if let Some(own_secrets) = own_secrets.filter(|_| report.is_dynamic) {
         let message = "a section has the source of secrets that its pipeline names";
-        let diagnostic = PendingDiagnostic::error(Code::UnknownKey, own_secrets.key.span, message);
+        let diagnostic =
+            PendingDiagnostic::error(DiagnosticCode::UnknownKey, own_secrets.key.span, message);
         report.add(diagnostic.help("leave `secrets` out here, or move it into the pipeline file"));
     }
     let own_secrets = own_secrets.and_then(|field| secrets::read_source(field, report));
@@ -97,7 +99,7 @@ fn read_pipeline<'t>(
 
 /// Reads a section. A missing `steps` is reported at `span`.
 pub(crate) fn read_section<'t>(
-    span: Span,
+    span: SourceSpan,
     fields: &Fields<'t>,
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
@@ -106,7 +108,7 @@ pub(crate) fn read_section<'t>(
     let fail_fast = fields.get("fail_fast").and_then(|field| field.boolean(report));
     let Some(field) = fields.get("steps") else {
         let diagnostic =
-            PendingDiagnostic::error(Code::MissingKey, span, "there are no `steps` here");
+            PendingDiagnostic::error(DiagnosticCode::MissingKey, span, "there are no `steps` here");
         fields.report_missing("steps", diagnostic, report);
         return None;
     };
@@ -114,16 +116,25 @@ pub(crate) fn read_section<'t>(
         View::Map(map) if !map.is_empty() => map,
         View::List(_) => {
             let message = "`steps` wants a mapping from names to steps, found a list";
-            let diagnostic = PendingDiagnostic::error(Code::WrongType, field.key.span, message);
+            let diagnostic =
+                PendingDiagnostic::error(DiagnosticCode::WrongType, field.key.span, message);
             report.add(diagnostic.help("write `NAME: {command: …}` for each, without the dashes"));
             return None;
         }
         View::Map(_) => {
-            report.add(PendingDiagnostic::error(Code::Empty, field.key.span, "`steps` is empty"));
+            report.add(PendingDiagnostic::error(
+                DiagnosticCode::Empty,
+                field.key.span,
+                "`steps` is empty",
+            ));
             return None;
         }
         View::Scalar(scalar) if scalar.is_null() => {
-            report.add(PendingDiagnostic::error(Code::Empty, field.key.span, "`steps` is empty"));
+            report.add(PendingDiagnostic::error(
+                DiagnosticCode::Empty,
+                field.key.span,
+                "`steps` is empty",
+            ));
             return None;
         }
         View::Scalar(_) | View::Invalid => return field.reject("a mapping", report),
@@ -131,7 +142,7 @@ pub(crate) fn read_section<'t>(
     if !report.charge_steps(map.len()) {
         let max = PIPELINE_STEPS_MAX;
         let message = format!("more than {max} steps, with sections and nested files expanded");
-        report.add(PendingDiagnostic::error(Code::TooLarge, field.key.span, message));
+        report.add(PendingDiagnostic::error(DiagnosticCode::TooLarge, field.key.span, message));
         return None;
     }
     let mut steps = Vec::with_capacity(map.len());
@@ -151,7 +162,8 @@ pub(crate) fn read_section<'t>(
 fn warn_of_step_like_annotation(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
     if matches!(value.view(), View::Map(_)) && !value.has_anchor() {
         let message = format!("`{}` is a note, not a step", sanitize(name.value));
-        let diagnostic = PendingDiagnostic::warning(Code::Note, name.span, message);
+        let diagnostic =
+            PendingDiagnostic::warning(DiagnosticCode::StepLikeAnnotation, name.span, message);
         report.add(diagnostic.help("keys that begin with `x-` are free; steps have other names"));
     }
 }
@@ -179,7 +191,8 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
             (format!("the bidirectional control U+{number:04X} is not allowed in a name"), None)
         }
     };
-    report.add(PendingDiagnostic::error(Code::StepName, name.span, message).help_if(help));
+    report
+        .add(PendingDiagnostic::error(DiagnosticCode::StepName, name.span, message).help_if(help));
 }
 
 /// Warns about keys next to `dag` that resemble keys of the language. Others are allowed, since
@@ -197,6 +210,8 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
             None => continue,
         };
         let message = format!("`{}` beside `dag` is not read", sanitize(name));
-        report.add(PendingDiagnostic::warning(Code::BesideDag, key.span, message).help(help));
+        report.add(
+            PendingDiagnostic::warning(DiagnosticCode::KeyOutsideDag, key.span, message).help(help),
+        );
     }
 }

@@ -4,7 +4,7 @@ use dagmar_common::plugin::Plugin;
 use serde_json::Map;
 
 use super::fields::Field;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::yaml::to_value;
 
@@ -40,7 +40,7 @@ pub(crate) fn read(
     let reject = |reason: &_| {
         let message = format!("`{}` is not a valid plugin", sanitize(kind.value));
         report.add(
-            PendingDiagnostic::error(Code::UnknownType, kind.span, message)
+            PendingDiagnostic::error(DiagnosticCode::UnknownType, kind.span, message)
                 .help(format!("{reason}")),
         );
     };

@@ -9,8 +9,8 @@ use dagmar_common::{artifact, parameter as names};
 
 use super::fields::{Field, Fields};
 use super::{keys, parameter};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
-use crate::source::{Span, Spanned};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::source::{SourceSpan, Spanned};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
@@ -42,11 +42,16 @@ pub(crate) fn object_patterns(
         );
         if !is_python {
             let message = format!("`{}` is an object, which a shell cannot return", sanitize(name));
-            let diagnostic = PendingDiagnostic::error(Code::WrongType, field.key.span, message);
+            let diagnostic =
+                PendingDiagnostic::error(DiagnosticCode::WrongType, field.key.span, message);
             report.add(diagnostic.help("write it to a file, and name that under `catalog`"));
         } else if !PythonFunction::is_identifier(name) {
             let message = format!("`{}` cannot be the name of an argument", sanitize(name));
-            report.add(PendingDiagnostic::error(Code::Declaration, field.key.span, message));
+            report.add(PendingDiagnostic::error(
+                DiagnosticCode::Declaration,
+                field.key.span,
+                message,
+            ));
         } else {
             files.push(artifact::object_dir(name));
         }
@@ -63,15 +68,22 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
     let kind =
         fields.get("kind").map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));
     let Some(name) = fields.get("name") else {
-        let diagnostic =
-            PendingDiagnostic::error(Code::MissingKey, map.span, "a returned value has no `name`");
+        let diagnostic = PendingDiagnostic::error(
+            DiagnosticCode::MissingKey,
+            map.span,
+            "a returned value has no `name`",
+        );
         fields.report_missing("name", diagnostic, report);
         return None;
     };
     let declared = match fields.get("type") {
         Some(field) if kind == Some(ReturnKind::Object) => {
             let message = "an object has no `type`, since only Python can read it";
-            report.add(PendingDiagnostic::error(Code::SynonymousKeys, field.key.span, message));
+            report.add(PendingDiagnostic::error(
+                DiagnosticCode::SynonymousKeys,
+                field.key.span,
+                message,
+            ));
             return None;
         }
         Some(field) => parameter::read_kind(field, report)?,
@@ -90,24 +102,25 @@ fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     let message = format!("unknown kind `{}`", sanitize(kind.value));
     let help = did_you_mean(kind.value, ["json", "object", "metric"]);
     let help = help.unwrap_or_else(|| "leave it out for a value that JSON can hold".to_owned());
-    report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
+    report
+        .add(PendingDiagnostic::error(DiagnosticCode::UnknownType, kind.span, message).help(help));
     None
 }
 
 fn check_name<'t>(
     name: Spanned<&'t str>,
-    first_seen: &mut HashMap<&'t str, Span>,
+    first_seen: &mut HashMap<&'t str, SourceSpan>,
     report: &mut Report<'_>,
 ) -> bool {
     if !names::is_name(name.value) {
         let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
-        let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
+        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Declaration, name.span, message);
         report.add(diagnostic.help(names::NAME_RULE));
         return false;
     }
     if let Some(first) = first_seen.insert(name.value, name.span) {
         let message = format!("`returns` names `{}` twice", sanitize(name.value));
-        let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
+        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Declaration, name.span, message);
         report.add(diagnostic.note(first, "first here"));
         return false;
     }

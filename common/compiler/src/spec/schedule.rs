@@ -5,7 +5,7 @@ use jiff::tz::TimeZone;
 
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
 use crate::yaml::View;
 
 /// Reads `0 6 * * MON-FRI`, or a mapping that also has a time zone.
@@ -14,8 +14,11 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
         View::Map(map) => {
             let fields = Fields::read(map, keys::SCHEDULE, "`schedule`", report);
             let Some(cron) = fields.get("cron") else {
-                let diagnostic =
-                    PendingDiagnostic::error(Code::Schedule, field.key.span, "there is no `cron`");
+                let diagnostic = PendingDiagnostic::error(
+                    DiagnosticCode::Schedule,
+                    field.key.span,
+                    "there is no `cron`",
+                );
                 fields.report_missing(
                     "cron",
                     diagnostic.help("such as `cron: 0 6 * * MON-FRI`"),
@@ -33,9 +36,10 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
     };
     let text = cron.text(report)?;
     match text.value.parse::<CronExpression>() {
-        Ok(times) => Some(Schedule { cron: times, time_zone }),
+        Ok(cron) => Some(Schedule { cron, time_zone }),
         Err(error) => {
-            let diagnostic = PendingDiagnostic::error(Code::Schedule, text.span, error.to_string());
+            let diagnostic =
+                PendingDiagnostic::error(DiagnosticCode::Schedule, text.span, error.to_string());
             report.add(diagnostic.help("such as `0 6 * * MON-FRI`, at 6:00 on working days"));
             None
         }
@@ -49,7 +53,7 @@ fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
     if name.is_none() {
         let message = format!("there is no time zone `{}`", sanitize(text.value));
-        let diagnostic = PendingDiagnostic::error(Code::Schedule, text.span, message);
+        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Schedule, text.span, message);
         report.add(diagnostic.help("a name such as `Europe/Oslo` or `UTC`"));
     }
     name

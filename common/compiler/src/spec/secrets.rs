@@ -6,7 +6,7 @@ use dagmar_common::graph::{SecretSource, Secrets, is_env_name};
 
 use super::fields::{Field, Fields};
 use super::{keys, plugin};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -30,7 +30,9 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
         if !is_env_name(name.value) {
             let message = format!("`{}` cannot be the name of a secret", sanitize(name.value));
             let help = "the step finds it under this name in its environment, such as `API_TOKEN`";
-            report.add(PendingDiagnostic::error(Code::Variable, name.span, message).help(help));
+            report.add(
+                PendingDiagnostic::error(DiagnosticCode::Variable, name.span, message).help(help),
+            );
             continue;
         }
         names.push(name.value.to_owned());
@@ -55,7 +57,8 @@ pub(super) fn of_task(
 pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<SecretSource> {
     if let View::List(_) = field.value.view() {
         let message = "here `secrets` says where secrets are looked up, such as `{type: dotenv}`";
-        let diagnostic = PendingDiagnostic::error(Code::WrongType, field.key.span, message);
+        let diagnostic =
+            PendingDiagnostic::error(DiagnosticCode::WrongType, field.key.span, message);
         report.add(diagnostic.help("names of secrets stand in the steps that need them"));
         return None;
     }
@@ -74,8 +77,11 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         None => outer,
     };
     let Some(kind) = outer.get("type") else {
-        let diagnostic =
-            PendingDiagnostic::error(Code::MissingKey, field.key.span, "`secrets` has no `type`");
+        let diagnostic = PendingDiagnostic::error(
+            DiagnosticCode::MissingKey,
+            field.key.span,
+            "`secrets` has no `type`",
+        );
         outer.report_missing("type", diagnostic.help(KNOWN_TYPES), report);
         return None;
     };
@@ -96,7 +102,8 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             Some(text) => Some(SecretSource::Command { text }),
             None => {
                 let message = "`secrets` has no `command`";
-                let diagnostic = PendingDiagnostic::error(Code::MissingKey, kind.span, message);
+                let diagnostic =
+                    PendingDiagnostic::error(DiagnosticCode::MissingKey, kind.span, message);
                 report.add(diagnostic.help("such as `command: pass show app/$DAGMAR_SECRET`"));
                 None
             }
@@ -110,7 +117,10 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             let message = format!("unknown type of secrets `{}`", sanitize(kind.value));
             let help = did_you_mean(kind.value, TYPES.iter().map(|names| names[0]));
             let help = help.unwrap_or_else(|| format!("types: {KNOWN_TYPES}"));
-            report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
+            report.add(
+                PendingDiagnostic::error(DiagnosticCode::UnknownType, kind.span, message)
+                    .help(help),
+            );
             None
         }
     }

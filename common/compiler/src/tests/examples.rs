@@ -1,7 +1,7 @@
 //! Tests of the shipped examples: all compile without warnings, and all scripts are valid shell.
 
 use std::path::Path;
-use std::process::Command as Process;
+use std::process::Command;
 
 use dagmar_common::graph::{Function, TaskCommand};
 
@@ -24,7 +24,7 @@ fn every_example_compiles_without_a_diagnostic() {
             let Function::Process(TaskCommand::Script { text, .. }) = &task.function else {
                 continue;
             };
-            let status = Process::new("/bin/sh").args(["-n", "-c", text]).status();
+            let status = Command::new("/bin/sh").args(["-n", "-c", text]).status();
             assert!(status.expect("run /bin/sh").success(), "{}: {text}", path.display());
         }
         names.push(path.file_name().expect("a file name").to_string_lossy().into_owned());

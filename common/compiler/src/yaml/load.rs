@@ -6,8 +6,8 @@ use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_YAML_NODES_MAX};
 use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::{Content, Node, NodeId, Tree};
-use crate::diagnostic::{Code, PendingDiagnostic, Report, origin, sanitize};
-use crate::source::Span;
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, origin, sanitize};
+use crate::source::SourceSpan;
 
 /// Mappings with more keys use a hash set to find duplicates.
 const KEYS_COMPARED_MAX: usize = 16;
@@ -40,8 +40,8 @@ fn load_with_limit<'t>(text: &'t str, max_nodes: u64, report: &mut Report<'_>) -
         let is_readable = match event {
             Ok((event, span)) => {
                 let range = span.byte_range().unwrap_or_default();
-                let tag = span.tag_span().and_then(|span| span.byte_range()).map(Span::new);
-                loader.handle_event(event, Span::new(range), tag)
+                let tag = span.tag_span().and_then(|span| span.byte_range()).map(SourceSpan::new);
+                loader.handle_event(event, SourceSpan::new(range), tag)
             }
             Err(error) => {
                 loader.report_syntax(&error, text);
@@ -71,7 +71,7 @@ struct Loader<'l, 'r, 't> {
 
 /// A collection that is still being read.
 struct OpenCollection {
-    start: Span,
+    start: SourceSpan,
     anchor: usize,
     is_map: bool,
     items: Vec<NodeId>,
@@ -90,7 +90,12 @@ struct Subtree {
 
 impl<'t> Loader<'_, '_, 't> {
     /// Takes one event of the parser; false if reading cannot continue.
-    fn handle_event(&mut self, event: Event<'t>, span: Span, tag_span: Option<Span>) -> bool {
+    fn handle_event(
+        &mut self,
+        event: Event<'t>,
+        span: SourceSpan,
+        tag_span: Option<SourceSpan>,
+    ) -> bool {
         match event {
             Event::DocumentStart(..) => {
                 self.documents += 1;
@@ -98,7 +103,7 @@ impl<'t> Loader<'_, '_, 't> {
                     let message =
                         "a second YAML document begins here, but a file holds one pipeline";
                     self.report.add(
-                        PendingDiagnostic::error(Code::SeveralDocuments, span, message)
+                        PendingDiagnostic::error(DiagnosticCode::MultipleDocuments, span, message)
                             .help("move it to a file of its own"),
                     );
                     return false;
@@ -123,19 +128,20 @@ impl<'t> Loader<'_, '_, 't> {
             Event::UnresolvedAlias(name) => {
                 let message = format!("`*{}` has no anchor before it", sanitize(&name));
                 let help = format!("mark the value it refers to with `&{}`", sanitize(&name));
-                self.report.add(PendingDiagnostic::error(Code::Alias, span, message).help(help));
+                self.report
+                    .add(PendingDiagnostic::error(DiagnosticCode::Alias, span, message).help(help));
                 self.leaf(Content::Invalid, span, 0)
             }
             _ => true,
         }
     }
 
-    fn leaf(&mut self, content: Content<'t>, span: Span, anchor: usize) -> bool {
+    fn leaf(&mut self, content: Content<'t>, span: SourceSpan, anchor: usize) -> bool {
         let id = self.push(Node { span, has_anchor: anchor != 0, content });
         self.attach(Subtree { id, size: 1, height: 1 }, 1, anchor, span)
     }
 
-    fn begin(&mut self, start: Span, anchor: usize, is_map: bool) -> bool {
+    fn begin(&mut self, start: SourceSpan, anchor: usize, is_map: bool) -> bool {
         self.open.push(OpenCollection {
             start,
             anchor,
@@ -147,11 +153,11 @@ impl<'t> Loader<'_, '_, 't> {
         true
     }
 
-    fn end(&mut self, span: Span) -> bool {
+    fn end(&mut self, span: SourceSpan) -> bool {
         let Some(open) = self.open.pop() else { return true };
         let content =
             if open.is_map { self.mapping(&open.items) } else { Content::List(open.items) };
-        let full_span = Span { start: open.start.start, end: span.end.max(open.start.end) };
+        let full_span = SourceSpan { start: open.start.start, end: span.end.max(open.start.end) };
         self.record_origin(full_span, &content);
         let id = self.push(Node { span: full_span, has_anchor: open.anchor != 0, content });
         let subtree = Subtree { id, size: open.size, height: open.height };
@@ -159,7 +165,7 @@ impl<'t> Loader<'_, '_, 't> {
     }
 
     /// Records the program line that generated a mapping, which is given in its first entry.
-    fn record_origin(&mut self, span: Span, content: &Content<'t>) {
+    fn record_origin(&mut self, span: SourceSpan, content: &Content<'t>) {
         let Content::Map(entries) = content else { return };
         let Some((key, value)) = entries.first() else { return };
         let text = |id: &NodeId| self.tree.nodes[id.0 as usize].content.text();
@@ -168,10 +174,10 @@ impl<'t> Loader<'_, '_, 't> {
         }
     }
 
-    fn alias(&mut self, anchor: usize, span: Span) -> bool {
+    fn alias(&mut self, anchor: usize, span: SourceSpan) -> bool {
         let Some(subtree) = self.anchors.get(&anchor).copied() else {
             let message = "this alias is inside its own anchor";
-            self.report.add(PendingDiagnostic::error(Code::Alias, span, message));
+            self.report.add(PendingDiagnostic::error(DiagnosticCode::Alias, span, message));
             return self.leaf(Content::Invalid, span, 0);
         };
         self.attach(subtree, subtree.size, 0, span)
@@ -179,7 +185,13 @@ impl<'t> Loader<'_, '_, 't> {
 
     /// Adds a finished node to its parent. `added_nodes` is the number of nodes it adds to a walk
     /// over the tree, which for an alias includes all nodes of its anchor.
-    fn attach(&mut self, subtree: Subtree, added_nodes: u64, anchor: usize, span: Span) -> bool {
+    fn attach(
+        &mut self,
+        subtree: Subtree,
+        added_nodes: u64,
+        anchor: usize,
+        span: SourceSpan,
+    ) -> bool {
         if anchor != 0 {
             self.anchors.insert(anchor, subtree);
         }
@@ -198,7 +210,7 @@ impl<'t> Loader<'_, '_, 't> {
         if self.expanded > self.max_nodes {
             let message = format!("more than {} YAML nodes, with aliases expanded", self.max_nodes);
             self.report.add(
-                PendingDiagnostic::error(Code::TooLarge, span, message)
+                PendingDiagnostic::error(DiagnosticCode::TooLarge, span, message)
                     .help("larger pipelines come through the API as a graph"),
             );
             return false;
@@ -225,7 +237,11 @@ impl<'t> Loader<'_, '_, 't> {
                 Content::Invalid => {}
                 Content::List(_) | Content::Map(_) => {
                     let message = "a key must be text";
-                    self.report.add(PendingDiagnostic::error(Code::WrongType, node.span, message));
+                    self.report.add(PendingDiagnostic::error(
+                        DiagnosticCode::WrongType,
+                        node.span,
+                        message,
+                    ));
                 }
             }
         }
@@ -263,7 +279,7 @@ impl<'t> Loader<'_, '_, 't> {
             let key = entries[*index].0;
             let message = format!("`{}` appears twice in one mapping", sanitize(key_of(key)));
             let span = nodes[key.0 as usize].span;
-            let diagnostic = PendingDiagnostic::error(Code::DuplicateKey, span, message);
+            let diagnostic = PendingDiagnostic::error(DiagnosticCode::DuplicateKey, span, message);
             self.report.add(diagnostic.note(nodes[first.0 as usize].span, "first here"));
         }
         let dropped: HashSet<usize> = duplicates.into_iter().map(|(index, _)| index).collect();
@@ -302,14 +318,18 @@ impl<'t> Loader<'_, '_, 't> {
                 Content::Invalid => {}
                 Content::List(_) | Content::Text { .. } => {
                     let message = "`<<` merges a mapping or a list of mappings";
-                    self.report.add(PendingDiagnostic::error(Code::WrongType, node.span, message));
+                    self.report.add(PendingDiagnostic::error(
+                        DiagnosticCode::WrongType,
+                        node.span,
+                        message,
+                    ));
                 }
             }
         }
     }
 
     /// True if the scalar has no explicit type. Tags of programming languages are rejected.
-    fn check_tag(&mut self, tag: Option<&Tag>, span: Option<Span>, is_plain: bool) -> bool {
+    fn check_tag(&mut self, tag: Option<&Tag>, span: Option<SourceSpan>, is_plain: bool) -> bool {
         let Some(tag) = tag else { return is_plain };
         match tag.core_suffix() {
             Some("str") => false,
@@ -317,17 +337,20 @@ impl<'t> Loader<'_, '_, 't> {
             None if tag.original() == "!" => false,
             None => {
                 let message = format!("the tag `{}` is not supported", sanitize(&tag.original()));
-                let diagnostic =
-                    PendingDiagnostic::error(Code::Tag, span.unwrap_or_default(), message);
+                let diagnostic = PendingDiagnostic::error(
+                    DiagnosticCode::Tag,
+                    span.unwrap_or_default(),
+                    message,
+                );
                 self.report.add(diagnostic.help("write the plain value"));
                 false
             }
         }
     }
 
-    fn report_depth(&mut self, span: Span) {
+    fn report_depth(&mut self, span: SourceSpan) {
         let message = format!("nesting deeper than {PIPELINE_DEPTH_MAX}");
-        self.report.add(PendingDiagnostic::error(Code::TooLarge, span, message));
+        self.report.add(PendingDiagnostic::error(DiagnosticCode::TooLarge, span, message));
     }
 
     fn report_syntax(&mut self, error: &ScanError, text: &str) {
@@ -335,7 +358,7 @@ impl<'t> Loader<'_, '_, 't> {
         // The parser reports the position after the tab that causes the error.
         offset -= usize::from(text[..offset].ends_with('\t'));
         let length = text[offset..].chars().next().map_or(0, char::len_utf8);
-        let span = Span::new(offset..offset + length);
+        let span = SourceSpan::new(offset..offset + length);
         let (message, help) = match error.kind() {
             ErrorKind::RecursionLimitExceeded => return self.report_depth(span),
             ErrorKind::TabNotAllowed
@@ -354,7 +377,7 @@ impl<'t> Loader<'_, '_, 't> {
             ),
             _ => (format!("this is not valid YAML: {}", error.info()), None),
         };
-        let diagnostic = PendingDiagnostic::error(Code::Syntax, span, message);
+        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Syntax, span, message);
         self.report.add(diagnostic.help_if(help.map(str::to_owned)));
     }
 }

@@ -10,7 +10,7 @@ pub(crate) use load::load;
 pub(crate) use scalar::{Scalar, to_value};
 pub use write::write;
 
-use crate::source::{Span, Spanned};
+use crate::source::{SourceSpan, Spanned};
 
 /// All nodes of one document. An alias refers to the node of its anchor, so the tree is never
 /// larger than the text.
@@ -25,7 +25,7 @@ struct NodeId(u32);
 
 #[derive(Debug)]
 struct Node<'t> {
-    span: Span,
+    span: SourceSpan,
     has_anchor: bool,
     content: Content<'t>,
 }
@@ -69,7 +69,7 @@ pub(crate) struct List<'t> {
 pub(crate) struct Map<'t> {
     tree: &'t Tree<'t>,
     entries: &'t [(NodeId, NodeId)],
-    pub span: Span,
+    pub span: SourceSpan,
 }
 
 impl<'t> Tree<'t> {
@@ -90,7 +90,7 @@ impl<'t> Tree<'t> {
 }
 
 impl<'t> Yaml<'t> {
-    pub fn span(self) -> Span {
+    pub fn span(self) -> SourceSpan {
         self.node().span
     }
 

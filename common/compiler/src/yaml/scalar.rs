@@ -3,15 +3,15 @@
 use dagmar_common::value::Value;
 
 use super::{View, Yaml};
-use crate::diagnostic::{Code, PendingDiagnostic, Report};
-use crate::source::Span;
+use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
+use crate::source::SourceSpan;
 
 /// A scalar as it was written; quoted ones are always text.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scalar<'t> {
     pub text: &'t str,
     pub is_plain: bool,
-    pub span: Span,
+    pub span: SourceSpan,
 }
 
 /// The type of a plain scalar.
@@ -164,7 +164,8 @@ fn write_json(yaml: Yaml<'_>, out: &mut String, report: &mut Report<'_>) -> bool
             Ok(value) => out.push_str(value.raw_json()),
             Err(error) => {
                 let message = format!("`{}` {error}", crate::diagnostic::sanitize(scalar.text));
-                let diagnostic = PendingDiagnostic::error(Code::Number, scalar.span, message);
+                let diagnostic =
+                    PendingDiagnostic::error(DiagnosticCode::Number, scalar.span, message);
                 report.add(diagnostic.help("write it in quotes if it is meant as text"));
                 return false;
             }
@@ -197,7 +198,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, kind: &str, json: &str) {
-        let scalar = Scalar { text, is_plain: true, span: Span::default() };
+        let scalar = Scalar { text, is_plain: true, span: SourceSpan::default() };
         assert_eq!(scalar.kind(), kind, "{text}");
         let found = scalar.to_value();
         assert_eq!(found.as_ref().map_or_else(|error| error, Value::raw_json), json, "{text}");

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use dagmar_common::graph::{Composite, CompositeMode, Graph, Task};
 use dagmar_common::ids::SectionNo;
 use dagmar_compiler::StepFunctionsSettings;
-use serde_json::{Map as Members, Value as Json, json};
+use serde_json::{Map as JsonMap, Value as Json, json};
 
 use crate::{ExportRequest, Exporter, Limitation, as_text};
 
@@ -61,7 +61,7 @@ fn machine(settings: &StepFunctionsSettings, request: ExportRequest<'_>) -> Stri
     let steps = writer.section(SectionNo(0), &PathContext::Run);
     let (all, end) = (writer.unique_name("steps"), writer.unique_name("end"));
     let finalize = writer.container(None);
-    let mut default_values = Members::new();
+    let mut default_values = JsonMap::new();
     for parameter in &graph.parameters {
         // An execution that lacks a parameter without a default fails before its first container.
         if let Some(default) = &parameter.default {
@@ -126,7 +126,7 @@ impl Writer<'_> {
 /// A machine of states that follow each other.
 fn chain(states: Vec<(String, Json)>) -> Json {
     let names: Vec<String> = states.iter().map(|(name, _)| name.clone()).collect();
-    let mut linked = Members::new();
+    let mut linked = JsonMap::new();
     for (index, (name, mut state)) in states.into_iter().enumerate() {
         match names.get(index + 1) {
             Some(next) => state["Next"] = next.as_str().into(),

@@ -39,8 +39,8 @@ pub(super) fn write_composite<W: Write>(
         CompositeMode::Parallel { branches, .. } => {
             write_branches(json, graph, branches, internal_name)
         }
-        CompositeMode::Nested { body, arguments: with } => {
-            write_arguments(json, with)?;
+        CompositeMode::Nested { body, arguments } => {
+            write_arguments(json, arguments)?;
             json.key("branch")?;
             write_section(
                 json,
@@ -49,9 +49,9 @@ pub(super) fn write_composite<W: Write>(
                 &format!("{internal_name}.{}", composite.frame_key(0, *body)),
             )
         }
-        CompositeMode::Dynamic { parameter, arguments: with, sections, .. } => {
+        CompositeMode::Dynamic { parameter, arguments, sections, .. } => {
             json.text_field("from", parameter)?;
-            write_arguments(json, with)?;
+            write_arguments(json, arguments)?;
             json.object_field("branches")?;
             for dynamic in sections {
                 json.key(&dynamic.source_digest.to_string())?;
@@ -74,12 +74,15 @@ pub(super) fn write_composite<W: Write>(
     }
 }
 
-fn write_arguments<W: Write>(json: &mut JsonWriter<W>, with: &[SectionArgument]) -> io::Result<()> {
-    if with.is_empty() {
+fn write_arguments<W: Write>(
+    json: &mut JsonWriter<W>,
+    arguments: &[SectionArgument],
+) -> io::Result<()> {
+    if arguments.is_empty() {
         return Ok(());
     }
     json.object_field("with")?;
-    for argument in with {
+    for argument in arguments {
         match argument {
             SectionArgument::Value { name, value } => json.field(name, value.raw_json())?,
             SectionArgument::Parameter { name, from } => {

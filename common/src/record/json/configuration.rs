@@ -244,9 +244,9 @@ fn write_step<W: Write>(
 
 fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
     match &task.function {
-        Function::Process(TaskCommand::Argv(words)) => {
+        Function::Process(TaskCommand::Argv(argv)) => {
             json.text_field("command_type", "shell")?;
-            write_strings(json, "command", words)?;
+            write_strings(json, "command", argv)?;
         }
         Function::Process(TaskCommand::Script { text, shell }) => {
             json.text_field("command_type", "shell")?;
@@ -255,7 +255,7 @@ fn write_task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()>
                 Shell::Sh => {}
                 Shell::Bash => json.text_field("shell", "bash")?,
                 Shell::ShNoErrexit => json.text_field("shell", "sh-last-line")?,
-                Shell::Custom(words) => write_strings(json, "shell", words)?,
+                Shell::Custom(argv) => write_strings(json, "shell", argv)?,
             }
         }
         Function::Process(TaskCommand::Notebook(notebook)) => {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::ids::{Fence, Incarnation, Session as SessionNo, StreamNo, WorkerId};
+use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{Outcome, ReturnedLease};
 use dagmar_common::time::BootTime;
 
@@ -18,7 +18,7 @@ pub(crate) struct KnownWorker {
     /// Streams with a hello, answered or not; the newest last.
     pub streams: Vec<StreamNo>,
     /// The session whose stream broke last, and when.
-    pub disconnected: Option<(SessionNo, BootTime)>,
+    pub disconnected: Option<(Session, BootTime)>,
     /// Trials that had started and were not reported when that stream broke.
     pub running: RunningTrials,
     /// Leases granted under this leader whose start was never sent.

@@ -9,7 +9,7 @@ use dagmar_common::lease::{ReturnedLease, ToWorker};
 use dagmar_common::limits::{RECONNECT_GRACE, WORKER_HEARTBEAT_INTERVAL, WORKER_HEARTBEAT_TIMEOUT};
 
 use super::known_worker::KnownWorker;
-use super::session::{Session, SessionPhase};
+use super::session::{SessionPhase, WorkerSession};
 use super::state_view::{StateView, WorkerInfo};
 use super::{CloseReason, Leader, LeaderOutput};
 use crate::command::Command;
@@ -123,7 +123,7 @@ impl Leader {
         let has_hello = |stream: &StreamNo| {
             let session =
                 self.sessions.get(stream).filter(|candidate| candidate.established().is_none());
-            session.and_then(Session::worker) == Some((worker.id, worker.incarnation))
+            session.and_then(WorkerSession::worker) == Some((worker.id, worker.incarnation))
         };
         self.workers
             .get(&worker.id)
@@ -133,14 +133,15 @@ impl Leader {
     /// Closes silent streams, except ready sessions, which are suspended first, and those whose
     /// hello waits for an answer: that worker gives up by itself.
     fn close_silent(&mut self, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
-        let has_timed_out =
-            |session: &Session| self.now.boot >= session.last_contact + WORKER_HEARTBEAT_TIMEOUT;
+        let has_timed_out = |session: &WorkerSession| {
+            self.now.boot >= session.last_contact + WORKER_HEARTBEAT_TIMEOUT
+        };
         let is_ready = |worker: WorkerId, number| {
             state
                 .worker(worker)
                 .is_some_and(|worker_info| worker_info.ready_session == Some(number))
         };
-        let is_silent = |session: &Session| match &session.phase {
+        let is_silent = |session: &WorkerSession| match &session.phase {
             SessionPhase::Open => has_timed_out(session),
             SessionPhase::HelloReceived(_) => false,
             SessionPhase::Established(established) => {

@@ -16,13 +16,13 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::ids::{Incarnation, LogIndex, Session as SessionNo, StreamNo, Term, WorkerId};
+use dagmar_common::ids::{Incarnation, LogIndex, Session, StreamNo, Term, WorkerId};
 use dagmar_common::lease::{FromWorker, Heartbeat, Outcome, ReturnedLease, Sequenced, ToWorker};
 use dagmar_common::limits::{ENTRY_BYTES_MAX, HELLO_BACKLOG_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::time::{BootTime, LogTime, Span};
 use known_worker::KnownWorker;
 use quorum::{QuorumRounds, Urgency};
-use session::{Session, SessionPhase};
+use session::{SessionPhase, WorkerSession};
 pub use state_view::{LeaseInfo, StateView, WorkerInfo};
 
 use crate::command::{Command, CommandBatch, LogPosition};
@@ -110,7 +110,7 @@ pub struct Leader {
     is_up: bool,
     rounds: QuorumRounds,
     session_count: u32,
-    sessions: BTreeMap<StreamNo, Session>,
+    sessions: BTreeMap<StreamNo, WorkerSession>,
     workers: BTreeMap<WorkerId, KnownWorker>,
     /// Workers whose reports of this turn are not proposed yet.
     workers_with_reports: BTreeSet<WorkerId>,
@@ -154,8 +154,8 @@ impl Leader {
         stream: StreamNo,
         worker: WorkerId,
         incarnation: Incarnation,
-    ) -> SessionNo {
-        let mut session = Session::open(now.boot);
+    ) -> Session {
+        let mut session = WorkerSession::open(now.boot);
         let number = self.next_session();
         session.phase = SessionPhase::Established(session::Established {
             number,
@@ -244,15 +244,15 @@ impl Leader {
         self.rounds.counts()
     }
 
-    fn next_session(&mut self) -> SessionNo {
+    fn next_session(&mut self) -> Session {
         self.session_count += 1;
-        SessionNo(self.term.0 << 32 | u64::from(self.session_count))
+        Session(self.term.0 << 32 | u64::from(self.session_count))
     }
 
     fn handle(&mut self, input: LeaderInput, state: &impl StateView, out: &mut Vec<LeaderOutput>) {
         match input {
             LeaderInput::StreamOpened { stream } => {
-                self.sessions.insert(stream, Session::open(self.now.boot));
+                self.sessions.insert(stream, WorkerSession::open(self.now.boot));
             }
             LeaderInput::StreamClosed { stream } => self.remove_stream(stream),
             LeaderInput::Received { stream, message } => {
@@ -454,7 +454,7 @@ impl Leader {
         let mut streams =
             known_worker.streams.iter().filter(|stream| self.not_ready.contains(stream));
         let Some(stream) = streams.next() else { return };
-        let session = self.sessions.get_mut(stream).and_then(Session::established_mut);
+        let session = self.sessions.get_mut(stream).and_then(WorkerSession::established_mut);
         if let Some(established) = session {
             fences.for_each(|fence| {
                 established.expected.remove(&fence);

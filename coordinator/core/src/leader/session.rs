@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::ids::{Fence, Incarnation, Session as SessionNo, StreamNo, WorkerId};
+use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Sequenced, StartTrial, ToWorker};
 use dagmar_common::time::{BootTime, WallTime};
 
@@ -10,7 +10,7 @@ use super::LeaderOutput;
 use crate::query;
 
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct WorkerSession {
     pub phase: SessionPhase,
     pub last_contact: BootTime,
     received: u64,
@@ -45,7 +45,7 @@ pub(crate) struct PendingHello {
 
 #[derive(Debug)]
 pub(crate) struct Established {
-    pub number: SessionNo,
+    pub number: Session,
     pub worker: WorkerId,
     pub incarnation: Incarnation,
     /// The stream belongs to an older incarnation: it may report, and gets no work.
@@ -58,9 +58,9 @@ pub(crate) struct Established {
     pub is_ready_proposed: bool,
 }
 
-impl Session {
+impl WorkerSession {
     pub fn open(now: BootTime) -> Self {
-        Session {
+        WorkerSession {
             phase: SessionPhase::Open,
             last_contact: now,
             received: 0,

@@ -398,12 +398,12 @@ impl RunRow {
                 is_success || OutputKind::of(name).survives_failure()
             };
             let written = details.iter().flat_map(|details| &details.outputs);
-            let written = written.filter(|output| is_visible(&output.name));
+            let written = written.filter(|output| is_visible(&output.key));
             let rank = |way| rank_of(self.rank(block.section, no), way);
-            outputs
-                .extend(written.map(|output| {
-                    (output.name.clone(), rank(output.source), output.value.clone())
-                }));
+            outputs.extend(
+                written
+                    .map(|output| (output.key.clone(), rank(output.source), output.value.clone())),
+            );
         }
         if let Some(reused) = reused {
             let rank = |name| rank_of(self.rank(block.section, no), reused.source_of(name));

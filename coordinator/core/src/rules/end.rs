@@ -464,10 +464,9 @@ impl RunTurn<'_> {
     pub(super) fn output_view(&self, row: u32, outputs: &[OutputValue]) -> ValueView {
         let (section, no) = self.run.locate(row);
         let rank = self.run.rank(section, no);
-        let parameters =
-            outputs.iter().filter(|output| !OutputKind::of(&output.name).is_log_only());
+        let parameters = outputs.iter().filter(|output| !OutputKind::of(&output.key).is_log_only());
         parameters.fold(ValueView::default(), |view, output| {
-            view.with(&output.name, rank_of(rank, output.source), output.value.clone())
+            view.with(&output.key, rank_of(rank, output.source), output.value.clone())
         })
     }
 
@@ -482,7 +481,7 @@ impl RunTurn<'_> {
     /// Makes the files that a failed step produced visible to its handler. Its parameters are
     /// discarded.
     pub(super) fn publish_files(&mut self, row: u32, outputs: &[OutputValue]) {
-        let files = outputs.iter().filter(|output| OutputKind::File.matches(&output.name));
+        let files = outputs.iter().filter(|output| OutputKind::File.matches(&output.key));
         let output_view = self.output_view(row, &files.cloned().collect::<Vec<_>>());
         let node = self.run.nodes.get_mut(row);
         node.view = node.view.join(&output_view);

@@ -85,7 +85,7 @@ impl RunTurn<'_> {
     /// and map results need not be imported.
     pub(super) fn reuse(&mut self, row: u32, record: &NodeRecord) {
         let outputs = record.outputs.iter().map(|(name, value)| OutputValue {
-            name: name.clone(),
+            key: name.clone(),
             value: value.clone(),
             source: record.source_of(name),
         });

@@ -35,12 +35,12 @@ impl State {
     /// Records the large files that a worker produced.
     pub(crate) fn record_outputs(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
         if !self.has_several_workers()
-            || !outputs.iter().any(|output| OutputKind::File.matches(&output.name))
+            || !outputs.iter().any(|output| OutputKind::File.matches(&output.key))
         {
             return;
         }
         let files = outputs.iter().filter_map(|output| {
-            as_large_input(&ArtifactFile::from_output(&output.name, &output.value)?)
+            as_large_input(&ArtifactFile::from_output(&output.key, &output.value)?)
         });
         let files: Vec<InputFile> = files.collect();
         self.record_holder(worker, &files, self.last_applied);

@@ -118,7 +118,7 @@ fields!(TrialRow {
     view,
     details,
 });
-fields!(OutputValue { name, value, source });
+fields!(OutputValue { key, value, source });
 fields!(LogRange { fence, segment, offset, length, dropped_bytes });
 fields!(GroupRow {
     node,

@@ -23,7 +23,7 @@ use crate::command::{
     SubmitRun, WorkerHello,
 };
 use crate::ruleset::Ruleset;
-use crate::tests::builder::{graph as draw, map, stub, task};
+use crate::tests::builder::{graph, map, stub, task};
 use crate::tests::harness::{Harness, WORKER, hello};
 
 const WALL: WallTime = WallTime(1_700_000_000_000_000);
@@ -136,7 +136,7 @@ fn worker_commands() -> Vec<Command> {
 fn outcomes() -> Vec<Outcome> {
     let mut full = outcome(7, TrialStatus::Failed(ExitReason::NotStarted(-2)));
     let value = Value::infer("[1, 2]");
-    full.outputs.push(OutputValue { name: "x".into(), value, source: OutputSource::Variable });
+    full.outputs.push(OutputValue { key: "x".into(), value, source: OutputSource::Variable });
     full.log =
         Some(LogRange { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped_bytes: 4 });
     full.last_lines = "oh".into();
@@ -179,16 +179,16 @@ fn busy_harness() -> Harness {
     let items = map("m", "xs", &[task("s").attempts(2).backoff(Span::from_secs(9)), stub("t")]);
     let steps =
         [items.on_failure("h"), task("h"), task("big").cpus(9_000), task("z").next("success")];
-    harness.submit(&draw(&steps), &[("xs", "[1, \"two\", {\"k\": [3]}]")]);
+    harness.submit(&graph(&steps), &[("xs", "[1, \"two\", {\"k\": [3]}]")]);
     harness.succeed("m.0.s", &[("y", "\"a value that is written once\""), ("~z", "1")]);
     harness.fail("m.1.s");
     harness.succeed("z", &[]);
-    let ended = harness.submit(&draw(&[stub("a")]), &[]);
+    let ended = harness.submit(&graph(&[stub("a")]), &[]);
     let id = RunId::new(&format!("run-{ended}"));
     let (part, digest) = (StagedPart::Parameters, Digest([9; 32]));
     let stage = Command::Stage { part, digest, offset: 0, total: 9, bytes: vec![1, 2] };
     harness.apply(vec![Command::Archived { run: id }, stage]);
-    let stopped = harness.submit(&draw(&[task("a").next("b"), task("b")]), &[]);
+    let stopped = harness.submit(&graph(&[task("a").next("b"), task("b")]), &[]);
     harness.cancel(stopped);
     harness
 }

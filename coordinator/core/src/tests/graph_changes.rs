@@ -5,10 +5,10 @@ use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeStatus;
 
-use super::builder::{Step, StepKind, graph as draw, map, stub, task, try_graph};
+use super::builder::{Step, StepKind, graph, map, stub, task, try_graph};
 use super::harness::Harness;
 use super::random::{self, PARAMETERS, Rng, records, seeds};
-use crate::command::{Command as Order, ImportRun, Payload};
+use crate::command::{Command, ImportRun, Payload};
 use crate::effect::Reply;
 use crate::retry::{ExternalChanges, GraphChanges, OutputNames, RetryPlan, RetryPlanner};
 
@@ -44,7 +44,7 @@ fn start_run(plan: &RetryPlan, changed: &Graph) -> Harness {
         generation: 0,
         steps: Payload::Inline(plan.encode_steps()),
     };
-    let replies = next.apply(vec![Order::Import(Box::new(import))]);
+    let replies = next.apply(vec![Command::Import(Box::new(import))]);
     assert_eq!(replies, [Reply::Submitted { run: RunId::new("run-2"), number: RunNo(1) }]);
     next.settle();
     next
@@ -74,11 +74,11 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
         steps.extend(extra.iter().cloned());
         steps
     };
-    let graph = draw(&steps(&[]));
+    let graph = graph(&steps(&[]));
     let mut harness = Harness::new(9);
     harness.submit(&graph, &PARAMETERS);
     harness.run_to_end(&["clean", "each.1.keep"], &[]);
-    let mut changed = draw(&steps(&[task("more")]));
+    let mut changed = graph(&steps(&[task("more")]));
     change_command(&mut changed, "ask");
     let plan = plan(&harness, &graph, &changed);
     let reported = plan.tasks().map(|step| {
@@ -108,11 +108,11 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
 
 #[test]
 fn a_stub_reuses_the_result_of_the_step_it_replaces() {
-    let graph = draw(&[task("load").next("tell"), task("tell")]);
+    let graph = graph(&[task("load").next("tell"), task("tell")]);
     let mut harness = Harness::new(2);
     harness.submit(&graph, &PARAMETERS);
     harness.run_to_end(&["tell"], &[("load", "rows", "3")]);
-    let changed = draw(&[stub("load").next("tell"), task("tell")]);
+    let changed = graph(&[stub("load").next("tell"), task("tell")]);
     let mut next = start_run(&plan(&harness, &graph, &changed), &changed);
     assert_eq!(next.input("tell", "rows").as_deref(), Some("3"));
     next.run_to_end(&[], &[]);
@@ -121,12 +121,12 @@ fn a_stub_reuses_the_result_of_the_step_it_replaces() {
 
 #[test]
 fn reordered_writers_of_one_value_rerun() {
-    let graph = draw(&[task("a"), task("b"), task("tell").needs(&["a", "b"]), task("other")]);
+    let graph = graph(&[task("a"), task("b"), task("tell").needs(&["a", "b"]), task("other")]);
     let mut harness = Harness::new(9);
     harness.submit(&graph, &PARAMETERS);
     harness.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
     assert_eq!(harness.inputs["tell"]["y"], "2");
-    let changed = draw(&[task("b"), task("a"), task("other"), task("tell").needs(&["a", "b"])]);
+    let changed = graph(&[task("b"), task("a"), task("other"), task("tell").needs(&["a", "b"])]);
     let mut next = start_run(&plan(&harness, &graph, &changed), &changed);
     next.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
     assert_eq!(next.inputs["tell"]["y"], "1");
@@ -172,7 +172,7 @@ fn a_changed_run_ends_like_a_fresh_one() {
     for seed in 0..seeds() {
         let mut rng = Rng(seed << 32);
         let mut steps = random::random_steps(&mut rng, 0);
-        let graph = draw(&steps);
+        let graph = graph(&steps);
         let mut harness = Harness::new(3);
         harness.submit(&graph, &PARAMETERS);
         while !harness.ended.contains_key(&run) {

@@ -436,7 +436,7 @@ pub fn hello(worker: WorkerId, incarnation: u64, cpus: u32) -> WorkerHello {
 
 pub fn outcome(fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) -> Outcome {
     let output = |(name, value): &(&str, &str)| OutputValue {
-        name: name.trim_start_matches('~').into(),
+        key: name.trim_start_matches('~').into(),
         value: Value::infer(value),
         // A leading tilde stands for an exported variable.
         source: if name.starts_with('~') { OutputSource::Variable } else { OutputSource::File },

@@ -5,7 +5,7 @@ use dagmar_common::ids::{Digest, RequestId, RunId, RunNo};
 use dagmar_common::limits::{REQUEST_DEDUP_TTL, STAGE_CHUNK_BYTES};
 use dagmar_common::record::RunStatus;
 
-use super::builder::{Step, graph as draw, stub, task};
+use super::builder::{Step, graph, stub, task};
 use super::harness::Harness;
 use crate::command::{Command, Payload, StagedPart};
 use crate::effect::{Effect, Refusal, Reply};
@@ -24,7 +24,7 @@ fn submitted(run: &str, number: u64) -> Reply {
 #[test]
 fn a_repeated_request_gets_the_original_reply_for_a_day() {
     let mut harness = Harness::new(1);
-    let one = harness.submission("one", &draw(&[task("a")]), &[]);
+    let one = harness.submission("one", &graph(&[task("a")]), &[]);
     assert_eq!(harness.apply(vec![Command::Submit(one.clone())]), [submitted("one", 1)]);
     assert_eq!(harness.apply(vec![Command::Submit(one.clone())]), [submitted("one", 1)]);
     let mut other = one.clone();
@@ -41,7 +41,7 @@ fn a_generated_name_that_is_taken_gets_a_suffix() {
     let mut harness = Harness::new(1);
     let mut names = Vec::new();
     for _ in 0..3 {
-        let mut submit = harness.submission("calm-otter", &draw(&[stub("a")]), &[]);
+        let mut submit = harness.submission("calm-otter", &graph(&[stub("a")]), &[]);
         submit.is_generated_id = true;
         names.extend(harness.apply(vec![Command::Submit(submit)]));
     }
@@ -52,7 +52,7 @@ fn a_generated_name_that_is_taken_gets_a_suffix() {
 #[test]
 fn a_large_graph_is_staged_in_chunks() {
     let steps = many_steps();
-    let built = draw(&steps);
+    let built = graph(&steps);
     let bytes = graph::encode(&built);
     let digest = Digest::of(&bytes);
     assert!(bytes.len() > 2 * STAGE_CHUNK_BYTES);
@@ -76,7 +76,7 @@ fn a_large_graph_is_staged_in_chunks() {
 /// A frozen copy may keep a graph alive on one replica only, so that must make no difference.
 #[test]
 fn validation_of_a_staged_graph_ignores_cached_graphs() {
-    let built = draw(&[stub("a")]);
+    let built = graph(&[stub("a")]);
     let valid = graph::encode(&built);
     let (digest, total) = (Digest::of(&valid), valid.len() as u64);
     let submit_staged = |bytes: &[u8], is_in_memory: bool| {
@@ -100,7 +100,7 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
             [submitted("again", 2)],
             "held: {is_in_memory}"
         );
-        let other = graph::encode(&draw(&[stub("b")]));
+        let other = graph::encode(&graph(&[stub("b")]));
         assert_eq!(
             submit_staged(&other, is_in_memory),
             std::slice::from_ref(&refused),
@@ -115,7 +115,7 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
 
 #[test]
 fn an_abandoned_upload_can_be_restarted() {
-    let built = draw(&[stub("a").next("b"), stub("b")]);
+    let built = graph(&[stub("a").next("b"), stub("b")]);
     let bytes = graph::encode(&built);
     let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
     let mut harness = Harness::new(1);
@@ -137,8 +137,8 @@ fn an_abandoned_upload_can_be_restarted() {
 fn a_large_run_does_not_delay_a_small_one() {
     let steps = many_steps();
     let mut harness = Harness::new(1);
-    let large = harness.submission("large", &draw(&steps), &[]);
-    let small = harness.submission("small", &draw(&[stub("a").next("b"), task("b")]), &[]);
+    let large = harness.submission("large", &graph(&steps), &[]);
+    let small = harness.submission("small", &graph(&[stub("a").next("b"), task("b")]), &[]);
     harness.apply(vec![Command::Submit(large), Command::Submit(small)]);
     assert_eq!(harness.running_paths(), ["b"], "the hop of the small one is in the same entry");
     assert!(harness.state.has_agenda());
@@ -147,7 +147,7 @@ fn a_large_run_does_not_delay_a_small_one() {
 #[test]
 fn a_batch_of_a_deposed_leader_is_dropped() {
     let mut harness = Harness::new(1);
-    let submit = harness.submission("one", &draw(&[task("a")]), &[]);
+    let submit = harness.submission("one", &graph(&[task("a")]), &[]);
     let position = crate::command::LogPosition {
         index: dagmar_common::ids::LogIndex(harness.state.last_applied().0 + 1),
         term: dagmar_common::ids::Term(2),
@@ -167,7 +167,7 @@ fn a_batch_of_a_deposed_leader_is_dropped() {
 #[test]
 fn an_archived_run_leaves_its_summary() {
     let mut harness = Harness::new(1);
-    let run = harness.submit(&draw(&[task("a")]), &[]);
+    let run = harness.submit(&graph(&[task("a")]), &[]);
     let id = RunId::new("run-1");
     assert_eq!(harness.apply(vec![Command::Archived { run: id.clone() }]), [Reply::Dropped]);
     harness.succeed("a", &[]);
@@ -186,10 +186,10 @@ fn an_archived_run_leaves_its_summary() {
 
 #[test]
 fn nothing_starts_while_a_run_is_paused() {
-    let graph = draw(&[task("a").next("b"), task("b"), task("c").cpus(2_000)]);
+    let graph = graph(&[task("a").next("b"), task("b"), task("c").cpus(2_000)]);
     let mut harness = Harness::new(2);
     let run = harness.submit(&graph, &[]);
-    let other = harness.submit(&draw(&[task("x").cpus(2_000)]), &[]);
+    let other = harness.submit(&graph(&[task("x").cpus(2_000)]), &[]);
     assert_eq!(harness.running_paths(), ["a"]);
     harness.pause(run, Some("anna"));
     let record = harness.state.run(run).expect("it is live").record();

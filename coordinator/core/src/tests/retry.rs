@@ -6,7 +6,7 @@ use dagmar_common::lease::{ExitReason, TrialStatus};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{FrameFolder, NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 
-use super::builder::{Mode, Step, composite, graph as draw, map, stub, task};
+use super::builder::{Mode, Step, composite, graph, map, stub, task};
 use super::harness::{Harness, WORKER, outcome};
 use super::random::{self, Rng, records, seeds};
 use crate::command::{Command, ImportRun, Payload};
@@ -84,7 +84,7 @@ fn check(
     selection: RetrySelection,
     expected: Result<&str, RetryError>,
 ) {
-    let graph = draw(steps);
+    let graph = graph(steps);
     let mut harness = Harness::new(2);
     let run = harness.submit(&graph, PARAMETERS);
     harness.run_to_end(failing, WRITES);
@@ -115,7 +115,7 @@ fn a_handled_failure_reruns_only_if_selected() {
 fn a_handler_that_led_to_fail_reruns_with_its_cause() {
     let steps = [task("a").next("b").on_failure("h"), task("b"), task("h").next("fail")];
     check(&steps, &["a"], RetrySelection::Failed, Ok("a b"));
-    let graph = draw(&steps);
+    let graph = graph(&steps);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.run_to_end(&["a"], &[]);
@@ -126,7 +126,7 @@ fn a_handler_that_led_to_fail_reruns_with_its_cause() {
 
 #[test]
 fn a_rerun_handler_receives_the_reused_failure() {
-    let graph = draw(&[task("a").on_failure("h"), task("h").next("fail")]);
+    let graph = graph(&[task("a").on_failure("h"), task("h").next("fail")]);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.fail("a");
@@ -207,7 +207,7 @@ fn a_non_idempotent_step_keeps_its_result() {
     check(&chain, &[], named(&["a"]), Ok("a z"));
     check(&chain, &[], named(&["a", "pay"]), Ok("a pay z"));
     // A step that was cancelled while it ran may have done its work.
-    let graph = draw(&[task("a").next("pay"), task("pay").non_idempotent().next("z"), task("z")]);
+    let graph = graph(&[task("a").next("pay"), task("pay").non_idempotent().next("z"), task("z")]);
     let mut harness = Harness::new(2);
     let run = harness.submit(&graph, PARAMETERS);
     harness.succeed("a", &[]);
@@ -226,7 +226,7 @@ fn a_non_idempotent_step_keeps_its_result() {
 #[test]
 fn a_map_merges_reused_results_with_new_ones() {
     let steps = [map("m", "xs", &[task("s")]).next("z"), task("z")];
-    let graph = draw(&steps);
+    let graph = graph(&steps);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     let first = [("m.0.s", "y", "10"), ("m.0.s", "~last", "1"), ("m.2.s", "y", "30")];
@@ -240,7 +240,7 @@ fn a_map_merges_reused_results_with_new_ones() {
 
 #[test]
 fn earlier_attempts_are_kept_and_numbering_continues() {
-    let graph = draw(&[task("a").next("b"), task("b").attempts(2)]);
+    let graph = graph(&[task("a").next("b"), task("b").attempts(2)]);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.run_to_end(&["b"], &[("a", "x", "7")]);
@@ -271,7 +271,7 @@ fn earlier_attempts_are_kept_and_numbering_continues() {
 #[test]
 fn a_cancelled_retry_preserves_unreached_results() {
     let steps = [map("m", "xs", &[map("n", "xs", &[task("s")])]).max_parallel(1)];
-    let graph = draw(&steps);
+    let graph = graph(&steps);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.run_to_end(&["m.0.n.0.s"], &[]);
@@ -289,7 +289,7 @@ fn a_cancelled_retry_preserves_unreached_results() {
 
 #[test]
 fn retrying_a_cancelled_run_runs_its_unstarted_steps() {
-    let graph = draw(&[map("m", "xs", &[task("s")]).max_parallel(1).next("z"), task("z")]);
+    let graph = graph(&[map("m", "xs", &[task("s")]).max_parallel(1).next("z"), task("z")]);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.succeed("m.0.s", &[]);
@@ -306,7 +306,7 @@ fn retrying_a_cancelled_run_runs_its_unstarted_steps() {
 /// `idempotent: false`, and its outcome is unknown.
 #[test]
 fn an_unknown_attempt_reruns_only_if_selected() {
-    let graph = draw(&[task("a").non_idempotent(), stub("b").needs(&["a"])]);
+    let graph = graph(&[task("a").non_idempotent(), stub("b").needs(&["a"])]);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.lose_trial("a");
@@ -321,7 +321,7 @@ fn an_unknown_attempt_reruns_only_if_selected() {
 
 #[test]
 fn an_interrupted_non_idempotent_step_reruns_only_if_selected() {
-    let graph = draw(&[task("a").non_idempotent(), task("b"), task("c").needs(&["a", "b"])]);
+    let graph = graph(&[task("a").non_idempotent(), task("b"), task("c").needs(&["a", "b"])]);
     let mut harness = Harness::new(2);
     harness.submit(&graph, PARAMETERS);
     harness.cancel(RunNo(1));
@@ -339,7 +339,7 @@ fn an_interrupted_non_idempotent_step_reruns_only_if_selected() {
 
 #[test]
 fn only_an_archived_run_gets_a_next_generation() {
-    let graph = draw(&[task("a")]);
+    let graph = graph(&[task("a")]);
     let mut harness = Harness::new(2);
     let run = harness.submit(&graph, PARAMETERS);
     harness.run_to_end(&["a"], &[]);
@@ -364,7 +364,7 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
     let run = RunNo(1);
     for seed in 0..seeds() {
         let mut rng = Rng(seed << 32);
-        let graph = draw(&random::random_steps(&mut rng, 0));
+        let graph = graph(&random::random_steps(&mut rng, 0));
         let mut harness = Harness::new(3);
         harness.submit(&graph, &random::PARAMETERS);
         loop {
@@ -403,7 +403,7 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
 #[test]
 fn a_retry_reuses_many_items_at_once() {
     let steps = [map("m", "xs", &[task("s"), stub("t")]).next("z"), task("z")];
-    let graph = draw(&steps);
+    let graph = graph(&steps);
     let list: Vec<String> = (0..100).map(|item| item.to_string()).collect();
     let parameters = [("xs", &*format!("[{}]", list.join(", ")))];
     let mut harness = Harness::new(100);

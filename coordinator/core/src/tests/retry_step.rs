@@ -7,7 +7,7 @@ use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunStatus};
 
-use super::builder::{Mode, Step, composite, graph as draw, map, stub, task};
+use super::builder::{Mode, Step, composite, graph, map, stub, task};
 use super::harness::Harness;
 use super::random::{self, Rng, records, seeds};
 use super::retry::retried_with;
@@ -19,7 +19,7 @@ const PARAMETERS: &[(&str, &str)] = &[("xs", "[10, 20, 30]")];
 
 fn setup(steps: &[Step], cpus: u32) -> Harness {
     let mut harness = Harness::new(cpus);
-    harness.submit(&draw(steps), PARAMETERS);
+    harness.submit(&graph(steps), PARAMETERS);
     harness
 }
 
@@ -143,7 +143,7 @@ fn a_cancel_after_a_retry_loses_no_result() {
     let map = || map("m", "xs", &[task("s").next("t"), task("t")]);
     for map in [map(), map().when("yes")] {
         let mut harness = Harness::new(4);
-        harness.submit(&draw(&[map, task("o")]), &[("xs", "[1, 2, 3]"), ("yes", "true")]);
+        harness.submit(&graph(&[map, task("o")]), &[("xs", "[1, 2, 3]"), ("yes", "true")]);
         harness.settle();
         for path in ["m.0.s", "m.1.s", "m.2.s"] {
             harness.succeed(path, &[]);
@@ -221,7 +221,7 @@ fn failures_that_are_retried_at_once_leave_no_trace() {
     let (mut retried, mut refused) = (0, 0);
     for seed in 0..seeds() {
         let mut rng = Rng(seed << 32);
-        let graph: Graph = draw(&random::random_steps(&mut rng, 0));
+        let graph: Graph = graph(&random::random_steps(&mut rng, 0));
         let mut harness = Harness::new(3);
         harness.submit(&graph, &random::PARAMETERS);
         let has_failed =

@@ -4,7 +4,7 @@ use dagmar_common::graph;
 use dagmar_common::ids::Digest;
 use dagmar_common::level::{LEVEL, TEST_LEVEL};
 
-use super::builder::{graph as draw, stub, task};
+use super::builder::{graph, stub, task};
 use super::harness::{Harness, WORKER, hello};
 use super::leases::ready;
 use crate::command::{Command, Payload, StagedPart};
@@ -18,7 +18,7 @@ fn grants_follow_the_rule_set_of_the_log() {
         let other_build = Ruleset { prefetch_leases: ahead, ..Ruleset::current() };
         harness.apply(vec![Command::LeaderUp(Box::new(other_build)), ready(WORKER, 1, 2)]);
         let steps: Vec<_> = (0..9).map(|number| task(&format!("t{number}"))).collect();
-        harness.submit(&draw(&steps), &[]);
+        harness.submit(&graph(&steps), &[]);
         harness.succeed("t0", &[]);
         harness.running_paths().len()
     };
@@ -38,7 +38,7 @@ fn an_unknown_rule_set_is_refused() {
 /// An older build cannot decode the new key. A newer one must refuse it at the same entry.
 #[test]
 fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
-    let mut built = draw(&[task("a")]);
+    let mut built = graph(&[task("a")]);
     built.tasks[0].mutex = Some(graph::TEST_LEVEL_MUTEX.to_owned());
     built.tasks[0].guarantees.exclusive = true;
     let bytes = graph::encode(&built);
@@ -54,7 +54,7 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
         let mut harness = Harness::empty();
         let leader = Command::LeaderUp(Box::new(Ruleset::at_level(level)));
         harness.apply(vec![leader, Command::Hello(hello(WORKER, 1, 1))]);
-        let concurrent = harness.submission("beside", &draw(&many), &[]);
+        let concurrent = harness.submission("beside", &graph(&many), &[]);
         let mut submit = harness.submission("new", &built, &[]);
         submit.graph = Payload::Inline(bytes.to_vec());
         let mut entries = vec![vec![Command::Submit(concurrent)]];

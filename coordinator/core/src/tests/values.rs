@@ -67,7 +67,7 @@ fn a_failed_step_passes_on_the_files_of_its_last_attempt() {
         assert_eq!(files(&harness, "a"), [], "a retry has the same inputs");
         let output = file(content).to_output();
         let failed = TrialStatus::Failed(ExitReason::Code(1));
-        harness.finish(harness.fence("a"), failed, &[(&output.name, output.value.raw_json())]);
+        harness.finish(harness.fence("a"), failed, &[(&output.key, output.value.raw_json())]);
     }
     assert_eq!(files(&harness, "h"), [file("second")]);
     harness.succeed("h", &[]);

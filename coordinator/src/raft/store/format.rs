@@ -118,7 +118,7 @@ impl StoredRecord for LogBase {
 }
 
 impl StoredRecord for SnapshotFooter {
-    const KIND: EnvelopeKind = EnvelopeKind::SnapshotHead;
+    const KIND: EnvelopeKind = EnvelopeKind::SnapshotFooter;
 
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.cluster.0.to_le_bytes());

@@ -1,8 +1,8 @@
 //! Decoding of messages. Arbitrary bytes yield a message or an error, never a panic.
 
 use super::{
-    Event, Exit, ExitCause, Exited, ListedTask, MalformedFrame, OnClose, OutputHeader, Request,
-    Spawn, SpawnStage, Started, Stream, VERSION, VERSION_MIN, kind,
+    Event, ExitCause, Exited, ListedTask, MalformedFrame, OnClose, OutputHeader, ProcessExit,
+    Request, Spawn, SpawnStage, Started, Stream, VERSION, VERSION_MIN, kind,
 };
 use crate::packed::PackedView;
 
@@ -152,8 +152,8 @@ fn read_output<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
 fn read_exited(fields: &mut Fields<'_>) -> Option<Exited> {
     let fence = fields.u64()?;
     let exit = match (fields.u8()?, fields.u8()?) {
-        (0, code) => Exit::Code(code),
-        (1, signal) => Exit::Signal(signal),
+        (0, code) => ProcessExit::Code(code),
+        (1, signal) => ProcessExit::Signal(signal),
         _ => return None,
     };
     let cause = fields.cause()?;

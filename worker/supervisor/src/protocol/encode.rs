@@ -1,8 +1,8 @@
 //! Encoding of messages into batches of frames.
 
 use super::{
-    Event, Exit, ExitCause, Exited, ListedTask, OnClose, Request, Spawn, SpawnStage, Started,
-    Stream, VERSION, kind,
+    Event, ExitCause, Exited, ListedTask, OnClose, ProcessExit, Request, Spawn, SpawnStage,
+    Started, Stream, VERSION, kind,
 };
 use crate::packed::PackedView;
 
@@ -228,8 +228,8 @@ fn put_exited(out: &mut Vec<u8>, exited: &Exited) {
     put_frame(out, kind::EXITED, |out| {
         out.extend(exited.fence.to_le_bytes());
         out.extend(match exited.exit {
-            Exit::Code(code) => [0, code],
-            Exit::Signal(signal) => [1, signal],
+            ProcessExit::Code(code) => [0, code],
+            ProcessExit::Signal(signal) => [1, signal],
         });
         out.push(cause_code(exited.cause));
         out.extend(exited.duration_us.to_le_bytes());

@@ -60,7 +60,7 @@ fn output(stream: Stream, bytes: &[u8]) -> Event<'_> {
 fn events() -> Vec<Event<'static>> {
     let exited = Exited {
         fence: 9,
-        exit: Exit::Code(255),
+        exit: ProcessExit::Code(255),
         cause: ExitCause::Natural,
         duration_us: 12,
         omitted: 1 << 40,
@@ -70,7 +70,11 @@ fn events() -> Vec<Event<'static>> {
         Event::Started(Started { fence: 9, pid: 1, wall_us: -5, boot_us: 6 }),
         output(Stream::Stderr, b"\0\xff\n"),
         Event::Exited(exited),
-        Event::Exited(Exited { exit: Exit::Signal(9), cause: ExitCause::TimeLimit, ..exited }),
+        Event::Exited(Exited {
+            exit: ProcessExit::Signal(9),
+            cause: ExitCause::TimeLimit,
+            ..exited
+        }),
         Event::SpawnFailed { fence: 9, stage: SpawnStage::Program, errno: 2 },
         Event::Dequeued { fence: 9 },
         Event::ForkUnavailable { reason: "a thread runs" },

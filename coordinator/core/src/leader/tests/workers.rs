@@ -260,7 +260,7 @@ fn a_lost_worker_kills_a_trial_that_was_granted_to_another() {
         cpu_millis: 1_000,
         labels: Vec::new(),
         held: Vec::new(),
-        local_session: Some(SessionNo(1)),
+        local_session: Some(Session(1)),
         lost_after: None,
         ..WorkerHello::default()
     })]);
