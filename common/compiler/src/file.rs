@@ -6,21 +6,11 @@ use std::path::Path;
 
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 
-use crate::diagnostic::{DiagnosticCode, Diagnostics, PendingDiagnostic, Report};
-use crate::source::{Source, SourceSpan};
+use crate::diagnostic::{DiagnosticCode, Diagnostics};
 
 /// Reads the text of a pipeline or parameters file.
 pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
-    let name = path.display().to_string();
-    read(path, &name).map_err(|diagnostic| {
-        let source = Source::new(&name, "");
-        let mut report = Report::new(&source);
-        report.add(diagnostic.without_location());
-        report.finish()
-    })
-}
-
-fn read(path: &Path, name: &str) -> Result<String, PendingDiagnostic> {
+    let name = path.display();
     let fail = |error: io::Error| {
         let reason = match error.kind() {
             io::ErrorKind::NotFound => "there is no such file".to_owned(),
@@ -28,7 +18,7 @@ fn read(path: &Path, name: &str) -> Result<String, PendingDiagnostic> {
             io::ErrorKind::IsADirectory => "it is a directory".to_owned(),
             _ => error.to_string(),
         };
-        diagnostic(format!("cannot read {name}: {reason}"))
+        Diagnostics::file_error(DiagnosticCode::File, format!("cannot read {name}: {reason}"), None)
     };
     // A device or a pipe has no known length, and may be endless.
     let max = PIPELINE_FILE_BYTES_MAX as u64 + 1;
@@ -42,20 +32,19 @@ fn read(path: &Path, name: &str) -> Result<String, PendingDiagnostic> {
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let hint = if is_utf16 { "it looks like UTF-16; " } else { "" };
-        diagnostic(format!("{name} is not valid UTF-8 at byte {at}"))
-            .help(format!("{hint}save it as UTF-8"))
+        let message = format!("{name} is not valid UTF-8 at byte {at}");
+        Diagnostics::file_error(
+            DiagnosticCode::File,
+            message,
+            Some(format!("{hint}save it as UTF-8")),
+        )
     })
 }
 
-fn diagnostic(message: String) -> PendingDiagnostic {
-    PendingDiagnostic::error(DiagnosticCode::File, SourceSpan::default(), message)
-}
-
-pub(crate) fn too_large() -> PendingDiagnostic {
+pub(crate) fn too_large() -> Diagnostics {
     let message = format!("the file is larger than {} MiB", PIPELINE_FILE_BYTES_MAX >> 20);
-    PendingDiagnostic::error(DiagnosticCode::TooLarge, SourceSpan::default(), message)
-        .help("larger pipelines come through the API as a graph")
-        .without_location()
+    let help = "larger pipelines come through the API as a graph".to_owned();
+    Diagnostics::file_error(DiagnosticCode::TooLarge, message, Some(help))
 }
 
 #[cfg(test)]

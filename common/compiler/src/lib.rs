@@ -123,17 +123,14 @@ struct CompiledFile {
 
 fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<CompiledFile> {
     if source.text.len() > PIPELINE_FILE_BYTES_MAX {
-        report.add(file::too_large());
+        report.nested = file::too_large();
         return None;
     }
-    let tree = match yaml::load(source.text, report) {
-        Some(tree) => tree,
-        None => {
-            if !report.has_errors() {
-                spec::report_empty(report);
-            }
-            return None;
+    let Some(tree) = yaml::load(source.text, report) else {
+        if !report.has_errors() {
+            spec::report_empty(report);
         }
+        return None;
     };
     let mut spec = spec::read(tree.root(), report)?;
     let locations = spec.parameters.iter().map(|parameter| report.location_of(parameter.name.span));

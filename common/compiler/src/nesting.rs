@@ -6,7 +6,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_DEPTH_MAX;
 
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::file::read_file;
 use crate::source::{Source, Spanned};
 
@@ -36,14 +36,14 @@ impl FileStack {
 pub(crate) fn compile(name: Spanned<&str>, report: &mut Report<'_>) -> Option<Graph> {
     let Some(mut files) = report.files.clone() else {
         let message = "other files are not read here";
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::File, name.span, message);
-        report.add(diagnostic.help("submit the pipeline with `dagmar run`, which reads them"));
+        let help = "submit the pipeline with `dagmar run`, which reads them";
+        report.error(DiagnosticCode::File, name.span, message).help(help);
         return None;
     };
     let path = files.find(name.value);
     if files.contains(&path) || files.0.len() > PIPELINE_DEPTH_MAX {
         let message = format!("the pipeline `{}` contains itself", sanitize(name.value));
-        report.add(PendingDiagnostic::error(DiagnosticCode::Cycle, name.span, message));
+        report.error(DiagnosticCode::Cycle, name.span, message);
         return None;
     }
     let text = match read_file(&path) {
@@ -54,7 +54,7 @@ pub(crate) fn compile(name: Spanned<&str>, report: &mut Report<'_>) -> Option<Gr
                 .next()
                 .map(|diagnostic| diagnostic.message.clone())
                 .unwrap_or_default();
-            report.add(PendingDiagnostic::error(DiagnosticCode::File, name.span, reason));
+            report.error(DiagnosticCode::File, name.span, reason);
             return None;
         }
     };

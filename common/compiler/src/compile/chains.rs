@@ -6,7 +6,7 @@ use dagmar_common::ids::NodeNo;
 use super::links::{self, Link, Links};
 use super::symbols::SymbolTable;
 use super::{cycle, finalizers, node_at, output_conflicts};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{SectionSpec, StepSpec};
 
@@ -78,20 +78,21 @@ fn find_start(
     };
     if steps[index].kind.is_terminal() {
         let message = format!("`start_at` names the terminal `{}`", sanitize(start.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::StartAt, start.span, message);
-        report.add(diagnostic.help("nothing would run; name the first step"));
+        let help = "nothing would run; name the first step";
+        report.error(DiagnosticCode::StartAt, start.span, message).help(help);
         return None;
     }
     if steps[index].is_finalizer() {
         let message =
             format!("`{}` runs at the end and cannot be `start_at`", sanitize(start.value));
-        report.add(PendingDiagnostic::error(DiagnosticCode::Finalizer, start.span, message));
+        report.error(DiagnosticCode::Finalizer, start.span, message);
         return None;
     }
     if let Some(needs) = &steps[index].needs {
         let message = format!("`{}` is `start_at` and cannot have `needs`", sanitize(start.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::StartAt, needs.key, message);
-        report.add(diagnostic.note(start.span, "it starts the section"));
+        report
+            .error(DiagnosticCode::StartAt, needs.key, message)
+            .note(start.span, "it starts the section");
     }
     Some(node_at(index))
 }
@@ -114,13 +115,14 @@ fn report_reached_heads(
         if let Some(needs) = &step.needs {
             let message =
                 format!("`{name}` has `needs` and is reached by `{keyword}` of `{from}`, too");
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::NeedsAndNext, link.span, message);
             let help = format!("leave out `{keyword}`, and let `{name}` need `{from}`");
-            report.add(diagnostic.note(needs.key, "its needs").help(help));
+            report
+                .error(DiagnosticCode::NeedsAndNext, link.span, message)
+                .note(needs.key, "its needs")
+                .help(help);
         } else if start == Some(link.to) && link.from != link.to {
             let message = format!("`{name}` is `start_at` and cannot be reached by `{keyword}`");
-            report.add(PendingDiagnostic::error(DiagnosticCode::StartAt, link.span, message));
+            report.error(DiagnosticCode::StartAt, link.span, message);
         }
     }
 }
@@ -185,14 +187,16 @@ fn report_two_chains(
     let name_of = |link: Link| sanitize(steps[link.from.0 as usize].name.value);
     let (a, b, step) = (name_of(first), name_of(second), sanitize(step.name.value));
     let message = format!("`{step}` is reached from `{a}` and `{b}`, which can both run");
-    let diagnostic = PendingDiagnostic::error(DiagnosticCode::TwoChains, second.span, message);
     let help = match (first.kind, second.kind) {
         (EdgeKind::OnFailure, EdgeKind::OnFailure) => {
             format!("write `when: failure()` in `{step}`, and leave out both `on_failure`")
         }
         _ => format!("use `needs: [{a}, {b}]` in `{step}` instead"),
     };
-    report.add(diagnostic.note(first.span, "and from here").help(help));
+    report
+        .error(DiagnosticCode::TwoChains, second.span, message)
+        .note(first.span, "and from here")
+        .help(help);
 }
 
 /// Finds the nodes that can never run, and warns about each.
@@ -231,11 +235,7 @@ fn report_unreachable(
             None => "nothing reaches it from `start_at`".to_owned(),
         };
         let message = format!("`{}` never runs: {reason}", sanitize(step.name.value));
-        report.add(PendingDiagnostic::warning(
-            DiagnosticCode::Unreachable,
-            step.name.span,
-            message,
-        ));
+        report.warning(DiagnosticCode::Unreachable, step.name.span, message);
         for link in links.outgoing(*node) {
             blocked_by[link.to.0 as usize].get_or_insert(*node);
         }

@@ -4,7 +4,7 @@ use dagmar_common::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::StepSpec;
 
 /// The maximum number of steps listed for a cycle; a longer cycle is shown by its two ends.
@@ -48,7 +48,7 @@ pub(super) fn report(
     for index in 0..links.node_count() {
         if state[index] == State::New {
             find_cycles(node_at(index), links, &mut state, &mut |cycle| {
-                report.add(diagnostic(steps, links, cycle));
+                report_cycle(steps, links, cycle, report);
             });
         }
     }
@@ -105,8 +105,8 @@ fn find_cycles(
     }
 }
 
-/// The message for a cycle: `a → b → a`, starting with the step that is declared first.
-fn diagnostic(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo]) -> PendingDiagnostic {
+/// Reports a cycle as `a → b → a`, starting with the step that is declared first.
+fn report_cycle(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo], report: &mut Report<'_>) {
     let first = cycle.iter().enumerate().min_by_key(|(_, node)| **node);
     let mut cycle = cycle.to_vec();
     cycle.rotate_left(first.map_or(0, |(index, _)| index));
@@ -123,7 +123,8 @@ fn diagnostic(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo]) -> Pendin
         links.outgoing(*last).iter().find(|link| link.to == cycle[0]).map(|link| link.span)
     });
     let start = steps[cycle[0].0 as usize].name.span;
-    PendingDiagnostic::error(DiagnosticCode::Cycle, start, message)
+    report
+        .error(DiagnosticCode::Cycle, start, message)
         .note(back_edge.unwrap_or(start), "this closes it")
-        .help("leave out one of these references")
+        .help("leave out one of these references");
 }

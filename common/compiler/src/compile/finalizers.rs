@@ -4,7 +4,7 @@ use dagmar_common::graph::EdgeKind;
 
 use super::chains::{edge_keyword, is_chain_link};
 use super::links::{Link, Links};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::StepSpec;
 
 pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
@@ -36,9 +36,7 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
             ),
             _ => continue,
         };
-        report.add(
-            PendingDiagnostic::error(DiagnosticCode::Finalizer, link.span, message).help(help),
-        );
+        report.error(DiagnosticCode::Finalizer, link.span, message).help(help);
     }
     report_masked_failure(steps, links, report);
 }
@@ -59,10 +57,9 @@ fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Rep
         let from = sanitize(from.name.value);
         let message =
             format!("a failure of `{from}` counts as handled by `{to}`, which always runs");
-        let diagnostic =
-            PendingDiagnostic::warning(DiagnosticCode::MaskedFailure, handler.span, message);
-        report.add(diagnostic.help(format!(
+        let help = format!(
             "if `{to}` only cleans up or tells, write `when: always()` in it instead of both ways"
-        )));
+        );
+        report.warning(DiagnosticCode::MaskedFailure, handler.span, message).help(help);
     }
 }

@@ -5,7 +5,7 @@ use dagmar_common::ids::NodeNo;
 
 use super::node_at;
 use super::symbols::SymbolTable;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::spec::{SectionSpec, StepSpec};
 
@@ -95,16 +95,13 @@ fn resolve_needs<'t>(
         let from = if is_terminal_word { None } else { names.find(need.value) };
         if let Some(first) = seen.insert(need.value, span) {
             let message = format!("step `{name}` needs `{}` twice", sanitize(need.value));
-            report.add(
-                PendingDiagnostic::error(DiagnosticCode::Needs, span, message)
-                    .note(first, "first here"),
-            );
+            report.error(DiagnosticCode::Needs, span, message).note(first, "first here");
             continue;
         }
         match from {
             Some(from) if from == node => {
                 let message = format!("step `{name}` needs itself");
-                report.add(PendingDiagnostic::error(DiagnosticCode::Needs, span, message));
+                report.error(DiagnosticCode::Needs, span, message);
             }
             Some(from)
                 if spec.steps.get(from.0 as usize).is_none_or(|step| step.kind.is_terminal()) =>
@@ -143,7 +140,7 @@ fn resolve_states<'t>(
             None => names.report_unknown(&referrer, Spanned { value: name, span }, report),
             Some(from) if from == node => {
                 let message = format!("{referrer} its own state");
-                report.add(PendingDiagnostic::error(DiagnosticCode::Condition, span, message));
+                report.error(DiagnosticCode::Condition, span, message);
             }
             Some(from) => {
                 // A finalizer may also list it in `needs`.
@@ -159,6 +156,6 @@ fn resolve_states<'t>(
 
 fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'_>) {
     let message = format!("step `{step}` needs the terminal `{}`", sanitize(need.value));
-    let diagnostic = PendingDiagnostic::error(DiagnosticCode::Needs, need.span, message);
-    report.add(diagnostic.help("a terminal ends the section; name the step before it"));
+    let help = "a terminal ends the section; name the step before it";
+    report.error(DiagnosticCode::Needs, need.span, message).help(help);
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use dagmar_common::graph::ParameterKind;
 
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
 
@@ -46,7 +46,9 @@ fn check_list(
     }
     let (display_name, kind) = (sanitize(name.value), describe_kind(declared.kind));
     let message = format!("`iterate_on` wants a list, and `{display_name}` is {kind}");
-    let diagnostic = PendingDiagnostic::warning(DiagnosticCode::NotAList, name.span, message);
     let help = "unless a step before writes a list under this name, the map fails";
-    report.add(diagnostic.note(declared.name.span, "declared here").help(help));
+    report
+        .warning(DiagnosticCode::NotAList, name.span, message)
+        .note(declared.name.span, "declared here")
+        .help(help);
 }

@@ -17,7 +17,7 @@ use dagmar_common::graph::{
 use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 use symbols::SymbolTable;
 
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, Report};
 use crate::spec::{
     BodySpec, CompositeSpec, ConditionSpec, ModeSpec, PipelineSpec, SectionSpec, StepKind, StepSpec,
 };
@@ -64,7 +64,7 @@ impl Lowering {
         }
         if spec.steps.iter().all(|step| step.kind.is_terminal()) {
             let message = "there is nothing to run: every step here is a terminal";
-            report.add(PendingDiagnostic::error(DiagnosticCode::Empty, spec.span, message));
+            report.error(DiagnosticCode::Empty, spec.span, message);
         }
         let mut names = SymbolTable::of(&spec.steps, report);
         let plan = chains::plan(&spec, &mut names, report);

@@ -6,7 +6,7 @@ use dagmar_common::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, CompositeSpec, ModeSpec, StepKind, StepSpec};
 
@@ -75,10 +75,11 @@ fn warn(name: &str, earlier: Spanned<&str>, later: Spanned<&str>, report: &mut R
         "`{first}` and `{second}` both return `{}`, and neither comes after the other",
         sanitize(name)
     );
-    let diagnostic =
-        PendingDiagnostic::warning(DiagnosticCode::ConflictingReturns, later.span, message);
     let help = "later steps see only one of the values; return two names to keep both";
-    report.add(diagnostic.note(earlier.span, "the other one").help(help));
+    report
+        .warning(DiagnosticCode::ConflictingReturns, later.span, message)
+        .note(earlier.span, "the other one")
+        .help(help);
 }
 
 /// Whether there is a path from `from` to `to`. `positions` gives each step's topological index.

@@ -6,7 +6,7 @@ use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::NodeNo;
 
 use super::node_at;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::{StepKind, StepSpec};
 use crate::suggest::did_you_mean;
@@ -53,10 +53,10 @@ impl<'t> SymbolTable<'t> {
             let keyword = ["success", "fail"][slot];
             if let Some(first) = declared[slot] {
                 let message = format!("a second step of `type: {keyword}` in one section");
-                let diagnostic =
-                    PendingDiagnostic::error(DiagnosticCode::Terminal, step.name.span, message);
                 report
-                    .add(diagnostic.note(first.span, "the first").help("lead both to one of them"));
+                    .error(DiagnosticCode::Terminal, step.name.span, message)
+                    .note(first.span, "the first")
+                    .help("lead both to one of them");
                 continue;
             }
             declared[slot] = Some(step.name);
@@ -101,7 +101,7 @@ impl<'t> SymbolTable<'t> {
     ) {
         let name = reference.value;
         if report.is_full() {
-            report.add(PendingDiagnostic::error(DiagnosticCode::UnknownStep, reference.span, ""));
+            report.error(DiagnosticCode::UnknownStep, reference.span, "");
             return;
         }
         let message = format!("{referrer} `{}`, which does not exist", sanitize(name));
@@ -123,10 +123,7 @@ impl<'t> SymbolTable<'t> {
         } else {
             None
         };
-        report.add(
-            PendingDiagnostic::error(DiagnosticCode::UnknownStep, reference.span, message)
-                .help_if(help),
-        );
+        report.error(DiagnosticCode::UnknownStep, reference.span, message).help_if(help);
     }
 
     /// The terminals that were created by a reference; they come after all declared steps.
@@ -151,8 +148,7 @@ fn check_reserved(step: &StepSpec<'_>, report: &mut Report<'_>) {
     };
     if !is_valid {
         let message = format!("a step named `{name}` must be of `type: {name}`");
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::Terminal, step.name.span, message);
-        report.add(diagnostic.help("give it another name"));
+        let help = "give it another name";
+        report.error(DiagnosticCode::Terminal, step.name.span, message).help(help);
     }
 }

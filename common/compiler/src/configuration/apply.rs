@@ -11,8 +11,8 @@ use dagmar_common::plugin::Plugin;
 use super::{
     Configuration, DO_NOTHING, Executor, ExportTarget, LocalSettings, Patch, PatchCommand,
 };
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
-use crate::source::SourceSpan;
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{ModeSpec, StepKind};
 use crate::suggest::did_you_mean;
@@ -61,12 +61,7 @@ impl Configuration {
                 sanitize(name)
             );
             let help = did_you_mean(name, tasks.iter().copied());
-            let diagnostic = PendingDiagnostic::warning(
-                DiagnosticCode::UnusedPatch,
-                SourceSpan::default(),
-                message,
-            );
-            report.add(diagnostic.help_if(help).without_location());
+            report.warning(DiagnosticCode::UnusedPatch, None, message).help_if(help);
         }
     }
 
@@ -149,9 +144,7 @@ pub(super) fn selected_override<'a, T>(
         } else {
             format!("there are: {}", known.join(", "))
         };
-        report.add(
-            PendingDiagnostic::error(DiagnosticCode::Service, choice.span, message).help(help),
-        );
+        report.error(DiagnosticCode::Service, choice.span, message).help(help);
     }
     found
 }

@@ -9,7 +9,7 @@ use serde_json::{Map as JsonMap, Value as Json};
 use super::apply::selected_override;
 use super::kubernetes;
 use super::services::Service;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, Report};
 use crate::spec::fields::{Field, Fields};
 use crate::spec::keys;
 use crate::yaml::Map;
@@ -92,9 +92,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     };
     let Some(image) = get("image") else {
         let message = "`type: argo` needs the `image` in which steps run";
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
-        report.add(diagnostic.help("such as `image: python:3.12`"));
+        let help = "such as `image: python:3.12`";
+        report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
         return None;
     };
     let mut text = |name: &str| Some(get(name)?.text(report)?.value.to_owned());
@@ -172,11 +171,7 @@ fn read_rows<const N: usize>(
         for name in keys.known {
             let Some(found) = fields.get(name) else {
                 let message = format!("an entry of `{}` has no `{name}`", field.key.value);
-                report.add(PendingDiagnostic::error(
-                    DiagnosticCode::MissingKey,
-                    entry.span(),
-                    message,
-                ));
+                report.error(DiagnosticCode::MissingKey, entry.span(), message);
                 return None;
             };
             texts.push(found.text(report)?.value.to_owned());

@@ -7,7 +7,7 @@ use dagmar_common::graph::{TaskEnvironment, is_env_name, is_image};
 use super::LocalSettings;
 use super::apply::selected_override;
 use super::services::{Service, read_enable_parallel};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::fields::{Field, Fields};
 use crate::spec::keys;
 
@@ -32,9 +32,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Loc
     let settings = settings.unwrap_or_default();
     if settings.image.is_none() && settings.run_in_local != Some(true) {
         let message = format!("`type: {NAME}` has no `docker_image`");
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
-        report.add(diagnostic.help("such as `docker_image: python:3.12-slim`"));
+        let help = "such as `docker_image: python:3.12-slim`";
+        report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
         return None;
     }
     Some(LocalSettings {
@@ -51,7 +50,7 @@ impl ContainerSettings {
             let is_name = is_image(image.value);
             if !is_name {
                 let message = format!("`{}` cannot be the name of an image", sanitize(image.value));
-                report.add(PendingDiagnostic::error(DiagnosticCode::Command, image.span, message));
+                report.error(DiagnosticCode::Command, image.span, message);
             }
             is_name
         });

@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::fields::{Field, describe_value};
 use crate::yaml::to_value;
 
@@ -98,8 +98,8 @@ fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     }
     let (name, found) = (sanitize(field.key.value), describe_value(field.value));
     let message = format!("`{name}` wants an amount as Kubernetes writes it, found {found}");
-    let diagnostic = PendingDiagnostic::error(DiagnosticCode::Number, field.span(), message);
-    report.add(diagnostic.help("such as `cpu: 250m` or `memory: 2Gi`"));
+    let help = "such as `cpu: 250m` or `memory: 2Gi`";
+    report.error(DiagnosticCode::Number, field.span(), message).help(help);
     None
 }
 
@@ -109,7 +109,7 @@ fn check_key<'t>(field: Field<'t>, keys: &[&str], report: &mut Report<'_>) -> Op
         return Some(field.key.value);
     }
     let message = format!("Kubernetes has no key `{}` here", sanitize(field.key.value));
-    let diagnostic = PendingDiagnostic::error(DiagnosticCode::UnknownKey, field.key.span, message);
-    report.add(diagnostic.help(format!("keys: {}", keys.join(", "))));
+    let help = format!("keys: {}", keys.join(", "));
+    report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(help);
     None
 }

@@ -8,7 +8,7 @@ use super::{
     LocalSettings, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo, containers,
     step_functions,
 };
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{keys, plugin, returns, secrets};
@@ -59,9 +59,8 @@ pub(super) fn read(
         View::Invalid => return,
         View::List(_) | View::Scalar(_) => {
             let message = format!("a configuration is a mapping, found {}", root.kind());
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::WrongType, root.span(), message);
-            report.add(diagnostic.help("such as `catalog: {type: file-system}`"));
+            let help = "such as `catalog: {type: file-system}`";
+            report.error(DiagnosticCode::WrongType, root.span(), message).help(help);
             return;
         }
     };
@@ -120,9 +119,8 @@ impl<'t> Service<'t> {
                 return Some(Service { kind, options: Some(block), block });
             }
             let message = format!("`{}` has no `type`", block.key.value);
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::MissingKey, block.key.span, message);
-            report.add(diagnostic.help("such as `type: file-system`"));
+            let help = "such as `type: file-system`";
+            report.error(DiagnosticCode::MissingKey, block.key.span, message).help(help);
             return None;
         };
         let config = fields.get("config").filter(|config| !config.is_empty());
@@ -151,9 +149,7 @@ impl<'t> Service<'t> {
                 (format!("unknown type `{kind}` of {service}"), help)
             }
         };
-        report.add(
-            PendingDiagnostic::error(DiagnosticCode::Service, self.kind.span, message).help(help),
-        );
+        report.error(DiagnosticCode::Service, self.kind.span, message).help(help);
         None
     }
 }
@@ -212,7 +208,7 @@ fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
     let fields = Fields::read(field.map(report)?, keys::PATCH, "a patch", report);
     let Some(command) = fields.get("command") else {
         let message = format!("the patch of `{}` has no `command`", sanitize(field.key.value));
-        report.add(PendingDiagnostic::error(DiagnosticCode::MissingKey, field.key.span, message));
+        report.error(DiagnosticCode::MissingKey, field.key.span, message);
         return None;
     };
     let command = match command.value.view() {
@@ -288,17 +284,15 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
                 return Some(ServiceAddress::Url(url.value.to_owned()));
             }
             let message = format!("`{}` is no address of a database", sanitize(url.value));
-            let diagnostic = PendingDiagnostic::error(DiagnosticCode::Service, url.span, message);
-            report.add(diagnostic.help("`url: sqlite:runs.db` or `url: postgres://HOST/NAME`"));
+            let help = "`url: sqlite:runs.db` or `url: postgres://HOST/NAME`";
+            report.error(DiagnosticCode::Service, url.span, message).help(help);
             None
         }
         (None, None) => {
             let message = "the database has no `url`";
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
             let help = "`url: sqlite:runs.db`, or `url_variable: NAME`, which keeps a password out \
                         of the run log";
-            report.add(diagnostic.help(help));
+            report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
             None
         }
     }
@@ -322,9 +316,8 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
     }
     let Some(url) = options.as_ref().and_then(|options| options.get("server_url")) else {
         let message = "the experiment tracker has no `server_url`";
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
-        report.add(diagnostic.help("such as `server_url: http://127.0.0.1:5000`"));
+        let help = "such as `server_url: http://127.0.0.1:5000`";
+        report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
         return None;
     };
     let url = check_http_url(url.text(report)?, "MLflow", report)?;
@@ -356,11 +349,9 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
         (Some(url), None) => ServiceAddress::Url(check_http_url(url, "a webhook", report)?),
         (None, None) => {
             let message = "the notifier has no `url`";
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::MissingKey, service.kind.span, message);
             let help = "`url_variable: NAME` reads it from the environment when a run ends, so \
                         that it is in no run log";
-            report.add(diagnostic.help(help));
+            report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
             return None;
         }
     };
@@ -372,8 +363,8 @@ fn read_failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Optio
     let when = when.text(report)?;
     if !["always", "failure"].contains(&when.value) {
         let message = format!("`when: {}` is unknown", sanitize(when.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Service, when.span, message);
-        report.add(diagnostic.help("`when: failure` or `when: always`"));
+        let help = "`when: failure` or `when: always`";
+        report.error(DiagnosticCode::Service, when.span, message).help(help);
         return None;
     }
     Some(when.value == "failure")
@@ -389,8 +380,8 @@ fn read_service_name(
     let name = options.get("name")?.text(report)?;
     for other in others.iter().filter_map(|other| options.get(other)) {
         let message = format!("`{}` cannot be combined with `name`", other.key.value);
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Service, other.key.span, message);
-        report.add(diagnostic.help("`name` selects a service that the cluster's operator defines"));
+        let help = "`name` selects a service that the cluster's operator defines";
+        report.error(DiagnosticCode::Service, other.key.span, message).help(help);
     }
     Some(name.value.to_owned())
 }
@@ -408,7 +399,7 @@ fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) ->
         "it begins with http:// or https://".to_owned()
     };
     let message = format!("`{}` is no address of {service}", sanitize(url.value));
-    report.add(PendingDiagnostic::error(DiagnosticCode::Service, url.span, message).help(help));
+    report.error(DiagnosticCode::Service, url.span, message).help(help);
     None
 }
 
@@ -430,11 +421,7 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     }
     let Some(name) = name else {
         let message = format!("`type: {kind}` needs a `bucket`");
-        report.add(PendingDiagnostic::error(
-            DiagnosticCode::MissingKey,
-            service.kind.span,
-            message,
-        ));
+        report.error(DiagnosticCode::MissingKey, service.kind.span, message);
         return None;
     };
     let prefix = prefix.map(|prefix| format!("/{}", prefix.trim_matches('/')));
@@ -447,9 +434,7 @@ fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     if let Some(name) = first_placeholder(folder.value) {
         let message = format!("`${name}` has no value");
         let help = format!("export DAGMAR_VAR_{name}=…");
-        report.add(
-            PendingDiagnostic::error(DiagnosticCode::Template, folder.span, message).help(help),
-        );
+        report.error(DiagnosticCode::Template, folder.span, message).help(help);
         return None;
     }
     let folder = folder.value.trim_end_matches('/');

@@ -4,7 +4,7 @@ use dagmar_common::context::ExecutorConfig;
 use serde_json::{Map as JsonMap, Value as Json};
 
 use super::services::Service;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, Report};
 use crate::spec::fields::Field;
 use crate::spec::keys;
 use crate::yaml::View;
@@ -38,11 +38,7 @@ pub(super) fn read(
         None if !default.is_empty() => Some(default.to_owned()),
         None => {
             let message = format!("`type: step-functions` needs a `{name}`");
-            report.add(PendingDiagnostic::error(
-                DiagnosticCode::MissingKey,
-                service.kind.span,
-                message,
-            ));
+            report.error(DiagnosticCode::MissingKey, service.kind.span, message);
             None
         }
     };

@@ -97,15 +97,11 @@ impl Diagnostics {
         retained + self.omitted[severity as usize]
     }
 
-    /// An error about a file that cannot be read as text.
-    pub fn file_error(code: DiagnosticCode, message: String, help: &str) -> Self {
+    /// An error about a file as a whole.
+    pub(crate) fn file_error(code: DiagnosticCode, message: String, help: Option<String>) -> Self {
         let source = Source::new("", "");
         let mut report = Report::new(&source);
-        report.add(
-            PendingDiagnostic::error(code, SourceSpan::default(), message)
-                .help(help)
-                .without_location(),
-        );
+        report.error(code, None, message).help_if(help);
         report.finish()
     }
 
@@ -130,9 +126,9 @@ impl<'a> IntoIterator for &'a Diagnostics {
     }
 }
 
-/// A diagnostic whose span is not yet resolved to a line and column.
+/// A diagnostic whose spans are not yet resolved to lines and columns.
 #[derive(Debug)]
-pub(crate) struct PendingDiagnostic {
+struct PendingDiagnostic {
     severity: Severity,
     code: DiagnosticCode,
     message: String,
@@ -141,45 +137,32 @@ pub(crate) struct PendingDiagnostic {
     help: Option<String>,
 }
 
-impl PendingDiagnostic {
-    pub fn error(code: DiagnosticCode, span: SourceSpan, message: impl Into<String>) -> Self {
-        PendingDiagnostic {
-            severity: Severity::Error,
-            code,
-            message: message.into(),
-            span: Some(span),
-            notes: Vec::new(),
-            help: None,
-        }
-    }
+/// Adds details to a diagnostic, and emits it when it is dropped.
+pub(crate) struct DiagnosticBuilder<'r, 'a> {
+    report: &'r mut Report<'a>,
+    pending: PendingDiagnostic,
+}
 
-    pub fn warning(code: DiagnosticCode, span: SourceSpan, message: impl Into<String>) -> Self {
-        PendingDiagnostic {
-            severity: Severity::Warning,
-            ..PendingDiagnostic::error(code, span, message)
-        }
-    }
-
-    /// For a diagnostic that does not refer to a source text.
-    pub fn without_location(mut self) -> Self {
-        self.span = None;
-        self
-    }
-
+impl DiagnosticBuilder<'_, '_> {
     /// Adds a labelled secondary span.
-    pub fn note(mut self, span: SourceSpan, label: impl Into<String>) -> Self {
-        self.notes.push((span, label.into()));
+    pub fn note(&mut self, span: SourceSpan, label: impl Into<String>) -> &mut Self {
+        self.pending.notes.push((span, label.into()));
         self
     }
 
-    pub fn help(mut self, help: impl Into<String>) -> Self {
-        self.help = Some(help.into());
-        self
+    pub fn help(&mut self, help: impl Into<String>) -> &mut Self {
+        self.help_if(Some(help.into()))
     }
 
-    pub fn help_if(mut self, help: Option<String>) -> Self {
-        self.help = help.or(self.help);
+    pub fn help_if(&mut self, help: Option<String>) -> &mut Self {
+        self.pending.help = help;
         self
+    }
+}
+
+impl Drop for DiagnosticBuilder<'_, '_> {
+    fn drop(&mut self) {
+        self.report.emit(&self.pending);
     }
 }
 
@@ -199,7 +182,7 @@ pub(crate) struct Report<'a> {
     pub step_budget: usize,
     /// The lines of the program that generated the text.
     pub origins: Origins,
-    /// Diagnostics of nested files.
+    /// Diagnostics that are already resolved, such as those of nested files.
     pub nested: Diagnostics,
     /// The nested files that were read, with the digest of each.
     pub nested_files: BTreeMap<String, Digest>,
@@ -214,7 +197,6 @@ pub(crate) struct Report<'a> {
 
 impl<'a> Report<'a> {
     pub fn new(source: &'a Source<'a>) -> Self {
-        let (diagnostics, seen) = (Vec::new(), HashSet::new());
         Report {
             source,
             capacity: None,
@@ -226,13 +208,37 @@ impl<'a> Report<'a> {
             nested: Diagnostics::default(),
             nested_files: BTreeMap::new(),
             implicit_requests: BTreeMap::new(),
-            diagnostics,
+            diagnostics: Vec::new(),
             omitted: [0; 2],
-            seen,
+            seen: HashSet::new(),
         }
     }
 
-    pub fn add(&mut self, pending: PendingDiagnostic) {
+    /// Reports an error. The span is None if the error is not in the source text.
+    pub fn error(
+        &mut self,
+        code: DiagnosticCode,
+        span: impl Into<Option<SourceSpan>>,
+        message: impl Into<String>,
+    ) -> DiagnosticBuilder<'_, 'a> {
+        let (severity, span, message) = (Severity::Error, span.into(), message.into());
+        let pending =
+            PendingDiagnostic { severity, code, message, span, notes: Vec::new(), help: None };
+        DiagnosticBuilder { report: self, pending }
+    }
+
+    pub fn warning(
+        &mut self,
+        code: DiagnosticCode,
+        span: impl Into<Option<SourceSpan>>,
+        message: impl Into<String>,
+    ) -> DiagnosticBuilder<'_, 'a> {
+        let mut builder = self.error(code, span, message);
+        builder.pending.severity = Severity::Warning;
+        builder
+    }
+
+    fn emit(&mut self, pending: &PendingDiagnostic) {
         if self.is_full() {
             self.omitted[pending.severity as usize] += 1;
             return;
@@ -242,14 +248,14 @@ impl<'a> Report<'a> {
         }
         let mut marks = Vec::new();
         marks.extend(pending.span.map(|span| (span, None, true)));
-        marks.extend(pending.notes.into_iter().map(|(span, label)| (span, Some(label), false)));
+        marks.extend(pending.notes.iter().cloned().map(|(span, label)| (span, Some(label), false)));
         let (location, excerpts) = self.locate(pending.span, marks);
         let diagnostic = Diagnostic {
             severity: pending.severity,
             code: pending.code,
-            message: pending.message,
+            message: pending.message.clone(),
             location,
-            help: pending.help,
+            help: pending.help.clone(),
             excerpts,
         };
         self.diagnostics.push((pending.span.map_or(0, |span| span.start), diagnostic));
@@ -374,11 +380,7 @@ mod tests {
         let source = Source::new("f", "a\n");
         let mut report = Report::new(&source);
         for index in 0..DIAGNOSTICS_MAX + 5 {
-            report.add(PendingDiagnostic::error(
-                DiagnosticCode::Syntax,
-                SourceSpan::default(),
-                format!("no {index}"),
-            ));
+            report.error(DiagnosticCode::Syntax, SourceSpan::default(), format!("no {index}"));
         }
         let diagnostics = report.finish();
         assert_eq!(diagnostics.iter().count(), DIAGNOSTICS_MAX);

@@ -12,10 +12,8 @@ use dagmar_common::graph::{Parameter, ParameterKind};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
-use crate::diagnostic::{
-    DiagnosticCode, Diagnostics, PendingDiagnostic, Report, SourceLocation, sanitize,
-};
-use crate::source::{Source, SourceSpan};
+use crate::diagnostic::{DiagnosticCode, Diagnostics, Report, SourceLocation, sanitize};
+use crate::source::Source;
 use crate::spec::describe_kind;
 use crate::suggest::did_you_mean;
 
@@ -84,12 +82,7 @@ pub fn initial_values(
             let message =
                 format!("parameter {name} has no value{}", declared.describe_declaration(name));
             let help = format!("give it with `-p {name}=…`, or declare a default");
-            let diagnostic = PendingDiagnostic::error(
-                DiagnosticCode::MissingParameter,
-                SourceSpan::default(),
-                message,
-            );
-            report.add(diagnostic.without_location().help(help));
+            report.error(DiagnosticCode::MissingParameter, None, message).help(help);
         }
     }
     let is_valid = !report.has_errors();
@@ -121,12 +114,9 @@ impl<'a> DeclarationIndex<'a> {
         if self.is_exhaustive && !self.parameters.is_empty() && self.find(name).is_none() {
             let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
             let message = format!("the pipeline declares no parameter {name}");
-            let diagnostic = PendingDiagnostic::warning(
-                DiagnosticCode::UndeclaredParameter,
-                SourceSpan::default(),
-                message,
-            );
-            report.add(diagnostic.without_location().help_if(did_you_mean(name, names)));
+            report
+                .warning(DiagnosticCode::UndeclaredParameter, None, message)
+                .help_if(did_you_mean(name, names));
         }
     }
 

@@ -8,8 +8,8 @@ use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
 use super::DeclarationIndex;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
-use crate::source::{Source, SourceSpan};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::Source;
 use crate::spec::read_typed;
 use crate::yaml::{self, View, to_value};
 
@@ -31,7 +31,7 @@ pub(super) fn from_file(
         View::List(_) | View::Scalar(_) => {
             let found = root.kind();
             let message = format!("a parameters file is a mapping from names, found {found}");
-            report.add(PendingDiagnostic::error(DiagnosticCode::WrongType, root.span(), message));
+            report.error(DiagnosticCode::WrongType, root.span(), message);
             return;
         }
     };
@@ -40,7 +40,7 @@ pub(super) fn from_file(
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
             let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
-            report.add(PendingDiagnostic::error(DiagnosticCode::Declaration, name.span, message));
+            report.error(DiagnosticCode::Declaration, name.span, message);
             continue;
         }
         let exact = json.get(name.value).map(Value::from_json);
@@ -50,11 +50,7 @@ pub(super) fn from_file(
             values.insert(name.value.into(), typed);
         } else {
             let message = declared.mismatch(name.value, &sanitize(found.raw_json()));
-            report.add(PendingDiagnostic::error(
-                DiagnosticCode::ParameterType,
-                value.span(),
-                message,
-            ));
+            report.error(DiagnosticCode::ParameterType, value.span(), message);
         }
     }
 }
@@ -78,7 +74,7 @@ pub(super) fn from_environment(
                 None => {
                     let message = declared.mismatch(&name, &format!("\"{}\"", sanitize(text)));
                     let help = format!("it comes from the environment variable {variable}");
-                    report_argument(DiagnosticCode::ParameterType, message, Some(help), report);
+                    report.error(DiagnosticCode::ParameterType, None, message).help(help);
                 }
             }
         }
@@ -99,13 +95,13 @@ pub(super) fn from_arguments(
             let message = format!("-p {}: expected name=value", sanitize(argument));
             let help = (pair.is_none() && parameter::is_name(argument))
                 .then(|| format!("such as `-p {argument}=1`"));
-            report_argument(DiagnosticCode::ParameterArgument, message, help, report);
+            report.error(DiagnosticCode::ParameterArgument, None, message).help_if(help);
             continue;
         };
         if let Some(first) = seen.insert(name, text) {
             let (first, text) = (sanitize(first), sanitize(text));
             let message = format!("-p {name} is given twice: {name}={first} and {name}={text}");
-            report_argument(DiagnosticCode::ParameterArgument, message, None, report);
+            report.error(DiagnosticCode::ParameterArgument, None, message);
             continue;
         }
         declared.warn_if_undeclared(name, report);
@@ -115,7 +111,7 @@ pub(super) fn from_arguments(
             }
             None => {
                 let message = declared.mismatch(name, &format!("\"{}\"", sanitize(text)));
-                report_argument(DiagnosticCode::ParameterType, message, None, report);
+                report.error(DiagnosticCode::ParameterType, None, message);
             }
         }
     }
@@ -131,8 +127,9 @@ pub(super) fn from_program(
     for (name, json) in supplied.into_iter().flatten() {
         if !parameter::is_name(name) {
             let message = format!("`{}` cannot be the name of a parameter", sanitize(name));
-            let help = Some(parameter::NAME_RULE.to_owned());
-            report_argument(DiagnosticCode::ParameterArgument, message, help, report);
+            report
+                .error(DiagnosticCode::ParameterArgument, None, message)
+                .help(parameter::NAME_RULE);
             continue;
         }
         declared.warn_if_undeclared(name, report);
@@ -146,18 +143,8 @@ pub(super) fn from_program(
             Some(typed) => _ = values.insert(name.as_str().into(), typed),
             None => {
                 let message = declared.mismatch(name, &sanitize(value.raw_json()));
-                report_argument(DiagnosticCode::ParameterType, message, None, report);
+                report.error(DiagnosticCode::ParameterType, None, message);
             }
         }
     }
-}
-
-fn report_argument(
-    code: DiagnosticCode,
-    message: String,
-    help: Option<String>,
-    report: &mut Report<'_>,
-) {
-    let diagnostic = PendingDiagnostic::error(code, SourceSpan::default(), message);
-    report.add(diagnostic.without_location().help_if(help));
 }

@@ -5,16 +5,14 @@ use dagmar_common::graph::Catalog;
 
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
 pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     if let View::List(_) = field.value.view() {
         let message = "`catalog` wants a mapping, found a list";
         let help = "`put: [a.csv]` in it hands files on to later steps, `get: [a.csv]` takes them";
-        report.add(
-            PendingDiagnostic::error(DiagnosticCode::WrongType, field.span(), message).help(help),
-        );
+        report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
         return Catalog::default();
     }
     let Some(map) = field.map(report) else { return Catalog::default() };
@@ -46,10 +44,9 @@ pub(crate) fn patterns(field: Field<'_>, report: &mut Report<'_>) -> Vec<String>
 fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>) -> Vec<String> {
     if let View::Scalar(scalar) = field.value.view() {
         let message = format!("`{}` wants a list, found {}", field.key.value, scalar.kind());
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::WrongType, field.span(), message);
         let example = if scalar.is_null() { "data/*.csv" } else { scalar.text };
         let help = format!("write `{}: [\"{}\"]`", field.key.value, sanitize(example));
-        report.add(diagnostic.help(help));
+        report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
         return Vec::new();
     }
     let Some(list) = field.list(report) else { return Vec::new() };
@@ -69,10 +66,7 @@ fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>
                 let message = format!("`{}` chooses no files: {reason}", sanitize(&pattern));
                 let help = "names of files and folders, such as `data/*.csv`, `models` or \
                             `**/*.json`, below the directory in which the step runs";
-                report.add(
-                    PendingDiagnostic::error(DiagnosticCode::CatalogPath, text.span, message)
-                        .help(help),
-                );
+                report.error(DiagnosticCode::CatalogPath, text.span, message).help(help);
             }
         }
     }

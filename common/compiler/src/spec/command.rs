@@ -6,7 +6,7 @@ use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIP
 use super::defaults::{Defaults, names_interpreter};
 use super::fields::{Field, Fields};
 use super::{keys, notebook};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -21,12 +21,10 @@ pub(crate) fn read(
     let kind = kind.map(|kind| read_type(kind, report));
     let Some(field) = step.get("command") else {
         let message = format!("step `{}` has no `command`", sanitize(name.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::MissingKey, name.span, message);
-        step.report_missing(
-            "command",
-            diagnostic.help("a step that does nothing is `type: stub`"),
-            report,
-        );
+        if !step.has_misspelling_of("command") {
+            let help = "a step that does nothing is `type: stub`";
+            report.error(DiagnosticCode::MissingKey, name.span, message).help(help);
+        }
         return None;
     };
     if kind == Some(Some(CommandType::Notebook)) {
@@ -48,18 +46,16 @@ pub(crate) fn read(
             "`{}` belongs to a Python function, and this is a command for a shell",
             key.key.value
         );
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::SynonymousKeys, key.key.span, message);
-        report.add(
-            diagnostic.help("add `command_type: python`, or write the program into `command`"),
-        );
+        let help = "add `command_type: python`, or write the program into `command`";
+        report.error(DiagnosticCode::SynonymousKeys, key.key.span, message).help(help);
     }
     let command = read_command(field, &defaults.shell, report)?;
     if let (TaskCommand::Argv(_), Some(shell)) = (&command, step.get("shell")) {
         let message = "a `command` that is a list runs without a shell";
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::SynonymousKeys, shell.key.span, message);
-        report.add(diagnostic.note(field.key.span, "the list").help("write the command as text"));
+        report
+            .error(DiagnosticCode::SynonymousKeys, shell.key.span, message)
+            .note(field.key.span, "the list")
+            .help("write the command as text");
     }
     let is_rejected = kind == Some(None);
     (!is_rejected).then_some(Function::Process(command))
@@ -89,16 +85,14 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
     }
     if keys::PLANNED_COMMAND_TYPES.contains(&name) {
         let message = format!("`command_type: {name}` is not supported yet");
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::NotImplemented, kind.span, message);
-        report.add(diagnostic.help("there are `shell`, `python` and `notebook`"));
+        let help = "there are `shell`, `python` and `notebook`";
+        report.error(DiagnosticCode::NotImplemented, kind.span, message).help(help);
         return None;
     }
     let message = format!("unknown command type `{}`", sanitize(name));
     let known = keys::PLANNED_COMMAND_TYPES.iter().copied().chain(COMMAND_TYPES);
     let help = did_you_mean(name, known).unwrap_or("write `command_type: shell`".to_owned());
-    report
-        .add(PendingDiagnostic::error(DiagnosticCode::UnknownType, kind.span, message).help(help));
+    report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None
 }
 
@@ -120,8 +114,7 @@ pub(super) fn read_reducer(
     if !(is_function || is_lambda(path)) || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
         let message = format!("`{}` names no Python function", sanitize(path));
         let help = "write `max`, `statistics.mean`, `module.function` or `\"lambda *x: sum(x)\"`";
-        report
-            .add(PendingDiagnostic::error(DiagnosticCode::Command, text.span, message).help(help));
+        report.error(DiagnosticCode::Command, text.span, message).help(help);
         return None;
     }
     Some(python(path, defaults, true))
@@ -160,24 +153,19 @@ fn read_function(
     };
     if !is_function || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
         let message = format!("`{}` names no Python function", sanitize(path));
-        report
-            .add(PendingDiagnostic::error(DiagnosticCode::Command, text.span, message).help(help));
+        report.error(DiagnosticCode::Command, text.span, message).help(help);
         return None;
     }
     if let Some(shell) = step.get("shell") {
         let message = "a Python function runs without a shell";
-        report.add(PendingDiagnostic::error(
-            DiagnosticCode::SynonymousKeys,
-            shell.key.span,
-            message,
-        ));
+        report.error(DiagnosticCode::SynonymousKeys, shell.key.span, message);
     }
     Some(python(path, defaults, false))
 }
 
 fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Option<TaskCommand> {
     let reject = |span: SourceSpan, message: String, report: &mut Report<'_>| {
-        report.add(PendingDiagnostic::error(DiagnosticCode::Command, span, message));
+        report.error(DiagnosticCode::Command, span, message);
     };
     match field.value.view() {
         View::Invalid => None,

@@ -13,7 +13,7 @@ use super::{
     BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, command, keys,
     pipeline,
 };
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::nesting;
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
@@ -62,9 +62,10 @@ impl<'t> CompositeReader<'_, 't> {
         {
             let message =
                 format!("`iterate_as` and `index_as` both name `{}`", sanitize(item.value));
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::Declaration, index.span, message);
-            report.add(diagnostic.note(item.span, "the other one").help("give one another name"));
+            report
+                .error(DiagnosticCode::Declaration, index.span, message)
+                .note(item.span, "the other one")
+                .help("give one another name");
         }
         let max_parallel = self.max_parallel(report);
         let reducer = self.fields.get("reducer").and_then(|field| self.reducer(field, report));
@@ -115,13 +116,10 @@ impl<'t> CompositeReader<'_, 't> {
             let arguments = self.arguments(report);
             if let Some(name) = self.fields.get("use") {
                 let message = "`use` and `from` both name a section";
-                let diagnostic = PendingDiagnostic::error(
-                    DiagnosticCode::SynonymousKeys,
-                    from.key.span,
-                    message,
-                );
                 report
-                    .add(diagnostic.note(name.key.span, "the other one").help("keep one of them"));
+                    .error(DiagnosticCode::SynonymousKeys, from.key.span, message)
+                    .note(name.key.span, "the other one")
+                    .help("keep one of them");
                 return None;
             }
             let parameter = read_parameter_name(from, report)?.value.to_owned();
@@ -140,15 +138,12 @@ impl<'t> CompositeReader<'_, 't> {
             let known = sections.into_iter().flat_map(|all| all.iter().map(|(key, _)| key.value));
             let help = did_you_mean(name.value, known)
                 .unwrap_or("write it under `sections` at the top of the file".to_owned());
-            report.add(
-                PendingDiagnostic::error(DiagnosticCode::UnknownStep, name.span, message)
-                    .help(help),
-            );
+            report.error(DiagnosticCode::UnknownStep, name.span, message).help(help);
             return None;
         };
         if self.defaults.section_stack.contains(&key.value) {
             let message = format!("the section `{}` uses itself", sanitize(key.value));
-            report.add(PendingDiagnostic::error(DiagnosticCode::Cycle, name.span, message));
+            report.error(DiagnosticCode::Cycle, name.span, message);
             return None;
         }
         let mut defaults = self.defaults.clone();
@@ -195,9 +190,9 @@ impl<'t> CompositeReader<'_, 't> {
         if field.is_none() {
             let (kind, name) = (self.kind, sanitize(self.name.value));
             let message = format!("the {kind} `{name}` has no `{key}`");
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::MissingKey, self.name.span, message);
-            self.fields.report_missing(key, diagnostic, report);
+            if !self.fields.has_misspelling_of(key) {
+                report.error(DiagnosticCode::MissingKey, self.name.span, message);
+            }
         }
         field
     }
@@ -221,11 +216,7 @@ impl<'t> CompositeReader<'_, 't> {
         let field = self.required("branches", report)?;
         let map = field.map(report)?;
         if map.is_empty() {
-            report.add(PendingDiagnostic::error(
-                DiagnosticCode::Empty,
-                field.key.span,
-                "`branches` is empty",
-            ));
+            report.error(DiagnosticCode::Empty, field.key.span, "`branches` is empty");
             return None;
         }
         let mut branches = Some(Vec::with_capacity(map.len()));
@@ -233,10 +224,7 @@ impl<'t> CompositeReader<'_, 't> {
             if check_step_name(name.value).is_err() {
                 let message = format!("`{}` cannot be the name of a branch", sanitize(name.value));
                 let help = "names of branches have no `.`, no `%` and no control characters";
-                report.add(
-                    PendingDiagnostic::error(DiagnosticCode::StepName, name.span, message)
-                        .help(help),
-                );
+                report.error(DiagnosticCode::StepName, name.span, message).help(help);
             }
             match (self.body(Field { key: name, value }, report), &mut branches) {
                 (Some(body), Some(all)) => all.push(BranchSpec { name: name.value, body }),
@@ -280,8 +268,7 @@ fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
     let is_name = parameter::is_name(name.value);
     if !is_name {
         let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Declaration, name.span, message);
-        report.add(diagnostic.help(parameter::NAME_RULE));
+        report.error(DiagnosticCode::Declaration, name.span, message).help(parameter::NAME_RULE);
     }
     is_name
 }
@@ -308,8 +295,10 @@ fn reject_ambiguous_branches(
         }
         let (first_name, second_name) = (sanitize(first.value), sanitize(name.value));
         let message = format!("one value can mean both `{first_name}` and `{second_name}`");
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::DuplicateKey, name.span, message);
-        report.add(diagnostic.note(first.span, "the first").help("keep one of them"));
+        report
+            .error(DiagnosticCode::DuplicateKey, name.span, message)
+            .note(first.span, "the first")
+            .help("keep one of them");
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use unicode_normalization::UnicodeNormalization;
 
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 
 /// Rejects the later of two names that look the same, since readers could not distinguish them.
@@ -24,9 +24,11 @@ pub(crate) fn check<'t>(
             "`{}` stands twice, in two Unicode forms: {escaped} and {first_escaped}",
             sanitize(name.value)
         );
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::DuplicateKey, name.span, message);
         let help = "write it the same way everywhere, or give one of them another name";
-        report.add(diagnostic.note(first.span, "first here").help(help));
+        report
+            .error(DiagnosticCode::DuplicateKey, name.span, message)
+            .note(first.span, "first here")
+            .help(help);
     }
 }
 

@@ -8,7 +8,7 @@ use dagmar_common::time::Span;
 
 use super::fields::{Field, Fields};
 use super::python;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::{Map, View};
 
 /// Defaults of the file for its tasks.
@@ -101,19 +101,13 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
         if !is_env_name(name.value) || name.value.contains('\0') {
             let message = format!("`env` cannot set `{}`", sanitize(name.value));
             let help = "names have no `=`; parameters and the variables of Dagmar are not set here";
-            report.add(
-                PendingDiagnostic::error(DiagnosticCode::Variable, name.span, message).help(help),
-            );
+            report.error(DiagnosticCode::Variable, name.span, message).help(help);
             continue;
         }
         let text = match value.view() {
             View::Scalar(scalar) if scalar.text.contains('\0') => {
                 let message = format!("`{}` holds a NUL character", sanitize(name.value));
-                report.add(PendingDiagnostic::error(
-                    DiagnosticCode::Variable,
-                    scalar.span,
-                    message,
-                ));
+                report.error(DiagnosticCode::Variable, scalar.span, message);
                 continue;
             }
             View::Scalar(scalar) => scalar.text.to_owned(),
@@ -130,7 +124,7 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
     let bytes: usize = env.iter().map(|(name, value)| name.len() + value.len()).sum();
     if bytes > ENV_BYTES_MAX {
         let message = format!("`env` is {bytes} bytes long; limit {ENV_BYTES_MAX}");
-        report.add(PendingDiagnostic::error(DiagnosticCode::Variable, field.key.span, message));
+        report.error(DiagnosticCode::Variable, field.key.span, message);
     }
 }
 
@@ -138,7 +132,7 @@ pub(super) fn read_path(field: Field<'_>, report: &mut Report<'_>) -> Option<Str
     let path = field.text(report)?;
     if path.value.is_empty() || path.value.contains('\0') {
         let message = format!("`{}` is empty or holds a NUL character", field.key.value);
-        report.add(PendingDiagnostic::error(DiagnosticCode::Command, field.span(), message));
+        report.error(DiagnosticCode::Command, field.span(), message);
         return None;
     }
     Some(path.value.to_owned())
@@ -154,10 +148,8 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let image = field.text(report)?;
     if !is_image(image.value) {
         let message = format!("`{}` cannot be the name of an image", sanitize(image.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Command, image.span, message);
-        report.add(
-            diagnostic.help("such as `python:3.12-slim` or `registry.example.com/team/tool:4`"),
-        );
+        let help = "such as `python:3.12-slim` or `registry.example.com/team/tool:4`";
+        report.error(DiagnosticCode::Command, image.span, message).help(help);
         return None;
     }
     Some(image.value.to_owned())
@@ -187,10 +179,7 @@ fn read_names(
         if !is_name(name.value) {
             let message =
                 format!("`{}` cannot be the name of a Python module", sanitize(name.value));
-            report.add(
-                PendingDiagnostic::error(DiagnosticCode::Command, name.span, message)
-                    .help("such as `magnus`"),
-            );
+            report.error(DiagnosticCode::Command, name.span, message).help("such as `magnus`");
             return None;
         }
         names.push(name.value.to_owned());
@@ -205,7 +194,7 @@ fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
         let words = words?;
         if words.first().is_none_or(String::is_empty) {
             let message = "`shell` must name a program";
-            report.add(PendingDiagnostic::error(DiagnosticCode::Command, field.span(), message));
+            report.error(DiagnosticCode::Command, field.span(), message);
             return None;
         }
         return Some(Shell::Custom(words));
@@ -218,9 +207,7 @@ fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
         other => {
             let message = format!("unknown shell `{}`", sanitize(other));
             let help = "shells: sh, bash, sh-last-line; others as a list, such as `[zsh, -ec]`";
-            report.add(
-                PendingDiagnostic::error(DiagnosticCode::Command, name.span, message).help(help),
-            );
+            report.error(DiagnosticCode::Command, name.span, message).help(help);
             None
         }
     }

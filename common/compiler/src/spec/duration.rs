@@ -4,7 +4,7 @@ use dagmar_common::limits::TIME_LIMIT_MAX;
 use dagmar_common::time::Span;
 
 use super::fields::{Field, describe_value};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, Report};
 use crate::yaml::View;
 
 const DAY_MICROS: u64 = 24 * 3_600_000_000;
@@ -27,10 +27,8 @@ impl Field<'_> {
             }
             None => format!("`{key}` wants a length of time, found {}", describe_value(self.value)),
         };
-        report.add(
-            PendingDiagnostic::error(DiagnosticCode::Duration, self.span(), message)
-                .help("write `90s`, `5m`, `2h`, `1d` or `500ms`; a bare number is seconds"),
-        );
+        let help = "write `90s`, `5m`, `2h`, `1d` or `500ms`; a bare number is seconds";
+        report.error(DiagnosticCode::Duration, self.span(), message).help(help);
         None
     }
 }

@@ -1,7 +1,7 @@
 //! Reading of mappings whose keys are checked against a table.
 
 use super::keys::{self, Keys};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::{did_you_mean, nearest};
 use crate::yaml::{List, Map, View, Yaml};
@@ -35,23 +35,12 @@ impl<'t> Fields<'t> {
         Fields { map, keys }
     }
 
-    /// True if an unknown key was reported with the suggestion `name`.
+    /// True if an unknown key was reported with the suggestion `name`, which then need not be
+    /// reported as missing.
     pub fn has_misspelling_of(&self, name: &str) -> bool {
         let suggestion_for = |key: &str| nearest(key, self.keys.known.iter().copied());
         let mut rejected = self.map.iter().filter(|(key, _)| is_rejected(key.value, self.keys));
         rejected.any(|(key, _)| suggestion_for(key.value) == Some(name))
-    }
-
-    /// Reports that `name` is missing, unless it is misspelt, which was reported already.
-    pub fn report_missing(
-        &self,
-        name: &str,
-        diagnostic: PendingDiagnostic,
-        report: &mut Report<'_>,
-    ) {
-        if !self.has_misspelling_of(name) {
-            report.add(diagnostic);
-        }
     }
 
     /// All keys with their values, in order.
@@ -74,12 +63,10 @@ impl<'t> Fields<'t> {
                     (second, first)
                 };
                 let message = format!("`{key}` and `{synonym}` mean the same");
-                let diagnostic = PendingDiagnostic::error(
-                    DiagnosticCode::SynonymousKeys,
-                    second.key.span,
-                    message,
-                );
-                report.add(diagnostic.note(first.key.span, "and here").help("keep one of them"));
+                report
+                    .error(DiagnosticCode::SynonymousKeys, second.key.span, message)
+                    .note(first.key.span, "and here")
+                    .help("keep one of them");
                 Some(first)
             }
             (first, second) => first.or(second),
@@ -97,11 +84,11 @@ impl<'t> Field<'t> {
             }
             View::Invalid => None,
             View::Scalar(_) => {
-                report.add(PendingDiagnostic::error(
+                report.error(
                     DiagnosticCode::WrongType,
                     self.key.span,
                     format!("`{key}` has no value"),
-                ));
+                );
                 None
             }
             View::List(_) | View::Map(_) => self.reject("text", report),
@@ -152,7 +139,7 @@ impl<'t> Field<'t> {
             self.key.value,
             describe_value(self.value)
         );
-        report.add(PendingDiagnostic::error(DiagnosticCode::Number, self.value.span(), message));
+        report.error(DiagnosticCode::Number, self.value.span(), message);
         None
     }
 
@@ -161,7 +148,7 @@ impl<'t> Field<'t> {
         if !matches!(self.value.view(), View::Invalid) {
             let found = self.value.kind();
             let message = format!("`{}` wants {expected}, found {found}", self.key.value);
-            report.add(PendingDiagnostic::error(DiagnosticCode::WrongType, self.span(), message));
+            report.error(DiagnosticCode::WrongType, self.span(), message);
         }
         None
     }
@@ -187,17 +174,17 @@ fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'
     let name = key.value;
     if keys.planned.contains(&name) {
         let message = format!("`{name}` is not supported yet");
-        report.add(PendingDiagnostic::error(DiagnosticCode::NotImplemented, key.span, message));
+        report.error(DiagnosticCode::NotImplemented, key.span, message);
         return;
     }
     if keys.allows_unknown {
         return;
     }
     let message = format!("unknown key `{}` in {owner}", sanitize(name));
-    let diagnostic = PendingDiagnostic::error(DiagnosticCode::UnknownKey, key.span, message);
+
     let known = keys.known.iter().chain(keys.planned).copied();
     if report.is_full() {
-        report.add(diagnostic);
+        report.error(DiagnosticCode::UnknownKey, key.span, message);
         return;
     }
     let is_step = keys.known.contains(&"needs");
@@ -211,5 +198,5 @@ fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'
     } else {
         format!("keys here: {}; keys of your own begin with `x-`", keys.known.join(", "))
     };
-    report.add(diagnostic.help(help));
+    report.error(DiagnosticCode::UnknownKey, key.span, message).help(help);
 }

@@ -6,7 +6,7 @@ use dagmar_common::limits::COMMAND_ARGUMENT_BYTES_MAX;
 
 use super::defaults::Defaults;
 use super::fields::{Field, Fields};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 
 const SUFFIX: &str = ".ipynb";
 const OUTPUT_TAG: &str = "magnus_output";
@@ -21,8 +21,8 @@ pub(crate) fn read(
     let stem = path.value.trim().strip_suffix(SUFFIX).filter(|stem| !stem.is_empty());
     let Some(stem) = stem.filter(|stem| stem.len() < COMMAND_ARGUMENT_BYTES_MAX / 2) else {
         let message = format!("`{}` is no notebook", sanitize(path.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Command, path.span, message);
-        report.add(diagnostic.help("the name of a notebook ends with `.ipynb`"));
+        let help = "the name of a notebook ends with `.ipynb`";
+        report.error(DiagnosticCode::Command, path.span, message).help(help);
         return None;
     };
     let mut text = |key: &str| step.get(key).and_then(|field| field.text(report));
@@ -34,7 +34,7 @@ pub(crate) fn read(
         let message =
             format!("`{}` cannot hold the executed notebook: {reason}", sanitize(&output_path));
         let span = output.map_or(path.span, |output| output.span);
-        report.add(PendingDiagnostic::error(DiagnosticCode::CatalogPath, span, message));
+        report.error(DiagnosticCode::CatalogPath, span, message);
         return None;
     }
     Some(Function::Process(TaskCommand::Notebook(Notebook {

@@ -6,7 +6,7 @@ use dagmar_common::value::Value;
 
 use super::fields::{Field, Fields};
 use super::{confusables, keys};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::{did_you_mean, nearest};
 use crate::yaml::{Map, View, Yaml, to_value};
@@ -66,17 +66,16 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
             let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::Declaration, name.span, message);
-            report.add(diagnostic.help(parameter::NAME_RULE));
+            report
+                .error(DiagnosticCode::Declaration, name.span, message)
+                .help(parameter::NAME_RULE);
             continue;
         }
         if parameter::is_reserved(name.value) {
             let message = format!("tasks do not see `{}` under its plain name", name.value);
             let help = format!("they see `DAGMAR_PRM_{}`, and all in the file", name.value);
-            let diagnostic =
-                PendingDiagnostic::warning(DiagnosticCode::HiddenParameter, name.span, message);
-            report.add(diagnostic.help(format!("{help} `$DAGMAR_PARAMETERS`")));
+            let help = format!("{help} `$DAGMAR_PARAMETERS`");
+            report.warning(DiagnosticCode::HiddenParameter, name.span, message).help(help);
         }
         parameters.extend(match value.view() {
             View::Map(map) if is_declaration(map) || is_misspelled(map) => {
@@ -147,11 +146,7 @@ fn read_declaration<'t>(
             if typed.is_none() {
                 let (name, expected, found) = (name.value, describe_kind(kind), field.value.kind());
                 let message = format!("parameter {name} wants {expected}, its default is {found}");
-                report.add(PendingDiagnostic::error(
-                    DiagnosticCode::ParameterType,
-                    field.span(),
-                    message,
-                ));
+                report.error(DiagnosticCode::ParameterType, field.span(), message);
                 return None;
             }
             typed
@@ -175,7 +170,6 @@ pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<Par
     let message = format!("unknown type `{}` of a parameter", sanitize(word.value));
     let help = did_you_mean(word.value, KINDS.iter().map(|(known, _)| *known));
     let all = "types: any, boolean, integer, number, text, list, object".to_owned();
-    let diagnostic = PendingDiagnostic::error(DiagnosticCode::Declaration, word.span, message);
-    report.add(diagnostic.help(help.unwrap_or(all)));
+    report.error(DiagnosticCode::Declaration, word.span, message).help(help.unwrap_or(all));
     None
 }

@@ -6,7 +6,7 @@ use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 use super::defaults::Defaults;
 use super::fields::{Field, Fields};
 use super::{PipelineSpec, SectionSpec, confusables, keys, parameter, schedule, secrets, step};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::nearest;
 use crate::yaml::{Map, View, Yaml};
@@ -25,8 +25,8 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     };
     if top.iter().all(|(key, _)| keys::CONFIGURATION.known.contains(&key.value)) {
         let message = "this is a configuration, not a pipeline";
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::WrongType, top.span, message);
-        report.add(diagnostic.help("give it to a run with `dagmar run PIPELINE -c FILE`"));
+        let help = "give it to a run with `dagmar run PIPELINE -c FILE`";
+        report.error(DiagnosticCode::WrongType, top.span, message).help(help);
         return None;
     }
     let Some((key, value)) = top.iter().find(|(key, _)| key.value == "dag") else {
@@ -42,9 +42,10 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     let parameters = match (fields.get("parameters"), outside) {
         (Some(inside), Some(outside)) => {
             let message = "`parameters` stands in `dag` and beside it";
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::SynonymousKeys, outside.key.span, message);
-            report.add(diagnostic.note(inside.key.span, "and here").help("keep one of them"));
+            report
+                .error(DiagnosticCode::SynonymousKeys, outside.key.span, message)
+                .note(inside.key.span, "and here")
+                .help("keep one of them");
             Some(inside)
         }
         (inside, outside) => inside.or(outside),
@@ -54,14 +55,13 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
 
 pub(crate) fn report_empty(report: &mut Report<'_>) {
     let message = "this file is empty: it has no `steps`";
-    let diagnostic =
-        PendingDiagnostic::error(DiagnosticCode::Empty, SourceSpan::default(), message);
-    report.add(diagnostic.help("such as `steps: {hello: {command: echo hello}}`"));
+    let help = "such as `steps: {hello: {command: echo hello}}`";
+    report.error(DiagnosticCode::Empty, SourceSpan::default(), message).help(help);
 }
 
 fn reject_root<T>(root: Yaml<'_>, report: &mut Report<'_>) -> Option<T> {
     let message = format!("a pipeline is a mapping with `steps`, found {}", root.kind());
-    report.add(PendingDiagnostic::error(DiagnosticCode::WrongType, root.span(), message));
+    report.error(DiagnosticCode::WrongType, root.span(), message);
     None
 }
 
@@ -86,9 +86,8 @@ fn read_pipeline<'t>(
     let own_secrets = fields.get("secrets");
     if let Some(own_secrets) = own_secrets.filter(|_| report.is_dynamic) {
         let message = "a section has the source of secrets that its pipeline names";
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::UnknownKey, own_secrets.key.span, message);
-        report.add(diagnostic.help("leave `secrets` out here, or move it into the pipeline file"));
+        let help = "leave `secrets` out here, or move it into the pipeline file";
+        report.error(DiagnosticCode::UnknownKey, own_secrets.key.span, message).help(help);
     }
     let own_secrets = own_secrets.and_then(|field| secrets::read_source(field, report));
     let secrets = report.configuration.secrets().or(own_secrets).unwrap_or_default();
@@ -107,34 +106,25 @@ pub(crate) fn read_section<'t>(
     let start_at = fields.get("start_at").and_then(|field| field.text(report));
     let fail_fast = fields.get("fail_fast").and_then(|field| field.boolean(report));
     let Some(field) = fields.get("steps") else {
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::MissingKey, span, "there are no `steps` here");
-        fields.report_missing("steps", diagnostic, report);
+        if !fields.has_misspelling_of("steps") {
+            report.error(DiagnosticCode::MissingKey, span, "there are no `steps` here");
+        }
         return None;
     };
     let map = match field.value.view() {
         View::Map(map) if !map.is_empty() => map,
         View::List(_) => {
             let message = "`steps` wants a mapping from names to steps, found a list";
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::WrongType, field.key.span, message);
-            report.add(diagnostic.help("write `NAME: {command: …}` for each, without the dashes"));
+            let help = "write `NAME: {command: …}` for each, without the dashes";
+            report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
             return None;
         }
         View::Map(_) => {
-            report.add(PendingDiagnostic::error(
-                DiagnosticCode::Empty,
-                field.key.span,
-                "`steps` is empty",
-            ));
+            report.error(DiagnosticCode::Empty, field.key.span, "`steps` is empty");
             return None;
         }
         View::Scalar(scalar) if scalar.is_null() => {
-            report.add(PendingDiagnostic::error(
-                DiagnosticCode::Empty,
-                field.key.span,
-                "`steps` is empty",
-            ));
+            report.error(DiagnosticCode::Empty, field.key.span, "`steps` is empty");
             return None;
         }
         View::Scalar(_) | View::Invalid => return field.reject("a mapping", report),
@@ -142,7 +132,7 @@ pub(crate) fn read_section<'t>(
     if !report.charge_steps(map.len()) {
         let max = PIPELINE_STEPS_MAX;
         let message = format!("more than {max} steps, with sections and nested files expanded");
-        report.add(PendingDiagnostic::error(DiagnosticCode::TooLarge, field.key.span, message));
+        report.error(DiagnosticCode::TooLarge, field.key.span, message);
         return None;
     }
     let mut steps = Vec::with_capacity(map.len());
@@ -162,9 +152,8 @@ pub(crate) fn read_section<'t>(
 fn warn_of_step_like_annotation(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
     if matches!(value.view(), View::Map(_)) && !value.has_anchor() {
         let message = format!("`{}` is a note, not a step", sanitize(name.value));
-        let diagnostic =
-            PendingDiagnostic::warning(DiagnosticCode::StepLikeAnnotation, name.span, message);
-        report.add(diagnostic.help("keys that begin with `x-` are free; steps have other names"));
+        let help = "keys that begin with `x-` are free; steps have other names";
+        report.warning(DiagnosticCode::StepLikeAnnotation, name.span, message).help(help);
     }
 }
 
@@ -191,8 +180,7 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
             (format!("the bidirectional control U+{number:04X} is not allowed in a name"), None)
         }
     };
-    report
-        .add(PendingDiagnostic::error(DiagnosticCode::StepName, name.span, message).help_if(help));
+    report.error(DiagnosticCode::StepName, name.span, message).help_if(help);
 }
 
 /// Warns about keys next to `dag` that resemble keys of the language. Others are allowed, since
@@ -210,8 +198,6 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
             None => continue,
         };
         let message = format!("`{}` beside `dag` is not read", sanitize(name));
-        report.add(
-            PendingDiagnostic::warning(DiagnosticCode::KeyOutsideDag, key.span, message).help(help),
-        );
+        report.warning(DiagnosticCode::KeyOutsideDag, key.span, message).help(help);
     }
 }

@@ -7,7 +7,7 @@ use dagmar_common::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
 use dagmar_common::record::display::format_amount;
 
 use super::fields::{Field, Fields, describe_value};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
 /// Resource names that users may try, with the correct ones.
@@ -37,7 +37,7 @@ pub(crate) fn read(step: &Fields<'_>, placement: &mut Placement, report: &mut Re
         && entries > PLACEMENT_ENTRIES_MAX
     {
         let message = format!("{entries} resources and labels; limit {PLACEMENT_ENTRIES_MAX}");
-        report.add(PendingDiagnostic::error(DiagnosticCode::Number, field.key.span, message));
+        report.error(DiagnosticCode::Number, field.key.span, message);
     }
 }
 
@@ -71,16 +71,13 @@ fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
     let lower = name.to_ascii_lowercase();
     if let Some((_, suggestion)) = RESOURCE_ALIASES.iter().find(|(word, _)| *word == lower) {
         let message = format!("unknown key `{}` in `resources`", sanitize(name));
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::UnknownKey, field.key.span, message);
-        report.add(diagnostic.help(format!("did you mean `{suggestion}`?")));
+        let help = format!("did you mean `{suggestion}`?");
+        report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(help);
         return false;
     }
     if !is_resource_name(name) {
         let message = format!("`{}` cannot be the name of a resource", sanitize(name));
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::UnknownKey, field.key.span, message);
-        report.add(diagnostic.help(RESOURCE_NAME_RULE));
+        report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(RESOURCE_NAME_RULE);
         return false;
     }
     true
@@ -97,9 +94,8 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
     if available < amount {
         let (requested, available) = (format_amount(name, amount), format_amount(name, available));
         let message = format!("this asks for {requested}, and there is {available} here");
-        let diagnostic =
-            PendingDiagnostic::warning(DiagnosticCode::ExceedsCapacity, field.span(), message);
-        report.add(diagnostic.help("no worker can run it, so it waits; ask for less"));
+        let help = "no worker can run it, so it waits; ask for less";
+        report.warning(DiagnosticCode::ExceedsCapacity, field.span(), message).help(help);
     }
 }
 
@@ -112,8 +108,8 @@ fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {
     if bytes.is_none() {
         let found = describe_value(field.value);
         let message = format!("`memory` wants a size such as `4GB`, found {found}");
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Number, field.span(), message);
-        report.add(diagnostic.help("units: MB, GB, TB, or MiB, GiB, TiB for powers of 1024"));
+        let help = "units: MB, GB, TB, or MiB, GiB, TiB for powers of 1024";
+        report.error(DiagnosticCode::Number, field.span(), message).help(help);
     }
     bytes
 }
@@ -126,9 +122,8 @@ fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
     if number.is_none() {
         let found = describe_value(field.value);
         let message = format!("`priority` wants a whole number, found {found}");
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Number, field.span(), message);
         let help = format!("from -{PRIORITY_MAX} to {PRIORITY_MAX}; higher ones run first");
-        report.add(diagnostic.help(help));
+        report.error(DiagnosticCode::Number, field.span(), message).help(help);
     }
     number
 }
@@ -139,9 +134,7 @@ fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<
         let Some(text) = Field { key, value }.text(report) else { continue };
         if !is_resource_name(key.value) || !graph::is_label_value(text.value) {
             let message = format!("`{}` cannot be a label", sanitize(key.value));
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::UnknownKey, key.span, message);
-            report.add(diagnostic.help(RESOURCE_NAME_RULE));
+            report.error(DiagnosticCode::UnknownKey, key.span, message).help(RESOURCE_NAME_RULE);
             continue;
         }
         placement.requires.push((key.value.to_owned(), text.value.to_owned()));

@@ -4,7 +4,7 @@ use dagmar_common::plugin::Plugin;
 use serde_json::Map;
 
 use super::fields::Field;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::yaml::to_value;
 
@@ -39,10 +39,7 @@ pub(crate) fn read(
     let plugin = Plugin::new(kind.value.strip_prefix(Plugin::PREFIX)?, &config.into());
     let reject = |reason: &_| {
         let message = format!("`{}` is not a valid plugin", sanitize(kind.value));
-        report.add(
-            PendingDiagnostic::error(DiagnosticCode::UnknownType, kind.span, message)
-                .help(format!("{reason}")),
-        );
+        report.error(DiagnosticCode::UnknownType, kind.span, message).help(format!("{reason}"));
     };
     plugin.inspect_err(reject).ok()
 }

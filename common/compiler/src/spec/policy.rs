@@ -7,7 +7,7 @@ use dagmar_common::time::Span;
 
 use super::fields::{Field, Fields, describe_value};
 use super::{keys, placement};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
 #[derive(Clone, Debug)]
@@ -38,12 +38,10 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
     if let Some(attempts) = step.get("max_attempts") {
         if let Some(nested) = nested {
             let message = "`max_attempts` stands in the step and in its `retry`";
-            let diagnostic = PendingDiagnostic::error(
-                DiagnosticCode::SynonymousKeys,
-                attempts.key.span,
-                message,
-            );
-            report.add(diagnostic.note(nested.key.span, "and here").help("keep one of them"));
+            report
+                .error(DiagnosticCode::SynonymousKeys, attempts.key.span, message)
+                .note(nested.key.span, "and here")
+                .help("keep one of them");
         } else if let Some(number) = read_attempts(attempts, report) {
             policy.max_attempts = number;
         }
@@ -69,8 +67,7 @@ fn read_mutex(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let name = field.text(report)?;
     if !graph::is_mutex_name(name.value) {
         let message = format!("`{}` cannot be the name of a mutex", sanitize(name.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::MutexName, name.span, message);
-        report.add(diagnostic.help(graph::MUTEX_NAME_RULE));
+        report.error(DiagnosticCode::MutexName, name.span, message).help(graph::MUTEX_NAME_RULE);
         return None;
     }
     Some(name.value.to_owned())
@@ -129,11 +126,9 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     let fields = Fields::read(map, keys::BACKOFF, "`backoff`", report);
     let Some(initial) = fields.get("first") else {
         let message = "`backoff` has no `first`, the wait before the second attempt";
-        fields.report_missing(
-            "first",
-            PendingDiagnostic::error(DiagnosticCode::MissingKey, field.key.span, message),
-            report,
-        );
+        if !fields.has_misspelling_of("first") {
+            report.error(DiagnosticCode::MissingKey, field.key.span, message);
+        }
         return None;
     };
     let initial = initial.duration(report);
@@ -143,7 +138,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     let (max, initial) = (field.duration(report)?, initial?);
     if max < initial {
         let message = "`most` is shorter than `first`";
-        report.add(PendingDiagnostic::error(DiagnosticCode::Duration, field.value.span(), message));
+        report.error(DiagnosticCode::Duration, field.value.span(), message);
         return None;
     }
     Some(Backoff { initial, max })
@@ -167,22 +162,17 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
                 let (requested, capacity) =
                     (format_cpus(millis.into()), format_cpus(capacity.into()));
                 let message = format!("this asks for {requested}, and there are {capacity} here");
-                let diagnostic = PendingDiagnostic::warning(
-                    DiagnosticCode::ExceedsCapacity,
-                    cpus.span(),
-                    message,
-                );
                 let help =
                     format!("no worker can run it, so it waits; ask for {capacity} or fewer");
-                report.add(diagnostic.help(help));
+                report.warning(DiagnosticCode::ExceedsCapacity, cpus.span(), message).help(help);
             }
         }
         _ => {
             let max = TASK_CPUS_MAX;
             let found = describe_value(cpus.value);
             let message = format!("`cpus` wants a number from 0.001 to {max}, found {found}");
-            let diagnostic = PendingDiagnostic::error(DiagnosticCode::Number, cpus.span(), message);
-            report.add(diagnostic.help("write `2`, or `0.5` for half of one"));
+            let help = "write `2`, or `0.5` for half of one";
+            report.error(DiagnosticCode::Number, cpus.span(), message).help(help);
         }
     }
 }

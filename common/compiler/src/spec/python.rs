@@ -5,7 +5,7 @@ use dagmar_common::graph::PythonEnvironment;
 use super::defaults::read_path;
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
 pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEnvironment> {
@@ -14,9 +14,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
     if let Some(version) = fields.get("version").and_then(|field| field.text(report)) {
         if !PythonEnvironment::is_version(version.value) {
             let message = format!("`{}` is no version of Python", sanitize(version.value));
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::Command, version.span, message);
-            report.add(diagnostic.help("write it in quotes, such as `version: \"3.12\"`"));
+            let help = "write it in quotes, such as `version: \"3.12\"`";
+            report.error(DiagnosticCode::Command, version.span, message).help(help);
             return None;
         }
         environment.version = version.value.to_owned();
@@ -35,9 +34,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
         environment.lockfile = read_path(field, report)?;
         if let Some(other) = fields.get("requirements") {
             let message = "`python` has `requirements` and a `lockfile`";
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::SynonymousKeys, other.key.span, message);
-            report.add(diagnostic.help("a lockfile names all packages; take `requirements` out"));
+            let help = "a lockfile names all packages; take `requirements` out";
+            report.error(DiagnosticCode::SynonymousKeys, other.key.span, message).help(help);
         }
     }
     Some(environment)

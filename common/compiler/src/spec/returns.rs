@@ -9,7 +9,7 @@ use dagmar_common::{artifact, parameter as names};
 
 use super::fields::{Field, Fields};
 use super::{keys, parameter};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -42,16 +42,11 @@ pub(crate) fn object_patterns(
         );
         if !is_python {
             let message = format!("`{}` is an object, which a shell cannot return", sanitize(name));
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::WrongType, field.key.span, message);
-            report.add(diagnostic.help("write it to a file, and name that under `catalog`"));
+            let help = "write it to a file, and name that under `catalog`";
+            report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
         } else if !PythonFunction::is_identifier(name) {
             let message = format!("`{}` cannot be the name of an argument", sanitize(name));
-            report.add(PendingDiagnostic::error(
-                DiagnosticCode::Declaration,
-                field.key.span,
-                message,
-            ));
+            report.error(DiagnosticCode::Declaration, field.key.span, message);
         } else {
             files.push(artifact::object_dir(name));
         }
@@ -68,22 +63,15 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
     let kind =
         fields.get("kind").map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));
     let Some(name) = fields.get("name") else {
-        let diagnostic = PendingDiagnostic::error(
-            DiagnosticCode::MissingKey,
-            map.span,
-            "a returned value has no `name`",
-        );
-        fields.report_missing("name", diagnostic, report);
+        if !fields.has_misspelling_of("name") {
+            report.error(DiagnosticCode::MissingKey, map.span, "a returned value has no `name`");
+        }
         return None;
     };
     let declared = match fields.get("type") {
         Some(field) if kind == Some(ReturnKind::Object) => {
             let message = "an object has no `type`, since only Python can read it";
-            report.add(PendingDiagnostic::error(
-                DiagnosticCode::SynonymousKeys,
-                field.key.span,
-                message,
-            ));
+            report.error(DiagnosticCode::SynonymousKeys, field.key.span, message);
             return None;
         }
         Some(field) => parameter::read_kind(field, report)?,
@@ -102,8 +90,7 @@ fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     let message = format!("unknown kind `{}`", sanitize(kind.value));
     let help = did_you_mean(kind.value, ["json", "object", "metric"]);
     let help = help.unwrap_or_else(|| "leave it out for a value that JSON can hold".to_owned());
-    report
-        .add(PendingDiagnostic::error(DiagnosticCode::UnknownType, kind.span, message).help(help));
+    report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None
 }
 
@@ -114,14 +101,12 @@ fn check_name<'t>(
 ) -> bool {
     if !names::is_name(name.value) {
         let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Declaration, name.span, message);
-        report.add(diagnostic.help(names::NAME_RULE));
+        report.error(DiagnosticCode::Declaration, name.span, message).help(names::NAME_RULE);
         return false;
     }
     if let Some(first) = first_seen.insert(name.value, name.span) {
         let message = format!("`returns` names `{}` twice", sanitize(name.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Declaration, name.span, message);
-        report.add(diagnostic.note(first, "first here"));
+        report.error(DiagnosticCode::Declaration, name.span, message).note(first, "first here");
         return false;
     }
     true

@@ -5,7 +5,7 @@ use jiff::tz::TimeZone;
 
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
 /// Reads `0 6 * * MON-FRI`, or a mapping that also has a time zone.
@@ -14,16 +14,12 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
         View::Map(map) => {
             let fields = Fields::read(map, keys::SCHEDULE, "`schedule`", report);
             let Some(cron) = fields.get("cron") else {
-                let diagnostic = PendingDiagnostic::error(
-                    DiagnosticCode::Schedule,
-                    field.key.span,
-                    "there is no `cron`",
-                );
-                fields.report_missing(
-                    "cron",
-                    diagnostic.help("such as `cron: 0 6 * * MON-FRI`"),
-                    report,
-                );
+                if !fields.has_misspelling_of("cron") {
+                    let help = "such as `cron: 0 6 * * MON-FRI`";
+                    report
+                        .error(DiagnosticCode::Schedule, field.key.span, "there is no `cron`")
+                        .help(help);
+                }
                 return None;
             };
             let time_zone = match fields.get("time_zone") {
@@ -38,9 +34,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
     match text.value.parse::<CronExpression>() {
         Ok(cron) => Some(Schedule { cron, time_zone }),
         Err(error) => {
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::Schedule, text.span, error.to_string());
-            report.add(diagnostic.help("such as `0 6 * * MON-FRI`, at 6:00 on working days"));
+            let help = "such as `0 6 * * MON-FRI`, at 6:00 on working days";
+            report.error(DiagnosticCode::Schedule, text.span, error.to_string()).help(help);
             None
         }
     }
@@ -53,8 +48,8 @@ fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
     if name.is_none() {
         let message = format!("there is no time zone `{}`", sanitize(text.value));
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Schedule, text.span, message);
-        report.add(diagnostic.help("a name such as `Europe/Oslo` or `UTC`"));
+        let help = "a name such as `Europe/Oslo` or `UTC`";
+        report.error(DiagnosticCode::Schedule, text.span, message).help(help);
     }
     name
 }

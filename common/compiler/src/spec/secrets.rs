@@ -6,7 +6,7 @@ use dagmar_common::graph::{SecretSource, Secrets, is_env_name};
 
 use super::fields::{Field, Fields};
 use super::{keys, plugin};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -30,9 +30,7 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
         if !is_env_name(name.value) {
             let message = format!("`{}` cannot be the name of a secret", sanitize(name.value));
             let help = "the step finds it under this name in its environment, such as `API_TOKEN`";
-            report.add(
-                PendingDiagnostic::error(DiagnosticCode::Variable, name.span, message).help(help),
-            );
+            report.error(DiagnosticCode::Variable, name.span, message).help(help);
             continue;
         }
         names.push(name.value.to_owned());
@@ -57,9 +55,8 @@ pub(super) fn of_task(
 pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<SecretSource> {
     if let View::List(_) = field.value.view() {
         let message = "here `secrets` says where secrets are looked up, such as `{type: dotenv}`";
-        let diagnostic =
-            PendingDiagnostic::error(DiagnosticCode::WrongType, field.key.span, message);
-        report.add(diagnostic.help("names of secrets stand in the steps that need them"));
+        let help = "names of secrets stand in the steps that need them";
+        report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
         return None;
     }
     let map = field.map(report)?;
@@ -77,12 +74,11 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         None => outer,
     };
     let Some(kind) = outer.get("type") else {
-        let diagnostic = PendingDiagnostic::error(
-            DiagnosticCode::MissingKey,
-            field.key.span,
-            "`secrets` has no `type`",
-        );
-        outer.report_missing("type", diagnostic.help(KNOWN_TYPES), report);
+        if !outer.has_misspelling_of("type") {
+            report
+                .error(DiagnosticCode::MissingKey, field.key.span, "`secrets` has no `type`")
+                .help(KNOWN_TYPES);
+        }
         return None;
     };
     let kind = kind.text(report)?;
@@ -102,9 +98,8 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             Some(text) => Some(SecretSource::Command { text }),
             None => {
                 let message = "`secrets` has no `command`";
-                let diagnostic =
-                    PendingDiagnostic::error(DiagnosticCode::MissingKey, kind.span, message);
-                report.add(diagnostic.help("such as `command: pass show app/$DAGMAR_SECRET`"));
+                let help = "such as `command: pass show app/$DAGMAR_SECRET`";
+                report.error(DiagnosticCode::MissingKey, kind.span, message).help(help);
                 None
             }
         },
@@ -117,10 +112,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             let message = format!("unknown type of secrets `{}`", sanitize(kind.value));
             let help = did_you_mean(kind.value, TYPES.iter().map(|names| names[0]));
             let help = help.unwrap_or_else(|| format!("types: {KNOWN_TYPES}"));
-            report.add(
-                PendingDiagnostic::error(DiagnosticCode::UnknownType, kind.span, message)
-                    .help(help),
-            );
+            report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
             None
         }
     }

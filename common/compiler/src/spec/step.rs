@@ -11,7 +11,7 @@ use super::{
     returns, secrets,
 };
 use crate::condition::{self, References};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::{View, Yaml};
@@ -26,9 +26,8 @@ pub(crate) fn read<'t>(
         if !matches!(value.view(), View::Invalid) {
             let (step, found) = (sanitize(name.value), value.kind());
             let message = format!("step `{step}` wants a mapping, found {found}");
-            let diagnostic =
-                PendingDiagnostic::error(DiagnosticCode::WrongType, name.span, message);
-            report.add(diagnostic.help("such as `{command: echo hello}`"));
+            let help = "such as `{command: echo hello}`";
+            report.error(DiagnosticCode::WrongType, name.span, message).help(help);
         }
         let kind = StepKind::Invalid;
         return StepSpec { name, kind, next: None, on_failure: None, needs: None, condition: None };
@@ -85,8 +84,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
     let message = format!("unknown type `{}`", sanitize(name));
     let help = did_you_mean(name, keys::TYPES.iter().copied());
     let help = help.unwrap_or_else(|| format!("types: {}", keys::TYPES.join(", ")));
-    report
-        .add(PendingDiagnostic::error(DiagnosticCode::UnknownType, kind.span, message).help(help));
+    report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None
 }
 
@@ -117,12 +115,9 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
             references: parsed.references,
         }),
         Err(reason) => {
-            let diagnostic = PendingDiagnostic::error(
-                DiagnosticCode::Condition,
-                text.span,
-                format!("`when`: {reason}"),
-            );
-            report.add(diagnostic.help("such as `when: params.n > 3` or `when: failure()`"));
+            report
+                .error(DiagnosticCode::Condition, text.span, format!("`when`: {reason}"))
+                .help("such as `when: params.n > 3` or `when: failure()`");
             None
         }
     });
@@ -141,7 +136,7 @@ fn reject_finalizer(condition: &ConditionSpec, report: &mut Report<'_>) {
     if condition.references.calls_failure || condition.references.calls_always {
         let message = "nobody is asked at the end of a run: `when` of an approval has no \
                        `failure()` and no `always()`";
-        report.add(PendingDiagnostic::error(DiagnosticCode::Condition, condition.span, message));
+        report.error(DiagnosticCode::Condition, condition.span, message);
     }
 }
 
@@ -149,7 +144,7 @@ fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> StepKind<'
     let message = fields.get("message").and_then(|field| field.text(report));
     if let Some(message) = message.filter(|text| text.value.len() > CONDITION_BYTES_MAX) {
         let text = format!("`message` is longer than {CONDITION_BYTES_MAX} bytes");
-        report.add(PendingDiagnostic::error(DiagnosticCode::TooLarge, message.span, text));
+        report.error(DiagnosticCode::TooLarge, message.span, text);
     }
     StepKind::Approval { message: message.map_or("", |text| text.value) }
 }
@@ -158,13 +153,12 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
     let mut needs = NeedsSpec { key: field.key.span, names: Vec::new() };
     if let View::Scalar(scalar) = field.value.view() {
         let message = format!("`needs` wants a list, found {}", scalar.kind());
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::WrongType, field.span(), message);
         let help = if scalar.is_null() {
             "a step that needs nothing says `needs: []`".to_owned()
         } else {
             format!("write `needs: [{}]`", sanitize(scalar.text))
         };
-        report.add(diagnostic.help(help));
+        report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
         return needs;
     }
     let Some(list) = field.list(report) else { return needs };

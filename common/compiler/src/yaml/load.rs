@@ -6,7 +6,7 @@ use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_YAML_NODES_MAX};
 use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::{Content, Node, NodeId, Tree};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report, origin, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report, origin, sanitize};
 use crate::source::SourceSpan;
 
 /// Mappings with more keys use a hash set to find duplicates.
@@ -102,10 +102,8 @@ impl<'t> Loader<'_, '_, 't> {
                 if self.documents > 1 {
                     let message =
                         "a second YAML document begins here, but a file holds one pipeline";
-                    self.report.add(
-                        PendingDiagnostic::error(DiagnosticCode::MultipleDocuments, span, message)
-                            .help("move it to a file of its own"),
-                    );
+                    let help = "move it to a file of its own";
+                    self.report.error(DiagnosticCode::MultipleDocuments, span, message).help(help);
                     return false;
                 }
                 true
@@ -128,8 +126,7 @@ impl<'t> Loader<'_, '_, 't> {
             Event::UnresolvedAlias(name) => {
                 let message = format!("`*{}` has no anchor before it", sanitize(&name));
                 let help = format!("mark the value it refers to with `&{}`", sanitize(&name));
-                self.report
-                    .add(PendingDiagnostic::error(DiagnosticCode::Alias, span, message).help(help));
+                self.report.error(DiagnosticCode::Alias, span, message).help(help);
                 self.leaf(Content::Invalid, span, 0)
             }
             _ => true,
@@ -177,7 +174,7 @@ impl<'t> Loader<'_, '_, 't> {
     fn alias(&mut self, anchor: usize, span: SourceSpan) -> bool {
         let Some(subtree) = self.anchors.get(&anchor).copied() else {
             let message = "this alias is inside its own anchor";
-            self.report.add(PendingDiagnostic::error(DiagnosticCode::Alias, span, message));
+            self.report.error(DiagnosticCode::Alias, span, message);
             return self.leaf(Content::Invalid, span, 0);
         };
         self.attach(subtree, subtree.size, 0, span)
@@ -209,10 +206,8 @@ impl<'t> Loader<'_, '_, 't> {
         self.expanded += added_nodes;
         if self.expanded > self.max_nodes {
             let message = format!("more than {} YAML nodes, with aliases expanded", self.max_nodes);
-            self.report.add(
-                PendingDiagnostic::error(DiagnosticCode::TooLarge, span, message)
-                    .help("larger pipelines come through the API as a graph"),
-            );
+            let help = "larger pipelines come through the API as a graph";
+            self.report.error(DiagnosticCode::TooLarge, span, message).help(help);
             return false;
         }
         true
@@ -237,11 +232,7 @@ impl<'t> Loader<'_, '_, 't> {
                 Content::Invalid => {}
                 Content::List(_) | Content::Map(_) => {
                     let message = "a key must be text";
-                    self.report.add(PendingDiagnostic::error(
-                        DiagnosticCode::WrongType,
-                        node.span,
-                        message,
-                    ));
+                    self.report.error(DiagnosticCode::WrongType, node.span, message);
                 }
             }
         }
@@ -279,8 +270,9 @@ impl<'t> Loader<'_, '_, 't> {
             let key = entries[*index].0;
             let message = format!("`{}` appears twice in one mapping", sanitize(key_of(key)));
             let span = nodes[key.0 as usize].span;
-            let diagnostic = PendingDiagnostic::error(DiagnosticCode::DuplicateKey, span, message);
-            self.report.add(diagnostic.note(nodes[first.0 as usize].span, "first here"));
+            self.report
+                .error(DiagnosticCode::DuplicateKey, span, message)
+                .note(nodes[first.0 as usize].span, "first here");
         }
         let dropped: HashSet<usize> = duplicates.into_iter().map(|(index, _)| index).collect();
         if !dropped.is_empty() {
@@ -318,11 +310,7 @@ impl<'t> Loader<'_, '_, 't> {
                 Content::Invalid => {}
                 Content::List(_) | Content::Text { .. } => {
                     let message = "`<<` merges a mapping or a list of mappings";
-                    self.report.add(PendingDiagnostic::error(
-                        DiagnosticCode::WrongType,
-                        node.span,
-                        message,
-                    ));
+                    self.report.error(DiagnosticCode::WrongType, node.span, message);
                 }
             }
         }
@@ -337,12 +325,10 @@ impl<'t> Loader<'_, '_, 't> {
             None if tag.original() == "!" => false,
             None => {
                 let message = format!("the tag `{}` is not supported", sanitize(&tag.original()));
-                let diagnostic = PendingDiagnostic::error(
-                    DiagnosticCode::Tag,
-                    span.unwrap_or_default(),
-                    message,
-                );
-                self.report.add(diagnostic.help("write the plain value"));
+                let help = "write the plain value";
+                self.report
+                    .error(DiagnosticCode::Tag, span.unwrap_or_default(), message)
+                    .help(help);
                 false
             }
         }
@@ -350,7 +336,7 @@ impl<'t> Loader<'_, '_, 't> {
 
     fn report_depth(&mut self, span: SourceSpan) {
         let message = format!("nesting deeper than {PIPELINE_DEPTH_MAX}");
-        self.report.add(PendingDiagnostic::error(DiagnosticCode::TooLarge, span, message));
+        self.report.error(DiagnosticCode::TooLarge, span, message);
     }
 
     fn report_syntax(&mut self, error: &ScanError, text: &str) {
@@ -377,8 +363,7 @@ impl<'t> Loader<'_, '_, 't> {
             ),
             _ => (format!("this is not valid YAML: {}", error.info()), None),
         };
-        let diagnostic = PendingDiagnostic::error(DiagnosticCode::Syntax, span, message);
-        self.report.add(diagnostic.help_if(help.map(str::to_owned)));
+        self.report.error(DiagnosticCode::Syntax, span, message).help_if(help.map(str::to_owned));
     }
 }
 

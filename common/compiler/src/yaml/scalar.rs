@@ -3,7 +3,7 @@
 use dagmar_common::value::Value;
 
 use super::{View, Yaml};
-use crate::diagnostic::{DiagnosticCode, PendingDiagnostic, Report};
+use crate::diagnostic::{DiagnosticCode, Report};
 use crate::source::SourceSpan;
 
 /// A scalar as it was written; quoted ones are always text.
@@ -164,9 +164,8 @@ fn write_json(yaml: Yaml<'_>, out: &mut String, report: &mut Report<'_>) -> bool
             Ok(value) => out.push_str(value.raw_json()),
             Err(error) => {
                 let message = format!("`{}` {error}", crate::diagnostic::sanitize(scalar.text));
-                let diagnostic =
-                    PendingDiagnostic::error(DiagnosticCode::Number, scalar.span, message);
-                report.add(diagnostic.help("write it in quotes if it is meant as text"));
+                let help = "write it in quotes if it is meant as text";
+                report.error(DiagnosticCode::Number, scalar.span, message).help(help);
                 return false;
             }
         },
