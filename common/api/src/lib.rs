@@ -37,7 +37,7 @@ pub use run_log::{JsonChunks, RunLog, RunLogEntries};
 pub use schedules::ScheduleService;
 pub use start::{CompletedRun, ForegroundRun, ResultReuse, StartMode, StartedRun, SubmitRequest};
 pub use step_filter::{StepFilter, no_such_attempt, no_such_step};
-pub use step_path::{format_step_path, is_inside, parse_step_path};
+pub use step_path::{format_step_path, parse_step_path};
 pub use workers::WorkerRegistry;
 
 /// Every operation on the runs of a directory or a cluster.

@@ -46,8 +46,3 @@ pub fn format_step_path(path: &str) -> String {
     }
     out
 }
-
-/// Whether `path` is `ancestor` or below it.
-pub fn is_inside(path: &str, ancestor: &str) -> bool {
-    path.strip_prefix(ancestor).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-}

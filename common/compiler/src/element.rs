@@ -60,8 +60,7 @@ fn entry_in<'t>(yaml: Yaml<'t>, group: &str, name: &str) -> Option<(SourceSpan, 
 
 /// The span of a key in a mapping, and its value.
 fn entry<'t>(yaml: Yaml<'t>, name: &str) -> Option<(SourceSpan, Yaml<'t>)> {
-    let View::Map(map) = yaml.view() else { return None };
-    map.iter().find(|(key, _)| key.value == name).map(|(key, value)| (key.span, value))
+    yaml.as_map()?.get(name).map(|(key, value)| (key.span, value))
 }
 
 #[cfg(test)]

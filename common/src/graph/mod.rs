@@ -35,17 +35,18 @@ pub use node::{
     TaskEnvironment,
 };
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
-pub use path::PathComponent;
+pub use path::{PathComponent, is_inside};
 pub use placement::{
     GPUS, LIFETIME, LocalCapacity, MEMORY, PLACEMENT_WILDCARD, Placement, RESOURCE_NAME_RULE,
     SecretLocation, amount_of, is_label_value, is_resource_name, label_of, parse_bytes,
+    parse_thousandths,
 };
 pub use propagate::propagate_between_tasks;
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, Section};
 pub use verify::{
-    MUTEX_NAME_RULE, NodeViolation, StepNameError, VerifyError, check_step_name, is_env_name,
-    is_image, is_mutex_name,
+    MUTEX_NAME_RULE, NodeViolation, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
+    check_step_name, is_env_name, is_image, is_mutex_name,
 };
 
 use crate::ids::{ApprovalNo, CompositeNo, SectionNo, TaskNo};

@@ -69,6 +69,11 @@ impl Graph {
     }
 }
 
+/// Whether the dot path `path` is `ancestor` or below it.
+pub fn is_inside(path: &str, ancestor: &str) -> bool {
+    path.strip_prefix(ancestor).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
 /// One component of a path: a node, and the frame of it in which the path continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathComponent {

@@ -185,14 +185,17 @@ pub fn parse_bytes(text: &str) -> Option<u64> {
     let end = text.find(|c: char| c.is_ascii_alphabetic())?;
     let unit = text[end..].to_ascii_uppercase();
     let (_, size) = UNITS.iter().find(|(name, _)| *name == unit)?;
-    let number = text[..end].trim_end();
+    Some(parse_thousandths(text[..end].trim_end())?.checked_mul(*size)? / 1_000)
+}
+
+/// Reads a number with at most three decimals as a count of thousandths.
+pub fn parse_thousandths(number: &str) -> Option<u64> {
     let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
     let all_digits = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
     if integer.is_empty() || fraction.len() > 3 || !all_digits(integer) || !all_digits(fraction) {
         return None;
     }
-    let thousandths: u64 = format!("{integer}{fraction:0<3}").parse().ok()?;
-    Some(thousandths.checked_mul(*size)? / 1_000)
+    format!("{integer}{fraction:0<3}").parse().ok()
 }
 
 #[cfg(test)]

@@ -296,12 +296,12 @@ const ATTEMPT_VARIABLES: [&str; 7] = [
 ];
 
 /// The module search path of Python functions, after the directory of their step.
-const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
+pub const PYTHON_PATH_VARIABLE: &str = "DAGMAR_PYTHONPATH";
 
 /// True if `env` may set this variable. Parameters and the description of an attempt have other
 /// sources.
 pub fn is_env_name(name: &str) -> bool {
-    let is_internal = name.starts_with("DAGMAR_") && name != PYTHON_PATH;
+    let is_internal = name.starts_with("DAGMAR_") && name != PYTHON_PATH_VARIABLE;
     let is_reserved =
         is_internal || ATTEMPT_VARIABLES.contains(&name) || parameter::is_variable(name);
     !name.is_empty() && !name.contains(['=', '\0']) && !is_reserved

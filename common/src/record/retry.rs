@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::NodeRecord;
+use crate::graph::is_inside;
 
 /// The steps of a run that moves from a directory to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,10 +44,6 @@ impl RetrySelection {
 
     /// Whether a step, or a composite or item around it, is named.
     pub fn covers(&self, path: &str) -> bool {
-        let is_ancestor = |ancestor: &String| {
-            path.strip_prefix(&**ancestor)
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-        };
-        self.named().is_some_and(|named| named.iter().any(is_ancestor))
+        self.named().is_some_and(|named| named.iter().any(|ancestor| is_inside(path, ancestor)))
     }
 }

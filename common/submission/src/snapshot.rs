@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_api::{Notices, RunService};
 use dagmar_common::error::{Code, Error, shell_quote};
-use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
+use dagmar_common::graph::{self, Function, PYTHON_PATH_VARIABLE, SecretSource, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_storage::{
     BlobStore, CodeManifest, ManifestContent, ManifestEntry, check_size, files, hash,
@@ -28,8 +28,6 @@ use crate::credentials::is_credential;
 
 /// Maximum number of excluded paths that are listed by name; the rest are counted.
 const LISTED_PATHS_MAX: usize = 5;
-/// The variable through which steps find the modules next to the program that built their pipeline.
-const MODULE_PATH: &str = "DAGMAR_PYTHONPATH";
 
 /// Maximum upload attempts for a project whose files keep changing.
 const UPLOAD_ATTEMPTS: usize = 4;
@@ -168,7 +166,8 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
     let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     for task in &graph.tasks {
         let Function::Process(TaskCommand::Python(function)) = &task.function else { continue };
-        let module_path = task.environment.env.iter().find(|(name, _)| name == MODULE_PATH);
+        let module_path =
+            task.environment.env.iter().find(|(name, _)| name == PYTHON_PATH_VARIABLE);
         let module = function.path.split([':', '.']).next().unwrap_or_default();
         let has = |folder: &Path| {
             let folder = project.root().join(folder);

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
-use dagmar_api::{ApprovalRequest, RunAccess, RunLog, is_inside};
+use dagmar_api::{ApprovalRequest, RunAccess, RunLog};
 use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::watch::{

@@ -1,7 +1,8 @@
 //! `why` for ended runs: the outcome of a run and of its steps, from the run log.
 
-use dagmar_api::{RunLogEntries, is_inside};
+use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
+use dagmar_common::graph::is_inside;
 use dagmar_common::record::watch::Explanation;
 use dagmar_common::record::{
     FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, display, unfold,

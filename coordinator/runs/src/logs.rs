@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
-use dagmar_api::{RunLogEntries, is_inside};
+use dagmar_api::RunLogEntries;
 use dagmar_common::error::Error;
+use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{Fence, WorkerId};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::watch::{LogEnd, LogFragment, LogQuery, LogStream, LogText};

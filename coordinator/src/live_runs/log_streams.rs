@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, after, bounded, never, select};
-use dagmar_api::is_inside;
 use dagmar_common::error::Error;
+use dagmar_common::graph::is_inside;
 use dagmar_common::ids::{LogIndex, RunId, RunNo};
 use dagmar_common::record::watch::{LogFragment, LogQuery};
 use dagmar_common::record::{

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
 use dagmar_api::{CompletedRun, RunAccess, new_request_id};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, CompositeMode, Graph};
+use dagmar_common::graph::{self, CompositeMode, Graph, is_inside};
 use dagmar_common::ids::RunId;
 use dagmar_common::lease::TrialName;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange};
@@ -238,7 +238,7 @@ impl ExportedRun {
         loop {
             select! {
                 recv(part.changes) -> change => match change.map_err(|_| engine_stopped())? {
-                    RunChange::Step(step) if step.status.has_ended() && contains(&step.path, path) => {
+                    RunChange::Step(step) if step.status.has_ended() && is_inside(path, &step.path) => {
                         return Ok(Replay::Done(Vec::new()));
                     }
                     RunChange::Ended { .. } => return Err(no_such_step(path)),
@@ -296,7 +296,7 @@ impl ExportedRun {
                         return Ok(Replay::Done(record));
                     }
                     // The other engine also starts the steps of a skipped composite.
-                    RunChange::Step(step) if step.status.has_ended() && contains(&step.path, path) => {
+                    RunChange::Step(step) if step.status.has_ended() && is_inside(path, &step.path) => {
                         return Ok(Replay::Done(skipped_record(path, &step.path)));
                     }
                     RunChange::Ended { .. } => return Err(no_such_step(path)),
@@ -428,11 +428,6 @@ fn strip_limits(graph: &mut Graph) {
         (task.placement, task.resources) = Default::default();
         task.mutex = None;
     }
-}
-
-/// Whether a step is the one at `path`, or a composite that contains it.
-fn contains(step: &str, path: &str) -> bool {
-    path.strip_prefix(step).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// The record of a step in a composite that ended without it.

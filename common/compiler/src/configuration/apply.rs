@@ -131,7 +131,7 @@ pub(super) fn selected_override<'a, T>(
     report: &mut Report<'_>,
 ) -> Option<(&'a String, &'a T)> {
     let (key, value) = match field?.value.view() {
-        View::Map(map) => map.iter().find(|(key, _)| key.value == executor)?,
+        View::Map(map) => map.get(executor)?,
         _ => return None,
     };
     let choice = Field { key, value }.text(report)?;

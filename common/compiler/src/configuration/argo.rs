@@ -86,10 +86,7 @@ const OVERRIDE_CONTAINER: [(&str, &str); 3] =
 
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<ArgoSettings> {
     let options = service.options(keys::ARGO, report);
-    let get = |name: &str| {
-        let found: Option<Field<'_>> = options.as_ref().and_then(|options| options.get(name));
-        found.filter(|field| !field.is_empty())
-    };
+    let get = |name: &str| options.as_ref()?.non_empty(name);
     let Some(image) = get("image") else {
         let message = "`type: argo` needs the `image` in which steps run";
         let help = "such as `image: python:3.12`";
@@ -116,7 +113,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
             return Some((key.value.to_owned(), Override::default()));
         }
         let fields = Fields::read(entry.map(report)?, keys::ARGO_OVERRIDE, "an override", report);
-        let get = |name: &str| fields.get(name).filter(|field| !field.is_empty());
+        let get = |name: &str| fields.non_empty(name);
         let template = read_members(&get, &OVERRIDE_TEMPLATE, report);
         let container = read_members(&get, &OVERRIDE_CONTAINER, report);
         Some((key.value.to_owned(), Override { template, container }))

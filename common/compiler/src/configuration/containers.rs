@@ -6,7 +6,7 @@ use dagmar_common::graph::{TaskEnvironment, is_env_name, is_image};
 
 use super::LocalSettings;
 use super::apply::selected_override;
-use super::services::{Service, read_enable_parallel};
+use super::services::Service;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::fields::{Field, Fields};
 use crate::spec::keys;
@@ -27,7 +27,7 @@ pub(super) struct ContainerSettings {
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<LocalSettings> {
     let options = service.options(keys::LOCAL_CONTAINER, report);
     let enable_parallel =
-        options.as_ref().and_then(|options| read_enable_parallel(options, report));
+        options.as_ref().and_then(|options| options.boolean("enable_parallel", report));
     let settings = options.as_ref().map(|options| ContainerSettings::read(options, report));
     let settings = settings.unwrap_or_default();
     if settings.image.is_none() && settings.run_in_local != Some(true) {
@@ -45,7 +45,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Loc
 
 impl ContainerSettings {
     fn read(options: &Fields<'_>, report: &mut Report<'_>) -> ContainerSettings {
-        let image = options.get("docker_image").and_then(|field| field.text(report));
+        let image = options.text("docker_image", report);
         let image = image.filter(|image| {
             let is_name = is_image(image.value);
             if !is_name {
@@ -55,7 +55,7 @@ impl ContainerSettings {
             is_name
         });
         let mut entries = |name: &str| {
-            let field = options.get(name).filter(|field| !field.is_empty());
+            let field = options.non_empty(name);
             let map = field.and_then(|field| field.map(report));
             map.into_iter().flat_map(|map| map.iter()).collect::<Vec<_>>()
         };
@@ -72,7 +72,7 @@ impl ContainerSettings {
             Some((key.value.to_owned(), ContainerSettings::read(&options, report)))
         });
         let overrides = overrides.collect();
-        let run_in_local = options.get("run_in_local").and_then(|field| field.boolean(report));
+        let run_in_local = options.boolean("run_in_local", report);
         ContainerSettings {
             image: image.map(|image| image.value.to_owned()),
             run_in_local,

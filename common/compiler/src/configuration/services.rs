@@ -65,7 +65,7 @@ pub(super) fn read(
         }
     };
     // `magnus-config.yaml` has its services under this key.
-    if let Some((key, value)) = map.iter().find(|(key, _)| key.value == "defaults") {
+    if let Some((key, value)) = map.get("defaults") {
         let Some(defaults) = Field { key, value }.map(report) else { return };
         map = defaults;
     }
@@ -80,12 +80,12 @@ pub(super) fn read(
     }
     if let Some(found) = service(&["run-log-store", "run_log_store"], report) {
         let kinds = &["file-system", "buffered", "chunked-fs", DATABASE];
-        let store = read_store(&found, kinds, (LOG_FOLDER, ".run_log_store"), report);
+        let store = read_store(&found, kinds, LOG_FOLDER, ".run_log_store", report);
         configuration.run_log_store = configuration.run_log_store.take().or(store);
     }
     if let Some(found) = service(&["catalog"], report) {
         let kinds = &["file-system", DO_NOTHING];
-        let store = read_store(&found, kinds, (CATALOG_LOCATION, ".catalog"), report);
+        let store = read_store(&found, kinds, CATALOG_LOCATION, ".catalog", report);
         if configuration.catalog.is_none() {
             configuration.catalog = store;
             configuration.data_folder = read_data_folder(&found, report);
@@ -123,7 +123,7 @@ impl<'t> Service<'t> {
             report.error(DiagnosticCode::MissingKey, block.key.span, message).help(help);
             return None;
         };
-        let config = fields.get("config").filter(|config| !config.is_empty());
+        let config = fields.non_empty("config");
         let options = if fields.get("config").is_some() { config } else { Some(block) };
         Some(Service { kind: kind.text(report)?, options, block })
     }
@@ -173,8 +173,7 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
         }
         "mocked" => {
             let options = service.options(keys::MOCKED, report);
-            let patches = options.and_then(|options| options.get("patches"));
-            let patches = patches.filter(|patches| !patches.is_empty());
+            let patches = options.and_then(|options| options.non_empty("patches"));
             let Some(patches) = patches else { return Some(Executor::Mocked(BTreeMap::new())) };
             let patches = patches.map(report)?.iter().filter_map(|(key, value)| {
                 let patch = read_patch(Field { key, value }, report)?;
@@ -186,22 +185,18 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
             let Some(options) = service.options(keys::LOCAL, report) else {
                 return Some(Executor::Local(LocalSettings::default()));
             };
-            let enable_parallel = read_enable_parallel(&options, report);
-            let overrides = options.get("overrides").filter(|field| !field.is_empty());
+            let enable_parallel = options.boolean("enable_parallel", report);
+            let overrides = options.non_empty("overrides");
             let overrides = overrides.and_then(|field| field.map(report));
             let overrides = overrides.into_iter().flat_map(Map::iter).filter_map(|(key, value)| {
                 let options = Field { key, value }.map(report)?;
                 let options = Fields::read(options, keys::LOCAL, "an override", report);
-                Some((key.value.to_owned(), read_enable_parallel(&options, report)))
+                Some((key.value.to_owned(), options.boolean("enable_parallel", report)))
             });
             let overrides = overrides.collect();
             Some(Executor::Local(LocalSettings { enable_parallel, overrides, containers: None }))
         }
     }
-}
-
-pub(super) fn read_enable_parallel(options: &Fields<'_>, report: &mut Report<'_>) -> Option<bool> {
-    options.get("enable_parallel").and_then(|field| field.boolean(report))
 }
 
 fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
@@ -212,11 +207,7 @@ fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
         return None;
     };
     let command = match command.value.view() {
-        View::List(list) => {
-            let words = list.iter().map(|value| Field { key: command.key, value }.text(report));
-            let words = words.map(|word| Some(word?.value.to_owned()));
-            PatchCommand::Argv(words.collect::<Option<_>>()?)
-        }
+        View::List(_) => PatchCommand::Argv(command.texts(report)?),
         _ => PatchCommand::Text(command.text(report)?.value.to_owned()),
     };
     let returns = fields.get("returns").map(|field| returns::read(field, report));
@@ -232,7 +223,8 @@ const MINIO_DEFAULT_ENDPOINT: &str = "http://localhost:9002";
 fn read_store(
     service: &Service<'_>,
     kinds: &[&'static str],
-    (option, default): (&str, &str),
+    option: &str,
+    default: &str,
     report: &mut Report<'_>,
 ) -> Option<Store> {
     let with_target = |target| Store {
@@ -254,19 +246,19 @@ fn read_store(
     }
     let kind = service.check_kind(&[kinds, &BUCKET_TYPES].concat(), report)?;
     if BUCKET_TYPES.contains(&kind) {
-        let folder = Some(read_bucket_url(service, kind, report)?);
-        return Some(Store { kind: kind.to_owned(), location: folder, target: None });
+        let location = Some(read_bucket_url(service, kind, report)?);
+        return Some(Store { kind: kind.to_owned(), location, target: None });
     }
     if kind == DATABASE {
         return read_database(service, report).map(with_target);
     }
-    let folder = service.options(keys::STORE, report).and_then(|options| options.get(option));
-    let folder = match folder {
-        Some(folder) => read_location(folder, report)?,
+    let location = service.options(keys::STORE, report).and_then(|options| options.get(option));
+    let location = match location {
+        Some(location) => read_location(location, report)?,
         None => default.to_owned(),
     };
-    let folder = (kind == "file-system").then_some(folder);
-    Some(Store { kind: kind.to_owned(), location: folder, target: None })
+    let location = (kind == "file-system").then_some(location);
+    Some(Store { kind: kind.to_owned(), location, target: None })
 }
 
 /// Reads the address of a database: its URL, or the variable that holds it.
@@ -275,7 +267,7 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
     if let Some(name) = read_service_name(options.as_ref(), &["url", "url_variable"], report) {
         return Some(ServiceAddress::Name(name));
     }
-    let mut text = |key: &str| options.as_ref()?.get(key)?.text(report);
+    let mut text = |key: &str| options.as_ref()?.text(key, report);
     match (text("url"), text("url_variable")) {
         (_, Some(name)) => Some(ServiceAddress::UrlVariable(name.value.to_owned())),
         (Some(url), None) => {
@@ -301,7 +293,7 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
 /// Reads the base directory of catalog patterns.
 fn read_data_folder(service: &Service<'_>, report: &mut Report<'_>) -> Option<String> {
     let options = service.options?.map(report)?;
-    let (key, value) = options.iter().find(|(key, _)| key.value == "compute_data_folder")?;
+    let (key, value) = options.get("compute_data_folder")?;
     read_location(Field { key, value }, report)
 }
 
@@ -321,9 +313,8 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
         return None;
     };
     let url = check_http_url(url.text(report)?, "MLflow", report)?;
-    let autolog = options.and_then(|options| options.get("autolog"));
-    let is_autolog = autolog.and_then(|autolog| autolog.boolean(report)) == Some(true);
-    Some(Tracker::Server { url, autolog: is_autolog })
+    let autolog = options.and_then(|options| options.boolean("autolog", report)) == Some(true);
+    Some(Tracker::Server { url, autolog })
 }
 
 fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> {
@@ -338,7 +329,7 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
         return None;
     }
     let options = service.options(keys::NOTIFIER, report);
-    let mut text = |key: &str| options.as_ref()?.get(key)?.text(report);
+    let mut text = |key: &str| options.as_ref()?.text(key, report);
     let (url, variable) = (text("url"), text("url_variable"));
     let failures_only = read_failures_only(options.and_then(|fields| fields.get("when")), report)?;
     if let Some(name) = read_service_name(options.as_ref(), &["url", "url_variable"], report) {
@@ -377,7 +368,7 @@ fn read_service_name(
     report: &mut Report<'_>,
 ) -> Option<String> {
     let options = options?;
-    let name = options.get("name")?.text(report)?;
+    let name = options.text("name", report)?;
     for other in others.iter().filter_map(|other| options.get(other)) {
         let message = format!("`{}` cannot be combined with `name`", other.key.value);
         let help = "`name` selects a service that the cluster's operator defines";
@@ -430,13 +421,13 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
 }
 
 fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
-    let folder = field.text(report)?;
-    if let Some(name) = first_placeholder(folder.value) {
+    let location = field.text(report)?;
+    if let Some(name) = first_placeholder(location.value) {
         let message = format!("`${name}` has no value");
         let help = format!("export DAGMAR_VAR_{name}=…");
-        report.error(DiagnosticCode::Template, folder.span, message).help(help);
+        report.error(DiagnosticCode::Template, location.span, message).help(help);
         return None;
     }
-    let folder = folder.value.trim_end_matches('/');
-    Some(if folder.is_empty() { "/".to_owned() } else { folder.to_owned() })
+    let location = location.value.trim_end_matches('/');
+    Some(if location.is_empty() { "/".to_owned() } else { location.to_owned() })
 }

@@ -29,10 +29,7 @@ pub(super) fn read(
     report: &mut Report<'_>,
 ) -> Option<StepFunctionsSettings> {
     let options = service.options(keys::STEP_FUNCTIONS, report);
-    let get = |name: &str| {
-        let found: Option<Field<'_>> = options.as_ref().and_then(|options| options.get(name));
-        found.filter(|field| !field.is_empty())
-    };
+    let get = |name: &str| options.as_ref()?.non_empty(name);
     let mut text = |name: &str, default: &str| match get(name) {
         Some(field) => Some(field.text(report)?.value.to_owned()),
         None if !default.is_empty() => Some(default.to_owned()),
@@ -48,8 +45,11 @@ pub(super) fn read(
     let output_file = text("output_file", "state-machine.json")?;
     let store = get("store").and_then(|field| Some(field.text(report)?.value.to_owned()));
     let network = [
-        ("Subnets", get("subnets").and_then(|field| read_strings(field, report))),
-        ("SecurityGroups", get("security_groups").and_then(|field| read_strings(field, report))),
+        ("Subnets", get("subnets").and_then(|field| field.texts(report)).map(Json::from)),
+        (
+            "SecurityGroups",
+            get("security_groups").and_then(|field| field.texts(report)).map(Json::from),
+        ),
         ("AssignPublicIp", get("assign_public_ip").and_then(|field| read_toggle(field, report))),
     ];
     let network = network.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
@@ -64,11 +64,6 @@ pub(super) fn read(
         store,
         network,
     })
-}
-
-fn read_strings(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
-    let items = field.list(report)?.iter().map(|value| Field { key: field.key, value });
-    items.map(|item| Some(item.text(report)?.value)).collect()
 }
 
 /// Reads `true` or `false`, or AWS's equivalents.

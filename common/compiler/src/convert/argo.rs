@@ -1,7 +1,7 @@
 //! Conversion of the Argo options of Magnus and runnable.
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
-use super::files::{find, map_of, maps_in, syntax_errors, text_of, walk, with_root};
+use super::files::{maps_in, syntax_errors, text_of, walk, with_root};
 use super::{Conversion, ConversionNote};
 use crate::diagnostic::Report;
 use crate::source::{Source, Spanned};
@@ -50,10 +50,8 @@ pub fn translate(conversion: &mut Conversion) {
     let original = conversion.text.clone();
     rename_override_options(conversion);
     for (old, new) in MOVED {
-        let (text, mut edits) = (&conversion.text, None);
-        with_root(text, |root| {
-            edits = options(root).and_then(|config| move_option(text, config, old, new))
-        });
+        let text = &conversion.text;
+        let edits = with_root(text, |root| move_option(text, options(root)?, old, new));
         if let Some(edits) = edits {
             conversion.text = apply(text, edits);
             let text = format!("`{old}` is called `{new}`");
@@ -67,10 +65,9 @@ pub fn translate(conversion: &mut Conversion) {
 fn rename_override_options(conversion: &mut Conversion) {
     let (old, mut edits) = (&conversion.text, Vec::new());
     with_root(old, |root| {
-        let overrides = options(root).and_then(|options| map_of(find(options, "overrides")?.1));
+        let overrides = options(root).and_then(|options| options.get("overrides")?.1.as_map());
         for settings in overrides.map_or_else(Vec::new, maps_in) {
-            for new in keys::ARGO_OVERRIDE.known.iter().filter(|new| find(settings, new).is_none())
-            {
+            for new in keys::ARGO_OVERRIDE.known.iter().filter(|new| settings.get(new).is_none()) {
                 let Some((key, _)) = option(settings, new) else { continue };
                 let range = key.span.start as usize..key.span.end as usize;
                 edits.push(Edit { range, replacement: (*new).to_owned() });
@@ -128,9 +125,9 @@ fn unsupported_options(text: &str) -> Vec<UnsupportedOption> {
         collect_unsupported(options, "", None, &mut found);
         // The whole workflow can have a `parallelism`.
         found.retain(|unsupported| unsupported.path != ".parallelism");
-        let overrides = find(options, "overrides").and_then(|(_, all)| map_of(all));
+        let overrides = options.get("overrides").and_then(|(_, all)| all.as_map());
         for (name, settings) in overrides.into_iter().flat_map(Map::iter) {
-            let Some(settings) = map_of(settings) else { continue };
+            let Some(settings) = settings.as_map() else { continue };
             collect_unsupported(settings, name.value, None, &mut found);
         }
     });
@@ -147,7 +144,7 @@ fn collect_unsupported(
         let path = format!("{path}.{}", key.value);
         let entry = group.unwrap_or(key.span.start as usize);
         let is_group = GROUPS.iter().any(|name| is_same_option(name, key.value));
-        if let Some(inner) = map_of(value).filter(|_| is_group) {
+        if let Some(inner) = value.as_map().filter(|_| is_group) {
             collect_unsupported(inner, &path, Some(entry), found);
         } else if group.is_some()
             || REPLACED.iter().any(|replaced| is_same_option(replaced.0, key.value))
@@ -170,11 +167,11 @@ fn option<'t>(map: Map<'t>, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> 
 /// Adds the shared store as a variable, like the image in the old files. Their volume is not used
 /// as the default, because it is rarely mounted on the machine that compiles the pipeline.
 pub fn add_store_placeholder(conversion: &mut Conversion) {
-    let (old, mut edit) = (&conversion.text, None);
-    with_root(old, |root| {
-        let options = options(root).filter(|options| find(*options, "store").is_none());
-        let image = options.and_then(|options| find(options, "image"));
-        edit = image.and_then(|(key, _)| add_before(old, key.span.start as usize, "store: $store"));
+    let old = &conversion.text;
+    let edit = with_root(old, |root| {
+        let options = options(root).filter(|options| options.get("store").is_none())?;
+        let (image, _) = options.get("image")?;
+        add_before(old, image.span.start as usize, "store: $store")
     });
     let help = match edit {
         Some(_) => {
@@ -192,8 +189,8 @@ pub fn add_store_placeholder(conversion: &mut Conversion) {
 fn options(root: Yaml<'_>) -> Option<Map<'_>> {
     let mut found = None;
     walk(root, &mut |map| {
-        if find(map, "type").is_some_and(|(_, kind)| text_of(kind) == "argo") {
-            found = find(map, "config").and_then(|(_, options)| map_of(options));
+        if map.get("type").is_some_and(|(_, kind)| text_of(kind) == "argo") {
+            found = map.get("config").and_then(|(_, options)| options.as_map());
         }
     });
     found
@@ -202,10 +199,10 @@ fn options(root: Yaml<'_>) -> Option<Map<'_>> {
 /// The edits that move an option up and remove the mappings left empty.
 fn move_option(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>> {
     let mut names = old.split('.');
-    let top = option(options, names.next()?).filter(|_| find(options, new).is_none())?;
+    let top = option(options, names.next()?).filter(|_| options.get(new).is_none())?;
     let (mut removed, mut last) = (top, top);
     for name in names {
-        let parent = map_of(last.1)?;
+        let parent = last.1.as_map()?;
         let entry = option(parent, name)?;
         // An alias points to an earlier node, which other aliases may need.
         if entry.0.span.start < last.0.span.start {
@@ -226,8 +223,8 @@ fn volumes(text: &str, list: Yaml<'_>) -> Option<String> {
     let View::List(list) = list.view() else { return None };
     let mut all = Vec::new();
     for volume in list.iter() {
-        let volume = map_of(volume)?;
-        let claim = map_of(option(volume, "persistent_volume_claim")?.1)?;
+        let volume = volume.as_map()?;
+        let claim = option(volume, "persistent_volume_claim")?.1.as_map()?;
         if option(claim, "read_only")
             .is_some_and(|(_, flag)| !is_same_option(text_of(flag), "false"))
         {

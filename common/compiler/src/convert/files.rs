@@ -9,7 +9,7 @@ use super::{Conversion, ConversionNote, argo};
 use crate::compile_file;
 use crate::configuration::{Configuration, placeholders, read_configuration};
 use crate::diagnostic::{Diagnostics, Report, Severity};
-use crate::source::{Source, SourceSpan, Spanned};
+use crate::source::{Source, SourceSpan};
 use crate::yaml::{self, Map, View, Yaml};
 
 /// A conversion rule: a summary for the user, and a function that computes the edits.
@@ -53,12 +53,9 @@ const IGNORED_OPTIONS: [(&str, &str); 3] = [
 
 /// Whether the document has one of these top-level keys.
 pub fn has_key(text: &str, names: &[&str]) -> bool {
-    let mut is_found = false;
     with_root(text, |root| {
-        is_found =
-            map_of(root).is_some_and(|root| names.iter().any(|name| find(root, name).is_some()));
-    });
-    is_found
+        root.as_map().is_some_and(|root| names.iter().any(|name| root.get(name).is_some()))
+    })
 }
 
 /// The errors in a text that is not valid YAML.
@@ -124,7 +121,7 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
     for (option, reason) in IGNORED_OPTIONS {
         let mut lines = Vec::new();
         with_root(text, |root| {
-            walk(root, &mut |map| lines.extend(find(map, option).map(|(key, _)| key.span.start)));
+            walk(root, &mut |map| lines.extend(map.get(option).map(|(key, _)| key.span.start)));
         });
         let source = Source::new(path, text);
         if !lines.is_empty() {
@@ -139,11 +136,8 @@ pub fn convert_configuration(path: &str, text: &str) -> Conversion {
 impl Conversion {
     fn apply_rules(&mut self, rules: &[Rule], is_equivalent: &dyn Fn(&str) -> bool) {
         for rule in rules {
-            let mut edits = Vec::new();
-            with_root(&self.text, |root| {
-                if let View::Map(root) = root.view() {
-                    edits = (rule.edits)(&self.text, root);
-                }
+            let edits = with_root(&self.text, |root| {
+                root.as_map().map_or_else(Vec::new, |root| (rule.edits)(&self.text, root))
             });
             if edits.is_empty() {
                 continue;
@@ -168,12 +162,11 @@ fn notes(diagnostics: &Diagnostics) -> Vec<ConversionNote> {
     diagnostics.iter().map(note).collect()
 }
 
-/// Parses a document and calls `visit` with its root.
-pub fn with_root(text: &str, visit: impl FnOnce(Yaml<'_>)) {
+/// Parses a document and calls `visit` with its root. Returns the default if it is not valid YAML.
+pub fn with_root<T: Default>(text: &str, visit: impl FnOnce(Yaml<'_>) -> T) -> T {
     let source = Source::new("", text);
-    if let Some(tree) = yaml::load(text, &mut Report::new(&source)) {
-        visit(tree.root());
-    }
+    let tree = yaml::load(text, &mut Report::new(&source));
+    tree.as_ref().map(|tree| visit(tree.root())).unwrap_or_default()
 }
 
 pub fn walk<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
@@ -187,10 +180,6 @@ pub fn walk<'t>(node: Yaml<'t>, visit: &mut impl FnMut(Map<'t>)) {
     }
 }
 
-pub fn find<'t>(map: Map<'t>, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> {
-    map.iter().find(|(key, _)| key.value == name)
-}
-
 pub fn text_of<'t>(value: Yaml<'t>) -> &'t str {
     match value.view() {
         View::Scalar(scalar) => scalar.text,
@@ -200,19 +189,16 @@ pub fn text_of<'t>(value: Yaml<'t>) -> &'t str {
 
 /// The mapping under `dag:`, or the root itself.
 fn pipeline_of(root: Map<'_>) -> Map<'_> {
-    match find(root, "dag").map(|(_, dag)| dag.view()) {
-        Some(View::Map(dag)) => dag,
-        _ => root,
-    }
+    root.get("dag").and_then(|(_, dag)| dag.as_map()).unwrap_or(root)
 }
 
 /// All mappings with `steps`: the pipeline, its sections and branches.
-fn groups(root: Map<'_>) -> Vec<Map<'_>> {
+fn groups<'t>(root: Map<'t>) -> Vec<Map<'t>> {
     let mut stack = vec![pipeline_of(root)];
     let mut groups = Vec::new();
     while let Some(group) = stack.pop() {
         groups.push(group);
-        let inside = |map, name| find(map, name).and_then(|(_, value)| map_of(value));
+        let inside = |map: Map<'t>, name| map.get(name).and_then(|(_, value)| value.as_map());
         let steps: Vec<Map<'_>> = inside(group, "steps").map_or_else(Vec::new, maps_in);
         for step in steps {
             stack.extend(inside(step, "branch"));
@@ -223,21 +209,14 @@ fn groups(root: Map<'_>) -> Vec<Map<'_>> {
     groups
 }
 
-pub fn map_of(value: Yaml<'_>) -> Option<Map<'_>> {
-    match value.view() {
-        View::Map(map) => Some(map),
-        _ => None,
-    }
-}
-
 pub fn maps_in<'t>(map: Map<'t>) -> Vec<Map<'t>> {
-    map.iter().filter_map(|(_, value)| map_of(value)).collect()
+    map.iter().filter_map(|(_, value)| value.as_map()).collect()
 }
 
 fn steps(root: Map<'_>) -> Vec<Map<'_>> {
     let groups = groups(root).into_iter();
-    let steps = groups.filter_map(|group| map_of(find(group, "steps")?.1));
-    steps.flat_map(|steps| steps.iter().filter_map(|(_, step)| map_of(step))).collect()
+    let steps = groups.filter_map(|group| group.get("steps")?.1.as_map());
+    steps.flat_map(maps_in).collect()
 }
 
 fn replace(span: SourceSpan, new: &str) -> Edit {
@@ -246,22 +225,22 @@ fn replace(span: SourceSpan, new: &str) -> Edit {
 
 /// Renames a key in all these mappings, unless the new name is taken.
 fn rename(maps: Vec<Map<'_>>, old: &str, new: &str) -> Vec<Edit> {
-    let maps = maps.into_iter().filter(|map| find(*map, new).is_none());
-    maps.filter_map(|map| Some(replace(find(map, old)?.0.span, new))).collect()
+    let maps = maps.into_iter().filter(|map| map.get(new).is_none());
+    maps.filter_map(|map| Some(replace(map.get(old)?.0.span, new))).collect()
 }
 
 fn rename_as_is(_: &str, root: Map<'_>) -> Vec<Edit> {
-    let types = steps(root).into_iter().filter_map(|step| find(step, "type"));
+    let types = steps(root).into_iter().filter_map(|step| step.get("type"));
     let old = types.filter(|(_, kind)| text_of(*kind) == "as-is");
     old.map(|(_, kind)| replace(kind.span(), "stub")).collect()
 }
 
 fn add_python_command_type(text: &str, root: Map<'_>) -> Vec<Edit> {
-    if find(root, "dag").is_none() {
+    if root.get("dag").is_none() {
         return Vec::new();
     }
-    let untyped = steps(root).into_iter().filter(|step| find(*step, "command_type").is_none());
-    let commands = untyped.filter_map(|step| find(step, "command"));
+    let untyped = steps(root).into_iter().filter(|step| step.get("command_type").is_none());
+    let commands = untyped.filter_map(|step| step.get("command"));
     let functions = commands.filter(|(_, value)| PythonFunction::is_path(text_of(*value).trim()));
     let typed = functions.map(|(key, value)| {
         add(text, key.span.start as usize, value.span().end as usize, "command_type: python")
@@ -271,8 +250,8 @@ fn add_python_command_type(text: &str, root: Map<'_>) -> Vec<Edit> {
 
 fn unwrap_dag(text: &str, root: Map<'_>) -> Vec<Edit> {
     let others = root.iter().any(|(key, _)| !["dag", "parameters"].contains(&key.value));
-    let Some((key, dag)) = find(root, "dag").filter(|_| !others) else { return Vec::new() };
-    let first = map_of(dag).and_then(|dag| dag.iter().next());
+    let Some((key, dag)) = root.get("dag").filter(|_| !others) else { return Vec::new() };
+    let first = dag.as_map().and_then(|dag| dag.iter().next());
     let inner = first.map(|(first, _)| first.span.start as usize);
     inner.and_then(|inner| unwrap(text, key.span.start as usize, inner)).unwrap_or_default()
 }
@@ -298,7 +277,7 @@ fn rename_section_max_time(_: &str, root: Map<'_>) -> Vec<Edit> {
 }
 
 fn remove_default_type(text: &str, root: Map<'_>) -> Vec<Edit> {
-    let types = steps(root).into_iter().filter_map(|step| find(step, "type"));
+    let types = steps(root).into_iter().filter_map(|step| step.get("type"));
     let plain = types.filter(|(_, kind)| text_of(*kind) == "task");
     let removed =
         plain.map(|(key, kind)| remove(text, key.span.start as usize, kind.span().end as usize));
@@ -316,7 +295,7 @@ fn rename_services(_: &str, root: Map<'_>) -> Vec<Edit> {
 }
 
 fn rename_env_secrets(_: &str, root: Map<'_>) -> Vec<Edit> {
-    let kind = find(root, "secrets").and_then(|(_, secrets)| find(map_of(secrets)?, "type"));
+    let kind = root.get("secrets").and_then(|(_, secrets)| secrets.as_map()?.get("type"));
     let old = kind.filter(|(_, kind)| text_of(*kind).starts_with("env-secrets"));
     old.map(|(_, kind)| replace(kind.span(), "env")).into_iter().collect()
 }

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use dagmar_common::graph::is_inside;
+
 use super::edits::{Edit, apply};
 use super::{Conversion, ConversionNote};
 
@@ -29,12 +31,12 @@ pub fn convert_python(text: &str) -> Conversion {
         let rest = code[offset..at].split(';').next().unwrap_or_default();
         let module = first_word(rest);
         match verb {
-            "from" | "import" if is_in_package(module, PLUGINS) => {
+            "from" | "import" if is_inside(module, PLUGINS) => {
                 add_unresolved(format!(
                     "if `{module}` is a part of runnable: `dagmar` has no such module"
                 ));
             }
-            "from" if LEGACY_PACKAGES.iter().any(|old| is_in_package(module, old)) => {
+            "from" if LEGACY_PACKAGES.iter().any(|old| is_inside(module, old)) => {
                 offset += rest.len() - rest.trim_start().len();
                 let names = ImportedNames::parse(&code[offset + module.len()..]);
                 if !names.unknown.is_empty() {
@@ -81,7 +83,7 @@ fn import<'a>(
     packages: &mut Vec<&'a str>,
 ) -> Result<Option<Edit>, String> {
     let (module, name) = (first_word(part), part.split_whitespace().nth(2));
-    let Some(old) = LEGACY_PACKAGES.into_iter().find(|old| is_in_package(module, old)) else {
+    let Some(old) = LEGACY_PACKAGES.into_iter().find(|old| is_inside(module, old)) else {
         return Ok(None);
     };
     let new = match (&module[old.len()..], name) {
@@ -145,10 +147,6 @@ fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
         found.push(start..at);
     }
     found
-}
-
-fn is_in_package(module: &str, package: &str) -> bool {
-    module.strip_prefix(package).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// The names that an import statement takes from a module, as they are written there.

@@ -3,6 +3,7 @@
 use annotate_snippets::renderer::DecorStyle;
 use annotate_snippets::{AnnotationKind, Group, Level, Origin, Renderer, Snippet};
 use dagmar_common::error::escape_invisible;
+use dagmar_common::record::display::format_count;
 
 use super::{Diagnostic, Diagnostics, Severity};
 
@@ -39,10 +40,14 @@ impl Diagnostics {
         let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
         let counted = match (errors, warnings) {
             (0, 0) => return None,
-            (0, _) => pluralize(warnings, "warning"),
-            (_, 0) => pluralize(errors, "error"),
+            (0, _) => format_count(warnings as u64, "warning"),
+            (_, 0) => format_count(errors as u64, "error"),
             (_, _) => {
-                format!("{} and {}", pluralize(errors, "error"), pluralize(warnings, "warning"))
+                format!(
+                    "{} and {}",
+                    format_count(errors as u64, "error"),
+                    format_count(warnings as u64, "warning")
+                )
             }
         };
         let total = errors + warnings;
@@ -69,10 +74,6 @@ fn wrap(text: &str, indent: usize) -> String {
         width += length;
     }
     out
-}
-
-fn pluralize(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 impl Diagnostic {

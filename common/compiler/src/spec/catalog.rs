@@ -17,7 +17,7 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     }
     let Some(map) = field.map(report) else { return Catalog::default() };
     let fields = Fields::read(map, keys::CATALOG, "`catalog`", report);
-    let step_folder = fields.get("compute_data_folder").and_then(|field| field.text(report));
+    let step_folder = fields.text("compute_data_folder", report);
     let configuration = report.configuration.clone();
     let folder =
         step_folder.map(|step_folder| step_folder.value).or(configuration.data_folder.as_deref());
@@ -26,7 +26,7 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
         field.map_or_else(Vec::new, |field| read_patterns(field, folder, report))
     };
     let (get, put) = (patterns("get"), patterns("put"));
-    let mut flag = |key: &str| fields.get(key).and_then(|field| field.boolean(report));
+    let mut flag = |key: &str| fields.boolean(key, report);
     let (optional, store_copy) = (flag("optional"), flag("store_copy"));
     if get.is_empty() && put.is_empty() {
         return Catalog::default();

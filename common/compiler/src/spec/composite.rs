@@ -4,11 +4,12 @@ use std::collections::HashMap;
 
 use dagmar_common::graph::{SectionArgument, Task, check_step_name};
 use dagmar_common::limits::LOOP_ITERATIONS_MAX;
-use dagmar_common::parameter;
+
 use dagmar_common::value::Value;
 
 use super::defaults::{Defaults, min_time_limit};
 use super::fields::{Field, Fields};
+use super::parameter::check_parameter_name;
 use super::{
     BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, command, keys,
     pipeline,
@@ -36,7 +37,7 @@ pub(super) fn read<'t>(step: &CompositeReader<'_, 't>, report: &mut Report<'_>) 
         "conditional" => step.conditional(report),
         _ => step.read_loop(report),
     };
-    let fail_fast = step.fields.get("fail_fast").and_then(|field| field.boolean(report));
+    let fail_fast = step.fields.boolean("fail_fast", report);
     match read {
         Some((mode, branches)) => {
             let fail_fast = fail_fast == Some(true);
@@ -132,7 +133,7 @@ impl<'t> CompositeReader<'_, 't> {
         let name = self.required("use", report)?.text(report)?;
         let arguments = self.arguments(report);
         let sections = self.defaults.sections;
-        let found = sections.and_then(|all| all.iter().find(|(key, _)| key.value == name.value));
+        let found = sections.and_then(|all| all.get(name.value));
         let Some((key, value)) = found else {
             let message = format!("there is no section `{}`", sanitize(name.value));
             let known = sections.into_iter().flat_map(|all| all.iter().map(|(key, _)| key.value));
@@ -157,7 +158,7 @@ impl<'t> CompositeReader<'_, 't> {
         let parameter = self.required("parameter", report);
         let parameter = parameter.and_then(|field| read_parameter_name(field, report));
         let branches = self.branches(report);
-        let default = self.fields.get("default").filter(|field| !field.is_empty());
+        let default = self.fields.non_empty("default");
         let default = default.map(|field| self.body(field, report));
         let (parameter, mut branches) = (parameter?.value.to_owned(), branches?);
         reject_ambiguous_branches(&branches, self.fields, report);
@@ -173,7 +174,7 @@ impl<'t> CompositeReader<'_, 't> {
         let max = max.and_then(|field| field.unsigned(1, LOOP_ITERATIONS_MAX.into(), report));
         let body = self.required("branch", report).and_then(|field| self.body(field, report));
         let mut parameter = |key: &str| {
-            let field = self.fields.get(key).filter(|field| !field.is_empty());
+            let field = self.fields.non_empty(key);
             field.and_then(|field| read_parameter_name(field, report))
         };
         let (break_on, index_as) = (parameter("break_on"), parameter("index_as"));
@@ -262,15 +263,6 @@ impl<'t> CompositeReader<'_, 't> {
 fn read_parameter_name<'t>(field: Field<'t>, report: &mut Report<'_>) -> Option<Spanned<&'t str>> {
     let name = field.text(report)?;
     check_parameter_name(name, report).then_some(name)
-}
-
-fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
-    let is_name = parameter::is_name(name.value);
-    if !is_name {
-        let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
-        report.error(DiagnosticCode::Declaration, name.span, message).help(parameter::NAME_RULE);
-    }
-    is_name
 }
 
 /// True for what can follow a `$`: `$5.00` is a price, not a parameter.

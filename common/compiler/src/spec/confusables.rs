@@ -34,12 +34,7 @@ pub(crate) fn check<'t>(
 
 /// Writes characters outside ASCII as code points.
 fn escape_non_ascii(name: &str) -> String {
-    let escaped = name.chars().flat_map(|c| {
-        if c.is_ascii() {
-            c.to_string().chars().collect::<Vec<_>>()
-        } else {
-            c.escape_unicode().collect()
-        }
-    });
-    sanitize(&escaped.collect::<String>())
+    let escape =
+        |c: char| if c.is_ascii() { c.to_string() } else { c.escape_unicode().to_string() };
+    sanitize(&name.chars().map(escape).collect::<String>())
 }

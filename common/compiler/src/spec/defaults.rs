@@ -188,16 +188,14 @@ fn read_names(
 }
 
 fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
-    if let View::List(list) = field.value.view() {
-        let words = list.iter().map(|word| Field { key: field.key, value: word }.text(report));
-        let words: Option<Vec<_>> = words.map(|word| Some(word?.value.to_owned())).collect();
-        let words = words?;
-        if words.first().is_none_or(String::is_empty) {
+    if let View::List(_) = field.value.view() {
+        let argv = field.texts(report)?;
+        if argv.first().is_none_or(String::is_empty) {
             let message = "`shell` must name a program";
             report.error(DiagnosticCode::Command, field.span(), message);
             return None;
         }
-        return Some(Shell::Custom(words));
+        return Some(Shell::Custom(argv));
     }
     let name = field.text(report)?;
     match name.value {

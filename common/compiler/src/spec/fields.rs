@@ -49,8 +49,21 @@ impl<'t> Fields<'t> {
     }
 
     pub fn get(&self, name: &str) -> Option<Field<'t>> {
-        let (key, value) = self.map.iter().find(|(key, _)| key.value == name)?;
+        let (key, value) = self.map.get(name)?;
         Some(Field { key, value })
+    }
+
+    /// Like [`Fields::get`], but a key without a value counts as absent.
+    pub fn non_empty(&self, name: &str) -> Option<Field<'t>> {
+        self.get(name).filter(|field| !field.is_empty())
+    }
+
+    pub fn text(&self, name: &str, report: &mut Report<'_>) -> Option<Spanned<&'t str>> {
+        self.get(name)?.text(report)
+    }
+
+    pub fn boolean(&self, name: &str, report: &mut Report<'_>) -> Option<bool> {
+        self.get(name)?.boolean(report)
     }
 
     /// Returns whichever of two synonymous keys is present.
@@ -107,11 +120,14 @@ impl<'t> Field<'t> {
         }
     }
 
+    /// Reads a list of scalars as text; stops at the first error.
+    pub fn texts(self, report: &mut Report<'_>) -> Option<Vec<String>> {
+        let items = self.list(report)?.iter().map(|value| Field { key: self.key, value });
+        items.map(|item| Some(item.text(report)?.value.to_owned())).collect()
+    }
+
     pub fn map(self, report: &mut Report<'_>) -> Option<Map<'t>> {
-        match self.value.view() {
-            View::Map(map) => Some(map),
-            _ => self.reject("a mapping", report),
-        }
+        self.value.as_map().or_else(|| self.reject("a mapping", report))
     }
 
     pub fn boolean(self, report: &mut Report<'_>) -> Option<bool> {

@@ -8,7 +8,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::artifact::PathPattern;
-use dagmar_common::graph::{Function, PythonFunction, SecretSource, TaskCommand, is_env_name};
+use dagmar_common::graph::{
+    Function, PYTHON_PATH_VARIABLE, PythonFunction, SecretSource, TaskCommand, is_env_name,
+};
 
 use super::defaults::Defaults;
 use crate::diagnostic::Report;
@@ -16,8 +18,7 @@ use crate::file::read_file;
 
 /// The name under which such code imports the API.
 const MAGNUS: &str = "magnus";
-/// The variable with a program's directories, which are on the module path of its steps.
-const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
+
 /// Modules beyond this number are not read.
 const MODULES_MAX: usize = 1_000;
 /// Standard login variables, which are never meant as secrets.
@@ -41,7 +42,7 @@ pub(super) fn read(
     let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
     let Function::Process(command) = function else { return ImplicitRequests::default() };
     let working_dir = Path::new(environment.working_dir.as_deref().unwrap_or_default());
-    let python_path = environment.env.iter().filter(|(name, _)| name == PYTHON_PATH);
+    let python_path = environment.env.iter().filter(|(name, _)| name == PYTHON_PATH_VARIABLE);
     let python_path =
         python_path.flat_map(|(_, paths)| paths.split(':')).map(|path| working_dir.join(path));
     let dirs: Vec<PathBuf> = std::iter::once(working_dir.to_owned()).chain(python_path).collect();

@@ -25,7 +25,7 @@ pub(crate) fn read(
         report.error(DiagnosticCode::Command, path.span, message).help(help);
         return None;
     };
-    let mut text = |key: &str| step.get(key).and_then(|field| field.text(report));
+    let mut text = |key: &str| step.text(key, report);
     let (output, tag) = (text("notebook_output_path"), text("output_cell_tag"));
     let output_path =
         output.map_or_else(|| format!("{stem}_out{SUFFIX}"), |configured| configured.value.into());

@@ -64,11 +64,7 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
     let Some(map) = field.map(report) else { return Vec::new() };
     let mut parameters = Vec::with_capacity(map.len());
     for (name, value) in map.iter() {
-        if !parameter::is_name(name.value) {
-            let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
-            report
-                .error(DiagnosticCode::Declaration, name.span, message)
-                .help(parameter::NAME_RULE);
+        if !check_parameter_name(name, report) {
             continue;
         }
         if parameter::is_reserved(name.value) {
@@ -92,6 +88,15 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
     }
     confusables::check(parameters.iter().map(|parameter| parameter.name), report);
     parameters
+}
+
+pub(super) fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
+    let is_name = parameter::is_name(name.value);
+    if !is_name {
+        let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
+        report.error(DiagnosticCode::Declaration, name.span, message).help(parameter::NAME_RULE);
+    }
+    is_name
 }
 
 /// True for a declaration, false for a mapping that is itself the value.
@@ -153,7 +158,7 @@ fn read_declaration<'t>(
         }
         None => None,
     };
-    let description = fields.get("description").and_then(|field| field.text(report));
+    let description = fields.text("description", report);
     Some(ParameterSpec {
         name,
         kind,

@@ -29,7 +29,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
         report.error(DiagnosticCode::WrongType, top.span, message).help(help);
         return None;
     }
-    let Some((key, value)) = top.iter().find(|(key, _)| key.value == "dag") else {
+    let Some((key, value)) = top.get("dag") else {
         let fields = Fields::read(top, keys::PIPELINE, "a pipeline", report);
         let start = SourceSpan { start: top.span.start, end: top.span.start };
         return read_pipeline(start, &fields, fields.get("parameters"), false, report);
@@ -37,7 +37,7 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     warn_beside_dag(top, report);
     let map = Field { key, value }.map(report)?;
     let fields = Fields::read(map, keys::PIPELINE, "`dag`", report);
-    let outside = top.iter().find(|(key, _)| key.value == "parameters");
+    let outside = top.get("parameters");
     let outside = outside.map(|(key, value)| Field { key, value });
     let parameters = match (fields.get("parameters"), outside) {
         (Some(inside), Some(outside)) => {
@@ -73,7 +73,7 @@ fn read_pipeline<'t>(
     report: &mut Report<'_>,
 ) -> Option<PipelineSpec<'t>> {
     let mut text = |key: &str| {
-        let text = fields.get(key).and_then(|field| field.text(report));
+        let text = fields.text(key, report);
         text.map_or_else(String::new, |text| text.value.to_owned())
     };
     let (name, description) = (text("name"), text("description"));
@@ -103,8 +103,8 @@ pub(crate) fn read_section<'t>(
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
 ) -> Option<SectionSpec<'t>> {
-    let start_at = fields.get("start_at").and_then(|field| field.text(report));
-    let fail_fast = fields.get("fail_fast").and_then(|field| field.boolean(report));
+    let start_at = fields.text("start_at", report);
+    let fail_fast = fields.boolean("fail_fast", report);
     let Some(field) = fields.get("steps") else {
         if !fields.has_misspelling_of("steps") {
             report.error(DiagnosticCode::MissingKey, span, "there are no `steps` here");

@@ -1,40 +1,20 @@
 //! The policy of a task: `retry`, `timeout`, `resources`, `exclusive`, `mutex`, `idempotent`.
 
-use dagmar_common::graph::{self, Backoff, ExecutionGuarantees, Placement, Resources};
+use dagmar_common::graph::{self, Backoff, ExecutionGuarantees, Task, parse_thousandths};
 use dagmar_common::limits::{ATTEMPTS_MAX, BACKOFF_CAP_DEFAULT, TASK_CPUS_MAX};
 use dagmar_common::record::display::format_cpus;
-use dagmar_common::time::Span;
 
 use super::fields::{Field, Fields, describe_value};
 use super::{keys, placement};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
-#[derive(Clone, Debug)]
-pub(crate) struct Policy {
-    pub max_attempts: u32,
-    pub retry_on: Vec<u8>,
-    pub backoff: Option<Backoff>,
-    pub time_limit: Option<Span>,
-    pub resources: Resources,
-    pub placement: Placement,
-    pub guarantees: ExecutionGuarantees,
-    pub mutex: Option<String>,
-}
-
-pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
-    let mut policy = Policy {
-        max_attempts: 1,
-        retry_on: Vec::new(),
-        backoff: None,
-        time_limit: None,
-        resources: Resources::default(),
-        placement: Placement::default(),
-        guarantees: ExecutionGuarantees::default(),
-        mutex: step.get("mutex").and_then(|field| read_mutex(field, report)),
-    };
+/// Returns a task that has the step's policy, and defaults for everything else.
+pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
+    let mutex = step.get("mutex").and_then(|field| read_mutex(field, report));
+    let mut task = Task { mutex, ..Task::default() };
     let retry = step.get("retry");
-    let nested = retry.and_then(|retry| read_retry(retry, &mut policy, report));
+    let nested = retry.and_then(|retry| read_retry(retry, &mut task, report));
     if let Some(attempts) = step.get("max_attempts") {
         if let Some(nested) = nested {
             let message = "`max_attempts` stands in the step and in its `retry`";
@@ -43,24 +23,24 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
                 .note(nested.key.span, "and here")
                 .help("keep one of them");
         } else if let Some(number) = read_attempts(attempts, report) {
-            policy.max_attempts = number;
+            task.max_attempts = number;
         }
     }
     if let Some(limit) = step.either("timeout", "max_time", report) {
-        policy.time_limit = limit.duration(report);
+        task.time_limit = limit.duration(report);
     }
     if let Some(resources) = step.get("resources") {
-        read_resources(resources, &mut policy, report);
+        read_resources(resources, &mut task, report);
     }
-    placement::read(step, &mut policy.placement, report);
-    let exclusive = step.get("exclusive").and_then(|field| field.boolean(report));
-    let idempotent = step.get("idempotent").and_then(|field| field.boolean(report));
-    policy.guarantees = ExecutionGuarantees {
+    placement::read(step, &mut task.placement, report);
+    let exclusive = step.boolean("exclusive", report);
+    let idempotent = step.boolean("idempotent", report);
+    task.guarantees = ExecutionGuarantees {
         // While a lost process may still be running, no other may acquire its mutex.
-        exclusive: exclusive == Some(true) || policy.mutex.is_some(),
+        exclusive: exclusive == Some(true) || task.mutex.is_some(),
         at_most_once: idempotent == Some(false),
     };
-    policy
+    task
 }
 
 fn read_mutex(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
@@ -74,27 +54,23 @@ fn read_mutex(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
 }
 
 /// Reads `retry`, and returns its field `max_attempts` if it has one.
-fn read_retry<'t>(
-    retry: Field<'t>,
-    policy: &mut Policy,
-    report: &mut Report<'_>,
-) -> Option<Field<'t>> {
+fn read_retry<'t>(retry: Field<'t>, task: &mut Task, report: &mut Report<'_>) -> Option<Field<'t>> {
     if let View::Scalar(scalar) = retry.value.view()
         && scalar.unsigned().is_some()
     {
         // In Magnus 0.4, `retry` was just the number of attempts.
-        policy.max_attempts = read_attempts(retry, report).unwrap_or(1);
+        task.max_attempts = read_attempts(retry, report).unwrap_or(1);
         return Some(retry);
     }
     let View::Map(map) = retry.value.view() else {
         return retry.reject("a number or a mapping", report);
     };
     let fields = Fields::read(map, keys::RETRY, "`retry`", report);
-    policy.backoff = fields.get("backoff").and_then(|backoff| read_backoff(backoff, report));
-    policy.retry_on = fields.get("on").map_or_else(Vec::new, |on| read_exit_codes(on, report));
+    task.backoff = fields.get("backoff").and_then(|backoff| read_backoff(backoff, report));
+    task.retry_on = fields.get("on").map_or_else(Vec::new, |on| read_exit_codes(on, report));
     let attempts = fields.get("max_attempts");
     if let Some(number) = attempts.and_then(|attempts| read_attempts(attempts, report)) {
-        policy.max_attempts = number;
+        task.max_attempts = number;
     }
     attempts
 }
@@ -144,10 +120,10 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     Some(Backoff { initial, max })
 }
 
-fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>) {
+fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
     let Some(map) = field.map(report) else { return };
     let fields = Fields::read(map, keys::RESOURCES, "`resources`", report);
-    placement::read_amounts(&fields, &mut policy.placement, report);
+    placement::read_amounts(&fields, &mut task.placement, report);
     let Some(cpus) = fields.get("cpus") else { return };
     let millis = match cpus.value.view() {
         View::Invalid => return,
@@ -156,7 +132,7 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
     };
     match millis {
         Some(millis) if (1..=TASK_CPUS_MAX * 1_000).contains(&millis) => {
-            policy.resources.cpu_millis = millis;
+            task.resources.cpu_millis = millis;
             let capacity = report.capacity.as_ref().map(|capacity| capacity.cpu_millis);
             if let Some(capacity) = capacity.filter(|capacity| *capacity < millis) {
                 let (requested, capacity) =
@@ -177,14 +153,9 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
     }
 }
 
-/// Reads a number of CPUs with at most three decimals as milli-cpus.
+/// Reads a number of CPUs as milli-cpus.
 fn parse_cpus(text: &str) -> Option<u32> {
-    let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let all_digits = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
-    if integer.is_empty() || fraction.len() > 3 || !all_digits(integer) || !all_digits(fraction) {
-        return None;
-    }
-    format!("{integer}{fraction:0<3}").parse().ok()
+    parse_thousandths(text)?.try_into().ok()
 }
 
 #[cfg(test)]

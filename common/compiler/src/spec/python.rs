@@ -11,7 +11,7 @@ use crate::yaml::View;
 pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEnvironment> {
     let fields = Fields::read(field.map(report)?, keys::PYTHON, "`python`", report);
     let mut environment = PythonEnvironment::default();
-    if let Some(version) = fields.get("version").and_then(|field| field.text(report)) {
+    if let Some(version) = fields.text("version", report) {
         if !PythonEnvironment::is_version(version.value) {
             let message = format!("`{}` is no version of Python", sanitize(version.value));
             let help = "write it in quotes, such as `version: \"3.12\"`";
@@ -22,11 +22,7 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
     }
     if let Some(field) = fields.get("requirements") {
         match field.value.view() {
-            View::List(list) => {
-                let texts = list.iter().map(|value| Field { key: field.key, value }.text(report));
-                let texts = texts.map(|text| Some(text?.value.to_owned()));
-                environment.packages = texts.collect::<Option<_>>()?;
-            }
+            View::List(_) => environment.packages = field.texts(report)?,
             _ => environment.requirements = read_path(field, report)?,
         }
     }

@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
+use dagmar_common::artifact;
 use dagmar_common::graph::{
     Function, ParameterKind, PythonFunction, Return, ReturnKind, TaskCommand,
 };
-use dagmar_common::{artifact, parameter as names};
 
 use super::fields::{Field, Fields};
 use super::{keys, parameter};
@@ -68,7 +68,7 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
         }
         return None;
     };
-    let declared = match fields.get("type") {
+    let declared_type = match fields.get("type") {
         Some(field) if kind == Some(ReturnKind::Object) => {
             let message = "an object has no `type`, since only Python can read it";
             report.error(DiagnosticCode::SynonymousKeys, field.key.span, message);
@@ -78,7 +78,7 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
         None => ParameterKind::Any,
     };
     let name = name.text(report)?;
-    Some((name, Return { kind: kind?, declared_type: declared, ..Return::json(name.value) }))
+    Some((name, Return { kind: kind?, declared_type, ..Return::json(name.value) }))
 }
 
 fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
@@ -99,9 +99,7 @@ fn check_name<'t>(
     first_seen: &mut HashMap<&'t str, SourceSpan>,
     report: &mut Report<'_>,
 ) -> bool {
-    if !names::is_name(name.value) {
-        let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
-        report.error(DiagnosticCode::Declaration, name.span, message).help(names::NAME_RULE);
+    if !parameter::check_parameter_name(name, report) {
         return false;
     }
     if let Some(first) = first_seen.insert(name.value, name.span) {

@@ -11,14 +11,8 @@ use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
-/// The source types, each followed by its aliases in Magnus and runnable.
-const TYPES: [&[&str]; 5] = [
-    &["env", "env-secrets", "env-secrets-manager", "do-nothing"],
-    &["dotenv"],
-    &["files"],
-    &["command"],
-    &["aws-secrets-manager", "aws"],
-];
+/// The source types, without their aliases in Magnus and runnable.
+const TYPES: [&str; 5] = ["env", "dotenv", "files", "command", "aws-secrets-manager"];
 const KNOWN_TYPES: &str = "env, dotenv, files, command, aws-secrets-manager, or exec:NAME";
 
 /// Reads the names of a step's secrets.
@@ -60,7 +54,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         return None;
     }
     let map = field.map(report)?;
-    if let Some((_, value)) = map.iter().find(|(key, _)| key.value == "type")
+    if let Some((_, value)) = map.get("type")
         && let View::Scalar(scalar) = value.view()
         && let kind = (Spanned { value: scalar.text, span: scalar.span })
         && plugin::is_plugin(kind)
@@ -86,15 +80,15 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         let field = inner.get(key).or(outer.get(key));
         field.and_then(|field| field.text(report)).map(|text| text.value.to_owned())
     };
-    match TYPES.iter().position(|names| names.contains(&kind.value)) {
-        Some(0) => {
+    match kind.value {
+        "env" | "env-secrets" | "env-secrets-manager" | "do-nothing" => {
             let (prefix, suffix) = (text("prefix"), text("suffix"));
             let (prefix, suffix) = (prefix.unwrap_or_default(), suffix.unwrap_or_default());
             Some(SecretSource::Environment { prefix, suffix })
         }
-        Some(1) => Some(SecretSource::Dotenv { file: text("location").unwrap_or(".env".into()) }),
-        Some(2) => Some(SecretSource::Files { folder: text("location").unwrap_or_default() }),
-        Some(3) => match text("command") {
+        "dotenv" => Some(SecretSource::Dotenv { file: text("location").unwrap_or(".env".into()) }),
+        "files" => Some(SecretSource::Files { folder: text("location").unwrap_or_default() }),
+        "command" => match text("command") {
             Some(text) => Some(SecretSource::Command { text }),
             None => {
                 let message = "`secrets` has no `command`";
@@ -103,14 +97,14 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
                 None
             }
         },
-        Some(_) => {
+        "aws-secrets-manager" | "aws" => {
             let mut text = |key: &str| text(key).unwrap_or_default();
             let (region, prefix, location) = (text("region"), text("prefix"), text("location"));
             Some(SecretSource::Aws { region, prefix, location })
         }
-        None => {
+        _ => {
             let message = format!("unknown type of secrets `{}`", sanitize(kind.value));
-            let help = did_you_mean(kind.value, TYPES.iter().map(|names| names[0]));
+            let help = did_you_mean(kind.value, TYPES);
             let help = help.unwrap_or_else(|| format!("types: {KNOWN_TYPES}"));
             report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
             None

@@ -33,7 +33,7 @@ pub(crate) fn read<'t>(
         return StepSpec { name, kind, next: None, on_failure: None, needs: None, condition: None };
     };
     // The type is looked up first, because it decides which keys are allowed.
-    let kind = map.iter().find(|(key, _)| key.value == "type");
+    let kind = map.get("type");
     let kind = kind.map_or(Some("task"), |(key, value)| read_type(Field { key, value }, report));
     let (keys, owner) = keys_of(kind);
     let fields = Fields::read(map, keys, owner, report);
@@ -141,7 +141,7 @@ fn reject_finalizer(condition: &ConditionSpec, report: &mut Report<'_>) {
 }
 
 fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> StepKind<'t> {
-    let message = fields.get("message").and_then(|field| field.text(report));
+    let message = fields.text("message", report);
     if let Some(message) = message.filter(|text| text.value.len() > CONDITION_BYTES_MAX) {
         let text = format!("`message` is longer than {CONDITION_BYTES_MAX} bytes");
         report.error(DiagnosticCode::TooLarge, message.span, text);
@@ -213,21 +213,15 @@ fn read_task<'t>(
     environment.python.take_if(|_| environment.container.is_some());
     StepKind::Task(Box::new(Task {
         function,
-        max_attempts: policy.max_attempts,
-        retry_on: policy.retry_on,
-        backoff: policy.backoff,
         time_limit: min_time_limit(policy.time_limit, settings.time_limit),
-        resources: policy.resources,
-        placement: policy.placement,
-        guarantees: policy.guarantees,
-        mutex: policy.mutex,
         environment,
         returns,
         catalog,
         secrets,
-        cache: fields.get("cache").and_then(|field| field.boolean(report)) == Some(true),
+        cache: fields.boolean("cache", report) == Some(true),
         varies: patterns("varies", report),
         keep: patterns("keep", report),
         reads: patterns("reads", report),
+        ..policy
     }))
 }

@@ -111,6 +111,10 @@ impl<'t> Yaml<'t> {
         }
     }
 
+    pub fn as_map(self) -> Option<Map<'t>> {
+        if let View::Map(map) = self.view() { Some(map) } else { None }
+    }
+
     /// The kind with its article, for messages: `a list`, `an integer`.
     pub fn kind(self) -> &'static str {
         match self.view() {
@@ -143,6 +147,10 @@ impl<'t> Map<'t> {
             let value = Yaml { tree: self.tree, id: *value };
             (Spanned { value: node.content.text(), span: node.span }, value)
         })
+    }
+
+    pub fn get(self, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> {
+        self.iter().find(|(key, _)| key.value == name)
     }
 
     pub fn is_empty(self) -> bool {
