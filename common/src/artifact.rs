@@ -66,12 +66,6 @@ pub fn all_objects_pattern() -> String {
     format!("{OBJECTS_DIR}**")
 }
 
-/// True for the pattern of all objects. Graphs of earlier releases have one without directories,
-/// and `apply` must leave it as it is.
-pub fn is_all_objects_pattern(pattern: &str) -> bool {
-    matches!(pattern.strip_prefix(OBJECTS_DIR), Some("*" | "**"))
-}
-
 /// True for a pattern without wildcards.
 pub fn is_literal(pattern: &str) -> bool {
     !pattern.contains(WILDCARDS)

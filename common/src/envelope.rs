@@ -49,30 +49,6 @@ pub enum EnvelopeKind {
     Sources = 16,
 }
 
-impl EnvelopeKind {
-    fn from_number(number: u16) -> Option<Self> {
-        Some(match number {
-            1 => EnvelopeKind::Batch,
-            2 => EnvelopeKind::HardState,
-            3 => EnvelopeKind::Membership,
-            4 => EnvelopeKind::SnapshotChunk,
-            5 => EnvelopeKind::SnapshotFooter,
-            6 => EnvelopeKind::Watermark,
-            7 => EnvelopeKind::Segment,
-            8 => EnvelopeKind::Manifest,
-            9 => EnvelopeKind::WorkerRecord,
-            10 => EnvelopeKind::LogEntry,
-            11 => EnvelopeKind::Graph,
-            12 => EnvelopeKind::LogChunk,
-            13 => EnvelopeKind::WorkerIdentity,
-            14 => EnvelopeKind::CodeSnapshot,
-            15 => EnvelopeKind::PersistedStart,
-            16 => EnvelopeKind::Sources,
-            _ => return None,
-        })
-    }
-}
-
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:
 /// a damaged length is reported as `Corrupt`, not as `Torn`.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -151,7 +127,7 @@ pub fn open_first(
     if expected != found {
         return Err(EnvelopeError::Corrupt { expected, found });
     }
-    if EnvelopeKind::from_number(found_kind) != Some(kind) {
+    if found_kind != kind as u16 {
         return Err(EnvelopeError::WrongKind { expected: kind as u16, found: found_kind });
     }
     if version > max_version || version == 0 {

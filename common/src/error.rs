@@ -17,117 +17,82 @@ pub struct Error {
     pub help: Vec<String>,
 }
 
-/// The kind of an error. Numbers are stable, because scripts compare them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[repr(u16)]
-pub enum Code {
+/// Declares the codes with their numbers and their machine-readable names.
+macro_rules! codes {
+    ($($(#[$doc:meta])* $name:ident = $number:literal => $reason:literal,)*) => {
+        /// The kind of an error. Numbers are stable, because scripts compare them.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[repr(u16)]
+        pub enum Code {
+            $($(#[$doc])* $name = $number,)*
+        }
+
+        impl Code {
+            pub const ALL: [Code; [$($number),*].len()] = [$(Code::$name,)*];
+
+            /// The machine-readable name of the code.
+            pub fn reason(self) -> &'static str {
+                match self {
+                    $(Code::$name => $reason,)*
+                }
+            }
+        }
+    };
+}
+
+codes! {
     /// The pipeline file does not exist.
-    NoPipelineFile = 1,
+    NoPipelineFile = 1 => "NO_PIPELINE_FILE",
     /// The command line is incomplete or contradicts itself.
-    Usage = 2,
+    Usage = 2 => "USAGE",
     /// The pipeline or its parameters have errors, each with a code of its own (E0101 to E0299).
-    BadPipeline = 100,
+    BadPipeline = 100 => "BAD_PIPELINE",
     /// The submitted graph is not valid.
-    BadGraph = 140,
+    BadGraph = 140 => "BAD_GRAPH",
     /// The files of the project cannot be uploaded to a cluster.
-    BadProject = 155,
+    BadProject = 155 => "BAD_PROJECT",
     /// The run id is not allowed, or is taken.
-    BadRunId = 300,
-    RunIdTaken = 301,
+    BadRunId = 300 => "BAD_RUN_ID",
+    RunIdTaken = 301 => "ALREADY_EXISTS",
     /// The run has ended, and the request needs a live one.
-    RunEnded = 302,
+    RunEnded = 302 => "RUN_ENDED",
     /// The process that owned the run is gone.
-    Interrupted = 303,
+    Interrupted = 303 => "INTERRUPTED",
     /// The run is still in progress, and the request needs a stopped one.
-    StillRunning = 304,
+    StillRunning = 304 => "STILL_RUNNING",
     /// A request id was used again with different content.
-    RequestReused = 305,
+    RequestReused = 305 => "REQUEST_REUSED",
     /// Too many requests are waiting; try again later.
-    Busy = 306,
+    Busy = 306 => "BUSY",
     /// No step of the run would run again.
-    NothingToRetry = 307,
+    NothingToRetry = 307 => "NOTHING_TO_RETRY",
     /// Artifacts of earlier steps are missing from the catalog.
-    FilesMissing = 309,
+    FilesMissing = 309 => "FILES_MISSING",
     /// The object belongs to another user, or the request is not allowed.
-    Forbidden = 401,
+    Forbidden = 401 => "FORBIDDEN",
     /// The owner of the run does not respond.
-    Unreachable = 501,
-    Ambiguous = 701,
-    NotFound = 702,
+    Unreachable = 501 => "UNREACHABLE",
+    Ambiguous = 701 => "AMBIGUOUS",
+    NotFound = 702 => "NOT_FOUND",
     /// Stored bytes differ from those that were written.
-    Damaged = 901,
+    Damaged = 901 => "DAMAGED",
     /// An I/O operation failed.
-    Storage = 902,
+    Storage = 902 => "STORAGE",
     /// The data or the request comes from a newer version of the program.
-    Newer = 903,
+    Newer = 903 => "NEWER",
     /// The data or the request comes from an older build that is no longer supported.
-    Older = 904,
+    Older = 904 => "OLDER",
     /// A bug in Dagmar.
-    Internal = 999,
+    Internal = 999 => "INTERNAL",
 }
 
 impl Code {
-    pub const ALL: [Code; 23] = [
-        Code::NoPipelineFile,
-        Code::Usage,
-        Code::BadPipeline,
-        Code::BadGraph,
-        Code::BadProject,
-        Code::BadRunId,
-        Code::RunIdTaken,
-        Code::RunEnded,
-        Code::Interrupted,
-        Code::StillRunning,
-        Code::RequestReused,
-        Code::Busy,
-        Code::NothingToRetry,
-        Code::FilesMissing,
-        Code::Forbidden,
-        Code::Unreachable,
-        Code::Ambiguous,
-        Code::NotFound,
-        Code::Damaged,
-        Code::Storage,
-        Code::Newer,
-        Code::Older,
-        Code::Internal,
-    ];
-
     pub fn number(self) -> u16 {
         self as u16
     }
 
     pub fn from_number(number: u16) -> Option<Self> {
         Code::ALL.into_iter().find(|code| code.number() == number)
-    }
-
-    /// The machine-readable name of the code.
-    pub fn reason(self) -> &'static str {
-        match self {
-            Code::NoPipelineFile => "NO_PIPELINE_FILE",
-            Code::Usage => "USAGE",
-            Code::BadPipeline => "BAD_PIPELINE",
-            Code::BadGraph => "BAD_GRAPH",
-            Code::BadProject => "BAD_PROJECT",
-            Code::BadRunId => "BAD_RUN_ID",
-            Code::RunIdTaken => "ALREADY_EXISTS",
-            Code::RunEnded => "RUN_ENDED",
-            Code::Interrupted => "INTERRUPTED",
-            Code::StillRunning => "STILL_RUNNING",
-            Code::RequestReused => "REQUEST_REUSED",
-            Code::Busy => "BUSY",
-            Code::NothingToRetry => "NOTHING_TO_RETRY",
-            Code::FilesMissing => "FILES_MISSING",
-            Code::Forbidden => "FORBIDDEN",
-            Code::Unreachable => "UNREACHABLE",
-            Code::Ambiguous => "AMBIGUOUS",
-            Code::NotFound => "NOT_FOUND",
-            Code::Damaged => "DAMAGED",
-            Code::Storage => "STORAGE",
-            Code::Newer => "NEWER",
-            Code::Older => "OLDER",
-            Code::Internal => "INTERNAL",
-        }
     }
 }
 

@@ -20,6 +20,8 @@ pub mod plugin;
 pub mod record;
 pub mod schedule;
 pub mod scope;
+#[cfg(test)]
+mod test_random;
 pub mod time;
 pub mod trace;
 pub mod value;

@@ -169,8 +169,6 @@ pub const RECONNECT_GRACE: Span = Span::from_secs(2);
 pub const EXCLUSIVE_LEASE_TIME: Span = Span::from_millis(30_000 * 99 / 100 - 7_000);
 /// An exclusive trial does not start if it may run for less time than this.
 pub const EXCLUSIVE_REMAINING_MIN: Span = Span::from_secs(1);
-/// How long a supervisor that expects a new daemon waits for it.
-pub const DISCONNECTED_MAX: Span = Span::from_secs(24 * 3_600);
 /// Heartbeats are collected for this long and confirmed by one quorum round.
 pub const QUORUM_ROUND_INTERVAL: Span = Span::from_millis(250);
 /// A quorum round that was not answered within this time is repeated.

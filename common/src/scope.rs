@@ -311,6 +311,7 @@ impl Scope {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_random::Random;
 
     fn view(entries: &[(&str, Rank, &str)]) -> ValueView {
         entries.iter().fold(ValueView::default(), |view, (name, rank, value)| {
@@ -355,18 +356,14 @@ mod tests {
 
     #[test]
     fn joining_agrees_with_a_plain_map_and_keeps_one_shape() {
-        let mut seed = 7_u64;
-        let mut random = move |bound: u64| {
-            seed = seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            (seed >> 33) % bound
-        };
+        let mut random = Random(7);
         for _ in 0..300 {
             let mut plain: BTreeMap<String, (Rank, String)> = BTreeMap::new();
             let mut sides = [ValueView::default(), ValueView::default()];
-            for _ in 0..random(60) {
-                let (name, rank) = (format!("n{}", random(25)), random(50) as Rank);
+            for _ in 0..random.below(60) {
+                let (name, rank) = (format!("n{}", random.below(25)), random.below(50) as Rank);
                 let value = format!("{name}@{rank}");
-                let side = random(2) as usize;
+                let side = random.below(2) as usize;
                 sides[side] = sides[side].with(&name.as_str().into(), rank, Value::text(&value));
                 let slot = plain.entry(name).or_insert((rank, value.clone()));
                 if rank > slot.0 {

@@ -118,20 +118,6 @@ impl WallTime {
         format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
     }
 
-    /// Parses the output of [`rfc3339`](Self::rfc3339).
-    pub fn from_rfc3339(text: &str) -> Option<WallTime> {
-        let parts = text.strip_suffix('Z')?.split(['-', 'T', ':', '.']);
-        let parts: Vec<i64> =
-            parts.map(|part| part.parse::<u16>().ok().map(i64::from)).collect::<Option<_>>()?;
-        let [year, month, day, hour, minute, second, millis] = parts[..] else { return None };
-        // Years start in March here, so that the leap day is the last.
-        let (year, month) = (year - i64::from(month < 3), (month + 9) % 12);
-        let years = year * 365 + year / 4 - year / 100 + year / 400;
-        let days = years + (153 * month + 2) / 5 + day - 719_469;
-        let seconds = ((days * 24 + hour) * 60 + minute) * 60 + second;
-        Some(WallTime((seconds * 1_000 + millis) * 1_000)).filter(|time| time.rfc3339() == text)
-    }
-
     /// The time since `earlier`; 0 if the clock was set back in between.
     pub fn since(self, earlier: WallTime) -> Span {
         Span(u64::try_from(self.0.saturating_sub(earlier.0)).unwrap_or(0))

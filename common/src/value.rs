@@ -152,6 +152,7 @@ fn write_json_string(text: &str, out: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_random::Random;
 
     #[track_caller]
     fn check(input: &str, expected: &str) {
@@ -182,16 +183,6 @@ mod tests {
         check("[1,", "\"[1,\"");
     }
 
-    /// A small generator with a fixed algorithm.
-    struct Random(u64);
-
-    impl Random {
-        fn below(&mut self, bound: usize) -> usize {
-            self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            (self.0 >> 33) as usize % bound
-        }
-    }
-
     /// A step that reads a text as a shell variable and writes it again must not change it.
     #[test]
     fn a_scalar_text_keeps_every_byte() {
@@ -202,7 +193,8 @@ mod tests {
         let mut random = Random(11);
         for _ in 0..200_000 {
             let count = 1 + random.below(6);
-            let text: String = (0..count).map(|_| tokens[random.below(tokens.len())]).collect();
+            let text: String =
+                (0..count).map(|_| tokens[random.below(tokens.len() as u32) as usize]).collect();
             let value = Value::infer(&text);
             if text.trim_matches(JSON_WHITESPACE).starts_with('"') && value.unquoted() != text {
                 let quoted: String = serde_json::from_str(&text).expect("a JSON string");

@@ -204,8 +204,7 @@ pub struct Return {
 impl Return {
     /// A value of any type that JSON can hold.
     pub fn json(name: &str) -> Self {
-        let (kind, declared) = (ReturnKind::Json, ParameterKind::Any);
-        Return { name: name.to_owned(), kind, declared_type: declared }
+        Return { name: name.to_owned(), kind: ReturnKind::Json, declared_type: ParameterKind::Any }
     }
 }
 

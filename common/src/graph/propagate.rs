@@ -12,12 +12,13 @@ pub fn propagate_between_tasks(tasks: &mut [Task]) {
 }
 
 fn share_objects(tasks: &mut [Task]) {
+    let pattern = artifact::all_objects_pattern();
     for task in tasks {
         let function = &task.function;
         if matches!(function, Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_)))
-            && !task.catalog.get.iter().any(|pattern| artifact::is_all_objects_pattern(pattern))
+            && !task.catalog.get.contains(&pattern)
         {
-            task.catalog.get.push(artifact::all_objects_pattern());
+            task.catalog.get.push(pattern.clone());
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::codec::{DecodeError, malformed, plugin_from_wire, wire};
 use super::{SecretSource, Secrets, is_env_name};
 
-/// None for a task without secrets, so that its bytes stay as they were.
+/// None for a task without secrets.
 pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
     let other = |(from, masked): &(SecretSource, Vec<String>)| wire::Secrets {
         masked: masked.clone(),
@@ -11,14 +11,14 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
         ..Default::default()
     };
     let Secrets { names, on_demand, masked, source: _, other_sources: _ } = secrets.clone();
-    let others = secrets.other_sources.iter().map(other).collect();
+    let other_sources = secrets.other_sources.iter().map(other).collect();
     let source = Some(source_kind_to_wire(&secrets.source));
     (!secrets.is_empty()).then_some(wire::Secrets {
         names,
         masked,
         source,
         on_demand,
-        other_sources: others,
+        other_sources,
     })
 }
 
@@ -62,9 +62,9 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
     };
     let others = message.other_sources.into_iter().map(from_wire);
     let others = others.map(|other| other.map(|other| (other.source, other.masked)));
-    let others = others.collect::<Result<_, _>>()?;
+    let other_sources = others.collect::<Result<_, _>>()?;
     let wire::Secrets { names, masked, on_demand, .. } = message;
-    Ok(Secrets { names, on_demand, masked, source, other_sources: others })
+    Ok(Secrets { names, on_demand, masked, source, other_sources })
 }
 
 /// Checks names and sources.

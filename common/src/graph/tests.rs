@@ -2,23 +2,9 @@
 
 use super::*;
 use crate::ids::{Digest, NodeNo};
+use crate::test_random::Random;
 use crate::time::Span;
 use crate::value::Value;
-
-/// A random generator with a fixed algorithm, so that failing seeds stay reproducible.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u32) -> u32 {
-        self.0 =
-            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        ((self.0 >> 33) % u64::from(bound)) as u32
-    }
-
-    fn one_in(&mut self, n: u32) -> bool {
-        self.below(n) == 0
-    }
-}
 
 fn script(text: &str) -> Task {
     Task {

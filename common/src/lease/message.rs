@@ -231,7 +231,9 @@ impl PrecedingResults {
     pub fn failure_json(
         step: &str,
         item: Option<&str>,
-        (attempt, reason, last_lines): (u32, &str, &str),
+        attempt: u32,
+        reason: &str,
+        last_lines: &str,
     ) -> String {
         let text = |text: &str| Value::text(text).raw_json().to_owned();
         format!(

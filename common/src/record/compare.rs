@@ -208,10 +208,12 @@ pub fn compare_outputs(left: &ComparedRun, right: &ComparedRun) -> Vec<(Arc<str>
         let varies = varying_outputs(&left.graph, path);
         let output = |name: &String| {
             let values = [&values[0], &values[1]].map(|values| values.get(name).cloned());
-            match () {
-                () if values[0] == values[1] => OutputComparison::Same,
-                () if matches_any(&varies, name) => OutputComparison::Varies,
-                () => OutputComparison::Different(values),
+            if values[0] == values[1] {
+                OutputComparison::Same
+            } else if matches_any(&varies, name) {
+                OutputComparison::Varies
+            } else {
+                OutputComparison::Different(values)
             }
         };
         (path.clone(), names.into_iter().map(|name| (name.clone(), output(name))).collect())

@@ -104,8 +104,6 @@ struct Level<'a> {
     /// The nodes by their names, for entries that do not come in the order of the nodes.
     nodes: OnceCell<HashMap<&'a str, NodeNo>>,
     ends: Vec<Option<WallTime>>,
-    /// The earliest start in each node, in this generation.
-    starts: Vec<Option<WallTime>>,
     /// The node that the entries are in.
     current: Option<NodeNo>,
     /// The composite that leads to the next level, or to the rows.
@@ -139,9 +137,7 @@ impl<'a> TimelineBuilder<'a> {
             levels.push(Level::new(graph, body, &path[..offset]));
             (offset, composite) = (offset + 1, None);
         }
-        let last = levels.last().map(|level| level.graph);
-        let is_loop = composite
-            .is_some_and(|number| last.is_some_and(|graph| graph.composite(number).is_loop()));
+        let is_loop = composite.is_some_and(|number| graph.composite(number).is_loop());
         TimelineBuilder {
             query,
             submitted_at,
@@ -158,17 +154,16 @@ impl<'a> TimelineBuilder<'a> {
     }
 
     fn push(&mut self, entry: RunLogEntry) {
-        let (path, times) = match &entry {
+        let (path, started_at, end) = match &entry {
             RunLogEntry::Node(node) => {
-                (node.path.clone(), (start_time(node, self.generation_start), end_time(node)))
+                (node.path.clone(), start_time(node, self.generation_start), end_time(node))
             }
-            RunLogEntry::Frame(frame) => (frame.path.clone(), (None, None)),
+            RunLogEntry::Frame(frame) => (frame.path.clone(), None, None),
             RunLogEntry::Repeated(_) => return,
         };
-        let (started_at, end) =
-            (times.0.filter(|started_at| *started_at >= self.generation_start), times.1);
+        let started_at = started_at.filter(|started_at| *started_at >= self.generation_start);
         for level in &mut self.levels {
-            level.record_times(&path, (started_at, end));
+            level.record_end(&path, end);
         }
         if self.is_row(&path) {
             self.add_row(entry);
@@ -280,16 +275,14 @@ impl<'a> TimelineBuilder<'a> {
 impl<'a> Level<'a> {
     fn new(graph: &'a Graph, number: SectionNo, path: &'a str) -> Level<'a> {
         let section = graph.section(number);
-        let times = vec![None; section.len() as usize];
-        let (ends, starts, nodes) = (times.clone(), times, OnceCell::new());
+
         Level {
             path,
             graph,
             number,
             section,
-            nodes,
-            ends,
-            starts,
+            nodes: OnceCell::new(),
+            ends: vec![None; section.len() as usize],
             current: None,
             composite_node: None,
             iteration: None,
@@ -313,8 +306,8 @@ impl<'a> Level<'a> {
         self.ends[node.0 as usize].filter(|_| is_approval).map(|end| end.max(ready))
     }
 
-    /// Records the times of a node, or of a step inside it.
-    fn record_times(&mut self, path: &str, (start, end): (Option<WallTime>, Option<WallTime>)) {
+    /// Records the end of a node, or of a step inside it.
+    fn record_end(&mut self, path: &str, end: Option<WallTime>) {
         let Some(relative_path) = strip_ancestor(path, self.path) else { return };
         if !relative_path.contains('.') {
             self.current = self.node(relative_path);
@@ -326,8 +319,6 @@ impl<'a> Level<'a> {
             if self.iteration == Some(path) {
                 self.iteration_ready = *recorded;
             }
-            let recorded = &mut self.starts[last.0 as usize];
-            *recorded = (*recorded).into_iter().chain(start).min();
         }
     }
 
@@ -335,11 +326,11 @@ impl<'a> Level<'a> {
     fn ready_times(&self, start: WallTime) -> Vec<WallTime> {
         let mut ready = vec![start; self.ends.len()];
         let mut pending_edges: Vec<u32> =
-            self.section.nodes().map(|it| self.section.incoming(it)).collect();
+            self.section.nodes().map(|node| self.section.incoming(node)).collect();
         let heads = self.section.nodes().filter(|node| pending_edges[node.0 as usize] == 0);
         let mut next: Vec<NodeNo> = heads.collect();
         let ends_section = |node: &NodeNo| {
-            self.graph.condition(self.number, *node).is_some_and(|it| it.ends_section)
+            self.graph.condition(self.number, *node).is_some_and(|condition| condition.ends_section)
         };
         let all = self.section.nodes().filter(|node| !ends_section(node));
         let last = all.filter_map(|node| self.ends[node.0 as usize]).max();
@@ -347,9 +338,7 @@ impl<'a> Level<'a> {
             ready[node.0 as usize] = last.unwrap_or(start);
         }
         while let Some(node) = next.pop() {
-            let start = ready[node.0 as usize];
-            let end = self.ends[node.0 as usize].or_else(|| self.decided_at(node, start));
-            let end = end.unwrap_or(start);
+            let end = self.ends[node.0 as usize].unwrap_or(ready[node.0 as usize]);
             for (_, target) in self.section.edges(node).iter() {
                 let index = target.0 as usize;
                 ready[index] = ready[index].max(end);

@@ -130,7 +130,7 @@ pub struct LogFragment {
     pub path: Arc<str>,
     pub attempt: u32,
     pub stream: LogStream,
-    /// When the bytes were written; None in logs of versions that did not store it.
+    /// When the bytes were written; None if that is unknown.
     pub at: Option<WallTime>,
     /// Bytes that were left out right before these, because the step wrote too much.
     pub omitted_bytes: u64,
@@ -143,7 +143,7 @@ pub struct LogFragment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogText<B> {
     pub stream: LogStream,
-    /// When the bytes were written; None in logs of versions that did not store it.
+    /// When the bytes were written; None if that is unknown.
     pub at: Option<WallTime>,
     /// Bytes of this stream that were left out right before these.
     pub omitted_bytes: u64,

@@ -1,6 +1,5 @@
 //! Conversion between wire messages and our types; input from outside is checked here.
 
-mod access;
 mod blob;
 mod context;
 mod error;
@@ -13,15 +12,14 @@ mod timeline;
 mod watch;
 mod worker;
 
-pub use access::{role_from_wire, role_to_wire};
 pub use blob::{blob_chunk_from_wire, blob_chunks, digest_bytes, digests};
 pub use context::submitted_context;
 pub use error::{from_status, is_transport_error, to_status};
 pub use list::{list_query, list_request};
 pub use run::{submission, submit_request};
 pub use scalars::{
-    duration, named_value, request_id, request_id_bytes, run_status_to_wire, span, system_time,
-    timestamp, wall_time,
+    duration, named_value, request_id, request_id_bytes, role_from_wire, role_to_wire,
+    run_status_to_wire, span, system_time, timestamp, wall_time,
 };
 pub use start_trials::{StartDecoder, StartEncoder};
 use thiserror::Error;

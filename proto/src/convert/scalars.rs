@@ -1,10 +1,11 @@
-//! Conversion of times, statuses, values and ids, which all messages share.
+//! Conversion of times, enums, values and ids, which all messages share.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::ids::{Digest, Fence, RequestId};
-use dagmar_common::lease::{ExitReason, LogRange};
+use dagmar_common::lease::{ExitReason, LeaseState, LeaseVerdict, LogRange, OutputSource};
+use dagmar_common::member::Role;
 use dagmar_common::output::{OutputId, OutputKind};
 use dagmar_common::record::{AttemptStatus, NodeCounts, NodeStatus, RunState, RunStatus};
 use dagmar_common::time::{Span, WallTime};
@@ -122,72 +123,64 @@ impl From<v1::NodeCounts> for NodeCounts {
     }
 }
 
-/// Defines the conversions between one of our status types and its enum on the wire.
-macro_rules! statuses {
-    ($ours:ident, $wire:ident, $to:ident, $back:ident, $($name:ident),+) => {
-        pub fn $to(status: $ours) -> i32 {
-            match status {
+/// Defines the conversions between one of our enums and the wire enum with the same variants.
+/// `$field` names the value in the error for an unknown number.
+macro_rules! wire_enum {
+    ($ours:ident <=> $wire:ident, $to:ident, $from:ident, $field:literal: $($name:ident),+) => {
+        pub fn $to(value: $ours) -> i32 {
+            match value {
                 $($ours::$name => v1::$wire::$name as i32,)+
             }
         }
 
-        pub(super) fn $back(number: i32) -> Result<$ours, MalformedMessage> {
+        pub fn $from(number: i32) -> Result<$ours, MalformedMessage> {
             match v1::$wire::try_from(number) {
                 $(Ok(v1::$wire::$name) => Ok($ours::$name),)+
-                _ => Err(MalformedMessage("status")),
+                _ => Err(MalformedMessage($field)),
             }
         }
     };
 }
 
-statuses!(
-    RunState,
-    RunState,
-    run_state_to_wire,
-    run_state_from_wire,
-    Running,
-    Paused,
-    AwaitingApproval,
-    Interrupted,
-    Succeeded,
-    Failed,
-    Cancelled
-);
-statuses!(
-    RunStatus,
-    RunStatus,
-    run_status_to_wire,
-    run_status_from_wire,
-    Running,
-    Succeeded,
-    Failed,
-    Cancelled
-);
-statuses!(
-    NodeStatus,
-    NodeStatus,
-    node_status_to_wire,
-    node_status_from_wire,
-    Waiting,
-    Ready,
-    Leased,
-    Succeeded,
-    Failed,
-    Skipped,
-    Cancelled
-);
-statuses!(
-    AttemptStatus,
-    AttemptStatus,
-    attempt_status_to_wire,
-    attempt_status_from_wire,
-    Running,
-    Succeeded,
-    Failed,
-    Cancelled,
-    Lost,
-    Unknown
-);
+wire_enum! {
+    RunState <=> RunState, run_state_to_wire, run_state_from_wire, "status":
+    Running, Paused, AwaitingApproval, Interrupted, Succeeded, Failed, Cancelled
+}
+
+wire_enum! {
+    RunStatus <=> RunStatus, run_status_to_wire, run_status_from_wire, "status":
+    Running, Succeeded, Failed, Cancelled
+}
+
+wire_enum! {
+    NodeStatus <=> NodeStatus, node_status_to_wire, node_status_from_wire, "status":
+    Waiting, Ready, Leased, Succeeded, Failed, Skipped, Cancelled
+}
+
+wire_enum! {
+    AttemptStatus <=> AttemptStatus, attempt_status_to_wire, attempt_status_from_wire, "status":
+    Running, Succeeded, Failed, Cancelled, Lost, Unknown
+}
+
+wire_enum! {
+    Role <=> Role, role_to_wire, role_from_wire, "role":
+    Viewer, Submitter, Operator, Admin, Worker, Peer
+}
+
+wire_enum! {
+    LeaseState <=> LeaseState, lease_state_to_wire, lease_state_from_wire, "held state":
+    Queued, Running, Finished, Gone
+}
+
+wire_enum! {
+    LeaseVerdict <=> Verdict, verdict_to_wire, verdict_from_wire, "verdict":
+    Keep, Kill, Cancel, Report
+}
+
+wire_enum! {
+    OutputSource <=> OutputSource, output_source_to_wire, output_source_from_wire, "output way":
+    File, Variable
+}
 
 pub(super) fn exit_reason_to_wire(reason: ExitReason) -> v1::ExitReason {
     use v1::exit_reason::Reason;
@@ -228,5 +221,19 @@ impl From<v1::LogRange> for LogRange {
     fn from(range: v1::LogRange) -> Self {
         let v1::LogRange { segment, offset, length, dropped_bytes, fence } = range;
         LogRange { fence: Fence(fence), segment, offset, length, dropped_bytes }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_role_round_trips() {
+        for role in Role::ALL {
+            assert_eq!(role_from_wire(role_to_wire(role)), Ok(role));
+        }
+        assert_eq!(role_from_wire(0), Err(MalformedMessage("role")));
+        assert_eq!(role_from_wire(99), Err(MalformedMessage("role")));
     }
 }

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId};
 use dagmar_common::lease::{
-    FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, LeaseState, LeaseVerdict, Outcome,
-    OutputSource, OutputValue, PROTOCOL_VERSION, ReturnedLease, Sequenced, StartedTrial, ToWorker,
-    TrialStatus, truncate_reason,
+    FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, Outcome, OutputValue, PROTOCOL_VERSION,
+    ReturnedLease, Sequenced, StartedTrial, ToWorker, TrialStatus, truncate_reason,
 };
 use dagmar_common::value::Value;
 
 use super::MalformedMessage;
 use super::scalars::{
-    duration, exit_reason_from_wire, exit_reason_to_wire, named_value, output_key, required, span,
-    timestamp, wall_time,
+    duration, exit_reason_from_wire, exit_reason_to_wire, lease_state_from_wire,
+    lease_state_to_wire, named_value, output_key, output_source_from_wire, output_source_to_wire,
+    required, span, timestamp, verdict_from_wire, verdict_to_wire, wall_time,
 };
 use super::start_trials::{StartDecoder, StartEncoder};
 use crate::v1;
@@ -88,10 +88,16 @@ pub fn lease_response(
     use v1::lease_response::Message;
     let Sequenced { sequence, message } = message;
     let message = match message {
-        ToWorker::HelloResponse(hello_response) => Message::HelloResponse(v1::HelloResponse {
-            session: hello_response.session.0,
-            verdicts: hello_response.verdicts.into_iter().map(verdict_to_wire).collect(),
-        }),
+        ToWorker::HelloResponse(HelloResponse { session, verdicts }) => {
+            let verdicts = verdicts.into_iter().map(|(fence, verdict)| v1::LeaseVerdict {
+                fence: fence.0,
+                verdict: verdict_to_wire(verdict),
+            });
+            Message::HelloResponse(v1::HelloResponse {
+                session: session.0,
+                verdicts: verdicts.collect(),
+            })
+        }
         ToWorker::HeartbeatAck { number } => Message::HeartbeatAck(number),
         ToWorker::Start(trials) => Message::Start(starts.encode(&trials)),
         ToWorker::Recorded(fences) => Message::Recorded(fences_to_wire(&fences)),
@@ -112,7 +118,10 @@ pub fn to_worker(
     use v1::lease_response::Message;
     let message = match required(response.message, "lease response")? {
         Message::HelloResponse(hello_response) => {
-            let verdicts = hello_response.verdicts.into_iter().map(verdict_from_wire);
+            let verdicts = hello_response
+                .verdicts
+                .into_iter()
+                .map(|lease| Ok((Fence(lease.fence), verdict_from_wire(lease.verdict)?)));
             ToWorker::HelloResponse(HelloResponse {
                 session: Session(hello_response.session),
                 verdicts: verdicts.collect::<Result<_, _>>()?,
@@ -144,16 +153,10 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
     let labels = hello.labels.into_iter().map(|(key, value)| v1::Label { key, value });
     let amount = |(name, amount)| v1::ResourceAmount { name, amount };
     let resources = hello.resources.into_iter().map(amount);
-    let held = hello.held.iter().map(|held| v1::HeldLease {
-        fence: held.fence.0,
-        state: match held.state {
-            LeaseState::Queued => v1::LeaseState::Queued,
-            LeaseState::Running => v1::LeaseState::Running,
-            LeaseState::Finished => v1::LeaseState::Finished,
-            LeaseState::Gone => v1::LeaseState::Gone,
-        }
-        .into(),
-    });
+    let held = hello
+        .held
+        .iter()
+        .map(|held| v1::HeldLease { fence: held.fence.0, state: lease_state_to_wire(held.state) });
     v1::Hello {
         worker_id: worker_id_bytes(hello.worker),
         incarnation: hello.incarnation.number,
@@ -175,14 +178,7 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
         return Err(MalformedMessage("protocol version that this coordinator speaks"));
     }
     let held = hello.held.into_iter().map(|held| {
-        let state = match v1::LeaseState::try_from(held.state) {
-            Ok(v1::LeaseState::Queued) => LeaseState::Queued,
-            Ok(v1::LeaseState::Running) => LeaseState::Running,
-            Ok(v1::LeaseState::Finished) => LeaseState::Finished,
-            Ok(v1::LeaseState::Gone) => LeaseState::Gone,
-            Ok(v1::LeaseState::Unspecified) | Err(_) => return Err(MalformedMessage("held state")),
-        };
-        Ok(HeldFence { fence: Fence(held.fence), state })
+        Ok(HeldFence { fence: Fence(held.fence), state: lease_state_from_wire(held.state)? })
     });
     let mut labels: Vec<_> =
         hello.labels.into_iter().map(|label| (label.key, label.value)).collect();
@@ -205,27 +201,6 @@ fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
     })
 }
 
-fn verdict_to_wire((fence, verdict): (Fence, LeaseVerdict)) -> v1::LeaseVerdict {
-    let verdict = match verdict {
-        LeaseVerdict::Keep => v1::Verdict::Keep,
-        LeaseVerdict::Kill => v1::Verdict::Kill,
-        LeaseVerdict::Cancel => v1::Verdict::Cancel,
-        LeaseVerdict::Report => v1::Verdict::Report,
-    };
-    v1::LeaseVerdict { fence: fence.0, verdict: verdict.into() }
-}
-
-fn verdict_from_wire(message: v1::LeaseVerdict) -> Result<(Fence, LeaseVerdict), MalformedMessage> {
-    let verdict = match v1::Verdict::try_from(message.verdict) {
-        Ok(v1::Verdict::Keep) => LeaseVerdict::Keep,
-        Ok(v1::Verdict::Kill) => LeaseVerdict::Kill,
-        Ok(v1::Verdict::Cancel) => LeaseVerdict::Cancel,
-        Ok(v1::Verdict::Report) => LeaseVerdict::Report,
-        Ok(v1::Verdict::Unspecified) | Err(_) => return Err(MalformedMessage("verdict")),
-    };
-    Ok((Fence(message.fence), verdict))
-}
-
 fn fences_to_wire(fences: &[Fence]) -> v1::Fences {
     v1::Fences { fences: fences.iter().map(|fence| fence.0).collect() }
 }
@@ -244,11 +219,7 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
     };
     let outputs = outcome.outputs.iter().map(|output| {
         let v1::NamedValue { name, json, kind, .. } = named_value(&output.key, &output.value);
-        let source = match output.source {
-            OutputSource::File => v1::OutputSource::File,
-            OutputSource::Variable => v1::OutputSource::Variable,
-        };
-        v1::TrialOutput { name, json, kind, source: source.into() }
+        v1::TrialOutput { name, json, kind, source: output_source_to_wire(output.source) }
     });
     v1::Outcome {
         fence: outcome.fence.0,
@@ -274,13 +245,7 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
     };
     let mut outputs = Vec::with_capacity(message.outputs.len());
     for output in message.outputs {
-        let source = match v1::OutputSource::try_from(output.source) {
-            Ok(v1::OutputSource::File) => OutputSource::File,
-            Ok(v1::OutputSource::Variable) => OutputSource::Variable,
-            Ok(v1::OutputSource::Unspecified) | Err(_) => {
-                return Err(MalformedMessage("output way"));
-            }
-        };
+        let source = output_source_from_wire(output.source)?;
         outputs.push(OutputValue {
             key: output_key(output.kind, &output.name)?,
             value: parse_canonical_json(&output.json)?,

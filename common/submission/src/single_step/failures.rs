@@ -56,8 +56,8 @@ impl Failures {
         let item = item.map(|(_, label)| Value::infer(label).raw_json().to_owned());
         let reason = reason.map_or_else(|| node.reason.to_string(), display::exit_reason);
         let last_lines = last.map_or("", |last| &*last.last_lines);
-        let details = (node.last_attempt(), &*reason, last_lines);
-        PrecedingResults::failure_json(&node.path, item.as_deref(), details)
+        let attempt = node.last_attempt();
+        PrecedingResults::failure_json(&node.path, item.as_deref(), attempt, &reason, last_lines)
     }
 
     /// None unless the step is a cleanup step, or the handler of a failure.

@@ -159,8 +159,8 @@ impl FailureCollector<'_> {
             Some(reason) if text.is_empty() => display::exit_reason(reason),
             _ => text,
         };
-        let attempt = (number, &*reason, &*lines.unwrap_or_default());
-        self.entries.push(PrecedingResults::failure_json(&path, self.item.as_deref(), attempt));
+        let (item, lines) = (self.item.as_deref(), lines.unwrap_or_default());
+        self.entries.push(PrecedingResults::failure_json(&path, item, number, &reason, &lines));
     }
 }
 
