@@ -117,6 +117,12 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
+    /// Whether `current` supersedes this one: it has a higher number, or the same with another
+    /// nonce.
+    pub fn is_superseded_by(self, current: Incarnation) -> bool {
+        self.number < current.number || self.number == current.number && self.nonce != current.nonce
+    }
+
     /// Whether this worker knows every trial that it started in an earlier incarnation.
     pub fn has_records_of(self, earlier: Incarnation) -> bool {
         let series = |incarnation: Incarnation| incarnation.nonce >> 32;

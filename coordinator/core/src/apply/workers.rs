@@ -58,10 +58,7 @@ impl State {
         if row.readiness == Readiness::Removed {
             return Reply::Dropped;
         }
-        if hello.incarnation.number < row.incarnation.number
-            || (hello.incarnation.number == row.incarnation.number
-                && hello.incarnation.nonce != row.incarnation.nonce)
-        {
+        if hello.incarnation.is_superseded_by(row.incarnation) {
             return Reply::Dropped;
         }
         let is_newer = hello.incarnation.number > row.incarnation.number;

@@ -62,8 +62,9 @@ impl Leader {
                 continue;
             }
             let worker = state.worker(pending.hello.worker);
-            let is_older =
-                worker.is_some_and(|worker| worker.is_removed || is_older(&pending.hello, &worker));
+            let is_older = worker.is_some_and(|worker| {
+                worker.is_removed || pending.hello.incarnation.is_superseded_by(worker.incarnation)
+            });
             match worker {
                 Some(worker) if is_older || is_registered(&pending.hello, &worker, state) => {
                     self.respond_to_hello(stream, worker, is_older, state, out);
@@ -165,13 +166,6 @@ impl Leader {
             }
         }
     }
-}
-
-/// Whether the hello is of a stale incarnation: a lower number, or the same with another nonce.
-fn is_older(hello: &Hello, worker: &WorkerInfo) -> bool {
-    let (claimed, current) = (hello.incarnation, worker.incarnation);
-    claimed.number < current.number
-        || claimed.number == current.number && claimed.nonce != current.nonce
 }
 
 fn is_registered(hello: &Hello, worker: &WorkerInfo, state: &impl StateView) -> bool {

@@ -8,7 +8,7 @@ use dagmar_common::ids::RunNo;
 use dagmar_common::record::{ApprovalDecision, display};
 
 use super::decision::DecisionRequest;
-use super::wait_reasons::path_of;
+
 use crate::command::{Command, NodeDecision};
 use crate::state::State;
 use crate::state::run::RunRow;
@@ -46,7 +46,7 @@ pub fn pending_approvals(state: &State, run: RunNo) -> Vec<PendingApproval> {
     let awaiting = row.awaiting_approval.iter();
     awaiting
         .map(|node| PendingApproval {
-            path: path_of(row, *node).into(),
+            path: row.path(*node).into(),
             run,
             node: *node,
             ticket: row.nodes.get(*node).at,
@@ -58,14 +58,14 @@ impl RunRow {
     /// Names the steps that wait for an approval, if there are any.
     pub(super) fn awaited_approvals(&self) -> Option<String> {
         let first = self.awaiting_approval.first()?;
-        Some(display::awaiting_approval(&path_of(self, *first), self.awaiting_approval.len()))
+        Some(display::awaiting_approval(&self.path(*first), self.awaiting_approval.len()))
     }
 
     /// The approval prompt and the command that answers it; empty for other nodes.
     pub(super) fn approval_prompt(&self, row: u32) -> String {
         let Some(message) = self.approval_message(row) else { return String::new() };
         let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(message)) };
-        let step = shell_quote(&format!("{}/{}", self.id, path_of(self, row)));
+        let step = shell_quote(&format!("{}/{}", self.id, self.path(row)));
         format!("waits for `dagmar approve {step}`{message}")
     }
 

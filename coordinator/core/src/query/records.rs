@@ -323,16 +323,6 @@ impl RunRow {
         section.nodes().any(|no| matches!(section.kind(no), NodeKind::Composite(_)))
     }
 
-    /// The dot path of the composite of this map.
-    pub(crate) fn composite_path(&self, group: u32) -> String {
-        let row = self.groups.get(group);
-        let graph = &self.graph.graph;
-        match graph.section(row.body).parent() {
-            Some((section, node)) => graph.path(section, node, &row.indices),
-            None => String::new(),
-        }
-    }
-
     /// The status of an ended frame, derived from its nodes.
     fn frame_status(&self, location: FrameLocation, section_no: SectionNo) -> NodeStatus {
         let section = self.graph.graph.section(section_no);

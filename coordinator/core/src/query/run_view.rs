@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::{Graph, NodeKind};
-use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo};
+use dagmar_common::ids::{Fence, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::record::watch::StepProgress;
 use dagmar_common::record::{
     NodeCounts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus, display,
@@ -81,11 +81,6 @@ impl<'a> RunView<'a> {
 
     pub fn number(&self) -> RunNo {
         self.run.number
-    }
-
-    /// The index of the last applied entry.
-    pub fn as_of(&self) -> LogIndex {
-        self.state.last_applied()
     }
 
     pub fn run_id(&self) -> &'a RunId {

@@ -25,7 +25,7 @@ impl State {
         let path: Arc<str> = if frame.is_root() {
             run.section(node.frame).name(no).into()
         } else {
-            run.graph.graph.path(frame.section, no, &frame.indices).into()
+            run.path(row).into()
         };
         let context = &run.context.fields;
         let code = context.step_snapshots.get(&*path).copied().or(context.code_snapshot);

@@ -219,7 +219,7 @@ fn add_run_reasons(view: LeaderView<'_>, run: &RunRow, reasons: &mut Vec<WaitRea
                 continue;
             }
             listed += 1;
-            let path: Arc<str> = path_of(run, row).into();
+            let path: Arc<str> = run.path(row).into();
             let mut step_reasons = Vec::new();
             add_node_reasons(view, run, row, &mut step_reasons);
             let steps = step_reasons.into_iter();
@@ -292,7 +292,7 @@ fn add_node_reasons(
             let mut frames = run.frames.iter();
             let reducer = frames.find(|frame| !frame.is_free() && frame.group == node.link);
             reasons.extend(reducer.map(|frame| WaitReason::Upstream {
-                step: path_of(run, frame.first_row).into(),
+                step: run.path(frame.first_row).into(),
                 status: run.nodes.get(frame.first_row).status,
             }));
         }
@@ -333,7 +333,7 @@ fn add_upstream_reasons(
             let is_idle =
                 run.task_of(frame.row(from)).is_some() && !running.contains(Fence(node.fence));
             let status = if is_idle { NodeStatus::Waiting } else { node.status };
-            let step = path_of(run, frame.row(from)).into();
+            let step = run.path(frame.row(from)).into();
             reasons.push(WaitReason::Upstream { step, status });
         }
     }
@@ -390,7 +390,7 @@ fn mutex_holder(state: &State, mutex: u64) -> Option<Arc<str>> {
     let mut live = state.leases.iter().filter(|(_, lease)| lease.is_live);
     let (_, lease) = live.find(|(_, lease)| classes[lease.class as usize].mutex == mutex)?;
     let run = state.runs.get(lease.slot);
-    Some(format!("{}/{}", run.id, path_of(run, lease.node)).into())
+    Some(format!("{}/{}", run.id, run.path(lease.node)).into())
 }
 
 pub(super) fn unschedulable_reason(
@@ -495,11 +495,6 @@ fn first_step(run: &RunRow, queue: u32) -> String {
         }
     }
     String::new()
-}
-
-pub(super) fn path_of(run: &RunRow, row: u32) -> String {
-    let frame = run.frames.get(run.nodes.get(row).frame);
-    run.graph.graph.path(frame.section, NodeNo(row - frame.first_row), &frame.indices)
 }
 
 pub(crate) enum StepLocation {

@@ -66,7 +66,7 @@ impl RunTurn<'_> {
             NodeDecision::Approval(approval) => {
                 let status =
                     if approval.is_approved { NodeStatus::Succeeded } else { NodeStatus::Failed };
-                let path = self.path(row);
+                let path: Arc<str> = self.run.path(row).into();
                 self.run.approvals.insert(path, approval);
                 self.end_node(row, status, EndReason::ApprovalDecided, NONE);
             }
@@ -82,19 +82,13 @@ impl RunTurn<'_> {
                 self.end_node(row, NodeStatus::Skipped, reason, NONE);
             }
             NodeDecision::Error(error) => {
-                let path = self.path(row);
+                let path: Arc<str> = self.run.path(row).into();
                 self.run.decision_errors.insert(path, error);
                 let reason =
                     if is_section { EndReason::SectionError } else { EndReason::ConditionError };
                 self.end_node(row, NodeStatus::Failed, reason, NONE);
             }
         }
-    }
-
-    fn path(&self, row: u32) -> Arc<str> {
-        let (section, node) = self.run.locate(row);
-        let indices = &self.run.frames.get(self.run.nodes.get(row).frame).indices;
-        self.run.graph.graph.path(section, node, indices).into()
     }
 
     /// Whether the chain continues after a node whose condition is false. A node whose condition

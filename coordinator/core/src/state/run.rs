@@ -232,6 +232,22 @@ impl RunRow {
         (frame.section, frame.node(row))
     }
 
+    /// The dot path of a row.
+    pub fn path(&self, row: u32) -> String {
+        let frame = self.frames.get(self.nodes.get(row).frame);
+        self.graph.graph.path(frame.section, frame.node(row), &frame.indices)
+    }
+
+    /// The dot path of a group's composite.
+    pub fn composite_path(&self, group: u32) -> String {
+        let row = self.groups.get(group);
+        let graph = &self.graph.graph;
+        match graph.section(row.body).parent() {
+            Some((section, node)) => graph.path(section, node, &row.indices),
+            None => String::new(),
+        }
+    }
+
     /// The rank of a node's outputs. A finalizer ranks after all other steps of its section.
     pub fn rank(&self, section: SectionNo, node: NodeNo) -> Rank {
         let graph = &self.graph.graph;

@@ -212,10 +212,19 @@ impl<A: Pack, B: Pack> Pack for (A, B) {
     }
 }
 
+/// Stores a length, then that many items.
+fn pack_sequence<'a, T: Pack + 'a>(
+    length: usize,
+    items: impl Iterator<Item = &'a T>,
+    writer: &mut Writer<'_>,
+) {
+    writer.varint(length as u64);
+    items.for_each(|item| item.pack(writer));
+}
+
 impl<T: Pack> Pack for Vec<T> {
     fn pack(&self, writer: &mut Writer<'_>) {
-        writer.varint(self.len() as u64);
-        self.iter().for_each(|item| item.pack(writer));
+        pack_sequence(self.len(), self.iter(), writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -226,8 +235,7 @@ impl<T: Pack> Pack for Vec<T> {
 
 impl<T: Pack> Pack for Arc<[T]> {
     fn pack(&self, writer: &mut Writer<'_>) {
-        writer.varint(self.len() as u64);
-        self.iter().for_each(|item| item.pack(writer));
+        pack_sequence(self.len(), self.iter(), writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -237,8 +245,7 @@ impl<T: Pack> Pack for Arc<[T]> {
 
 impl<T: Pack> Pack for VecDeque<T> {
     fn pack(&self, writer: &mut Writer<'_>) {
-        writer.varint(self.len() as u64);
-        self.iter().for_each(|item| item.pack(writer));
+        pack_sequence(self.len(), self.iter(), writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -248,8 +255,7 @@ impl<T: Pack> Pack for VecDeque<T> {
 
 impl<T: Pack + Ord> Pack for BTreeSet<T> {
     fn pack(&self, writer: &mut Writer<'_>) {
-        writer.varint(self.len() as u64);
-        self.iter().for_each(|item| item.pack(writer));
+        pack_sequence(self.len(), self.iter(), writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -273,8 +279,7 @@ impl<K: Pack + Ord, T: Pack> Pack for BTreeMap<K, T> {
 
 impl<T: Pack + Clone, const ROWS: usize> Pack for Column<T, ROWS> {
     fn pack(&self, writer: &mut Writer<'_>) {
-        writer.varint(self.len() as u64);
-        self.iter().for_each(|row| row.pack(writer));
+        pack_sequence(self.len(), self.iter(), writer);
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {

@@ -17,19 +17,9 @@ const PARAMETERS: &[(&str, &str)] = &[
     ("text", "\"true\""),
 ];
 
-/// Runs the pipeline; `expected` is the end of every node and of the run.
 #[track_caller]
 fn check(steps: &[Step], failing: &[&str], expected: &str) -> Harness {
-    let mut harness = Harness::new(4);
-    let run = harness.submit(&graph(steps), PARAMETERS);
-    harness.run_to_end(failing, &[]);
-    let status = match harness.ended.get(&run) {
-        Some(RunStatus::Succeeded) => "run ✓",
-        Some(RunStatus::Failed) => "run ✗",
-        other => panic!("the run ended as {other:?}: {}", harness.status_line(run)),
-    };
-    assert_eq!(format!("{}, {status}", harness.status_line(run)), expected);
-    harness
+    Harness::new(4).check(&graph(steps), PARAMETERS, failing, expected)
 }
 
 fn parallel(name: &str, left: &[Step], right: &[Step]) -> Step {

@@ -2,7 +2,7 @@
 
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{ExitReason, TrialStatus};
-use dagmar_common::record::{ApprovalDecision, RunState, RunStatus};
+use dagmar_common::record::{ApprovalDecision, RunState};
 
 use super::builder::{Mode, Step, approval, composite, graph, map, stub, task};
 use super::harness::Harness;
@@ -13,23 +13,9 @@ use crate::query::pending_approvals;
 
 const PARAMETERS: &[(&str, &str)] = &[("xs", "[1, 2, 3]"), ("none", "[]"), ("no", "false")];
 
-fn run_status(harness: &Harness, run: RunNo) -> &'static str {
-    match harness.ended.get(&run) {
-        Some(RunStatus::Succeeded) => "run ✓",
-        Some(RunStatus::Failed) => "run ✗",
-        Some(RunStatus::Cancelled) => "run ⊘",
-        other => panic!("the run ended as {other:?}: {}", harness.status_line(run)),
-    }
-}
-
-/// Runs the pipeline; `expected` is the end of every node and of the run.
 #[track_caller]
 fn check(steps: &[Step], failing: &[&str], expected: &str) -> Harness {
-    let mut harness = Harness::new(4);
-    let run = harness.submit(&graph(steps), PARAMETERS);
-    harness.run_to_end(failing, &[]);
-    assert_eq!(format!("{}, {}", harness.status_line(run), run_status(&harness, run)), expected);
-    harness
+    Harness::new(4).check(&graph(steps), PARAMETERS, failing, expected)
 }
 
 fn notify() -> Step {
@@ -93,7 +79,7 @@ fn only_listed_exit_codes_are_retried() {
     harness.finish(harness.fence("a"), TrialStatus::Failed(ExitReason::Code(75)), &[]);
     assert_eq!(harness.running_paths(), ["a"]);
     harness.finish(harness.fence("a"), TrialStatus::Failed(ExitReason::Code(1)), &[]);
-    assert_eq!(run_status(&harness, run), "run ✗");
+    assert_eq!(harness.run_result(run), "run ✗");
 }
 
 #[test]
@@ -136,7 +122,7 @@ fn finalizers_run_after_the_run_times_out() {
     harness.finish(running, TrialStatus::Cancelled, &[]);
     harness.run_to_end(&[], &[]);
     assert_eq!(
-        format!("{}, {}", harness.status_line(run), run_status(&harness, run)),
+        format!("{}, {}", harness.status_line(run), harness.run_result(run)),
         "a⊘ clean✓ tell✓, run ✗"
     );
 }
@@ -152,7 +138,7 @@ fn a_cleanup_after_a_cancel_has_a_time_limit() {
     harness.time += 301_000_000;
     harness.apply(vec![Command::Continue]);
     harness.settle();
-    let end = format!("{}, {}", harness.status_line(run), run_status(&harness, run));
+    let end = format!("{}, {}", harness.status_line(run), harness.run_result(run));
     assert_eq!(end, "a⊘ clean⊘ tell⊘, run ⊘");
     assert_eq!(harness.state.next_deadline(), None);
 }
@@ -168,7 +154,7 @@ fn a_second_cancel_ends_the_cleanup() {
     harness.cancel(run);
     assert!(harness.cancels.contains(&running));
     harness.finish(running, TrialStatus::Cancelled, &[]);
-    assert_eq!(run_status(&harness, run), "run ⊘");
+    assert_eq!(harness.run_result(run), "run ⊘");
 }
 
 #[test]
@@ -184,7 +170,7 @@ fn only_started_items_are_cleaned_up() {
     running.into_iter().for_each(|fence| harness.finish(fence, TrialStatus::Cancelled, &[]));
     assert_eq!(harness.running_paths(), ["m.0.clean", "m.1.clean", "m.2.clean", "m.3.clean"]);
     harness.run_to_end(&[], &[]);
-    assert_eq!(run_status(&harness, run), "run ⊘");
+    assert_eq!(harness.run_result(run), "run ⊘");
 }
 
 #[test]
@@ -322,7 +308,7 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
             is_approved.map(|value| decision(value, text))
         );
         let reason = node.reason;
-        (format!("{}, {}", harness.status_line(run), run_status(&harness, run)), reason.to_string())
+        (format!("{}, {}", harness.status_line(run), harness.run_result(run)), reason.to_string())
     };
     let reported = |shape: &str, reason: &str| (shape.to_owned(), reason.to_owned());
     assert_eq!(

@@ -354,6 +354,31 @@ impl Harness {
         symbols.collect::<Vec<_>>().join(" ")
     }
 
+    /// How a run has ended, such as `run ✓`.
+    pub fn run_result(&self, run: RunNo) -> &'static str {
+        match self.ended.get(&run) {
+            Some(RunStatus::Succeeded) => "run ✓",
+            Some(RunStatus::Failed) => "run ✗",
+            Some(RunStatus::Cancelled) => "run ⊘",
+            other => panic!("the run ended as {other:?}: {}", self.status_line(run)),
+        }
+    }
+
+    /// Runs a graph to its end; `expected` is the end of every node and of the run.
+    #[track_caller]
+    pub fn check(
+        mut self,
+        graph: &Graph,
+        parameters: &[(&str, &str)],
+        failing: &[&str],
+        expected: &str,
+    ) -> Self {
+        let run = self.submit(graph, parameters);
+        self.run_to_end(failing, &[]);
+        assert_eq!(format!("{}, {}", self.status_line(run), self.run_result(run)), expected);
+        self
+    }
+
     pub fn input(&self, path: &str, name: &str) -> Option<String> {
         let start = &self.running[&self.fence(path)];
         start.scope.get(name).map(|value| value.raw_json().to_owned())

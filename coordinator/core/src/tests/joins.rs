@@ -1,7 +1,5 @@
 //! Worked examples of the pipeline rules.
 
-use dagmar_common::record::RunStatus;
-
 use super::builder::{Step, graph, map, stub, task};
 use super::harness::Harness;
 
@@ -12,18 +10,9 @@ const PARAMETERS: &[(&str, &str)] = &[
     ("odd", r#"["a.b", "x/y", "a.b", {"k": 1}]"#),
 ];
 
-/// Runs the pipeline; `expected` is the end of every node and of the run.
 #[track_caller]
 fn check(steps: &[Step], failing: &[&str], expected: &str) {
-    let mut harness = Harness::new(2);
-    let run = harness.submit(&graph(steps), PARAMETERS);
-    harness.run_to_end(failing, &[]);
-    let status = match harness.ended.get(&run) {
-        Some(RunStatus::Succeeded) => "run ✓",
-        Some(RunStatus::Failed) => "run ✗",
-        other => panic!("the run ended as {other:?}: {}", harness.status_line(run)),
-    };
-    assert_eq!(format!("{}, {status}", harness.status_line(run)), expected);
+    Harness::new(2).check(&graph(steps), PARAMETERS, failing, expected);
 }
 
 #[test]
