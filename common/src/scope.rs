@@ -361,7 +361,7 @@ mod tests {
             let mut plain: BTreeMap<String, (Rank, String)> = BTreeMap::new();
             let mut sides = [ValueView::default(), ValueView::default()];
             for _ in 0..random.below(60) {
-                let (name, rank) = (format!("n{}", random.below(25)), random.below(50) as Rank);
+                let (name, rank) = (format!("n{}", random.below(25)), random.below(50));
                 let value = format!("{name}@{rank}");
                 let side = random.below(2) as usize;
                 sides[side] = sides[side].with(&name.as_str().into(), rank, Value::text(&value));

@@ -33,11 +33,8 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
         let at = error.utf8_error().valid_up_to();
         let hint = if is_utf16 { "it looks like UTF-16; " } else { "" };
         let message = format!("{name} is not valid UTF-8 at byte {at}");
-        Diagnostics::file_error(
-            DiagnosticCode::File,
-            message,
-            Some(format!("{hint}save it as UTF-8")),
-        )
+        let help = format!("{hint}save it as UTF-8");
+        Diagnostics::file_error(DiagnosticCode::File, message, Some(help))
     })
 }
 

@@ -37,11 +37,8 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     let graph = read.and_then(|_| open(&bytes)).map_err(|reason| {
         let name = path.display();
         let message = format!("{name} is no graph that this program can run: {reason}");
-        Diagnostics::file_error(
-            DiagnosticCode::File,
-            message,
-            Some("compile the pipeline again".into()),
-        )
+        let help = "compile the pipeline again".to_owned();
+        Diagnostics::file_error(DiagnosticCode::File, message, Some(help))
     });
     Some(graph.map(|graph| GraphFile { graph, digest: Digest::of(&bytes) }))
 }

@@ -275,7 +275,6 @@ impl<'a> TimelineBuilder<'a> {
 impl<'a> Level<'a> {
     fn new(graph: &'a Graph, number: SectionNo, path: &'a str) -> Level<'a> {
         let section = graph.section(number);
-
         Level {
             path,
             graph,

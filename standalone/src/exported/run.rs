@@ -238,7 +238,9 @@ impl ExportedRun {
         loop {
             select! {
                 recv(part.changes) -> change => match change.map_err(|_| engine_stopped())? {
-                    RunChange::Step(step) if step.status.has_ended() && is_inside(path, &step.path) => {
+                    RunChange::Step(step)
+                        if step.status.has_ended() && is_inside(path, &step.path) =>
+                    {
                         return Ok(Replay::Done(Vec::new()));
                     }
                     RunChange::Ended { .. } => return Err(no_such_step(path)),
@@ -296,7 +298,9 @@ impl ExportedRun {
                         return Ok(Replay::Done(record));
                     }
                     // The other engine also starts the steps of a skipped composite.
-                    RunChange::Step(step) if step.status.has_ended() && is_inside(path, &step.path) => {
+                    RunChange::Step(step)
+                        if step.status.has_ended() && is_inside(path, &step.path) =>
+                    {
                         return Ok(Replay::Done(skipped_record(path, &step.path)));
                     }
                     RunChange::Ended { .. } => return Err(no_such_step(path)),

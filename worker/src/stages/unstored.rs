@@ -42,12 +42,8 @@ pub fn summary(
     if unstored.len() > LISTED_MAX {
         text += &format!(" and {} more", unstored.len() - LISTED_MAX);
     }
-    let (name, value) = (OutputKind::UnstoredFiles.key(""), Value::text(&text));
-    (!unstored.is_empty()).then_some(OutputValue {
-        key: name,
-        value,
-        source: OutputSource::Variable,
-    })
+    let (key, value) = (OutputKind::UnstoredFiles.key(""), Value::text(&text));
+    (!unstored.is_empty()).then_some(OutputValue { key, value, source: OutputSource::Variable })
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.

@@ -188,7 +188,7 @@ pub fn outputs(
         changed.insert(name.clone(), output);
     }
     let metrics = metrics_in(&exported, returns, &changed);
-    changed.extend(metrics.into_iter().map(|metric| (metric.name.to_string(), metric)));
+    changed.extend(metrics.into_iter().map(|metric| (metric.key.to_string(), metric)));
     Ok(changed)
 }
 
@@ -271,7 +271,7 @@ mod tests {
     fn check(exports: &[u8], expected: &[(&str, &str)]) {
         let changed = outputs(exports, &test_parameters(), &[], &kinds()).unwrap();
         let changed: Vec<_> =
-            changed.values().map(|entry| (&*entry.name, entry.value.raw_json())).collect();
+            changed.values().map(|entry| (&*entry.key, entry.value.raw_json())).collect();
         assert_eq!(changed, expected);
     }
 
@@ -300,7 +300,7 @@ mod tests {
         let actual = outputs(exports, &test_parameters(), &returns, &kinds()).unwrap();
         let actual: Vec<_> = actual
             .values()
-            .map(|entry| (&*entry.name, entry.value.raw_json(), entry.source))
+            .map(|entry| (&*entry.key, entry.value.raw_json(), entry.source))
             .collect();
         use OutputSource::File;
         assert_eq!(actual, [("new", "{\"a\": 1}", File), ("text", "\"a b\"", File)]);

@@ -38,22 +38,16 @@ impl Diagnostics {
     /// The summary line: `3 errors, nothing submitted.`
     pub fn summary(&self) -> Option<String> {
         let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
-        let counted = match (errors, warnings) {
-            (0, 0) => return None,
-            (0, _) => format_count(warnings as u64, "warning"),
-            (_, 0) => format_count(errors as u64, "error"),
-            (_, _) => {
-                format!(
-                    "{} and {}",
-                    format_count(errors as u64, "error"),
-                    format_count(warnings as u64, "warning")
-                )
-            }
-        };
+        let counts =
+            [(errors, "error"), (warnings, "warning")].into_iter().filter(|(count, _)| *count > 0);
+        let counts: Vec<_> = counts.map(|(count, noun)| format_count(count as u64, noun)).collect();
+        if counts.is_empty() {
+            return None;
+        }
         let total = errors + warnings;
         let shown = if total > SHOWN_MAX { format!(" ({SHOWN_MAX} shown)") } else { String::new() };
         let rest = if errors > 0 { ", nothing submitted." } else { "." };
-        Some(format!("{counted}{shown}{rest}"))
+        Some(format!("{}{shown}{rest}", counts.join(" and ")))
     }
 }
 

@@ -17,13 +17,12 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     }
     let Some(map) = field.map(report) else { return Catalog::default() };
     let fields = Fields::read(map, keys::CATALOG, "`catalog`", report);
-    let step_folder = fields.text("compute_data_folder", report);
+    let step_dir = fields.text("compute_data_folder", report);
     let configuration = report.configuration.clone();
-    let folder =
-        step_folder.map(|step_folder| step_folder.value).or(configuration.data_folder.as_deref());
+    let base_dir = step_dir.map(|step_dir| step_dir.value).or(configuration.data_folder.as_deref());
     let mut patterns = |key: &str| {
         let field = fields.get(key);
-        field.map_or_else(Vec::new, |field| read_patterns(field, folder, report))
+        field.map_or_else(Vec::new, |field| read_patterns(field, base_dir, report))
     };
     let (get, put) = (patterns("get"), patterns("put"));
     let mut flag = |key: &str| fields.boolean(key, report);
@@ -40,8 +39,8 @@ pub(crate) fn patterns(field: Field<'_>, report: &mut Report<'_>) -> Vec<String>
     read_patterns(field, None, report)
 }
 
-/// Reads a list of patterns, which are relative to `folder` if there is one.
-fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>) -> Vec<String> {
+/// Reads a list of patterns, which are relative to `base_dir` if there is one.
+fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'_>) -> Vec<String> {
     if let View::Scalar(scalar) = field.value.view() {
         let message = format!("`{}` wants a list, found {}", field.key.value, scalar.kind());
         let example = if scalar.is_null() { "data/*.csv" } else { scalar.text };
@@ -53,10 +52,10 @@ fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>
     let mut patterns = Vec::new();
     for item in list.iter() {
         let Some(text) = (Field { key: field.key, value: item }).text(report) else { continue };
-        let pattern = match folder {
+        let pattern = match base_dir {
             // An absolute path would replace the directory, so it is validated unchanged.
-            Some(folder) if !text.value.starts_with('/') => {
-                format!("{}/{}", folder.trim_end_matches('/'), text.value)
+            Some(base_dir) if !text.value.starts_with('/') => {
+                format!("{}/{}", base_dir.trim_end_matches('/'), text.value)
             }
             _ => text.value.to_owned(),
         };

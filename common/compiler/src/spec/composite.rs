@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use dagmar_common::graph::{SectionArgument, Task, check_step_name};
 use dagmar_common::limits::LOOP_ITERATIONS_MAX;
-
 use dagmar_common::value::Value;
 
 use super::defaults::{Defaults, min_time_limit};

@@ -97,11 +97,8 @@ impl<'t> Field<'t> {
             }
             View::Invalid => None,
             View::Scalar(_) => {
-                report.error(
-                    DiagnosticCode::WrongType,
-                    self.key.span,
-                    format!("`{key}` has no value"),
-                );
+                let message = format!("`{key}` has no value");
+                report.error(DiagnosticCode::WrongType, self.key.span, message);
                 None
             }
             View::List(_) | View::Map(_) => self.reject("text", report),
@@ -197,7 +194,6 @@ fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'
         return;
     }
     let message = format!("unknown key `{}` in {owner}", sanitize(name));
-
     let known = keys.known.iter().chain(keys.planned).copied();
     if report.is_full() {
         report.error(DiagnosticCode::UnknownKey, key.span, message);

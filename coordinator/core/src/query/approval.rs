@@ -8,7 +8,6 @@ use dagmar_common::ids::RunNo;
 use dagmar_common::record::{ApprovalDecision, display};
 
 use super::decision::DecisionRequest;
-
 use crate::command::{Command, NodeDecision};
 use crate::state::State;
 use crate::state::run::RunRow;

@@ -74,13 +74,13 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
         steps.extend(extra.iter().cloned());
         steps
     };
-    let graph = graph(&steps(&[]));
+    let original = graph(&steps(&[]));
     let mut harness = Harness::new(9);
-    harness.submit(&graph, &PARAMETERS);
+    harness.submit(&original, &PARAMETERS);
     harness.run_to_end(&["clean", "each.1.keep"], &[]);
     let mut changed = graph(&steps(&[task("more")]));
     change_command(&mut changed, "ask");
-    let plan = plan(&harness, &graph, &changed);
+    let plan = plan(&harness, &original, &changed);
     let reported = plan.tasks().map(|step| {
         let (path, kept, rerun) = (step.path, step.reused, step.rerun);
         format!("{path} {kept}/{rerun} {}", step.reasons.join(", "))
@@ -108,12 +108,12 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
 
 #[test]
 fn a_stub_reuses_the_result_of_the_step_it_replaces() {
-    let graph = graph(&[task("load").next("tell"), task("tell")]);
+    let original = graph(&[task("load").next("tell"), task("tell")]);
     let mut harness = Harness::new(2);
-    harness.submit(&graph, &PARAMETERS);
+    harness.submit(&original, &PARAMETERS);
     harness.run_to_end(&["tell"], &[("load", "rows", "3")]);
     let changed = graph(&[stub("load").next("tell"), task("tell")]);
-    let mut next = start_run(&plan(&harness, &graph, &changed), &changed);
+    let mut next = start_run(&plan(&harness, &original, &changed), &changed);
     assert_eq!(next.input("tell", "rows").as_deref(), Some("3"));
     next.run_to_end(&[], &[]);
     assert!(next.ended.contains_key(&RunNo(1)));
@@ -121,13 +121,13 @@ fn a_stub_reuses_the_result_of_the_step_it_replaces() {
 
 #[test]
 fn reordered_writers_of_one_value_rerun() {
-    let graph = graph(&[task("a"), task("b"), task("tell").needs(&["a", "b"]), task("other")]);
+    let original = graph(&[task("a"), task("b"), task("tell").needs(&["a", "b"]), task("other")]);
     let mut harness = Harness::new(9);
-    harness.submit(&graph, &PARAMETERS);
+    harness.submit(&original, &PARAMETERS);
     harness.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
     assert_eq!(harness.inputs["tell"]["y"], "2");
     let changed = graph(&[task("b"), task("a"), task("other"), task("tell").needs(&["a", "b"])]);
-    let mut next = start_run(&plan(&harness, &graph, &changed), &changed);
+    let mut next = start_run(&plan(&harness, &original, &changed), &changed);
     next.run_to_end(&[], &[("a", "y", "1"), ("b", "y", "2")]);
     assert_eq!(next.inputs["tell"]["y"], "1");
     assert!(!next.inputs.contains_key("other"), "it keeps its result");
@@ -172,9 +172,9 @@ fn a_changed_run_ends_like_a_fresh_one() {
     for seed in 0..seeds() {
         let mut rng = Rng(seed << 32);
         let mut steps = random::random_steps(&mut rng, 0);
-        let graph = graph(&steps);
+        let original = graph(&steps);
         let mut harness = Harness::new(3);
-        harness.submit(&graph, &PARAMETERS);
+        harness.submit(&original, &PARAMETERS);
         while !harness.ended.contains_key(&run) {
             random::random_event(&mut harness, &mut rng, seed);
         }
@@ -184,7 +184,7 @@ fn a_changed_run_ends_like_a_fresh_one() {
             let name = &steps[rng.below(steps.len() as u64) as usize].name;
             change_command(&mut changed, name);
         }
-        let mut next = start_run(&plan(&harness, &graph, &changed), &changed);
+        let mut next = start_run(&plan(&harness, &original, &changed), &changed);
         while !next.ended.contains_key(&run) {
             random::random_event(&mut next, &mut rng, seed);
         }

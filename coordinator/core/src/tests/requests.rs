@@ -186,9 +186,9 @@ fn an_archived_run_leaves_its_summary() {
 
 #[test]
 fn nothing_starts_while_a_run_is_paused() {
-    let graph = graph(&[task("a").next("b"), task("b"), task("c").cpus(2_000)]);
+    let built = graph(&[task("a").next("b"), task("b"), task("c").cpus(2_000)]);
     let mut harness = Harness::new(2);
-    let run = harness.submit(&graph, &[]);
+    let run = harness.submit(&built, &[]);
     let other = harness.submit(&graph(&[task("x").cpus(2_000)]), &[]);
     assert_eq!(harness.running_paths(), ["a"]);
     harness.pause(run, Some("anna"));
