@@ -16,7 +16,6 @@ pub mod exported;
 mod forecast;
 mod foreground;
 pub mod interrupted;
-mod legacy_copies;
 pub mod live;
 pub mod logs;
 pub mod nested;
@@ -31,6 +30,7 @@ pub mod shell;
 pub mod signals;
 pub mod sources;
 mod state_directory;
+mod store_copies;
 pub mod web_ui;
 mod working_tree;
 

@@ -9,7 +9,7 @@ use dagmar_integrations::sinks::{BlobLocator, EndedRun, notifier};
 use dagmar_runs::archive::Archive;
 use dagmar_storage::BlobStore;
 
-use crate::{Project, legacy_copies};
+use crate::{Project, store_copies};
 
 /// The subdirectory of the state directory that lists runs not yet delivered to their run log
 /// store.
@@ -27,7 +27,7 @@ pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
             SinkKind::RunLogStore => store_run_logs(project, run),
             _ => send(kind, run),
         });
-        let results = sinks.into_iter().chain([legacy_copies::write(project, archive, run)]);
+        let results = sinks.into_iter().chain([store_copies::write(project, archive, run)]);
         let errors: Vec<Error> = results.filter_map(Result::err).collect();
         for error in &errors {
             tracing::warn!(run = %run.record.run_id, %error, "not delivered");
