@@ -7,6 +7,7 @@ pub mod log;
 pub mod panics;
 pub mod subprocess;
 pub mod systemd;
+pub mod terminal;
 pub mod user;
 
 use dagmar_common::error::{Code, Error};
@@ -24,6 +25,10 @@ pub fn raise_open_file_limit() {
         let current = allowed.current.unwrap_or_default();
         tracing::warn!("cannot raise the limit of {current} open files: {error}");
     }
+}
+
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Starts a named thread that nobody joins.
