@@ -164,24 +164,24 @@ impl EmbeddedCluster {
                 let read_large_value = stages.large_value_reader();
                 (stages, read_large_value)
             }
-            Some(ProcessShare { store: export_store, secrets, .. }) => {
+            Some(ProcessShare { store, secrets, .. }) => {
                 config.hide(&secrets.hidden);
-                let remote = Box::new(export_store.clone());
+                let remote = Box::new(store.clone());
                 let stages = Stages::isolated(&settings.directory, remote, None, wake.clone())?;
-                (stages, export_store.large_value_reader())
+                (stages, store.large_value_reader())
             }
         };
-        let driver = WorkerDriver::start_with(identity.clone(), config, Some(stages), wake);
+        let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
         let driver = driver.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => damage::records_error(&settings.directory, &error),
             _ => cannot_start("start its supervisor process", &error),
         })?;
-        let segments = driver.processes().logs().clone();
+        let segments = driver.runner().logs().clone();
         let held = driver.held_fences();
         let (sender, notices) = unbounded();
         let fault = HostFault::default();
-        let mut links = InProcessWorker::new(driver, sender, fault.clone());
-        links.share = settings.share.clone();
+        let mut transport = InProcessWorker::new(driver, sender, fault.clone());
+        transport.share = settings.share.clone();
         let worker = worker_hello(identity, held);
         // The owner archives the run, with the output of its steps.
         let config = CoordinatorConfig {
@@ -196,7 +196,7 @@ impl EmbeddedCluster {
             run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default()),
             read_large: read_large_value,
         };
-        let coordinator = Coordinator::start(config, (handle, inputs), links);
+        let coordinator = Coordinator::start(config, (handle, inputs), transport);
         let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;
         Ok(EmbeddedCluster { coordinator, segments, mutexes, blockers, fault, notices })
     }
@@ -368,8 +368,8 @@ impl WorkerTransport for InProcessWorker {
         let now = clock::now();
         self.driver.tick(now, &mut self.outputs)?;
         arrived.extend(self.opened.drain(..).map(|stream| (stream, StreamEvent::Opened)));
-        for outputs in std::mem::take(&mut self.outputs) {
-            match outputs {
+        for output in std::mem::take(&mut self.outputs) {
+            match output {
                 DriverOutput::Message { stream, message } => {
                     arrived.push((stream, StreamEvent::Message(message)));
                 }

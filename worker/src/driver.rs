@@ -54,7 +54,7 @@ pub struct WorkerDriver {
     agent: Agent,
     cpu_millis: u32,
     config: ExecutorConfig,
-    processes: TrialRunner,
+    runner: TrialRunner,
     /// Reports from the supervisor's listener; `wake` announces each.
     reports: Receiver<Vec<TrialReport>>,
     report_sender: ReportSender,
@@ -64,7 +64,7 @@ pub struct WorkerDriver {
     host_fault: Option<String>,
     /// Trials of an earlier process that crashed.
     crashed: BTreeMap<Fence, LeaseState>,
-    stages: Option<Stages>,
+    stages: Stages,
     eviction: Option<Arc<Eviction>>,
 }
 
@@ -72,7 +72,7 @@ pub struct WorkerDriver {
 #[derive(Clone)]
 struct ReportSender {
     reports: Sender<Vec<TrialReport>>,
-    wake: std::sync::Arc<dyn Fn() + Send + Sync>,
+    wake: Arc<dyn Fn() + Send + Sync>,
 }
 
 /// The requests of one tick to the executor, in batches.
@@ -85,37 +85,25 @@ struct ExecutorRequests {
 
 impl WorkerDriver {
     /// Starts a worker. `wake` is called from any thread when a tick is due.
+    /// Adopts what an earlier daemon left running.
     pub fn start(
         identity: WorkerIdentity,
-        config: ExecutorConfig,
-        wake: impl Fn() + Send + Sync + 'static,
-    ) -> io::Result<WorkerDriver> {
-        WorkerDriver::start_with(identity, config, None, wake)
-    }
-
-    /// Like [`start`](Self::start), with stages. Adopts what an earlier daemon left running.
-    /// Without `stages`, all trials run in place and publish no files.
-    pub fn start_with(
-        identity: WorkerIdentity,
         mut config: ExecutorConfig,
-        stages: Option<Stages>,
+        stages: Stages,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<WorkerDriver> {
-        if let Some(stages) = &stages {
-            config.secret_caches = stages.secret_caches();
-            config.read_large_value = stages.large_value_reader();
-            config.workspaces = stages.workspaces().to_owned();
-            stages.set_environment(config.secret_variables());
-        }
+        config.secret_caches = stages.secret_caches();
+        config.read_large_value = stages.large_value_reader();
+        config.workspaces = stages.workspaces().to_owned();
+        stages.set_environment(config.secret_variables());
         let (sender, reports) = unbounded();
-        let report_sender = ReportSender { reports: sender, wake: std::sync::Arc::new(wake) };
+        let report_sender = ReportSender { reports: sender, wake: Arc::new(wake) };
         let cpu_millis = identity.cpu_millis;
         let listener = report_sender.clone().listener();
-        let mut processes =
-            TrialRunner::adopt_or_start(&config, cpu_millis, stages.as_ref(), listener)?;
+        let mut runner = TrialRunner::adopt_or_start(&config, cpu_millis, &stages, listener)?;
         let mut agent = Agent::new(identity);
-        let (leftovers, adopted) = (processes.take_leftovers(), processes.take_adopted());
-        let crashed = if processes.follows_crash() {
+        let (leftovers, adopted) = (runner.take_leftovers(), runner.take_adopted());
+        let crashed = if runner.follows_crash() {
             leftovers.iter().filter_map(state_at_crash).collect()
         } else {
             BTreeMap::new()
@@ -128,7 +116,7 @@ impl WorkerDriver {
             cpu_millis,
             agent,
             config,
-            processes,
+            runner,
             reports,
             report_sender,
             inputs: Vec::new(),
@@ -164,7 +152,7 @@ impl WorkerDriver {
     /// Frees up to `bytes` of caches.
     pub fn evict_caches(&mut self, bytes: u64) -> Result<(), Error> {
         let is_idle = self.is_idle();
-        self.stages.as_mut().map_or(Ok(()), |stages| stages.evict_caches(bytes, is_idle))
+        self.stages.evict_caches(bytes, is_idle)
     }
 
     /// Whether no trial waits or runs, and every outcome is in the log.
@@ -176,16 +164,15 @@ impl WorkerDriver {
     /// cannot be removed yet.
     pub fn purge(&self, blobs: &[Digest]) -> Result<bool, Error> {
         let is_idle = self.is_idle();
-        let compacted = self.processes.compact(is_idle);
+        let compacted = self.runner.compact(is_idle);
         compacted.map_err(|error| Error::storage("clean up", &self.config.root, &error))?;
-        let purged = self.stages.as_ref().map(|stages| stages.purge(blobs, is_idle));
-        purged.unwrap_or(Ok(true))
+        self.stages.purge(blobs, is_idle)
     }
 
     /// Leaves everything that runs to the next daemon.
     pub fn detach(self) {
-        self.stages.iter().for_each(Stages::detach);
-        self.processes.detach();
+        self.stages.detach();
+        self.runner.detach();
     }
 
     /// Every unacknowledged fence, for the hello of an embedded worker. Lease rule L14: trials that
@@ -214,7 +201,7 @@ impl WorkerDriver {
 
     /// Why files of ended trials are not stored yet, if this takes long.
     pub fn publish_stall_reason(&self) -> Option<String> {
-        self.stages.as_ref()?.publish_stall_reason()
+        self.stages.publish_stall_reason()
     }
 
     /// Processes all events since the last tick. An error means that this host cannot start
@@ -228,14 +215,14 @@ impl WorkerDriver {
         }
         if let Some(eviction) = &self.eviction {
             for input in &mut self.inputs {
-                if let AgentInput::ProcessEnded(Outcome { fence, status: ending, .. }) = input
-                    && eviction.caused(ending)
+                if let AgentInput::ProcessEnded(Outcome { fence, status, .. }) = input
+                    && eviction.caused(status)
                 {
                     *input = AgentInput::ProcessStopped { fence: *fence };
                 }
             }
         }
-        if let Some(locks) = self.stages.as_mut().and_then(|stages| stages.locks.as_mut()) {
+        if let Some(locks) = &mut self.stages.locks {
             self.inputs.iter().for_each(|input| locks.observe(input));
         }
         self.agent.turn(now, &mut self.inputs, &mut self.outputs);
@@ -245,27 +232,23 @@ impl WorkerDriver {
                     out.push(DriverOutput::Message { stream, message });
                 }
                 AgentOutput::Close { stream, .. } => out.push(DriverOutput::Closed { stream }),
-                AgentOutput::Run(start) => match &mut self.stages {
-                    Some(stages) if stages.needs_preparation(&start) => stages.prepare(start)?,
-                    _ => self.requests.starts.push(start),
+                AgentOutput::Run(start) if self.stages.needs_preparation(&start) => {
+                    self.stages.prepare(start)?;
+                }
+                AgentOutput::Run(start) => self.requests.starts.push(start),
+                AgentOutput::Stop { fence, reason } => match (self.stages.abandon(fence), reason) {
+                    (Some(input), _) => self.inputs.push(input),
+                    (None, StopCause::Cancelled) => self.requests.cancels.push(fence),
+                    (None, StopCause::NotLeased) => self.requests.kills.push(fence),
                 },
-                AgentOutput::Stop { fence, reason } => {
-                    let abandoned = self.stages.as_mut().and_then(|stages| stages.abandon(fence));
-                    match (abandoned, reason) {
-                        (Some(input), _) => self.inputs.push(input),
-                        (None, StopCause::Cancelled) => self.requests.cancels.push(fence),
-                        (None, StopCause::NotLeased) => self.requests.kills.push(fence),
-                    }
-                }
                 AgentOutput::Recall(fences) => {
-                    if let Some(stages) = &mut self.stages {
-                        self.inputs
-                            .extend(fences.iter().filter_map(|it| stages.cancel_preparation(*it)));
-                    }
-                    self.processes.recall(&fences);
+                    let cancelled =
+                        fences.iter().filter_map(|it| self.stages.cancel_preparation(*it));
+                    self.inputs.extend(cancelled);
+                    self.runner.recall(&fences);
                 }
-                AgentOutput::ExclusiveDeadline(at) => self.processes.set_deadline(at),
-                AgentOutput::Forget(fences) => self.processes.acknowledge(&fences),
+                AgentOutput::ExclusiveDeadline(at) => self.runner.set_deadline(at),
+                AgentOutput::Forget(fences) => self.runner.acknowledge(&fences),
                 AgentOutput::Rejoin => out.push(DriverOutput::Rejected),
             }
         }
@@ -278,20 +261,20 @@ impl WorkerDriver {
     }
 
     /// The executor, which also serves the output of running tasks.
-    pub fn processes(&self) -> &TrialRunner {
-        &self.processes
+    pub fn runner(&self) -> &TrialRunner {
+        &self.runner
     }
 
     /// Writes the tasks' output so far to disk.
     pub fn flush_logs(&self) {
-        self.processes.flush_logs();
+        self.runner.flush_logs();
     }
 
     /// Takes the listener's reports. If the supervisor died, a new one is started.
     fn drain_reports(&mut self, out: &mut Vec<DriverOutput>) -> io::Result<()> {
         while let Ok(mut reports) = self.reports.try_recv() {
             if let Some(eviction) = &self.eviction {
-                eviction.invalidate_successes(&mut reports, &self.processes.supervisor);
+                eviction.invalidate_successes(&mut reports, &self.runner.supervisor);
             }
             for report in reports {
                 if let TrialReport::NeedsPublishing(outcome) = report {
@@ -308,15 +291,10 @@ impl WorkerDriver {
                         self.set_fault(Some(NO_SUPERVISOR.to_owned()), out);
                         std::thread::sleep(RESTART_DELAY);
                     }
-                    let (logs, report_sender) =
-                        (self.processes.logs().clone(), self.report_sender.clone());
-                    let cpu_millis = self.cpu_millis;
-                    self.processes = TrialRunner::with_logs(
-                        logs,
-                        &self.config,
-                        cpu_millis,
-                        report_sender.listener(),
-                    )?;
+                    let (logs, listener) =
+                        (self.runner.logs().clone(), self.report_sender.clone().listener());
+                    self.runner =
+                        TrialRunner::with_logs(logs, &self.config, self.cpu_millis, listener)?;
                 }
                 self.inputs.extend(to_agent_input(report));
             }
@@ -326,28 +304,23 @@ impl WorkerDriver {
 
     /// Stores the files of an ended trial. Its outcome is complete only after that.
     fn publish(&mut self, outcome: Outcome) -> io::Result<()> {
-        let ended = self.processes.take_ended(outcome.fence);
-        match (&mut self.stages, ended) {
-            (Some(stages), Some(mut ended)) => {
-                if let Some(workspace) = &mut ended.workspace {
-                    workspace.is_reusable = !self.processes.supervisor.may_have_orphans();
-                }
-                stages.publish(outcome, ended)
-            }
-            _ => {
-                self.inputs.push(AgentInput::ProcessEnded(outcome));
-                Ok(())
-            }
+        let Some(mut ended) = self.runner.take_ended(outcome.fence) else {
+            self.inputs.push(AgentInput::ProcessEnded(outcome));
+            return Ok(());
+        };
+        if let Some(workspace) = &mut ended.workspace {
+            workspace.is_reusable = !self.runner.supervisor.may_have_orphans();
         }
+        self.stages.publish(outcome, ended)
     }
 
     /// Starts the trials that are prepared, and returns those that this host cannot prepare at
     /// the moment.
     fn drain_staged(&mut self, out: &mut Vec<DriverOutput>) {
-        while let Some(staged) = self.stages.as_mut().and_then(Stages::poll) {
+        while let Some(staged) = self.stages.poll() {
             match staged {
                 StagedTrial::Published(outcome, ended) => {
-                    self.processes.record_outcome(&outcome, ended);
+                    self.runner.record_outcome(&outcome, ended);
                     self.inputs.push(AgentInput::ProcessEnded(outcome));
                 }
                 StagedTrial::CacheHit(outcome) => {
@@ -355,7 +328,7 @@ impl WorkerDriver {
                 }
                 StagedTrial::Prepared(start, Ok(workspace)) => {
                     if let Some(workspace) = workspace {
-                        self.processes.assign_workspace(start.fence, workspace);
+                        self.runner.assign_workspace(start.fence, workspace);
                     }
                     self.requests.starts.push(start);
                 }
@@ -387,7 +360,7 @@ impl WorkerDriver {
         let has_starts = !starts.is_empty();
         let mut fault = None;
         if has_starts {
-            for report in self.processes.run(starts) {
+            for report in self.runner.run(starts) {
                 if let TrialReport::StagingFailed { reason, .. } = &report {
                     fault = Some(reason.clone());
                 }
@@ -396,11 +369,11 @@ impl WorkerDriver {
             starts.clear();
         }
         if !cancels.is_empty() {
-            self.processes.cancel(cancels);
+            self.runner.cancel(cancels);
             cancels.clear();
         }
         if !kills.is_empty() {
-            self.processes.kill(kills);
+            self.runner.kill(kills);
             kills.clear();
         }
         if has_starts {

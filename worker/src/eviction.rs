@@ -6,6 +6,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use dagmar_common::lease::{ExitReason, Outcome, TrialStatus};
+use dagmar_supervisor::sync::lock;
 use rustix::process::Signal;
 
 use crate::executor::TrialReport;
@@ -26,7 +27,7 @@ pub struct Eviction {
 
 impl Eviction {
     pub fn start(&self) {
-        *self.has_started.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *lock(&self.has_started) = true;
         self.changed.notify_all();
     }
 
@@ -44,8 +45,8 @@ impl Eviction {
             if outcome.status == TrialStatus::Succeeded
                 && *job_was_signalled.get_or_insert_with(check)
             {
-                let ending = TrialStatus::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
-                *outcome = Outcome { status: ending, outputs: Vec::new(), ..outcome.clone() };
+                let status = TrialStatus::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
+                *outcome = Outcome { status, outputs: Vec::new(), ..outcome.clone() };
             }
         }
     }
@@ -57,10 +58,10 @@ impl Eviction {
         self.starts_within(if has_waited { Duration::ZERO } else { SIGNAL_WINDOW })
     }
 
-    /// Whether the eviction caused this ending. A step's death by SIGTERM may be reported before
+    /// Whether the eviction caused this status. A step's death by SIGTERM may be reported before
     /// the worker receives its own signal.
-    pub fn caused(&self, ending: &TrialStatus) -> bool {
-        let TrialStatus::Failed(reason) = ending else { return false };
+    pub fn caused(&self, status: &TrialStatus) -> bool {
+        let TrialStatus::Failed(reason) = status else { return false };
         let term = Signal::TERM.as_raw() as u8;
         let is_term = match reason {
             ExitReason::Signal(signal) => *signal == term,
@@ -71,7 +72,7 @@ impl Eviction {
     }
 
     fn starts_within(&self, timeout: Duration) -> bool {
-        let started = self.has_started.lock().unwrap_or_else(PoisonError::into_inner);
+        let started = lock(&self.has_started);
         let waited = self.changed.wait_timeout_while(started, timeout, |has_started| !*has_started);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }

@@ -6,19 +6,20 @@ pub mod ancestors;
 pub mod container;
 pub mod daemon;
 pub mod driver;
-pub mod eviction;
+mod eviction;
 pub mod executor;
 pub mod logs;
 pub mod mutexes;
 pub mod path_locks;
 pub mod records;
 pub mod reexec;
-pub mod regular;
+mod regular;
 mod removal;
 pub mod resources;
 pub mod run_as;
 pub mod stages;
 pub mod supervisor;
+
 pub mod task;
 #[cfg(test)]
 mod testing;

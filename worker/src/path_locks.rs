@@ -11,7 +11,7 @@ mod registry;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub use claim::Blocker;
@@ -21,6 +21,7 @@ use dagmar_common::artifact::is_object;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::lease::StartTrial;
+use dagmar_supervisor::sync::lock;
 use dagmar_worker_core::AgentInput;
 use lineage::Lineage;
 use path_set::PathSet;
@@ -139,11 +140,7 @@ impl PathLocks {
 
 impl Blockers {
     pub fn get(&self, step: &str) -> Option<Blocker> {
-        self.lock().get(step).cloned()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, Blocker>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).get(step).cloned()
     }
 }
 
@@ -208,7 +205,7 @@ fn serve(
                 Err(error) => callback(*start, Err(error)),
             }
         }
-        *shared_blockers.lock() = blockers;
+        *lock(&shared_blockers.0) = blockers;
     }
 }
 

@@ -40,7 +40,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// A [`command`] in a process group of its own, which `program::run` kills at its time limit.
+/// A [`command`] in a process group of its own, which `subprocess::run` kills at its time limit.
 pub fn helper_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = command(program);
     // The task user starts a session, which a process that leads a group cannot do.
@@ -207,9 +207,9 @@ impl RunAs {
 
     /// Gives this thread the privileges of the user, until the result is dropped.
     fn assume(&self) -> io::Result<RestoreRoot> {
-        let original = (rustix::process::getegid(), rustix::process::getgroups()?);
+        let (group, groups) = (rustix::process::getegid(), rustix::process::getgroups()?);
         set_thread_groups(&self.groups)?;
-        let restore = RestoreRoot(original);
+        let restore = RestoreRoot { group, groups };
         set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
         set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
         Ok(restore)
@@ -236,11 +236,14 @@ impl RunAs {
 }
 
 /// Restores root privileges on a thread when dropped, also after a panic.
-struct RestoreRoot((Gid, Vec<Gid>));
+struct RestoreRoot {
+    group: Gid,
+    groups: Vec<Gid>,
+}
 
 impl Drop for RestoreRoot {
     fn drop(&mut self) {
-        let RestoreRoot((group, groups)) = self;
+        let RestoreRoot { group, groups } = self;
         let restore = set_thread_res_uid(None, Uid::ROOT, None)
             .and_then(|()| set_thread_res_gid(None, *group, None))
             .and_then(|()| set_thread_groups(groups));

@@ -10,12 +10,14 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use dagmar_storage::files;
 use dagmar_supervisor::procfs;
 use dagmar_supervisor::protocol::{Event, FrameReader, ListedTask, OnClose, Request, RequestBatch};
+use dagmar_supervisor::sync::lock;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::process::{Signal, WaitOptions};
 use tracing::{debug, warn};
@@ -125,13 +127,10 @@ impl SupervisorClient {
         let child = command.spawn()?;
         debug!(pid = child.id(), "a supervisor is started");
         let hello = on_disconnect.hello(&mark, cpu_millis);
-        let supervisor = SupervisorClient::from_socket(
-            socket_end,
-            (FrameReader::default(), child.id()),
-            (mark, matches!(on_disconnect, OnDisconnect::Keep { .. })),
-            Some(child),
-            listen,
-        )?;
+        let outlives_daemon = matches!(on_disconnect, OnDisconnect::Keep { .. });
+        let (frames, pid) = (FrameReader::default(), child.id());
+        let supervisor =
+            Self::from_socket(socket_end, frames, pid, mark, outlives_daemon, Some(child), listen)?;
         supervisor.send_initial(&hello)?;
         Ok(supervisor)
     }
@@ -173,15 +172,16 @@ impl SupervisorClient {
 
     fn from_socket(
         socket_end: UnixStream,
-        received: (FrameReader, u32),
-        (mark, outlives_daemon): (SupervisorMark, bool),
+        frames: FrameReader,
+        pid: u32,
+        mark: SupervisorMark,
+        outlives_daemon: bool,
         child: Option<Child>,
         listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<Self> {
         let (closing, detaching) = (Arc::new(AtomicBool::new(false)), Arc::default());
-        let (socket, (frames, pid)) = (socket_end.try_clone()?, received);
         let reader = Reader {
-            socket,
+            socket: socket_end.try_clone()?,
             frames,
             was_ready: child.is_none(),
             pid,
@@ -212,7 +212,7 @@ impl SupervisorClient {
         if batch.is_empty() {
             return Ok(());
         }
-        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.write_lock);
         (&self.socket).write_all(batch.bytes())
     }
 
@@ -247,7 +247,7 @@ impl SupervisorClient {
     }
 
     fn join(&self) {
-        let reader = self.reader.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let reader = lock(&self.reader).take();
         // The listener may hold the last reference, and a thread cannot join itself.
         if let Some(reader) = reader
             && reader.thread().id() != std::thread::current().id()
@@ -255,7 +255,7 @@ impl SupervisorClient {
         {
             warn!("the listener of the supervisor panicked");
         }
-        let child = self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let child = lock(&self.child).take();
         // After a clean exit no process is left, and a search of /proc takes milliseconds.
         if let Some(mut child) = child
             && !child.wait().is_ok_and(|status| status.success())
@@ -271,7 +271,7 @@ impl Drop for SupervisorClient {
             // The supervisor keeps running for the next daemon, so its end is not awaited.
             self.detaching.store(true, Ordering::Relaxed);
             let _ = self.socket.shutdown(Shutdown::Both);
-            self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
+            lock(&self.child).take();
             self.join();
             return;
         }
@@ -294,7 +294,7 @@ impl AdoptableSupervisor {
         listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<SupervisorClient> {
         let AdoptableSupervisor { socket, frames, pid, mark, .. } = self;
-        SupervisorClient::from_socket(socket, (frames, pid), (mark, true), None, listen)
+        SupervisorClient::from_socket(socket, frames, pid, mark, true, None, listen)
     }
 }
 
@@ -313,8 +313,8 @@ fn short_socket_path(socket: &Path) -> io::Result<(OwnedFd, PathBuf)> {
 impl OnDisconnect {
     fn unread_file(&self) -> io::Result<Stdio> {
         match self {
-            OnDisconnect::Exit { unread_file: unread } => {
-                let file = File::create(unread)?;
+            OnDisconnect::Exit { unread_file } => {
+                let file = File::create(unread_file)?;
                 // The supervisor keeps this lock until it has written the file.
                 let _ = flock(&file, FlockOperation::NonBlockingLockExclusive);
                 Ok(Stdio::from(file))
@@ -326,10 +326,7 @@ impl OnDisconnect {
     fn listener(&self) -> io::Result<Stdio> {
         let OnDisconnect::Keep { socket, .. } = self else { return Ok(Stdio::null()) };
         // A daemon tries to adopt before it starts a supervisor, so this socket is dead.
-        match std::fs::remove_file(socket) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        files::remove_if_exists(socket)?;
         let (_directory, socket) = short_socket_path(socket)?;
         Ok(Stdio::from(OwnedFd::from(UnixListener::bind(socket)?)))
     }

@@ -16,11 +16,12 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use dagmar_common::graph::{PythonEnvironment, Task};
 use dagmar_common::ids::Digest;
 use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_supervisor::sync::lock;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
@@ -78,16 +79,20 @@ impl VirtualEnvironment {
     /// The environment of a task of the project in `directory`, under `cache_dir`.
     /// None if the task declares none. `is_copy` means that the directory is removed with the
     /// trial.
-    pub fn for_task(task: &Task, project: (&Path, bool), cache_dir: &Path) -> ResolvedEnvironment {
-        let requested = task.environment.python.as_ref();
-        requested
-            .map(|requested| run_as::impersonate(|| Self::inspect(requested, project, cache_dir)))
-            .transpose()
+    pub fn for_task(
+        task: &Task,
+        directory: &Path,
+        is_copy: bool,
+        cache_dir: &Path,
+    ) -> ResolvedEnvironment {
+        let Some(requested) = &task.environment.python else { return Ok(None) };
+        run_as::impersonate(|| Self::inspect(requested, directory, is_copy, cache_dir)).map(Some)
     }
 
     fn inspect(
         requested: &PythonEnvironment,
-        (directory, is_copy): (&Path, bool),
+        directory: &Path,
+        is_copy: bool,
         cache_dir: &Path,
     ) -> Result<Self, String> {
         let PythonEnvironment { version, packages, requirements, lockfile } = requested;
@@ -147,8 +152,7 @@ impl VirtualEnvironment {
     /// Verifies that the installed packages are unchanged; a step may have added others. A
     /// successful check is cached for the lifetime of the process.
     fn has_packages(&self) -> bool {
-        let verified = || VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
-        if verified().contains(&self.dir) {
+        if lock(&VERIFIED).contains(&self.dir) {
             return true;
         }
         let Ok(recorded) = regular::read(&self.dir.join(HASHES_FILE), LIST_BYTES_MAX) else {
@@ -158,7 +162,7 @@ impl VirtualEnvironment {
         let actual = hashes(&self.dir);
         let has_all = recorded.iter().all(|(name, hash)| actual.get(name) == Some(hash));
         if has_all {
-            verified().insert(self.dir.clone());
+            lock(&VERIFIED).insert(self.dir.clone());
         }
         has_all
     }

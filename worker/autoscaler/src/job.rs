@@ -57,7 +57,7 @@ impl WorkerTemplate {
     /// The command line for one job, without the program and `--data`.
     pub(crate) fn arguments(&self, job: &Job) -> Vec<String> {
         let seconds = |span: Span| format!("{}s", span.0 / 1_000_000);
-        let mut all = vec![
+        let mut flags = vec![
             ("--join", self.join.clone()),
             ("--name", job.name.clone()),
             ("--cpus", job.cpus.to_string()),
@@ -67,13 +67,15 @@ impl WorkerTemplate {
             ("--exit-when-idle", seconds(self.idle_timeout)),
             ("--max-lifetime", seconds(self.lifetime)),
         ];
-        all.extend(job.time_limit.map(|limit| ("--ends-in", seconds(limit))));
-        all.extend(self.token_file.iter().map(|file| ("--token-file", file.clone())));
-        all.extend(self.labels.iter().map(|(key, value)| ("--label", format!("{key}={value}"))));
-        all.extend(self.secrets.iter().map(|name| ("--secret", name.clone())));
-        all.extend(self.resources.iter().map(|(name, it)| ("--resource", format!("{name}={it}"))));
-        let words = all.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
-        std::iter::once("worker".to_owned()).chain(words).collect()
+        flags.extend(job.time_limit.map(|limit| ("--ends-in", seconds(limit))));
+        flags.extend(self.token_file.iter().map(|file| ("--token-file", file.clone())));
+        flags.extend(self.labels.iter().map(|(key, value)| ("--label", format!("{key}={value}"))));
+        flags.extend(self.secrets.iter().map(|name| ("--secret", name.clone())));
+        flags.extend(
+            self.resources.iter().map(|(name, amount)| ("--resource", format!("{name}={amount}"))),
+        );
+        let arguments = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
+        std::iter::once("worker".to_owned()).chain(arguments).collect()
     }
 
     /// The job script, which removes the worker's data when it exits. `extra` are additional worker
@@ -81,7 +83,7 @@ impl WorkerTemplate {
     pub(crate) fn script(&self, job: &Job, extra: &str) -> String {
         let arguments = self.arguments(job);
         let command = std::iter::once(&self.program).chain(&arguments);
-        let command: Vec<String> = command.map(|word| shell_quote(word)).collect();
+        let command: Vec<String> = command.map(|argument| shell_quote(argument)).collect();
         format!(
             r#"#!/bin/sh
 data=$(mktemp -d) || exit 1

@@ -278,9 +278,10 @@ impl JoinedWorker {
                 SecretLocation::File => format!("the host has no file for the secret `{name}`"),
             });
         }
-        let (left, limit) = self.ends_in.zip(demand.time_limit).filter(|(left, it)| left < it)?;
-        let (left, limit) = (format_span_short(left), format_span_short(limit));
-        Some(format!("the job ends in {left}, and the steps have a `timeout` of {limit}"))
+        let (remaining, limit) =
+            self.ends_in.zip(demand.time_limit).filter(|(remaining, limit)| remaining < limit)?;
+        let (remaining, limit) = (format_span_short(remaining), format_span_short(limit));
+        Some(format!("the job ends in {remaining}, and the steps have a `timeout` of {limit}"))
     }
 }
 

@@ -8,15 +8,17 @@ use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType};
 use dagmar_common::code_identity;
+use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_integrations::container_engine;
 use dagmar_supervisor::environment::{FENCE_VARIABLE, MARK_VARIABLE};
+use rustix::termios::Termios;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::engine::{Engine, engine_message};
 use super::images;
 use super::reaper::Reaper;
 use super::spec::ContainerSpec;
-use super::terminal::{RawTerminal, forward_stdin};
+use super::terminal::{self, forward_stdin};
 use crate::task::{exports, outputs, variables};
 
 /// Variables that name the trial's files to mount read-only.
@@ -52,8 +54,8 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
     let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
     let parent = rustix::process::getppid();
     let reaper = Reaper::start(&name).map_err(|error| format!("no keeper for it: {error}"))?;
-    let (attach_stdin, terminal) =
-        (spec.tools.is_some(), spec.tools.as_ref().and_then(|_| RawTerminal::enable()));
+    let attach_stdin = spec.tools.is_some();
+    let terminal = attach_stdin.then(|| TerminalGuard::change(Termios::make_raw)).flatten();
     let body =
         create_body(spec, &id, &user, argv).map_err(|error| format!("its files: {error}"))?;
     let body = ContainerCreateBody { tty: Some(terminal.is_some()), ..body };
@@ -66,7 +68,7 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
     let mut size = None;
     let mut exited = Box::pin(engine.follow(&name, attached.output));
     let code = loop {
-        let current_size = terminal.as_ref().and_then(RawTerminal::size);
+        let current_size = terminal.as_ref().and_then(|_| terminal::size());
         if let Some(current_size) = current_size.filter(|_| size != current_size) {
             engine.resize(&name, current_size).await;
             size = Some(current_size);
@@ -90,21 +92,15 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
     engine.remove(&name).await;
     reaper.release();
     let digest = container_engine::digests(image).into_iter().next().unwrap_or(id);
-    outputs::append_identity(
-        Path::new(&variable(OUTPUT)),
-        &code_identity::output(code_identity::IMAGE, &digest),
-    )
-    .and_then(|()| {
-        if was_oom_killed {
-            outputs::append_identity(
-                Path::new(&variable(OUTPUT)),
-                &code_identity::output(code_identity::OUT_OF_MEMORY, "killed"),
-            )
-        } else {
-            Ok(())
-        }
-    })
-    .map_err(|error| format!("cannot note its image: {error}"))?;
+    let record = |kind, identifier: &str| {
+        let identity = code_identity::output(kind, identifier);
+        outputs::append_identity(Path::new(&variable(OUTPUT)), &identity)
+            .map_err(|error| format!("cannot note its image: {error}"))
+    };
+    record(code_identity::IMAGE, &digest)?;
+    if was_oom_killed {
+        record(code_identity::OUT_OF_MEMORY, "killed")?;
+    }
     Ok(u8::try_from(code).unwrap_or(u8::MAX))
 }
 

@@ -1,39 +1,19 @@
 //! The terminal of an interactive container shell.
 
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, Read};
 use std::pin::Pin;
 
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::tcgetwinsize;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::unbounded_channel;
 
 /// The largest chunk of input that is forwarded at once.
 const CHUNK_BYTES: usize = 4_096;
 
-/// A terminal in raw mode. Its settings are restored on drop.
-pub struct RawTerminal(Termios);
-
-impl RawTerminal {
-    /// None if stdin is not a terminal.
-    pub fn enable() -> Option<RawTerminal> {
-        let original = io::stdin().is_terminal().then(|| tcgetattr(io::stdin()).ok())??;
-        let mut raw = original.clone();
-        raw.make_raw();
-        tcsetattr(io::stdin(), OptionalActions::Now, &raw).ok()?;
-        Some(RawTerminal(original))
-    }
-
-    /// The number of rows and of columns.
-    pub fn size(&self) -> Option<(i32, i32)> {
-        let size = tcgetwinsize(io::stdin()).ok()?;
-        Some((size.ws_row.into(), size.ws_col.into()))
-    }
-}
-
-impl Drop for RawTerminal {
-    fn drop(&mut self) {
-        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
-    }
+/// The number of rows and of columns.
+pub fn size() -> Option<(i32, i32)> {
+    let size = tcgetwinsize(io::stdin()).ok()?;
+    Some((size.ws_row.into(), size.ws_col.into()))
 }
 
 /// Forwards stdin to the container until EOF.
@@ -48,7 +28,7 @@ pub async fn forward_stdin(mut input: Pin<Box<dyn AsyncWrite + Send>>) {
         }
     };
     // The read blocks even after the container has exited, so the runtime must not wait for it.
-    let _ = std::thread::Builder::new().name("typed".to_owned()).spawn(read);
+    let _ = std::thread::Builder::new().name("stdin".to_owned()).spawn(read);
     while let Some(chunk) = chunks.recv().await {
         if input.write_all(&chunk).await.is_err() || input.flush().await.is_err() {
             return;

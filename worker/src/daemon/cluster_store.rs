@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dagmar_client::connection::{self, AddressList, Connection, Credentials};
@@ -15,7 +15,9 @@ use dagmar_proto::convert::{
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use dagmar_storage::{BlobStore, SharedStore};
+use dagmar_supervisor::sync::lock;
 use tokio::runtime::Runtime;
+use tonic::{Response, Status};
 
 use crate::run_as;
 use crate::stages::RemoteStore;
@@ -45,11 +47,7 @@ struct CachedStore {
 impl ClusterStore {
     pub fn new(endpoints: &AddressList, credentials: &Credentials) -> Result<Self, Error> {
         // One thread is enough: the threads of the stages wait for their own calls.
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.map_err(|error| {
-            Error::new(Code::Busy, "no thread can be started").with_detail(error.to_string())
-        })?;
+        let runtime = dagmar_client::runtime()?;
         let (endpoints, credentials) = (endpoints.clone(), credentials.clone());
         Ok(ClusterStore { endpoints, credentials, runtime, cached: Mutex::default() })
     }
@@ -57,6 +55,17 @@ impl ClusterStore {
     async fn connect(&self) -> Result<Service, Error> {
         let connection = connection::connect(&self.endpoints, &self.credentials).await?;
         Ok(BlobServiceClient::new(connection))
+    }
+
+    /// Makes one unary call, and blocks until it has ended.
+    fn call<T>(
+        &self,
+        rpc: impl AsyncFnOnce(Service) -> Result<Response<T>, Status>,
+    ) -> Result<T, Error> {
+        self.runtime.block_on(async {
+            let response = rpc(self.connect().await?).await;
+            response.map(Response::into_inner).map_err(|status| from_status(&status))
+        })
     }
 
     /// The shared store, if there is one and this host can use it. The coordinator is asked every
@@ -166,36 +175,23 @@ impl RemoteStore for ClusterStore {
             (key.0.to_vec(), file_list.map_or_else(Vec::new, |file_list| file_list.0.to_vec()));
         let request =
             v1::PutCheckpointRequest { key, fence: fence.0, digest, run_id: run.to_owned() };
-        self.runtime.block_on(async {
-            let response = self.connect().await?.put_checkpoint(request).await;
-            response.map(|_| ()).map_err(|status| from_status(&status))
-        })
+        self.call(async |mut service| service.put_checkpoint(request).await).map(drop)
     }
 
     fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
         let request = v1::GetCheckpointRequest { key: key.0.to_vec() };
-        let response = self.runtime.block_on(async {
-            let response = self.connect().await?.get_checkpoint(request).await;
-            response.map_err(|status| from_status(&status))
-        })?;
-        Ok(<[u8; 32]>::try_from(response.into_inner().digest).ok().map(Digest))
+        let response = self.call(async |mut service| service.get_checkpoint(request).await)?;
+        Ok(<[u8; 32]>::try_from(response.digest).ok().map(Digest))
     }
 
     fn put_cache_entry(&self, name: &str, entry: Vec<u8>) -> Result<(), Error> {
         let request = v1::PutCacheEntryRequest { key: name.to_owned(), entry };
-        self.runtime.block_on(async {
-            let response = self.connect().await?.put_cache_entry(request).await;
-            response.map(|_| ()).map_err(|status| from_status(&status))
-        })
+        self.call(async |mut service| service.put_cache_entry(request).await).map(drop)
     }
 
     fn get_cache_entry(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         let request = v1::GetCacheEntryRequest { key: name.to_owned() };
-        let response = self.runtime.block_on(async {
-            let response = self.connect().await?.get_cache_entry(request).await;
-            response.map_err(|status| from_status(&status))
-        })?;
-        Ok(response.into_inner().entry)
+        Ok(self.call(async |mut service| service.get_cache_entry(request).await)?.entry)
     }
 }
 
@@ -244,9 +240,4 @@ fn chunks(
 
 fn protocol_error(malformed: &str) -> Error {
     Error::new(Code::Newer, malformed)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic cannot leave the state partially updated.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

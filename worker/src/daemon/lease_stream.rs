@@ -23,6 +23,7 @@ use super::known_coordinators::KnownCoordinators;
 use super::{DaemonEvent, logs, send_event};
 use crate::eviction::Eviction;
 use crate::logs::segments::LogStore;
+use crate::stages::single_line;
 
 /// The delay after a failed connection; it doubles up to the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -159,12 +160,6 @@ async fn run_stream(
     background.abort_all();
     let _ = send_event(events, DaemonEvent::Closed(stream));
     result
-}
-
-fn single_line(error: &Error) -> String {
-    let details = error.details.iter().map(|detail| format!("; {detail}"));
-    let help = error.help.iter().map(|help| format!("; try: {help}"));
-    details.chain(help).fold(error.message.clone(), |line, part| line + &part)
 }
 
 /// Renews the certificate when due, for as long as the connection lasts.

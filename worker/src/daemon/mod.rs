@@ -12,9 +12,8 @@ mod retirement;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::{DirBuilder, File};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +25,12 @@ use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, StreamNo};
 use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker, parse_lost_after};
 use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
-use dagmar_common::time::{BootTime, Now, Span, WallTime};
+use dagmar_common::time::{BootTime, Span};
 use dagmar_common::trace;
 use dagmar_daemon::log::LogArguments;
-use dagmar_daemon::systemd;
+use dagmar_daemon::{clock, host_name, systemd};
+use dagmar_storage::files::create_private_dir;
 use dagmar_storage::{ignore_if_empty, prerelease};
-use dagmar_supervisor::clock;
 use dagmar_worker_core::WorkerIdentity;
 use health::HealthCheck;
 use lease_stream::LeaseSender;
@@ -177,11 +176,11 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let store = Box::new(cluster_store::ClusterStore::new(&endpoints, &credentials)?);
     let stages = Stages::isolated(&data_dir, store, run_as.clone(), wake.clone())?;
     let config = ExecutorConfig { secrets, ..executor_config(&data_dir, gpus, run_as)? };
-    let driver = WorkerDriver::start_with(identity.clone(), config, Some(stages), wake);
+    let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
     let mut driver = driver.map_err(|error| {
         Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
     })?;
-    let segments = driver.processes().logs().clone();
+    let segments = driver.runner().logs().clone();
     let (fault_sender, fault) = watch::channel(String::new());
     let join_config = lease_stream::JoinConfig {
         endpoints,
@@ -199,7 +198,8 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let runtime = lease_stream::start(join_config, eviction, events)?;
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("looks for {join}"));
-    let retirement = Retirement::new(now().boot, arguments.exit_when_idle, arguments.max_lifetime);
+    let retirement =
+        Retirement::new(clock::boot(), arguments.exit_when_idle, arguments.max_lifetime);
     let (health, next_flush) = (HealthCheck::new(&data_dir, arguments.min_free_space), BootTime(0));
     let daemon = Daemon {
         driver,
@@ -234,7 +234,7 @@ impl Daemon {
     fn serve(mut self, events: &Receiver<DaemonEvent>) -> Result<(), Error> {
         let mut outputs = Vec::new();
         loop {
-            let now = now();
+            let now = clock::now();
             self.health.run_if_due(now.boot, &mut self.driver);
             let wakes_at = self.driver.wakes_at().unwrap_or(self.next_flush).min(self.next_flush);
             let timeout = Duration::from_micros(wakes_at.0.saturating_sub(now.boot.0));
@@ -263,7 +263,7 @@ impl Daemon {
                     }
                     DaemonEvent::Stop => {
                         systemd::stopping();
-                        self.driver.processes().shut_down();
+                        self.driver.runner().shut_down();
                         return Ok(());
                     }
                 }
@@ -279,7 +279,7 @@ impl Daemon {
                     systemd::stopping();
                     self.return_unstarted(events, &mut outputs)?;
                     tracing::info!("stops, since it has nothing to do");
-                    self.driver.processes().shut_down();
+                    self.driver.runner().shut_down();
                     return Ok(());
                 }
             }
@@ -302,10 +302,10 @@ impl Daemon {
         outputs: &mut Vec<DriverOutput>,
     ) -> Result<(), Error> {
         self.driver.return_unstarted();
-        let until = now().boot + DRAIN_TIMEOUT;
+        let until = clock::boot() + DRAIN_TIMEOUT;
         loop {
             self.tick(outputs)?;
-            let remaining = until.0.saturating_sub(now().boot.0);
+            let remaining = until.0.saturating_sub(clock::boot().0);
             match events.recv_timeout(Duration::from_micros(remaining)) {
                 Ok(DaemonEvent::Received(stream, message)) => self.driver.received(stream, message),
                 Ok(_) => {}
@@ -315,7 +315,7 @@ impl Daemon {
     }
 
     fn tick(&mut self, outputs: &mut Vec<DriverOutput>) -> Result<(), Error> {
-        let now = now();
+        let now = clock::now();
         if now.boot >= self.next_flush {
             self.next_flush = now.boot + FLUSH_INTERVAL;
             self.driver.flush_logs();
@@ -324,8 +324,8 @@ impl Daemon {
         self.driver.tick(now, outputs).map_err(|error| {
             Error::new(Code::Internal, format!("no process can be started here: {error}"))
         })?;
-        for outputs in outputs.drain(..) {
-            match outputs {
+        for output in outputs.drain(..) {
+            match output {
                 DriverOutput::Message { stream, message } => self.send(stream, message),
                 DriverOutput::Closed { stream } => {
                     // Dropping the sender closes the stream; the connection then opens another one.
@@ -370,10 +370,6 @@ impl Daemon {
             sender.send(message);
         }
     }
-}
-
-fn now() -> Now {
-    Now { boot: BootTime(clock::boot_us()), wall: WallTime(clock::wall_us()) }
 }
 
 /// Chooses the task user and grants it access to the directories that it needs.
@@ -487,11 +483,6 @@ fn prepare_data_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     data_dir.canonicalize().map_err(|error| Error::storage("find", data_dir, &error))
 }
 
-fn create_private_dir(directory: &Path) -> Result<(), Error> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    created.map_err(|error| Error::storage("make", directory, &error))
-}
-
 /// Held until the process exits: two daemons must not share one identity.
 fn lock_data_dir(data_dir: &Path) -> Result<File, Error> {
     let path = data_dir.join("lock");
@@ -505,10 +496,6 @@ fn lock_data_dir(data_dir: &Path) -> Result<File, Error> {
         }
         Err(std::fs::TryLockError::Error(error)) => Err(Error::storage("lock", &path, &error)),
     }
-}
-
-fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 fn cpu_count() -> u32 {

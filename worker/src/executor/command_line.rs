@@ -1,6 +1,6 @@
 //! The command line of a task: its program, its arguments, and the shell around a script.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -36,11 +36,12 @@ until [ -e "$0/end" ]; do sleep 0.1; done"#;
 pub(super) fn command_line(
     command: &TaskCommand,
     task: &Task,
-    (python, environment): (&PythonSdk, Option<VirtualEnvironment>),
+    python: &PythonSdk,
+    environment: Option<VirtualEnvironment>,
     directory: &Path,
     terminal: Option<&Path>,
 ) -> Result<CommandLine, String> {
-    let mut line = base_command_line(command, task, (python, environment.as_ref()), directory);
+    let mut line = base_command_line(command, task, python, environment.as_ref(), directory);
     // A plugin may run the step on another host, which cannot reach the terminal.
     let executor = if terminal.is_some() { super::built_in(task) } else { super::for_task(task) };
     let launcher =
@@ -73,9 +74,9 @@ impl CommandLine {
     }
 
     /// Prepends a launcher that runs before the command or wraps it.
-    fn prefixed_with(self, prefix: &[String]) -> Option<CommandLine> {
+    fn prefixed_with(self, prefix: &[impl AsRef<OsStr>]) -> Option<CommandLine> {
         let mut argv = PackedStrings::new();
-        let is_valid = prefix.iter().all(|word| argv.push(word.as_bytes()))
+        let is_valid = prefix.iter().all(|word| argv.push(word.as_ref().as_bytes()))
             && self.argv.view().iter().all(|word| argv.push(word.to_bytes()));
         is_valid.then_some(CommandLine { argv, ..self })
     }
@@ -83,12 +84,9 @@ impl CommandLine {
     /// Connects the process to a terminal. Outside of its session the terminal stops no reader in
     /// the background, so nothing else has to change.
     fn on_terminal(self, terminal: &Path) -> Option<CommandLine> {
-        let mut argv = PackedStrings::new();
         let script = if terminal.is_dir() { DUMP_ENVIRONMENT_SCRIPT } else { REDIRECT_SCRIPT };
-        let is_valid = ["/bin/sh", "-c", script].iter().all(|word| argv.push(word.as_bytes()))
-            && argv.push(terminal.as_os_str().as_bytes())
-            && self.argv.view().iter().all(|word| argv.push(word.to_bytes()));
-        is_valid.then_some(CommandLine { argv, ..self })
+        let [shell, flag, script] = ["/bin/sh", "-c", script].map(OsStr::new);
+        self.prefixed_with(&[shell, flag, script, terminal.as_os_str()])
     }
 }
 
@@ -97,7 +95,8 @@ impl CommandLine {
 fn base_command_line(
     command: &TaskCommand,
     task: &Task,
-    (python, environment): (&PythonSdk, Option<&VirtualEnvironment>),
+    python: &PythonSdk,
+    environment: Option<&VirtualEnvironment>,
     directory: &Path,
 ) -> Option<CommandLine> {
     match command {

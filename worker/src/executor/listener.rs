@@ -8,13 +8,14 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::{ExitReason, Outcome, OutputValue, StartedTrial, TrialStatus};
 use dagmar_common::output::OutputKind;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_daemon::clock;
 use dagmar_supervisor::protocol::{
     self, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started,
 };
 use rustix::io::Errno;
 use tracing::{debug, error, info, warn};
 
-use super::trials::{RunningTrial, Shared, TrialReport, now, spawn_failure_outcome};
+use super::trials::{RunningTrial, Shared, TrialReport, spawn_failure_outcome};
 use crate::logs::segments::FinishedLog;
 use crate::logs::tail::Tail;
 use crate::logs::{LogStream, LogText};
@@ -35,6 +36,19 @@ pub struct Listener {
 impl Listener {
     pub fn new(shared: Arc<Shared>) -> Self {
         Listener { shared, reports: Vec::new(), reported_outputs: Vec::new() }
+    }
+
+    /// Handles all further messages, and passes each batch of reports to `report`.
+    pub fn forward_to(
+        mut self,
+        mut report: impl FnMut(Vec<TrialReport>) + Send + 'static,
+    ) -> impl FnMut(SupervisorMessage<'_>) + Send + 'static {
+        move |message| {
+            let reports = self.handle(message);
+            if !reports.is_empty() {
+                report(reports);
+            }
+        }
     }
 
     /// Handles one message, and returns the reports that can be passed on now: their outcomes are
@@ -80,8 +94,8 @@ impl Listener {
                     protocol::Stream::Stdout => LogStream::Stdout,
                     protocol::Stream::Stderr => LogStream::Stderr,
                 };
-                let (at, omitted) = (Some(WallTime(header.at_us)), header.omitted);
-                let text = LogText { stream, at, omitted_bytes: omitted, bytes };
+                let at = Some(WallTime(header.at_us));
+                let text = LogText { stream, at, omitted_bytes: header.omitted, bytes };
                 self.shared.logs.append_at(Fence(header.fence), header.position, text);
             }
             Event::Started(started) => self.on_started(&started),
@@ -127,10 +141,10 @@ impl Listener {
         let fence = Fence(exited.fence);
         debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "a process ended");
         let Some(running) = self.shared.trials().remove(fence) else { return };
-        let (ending, mut outputs, message) = match ending_of(exited) {
+        let (status, mut outputs, message) = match status_of(exited) {
             None => {
                 self.shared.logs.finish(fence, exited.omitted, false);
-                outputs::remove(&running.output, running.parameters.is_some());
+                running.remove_outputs();
                 self.reports.push(TrialReport::Returned { fence, started: true });
                 return;
             }
@@ -143,46 +157,48 @@ impl Listener {
                 collect_outputs(&running, &|bytes| {
                     let text = LogText {
                         stream: LogStream::Stderr,
-                        at: Some(now()),
+                        at: Some(clock::wall()),
                         omitted_bytes: 0,
                         bytes,
                     };
                     self.shared.logs.append(fence, text);
                 })
             }
-            Some(ending) => {
+            Some(status) => {
                 let mut code_outputs = outputs::read_identities(&running.output);
-                outputs::remove(&running.output, running.parameters.is_some());
+                running.remove_outputs();
                 let identities = code_outputs.len();
                 code_outputs.retain(|output| {
                     OutputKind::CodeIdentity.name_in(&output.key)
                         != Some(code_identity::OUT_OF_MEMORY)
                 });
                 let is_reported_oom = code_outputs.len() < identities;
-                let is_oom = is_reported_oom || was_killed(&ending) && self.shared.oom.claim_kill();
+                let is_oom = is_reported_oom || was_killed(&status) && self.shared.oom.claim_kill();
                 let out_of_memory = TrialStatus::Failed(ExitReason::OutOfMemory);
-                (if is_oom { out_of_memory } else { ending }, code_outputs, String::new())
+                (if is_oom { out_of_memory } else { status }, code_outputs, String::new())
             }
         };
-        self.shared.trials().cold_steps.record_ending(running.fork_step, &ending);
+        self.shared.trials().cold_steps.record_status(running.fork_step, &status);
         let environment = running.virtual_env.as_ref().and_then(VirtualEnvironment::identity);
         outputs.extend(
             environment.map(|packages| code_identity::output(code_identity::PACKAGES, &packages)),
         );
-        let failed = matches!(ending, TrialStatus::Failed(_));
+        let failed = matches!(status, TrialStatus::Failed(_));
         let finished = self.shared.logs.finish(fence, exited.omitted, failed);
         let duration = Span(exited.duration_us);
         let outcome = Outcome {
             fence,
-            status: ending,
-            started_at: running.started_at.unwrap_or_else(|| WallTime(now().0 - duration.0 as i64)),
+            status,
+            started_at: running
+                .started_at
+                .unwrap_or_else(|| WallTime(clock::wall().0 - duration.0 as i64)),
             duration,
             outputs,
             log: finished.location,
             last_lines: last_lines_with(&finished, &message).into(),
         };
         let publishes = running.publishes || outputs::needs_catalog(&outcome.outputs);
-        let report = if publishes && ending != TrialStatus::Cancelled {
+        let report = if publishes && status != TrialStatus::Cancelled {
             let (task, directory) = running.task_and_dir;
             let (output, workspace) = (running.output, running.workspace);
             let masks = running.masks.map(Box::new);
@@ -232,7 +248,7 @@ impl Listener {
             }
         };
         if is_host_fault(error) {
-            outputs::remove(&running.output, running.parameters.is_some());
+            running.remove_outputs();
             warn!("{text}; the step is tried again");
             self.reports.push(TrialReport::Returned { fence, started: false });
         } else {
@@ -258,7 +274,7 @@ impl Listener {
         fences.sort_unstable();
         for fence in fences {
             let Some(running) = trials.remove(fence) else { continue };
-            outputs::remove(&running.output, running.parameters.is_some());
+            running.remove_outputs();
             self.shared.logs.finish(fence, 0, false);
             // Its start event may be lost, so the trial counts as started, unless the supervisor
             // itself never came up, as on a host that has run out of processes.
@@ -278,8 +294,8 @@ fn is_host_fault(error: Errno) -> bool {
     )
 }
 
-/// The ending for an exit; None if we stopped the process, which yields no outcome.
-fn ending_of(exited: &Exited) -> Option<TrialStatus> {
+/// The status for an exit; None if we stopped the process, which yields no outcome.
+fn status_of(exited: &Exited) -> Option<TrialStatus> {
     Some(match (exited.cause, exited.exit) {
         (ExitCause::Killed | ExitCause::Shutdown | ExitCause::Deadline, _) => return None,
         (ExitCause::Stopped, _) => TrialStatus::Cancelled,
@@ -295,16 +311,16 @@ fn ending_of(exited: &Exited) -> Option<TrialStatus> {
 }
 
 /// Whether the process, or the last one that a shell started, was killed.
-fn was_killed(ending: &TrialStatus) -> bool {
+fn was_killed(status: &TrialStatus) -> bool {
     const KILLED: u8 = 9;
-    match ending {
+    match status {
         TrialStatus::Failed(ExitReason::Signal(signal)) => *signal == KILLED,
         TrialStatus::Failed(ExitReason::Code(code)) => *code == 128 + KILLED,
         _ => false,
     }
 }
 
-/// The ending of a process that exited with 0: a failure if its outputs cannot be read. `report`
+/// The status of a process that exited with 0: a failure if its outputs cannot be read. `report`
 /// appends to the log of the process.
 fn collect_outputs(
     running: &RunningTrial,

@@ -4,8 +4,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use dagmar_supervisor::sync::lock;
 
 /// An older kill is not attributed to an exit.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_secs(10);
@@ -43,7 +45,7 @@ impl OomDetector {
 
     /// Samples the counter. Must be called periodically.
     pub fn sample(&self, now: Instant) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.counts);
         if now.duration_since(counts.sampled_at) >= ATTRIBUTION_WINDOW {
             (counts.older, counts.recent, counts.sampled_at) =
                 (counts.recent, read_counter(&self.file), now);
@@ -52,7 +54,7 @@ impl OomDetector {
 
     /// Whether there was a recent OOM kill. Each kill is attributed to at most one exit.
     pub fn claim_kill(&self) -> bool {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.counts);
         let has_unclaimed = read_counter(&self.file) > counts.older;
         counts.older += u64::from(has_unclaimed);
         counts.recent = counts.recent.max(counts.older);

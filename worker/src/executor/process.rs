@@ -68,12 +68,6 @@ pub struct TrialRunner {
     is_adopted: bool,
 }
 
-/// Kills the processes that an earlier daemon left in `root`, and returns their number. Call it
-/// before new trials start there.
-pub fn sweep(root: &Path) -> io::Result<usize> {
-    Ok(Leftovers::read(&root.join(records::FILE))?.sweep())
-}
-
 impl TrialRunner {
     /// Kills the processes of an earlier daemon and starts a supervisor, which never runs trials of
     /// more than `cpu_millis` at once. `report` is called with batches of reports, on a thread of
@@ -93,7 +87,7 @@ impl TrialRunner {
         logs: Arc<LogStore>,
         config: &ExecutorConfig,
         cpu_millis: u32,
-        mut report: impl FnMut(Vec<TrialReport>) + Send + 'static,
+        report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
         let journal = config.root.join(journal::FILE);
         let records_path = config.root.join(records::FILE);
@@ -125,21 +119,15 @@ impl TrialRunner {
         let mut listener = Listener::new(shared.clone());
         unread::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
         let (program, on_disconnect) = (&config.supervisor_binary, &config.on_disconnect);
-        let supervisor =
-            SupervisorClient::start(program, mark, cpu_millis, on_disconnect, move |message| {
-                let reports = listener.handle(message);
-                if !reports.is_empty() {
-                    report(reports);
-                }
-            })?;
+        let listen = listener.forward_to(report);
+        let supervisor = SupervisorClient::start(program, mark, cpu_millis, on_disconnect, listen)?;
         if !config.outlives_daemon() {
             hello.push(&Request::Deadline { at_us: NO_DEADLINE });
         }
         supervisor.send_initial(&hello)?;
         let follows_crash = leftovers.is_from_this_boot();
-        let processes =
-            TrialRunner::new(config, supervisor, shared, leftovers.open, BTreeMap::new())?;
-        Ok(TrialRunner { follows_crash, ..processes })
+        let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, BTreeMap::new())?;
+        Ok(TrialRunner { follows_crash, ..runner })
     }
 
     fn new(
@@ -194,9 +182,7 @@ impl TrialRunner {
             trials.journal.remove(*fence);
         }
         if self.outlives_daemon {
-            let mut batch = RequestBatch::default();
-            fences.iter().for_each(|fence| batch.push(&Request::Acknowledge { fence: fence.0 }));
-            self.send(&batch);
+            self.send_all(fences.iter().map(|fence| Request::Acknowledge { fence: fence.0 }));
         }
     }
 
@@ -214,7 +200,7 @@ impl TrialRunner {
         self.shared.trials().workspaces.insert(fence, workspace);
     }
 
-    /// Takes the trial of [`TrialReport::EndedTrial`], to store its files.
+    /// Takes the trial of [`TrialReport::NeedsPublishing`], to store its files.
     pub fn take_ended(&self, fence: Fence) -> Option<EndedTrial> {
         self.shared.trials().ended.remove(&fence)
     }
@@ -257,7 +243,7 @@ impl TrialRunner {
             let reason = format!("cannot record the start of steps: {error}");
             for fence in requested {
                 if let Some(running) = trials.remove(fence) {
-                    outputs::remove(&running.output, running.parameters.is_some());
+                    running.remove_outputs();
                 }
                 reports.push(TrialReport::StagingFailed { fence, reason: reason.clone() });
             }
@@ -354,16 +340,15 @@ impl TrialRunner {
         command: &TaskCommand,
         workspace: Option<&Workspace>,
     ) -> Result<CommandLine, StartRefusal> {
-        let (task, project, terminal) = (&start.task, self.base_dir(workspace), &self.terminal);
-        let inspected = workspace.map(Workspace::python);
-        let result =
-            inspected.unwrap_or_else(|| self.python.environment(task)).and_then(|environment| {
-                let python = (&self.python, environment);
-                run_as::impersonate(|| {
-                    command_line(command, task, python, project, terminal.as_deref())
-                })
-            });
-        result.map_err(|reason| StartRefusal::permanent(start.fence, &reason, Errno::INVAL))
+        let (task, python) = (&start.task, &self.python);
+        let (project, terminal) = (self.base_dir(workspace), self.terminal.as_deref());
+        let environment = workspace.map_or_else(|| python.environment(task), Workspace::python);
+        let line = environment.and_then(|environment| {
+            run_as::impersonate(|| {
+                command_line(command, task, python, environment, project, terminal)
+            })
+        });
+        line.map_err(|reason| StartRefusal::permanent(start.fence, &reason, Errno::INVAL))
     }
 
     /// The working directory of a trial; None for the default one.
@@ -429,37 +414,26 @@ impl TrialRunner {
     /// Sends TERM, then KILL after the grace period. The trials are reported as cancelled, or as
     /// returned if they never started.
     pub fn cancel(&self, fences: &[Fence]) {
-        let mut batch = RequestBatch::default();
         debug!(trials = fences.len(), "the supervisor is asked to stop");
-        for fence in fences {
-            batch.push(&Request::Stop { fence: fence.0, grace_us: self.grace_us });
-        }
-        self.send(&batch);
+        let grace_us = self.grace_us;
+        self.send_all(fences.iter().map(|fence| Request::Stop { fence: fence.0, grace_us }));
         self.supervisor.resume();
     }
 
     /// Sends KILL at once. The trials are reported as returned.
     pub fn kill(&self, fences: &[Fence]) {
-        let mut batch = RequestBatch::default();
         debug!(trials = fences.len(), "the supervisor is asked to kill");
-        for fence in fences {
-            batch.push(&Request::Kill { fence: fence.0 });
-        }
-        self.send(&batch);
+        self.send_all(fences.iter().map(|fence| Request::Kill { fence: fence.0 }));
     }
 
     /// Recalls trials that have not started.
     pub fn recall(&self, fences: &[Fence]) {
-        let mut batch = RequestBatch::default();
-        fences.iter().for_each(|fence| batch.push(&Request::Recall { fence: fence.0 }));
-        self.send(&batch);
+        self.send_all(fences.iter().map(|fence| Request::Recall { fence: fence.0 }));
     }
 
     /// Moves the time at which the supervisor ends exclusive tasks.
     pub fn set_deadline(&self, deadline: BootTime) {
-        let mut batch = RequestBatch::default();
-        batch.push(&Request::Deadline { at_us: deadline.0 });
-        self.send(&batch);
+        self.send_all([Request::Deadline { at_us: deadline.0 }]);
     }
 
     /// Writes the tasks' output so far to disk; called by a timer.
@@ -471,6 +445,12 @@ impl TrialRunner {
     /// Stops all tasks and the supervisor, and waits for their end.
     pub fn shut_down(&self) {
         self.supervisor.shut_down(Span(self.grace_us).as_std());
+    }
+
+    fn send_all<'a>(&self, requests: impl IntoIterator<Item = Request<'a>>) {
+        let mut batch = RequestBatch::default();
+        requests.into_iter().for_each(|request| batch.push(&request));
+        self.send(&batch);
     }
 
     fn send(&self, batch: &RequestBatch) {

@@ -3,16 +3,17 @@
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use dagmar_common::graph::{ParameterKinds, Return, Task};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{ExitReason, Outcome, StartTrial, StartedTrial, TrialStatus};
 use dagmar_common::scope::Scope;
 use dagmar_common::time::{Span, WallTime};
+use dagmar_daemon::clock;
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::RequestBatch;
+use dagmar_supervisor::sync::lock;
 
 use super::gpus::GpuAllocator;
 use super::journal::{Journal, JournalEntry};
@@ -21,6 +22,7 @@ use crate::logs::segments::LogStore;
 use crate::records::TrialRecords;
 use crate::stages::{EndedTrial, Workspace};
 use crate::task::environment::{Environments, ScopeKey};
+use crate::task::outputs;
 use crate::task::warm_start::{ColdSteps, StepKey};
 use crate::virtual_environment::VirtualEnvironment;
 
@@ -29,7 +31,7 @@ use crate::virtual_environment::VirtualEnvironment;
 pub enum TrialReport {
     Started(StartedTrial),
     Finished(Outcome),
-    /// The process ended, and its files are still to be stored: see `Processes::take_ended`.
+    /// The process ended, and its files are still to be stored: see `TrialRunner::take_ended`.
     NeedsPublishing(Outcome),
     /// The trial has no outcome: it was killed, or taken back before it started.
     Returned {
@@ -100,13 +102,19 @@ pub(super) struct RunningTrial {
     pub(super) workspace: Option<Workspace>,
 }
 
+impl RunningTrial {
+    pub(super) fn remove_outputs(&self) {
+        outputs::remove(&self.output, self.parameters.is_some());
+    }
+}
+
 impl Shared {
     pub(super) fn new(trials: Trials, logs: Arc<LogStore>) -> Arc<Self> {
         Arc::new(Shared { trials: Mutex::new(trials), logs, oom: OomDetector::detect() })
     }
 
     pub(super) fn trials(&self) -> MutexGuard<'_, Trials> {
-        self.trials.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.trials)
     }
 }
 
@@ -147,15 +155,10 @@ pub(crate) fn spawn_failure_outcome(fence: Fence, text: &str, errno: i32) -> Out
     Outcome {
         fence,
         status: TrialStatus::Failed(ExitReason::NotStarted(errno)),
-        started_at: now(),
+        started_at: clock::wall(),
         duration: Span::default(),
         outputs: Vec::new(),
         log: None,
         last_lines: text.into(),
     }
-}
-
-pub(super) fn now() -> WallTime {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    WallTime(i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
 }

@@ -64,7 +64,7 @@ pub fn recover(
         // Parsing outputs requires the types and parameters of the start message.
         let is_readable =
             entry.is_some() || !output.exists() && !exports::exports_path(&output).exists();
-        let running = restore_running(config, (entry, None), output, None);
+        let running = restore_running(config, entry, None, output, None);
         if !started_fences.contains(fence) || !is_readable || running.publishes {
             return false;
         }

@@ -10,13 +10,14 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogRange;
 use dagmar_storage::segments::chunk::{self, ChunkBuilder};
 use dagmar_storage::segments::{LogSegmentError, redact, segment_path, segments_in, visit_chunks};
+use dagmar_supervisor::sync::lock;
 use tracing::error;
 
 use super::LogText;
@@ -108,27 +109,27 @@ impl LogStore {
 
     /// The directory of the segments, for readers.
     pub fn directory(&self) -> PathBuf {
-        self.lock().directory.clone()
+        lock(&self.inner).directory.clone()
     }
 
     pub fn start(&self, fence: Fence) {
-        self.lock().attempts.insert(fence, Attempt::new(fence));
+        lock(&self.inner).attempts.insert(fence, Attempt::new(fence));
     }
 
     /// The first segment that can hold the output of an attempt that starts now.
     pub fn current(&self) -> u32 {
-        self.lock().current
+        lock(&self.inner).current
     }
 
     /// Resumes the attempts of an earlier daemon. Their chunks are in segment `first` or later.
     pub fn resume(&self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
-        self.lock().resume(fences, first)
+        lock(&self.inner).resume(fences, first)
     }
 
     /// Appends output at `position`, counted in bytes of both streams. Duplicates are skipped:
     /// after a daemon dies, the supervisor resends the most recent output.
     pub fn append_at(&self, fence: Fence, position: u64, mut text: LogText<&[u8]>) {
-        let expected = self.lock().attempts.get(&fence).map_or(0, Attempt::position);
+        let expected = lock(&self.inner).attempts.get(&fence).map_or(0, Attempt::position);
         text.omitted_bytes += position.saturating_sub(expected);
         let repeated = usize::try_from(expected.saturating_sub(position)).unwrap_or(usize::MAX);
         if repeated == 0 {
@@ -142,7 +143,7 @@ impl LogStore {
     }
 
     pub fn append(&self, fence: Fence, text: LogText<&[u8]>) {
-        let (mut inner, mut omitted) = (self.lock(), text.omitted_bytes);
+        let (mut inner, mut omitted) = (lock(&self.inner), text.omitted_bytes);
         inner.unwritten += text.bytes.len();
         if inner.unwritten >= PENDING_BYTES {
             // The supervisor resends only a bounded amount to the next daemon.
@@ -160,7 +161,7 @@ impl LogStore {
 
     /// Ends an attempt. `dropped` counts bytes that were read from the task and not appended.
     pub fn finish(&self, fence: Fence, dropped: u64, with_last_lines: bool) -> FinishedLog {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let tail = if with_last_lines { inner.tail(fence) } else { Tail::default() };
         inner.seal(fence);
         let Some(attempt) = inner.attempts.remove(&fence) else { return FinishedLog::default() };
@@ -172,24 +173,24 @@ impl LogStore {
 
     /// The total bytes written, which the uploader polls to detect new output.
     pub fn written(&self) -> u64 {
-        self.lock().written
+        lock(&self.inner).written
     }
 
     /// Writes all chunks. Call it before an outcome is sent, so that its output can be read.
     pub fn flush_sealed(&self) {
-        self.lock().write_all();
+        lock(&self.inner).write_all();
     }
 
     /// Writes all output in memory, also of running attempts. Called periodically, so that the
     /// output survives the death of the worker.
     pub fn flush(&self) {
-        self.lock().flush();
+        lock(&self.inner).flush();
     }
 
     /// Writes all output, and returns the reason if some of it is lost.
     pub fn flush_and_check(&self) -> Option<String> {
         self.flush();
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         inner.loss_reason.clone().or_else(|| inner.fault.clone())
     }
 
@@ -201,12 +202,7 @@ impl LogStore {
         from: u64,
         max_bytes: usize,
     ) -> Result<Option<LiveLogPage>, LogSegmentError> {
-        self.lock().read_live(fence, from, max_bytes)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        // A panic leaves no invariant broken here, at worst some output is missing.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner).read_live(fence, from, max_bytes)
     }
 }
 
@@ -464,7 +460,7 @@ impl LogStore {
 
     /// Removes segments that were last written before this time.
     pub fn remove_before(&self, time: SystemTime) -> io::Result<()> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         for number in segments_in(&inner.directory)? {
             let path = segment_path(&inner.directory, number);
             let is_old = fs::metadata(&path)?.modified()? < time;

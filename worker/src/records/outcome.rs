@@ -1,9 +1,9 @@
 //! The stored form of an outcome in a worker's records.
 //!
-//! Version 1 of its bytes, little-endian: `fence u64 | ending u8 | detail u32 | began i64 |
-//! took u64 | log`, then the last lines as text, then each output as `way u8 | name | value`. The
-//! log is `0`, or `1 | fence u64 | segment u32 | offset u64 | length u64 | dropped u64`. A text is
-//! `length u32 | bytes`.
+//! Version 1 of its bytes, little-endian: `fence u64 | status u8 | detail u32 | start i64 |
+//! duration u64 | log`, then the last lines as text, then each output as
+//! `source u8 | name | value`. The log is `0`, or `1 | fence u64 | segment u32 | offset u64 |
+//! length u64 | dropped u64`. A text is `length u32 | bytes`.
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{ExitReason, LogRange, Outcome, OutputSource, OutputValue, TrialStatus};
@@ -11,9 +11,9 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
 pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
-    let Outcome { fence, status: ending, started_at, duration, outputs, log, last_lines } = outcome;
+    let Outcome { fence, status, started_at, duration, outputs, log, last_lines } = outcome;
     out.extend(fence.0.to_le_bytes());
-    let (kind, detail) = match *ending {
+    let (kind, detail) = match *status {
         TrialStatus::Succeeded => (0, 0),
         TrialStatus::Cancelled => (1, 0),
         TrialStatus::Failed(ExitReason::Code(code)) => (2, u32::from(code)),
@@ -28,10 +28,10 @@ pub(super) fn encode(outcome: &Outcome, out: &mut Vec<u8>) {
     out.extend(started_at.0.to_le_bytes());
     out.extend(duration.0.to_le_bytes());
     out.push(u8::from(log.is_some()));
-    if let Some(LogRange { fence, segment, offset, length, dropped_bytes: dropped }) = log {
+    if let Some(LogRange { fence, segment, offset, length, dropped_bytes }) = log {
         out.extend(fence.0.to_le_bytes());
         out.extend(segment.to_le_bytes());
-        [offset, length, dropped].iter().for_each(|number| out.extend(number.to_le_bytes()));
+        [offset, length, dropped_bytes].iter().for_each(|number| out.extend(number.to_le_bytes()));
     }
     write_text(last_lines, out);
     for output in outputs {
@@ -55,7 +55,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
     let fence = Fence(u64::from_le_bytes(fields.take()?));
     let [kind] = fields.take()?;
     let detail = u32::from_le_bytes(fields.take()?);
-    let ending = match kind {
+    let status = match kind {
         0 => TrialStatus::Succeeded,
         1 => TrialStatus::Cancelled,
         2 => TrialStatus::Failed(ExitReason::Code(u8::try_from(detail).ok()?)),
@@ -82,15 +82,15 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Outcome> {
     let last_lines = fields.text()?.into();
     let mut outputs = Vec::new();
     while !fields.0.is_empty() {
-        let channel = match fields.take()? {
+        let source = match fields.take()? {
             [0] => OutputSource::File,
             [1] => OutputSource::Variable,
             _ => return None,
         };
         let (name, value) = (fields.text()?.into(), Value::from_raw_json(fields.text()?));
-        outputs.push(OutputValue { key: name, value, source: channel });
+        outputs.push(OutputValue { key: name, value, source });
     }
-    Some(Outcome { fence, status: ending, started_at, duration, outputs, log, last_lines })
+    Some(Outcome { fence, status, started_at, duration, outputs, log, last_lines })
 }
 
 struct Fields<'a>(&'a [u8]);
@@ -114,15 +114,15 @@ impl<'a> Fields<'a> {
 mod tests {
     use super::*;
 
-    fn full_outcome(ending: TrialStatus) -> Outcome {
-        let output = |name: &str, value: &str, channel| OutputValue {
+    fn full_outcome(status: TrialStatus) -> Outcome {
+        let output = |name: &str, value: &str, source| OutputValue {
             key: name.into(),
             value: Value::from_raw_json(value),
-            source: channel,
+            source,
         };
         Outcome {
             fence: Fence(258),
-            status: ending,
+            status,
             started_at: WallTime(-5),
             duration: Span(7),
             outputs: vec![
@@ -150,10 +150,10 @@ mod tests {
             ExitReason::InvalidOutput,
             ExitReason::OutOfMemory,
         ];
-        let endings = failures.map(TrialStatus::Failed).into_iter();
-        for ending in endings.chain([TrialStatus::Succeeded, TrialStatus::Cancelled]) {
-            let plain = Outcome { log: None, outputs: Vec::new(), ..full_outcome(ending) };
-            for outcome in [full_outcome(ending), plain] {
+        let statuses = failures.map(TrialStatus::Failed).into_iter();
+        for status in statuses.chain([TrialStatus::Succeeded, TrialStatus::Cancelled]) {
+            let plain = Outcome { log: None, outputs: Vec::new(), ..full_outcome(status) };
+            for outcome in [full_outcome(status), plain] {
                 let mut bytes = Vec::new();
                 encode(&outcome, &mut bytes);
                 assert_eq!(decode(&bytes).as_ref(), Some(&outcome));

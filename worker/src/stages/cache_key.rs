@@ -32,18 +32,18 @@ pub fn cache_key(
     let mut add = |name: String, text: &str| {
         cache_key.insert(name, Digest::of(text.as_bytes()).to_string());
     };
-    let Task { function, environment: surroundings, catalog, returns, .. } = &*start.task;
+    let Task { function, environment, catalog, returns, .. } = &*start.task;
     add("command".to_owned(), &format!("{function:?}"));
-    add("image".to_owned(), &format!("{:?}", surroundings.container));
-    if let Some(executor) = &surroundings.executor {
+    add("image".to_owned(), &format!("{:?}", environment.container));
+    if let Some(executor) = &environment.executor {
         add("executor".to_owned(), &executor.to_string());
     }
-    add("Python environment".to_owned(), &format!("{:?}", surroundings.python));
-    add("directory".to_owned(), &format!("{:?}", surroundings.working_dir));
+    add("Python environment".to_owned(), &format!("{:?}", environment.python));
+    add("directory".to_owned(), &format!("{:?}", environment.working_dir));
     add("what it returns".to_owned(), &format!("{returns:?}"));
     let put = (&catalog.put, catalog.is_hash_only, catalog.is_optional);
     add("files that it hands on".to_owned(), &format!("{put:?}"));
-    for (name, value) in &surroundings.env {
+    for (name, value) in &environment.env {
         add(format!("variable {name}"), value);
     }
     for (name, value) in start.scope.flatten() {
@@ -59,7 +59,7 @@ pub fn cache_key(
     let values: Vec<_> = start.scope.flatten().into_iter().collect();
     let context = InputContext::new("", &values);
     let mut references = InputReferences::of_task(&start.task, &context);
-    let working_dir = surroundings.working_dir.as_deref().unwrap_or_default();
+    let working_dir = environment.working_dir.as_deref().unwrap_or_default();
     references.visit_files((base, working_dir), &context, &mut |path, name| {
         if cache_key.len() >= FILES_MAX {
             return Err(io::Error::other(format!("it reads more than {FILES_MAX} files")));
@@ -112,14 +112,14 @@ pub fn fingerprint(content: Digest, is_executable: bool) -> String {
 
 /// The variables that identify a trial. Like others, they count only if a command names them.
 fn trial_variables(start: &StartTrial) -> impl Iterator<Item = (String, Option<Digest>)> {
-    let StartTrial { name, preceding_steps: upstream, .. } = start;
+    let StartTrial { name, preceding_steps, .. } = start;
     let groups: [(&[&str], String); 6] = [
         (&["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"], name.run_id.to_string()),
         (&["DAGMAR_TAG", "MAGNUS_RUN_TAG", "RUNNABLE_RUN_TAG"], name.tag.to_string()),
         (&["DAGMAR_STEP"], name.path.to_string()),
         (&["DAGMAR_ITEM"], format!("{:?}", name.indices)),
         (&["DAGMAR_TRIAL", "DAGMAR_IDEMPOTENCY_KEY"], format!("{}/{}", name.run_id, name.path)),
-        (&["DAGMAR_STATE", "DAGMAR_FAILURES"], format!("{upstream:?}")),
+        (&["DAGMAR_STATE", "DAGMAR_FAILURES"], format!("{preceding_steps:?}")),
     ];
     groups.into_iter().flat_map(|(names, text)| {
         let hash = Digest::of(text.as_bytes());

@@ -35,8 +35,7 @@ pub const CHECKPOINT_PREFIX: &str = "keeps-";
 struct CheckpointState {
     /// The hash of the step and its inputs, so that changing either invalidates the checkpoint.
     key: String,
-    /// Missing in files written by earlier releases.
-    #[serde(default)]
+
     run: String,
     patterns: Vec<String>,
     directory: PathBuf,

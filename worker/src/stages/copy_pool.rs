@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
+use dagmar_supervisor::sync::lock;
 
 use super::project_copy::ProjectCopy;
-use super::workspaces::{Workspaces, lock};
+use super::workspaces::Workspaces;
 use crate::removal::remove_all;
 
 /// How many copies are retained while idle. Each takes as much space as its project.

@@ -34,7 +34,7 @@ pub fn select_artifacts(
     for text in &catalog.get {
         let pattern =
             PathPattern::new(text).map_err(|reason| Error::new(Code::BadGraph, reason))?;
-        let before = selected.len();
+
         let matches = available.iter().filter(|(path, _)| pattern.matches(path));
         let mut matches = matches.peekable();
         if matches.peek().is_none()
@@ -45,7 +45,6 @@ pub fn select_artifacts(
             return Err(not_found(text, available));
         }
         selected.extend(matches);
-        debug_assert!(selected.len() >= before);
     }
     Ok(selected.into_values().cloned().collect())
 }

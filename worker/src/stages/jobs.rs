@@ -1,4 +1,4 @@
-//! The jobs of the stages, and the loop of the threads that perform them.
+//! The jobs of the stages, and the loop of the threads that run them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ pub(super) fn serve(
             None => job_queue.recv().map_err(RecvTimeoutError::from),
         };
         let result = match job {
-            Ok(job) => perform(workspaces, job),
+            Ok(job) => run_job(workspaces, job),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return,
         };
@@ -81,7 +81,7 @@ pub(super) fn serve(
     }
 }
 
-pub(super) fn perform(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
+pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
     workspaces.jobs_started.fetch_add(1, Ordering::Relaxed);
     match job {
         Job::Remove(path, copy) => {

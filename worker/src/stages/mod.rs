@@ -41,7 +41,7 @@ use overflow::OverflowThreads;
 use project_copy::ProjectCopy;
 pub use result_cache::CachePrediction;
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};
-pub use workspaces::{error_text, is_staging_failure, objects_dir};
+pub use workspaces::{error_text, is_staging_failure, objects_dir, single_line};
 
 use crate::path_locks::PathLocks;
 use crate::run_as::RunAs;
@@ -165,10 +165,7 @@ impl Stages {
     ) -> Result<Stages, Error> {
         let root = data_dir.join("workspaces");
         fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
-        Ok(Stages::new(
-            Workspaces::isolated(&root, &data_dir.join("blobs"), (remote, run_as))?,
-            wake,
-        ))
+        Ok(Stages::new(Workspaces::isolated(&root, &data_dir.join("blobs"), remote, run_as)?, wake))
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
@@ -410,10 +407,6 @@ pub fn predict_cache(
     let workspaces = Workspaces::in_place(directory, directory, blobs);
     workspaces.environment.get_or_init(|| std::env::vars_os().collect());
     workspaces.predict_cache(start)
-}
-
-fn workspace_in(root: &Path, fence: Fence) -> PathBuf {
-    root.join(fence.to_string())
 }
 
 /// The directory in which a task runs.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 
-use super::jobs::{Job, JobResult, perform, stage_thread};
+use super::jobs::{Job, JobResult, run_job, stage_thread};
 use super::workspaces::Workspaces;
 
 /// A thread is added when jobs wait and none has started for this long.
@@ -58,7 +58,7 @@ impl OverflowThreads {
         let (jobs, results) = (self.jobs.clone(), self.results.clone());
         let work = move || {
             while let Ok(job) = jobs.recv_timeout(IDLE_TIMEOUT) {
-                if perform(&workspaces, job).is_some_and(|result| results.send(result).is_ok()) {
+                if run_job(&workspaces, job).is_some_and(|result| results.send(result).is_ok()) {
                     wake();
                 }
             }

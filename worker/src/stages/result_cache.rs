@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use dagmar_common::artifact::{ArtifactFile, is_object};
 use dagmar_common::error::{Code, Error};
@@ -21,6 +21,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
 use dagmar_common::{code_identity, large_value};
 use dagmar_storage::{PACKAGE_PREFIX, PYTHON_PREFIX, ResultCache, SALT};
+use dagmar_supervisor::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -87,11 +88,12 @@ impl LatestEntry {
     fn changes(
         &self,
         task: &Task,
-        current: (&CacheKey, &FileSnapshot),
+        cache_key: &CacheKey,
+        snapshot: &FileSnapshot,
         conflicts: &[String],
     ) -> Vec<String> {
         let previous = with_inputs(&self.cache_key, task, &self.files.inputs);
-        let current = with_inputs(current.0, task, &current.1.inputs(&self.files));
+        let current = with_inputs(cache_key, task, &snapshot.inputs(&self.files));
         let names = previous
             .keys()
             .chain(current.keys())
@@ -160,7 +162,7 @@ impl Workspaces {
         let miss_reason = match self.read_entry::<LatestEntry>(&latest_entry_name(start))? {
             None => serde_json::json!({}),
             Some(latest) => {
-                let changed = || latest.changes(&start.task, (&cache_key, &snapshot), &conflicts);
+                let changed = || latest.changes(&start.task, &cache_key, &snapshot, &conflicts);
                 let changed = run_as::impersonate(changed);
                 serde_json::json!({
                     "since": format!("{}/{}", latest.run, latest.step), "changed": changed,
@@ -169,7 +171,7 @@ impl Workspaces {
         };
         let running =
             PendingResult { start: start.clone(), snapshot, annotation: annotation(&miss_reason) };
-        self.running().insert(start.fence, running);
+        lock(&self.results.running).insert(start.fence, running);
         Ok(None)
     }
 
@@ -227,7 +229,7 @@ impl Workspaces {
         };
         let latest: Option<LatestEntry> = self.read_entry(&latest_entry_name(start))?;
         let changed =
-            latest.map(|latest| latest.changes(&start.task, (&cache_key, &current), &conflicts));
+            latest.map(|latest| latest.changes(&start.task, &cache_key, &current, &conflicts));
         Ok(CachePrediction::Miss(changed.unwrap_or_default()))
     }
 
@@ -250,7 +252,7 @@ impl Workspaces {
 
     /// Caches the result of a trial, and adds the reason for its miss to its outputs.
     pub fn cache_result(&self, outcome: &mut Outcome, ended: &EndedTrial) {
-        let Some(running) = self.running().remove(&outcome.fence) else { return };
+        let Some(running) = lock(&self.results.running).remove(&outcome.fence) else { return };
         let PendingResult { start, snapshot, annotation } = running;
         if outcome.status != TrialStatus::Succeeded {
             return;
@@ -302,7 +304,7 @@ impl Workspaces {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
         let secret_cache = self.secret_caches.for_trial(start);
         let host_hashes =
-            host_inputs::hashes([&*start.task], environment, (base, &secret_cache), self.salt()?);
+            host_inputs::hashes([&*start.task], environment, base, &secret_cache, self.salt()?);
         // Steps may have left links to files that only this process can read.
         let found = run_as::impersonate(|| cache_key(start, base, host_hashes));
         let mut cache_key =
@@ -334,10 +336,6 @@ impl Workspaces {
         Ok(self.results.salt.get_or_init(|| salt).as_bytes())
     }
 
-    fn running(&self) -> std::sync::MutexGuard<'_, HashMap<Fence, PendingResult>> {
-        self.results.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn read_entry<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         let cache = ResultCache::next_to(&self.blobs);
         let text = match &self.remote {
@@ -360,8 +358,8 @@ impl Workspaces {
 }
 
 fn to_output((name, json, is_variable): (String, String, bool)) -> OutputValue {
-    let way = if is_variable { OutputSource::Variable } else { OutputSource::File };
-    OutputValue { key: name.into(), value: Value::from_raw_json(json), source: way }
+    let source = if is_variable { OutputSource::Variable } else { OutputSource::File };
+    OutputValue { key: name.into(), value: Value::from_raw_json(json), source }
 }
 
 /// The files among outputs, without objects.

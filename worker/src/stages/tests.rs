@@ -98,14 +98,14 @@ impl Fixture {
         &mut self,
         start: &StartTrial,
         workspace: Option<Workspace>,
-        ending: TrialStatus,
+        status: TrialStatus,
     ) -> Outcome {
         let base = workspace.as_ref().map_or(self.directory.path(), Workspace::path);
         let directory = task_directory(&start.task, base);
         let output = self.directory.path().join("output");
         let ended =
             EndedTrial { task: start.task.clone(), directory, output, workspace, masks: None };
-        self.stages.publish(outcome(start.fence, ending), ended).unwrap();
+        self.stages.publish(outcome(start.fence, status), ended).unwrap();
         match self.next() {
             Some(StagedTrial::Published(outcome, _)) => outcome,
             _ => panic!("the trial is not published"),
@@ -124,10 +124,10 @@ impl Fixture {
     }
 }
 
-fn outcome(fence: Fence, ending: TrialStatus) -> Outcome {
+fn outcome(fence: Fence, status: TrialStatus) -> Outcome {
     Outcome {
         fence,
-        status: ending,
+        status,
         started_at: WallTime(1),
         duration: Span(1),
         outputs: Vec::new(),

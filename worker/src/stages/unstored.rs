@@ -35,7 +35,7 @@ pub fn summary(
     let put =
         put.iter().map(|file| &*file.path).chain(checkpointed.iter().map(String::as_str)).collect();
     let mut unstored = search(directory, &put);
-    unstored.sort_unstable_by(|(a, one), (b, other)| (Reverse(a), one).cmp(&(Reverse(b), other)));
+    unstored.sort_unstable_by(|a, b| (Reverse(a.0), &a.1).cmp(&(Reverse(b.0), &b.1)));
     let listed = unstored.iter().take(LISTED_MAX);
     let listed = listed.map(|(size, path)| format!("{path} ({})", display::format_bytes(*size)));
     let mut text = listed.collect::<Vec<_>>().join(", ");

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::artifact::{self, ArtifactFile, is_object};
@@ -17,15 +17,14 @@ use dagmar_common::lease::{ExitReason, Outcome, OutputValue, StartTrial, TrialSt
 use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::output::OutputKind;
 use dagmar_storage::{BlobStore, CodeManifest, mark_as_input, stays_inside};
+use dagmar_supervisor::sync::lock;
 use tracing::warn;
 
 use super::checkpoints::CHECKPOINT_PREFIX;
 use super::copy_pool::CopyPool;
 use super::project_copy::ProjectCopy;
 use super::result_cache::CacheState;
-use super::{
-    EndedTrial, RemoteStore, get, large_values, put, task_directory, unstored, workspace_in,
-};
+use super::{EndedTrial, RemoteStore, get, large_values, put, task_directory, unstored};
 use crate::removal::remove_all;
 use crate::run_as::{self, RunAs};
 use crate::task::secret_cache::SecretCaches;
@@ -111,7 +110,8 @@ impl Workspaces {
     pub fn isolated(
         workspaces: &Path,
         blobs: &Path,
-        (remote, run_as): (Box<dyn RemoteStore>, Option<RunAs>),
+        remote: Box<dyn RemoteStore>,
+        run_as: Option<RunAs>,
     ) -> Result<Workspaces, Error> {
         let workspaces = Workspaces::in_place(workspaces, workspaces, blobs);
         let workspaces = Workspaces { remote: Some(remote), run_as, ..workspaces };
@@ -126,7 +126,7 @@ impl Workspaces {
 
     /// The directory of a trial that has one of its own.
     pub fn workspace_of(&self, fence: Fence) -> PathBuf {
-        workspace_in(&self.directory, fence)
+        self.directory.join(fence.to_string())
     }
 
     /// All workspaces that are there.
@@ -220,7 +220,7 @@ impl Workspaces {
         // Done here, not in the worker's loop: the submitter decides how much there is to read.
         let cache_dir =
             virtual_environment::cache_dir(environment, self.directory.parent().unwrap_or(&path));
-        let python = Box::new(VirtualEnvironment::for_task(&start.task, (&path, true), &cache_dir));
+        let python = Box::new(VirtualEnvironment::for_task(&start.task, &path, true, &cache_dir));
         Ok(Some(PreparedWorkspace { path, copy, python }))
     }
 
@@ -278,13 +278,12 @@ impl Workspaces {
     /// files. `is_awaited` becomes false when nobody waits for the result any more.
     pub fn publish(
         &self,
-        outcome: Outcome,
+        mut outcome: Outcome,
         ended: &EndedTrial,
         is_awaited: &AtomicBool,
     ) -> Outcome {
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
         let objects = objects_dir(&self.directory, outcome.fence);
-        let mut outcome = outcome;
         let mut catalog = ended.task.catalog.clone();
         // Files that the step has named while it ran.
         outcome.outputs.retain(|output| {
@@ -467,16 +466,13 @@ pub fn is_staging_failure(error: &Error) -> bool {
     is_transient(error) || matches!(error.code, Code::Storage | Code::Internal)
 }
 
-/// Formats an error for the last lines of a step.
+/// Formats an error for the last lines of a step. Lists of failed steps show only the last line.
 pub fn error_text(context: &str, error: &Error) -> String {
-    // Lists of failed steps show the last line.
-    let mut text = format!("{context}: {error}");
-    error.details.iter().for_each(|detail| text += &format!("; {detail}"));
-    error.help.iter().for_each(|help| text += &format!("; try: {help}"));
-    text
+    format!("{context}: {}", single_line(error))
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic cannot leave the state partially updated.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+pub fn single_line(error: &Error) -> String {
+    let details = error.details.iter().map(|detail| format!("; {detail}"));
+    let help = error.help.iter().map(|help| format!("; try: {help}"));
+    details.chain(help).fold(error.message.clone(), |line, part| line + &part)
 }

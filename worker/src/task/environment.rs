@@ -50,8 +50,8 @@ pub struct ScopeKey {
     base: usize,
     /// The task, if it has variables of its own.
     task: usize,
-    /// How the steps before a handler or a closing step ended.
-    upstream: usize,
+    /// How the steps before a handler or a finalizer ended.
+    preceding: usize,
     /// The hash of the variables that the worker has found, which may differ between attempts.
     variables_hash: u64,
 }
@@ -89,8 +89,8 @@ struct SharedEnvironment {
     budget: usize,
     /// Kept alive because the key holds the addresses of scope and task.
     _keep_alive: (Scope, Option<Arc<Task>>),
-    /// For a handler or a closing step: the steps before it, whose failures are next to `file`.
-    upstream: Option<Arc<PrecedingResults>>,
+    /// For a handler or a finalizer: the steps before it, whose failures are next to `file`.
+    preceding: Option<Arc<PrecedingResults>>,
 }
 
 /// The environment of one trial, for its spawn request.
@@ -176,11 +176,11 @@ impl Environments {
     ) -> io::Result<TrialEnvironment> {
         let has_own = !start.task.environment.env.is_empty() || !extra_variables.is_empty();
         let task = Some(&start.task).filter(|_| has_own);
-        let upstream =
-            start.preceding_steps.as_ref().map_or(0, |upstream| Arc::as_ptr(upstream) as usize);
+        let preceding =
+            start.preceding_steps.as_ref().map_or(0, |preceding| Arc::as_ptr(preceding) as usize);
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(extra_variables);
         let key = ScopeKey {
-            upstream,
+            preceding,
             variables_hash: hash,
             ..key_of(start.name.run, &start.scope, task)
         };
@@ -298,10 +298,10 @@ impl Environments {
         if let Some(map_environment) = map_environment {
             entries.push_entry("DAGMAR_LISTS", map_environment.file.as_os_str().as_bytes());
         }
-        if let Some(upstream) = &start.preceding_steps {
+        if let Some(preceding) = &start.preceding_steps {
             let failures = failures_path(&file);
-            fs::write(&failures, upstream.failures.as_bytes())?;
-            entries.push_entry("DAGMAR_STATE", upstream.state.as_bytes());
+            fs::write(&failures, preceding.failures.as_bytes())?;
+            entries.push_entry("DAGMAR_STATE", preceding.state.as_bytes());
             entries.push_entry("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
         }
         add_run_variables(start, self.is_on_cluster, &mut entries);
@@ -310,7 +310,7 @@ impl Environments {
             map_environment.references += 1;
         }
         let _keep_alive = (start.scope.clone(), Some(start.task.clone()));
-        let upstream = start.preceding_steps.clone();
+        let preceding = start.preceding_steps.clone();
         let values = if is_plain && fit { values } else { BTreeMap::new() };
         Ok(SharedEnvironment {
             id,
@@ -321,7 +321,7 @@ impl Environments {
             values,
             budget,
             _keep_alive,
-            upstream,
+            preceding,
         })
     }
 
@@ -367,7 +367,7 @@ impl Environments {
         parameters::add_variables(&values, &mut budget, &mut entries);
         let id = self.define(BASE_ID, &entries, batch);
         let _keep_alive = (map_scope, None);
-        let (map, upstream) = (None, None);
+        let (map, preceding) = (None, None);
         let shared = SharedEnvironment {
             id,
             references,
@@ -377,7 +377,7 @@ impl Environments {
             values,
             budget,
             _keep_alive,
-            upstream,
+            preceding,
         };
         self.by_key.insert(key, shared);
         Ok(key)
@@ -457,7 +457,7 @@ impl Environments {
             let Some(shared) = self.by_key.remove(&key) else { continue };
             batch.push(&Request::RemoveEnvironment { id: shared.id });
             shared.map.into_iter().for_each(|map| self.unreference(map));
-            let failures = shared.upstream.map(|_| failures_path(&shared.file));
+            let failures = shared.preceding.map(|_| failures_path(&shared.file));
             for file in [Some(shared.file), failures].into_iter().flatten() {
                 if let Err(error) = fs::remove_file(&file) {
                     tracing::warn!("cannot remove {}: {error}", file.display());
@@ -485,7 +485,7 @@ pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
 fn key_of(run: RunNo, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {
     let base = scope.base.as_ref().map_or(0, |base| Arc::as_ptr(base) as usize);
     let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
-    ScopeKey { run, overlay: scope.overlay.identity(), base, task, upstream: 0, variables_hash: 0 }
+    ScopeKey { run, overlay: scope.overlay.identity(), base, task, preceding: 0, variables_hash: 0 }
 }
 
 /// The file of `$DAGMAR_FAILURES`, beside that of `$DAGMAR_PARAMETERS`.

@@ -20,6 +20,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
+use dagmar_storage::files;
 
 use super::bad_output::{BadOutput, OutputLocation};
 use super::shell_words::Commands;
@@ -107,10 +108,8 @@ pub fn exports_path(output: &Path) -> PathBuf {
 /// Creates a file of the task user in place of whatever is there. A link from a step is not
 /// followed.
 pub fn recreate(path: &Path) -> io::Result<fs::File> {
-    let file = match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => fs::File::create_new(path),
-    }?;
+    files::remove_if_exists(path)?;
+    let file = fs::File::create_new(path)?;
     if let Some(user) = run_as::current() {
         // By now the path may name another file.
         fchown(&file, Some(user.uid), Some(user.gid))?;

@@ -23,7 +23,8 @@ const VOLATILE: &[&str] = &["OLDPWD", "SHLVL", "_"];
 pub fn hashes<'t>(
     tasks: impl IntoIterator<Item = &'t Task>,
     environment: &[(OsString, OsString)],
-    (root, secret_cache): (&Path, &SecretCache),
+    root: &Path,
+    secret_cache: &SecretCache,
     salt: &[u8],
 ) -> BTreeMap<String, Option<Digest>> {
     let salted = |text: &[u8]| Digest::of(&[salt, text].concat());

@@ -17,6 +17,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 use dagmar_common::{artifact, code_identity, metrics, parameter};
+use dagmar_storage::files;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -136,14 +137,10 @@ pub fn remove(path: &Path, collects_exports: bool) {
 }
 
 fn remove_one(path: &Path) {
-    match fs::remove_file(path) {
-        Ok(()) => {}
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(_) => {
-            if let Err(error) = remove_all(path) {
-                tracing::warn!("cannot remove {}: {error}", path.display());
-            }
-        }
+    if files::remove_if_exists(path).is_err()
+        && let Err(error) = remove_all(path)
+    {
+        tracing::warn!("cannot remove {}: {error}", path.display());
     }
 }
 

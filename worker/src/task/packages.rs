@@ -6,12 +6,13 @@ use std::fs::{self, Metadata};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Digest;
 use dagmar_daemon::subprocess;
 use dagmar_storage::hash;
+use dagmar_supervisor::sync::lock;
 
 use crate::{regular, run_as};
 
@@ -158,11 +159,6 @@ fn fingerprint(dirs: &[PathBuf], line: &dyn Fn(&Path, &Metadata) -> Option<Strin
 fn entries(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.path())).collect()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic cannot leave the state partially updated.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -117,8 +117,8 @@ pub fn add_variables(values: &Parameters, budget: &mut usize, entries: &mut Pack
     fit
 }
 
-fn variables_size(name: &str, spelled: &str, bare: Option<&str>) -> usize {
-    let prefixed_size = |prefix: &str| prefix.len() + name.len() + 2 + spelled.len();
+fn variables_size(name: &str, json: &str, bare: Option<&str>) -> usize {
+    let prefixed_size = |prefix: &str| prefix.len() + name.len() + 2 + json.len();
     let plain = bare.map_or(0, |bare| name.len() + 2 + bare.len());
     PREFIXES.iter().map(|prefix| prefixed_size(prefix)).sum::<usize>() + plain
 }

@@ -117,7 +117,7 @@ impl PythonSdk {
     /// The virtual environment of a task that runs in place. That of any other comes with its
     /// workspace.
     pub fn environment(&self, task: &Task) -> ResolvedEnvironment {
-        VirtualEnvironment::for_task(task, (&self.in_place, false), &self.environments)
+        VirtualEnvironment::for_task(task, &self.in_place, false, &self.environments)
     }
 
     /// The command line for a function of the project in `directory`, and its interpreter. None if

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dagmar_common::artifact::{ArtifactFile, PathPattern, is_object};
@@ -12,6 +12,7 @@ use dagmar_common::graph::{SecretSource, Task};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::StartTrial;
 use dagmar_integrations::secrets::{self, SecretLookup};
+use dagmar_supervisor::sync::lock;
 
 use crate::run_as;
 
@@ -44,7 +45,7 @@ impl SecretCaches {
             return Arc::default();
         }
         let key = SecretCacheKey::of(start);
-        let mut caches = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = lock(&self.0);
         if caches.len() >= CACHES_MAX
             && !caches.contains_key(&key)
             && let Some(oldest) = caches.values().map(|(last_used, _)| *last_used).min()
@@ -109,19 +110,19 @@ impl SecretCache {
             let names = names.into_iter().map(str::to_owned);
             let cached =
                 names.zip(lookup).map(|(name, lookup)| (name, CachedSecret { lookup, fetched_at }));
-            self.lock().entry(source.clone()).or_default().extend(cached);
+            lock(&self.by_source).entry(source.clone()).or_default().extend(cached);
         }
     }
 
     /// The cached lookup of a secret; None if it was never fetched.
     pub fn find(&self, source: &SecretSource, name: &str) -> Option<SecretLookup> {
-        Some(self.lock().get(source)?.get(name)?.lookup.clone())
+        Some(lock(&self.by_source).get(source)?.get(name)?.lookup.clone())
     }
 
     /// The names to fetch from each source. A missing secret is fetched every time, unless it is
     /// only needed for masking.
     fn to_fetch<'a>(&self, task: &'a Task) -> BTreeMap<&'a SecretSource, Vec<&'a str>> {
-        let (cached_secrets, required) = (self.lock(), &task.secrets.names);
+        let (cached_secrets, required) = (lock(&self.by_source), &task.secrets.names);
         let mut to_fetch: BTreeMap<_, Vec<&str>> = BTreeMap::new();
         for (source, name) in task.secrets.all().filter(|(source, _)| source.is_external()) {
             let is_optional = *source != task.secrets.source || !required.contains(name);
@@ -135,11 +136,6 @@ impl SecretCache {
             }
         }
         to_fetch
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<SecretSource, HashMap<String, CachedSecret>>> {
-        // A panic cannot leave the state partially updated.
-        self.by_source.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

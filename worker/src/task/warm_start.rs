@@ -94,9 +94,9 @@ impl ColdSteps {
     }
 
     /// Records how a fork has ended.
-    pub fn record_ending(&mut self, step: Option<StepKey>, ending: &TrialStatus) {
+    pub fn record_status(&mut self, step: Option<StepKey>, status: &TrialStatus) {
         let failed = |reason: &_| matches!(reason, ExitReason::Signal(_) | ExitReason::TimeLimit);
-        if matches!(ending, TrialStatus::Failed(reason) if failed(reason)) {
+        if matches!(status, TrialStatus::Failed(reason) if failed(reason)) {
             self.0.extend(step);
         }
     }

@@ -8,7 +8,7 @@ use rustix::net::sockopt::socket_peercred;
 
 use crate::event_loop::Supervisor;
 use crate::limits::EXCLUSIVE_GRACE_US;
-use crate::protocol::{Event, ExitCause, Exited, FrameReader, ListedTask, OnClose};
+use crate::protocol::{Event, ExitCause, Exited, FrameReader, ListedTask, OnClose, SpawnStage};
 
 impl Supervisor {
     /// Handles a closed control socket. Returns whether the supervisor continues without a daemon.
@@ -126,7 +126,7 @@ impl Supervisor {
 pub enum TaskEnd {
     Exited(Exited),
     Dequeued { fence: u64 },
-    SpawnFailed { fence: u64, step: crate::protocol::SpawnStage, errno: i32 },
+    SpawnFailed { fence: u64, stage: SpawnStage, errno: i32 },
 }
 
 impl TaskEnd {
@@ -141,8 +141,8 @@ impl TaskEnd {
         match *self {
             TaskEnd::Exited(exited) => Event::Exited(exited),
             TaskEnd::Dequeued { fence } => Event::Dequeued { fence },
-            TaskEnd::SpawnFailed { fence, step, errno } => {
-                Event::SpawnFailed { fence, stage: step, errno }
+            TaskEnd::SpawnFailed { fence, stage, errno } => {
+                Event::SpawnFailed { fence, stage, errno }
             }
         }
     }

@@ -101,7 +101,7 @@ struct PollState {
 
 /// Why the loop ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LoopExit {
+enum LoopExit {
     /// The daemon is gone, or does not speak this protocol.
     Disconnected,
     /// A shutdown was requested, and every task has ended.
@@ -158,7 +158,7 @@ impl Supervisor {
     }
 
     /// Runs until the daemon is gone, then kills every process that was started.
-    pub fn run(mut self) -> LoopExit {
+    pub fn run(mut self) {
         let reason = self.run_loop();
         // A job that starts from now on would run again, since the file lacks its end.
         shutdown::cancel_queued(&mut self);
@@ -166,7 +166,6 @@ impl Supervisor {
             self.save_unread();
         }
         shutdown::kill_everything(&mut self);
-        reason
     }
 
     /// Writes the events that the daemon may not have read to a file for the next one. Tasks are
@@ -345,9 +344,9 @@ impl Supervisor {
         if task.stop_request.is_some() {
             return self.report_dequeued(slot);
         }
-        let (fence, SpawnError { stage: step, errno }) = (task.fence, failure);
+        let (fence, SpawnError { stage, errno }) = (task.fence, failure);
         self.tasks.remove(slot);
-        self.report_end(TaskEnd::SpawnFailed { fence, step, errno });
+        self.report_end(TaskEnd::SpawnFailed { fence, stage, errno });
     }
 
     /// When an exit that is reported now must be sent.

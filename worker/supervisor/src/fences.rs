@@ -15,10 +15,7 @@ impl FenceSet {
         if below.is_some_and(|(_, last)| fence <= last) {
             return false;
         }
-        let last = match fence.checked_add(1).and_then(|next| self.0.remove(&next)) {
-            Some(last) => last,
-            None => fence,
-        };
+        let last = fence.checked_add(1).and_then(|next| self.0.remove(&next)).unwrap_or(fence);
         let first = match below {
             Some((first, end)) if end + 1 == fence => first,
             _ => fence,

@@ -10,7 +10,7 @@ use std::ffi::{CStr, CString};
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -29,6 +29,7 @@ use crate::limits::{
 use crate::packed::PackedStrings;
 use crate::protocol::ProcessExit;
 use crate::spawn::Job;
+use crate::sync::lock;
 use crate::{clock, task};
 
 /// A placeholder for the fence in a server's initial environment. Each fork overwrites it.
@@ -414,9 +415,4 @@ fn receive<const N: usize>(socket: &OwnedFd) -> Result<[u8; N], Errno> {
         (length, _) if length == N => Ok(response),
         _ => Err(Errno::PIPE),
     }
-}
-
-/// No update under these locks can be left half done by a panic.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -30,6 +30,7 @@ mod requests;
 mod shutdown;
 mod spawn;
 mod spawners;
+pub mod sync;
 mod sys;
 mod task;
 mod task_table;

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
@@ -17,6 +17,7 @@ use crate::locks::Lock;
 use crate::procfs::Orphans;
 use crate::protocol::ProcessExit;
 use crate::spawn::{Job, SpawnContext, SpawnError, Spawned, abort_spawn};
+use crate::sync::lock;
 
 /// Result of a job.
 pub enum JobOutcome {
@@ -107,21 +108,21 @@ impl SpawnPool {
     }
 
     /// Queues a job once it has its lock. It takes no CPU while it waits.
-    pub fn push_locked(&self, mut job: Job, lock: Lock) -> io::Result<()> {
-        let file = lock.open()?;
-        if lock.try_acquire(&file)? {
+    pub fn push_locked(&self, mut job: Job, mutex: Lock) -> io::Result<()> {
+        let file = mutex.open()?;
+        if mutex.try_acquire(&file)? {
             job.lock = Some(Arc::new(file));
             self.push(job);
             return Ok(());
         }
-        let mut queue = lock_queue(&self.shared.queue);
+        let mut queue = lock(&self.shared.queue);
         queue.last_waiter_id += 1;
         let waiter_id = queue.last_waiter_id;
         let shared = self.shared.clone();
         std::thread::Builder::new()
             .name("lock".to_owned())
             .stack_size(64 << 10)
-            .spawn(move || shared.wait_for_lock(waiter_id, &lock, file))?;
+            .spawn(move || shared.wait_for_lock(waiter_id, &mutex, file))?;
         queue.lock_waiters.push((waiter_id, job));
         Ok(())
     }
@@ -147,7 +148,7 @@ impl SpawnPool {
 
     /// Removes all queued jobs and returns their slots.
     pub fn dequeue_all(&self) -> Vec<u32> {
-        let mut queue = lock_queue(&self.shared.queue);
+        let mut queue = lock(&self.shared.queue);
         let mut slots = queue.cpu_queue.dequeue_all();
         slots.extend(queue.lock_waiters.drain(..).map(|(_, job)| job.slot));
         slots
@@ -155,33 +156,33 @@ impl SpawnPool {
 
     /// Extends the deadline of exclusive tasks; an earlier one is ignored.
     pub fn extend_deadline(&self, deadline: u64) {
-        let mut queue = lock_queue(&self.shared.queue);
+        let mut queue = lock(&self.shared.queue);
         queue.deadline = queue.deadline.max(Some(deadline));
     }
 
     pub fn deadline(&self) -> Option<u64> {
-        lock_queue(&self.shared.queue).deadline
+        lock(&self.shared.queue).deadline
     }
 
     pub fn take_finished(&self, into: &mut Vec<FinishedJob>) {
-        let mut queue = lock_queue(&self.shared.queue);
+        let mut queue = lock(&self.shared.queue);
         queue.in_flight -= queue.finished.len();
         into.append(&mut queue.finished);
     }
 
     /// Whether a result is available or will be soon.
     pub fn is_busy(&self) -> bool {
-        let queue = lock_queue(&self.shared.queue);
+        let queue = lock(&self.shared.queue);
         queue.in_flight > 0 || queue.cpu_queue.has_next()
     }
 
     /// Whether exits can be delayed without leaving a CPU idle.
     pub fn is_saturated(&self) -> bool {
-        lock_queue(&self.shared.queue).cpu_queue.is_saturated()
+        lock(&self.shared.queue).cpu_queue.is_saturated()
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
-        let mut queue = lock_queue(&self.shared.queue);
+        let mut queue = lock(&self.shared.queue);
         let result = change(&mut queue);
         self.shared.wake_one(&queue);
         result
@@ -191,7 +192,7 @@ impl SpawnPool {
 impl Shared {
     fn serve(&self) {
         let mut scratch = Vec::with_capacity(READ_BYTES);
-        let mut queue = lock_queue(&self.queue);
+        let mut queue = lock(&self.queue);
         loop {
             let Some(job) = queue.cpu_queue.pop() else {
                 queue.idle += 1;
@@ -205,16 +206,16 @@ impl Shared {
             self.wake_one(&queue);
             drop(queue);
             let outcome = self.execute(&job, exit_wait_us, &mut scratch);
-            queue = lock_queue(&self.queue);
+            queue = lock(&self.queue);
             self.finish(&mut queue, &job, outcome);
         }
     }
 
     /// Blocks until the lock is free. If its job was taken back meanwhile, the lock is released at
     /// once. An error, such as a lack of memory for locks, is reported by the start that fails.
-    fn wait_for_lock(&self, waiter_id: u64, lock: &Lock, file: OwnedFd) {
-        let acquired = lock.acquire(&file);
-        let mut queue = lock_queue(&self.queue);
+    fn wait_for_lock(&self, waiter_id: u64, mutex: &Lock, file: OwnedFd) {
+        let acquired = mutex.acquire(&file);
+        let mut queue = lock(&self.queue);
         let Some(index) = queue.lock_waiters.iter().position(|(waiting, _)| *waiting == waiter_id)
         else {
             return;
@@ -249,7 +250,7 @@ impl Shared {
 
     fn execute(&self, job: &Job, exit_wait_us: u64, scratch: &mut Vec<u8>) -> JobOutcome {
         let server = self.context.fork_server_for(job);
-        if job.guarded.is_some() && !may_start_exclusive(lock_queue(&self.queue).deadline) {
+        if job.guarded.is_some() && !may_start_exclusive(lock(&self.queue).deadline) {
             return JobOutcome::DeadlineTooClose;
         }
         let spawned = match self.context.spawn(job, server) {
@@ -351,9 +352,4 @@ fn read_to_end(pipe: &OwnedFd, early_output: &mut Vec<u8>, scratch: &mut Vec<u8>
         }
     }
     false
-}
-
-/// No update under this lock can be left half done by a panic.
-fn lock_queue(mutex: &Mutex<Queue>) -> MutexGuard<'_, Queue> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,7 +9,8 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::TrialStatus;
 use dagmar_supervisor::procfs;
 use dagmar_worker::executor::TrialReport;
-use dagmar_worker::executor::process::{TrialRunner, sweep};
+use dagmar_worker::executor::process::TrialRunner;
+use dagmar_worker::records::{self, Leftovers};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -174,9 +175,10 @@ pub fn a_sweep_kills_the_orphans_of_a_dead_worker_and_supervisor() {
     victim.child.wait().unwrap();
     procfs::kill(supervisor);
     assert!(!live_pids(&victim.sign).is_empty());
-    assert!(sweep(victim.root.path()).unwrap() >= 15);
+    let sweep = || Leftovers::read(&victim.root.path().join(records::FILE)).unwrap().sweep();
+    assert!(sweep() >= 15);
     assert!(live_pids(&victim.sign).is_empty());
-    assert_eq!(sweep(victim.root.path()).unwrap(), 0);
+    assert_eq!(sweep(), 0);
 }
 
 pub fn a_shutdown_returns_running_trials() {

@@ -98,9 +98,9 @@ fn manifest(job: &Job, worker: &WorkerTemplate) -> Json {
 /// A new job has no condition yet.
 fn active_jobs(listing: &Json) -> ActiveJobs {
     let has_ended = |job: &Json| {
-        let conditions = job["status"]["conditions"].as_array().into_iter().flatten();
-        let ends = ["Complete", "Failed"].map(Json::from);
-        conditions.into_iter().any(|one| ends.contains(&one["type"]) && one["status"] == "True")
+        let mut conditions = job["status"]["conditions"].as_array().into_iter().flatten();
+        let final_types = ["Complete", "Failed"].map(Json::from);
+        conditions.any(|it| final_types.contains(&it["type"]) && it["status"] == "True")
     };
     let jobs = listing["items"].as_array().into_iter().flatten().filter(|job| !has_ended(job));
     jobs.filter_map(|job| Some((job["metadata"]["name"].as_str()?.to_owned(), None))).collect()

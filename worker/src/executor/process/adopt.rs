@@ -32,7 +32,7 @@ impl TrialRunner {
     pub fn adopt_or_start(
         config: &ExecutorConfig,
         cpu_millis: u32,
-        stages: Option<&Stages>,
+        stages: &Stages,
         report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
         let logs = Arc::new(LogStore::open(&config.root.join("logs"))?);
@@ -40,14 +40,12 @@ impl TrialRunner {
         let mark = leftovers.mark().cloned();
         let adoptable =
             mark.map(|mark| SupervisorClient::connect(mark, cpu_millis, &config.on_disconnect));
-        let processes = match adoptable {
-            Some(Ok(adoptable)) => adopt(config, (logs, leftovers, adoptable), stages, report)?,
+        let runner = match adoptable {
+            Some(Ok(adoptable)) => adopt(config, logs, leftovers, adoptable, stages, report)?,
             _ => TrialRunner::with_logs(logs, config, cpu_millis, report)?,
         };
-        if let Some(stages) = stages {
-            stages.remove_stale(|fence| processes.adopted.contains_key(&fence));
-        }
-        Ok(processes)
+        stages.remove_stale(|fence| runner.adopted.contains_key(&fence));
+        Ok(runner)
     }
 
     /// Takes the adopted trials, whose ends have not been reported yet. The cause says why a trial
@@ -67,9 +65,11 @@ impl TrialRunner {
 
 fn adopt(
     config: &ExecutorConfig,
-    (logs, mut leftovers, adoptable): (Arc<LogStore>, Leftovers, AdoptableSupervisor),
-    stages: Option<&Stages>,
-    mut report: impl FnMut(Vec<TrialReport>) + Send + 'static,
+    logs: Arc<LogStore>,
+    mut leftovers: Leftovers,
+    adoptable: AdoptableSupervisor,
+    stages: &Stages,
+    report: impl FnMut(Vec<TrialReport>) + Send + 'static,
 ) -> io::Result<TrialRunner> {
     add_started(&mut leftovers.open, &adoptable.tasks);
     let path = config.root.join(journal::FILE);
@@ -96,10 +96,10 @@ fn adopt(
         }
         let output = environments.output_path(trial.trial.run, *fence);
         let run = entry.map(|entry| entry.start.name.run_id.clone());
-        let workspace = stages.and_then(|stages| stages.adopt_workspace(*fence, run));
+        let workspace = stages.adopt_workspace(*fence, run);
         let started = trial.process.as_ref().map(wall_start_time);
         let pid = trial.process.map(|process| process.pid);
-        let restored = restore_running(config, (entry, pid), output, workspace);
+        let restored = restore_running(config, entry, pid, output, workspace);
         running.insert(*fence, RunningTrial { started_at: started, ..restored });
     }
     let first = starts.values().map(|entry| entry.segment).min().unwrap_or(u32::MAX);
@@ -119,18 +119,12 @@ fn adopt(
         supervisor_lost: false,
     };
     let shared = Shared::new(trials, logs);
-    let mut listener = Listener::new(shared.clone());
-    let supervisor = adoptable.adopt(move |message| {
-        let reports = listener.handle(message);
-        if !reports.is_empty() {
-            report(reports);
-        }
-    })?;
+    let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;
     // The second list arrives after all unacknowledged exits.
     hello.push(&Request::List);
     supervisor.send(&hello)?;
-    let processes = TrialRunner::new(config, supervisor, shared, leftovers.open, adopted)?;
-    Ok(TrialRunner { is_adopted: true, ..processes })
+    let runner = TrialRunner::new(config, supervisor, shared, leftovers.open, adopted)?;
+    Ok(TrialRunner { is_adopted: true, ..runner })
 }
 
 /// Adds the processes whose start the earlier daemon did not see.
@@ -145,7 +139,8 @@ fn add_started(open: &mut BTreeMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
 /// A running trial as its start message and its files describe it.
 pub(in crate::executor) fn restore_running(
     config: &ExecutorConfig,
-    (entry, pid): (Option<&JournalEntry>, Option<u32>),
+    entry: Option<&JournalEntry>,
+    pid: Option<u32>,
     output: PathBuf,
     workspace: Option<Workspace>,
 ) -> RunningTrial {
@@ -188,7 +183,7 @@ pub(in crate::executor) fn restore_running(
 /// The name of the program for messages.
 fn program_of(task: &Task) -> String {
     match &task.function {
-        Function::Process(TaskCommand::Argv(words)) => words.first().cloned().unwrap_or_default(),
+        Function::Process(TaskCommand::Argv(argv)) => argv.first().cloned().unwrap_or_default(),
         Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_)) => "python".to_owned(),
         Function::Process(TaskCommand::Script { .. }) | Function::Noop => "sh".to_owned(),
     }

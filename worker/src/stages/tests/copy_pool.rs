@@ -1,6 +1,6 @@
 //! Tests of the copies of projects that wait for a trial.
 
-use super::super::jobs::perform;
+use super::super::jobs::run_job;
 use super::*;
 
 #[test]
@@ -20,7 +20,7 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
 }
 
 /// Ends a trial that has added a file, and returns how many copies then wait for a trial.
-fn pooled_after(ending: TrialStatus, run_as: Option<RunAs>) -> usize {
+fn pooled_after(status: TrialStatus, run_as: Option<RunAs>) -> usize {
     let (remote, directory) = (MemoryStore::default(), TempDir::new().unwrap());
     let start = StartTrial { code_snapshot: Some(project(&remote)), ..testing::start(1, "true") };
     // No thread is started, so no copy is made ahead.
@@ -33,9 +33,9 @@ fn pooled_after(ending: TrialStatus, run_as: Option<RunAs>) -> usize {
     fs::write(path.join("a/secret"), "").unwrap();
     let (directory, output) = (path.clone(), directory.path().join("output"));
     let ended = EndedTrial { task, directory, output, workspace: Some(workspace), masks: None };
-    let (outcome, is_awaited) = (outcome(start.fence, ending), Arc::default());
-    drop(perform(workspaces, Job::Publish { outcome, ended, is_awaited, lock: None }));
-    perform(workspaces, job_queue.recv().unwrap());
+    let (outcome, is_awaited) = (outcome(start.fence, status), Arc::default());
+    drop(run_job(workspaces, Job::Publish { outcome, ended, is_awaited, lock: None }));
+    run_job(workspaces, job_queue.recv().unwrap());
     assert!(!path.exists());
     for pooled in workspaces.list() {
         assert_eq!(fs::read(pooled.join("a/b.csv")).unwrap(), TEXT);
