@@ -32,7 +32,7 @@ pub fn archive(
     let code = code_identities::read(live.dir())?;
     let graph = run_log.decode_graph()?;
     let sources =
-        Some(sources::collect_at_end([live.project(), live.dir()], &graph, &run_log.record)?);
+        Some(sources::collect_at_end(live.project(), live.dir(), &graph, &run_log.record)?);
     let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments), sources };
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "its archive is durable");

@@ -290,7 +290,7 @@ fn not_a_bundle(file: &Path, reason: &impl std::fmt::Display) -> Error {
 fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Error> {
     let history = project.history();
     let run_directory = history.run_directory(run)?;
-    if project.live().join(run.as_str()).is_dir() && live::presence_of(project, run)?.is_some() {
+    if project.live_dir(run).is_dir() && live::presence_of(project, run)?.is_some() {
         return Err(Error::new(Code::RunIdTaken, format!("a run {run} is live in this directory"))
             .with_help(format!("dagmar wait {run}    and then import it")));
     }

@@ -37,8 +37,8 @@ pub fn append(live: &Path, code: &CodeIdentity) -> Result<(), Error> {
 /// Reads all recorded identities, oldest first. Damaged lines are skipped.
 pub fn read(live: &Path) -> Result<Vec<CodeIdentity>, Error> {
     let bytes = files::read_if_exists(&file_in(live))?.unwrap_or_default();
-    let one = |line: &[u8]| from_json(&serde_json::from_slice(line).ok()?);
-    let mut all: Vec<_> = bytes.split(|byte| *byte == b'\n').filter_map(one).collect();
+    let parse = |line: &[u8]| from_json(&serde_json::from_slice(line).ok()?);
+    let mut all: Vec<_> = bytes.split(|byte| *byte == b'\n').filter_map(parse).collect();
     all.dedup();
     Ok(all)
 }

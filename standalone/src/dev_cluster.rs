@@ -1,9 +1,8 @@
 //! A development cluster on this machine: real coordinator and worker processes, with their data
 //! and logs in one directory.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::net::{TcpListener, TcpStream};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -187,19 +186,15 @@ impl DevCluster {
 
     /// Sets up what all coordinators share: the certificate authority, the token and a store.
     fn create_shared_state(&self, coordinators: &[String]) -> Result<(), Error> {
-        let create = |path: &Path| {
-            let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-            created.map_err(|error| Error::storage("make", path, &error))
-        };
-        create(&self.0.join(STORE))?;
+        files::create_private_dir(&self.0.join(STORE))?;
         let Some((first, others)) = coordinators.split_first() else { return Ok(()) };
         let first = self.0.join(first);
-        create(&first)?;
+        files::create_private_dir(&first)?;
         CertificateAuthority::open(&first)?;
         local_token::token(&first)?;
         for other in others {
             let other = self.0.join(other);
-            create(&other)?;
+            files::create_private_dir(&other)?;
             for name in authority::FILES.into_iter().chain([TOKEN]) {
                 let (from, to) = (first.join(name), other.join(name));
                 let copied = fs::copy(&from, &to);

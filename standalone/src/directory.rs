@@ -172,7 +172,7 @@ impl StandaloneBackend {
         let owner = live::owner(project, run).ok().flatten();
         let started = owner.and_then(|owner| owner.started.parse::<jiff::Timestamp>().ok());
         let started = started.or_else(|| {
-            let directory = std::fs::metadata(project.live().join(run.as_str())).ok()?;
+            let directory = std::fs::metadata(project.live_dir(run)).ok()?;
             directory.modified().ok()?.try_into().ok()
         });
         RunSummary {
@@ -324,7 +324,7 @@ impl RunBackend for StandaloneBackend {
 
     fn annotate(&self, mut run_log: RunLog) -> Result<RunLog, Error> {
         let run = &run_log.record.run_id;
-        let directory = self.project.live().join(run.as_str());
+        let directory = self.project.live_dir(run);
         if !directory.is_dir() {
             return Ok(run_log);
         }

@@ -129,17 +129,17 @@ pub fn step_inputs(
 pub fn from_store(url: &str, directory: &StandaloneBackend) -> Result<Vec<RunId>, Error> {
     let project = &directory.project;
     project.prepare()?;
-    let (history, export_store) = (project.history(), ExportStore::open(url, &project.catalog())?);
+    let (history, store) = (project.history(), ExportStore::open(url, &project.catalog())?);
     let indexed = || index::read(&history).map(|it| it.runs.into_iter().map(|run| run.run_id));
     let existing: BTreeSet<RunId> = indexed()?.collect();
-    ArchiveMirror::new(export_store.shared.clone(), history.clone(), export_store.handle(), None)
+    ArchiveMirror::new(store.shared.clone(), history.clone(), store.handle(), None)
         .fetch_missing()?;
     let new: Vec<RunId> = indexed()?.filter(|run| !existing.contains(run)).collect();
     for run in &new {
         let Some(archive) = Archive::newest(&history, run)? else { continue };
-        let (mut referenced, read) = (BTreeSet::new(), |blob| export_store.content(blob));
+        let (mut referenced, read) = (BTreeSet::new(), |blob| store.content(blob));
         blobs::visit_run(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
-        export_store.download(Vec::from_iter(referenced))?;
+        store.download(Vec::from_iter(referenced))?;
     }
     Ok(new)
 }
@@ -204,10 +204,9 @@ impl OutputCopier {
         let (mut omitted, mut end) = (0, None);
         while let (None, Some(Ok(fragment))) = (&end, self.fragments.next_if(is_next)) {
             omitted += fragment.omitted_bytes;
-            let LogFragment { stream, at, omitted_bytes: omitted, bytes, .. } = fragment;
+            let LogFragment { stream, at, omitted_bytes, bytes, .. } = fragment;
             if !bytes.is_empty() {
-                self.segments
-                    .append(fence, LogText { stream, at, omitted_bytes: omitted, bytes: &bytes });
+                self.segments.append(fence, LogText { stream, at, omitted_bytes, bytes: &bytes });
             }
             end = fragment.end;
         }

@@ -2,33 +2,33 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod archiving;
-pub mod artifacts;
+mod archiving;
+mod artifacts;
 pub mod bundle;
 mod code_identities;
 pub mod damage;
 pub mod detached;
 pub mod dev_cluster;
-pub mod directory;
+mod directory;
 pub mod download;
 pub mod embedded;
 pub mod exported;
 mod forecast;
 mod foreground;
-pub mod interrupted;
-pub mod live;
-pub mod logs;
+mod interrupted;
+mod live;
+mod logs;
 pub mod nested;
-pub mod owner;
+mod owner;
 mod private;
 mod project;
 mod run_sinks;
 pub mod schedules;
 pub mod send;
-pub mod sent;
+mod sent;
 pub mod shell;
 pub mod signals;
-pub mod sources;
+mod sources;
 mod state_directory;
 mod store_copies;
 pub mod web_ui;

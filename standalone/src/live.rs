@@ -9,6 +9,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_storage::files;
+use serde::Deserialize;
 
 use super::{Project, private, sent};
 
@@ -24,7 +25,7 @@ pub struct LiveRun {
 }
 
 /// Owner of a run, as written in `owner.json`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Owner {
     pub pid: u32,
     pub socket: PathBuf,
@@ -60,7 +61,7 @@ impl LiveRun {
     pub fn claim(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         project.prepare()?;
         let _claims = lock_claims(project, LockMode::Exclusive)?;
-        let dir = project.live().join(run.as_str());
+        let dir = project.live_dir(run);
         if project.history().contains(run)? {
             return Ok(None);
         }
@@ -79,7 +80,7 @@ impl LiveRun {
         generation: u32,
     ) -> Result<Option<LiveRun>, Error> {
         let _claims = lock_claims(project, LockMode::Exclusive)?;
-        let dir = project.live().join(run.as_str());
+        let dir = project.live_dir(run);
         sent::check_not_sent(project, run)?;
         let archive = project.history().runs_dir().join(run.as_str()).join(generation.to_string());
         let is_archived = archive.try_exists();
@@ -103,8 +104,7 @@ impl LiveRun {
             if let Some(live) = lock_run(project, run)? {
                 return Ok(Some(live));
             }
-            let is_owned =
-                matches!(lock_to_read(&project.live().join(run.as_str()))?, ReadLock::Denied);
+            let is_owned = matches!(lock_to_read(&project.live_dir(run))?, ReadLock::Denied);
             if is_owned || started_at.elapsed() >= READERS_TIMEOUT {
                 return Ok(None);
             }
@@ -198,7 +198,7 @@ pub fn runs_with_checkpoints(project: &Project) -> Vec<RunId> {
 /// The checkpoints of a run, as pairs of key and file listing.
 pub fn checkpoint_listings(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
     let ended = project.state_dir().join(CHECKPOINTS).join(run.as_str());
-    let live = project.live().join(run.as_str()).join(CHECKPOINTS);
+    let live = project.live_dir(run).join(CHECKPOINTS);
     let files = [ended, live].into_iter().filter_map(|it| fs::read_dir(it).ok());
     let read = |file: fs::DirEntry| {
         let list = Digest::from_hex(&fs::read_to_string(file.path()).ok()?);
@@ -242,6 +242,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 pub const LOG: &str = "log";
 /// The owner's socket in a live directory.
 const SOCKET: &str = "socket";
+const OWNER: &str = "owner.json";
+const LOCK: &str = "lock";
 /// File with the pipeline's name in a live directory.
 const PIPELINE: &str = "pipeline";
 /// File with the run's CPU limit in a live directory.
@@ -259,7 +261,7 @@ pub const LOGS: &str = "logs";
 
 /// Returns the state of one run; None if there is no such run here.
 pub fn presence_of(project: &Project, run: &RunId) -> Result<Option<RunPresence>, Error> {
-    let dir = project.live().join(run.as_str());
+    let dir = project.live_dir(run);
     if dir.is_dir() {
         let _claims = lock_claims(project, LockMode::Shared)?;
         if let Some(presence) = presence_in(&dir)? {
@@ -276,7 +278,7 @@ pub fn with_interrupted_run<T>(
     run: &RunId,
     read: impl FnOnce(&Path) -> Result<T, Error>,
 ) -> Result<Option<T>, Error> {
-    let dir = project.live().join(run.as_str());
+    let dir = project.live_dir(run);
     match lock_to_read(&dir)? {
         ReadLock::Denied => Ok(None),
         _shared => read(&dir).map(Some),
@@ -285,8 +287,8 @@ pub fn with_interrupted_run<T>(
 
 /// Reads the current or last owner of a run.
 pub fn owner(project: &Project, run: &RunId) -> Result<Option<Owner>, Error> {
-    let dir = project.live().join(run.as_str());
-    let owner = files::read_if_exists(&dir.join("owner.json"))?;
+    let dir = project.live_dir(run);
+    let owner = files::read_if_exists(&dir.join(OWNER))?;
     owner.map(|owner| parse_owner(&dir, &owner)).transpose()
 }
 
@@ -302,13 +304,13 @@ pub fn terminal(dir: &Path) -> Option<PathBuf> {
 
 /// Reads the name of a live run's pipeline; empty if it was not recorded.
 pub fn pipeline(project: &Project, run: &RunId) -> String {
-    let path = project.live().join(run.as_str()).join(PIPELINE);
+    let path = project.live_dir(run).join(PIPELINE);
     fs::read_to_string(path).unwrap_or_default()
 }
 
 /// Reads the generation of a live run; 0 unless it is being retried.
 pub fn generation(project: &Project, run: &RunId) -> u32 {
-    let path = project.live().join(run.as_str()).join(GENERATION);
+    let path = project.live_dir(run).join(GENERATION);
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => 0,
         // Newer than any archive, so that the run is not mistaken for an ended one.
@@ -371,8 +373,8 @@ fn lock_claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error>
 
 /// Locks a live directory and writes `owner.json`; None if another process holds the lock.
 fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
-    let dir = project.live().join(run.as_str());
-    let path = dir.join("lock");
+    let dir = project.live_dir(run);
+    let path = dir.join(LOCK);
     let lock = private::open(&path).map_err(|error| Error::storage("open", &path, &error))?;
     match lock.try_lock() {
         Ok(()) => {}
@@ -389,7 +391,7 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
         "started": jiff::Timestamp::now().to_string(),
         "version": env!("CARGO_PKG_VERSION"),
     });
-    files::replace(&live.dir.join("owner.json"), format!("{owner:#}\n").as_bytes())?;
+    files::replace(&live.dir.join(OWNER), format!("{owner:#}\n").as_bytes())?;
     Ok(Some(live))
 }
 
@@ -404,7 +406,7 @@ enum ReadLock {
 }
 
 fn lock_to_read(dir: &Path) -> Result<ReadLock, Error> {
-    let path = dir.join("lock");
+    let path = dir.join(LOCK);
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ReadLock::NotNeeded),
@@ -456,7 +458,7 @@ fn remove_dir(dir: &Path) -> Result<(), Error> {
 /// Reads the state of a directory; None if its process died before the submission was acknowledged.
 fn presence_in(dir: &Path) -> Result<Option<RunPresence>, Error> {
     let is_held = matches!(lock_to_read(dir)?, ReadLock::Denied);
-    let owner = files::read_if_exists(&dir.join("owner.json"))?;
+    let owner = files::read_if_exists(&dir.join(OWNER))?;
     Ok(match (owner, is_held) {
         (Some(owner), true) => Some(RunPresence::Owned(parse_owner(dir, &owner)?)),
         // Only the log shows whether a submission was acknowledged; the owner file can be missing.
@@ -467,21 +469,14 @@ fn presence_in(dir: &Path) -> Result<Option<RunPresence>, Error> {
     })
 }
 
-fn parse_owner(dir: &Path, owner: &[u8]) -> Result<Owner, Error> {
-    let json: serde_json::Value = serde_json::from_slice(owner).unwrap_or_default();
-    let text = |key: &str| json[key].as_str().map(str::to_owned);
-    let pid = json["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok());
-    match (pid, text("socket"), text("started"), text("version")) {
-        (Some(pid), Some(socket), Some(started), Some(version)) => {
-            Ok(Owner { pid, socket: dir.join(socket), started, version })
-        }
-        _ => Err(Error::new(
-            Code::Damaged,
-            format!("{} does not say who owns the run", dir.join("owner.json").display()),
-        )
-        .with_detail("its owner is alive, and cannot be reached without this file")
-        .with_help(format!("fuser {}    shows the process", dir.join("lock").display()))),
-    }
+fn parse_owner(dir: &Path, json: &[u8]) -> Result<Owner, Error> {
+    let owner: Owner = serde_json::from_slice(json).map_err(|_| {
+        let message = format!("{} does not say who owns the run", dir.join(OWNER).display());
+        Error::new(Code::Damaged, message)
+            .with_detail("its owner is alive, and cannot be reached without this file")
+            .with_help(format!("fuser {}    shows the process", dir.join(LOCK).display()))
+    })?;
+    Ok(Owner { socket: dir.join(owner.socket), ..owner })
 }
 
 #[cfg(test)]

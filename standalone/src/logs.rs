@@ -12,7 +12,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::watch::LogText;
-use dagmar_storage::segments::LogSegmentError;
+use dagmar_storage::segments::{self, LogSegmentError};
 
 use super::damage;
 
@@ -28,9 +28,9 @@ pub fn read(
     let mut is_open = true;
     let visit = &mut |text: LogText<&[u8]>| is_open = is_open && consume(text);
     let read = if location.is_truncated() {
-        dagmar_storage::segments::search(directory, location.fence, visit)
+        segments::search(directory, location.fence, visit)
     } else {
-        dagmar_storage::segments::read(directory, location.fence, location, visit)
+        segments::read(directory, location.fence, location, visit)
     };
     read.map_err(|error| read_error(directory, &error))
 }
@@ -45,7 +45,7 @@ pub fn with_locations(
 ) -> RunLogEntries {
     let mut lengths = BTreeMap::new();
     let mut missing = move |directory: &Path, location: &LogRange| {
-        let path = dagmar_storage::segments::segment_path(directory, location.segment);
+        let path = segments::segment_path(directory, location.segment);
         let length = lengths
             .entry(location.segment)
             .or_insert_with(|| fs::metadata(path).map_or(0, |segment| segment.len()));
@@ -55,12 +55,12 @@ pub fn with_locations(
         let mut entry = entry?;
         let nodes = match &mut entry {
             RunLogEntry::Node(node) => std::slice::from_mut(node),
-            RunLogEntry::Repeated(alike) => &mut alike.nodes[..],
+            RunLogEntry::Repeated(repeated) => &mut repeated.nodes[..],
             RunLogEntry::Frame(_) => &mut [],
         };
         for attempt in nodes.iter_mut().flat_map(|node| &mut node.attempts) {
             if let Some(location) = attempt.log.filter(LogRange::is_truncated) {
-                let located = dagmar_storage::segments::locate(&directory, location.fence);
+                let located = segments::locate(&directory, location.fence);
                 // Damaged segments are reported when the output is read.
                 attempt.log = located.unwrap_or(Some(location));
             }
@@ -68,8 +68,7 @@ pub fn with_locations(
             let missing = missing(&directory, location);
             if missing > 0 {
                 lost.fetch_add(1, Ordering::Relaxed);
-                let found =
-                    dagmar_storage::segments::locate(&directory, location.fence).unwrap_or(None);
+                let found = segments::locate(&directory, location.fence).unwrap_or(None);
                 location.length = found.map_or(0, |found| found.length);
                 location.dropped_bytes += missing;
             }

@@ -12,6 +12,7 @@ use dagmar_api::RunService;
 use dagmar_client::socket::SocketPath;
 use dagmar_common::error::Error;
 use dagmar_coordinator::grpc::runs::RunGrpc;
+use dagmar_storage::files;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
@@ -40,7 +41,11 @@ impl OwnerSocket {
         tracing::debug!(path = %path.display(), "other terminals can ask");
         let (stop, stopped) = oneshot::channel();
         let socket_path = path.clone();
-        let serve = move || serve(listener, socket_path, runs, stopped);
+        let serve = move || {
+            if let Err(error) = serve(listener, socket_path, runs, stopped) {
+                tracing::warn!(%error, "other terminals cannot reach this run");
+            }
+        };
         let builder = std::thread::Builder::new().name("owner-socket".to_owned());
         let thread = builder.spawn(serve).map_err(to_error)?;
         Ok(OwnerSocket { path, stop: Some(stop), thread: Some(thread) })
@@ -64,10 +69,7 @@ impl Drop for OwnerSocket {
 /// We hold the run's lock, so existing sockets were left by a dead owner, and are replaced.
 fn bind(path: &Path) -> std::io::Result<UnixListener> {
     let temp_path = path.with_extension("new");
-    match std::fs::remove_file(&temp_path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    files::remove_if_exists(&temp_path)?;
     let listener = UnixListener::bind(SocketPath::new(&temp_path)?.path())?;
     std::fs::set_permissions(&temp_path, Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;
@@ -108,22 +110,10 @@ fn serve(
     path: PathBuf,
     runs: Arc<dyn RunService>,
     stopped: oneshot::Receiver<()>,
-) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            tracing::warn!(%error, "other terminals cannot reach this run");
-            return;
-        }
-    };
+) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = runtime.block_on(async { tokio::net::UnixListener::from_std(listener) })?;
     runtime.block_on(async move {
-        let listener = match tokio::net::UnixListener::from_std(listener) {
-            Ok(listener) => listener,
-            Err(error) => {
-                tracing::warn!(%error, "other terminals cannot reach this run");
-                return;
-            }
-        };
         let (accepted, connections) = mpsc::channel(1);
         tokio::spawn(accept(listener, path, accepted));
         let (draining, drain_started) = oneshot::channel::<()>();
@@ -150,6 +140,7 @@ fn serve(
         }
     });
     runtime.shutdown_background();
+    Ok(())
 }
 
 /// Accepts this user and root only, even if the directory was opened to others.

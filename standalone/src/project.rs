@@ -1,9 +1,10 @@
-//! A project directory and its state directory, `.state_dir`.
+//! A project directory and its state directory, `.dagmar`.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
 use dagmar_coordinator::raft::store::LocalLogStore;
 use dagmar_runs::RunHistory;
 use dagmar_runs::archive::MANIFEST_FILE;
@@ -22,7 +23,7 @@ pub(crate) const MUTEXES: &str = "mutexes";
 /// Name of the directory of path locks in the state directory.
 const PATH_LOCKS: &str = "path-locks";
 
-/// A directory with pipelines and its `.state_dir`.
+/// A directory with pipelines and its `.dagmar`.
 #[derive(Clone, Debug)]
 pub struct Project {
     dir: ProjectDir,
@@ -59,6 +60,10 @@ impl Project {
 
     pub fn live(&self) -> PathBuf {
         self.state_dir().join("live")
+    }
+
+    pub fn live_dir(&self, run: &RunId) -> PathBuf {
+        self.live().join(run.as_str())
     }
 
     /// The artifact catalog, shared by all runs of this directory.
@@ -123,12 +128,11 @@ impl Project {
         private::make_directory(&self.live())?;
         private::make_directory(&self.history().runs_dir())?;
         let ignore = self.state_dir().join(".gitignore");
-        if !ignore.exists() {
+        let needs_ignore = !ignore.exists();
+        if needs_ignore {
             std::fs::write(&ignore, "*\n").map_err(|e| Error::storage("write", &ignore, &e))?;
-            // Sync once, so that a power failure cannot lose the directory of the first run.
-            files::sync_all(&[self.root().to_owned(), self.state_dir().to_owned()])?;
         }
-        if is_new {
+        if is_new || needs_ignore {
             // Otherwise a power failure could lose the first acknowledged run.
             files::sync_all(&[self.state_dir().to_owned(), self.root().to_owned()])?;
         }

@@ -34,7 +34,7 @@ pub fn record_at_start<'v>(
     values: impl Iterator<Item = &'v (Arc<str>, Value)>,
 ) -> Result<(), Error> {
     let earlier = read_recorded(live.dir())?;
-    let inputs = input_context([live.project(), live.dir()], graph, context, values)?;
+    let inputs = input_context(live.project(), live.dir(), graph, context, values)?;
     let mut sources =
         InputFingerprints::read(live.project(), graph.tasks.iter(), &inputs, &earlier);
     sources.merge_earlier(earlier);
@@ -45,12 +45,13 @@ pub fn record_at_start<'v>(
 /// are marked. For steps that run in a copy of the project, this covers everything they may have
 /// read outside the copy.
 pub fn collect_at_end(
-    [root, live]: [&Path; 2],
+    root: &Path,
+    live: &Path,
     graph: &Graph,
     record: &RunRecord,
 ) -> Result<InputFingerprints, Error> {
     let values = record.initial_parameters.iter().chain(&record.final_parameters);
-    let inputs = input_context([root, live], graph, &record.context, values)?;
+    let inputs = input_context(root, live, graph, &record.context, values)?;
     if record.context.code_snapshot.is_some() {
         return Ok(InputFingerprints::default().with_environment(&inputs));
     }
@@ -60,7 +61,8 @@ pub fn collect_at_end(
 }
 
 fn input_context<'v>(
-    [root, live]: [&Path; 2],
+    root: &Path,
+    live: &Path,
     graph: &Graph,
     context: &RunContext,
     values: impl Iterator<Item = &'v (Arc<str>, Value)>,
@@ -68,7 +70,7 @@ fn input_context<'v>(
     // The live directory is two levels below the state directory.
     let state = live.ancestors().nth(2).unwrap_or(live);
     let inputs = InputContext::new(&context.pipeline_file, values).with_composite_bindings(graph);
-    Ok(inputs.with_environment(environment_hashes([root, state], graph)?))
+    Ok(inputs.with_environment(environment_hashes(root, state, graph)?))
 }
 
 /// Passes the fingerprints of a run on to its next generation.
@@ -84,14 +86,15 @@ fn read_recorded(live: &Path) -> Result<InputFingerprints, Error> {
 
 /// Hashes of the variables, secrets and packages that the tasks of a graph get in this process.
 pub(crate) fn environment_hashes(
-    [root, state]: [&Path; 2],
+    root: &Path,
+    state: &Path,
     graph: &Graph,
 ) -> Result<BTreeMap<String, Option<Digest>>, Error> {
     // Secret providers are not called just for a comparison, so their secrets always count as
     // changed.
     let secret_cache = SecretCache::default();
     let environment: Vec<_> = std::env::vars_os().collect();
-    Ok(host_inputs::hashes(&graph.tasks, &environment, (root, &secret_cache), &salt(state)?))
+    Ok(host_inputs::hashes(&graph.tasks, &environment, root, &secret_cache, &salt(state)?))
 }
 
 /// The salt for hashing secrets, so that they cannot be guessed from an archive.

@@ -1,8 +1,7 @@
 //! Copies an ended run to the locations that Magnus and runnable use, for existing scripts.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::context::StoreConfig;
@@ -10,8 +9,9 @@ use dagmar_common::error::Error;
 use dagmar_common::lease::LogRange;
 use dagmar_integrations::sinks::EndedRun;
 use dagmar_runs::archive::Archive;
-use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::files::{AtomicFile, Durability, create_private_dir};
 use dagmar_storage::{BlobStore, SharedStore};
+use dagmar_submission::STATE_DIR;
 
 use super::{Project, logs};
 
@@ -26,9 +26,8 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
     let (run, context) = (&ended.record.run_id, &ended.record.context);
     let destination = |store: &Option<StoreConfig>| {
         let destination = store.as_ref().and_then(|store| store.location.as_deref());
-        // Dagmar's own folders need no copy.
-        let destination = destination
-            .filter(|destination| !destination.starts_with(dagmar_submission::STATE_DIR));
+        // Dagmar's own directories need no copy.
+        let destination = destination.filter(|destination| !destination.starts_with(STATE_DIR));
         destination.map(|destination| Destination::parse(destination, project.root())).transpose()
     };
     let logs = destination(&context.run_log_store)?;
@@ -38,7 +37,7 @@ pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Resu
         let path = match &destination {
             Destination::Directory(dir) => dir.join(&name),
             // Never committed: the file only exists for the upload.
-            Destination::Bucket(_) => project.root().join(dagmar_submission::STATE_DIR).join(&name),
+            Destination::Bucket(_) => project.root().join(STATE_DIR).join(&name),
         };
         create_private_dir(path.parent().unwrap_or(project.root()))?;
         let to_error = |error| Error::storage("write", &path, &error);
@@ -93,8 +92,7 @@ fn copy_files(
             })
         }
         Destination::Bucket(bucket) => {
-            let staging =
-                project.root().join(dagmar_submission::STATE_DIR).join(format!(".{run}.logs"));
+            let staging = project.root().join(STATE_DIR).join(format!(".{run}.logs"));
             let written = write_outputs(archive, &logs, &staging);
             let copied = written.and_then(|()| {
                 let files = files.into_iter().map(|(path, file)| (path, store.path(file.blob)));
@@ -127,9 +125,4 @@ fn write_outputs(
         written.and_then(|()| file.flush()).map_err(to_error)?;
     }
     Ok(())
-}
-
-fn create_private_dir(dir: &Path) -> Result<(), Error> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    created.map_err(|error| Error::storage("make", dir, &error))
 }

@@ -44,7 +44,7 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn environment(&self, graph: &Graph) -> Result<BTreeMap<String, Option<Digest>>, Error> {
-        sources::environment_hashes([self.project.root(), self.project.state_dir()], graph)
+        sources::environment_hashes(self.project.root(), self.project.state_dir(), graph)
     }
 
     fn images(&self, graph: &Graph) -> ImagesByName {
@@ -52,9 +52,10 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn sources_of_live_run(&self, run_log: &RunLog) -> Result<InputFingerprints, Error> {
-        let live = self.project.live().join(run_log.record.run_id.as_str());
+        let live = self.project.live_dir(&run_log.record.run_id);
         sources::collect_at_end(
-            [self.project.root(), &live],
+            self.project.root(),
+            &live,
             &run_log.decode_graph()?,
             &run_log.record,
         )

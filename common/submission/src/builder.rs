@@ -9,7 +9,7 @@ use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::Submission;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
-use dagmar_daemon::clock;
+use dagmar_daemon::{clock, host_name};
 use dagmar_integrations::container_engine::local_image_digests;
 use dagmar_integrations::sinks::tracker;
 
@@ -192,10 +192,6 @@ pub fn local_images(graph: &Graph) -> BTreeMap<String, Vec<String>> {
         graph.tasks.iter().filter_map(|task| task.environment.container.as_ref()).collect();
     let images = names.into_iter().map(|name| (name.clone(), local_image_digests(name)));
     images.filter(|(_, digests)| !digests.is_empty()).collect()
-}
-
-pub(crate) fn host_name() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Reads `RUNNABLE_RUN_ID`, unless it names the run of the step that started this process.

@@ -51,14 +51,14 @@ impl CodeLookup {
 
     /// Waits for the result, with a timeout. Call this when the run has ended.
     pub fn finish(self) -> CodeIdentity {
-        let nothing = unknown(self.since, "the git status took too long");
-        self.found.recv_timeout(LOOKUP_TIMEOUT).unwrap_or(nothing)
+        let timed_out = unknown(self.since, "the git status took too long");
+        self.found.recv_timeout(LOOKUP_TIMEOUT).unwrap_or(timed_out)
     }
 }
 
 /// Whether the repository around `dir` tracks `path`, or anything below it.
 pub fn tracks(dir: &Path, path: &Path) -> bool {
-    let look = || {
+    let is_tracked = || {
         let repository = Repository::discover(dir).ok()?;
         let inside = path.strip_prefix(repository.workdir()?).ok()?;
         let Ok(index) = repository.index() else {
@@ -68,7 +68,7 @@ pub fn tracks(dir: &Path, path: &Path) -> bool {
         // Joining "" appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
         Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
     };
-    look().unwrap_or(false)
+    is_tracked().unwrap_or(false)
 }
 
 /// A name that identifies the project in `dir`, and is the same in all clones of a repository.
@@ -78,8 +78,8 @@ pub fn project_name(dir: &Path) -> String {
         let (url, inside) = (remote(&repository), dir.strip_prefix(repository.workdir()?).ok()?);
         (!url.is_empty()).then(|| format!("{}/{}", host_and_path(&url), inside.display()))
     });
-    let host = rustix::system::uname();
-    shared.unwrap_or_else(|| format!("{}:{}", host.nodename().to_string_lossy(), dir.display()))
+
+    shared.unwrap_or_else(|| format!("{}:{}", dagmar_daemon::host_name(), dir.display()))
 }
 
 /// The part of a remote's URL that is the same over HTTPS and SSH: `github.com/owner/name`.
@@ -173,11 +173,11 @@ fn without_credentials(url: &str) -> String {
     format!("{scheme}://{host}{path}")
 }
 
-fn unknown(since: WallTime, why: &str) -> CodeIdentity {
+fn unknown(since: WallTime, reason: &str) -> CodeIdentity {
     CodeIdentity {
         since,
         kind: "git".to_owned(),
-        message: why.to_owned(),
+        message: reason.to_owned(),
         ..CodeIdentity::default()
     }
 }
@@ -202,8 +202,8 @@ mod tests {
     fn every_kind_of_directory_has_an_identity() {
         let scratch = TempDir::new().unwrap();
         let dir = scratch.path();
-        let nothing = read_identity(dir, NOON);
-        assert_eq!((&*nothing.message, nothing.dependable), ("not a git repository", false));
+        let missing = read_identity(dir, NOON);
+        assert_eq!((&*missing.message, missing.dependable), ("not a git repository", false));
 
         let repository = Repository::init(dir).unwrap();
         std::fs::write(dir.join("a.py"), "1\n").unwrap();

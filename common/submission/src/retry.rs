@@ -9,8 +9,8 @@ use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_compiler::Diagnostics;
+use dagmar_daemon::host_name;
 
-use crate::builder::host_name;
 use crate::source::{self, Overrides, PipelineFile};
 use crate::{RunOptions, SubmissionBuilder, git, pipeline_files};
 

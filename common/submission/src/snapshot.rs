@@ -140,7 +140,7 @@ fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
     (!names.is_empty()).then(|| format!("{}{more}", names.join(", ")))
 }
 
-/// The files and folders in which the steps of a graph look up their secrets.
+/// The files and directories in which the steps of a graph look up their secrets.
 pub fn secret_paths(project: &ProjectDir, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Error> {
     let graph = graph::decode(graph);
     let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
@@ -148,8 +148,8 @@ pub fn secret_paths(project: &ProjectDir, graph: &[u8]) -> Result<BTreeSet<PathB
     let paths = all.filter_map(|(source, name)| match source {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
         SecretSource::Files { folder } if !folder.is_empty() => {
-            let folder = project.root().join(folder);
-            Some(if project.root().starts_with(&folder) { folder.join(name) } else { folder })
+            let dir = project.root().join(folder);
+            Some(if project.root().starts_with(&dir) { dir.join(name) } else { dir })
         }
         _ => None,
     });
@@ -169,21 +169,20 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
         let module_path =
             task.environment.env.iter().find(|(name, _)| name == PYTHON_PATH_VARIABLE);
         let module = function.path.split([':', '.']).next().unwrap_or_default();
-        let has = |folder: &Path| {
-            let folder = project.root().join(folder);
-            folder.join(module).is_dir() || folder.join(format!("{module}.py")).is_file()
+        let has = |dir: &Path| {
+            let dir = project.root().join(dir);
+            dir.join(module).is_dir() || dir.join(format!("{module}.py")).is_file()
         };
-        let folders =
-            module_path.into_iter().flat_map(|(_, folders)| folders.split(':').map(Path::new));
-        let first = std::iter::once(Path::new("")).chain(folders).find(|folder| has(folder));
-        if let Some(folder) = first.filter(|folder| folder.is_absolute()) {
-            let folder = dagmar_common::error::escape_invisible(&folder.to_string_lossy());
+        let dirs = module_path.into_iter().flat_map(|(_, dirs)| dirs.split(':').map(Path::new));
+        let first = std::iter::once(Path::new("")).chain(dirs).find(|dir| has(dir));
+        if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
+            let dir = dagmar_common::error::escape_invisible(&dir.to_string_lossy());
             let message = format!(
-                "the module `{module}` lies in {folder}, and steps get copies of this directory \
+                "the module `{module}` lies in {dir}, and steps get copies of this directory \
                  alone"
             );
             return Err(Error::new(Code::BadProject, message)
-                .with_help(format!("cd {}    and start the program there", shell_quote(&folder))));
+                .with_help(format!("cd {}    and start the program there", shell_quote(&dir))));
         }
     }
     Ok(())
@@ -221,8 +220,8 @@ fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<M
     }
     // A growing file, such as a log, is captured at its current length.
     let blob = hash(File::open(root.join(path))?.take(metadata.len()))?;
-    let is_program = metadata.permissions().mode() & 0o100 != 0;
-    Ok(Some(ManifestContent::File { blob, size: metadata.len(), is_executable: is_program }))
+    let is_executable = metadata.permissions().mode() & 0o100 != 0;
+    Ok(Some(ManifestContent::File { blob, size: metadata.len(), is_executable }))
 }
 
 /// The paths of a project, relative to it.

@@ -42,9 +42,9 @@ impl fmt::Display for Error {
             Error::Program(error) => {
                 write!(f, "cannot start `dagmar`: {error}; install it, or name it in DAGMAR_BIN")
             }
-            Error::Refused(why) => f.write_str(why),
+            Error::Refused(reason) => f.write_str(reason),
             Error::Failed(run) => write!(f, "the run {} did not succeed", run.id()),
-            Error::Parameter(what) => write!(f, "no such parameter: {what}"),
+            Error::Parameter(name) => write!(f, "no such parameter: {name}"),
         }
     }
 }

@@ -22,12 +22,12 @@ pub struct ExportPlan {
 
 impl ExportPlan {
     /// Stores the plan and returns the hash by which the exported steps refer to it.
-    pub fn upload(&self, export_store: &ExportStore) -> Result<Digest, Error> {
+    pub fn upload(&self, store: &ExportStore) -> Result<Digest, Error> {
         let graph = self.graph.to_string();
         let code = code_identities::to_json(&self.code);
         let plan =
             json!({ "graph": graph, "context": self.context.to_bytes().to_vec(), "code": code });
-        export_store.put(plan.to_string().as_bytes())
+        store.put(plan.to_string().as_bytes())
     }
 
     /// Downloads the graph, and returns its file.
@@ -36,14 +36,13 @@ impl ExportPlan {
         Ok(store.cache.path(self.graph))
     }
 
-    pub fn fetch(export_store: &ExportStore, name: &str) -> Result<ExportPlan, Error> {
+    pub fn fetch(store: &ExportStore, name: &str) -> Result<ExportPlan, Error> {
         let invalid = || {
             Error::new(Code::Usage, format!("{name} is no plan of an exported run"))
                 .with_help("dagmar compile FILE --to argo    writes a workflow with a new plan")
         };
         let digest = Digest::from_hex(name).ok_or_else(invalid)?;
-        let plan: Json =
-            serde_json::from_slice(&export_store.content(digest)?).map_err(|_| invalid())?;
+        let plan: Json = serde_json::from_slice(&store.content(digest)?).map_err(|_| invalid())?;
         let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(invalid)?;
         let code = code_identities::from_json(&plan["code"]).ok_or_else(invalid)?;
         let context: Vec<u8> =

@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Receiver, unbounded};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::lease::TrialName;
 use dagmar_common::record::Submission;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 
-use super::ExportStore;
+use super::ExportedRun;
 use super::records::StepRecords;
-use crate::Project;
-use crate::embedded::{EmbeddedCluster, OpenMode, ProcessShare, SecretVariables};
+use crate::embedded::{EmbeddedCluster, OpenMode, ProcessShare};
 use crate::live::LiveRun;
 
 /// Steps of other processes use no CPUs here, but the scheduler counts them.
@@ -29,29 +28,31 @@ impl ExportedProcess {
     /// Starts the run with the records of all ended steps. Only trials for which `owns` is true
     /// run here. For an archive, the output of all steps is downloaded too.
     pub fn start(
-        (project, export_store, secrets): (&Project, &ExportStore, &SecretVariables),
+        run: &ExportedRun,
         submission: &Submission,
-        (records, is_for_archive): (&mut StepRecords, bool),
+        records: &mut StepRecords,
+        is_for_archive: bool,
         owns: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
     ) -> Result<ExportedProcess, Error> {
+        let ExportedRun { project, store, secrets, .. } = run;
         let live = LiveRun::claim(project, &submission.run)?.ok_or_else(|| {
             let message = format!("another process works on {} in this directory", submission.run);
             Error::new(Code::RunIdTaken, message)
         })?;
         live.record_jobs(Some(JOBS))?;
         if is_for_archive {
-            records.download_logs(export_store, &live.logs())?;
+            records.download_logs(store, &live.logs())?;
         }
-        let (sender, foreign_steps): (Sender<Arc<str>>, _) = unbounded();
+        let (sender, foreign_steps) = unbounded();
         let share = ProcessShare {
-            store: export_store.clone(),
+            store: store.clone(),
             owns: Arc::new(owns),
             foreign_steps: sender,
             secrets: secrets.clone(),
         };
         let engine = EmbeddedCluster::for_live_run(&live, OpenMode::New, Some(share))?;
         let started = engine.runs().follow(WatchDetail::AllChanges).and_then(|changes| {
-            engine.runs().import(submission, 0, &records.to_import()?).map(|_| changes)
+            engine.runs().import(submission, 0, &records.to_import()).map(|_| changes)
         });
         match started {
             Ok(changes) => Ok(ExportedProcess { live, engine, changes, foreign_steps }),

@@ -43,70 +43,63 @@ fn steps_prefix(run: &RunId) -> String {
 
 /// Binds a run name to a plan. Rejects any other plan, whose steps would mistake this run's records
 /// for their own.
-pub fn claim_name(export_store: &ExportStore, run: &RunId, plan: &str) -> Result<(), Error> {
+pub fn claim_name(store: &ExportStore, run: &RunId, plan: &str) -> Result<(), Error> {
     let prefix = format!("plans/{run}");
-    let mut plans = export_store.block_on(export_store.shared.list_after(&prefix, ""))?;
+    let mut plans = store.list(&prefix)?;
     if plans.is_empty() {
-        export_store.block_on(export_store.shared.put_marker(&format!("{prefix}/{plan}")))?;
+        store.put_marker(&format!("{prefix}/{plan}"))?;
         // Another plan may have claimed the name concurrently.
-        plans = export_store.block_on(export_store.shared.list_after(&prefix, ""))?;
+        plans = store.list(&prefix)?;
     }
     if plans.iter().all(|other| other == plan) {
         return Ok(());
     }
-    Err(Error::new(
-        Code::RunIdTaken,
-        format!("{} has a run {run} already", export_store.shared.url()),
-    )
-    .with_detail(
-        "that run comes from another `dagmar compile`, and its results are not for this one",
-    )
-    .with_help("start this run with another name")
-    .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
+    Err(Error::new(Code::RunIdTaken, format!("{} has a run {run} already", store.shared.url()))
+        .with_detail(
+            "that run comes from another `dagmar compile`, and its results are not for this one",
+        )
+        .with_help("start this run with another name")
+        .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
 }
 
 /// Marks a step as started, to distinguish a lost process from a step that never started.
-pub fn mark_step_started(export_store: &ExportStore, run: &RunId, path: &str) -> Result<(), Error> {
+pub fn mark_step_started(store: &ExportStore, run: &RunId, path: &str) -> Result<(), Error> {
     let name = Digest::of(path.as_bytes());
-    export_store.block_on(export_store.shared.put_marker(&format!("begun/{run}/{name}")))
+    store.put_marker(&format!("begun/{run}/{name}"))
 }
 
-pub fn has_started(export_store: &ExportStore, run: &RunId, path: &str) -> Result<bool, Error> {
+pub fn has_started(store: &ExportStore, run: &RunId, path: &str) -> Result<bool, Error> {
     let name = Digest::of(path.as_bytes()).to_string();
-    let names =
-        export_store.block_on(export_store.shared.list_after(&format!("begun/{run}"), ""))?;
+    let names = store.list(&format!("begun/{run}"))?;
     Ok(names.contains(&name))
 }
 
 impl StepRecord {
     /// Stores the record, which makes it visible to steps that start later.
-    pub fn upload(&self, export_store: &ExportStore, run: &RunId) -> Result<(), Error> {
+    pub fn upload(&self, store: &ExportStore, run: &RunId) -> Result<(), Error> {
         let mut segment = SegmentWriter::default();
         let entry = RunLogEntry::Node(self.node.clone());
         // One record is far smaller than a segment.
         segment.push(&entry);
         let Some((_, bytes)) = segment.finish() else { return Ok(()) };
-        let record = export_store.put(&bytes)?;
+        let record = store.put(&bytes)?;
         let log = self.log.map_or_else(|| NO_LOG.to_owned(), |log| log.to_string());
-        export_store.block_on(
-            export_store.shared.put_marker(&format!("{}/{record}-{log}", steps_prefix(run))),
-        )
+        store.put_marker(&format!("{}/{record}-{log}", steps_prefix(run)))
     }
 }
 
 impl StepRecords {
-    pub fn fetch(export_store: &ExportStore, run: &RunId) -> Result<StepRecords, Error> {
-        let names =
-            export_store.block_on(export_store.shared.list_after(&steps_prefix(run), ""))?;
+    pub fn fetch(store: &ExportStore, run: &RunId) -> Result<StepRecords, Error> {
+        let names = store.list(&steps_prefix(run))?;
         let markers = names.iter().filter_map(|name| {
             let (record, log) = name.split_once('-')?;
             Some((Digest::from_hex(record)?, Digest::from_hex(log)))
         });
         let markers: Vec<_> = markers.collect();
-        export_store.download(markers.iter().map(|(record, _)| *record).collect())?;
+        store.download(markers.iter().map(|(record, _)| *record).collect())?;
         let mut records = StepRecords::default();
         for (digest, log) in markers {
-            let bytes = export_store.cache.content(digest)?;
+            let bytes = store.cache.content(digest)?;
             let name = SegmentInfo { digest, bytes: bytes.len() as u64, entries: 1 };
             let read = read_segment(&name, &bytes, &mut |entry| {
                 if let RunLogEntry::Node(node) = entry
@@ -140,59 +133,60 @@ impl StepRecords {
     /// detects this stores the same bytes.
     pub fn mark_lost(
         &mut self,
-        export_store: &ExportStore,
+        store: &ExportStore,
         run: &RunId,
         path: Arc<str>,
     ) -> Result<(), Error> {
         let stopped = self.steps.remove(&path).map(|step| (step.node.attempts, step.log));
         let (attempts, log) = stopped.unwrap_or_default();
-        let node = NodeRecord {
-            path: path.clone(),
-            status: NodeStatus::Failed,
-            reason: "its process was killed before it could store a result".into(),
-            attempts,
-            end_index: None,
-            outputs: Vec::new(),
-            exported: Vec::new(),
-            frame_count: 0,
-            approval: None,
-        };
+        let reason = "its process was killed before it could store a result";
+        let node = NodeRecord { attempts, ..empty_record(&path, NodeStatus::Failed, reason) };
         let record = StepRecord { node, log };
-        record.upload(export_store, run)?;
+        record.upload(store, run)?;
         self.steps.insert(path, record);
         Ok(())
     }
 
     /// Encodes the records as steps for a run to import.
-    pub fn to_import(&self) -> Result<Vec<u8>, Error> {
-        let nodes = self.steps.values().map(|step| step.node.clone());
-        Ok(encode_step_records(nodes))
+    pub fn to_import(&self) -> Vec<u8> {
+        encode_step_records(self.steps.values().map(|step| step.node.clone()))
     }
 
     /// Downloads the artifacts of all steps.
-    pub fn download_artifacts(&self, export_store: &ExportStore) -> Result<(), Error> {
+    pub fn download_artifacts(&self, store: &ExportStore) -> Result<(), Error> {
         let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
         let files = outputs.filter_map(|(name, value)| ArtifactFile::from_output(name, value));
-        export_store.download(files.filter(|file| file.is_stored).map(|file| file.blob).collect())
+        store.download(files.filter(|file| file.is_stored).map(|file| file.blob).collect())
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and updates the records
     /// to point there.
-    pub fn download_logs(
-        &mut self,
-        export_store: &ExportStore,
-        directory: &Path,
-    ) -> Result<(), Error> {
+    pub fn download_logs(&mut self, store: &ExportStore, directory: &Path) -> Result<(), Error> {
         let created = fs::create_dir_all(directory);
         created.map_err(|error| Error::storage("make", directory, &error))?;
-        export_store.download(self.steps.values().filter_map(|step| step.log).collect())?;
+        store.download(self.steps.values().filter_map(|step| step.log).collect())?;
         for (number, step) in (1..).zip(self.steps.values_mut()) {
             let Some(log) = step.log else { continue };
-            export_store.cache.copy(log, &segment_path(directory, number))?;
+            store.cache.copy(log, &segment_path(directory, number))?;
             let locations = step.node.attempts.iter_mut().filter_map(|it| it.log.as_mut());
             locations.for_each(|location| location.segment = number);
         }
         Ok(())
+    }
+}
+
+/// The record of a step that has no attempts and no outputs.
+pub fn empty_record(path: &str, status: NodeStatus, reason: &str) -> NodeRecord {
+    NodeRecord {
+        path: path.into(),
+        status,
+        reason: reason.into(),
+        attempts: Vec::new(),
+        end_index: None,
+        outputs: Vec::new(),
+        exported: Vec::new(),
+        frame_count: 0,
+        approval: None,
     }
 }
 

@@ -12,16 +12,19 @@ use dagmar_common::graph::{self, CompositeMode, Graph, is_inside};
 use dagmar_common::ids::RunId;
 use dagmar_common::lease::TrialName;
 use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange};
-use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, Submission, unfold};
+use dagmar_common::record::{NodeRecord, NodeStatus, Submission};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 use dagmar_coordinator::background::mirror::ArchiveMirror;
 use dagmar_daemon::clock;
+use dagmar_runs::steps::for_each_step;
 use dagmar_storage::segments::segment_path;
 use dagmar_submission::git::CodeLookup;
 
 use super::process::ExportedProcess;
-use super::records::{StepRecord, StepRecords, claim_name, has_started, mark_step_started};
+use super::records::{
+    StepRecord, StepRecords, claim_name, empty_record, has_started, mark_step_started,
+};
 use super::{ExportPlan, ExportStore};
 use crate::embedded::SecretVariables;
 use crate::{Project, archiving, logs, signals};
@@ -52,12 +55,12 @@ pub struct Invocation<'a> {
 
 /// An exported run, as this process sees it.
 pub struct ExportedRun {
-    project: Project,
-    store: ExportStore,
+    pub(super) project: Project,
+    pub(super) store: ExportStore,
     plan: ExportPlan,
     submission: Submission,
     graph: Graph,
-    secrets: SecretVariables,
+    pub(super) secrets: SecretVariables,
     /// The run's deadline, unless the other engine enforces it.
     deadline: Option<WallTime>,
 }
@@ -129,8 +132,8 @@ impl ExportedRun {
         }
         mark_step_started(&self.store, run, path)?;
         let signals = signals::listen();
-        let record = self.replay(records, Some(path), |part| {
-            self.wait_for_step(part, path, signals.clone(), on_output)
+        let record = self.replay(records, Some(path), |process| {
+            self.wait_for_step(process, path, signals.clone(), on_output)
         })?;
         if !record.node.attempts.is_empty() || !record.node.status.has_ended() {
             record.upload(&self.store, run)?;
@@ -145,7 +148,7 @@ impl ExportedRun {
         let frames = if self.is_past_deadline() {
             Vec::new()
         } else {
-            self.replay(records, None, |part| self.wait_for_frames(part, path))?
+            self.replay(records, None, |process| self.wait_for_frames(process, path))?
         };
         std::fs::write(file, format!("{frames:?}"))
             .map_err(|error| Error::storage("write", file, &error))
@@ -159,7 +162,7 @@ impl ExportedRun {
         Ok(())
     }
 
-    /// Executes the run's closing steps in this process, and writes its archive.
+    /// Executes the run's finalizers in this process, and writes its archive.
     pub fn finalize(&self) -> Result<CompletedRun, Error> {
         let run = &self.submission.run;
         let mut records = StepRecords::fetch(&self.store, run)?;
@@ -172,28 +175,28 @@ impl ExportedRun {
         let mut is_stopped = false;
         let completion = loop {
             let graph = self.graph.clone();
-            let is_closing = move |trial: &TrialName| graph.is_in_finalizer(&trial.path);
+            let is_finalizer = move |trial: &TrialName| graph.is_in_finalizer(&trial.path);
             // Unlike a cancellation, a timeout fails the run and triggers its failure handlers.
             let timed_out =
                 (is_stopped && self.is_past_deadline()).then(|| self.timed_out_submission());
             let submission = timed_out.as_ref().unwrap_or(&self.submission);
-            let context = (&self.project, &self.store, &self.secrets);
-            let part =
-                ExportedProcess::start(context, submission, (&mut records, true), is_closing)?;
+
+            let process =
+                ExportedProcess::start(self, submission, &mut records, true, is_finalizer)?;
             if is_stopped && timed_out.is_none() {
                 let limit = self.graph.time_limit.map_or("", |_| "its time limit is over, ");
-                part.engine.runs().cancel(
+                process.engine.runs().cancel(
                     run,
                     new_request_id()?,
                     &format!("{limit}{STOP_REASON}"),
                 )?;
             }
-            let Replay::MissingRecord(step) = wait_for_end(&part, is_stopped)? else {
-                let completion = self.archive(&part, &records)?;
-                part.shut_down()?;
+            let Replay::MissingRecord(step) = wait_for_end(&process, is_stopped)? else {
+                let completion = self.archive(&process, &records)?;
+                process.shut_down()?;
                 break completion;
             };
-            part.shut_down()?;
+            process.shut_down()?;
             if has_started(&self.store, run, &step)? && !records.was_stopped(&step) {
                 records.mark_lost(&self.store, run, step)?;
             } else {
@@ -215,11 +218,11 @@ impl ExportedRun {
         loop {
             let own_step = own_step.map(str::to_owned);
             let is_own = move |trial: &TrialName| own_step.as_deref() == Some(&*trial.path);
-            let context = (&self.project, &self.store, &self.secrets);
-            let part =
-                ExportedProcess::start(context, &self.submission, (&mut records, false), is_own)?;
-            let result = wait(&part);
-            part.shut_down()?;
+
+            let process =
+                ExportedProcess::start(self, &self.submission, &mut records, false, is_own)?;
+            let result = wait(&process);
+            process.shut_down()?;
             match result? {
                 Replay::Done(value) => return Ok(value),
                 Replay::MissingRecord(step) => {
@@ -232,12 +235,12 @@ impl ExportedRun {
     /// Waits until a step in one of the frames is ready, or the composite has ended.
     fn wait_for_frames(
         &self,
-        part: &ExportedProcess,
+        process: &ExportedProcess,
         path: &str,
     ) -> Result<Replay<Vec<u32>>, Error> {
         loop {
             select! {
-                recv(part.changes) -> change => match change.map_err(|_| engine_stopped())? {
+                recv(process.changes) -> change => match change.map_err(|_| engine_stopped())? {
                     RunChange::Step(step)
                         if step.status.has_ended() && is_inside(path, &step.path) =>
                     {
@@ -246,14 +249,14 @@ impl ExportedRun {
                     RunChange::Ended { .. } => return Err(no_such_step(path)),
                     _ => {}
                 },
-                recv(part.foreign_steps) -> step => {
+                recv(process.foreign_steps) -> step => {
                     let Ok(step) = step else { continue };
                     if self.graph.precedes(&step, path) {
                         return Ok(Replay::MissingRecord(step));
                     }
                     let Some(frame) = self.graph.frame_in(path, &step) else { continue };
                     if self.graph.is_map(path) {
-                        let items = self.step_record(part, path)?.node.frame_count;
+                        let items = self.step_record(process, path)?.node.frame_count;
                         return Ok(Replay::Done((0..items).collect()));
                     }
                     // A loop is expanded again after each iteration, which must not be repeated.
@@ -269,25 +272,26 @@ impl ExportedRun {
     /// Waits for a step to end while forwarding its output. A signal or the deadline stops it.
     fn wait_for_step(
         &self,
-        part: &ExportedProcess,
+        process: &ExportedProcess,
         path: &str,
         mut signals: Receiver<()>,
         on_output: &dyn Fn(&LogFragment),
     ) -> Result<Replay<StepRecord>, Error> {
         let run = &self.submission.run;
         let query = LogQuery { path: Some(path.into()), follow: true, ..LogQuery::default() };
-        let mut fragments = part.engine.runs().logs(run, query)?;
+        let mut fragments = process.engine.runs().logs(run, query)?;
         let mut output = OutputForwarder { on_output, completed_attempt: 0 };
         let deadline = self.time_left().map_or_else(never, after);
         let mut is_stopped = false;
         // The request fails if the run has already ended.
-        let cancel =
-            || new_request_id().map(|id| part.engine.runs().cancel(run, id, STOP_REASON).is_ok());
+        let cancel = || {
+            new_request_id().map(|id| process.engine.runs().cancel(run, id, STOP_REASON).is_ok())
+        };
         loop {
             select! {
-                recv(part.changes) -> change => match change.map_err(|_| engine_stopped())? {
+                recv(process.changes) -> change => match change.map_err(|_| engine_stopped())? {
                     RunChange::Step(step) if *step.path == *path && step.status.has_ended() => {
-                        let mut record = self.step_record(part, path)?;
+                        let mut record = self.step_record(process, path)?;
                         // Argo may signal all processes of a pod, and the step may end first.
                         if matches!(step.status, NodeStatus::Cancelled | NodeStatus::Failed)
                             && (is_stopped || signals.recv_timeout(SIGNAL_DELAY_MAX).is_ok())
@@ -306,7 +310,7 @@ impl ExportedRun {
                     RunChange::Ended { .. } => return Err(no_such_step(path)),
                     _ => {}
                 },
-                recv(part.foreign_steps) -> step => {
+                recv(process.foreign_steps) -> step => {
                     if let Some(step) = step.ok().filter(|it| self.graph.precedes(it, path)) {
                         return Ok(Replay::MissingRecord(step));
                     }
@@ -328,19 +332,16 @@ impl ExportedRun {
     }
 
     /// The record of a step, with its output in the shared store.
-    fn step_record(&self, part: &ExportedProcess, path: &str) -> Result<StepRecord, Error> {
-        let run_log = part.engine.runs().run_log(&self.submission.run)?;
-        let (directory, mut found) = (part.live.logs(), None);
-        for entry in logs::with_locations(run_log.entries, directory.clone(), Arc::default()) {
-            unfold(entry?, &mut |entry| {
-                if let RunLogEntry::Node(node) = entry
-                    && *node.path == *path
-                {
-                    found = Some(node);
-                }
-                Ok::<(), Error>(())
-            })?;
-        }
+    fn step_record(&self, process: &ExportedProcess, path: &str) -> Result<StepRecord, Error> {
+        let run_log = process.engine.runs().run_log(&self.submission.run)?;
+        let (directory, mut found) = (process.live.logs(), None);
+        let entries = logs::with_locations(run_log.entries, directory.clone(), Arc::default());
+        for_each_step(entries, |step| {
+            if *step.path == *path {
+                found = Some(step);
+            }
+            Ok(())
+        })?;
         let node = found.ok_or_else(|| no_such_step(path))?;
         let log = node.attempts.iter().find_map(|attempt| attempt.log);
         let log = log.map(|log| self.store.put_file(&segment_path(&directory, log.segment)));
@@ -361,10 +362,10 @@ impl ExportedRun {
     /// Archives the run with its original start time and graph instead of those of the replay.
     fn archive(
         &self,
-        part: &ExportedProcess,
+        process: &ExportedProcess,
         records: &StepRecords,
     ) -> Result<CompletedRun, Error> {
-        let mut run_log = part.engine.runs().run_log(&self.submission.run)?;
+        let mut run_log = process.engine.runs().run_log(&self.submission.run)?;
         run_log.record.submitted_at = records.started_at().unwrap_or(run_log.record.submitted_at);
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
@@ -373,7 +374,7 @@ impl ExportedRun {
             let _ = records.download_artifacts(&self.store);
         }
         let code = CodeLookup::known(self.plan.code.clone());
-        archiving::archive(&self.project, &part.live, run_log, code, None)
+        archiving::archive(&self.project, &process.live, run_log, code, None)
     }
 }
 
@@ -403,11 +404,11 @@ impl OutputForwarder<'_> {
 }
 
 /// Waits for the end of the run. A stopped run needs no further records.
-fn wait_for_end(part: &ExportedProcess, is_stopped: bool) -> Result<Replay<()>, Error> {
-    let others = if is_stopped { &never() } else { &part.foreign_steps };
+fn wait_for_end(process: &ExportedProcess, is_stopped: bool) -> Result<Replay<()>, Error> {
+    let others = if is_stopped { &never() } else { &process.foreign_steps };
     loop {
         select! {
-            recv(part.changes) -> change => {
+            recv(process.changes) -> change => {
                 if let RunChange::Ended { .. } = change.map_err(|_| engine_stopped())? {
                     return Ok(Replay::Done(()));
                 }
@@ -436,18 +437,8 @@ fn strip_limits(graph: &mut Graph) {
 
 /// The record of a step in a composite that ended without it.
 fn skipped_record(path: &str, composite: &str) -> StepRecord {
-    let node = NodeRecord {
-        path: path.into(),
-        status: NodeStatus::Skipped,
-        reason: format!("{composite} has ended without it").into(),
-        attempts: Vec::new(),
-        end_index: None,
-        outputs: Vec::new(),
-        exported: Vec::new(),
-        frame_count: 0,
-        approval: None,
-    };
-    StepRecord { node, log: None }
+    let reason = format!("{composite} has ended without it");
+    StepRecord { node: empty_record(path, NodeStatus::Skipped, &reason), log: None }
 }
 
 fn no_such_step(path: &str) -> Error {

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large_value;
 use dagmar_storage::{BlobStore, SharedStore};
 use dagmar_worker::stages::RemoteStore;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Handle, Runtime};
 
 #[derive(Clone)]
 pub struct ExportStore {
@@ -20,10 +20,7 @@ pub struct ExportStore {
 impl ExportStore {
     /// Opens the store at a URL, with its cache in the directory `cache`.
     pub fn open(url: &str, cache: &Path) -> Result<ExportStore, Error> {
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.map_err(|error| {
-            Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
-        })?;
+        let runtime = dagmar_client::runtime()?;
         let (shared, cache) = (SharedStore::open(url)?, Arc::new(BlobStore::open(cache)?));
         Ok(ExportStore { shared, cache, runtime: Arc::new(runtime) })
     }
@@ -31,6 +28,16 @@ impl ExportStore {
     /// Blocks on a request to the shared store.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.block_on(future)
+    }
+
+    /// Creates an empty object, whose name is its only content.
+    pub fn put_marker(&self, name: &str) -> Result<(), Error> {
+        self.block_on(self.shared.put_marker(name))
+    }
+
+    /// The names of the objects below a prefix.
+    pub fn list(&self, prefix: &str) -> Result<Vec<String>, Error> {
+        self.block_on(self.shared.list_after(prefix, ""))
     }
 
     /// Stores bytes by content hash, both locally and in the shared store.
@@ -67,10 +74,9 @@ impl ExportStore {
 
     /// Reads the texts of large values.
     pub fn large_value_reader(&self) -> large_value::LargeValueReader {
-        let export_store = self.clone();
+        let store = self.clone();
         Arc::new(move |text| {
-            let read =
-                || export_store.download(vec![text]).and_then(|()| export_store.cache.text(text));
+            let read = || store.download(vec![text]).and_then(|()| store.cache.text(text));
             // The first read removes a damaged copy, so the second downloads it again.
             read().or_else(|_| read())
         })
@@ -93,15 +99,13 @@ impl RemoteStore for ExportStore {
         _: (&str, Fence),
         list: Option<Digest>,
     ) -> Result<(), Error> {
-        let number = self.block_on(self.shared.list_after(&checkpoint_prefix(key), ""))?.len();
+        let number = self.list(&checkpoint_prefix(key))?.len();
         let list = list.map_or_else(|| "none".to_owned(), |list| list.to_string());
-        self.block_on(
-            self.shared.put_marker(&format!("{}/{number:010}-{list}", checkpoint_prefix(key))),
-        )
+        self.put_marker(&format!("{}/{number:010}-{list}", checkpoint_prefix(key)))
     }
 
     fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
-        let markers = self.block_on(self.shared.list_after(&checkpoint_prefix(key), ""))?;
+        let markers = self.list(&checkpoint_prefix(key))?;
         Ok(markers.iter().max().and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
     }
 }

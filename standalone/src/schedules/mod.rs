@@ -94,8 +94,9 @@ impl ScheduleService for StandaloneBackend {
     }
 
     fn remove_schedule(&self, selector: &ScheduleSelector) -> Result<String, Error> {
-        let given = selector.name_or_path.display();
-        for name in [name_for(self.project.root(), &selector.name_or_path), given.to_string()] {
+        let path = &selector.name_or_path;
+        let query = path.display();
+        for name in [name_for(self.project.root(), path), query.to_string()] {
             let path = definition_path(&name)?;
             if path.exists() {
                 systemd::remove(&name)?;
@@ -105,7 +106,7 @@ impl ScheduleService for StandaloneBackend {
                 return Ok(name);
             }
         }
-        Err(Error::new(Code::NotFound, format!("{given} has no schedule"))
+        Err(Error::new(Code::NotFound, format!("{query} has no schedule"))
             .with_help("dagmar schedule ls"))
     }
 }
@@ -114,7 +115,7 @@ impl ScheduleService for StandaloneBackend {
 pub fn name_for(directory: &Path, file: &Path) -> String {
     let path = directory.join(file);
     let stem = file.file_stem().unwrap_or_default().to_string_lossy();
-    let stem: String = stem.chars().filter(|one| one.is_ascii_alphanumeric()).take(20).collect();
+    let stem: String = stem.chars().filter(char::is_ascii_alphanumeric).take(20).collect();
     format!("{stem}-{:.6}", Digest::of(path.as_os_str().as_bytes()))
 }
 
@@ -163,8 +164,8 @@ impl LocalSchedule {
     }
 
     fn next_after(&self, now: &Zoned) -> Option<Zoned> {
-        let times = self.cron.parse::<CronExpression>().ok()?;
-        next_fire_time_zoned(&Schedule { cron: times, time_zone: self.time_zone.clone() }, now)
+        let cron = self.cron.parse::<CronExpression>().ok()?;
+        next_fire_time_zoned(&Schedule { cron, time_zone: self.time_zone.clone() }, now)
     }
 
     fn next_time(&self) -> Option<WallTime> {

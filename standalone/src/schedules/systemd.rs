@@ -1,7 +1,6 @@
 //! Schedules as systemd user timers, each with the service that it starts.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -43,12 +42,7 @@ pub(super) fn remove(name: &str) -> Result<(), Error> {
     systemctl(&["disable", "--now", &timer])?;
     for unit in [timer, service] {
         let path = directory.join(unit);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(Error::storage("remove", &path, &error));
-            }
-            _ => {}
-        }
+        files::remove_if_exists(&path).map_err(|error| Error::storage("remove", &path, &error))?;
     }
     systemctl(&["daemon-reload"])
 }

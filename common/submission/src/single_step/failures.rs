@@ -64,16 +64,17 @@ impl Failures {
     pub fn preceding(
         &self,
         graph: &Graph,
-        (section, step): (SectionNo, NodeNo),
+        section: SectionNo,
+        step: NodeNo,
     ) -> Option<PrecedingSteps> {
         let nodes = graph.section(section);
-        let is_closing = |node| {
+        let is_finalizer = |node| {
             graph.condition(section, node).is_some_and(|condition| condition.finalizer.is_some())
         };
-        let is_cleanup = is_closing(step);
+        let is_cleanup = is_finalizer(step);
         let precedes = |node: NodeNo| {
             if is_cleanup {
-                !is_closing(node)
+                !is_finalizer(node)
             } else {
                 nodes.edges(node).iter().any(|edge| edge == (EdgeKind::OnFailure, step))
             }

@@ -82,13 +82,13 @@ impl SubmissionBuilder<'_> {
         step: Option<&str>,
         recorded: Option<RecordedStep>,
     ) -> Result<CompiledPipeline, Error> {
-        let whole = graph::decode(&pipeline.graph);
-        let whole = whole.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+        let full_graph = graph::decode(&pipeline.graph)
+            .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         let (from, inputs) = recorded.map(|it| (it.run, it.inputs)).unzip();
         let mut inputs = inputs.unwrap_or_default();
         let explicit = source.arguments.iter().filter_map(|argument| argument.split_once('='));
         inputs.overrides.extend(explicit.map(|(name, _)| Arc::from(name)));
-        let mut step = SingleStep::extract(&whole, step, pipeline.parameters, inputs)?;
+        let mut step = SingleStep::extract(&full_graph, step, pipeline.parameters, inputs)?;
         if self.options.is_interactive {
             step.make_interactive();
         }
@@ -205,7 +205,7 @@ impl SingleStep {
         Ok(SingleStep {
             graph: graph.finish(),
             parameters: parameters.into_iter().collect(),
-            preceding_steps: inputs.failures.preceding(pipeline, location.node),
+            preceding_steps: inputs.failures.preceding(pipeline, section, node),
         })
     }
 
@@ -244,13 +244,13 @@ fn frame_values(
             values
         }
         CompositeMode::Loop { index_as, .. } => index(index_as),
-        CompositeMode::Nested { arguments: with, .. }
-        | CompositeMode::Dynamic { arguments: with, .. } => {
+        CompositeMode::Nested { arguments, .. } | CompositeMode::Dynamic { arguments, .. } => {
             let value = |binding: &SectionArgument| match binding {
                 SectionArgument::Value { value, .. } => Some(value.clone()),
                 SectionArgument::Parameter { from, .. } => outer.get(from.as_str()).cloned(),
             };
-            with.iter()
+            arguments
+                .iter()
                 .filter_map(|argument| Some((argument.name().into(), value(argument)?)))
                 .collect()
         }
