@@ -1,6 +1,5 @@
 //! Exports a pipeline to another engine: writes its workflow file, and uploads the run plan.
 
-use std::io::Write;
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error, sanitize, shell_quote};
@@ -19,14 +18,15 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::text::escaped;
-use crate::session::{Session, stdout};
+use crate::session::{Session, print_json, print_line};
 
 /// Exports a pipeline for the engine that the configuration selects, to the given file or the
 /// configured one. `requested_engine` comes from the command line. `format` is the format
 /// in which the file name is printed.
 pub fn export(
     session: &Session,
-    (source, compiled): (&PipelineSource, &CompiledPipeline),
+    source: &PipelineSource,
+    compiled: &CompiledPipeline,
     requested_engine: Option<&str>,
     output: Option<&Path>,
     format: OutputFormat,
@@ -83,15 +83,15 @@ pub fn export(
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
     let (name, steps) = (output.display().to_string(), compiled.step_count as u64);
     let line = format!("{}: {}", escaped(&name), display::format_count(steps, "step"));
-    let mut out = stdout();
+
     match format {
-        OutputFormat::Table => writeln!(out, "{line}")?,
+        OutputFormat::Table => print_line(line)?,
         OutputFormat::Json => {
             session.hint(&line);
-            writeln!(out, "{:#}", json!({ "written": name }))?;
+            print_json(&json!({ "written": name }))?;
         }
     }
-    out.flush()?;
+
     let next = exporter(engine).submit_command(&shell_quote(&name), schedule.is_some());
     session.hint(&format!("  next   {next}"));
     Ok(Exit::Success)
@@ -107,11 +107,11 @@ fn unsupported_error(
     let text = source.text.clone().or_else(|| std::fs::read_to_string(&source.file).ok());
     let message = format!("{} cannot run all steps of {}", engine.name(), sanitize(&file));
     let mut error = Error::new(Code::Usage, message);
-    for Unsupported { element: subject, limitation: Limitation { reason, help } } in unsupported {
-        let location = text.as_ref().and_then(|text| subject.location(&file, text));
+    for Unsupported { element, limitation: Limitation { reason, help } } in unsupported {
+        let location = text.as_ref().and_then(|text| element.location(&file, text));
         let location = location.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
         let detail =
-            format!("{}`{}` {reason}", location.unwrap_or_default(), sanitize(subject.name()));
+            format!("{}`{}` {reason}", location.unwrap_or_default(), sanitize(element.name()));
         error = error.with_detail(detail);
         if !error.help.iter().any(|other| other == help) {
             error = error.with_help(*help);

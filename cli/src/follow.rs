@@ -23,7 +23,7 @@ use crate::render::failure::Failures;
 use crate::render::output::{OutputPrinter, OutputStyle};
 use crate::render::unstored::UnstoredFiles;
 use crate::render::{self, events, progress};
-use crate::session::{RunTarget, Session, default_cancel_reason, print_line, stdout};
+use crate::session::{RunTarget, Session, default_cancel_reason, print_line, print_lines, stdout};
 
 /// Minimum time between two redraws.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,11 +65,15 @@ pub struct FollowOptions {
 }
 
 impl FollowOptions {
+    pub fn from_flags(flags: VerbosityArguments, format: OutputFormat) -> Self {
+        FollowOptions { verbosity: Verbosity::from_flags(flags), has_output: false, format }
+    }
+
     pub fn new(verbosity: Verbosity) -> Self {
         FollowOptions { verbosity, has_output: false, format: OutputFormat::Table }
     }
 
-    /// The start mode that this view requires.
+    /// The start mode that these options require.
     pub fn start_mode(self) -> StartMode {
         StartMode::Attached { detail: self.verbosity.detail(), terminal: None }
     }
@@ -79,27 +83,27 @@ impl FollowOptions {
 ///
 /// If this process executes the run, Ctrl-C cancels it and a second one kills its steps. Otherwise
 /// Ctrl-C only stops following.
-pub fn to_end(session: &Session, started: StartedRun, view: FollowOptions) -> CommandResult {
+pub fn to_end(session: &Session, started: StartedRun, options: FollowOptions) -> CommandResult {
     let StartedRun { run, foreground, .. } = started;
-    let Some(foreground) = foreground else { return wait(session, &run, view, None) };
-    session.set_quiet(view.verbosity == Verbosity::Quiet);
-    show(session, &run, view, Some(&*foreground), None)?;
-    report(session, foreground.finish()?, view)
+    let Some(foreground) = foreground else { return wait(session, &run, options, None) };
+    session.set_quiet(options.verbosity == Verbosity::Quiet);
+    show(session, &run, options, Some(&*foreground), None)?;
+    report(session, foreground.finish()?, options)
 }
 
 /// Follows a run that another process executes, and reports its end.
 pub fn wait(
     session: &Session,
     run: &RunId,
-    view: FollowOptions,
+    options: FollowOptions,
     deadline: Option<Instant>,
 ) -> CommandResult {
-    session.set_quiet(view.verbosity == Verbosity::Quiet);
-    show(session, run, view, None, deadline)?;
+    session.set_quiet(options.verbosity == Verbosity::Quiet);
+    show(session, run, options, None, deadline)?;
     let summary = session.service.summary(run)?;
     let completion =
         CompletedRun { summary, has_output: true, ran_in_place: false, warnings: Vec::new() };
-    report(session, completion, view)
+    report(session, completion, options)
 }
 
 /// Prints what runs in a run that has just started, and the service's warnings about it.
@@ -115,7 +119,7 @@ pub fn report_start(session: &Session, started: &StartedRun) {
 pub fn report_plan(plan: &RunPlan, output: OutputFormat) -> CommandResult {
     match output {
         OutputFormat::Json => print_line(format!("{:#}", render::plan::json(plan)))?,
-        OutputFormat::Table => render::plan::lines(plan).iter().try_for_each(print_line)?,
+        OutputFormat::Table => print_lines(render::plan::lines(plan))?,
     }
     Ok(Exit::Success)
 }
@@ -130,7 +134,7 @@ pub fn report_detached(session: &Session, run: &RunId, output: OutputFormat) -> 
     Ok(Exit::Success)
 }
 
-fn detach_hint(run: &RunId) -> String {
+pub fn detach_hint(run: &RunId) -> String {
     format!("the run continues: dagmar logs -f {run}    stop it: dagmar cancel {run}")
 }
 
@@ -235,11 +239,15 @@ fn stop(
 }
 
 /// Prints the result of a run, its failures, and suggested next commands.
-pub fn report(session: &Session, completion: CompletedRun, view: FollowOptions) -> CommandResult {
+pub fn report(
+    session: &Session,
+    completion: CompletedRun,
+    options: FollowOptions,
+) -> CommandResult {
     let CompletedRun { summary, has_output, ran_in_place, warnings } = completion;
-    let (run, is_quiet) = (&summary.run_id, view.verbosity == Verbosity::Quiet);
+    let (run, is_quiet) = (&summary.run_id, options.verbosity == Verbosity::Quiet);
     // The run has ended whether or not anyone reads stdout.
-    let printed = match view.format {
+    let printed = match options.format {
         OutputFormat::Table if is_quiet => print_line(run),
         OutputFormat::Table => print_line(progress::end_line(&summary, &session.out)),
         OutputFormat::Json if is_quiet => Ok(()),
@@ -265,11 +273,11 @@ pub fn report(session: &Session, completion: CompletedRun, view: FollowOptions) 
         }
     }
     let exit = Exit::from_run_status(summary.status);
-    if exit == Exit::Success && has_output && view == FollowOptions::new(view.verbosity) {
+    if exit == Exit::Success && has_output && options == FollowOptions::new(options.verbosity) {
         session.hint(&format!("  logs   dagmar logs {run}"));
     }
     warnings.iter().for_each(|warning| session.notices().warn(warning));
-    if view.format == OutputFormat::Json {
+    if options.format == OutputFormat::Json {
         session.print_run_log(&RunTarget::run(run.clone()))?;
     }
     match printed {

@@ -1,7 +1,8 @@
-//! References to runs and steps: `etl-42`, `etl`, `@latest`, `etl-42/square[3].work:2`.
+//! References to runs and steps (`etl-42`, `etl`, `@latest`, `etl-42/square[3].work:2`), and to the
+//! members of a cluster.
 
 pub use dagmar_api::{format_step_path, parse_step_path};
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::{Code, Error, sanitize};
 
 /// A parsed reference. Which run it means is resolved later, by the run service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +60,27 @@ impl Reference {
             }
         }
     }
+}
+
+/// Finds a worker or a coordinator by its name, or else by a prefix of its id. `ambiguity` is the
+/// middle of the error for several matches, such as "workers are called".
+pub fn find_by_name_or_id<'a, T>(
+    members: &'a [T],
+    query: &str,
+    has_name: impl Fn(&T) -> bool,
+    id_text: fn(&T) -> String,
+    ambiguity: &str,
+) -> Result<Option<&'a T>, Error> {
+    let mut found: Vec<&T> = members.iter().filter(|member| has_name(member)).collect();
+    if found.is_empty() && query.len() >= 4 {
+        found = members.iter().filter(|member| id_text(member).starts_with(query)).collect();
+    }
+    if found.len() <= 1 {
+        return Ok(found.pop());
+    }
+    let ids: Vec<String> = found.iter().map(|member| id_text(member)[..8].to_owned()).collect();
+    Err(Error::new(Code::Ambiguous, format!("{} {ambiguity} {}", ids.len(), sanitize(query)))
+        .with_detail(format!("name one by its id: {}", ids.join(", "))))
 }
 
 #[cfg(test)]

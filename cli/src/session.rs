@@ -1,5 +1,6 @@
 //! What every command gets: the services, the project, and the terminal.
 
+use std::fmt::Display;
 use std::io::{BufWriter, Stdout, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -214,10 +215,13 @@ pub fn stdout() -> BufWriter<Stdout> {
     BufWriter::with_capacity(64 << 10, std::io::stdout())
 }
 
-/// Prints a result that is a single line.
-pub fn print_line(line: impl std::fmt::Display) -> std::io::Result<()> {
-    let mut out = std::io::stdout();
-    writeln!(out, "{line}")?;
+pub fn print_line(line: impl Display) -> std::io::Result<()> {
+    print_lines([line])
+}
+
+pub fn print_lines(lines: impl IntoIterator<Item = impl Display>) -> std::io::Result<()> {
+    let mut out = stdout();
+    lines.into_iter().try_for_each(|line| writeln!(out, "{line}"))?;
     out.flush()
 }
 

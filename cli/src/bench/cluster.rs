@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-use dagmar_api::{RunService, new_request_id as request};
+use dagmar_api::{RunService, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
@@ -14,7 +14,7 @@ use dagmar_submission::names;
 use super::report::{BenchReport, ClusterReport, quantile_ms};
 use super::{
     BenchArguments, BenchFunction, Shape, concurrent_hops, hops_of, shapes, submission,
-    submission_of_stubs,
+    submission_of_stubs, value_name,
 };
 use crate::session::Session;
 
@@ -56,8 +56,8 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
     let contention = contention.transpose()?;
     let mut hops: Vec<Duration> = hops.iter().map(|(_, duration)| *duration).collect();
     Ok(BenchReport {
-        shape: arguments.shape.name(),
-        function: arguments.function.name(),
+        shape: value_name(arguments.shape),
+        function: value_name(arguments.function),
         tasks: arguments.tasks,
         cpus: workers.iter().map(|worker| worker.cpu_millis as usize).sum::<usize>() / 1_000,
         wall_s: wall.as_secs_f64(),
@@ -75,7 +75,7 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
 fn with_unique_name(submission: Submission) -> Result<Submission, Error> {
     let run = RunId::new(&format!("{}-{}", submission.run, names::generate()));
     Ok(Submission {
-        request: request()?,
+        request: new_request_id()?,
         run,
         is_id_generated: true,
         tag: "bench".into(),

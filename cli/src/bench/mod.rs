@@ -67,17 +67,6 @@ pub enum Shape {
     Map,
 }
 
-impl Shape {
-    pub fn name(self) -> &'static str {
-        match self {
-            Shape::Wide => "wide",
-            Shape::Chain => "chain",
-            Shape::Layers => "layers",
-            Shape::Map => "map",
-        }
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum BenchFunction {
     /// No process: the worker itself answers
@@ -90,15 +79,9 @@ pub enum BenchFunction {
     Stub,
 }
 
-impl BenchFunction {
-    pub fn name(self) -> &'static str {
-        match self {
-            BenchFunction::Noop => "noop",
-            BenchFunction::True => "true",
-            BenchFunction::ShTrue => "sh-true",
-            BenchFunction::Stub => "stub",
-        }
-    }
+/// The name of a value on the command line.
+fn value_name(value: impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 /// Benchmarks the embedded engine, in a temporary directory next to the runs.
@@ -171,8 +154,8 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Bench
         to_xargs: xargs.map(|xargs| rate / xargs.per_s),
     };
     Ok(BenchReport {
-        shape: arguments.shape.name(),
-        function: arguments.function.name(),
+        shape: value_name(arguments.shape),
+        function: value_name(arguments.function),
         tasks: arguments.tasks,
         cpus: threads,
         wall_s: measured.wall.as_secs_f64(),
@@ -272,7 +255,7 @@ fn measure_embedded(
     let (_, memory_peak) = resident();
     let runs = embedded.runs();
     let hops = if is_chain { hops_of(runs.run_log(&run)?)? } else { Vec::new() };
-    let background_stubs = match background.map(JoinHandle::join) {
+    let concurrent_hops = match background.map(JoinHandle::join) {
         None => None,
         Some(Err(_)) => bail!("the submission beside the chain broke"),
         Some(Ok((started_at, run))) => {
@@ -291,7 +274,7 @@ fn measure_embedded(
         submitted,
         memory_ready: memory_ready.saturating_sub(memory_before),
         memory_growth: memory_peak.saturating_sub(memory_before),
-        concurrent_hops: background_stubs,
+        concurrent_hops,
         hops: hops.iter().map(|(_, duration)| *duration).collect(),
     })
 }

@@ -46,8 +46,8 @@ impl std::ops::Add for Timed {
 /// The result of one benchmark. The keys are public: new ones may be added, none renamed.
 #[derive(Clone, Debug, Serialize)]
 pub struct BenchReport {
-    pub shape: &'static str,
-    pub function: &'static str,
+    pub shape: String,
+    pub function: String,
     pub tasks: u32,
     pub cpus: usize,
     pub wall_s: f64,

@@ -1,6 +1,5 @@
 //! `dagmar token` and `dagmar context`: cluster access for machines and users.
 
-use std::io::Write;
 use std::path::Path;
 
 use clap::{Args, Subcommand};
@@ -14,11 +13,11 @@ use dagmar_common::member::Role;
 use dagmar_common::time::Span;
 use dagmar_proto::v1;
 
-use super::worker as workers;
+use super::worker::find_worker;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::render::workers::id_text;
-use crate::session::{Session, connect_or_local, stdout};
+use crate::session::{Session, connect_or_local, print_line};
 
 /// In seconds.
 const HOUR: u64 = 3_600;
@@ -112,9 +111,7 @@ pub fn token(
         TokenAction::Create { role, program: Some(program), days, quiet, .. } => {
             let created =
                 client.create_token(*role, Span::from_secs(days * DAY), 1, Some(program))?;
-            let mut out = stdout();
-            writeln!(out, "{}", created.token)?;
-            out.flush()?;
+            print_line(created.token)?;
             if !quiet {
                 session.hint(&format!(
                     "{program} shows it with each call for {days} days: authorization: Bearer TOKEN"
@@ -128,9 +125,7 @@ pub fn token(
             let workers = if *is_client { Vec::new() } else { client.workers()? };
             let worker = worker_to_revoke(&workers, name, *worker)?;
             client.remove_member(worker.as_ref().unwrap_or(name))?;
-            let mut out = stdout();
-            writeln!(out, "no certificate and no token of {name} is valid any more")?;
-            out.flush()?;
+            print_line(format!("no certificate and no token of {name} is valid any more"))?;
             if worker.is_none() {
                 session
                     .hint("the cluster keeps no list of people, so check how the name is spelled");
@@ -139,10 +134,8 @@ pub fn token(
         }
     };
     let created = client.create_token(*role, Span::from_secs(hours * HOUR), *uses, None)?;
-    let mut out = stdout();
     if *quiet {
-        writeln!(out, "{}", created.token)?;
-        out.flush()?;
+        print_line(created.token)?;
         return Ok(Exit::Success);
     }
     // Unless it is loopback, an address that works from here also works from other hosts.
@@ -157,8 +150,7 @@ pub fn token(
         Role::Worker => format!("dagmar worker --join {address}"),
         _ => format!("dagmar context add cluster {address}"),
     };
-    writeln!(out, "echo {} | {join} --token-file -", created.token)?;
-    out.flush()?;
+    print_line(format!("echo {} | {join} --token-file -", created.token))?;
     let within = if *hours == 1 { "hour".to_owned() } else { format!("{hours} hours") };
     let times = if *uses == 1 { "once".to_owned() } else { format!("{uses} times") };
     session.hint(&format!(
@@ -177,7 +169,7 @@ fn worker_to_revoke(
     if let Some(id) = workers.iter().map(id_text).find(|id| id == name) {
         return Ok(Some(id));
     }
-    match workers::find_worker(workers, name) {
+    match find_worker(workers, name) {
         found if is_worker => found.map(|worker| Some(id_text(worker))),
         Err(error) if error.code == Code::NotFound => Ok(None),
         _ => {
@@ -197,7 +189,7 @@ pub fn context(
 ) -> CommandResult {
     match action {
         ContextAction::Add { name, address, member } => {
-            add(session, name, (address, member.as_deref()), token_file)
+            add(session, name, address, member.as_deref(), token_file)
         }
         ContextAction::Ls => list(),
         ContextAction::Rm { name } => {
@@ -215,7 +207,8 @@ pub fn context(
 fn add(
     session: &Session,
     name: &str,
-    (address, member): (&str, Option<&str>),
+    address: &str,
+    member: Option<&str>,
     token_file: Option<&Path>,
 ) -> CommandResult {
     let endpoints = AddressList::parse(address)?;
@@ -238,9 +231,7 @@ fn add(
     discover_coordinators(&endpoints, &path);
     let role = MemberCertificate::read(&path)?.claims.member.map(|member| member.role);
     let role = role.map_or("member", Role::as_str);
-    let mut out = stdout();
-    writeln!(out, "joined {endpoints} as {member}, {role}")?;
-    out.flush()?;
+    print_line(format!("joined {endpoints} as {member}, {role}"))?;
     session.hint(&format!("try: dagmar ls --on {}", shell_quote(name)));
     Ok(Exit::Success)
 }
@@ -261,22 +252,19 @@ fn discover_coordinators(endpoints: &AddressList, path: &Path) {
 /// The user and host name, as shown in the cluster's listings.
 fn default_member_name() -> String {
     let user = std::env::var("USER").unwrap_or_else(|_| "user".to_owned());
-    let name = rustix::system::uname();
-    let member_name = format!("{user}@{}", name.nodename().to_string_lossy());
+    let member_name = format!("{user}@{}", dagmar_daemon::host_name());
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     member_name.chars().map(|c| if is_plain(c) { c } else { '-' }).take(64).collect()
 }
 
 fn list() -> CommandResult {
-    let mut out = stdout();
     for (name, path) in contexts::list()? {
         let certificate = MemberCertificate::read(&path)?;
         let address = certificate.addresses.map_or_else(String::new, |it| it.to_comma_separated());
         let role = certificate.claims.member.map_or("member", |member| member.role.as_str());
         let until = certificate.claims.not_after.rfc3339();
-        writeln!(out, "{name:<16} {address:<24} {role:<10} until {}", &until[..10])?;
+        print_line(format!("{name:<16} {address:<24} {role:<10} until {}", &until[..10]))?;
     }
-    out.flush()?;
     Ok(Exit::Success)
 }
 

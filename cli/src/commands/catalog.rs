@@ -18,7 +18,7 @@ use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::OutputFormat;
 use crate::render::text::{escaped, step_name};
-use crate::session::{Session, print_json, print_line, stdout};
+use crate::session::{Session, print_json, print_line, print_lines, stdout};
 
 const DAY: Span = Span(24 * 3_600 * 1_000_000);
 
@@ -156,7 +156,7 @@ fn paths(session: &Session, files: &[String], output: OutputFormat) -> Result<()
     let paths = blobs.into_iter().map(path).collect::<Result<Vec<String>, Error>>()?;
     match output {
         OutputFormat::Json => print_json(&json!(paths))?,
-        OutputFormat::Table => paths.iter().try_for_each(print_line)?,
+        OutputFormat::Table => print_lines(paths)?,
     }
     Ok(())
 }

@@ -16,8 +16,9 @@ use serde_json::{Value as Json, json};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
+use crate::reference::find_by_name_or_id;
 use crate::render::coordinators::{self, id_text, role};
-use crate::session::{Session, connect_or_local, stdout};
+use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
 
 /// How long a command waits for a new coordinator to become a voter.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,32 +80,28 @@ pub fn execute(
 ) -> CommandResult {
     let (_, client) = connect_or_local(on, token_file)?;
     let members = client.members()?;
-    let mut out = stdout();
+
     match action {
-        ClusterAction::Status => status(&client, &members, &mut out)?,
+        ClusterAction::Status => print_lines(status_lines(&client, &members)?)?,
         ClusterAction::Members { output: OutputFormat::Json } => {
-            let all: Vec<Json> = members.iter().map(to_json).collect();
-            serde_json::to_writer_pretty(&mut out, &all).map_err(std::io::Error::from)?;
-            writeln!(out)?;
+            print_json(&members.iter().map(to_json).collect())?;
         }
         ClusterAction::Members { output: OutputFormat::Table } if members.is_empty() => {
             session.hint("this coordinator is alone: dagmar help coordinator, --members");
         }
         ClusterAction::Members { output: OutputFormat::Table } => {
-            for line in coordinators::table(&members, &session.out) {
-                writeln!(out, "{line}")?;
-            }
+            print_lines(coordinators::table(&members, &session.out))?;
         }
         ClusterAction::Transfer { to } => {
             let member = find_member(&members, to)?;
             client.transfer_leadership(member.replica_id)?;
-            writeln!(out, "{} leads now", member.address)?;
+            print_line(format!("{} leads now", member.address))?;
         }
         ClusterAction::Add { new } => {
             let new = find_new_member(&members, members.iter().collect(), new)?;
             let new = wait_until_voter(&client, new)?
                 .ok_or_else(|| not_a_voter_error(format!("{} has joined", new.address)))?;
-            writeln!(out, "{} is one of {} coordinators", new.address, members.len())?;
+            print_line(format!("{} is one of {} coordinators", new.address, members.len()))?;
         }
         ClusterAction::Remove { member: named } => {
             let member = find_member(&members, named)?;
@@ -115,10 +112,10 @@ pub fn execute(
             client.remove_coordinator(member.replica_id)?;
             // A coordinator that never answered has no address.
             let name = if member.address.is_empty() { named } else { &member.address };
-            writeln!(out, "{name} is removed")?;
+            print_line(format!("{name} is removed"))?;
         }
         ClusterAction::Replace { old, by } => {
-            writeln!(out, "{}", replace(&client, &members, old, by.as_deref())?)?;
+            print_line(replace(&client, &members, old, by.as_deref())?)?;
         }
         ClusterAction::Backup { file } => {
             let write_error = |error| Error::storage("write", file, &error);
@@ -129,10 +126,10 @@ pub fn execute(
             let backup = client.backup(&mut |data| new.write_all(data));
             backup.inspect_err(|_| _ = std::fs::remove_file(file))?;
             new.sync_all().map_err(write_error)?;
-            writeln!(out, "all live runs are in {}", file.display())?;
+            print_line(format!("all live runs are in {}", file.display()))?;
         }
     }
-    out.flush()?;
+
     Ok(Exit::Success)
 }
 
@@ -161,19 +158,15 @@ fn replace(
     let all: Vec<&str> = remaining.iter().map(|member| &*member.address).collect();
     let message = format!("{removed}; the coordinators are {}", all.join(", "));
     // With an odd number of members, the new one became a voter before this command.
-    Ok(
-        match remaining
-            .iter()
-            .find(|it| it.is_reachable)
-            .filter(|_| remaining.len().is_multiple_of(2))
-        {
-            Some(Coordinator { peer_address, .. }) => format!(
-                "{message}\ncopy the authority to the new host, and start there: coordinator join \
+    if remaining.len().is_multiple_of(2)
+        && let Some(Coordinator { peer_address, .. }) = remaining.iter().find(|it| it.is_reachable)
+    {
+        return Ok(format!(
+            "{message}\ncopy the authority to the new host, and start there: coordinator join \
              {peer_address} --data DIR --listen ADDRESS --store URL"
-            ),
-            None => message,
-        },
-    )
+        ));
+    }
+    Ok(message)
 }
 
 /// The new coordinator if it has joined the `remaining` members, otherwise how to start it.
@@ -220,7 +213,7 @@ fn not_a_voter_error(progress: String) -> Error {
         .with_help("dagmar cluster members")
 }
 
-fn status(client: &Client, members: &[Coordinator], out: &mut impl Write) -> Result<(), Error> {
+fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>, Error> {
     let status = client.status()?;
     let leader = members.iter().find(|member| member.is_leader);
     let reachable = members.iter().filter(|member| member.is_reachable).count();
@@ -246,33 +239,19 @@ fn status(client: &Client, members: &[Coordinator], out: &mut impl Write) -> Res
         format_count(runs, "run"),
         format_count(steps, "step")
     ));
-    let written = lines.iter().try_for_each(|line| writeln!(out, "{line}"));
-    written.map_err(|error| Error::new(Code::Storage, error.to_string()))
+    Ok(lines)
 }
 
 /// Finds a coordinator by its address or an id prefix.
 fn find_member<'a>(members: &'a [Coordinator], query: &str) -> Result<&'a Coordinator, Error> {
-    let is_match = |member: &&Coordinator| {
+    let has_name = |member: &Coordinator| {
         let host = member.address.rsplit_once(':').map(|(host, _)| host);
         member.address == query || member.peer_address == query || host == Some(query)
     };
-    let mut found: Vec<_> = members.iter().filter(is_match).collect();
-    if found.is_empty() && query.len() >= 4 {
-        found = members.iter().filter(|member| id_text(member).starts_with(query)).collect();
-    }
-    match found.as_slice() {
-        [member] => Ok(member),
-        [] => {
-            Err(Error::new(Code::NotFound, format!("there is no coordinator {}", sanitize(query)))
-                .with_help("dagmar cluster members"))
-        }
-        several => {
-            let ids = several.iter().map(|member| id_text(member)[..8].to_owned());
-            let message = format!("{} coordinators are at {}", several.len(), sanitize(query));
-            Err(Error::new(Code::Ambiguous, message)
-                .with_detail(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
-        }
-    }
+    find_by_name_or_id(members, query, has_name, id_text, "coordinators are at")?.ok_or_else(|| {
+        Error::new(Code::NotFound, format!("there is no coordinator {}", sanitize(query)))
+            .with_help("dagmar cluster members")
+    })
 }
 
 fn to_json(member: &Coordinator) -> Json {

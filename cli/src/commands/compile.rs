@@ -1,6 +1,5 @@
 //! `dagmar compile`: writes a validated graph to a file, to run later or elsewhere.
 
-use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
@@ -10,11 +9,12 @@ use dagmar_compiler::{PipelineSource, graph_file};
 use dagmar_storage::files;
 
 use crate::exit::Exit;
+use crate::export_pipeline::export;
 use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, ParameterArguments};
 use crate::render::text::escaped;
-use crate::session::{Session, stdout};
-use crate::{export_pipeline, source};
+use crate::session::{Session, print_json, print_line};
+use crate::source;
 
 #[derive(Clone, Debug, Args)]
 pub struct CompileArguments {
@@ -47,7 +47,7 @@ pub enum CompileTarget {
 
 pub fn execute(session: &Session, arguments: &CompileArguments) -> CommandResult {
     if arguments.schema {
-        crate::session::print_json(&dagmar_compiler::schema())?;
+        print_json(&dagmar_compiler::schema())?;
         return Ok(Exit::Success);
     }
     let parameters =
@@ -61,15 +61,8 @@ pub fn execute(session: &Session, arguments: &CompileArguments) -> CommandResult
         (CompileTarget::Argo | CompileTarget::StepFunctions, output) => {
             let is_argo = arguments.to == CompileTarget::Argo;
             let engine = if is_argo { "Argo" } else { "Step Functions" };
-            let output = output.as_deref();
-            let format = OutputFormat::Table;
-            return export_pipeline::export(
-                session,
-                (&source, &compiled),
-                Some(engine),
-                output,
-                format,
-            );
+            let (output, format) = (output.as_deref(), OutputFormat::Table);
+            return export(session, &source, &compiled, Some(engine), output, format);
         }
         (CompileTarget::Graph, Some(output)) => output,
         (CompileTarget::Graph, None) => {
@@ -79,9 +72,9 @@ pub fn execute(session: &Session, arguments: &CompileArguments) -> CommandResult
         }
     };
     files::replace(&session.project.root().join(output), &graph_file::seal(&compiled.graph))?;
-    let mut out = stdout();
+
     let steps = display::format_count(compiled.step_count as u64, "step");
-    writeln!(out, "{}: {steps}", escaped(&output.display().to_string()))?;
-    out.flush()?;
+    print_line(format!("{}: {steps}", escaped(&output.display().to_string())))?;
+
     Ok(Exit::Success)
 }

@@ -39,13 +39,13 @@ pub fn execute(session: &Session, arguments: &ConvertArguments) -> CommandResult
     for (number, (file, text)) in arguments.files.iter().zip(&texts).enumerate() {
         let conversion = convert(file, text);
         writeln!(out, "{}", escaped(&file.display().to_string()))?;
-        let Conversion { translated, unresolved: left, .. } = &conversion;
+        let Conversion { translated, unresolved, .. } = &conversion;
         let notes =
-            translated.iter().map(|note| ('+', note)).chain(left.iter().map(|it| ('!', it)));
+            translated.iter().map(|note| ('+', note)).chain(unresolved.iter().map(|it| ('!', it)));
         for (mark, note) in notes {
             writeln!(out, "  {mark} {}", format_note(note))?;
         }
-        if translated.is_empty() && left.is_empty() {
+        if translated.is_empty() && unresolved.is_empty() {
             writeln!(out, "  nothing to change")?;
         }
         if conversion.is_unreadable {

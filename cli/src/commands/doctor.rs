@@ -9,7 +9,6 @@ use dagmar_client::Client;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::RunState;
 use dagmar_common::record::display::{format_bytes, format_count};
-use dagmar_proto::v1;
 use dagmar_runs::Retention as _;
 use serde_json::json;
 
@@ -56,9 +55,9 @@ pub fn execute(session: &Session, cluster: Option<&Client>, output: OutputFormat
     for (name, check) in checks {
         match check {
             Ok(result) => writeln!(out, "✓ {name:<12} {result}")?,
-            Err(problem) => {
-                writeln!(out, "✗ {name:<12} {problem}")?;
-                for line in error::lines(&problem, &session.out).iter().skip(1) {
+            Err(failure) => {
+                writeln!(out, "✗ {name:<12} {failure}")?;
+                for line in error::lines(&failure, &session.out).iter().skip(1) {
                     writeln!(out, "  {:<12} {}", "", line.trim_start())?;
                 }
             }
@@ -133,17 +132,13 @@ fn cluster_status(cluster: &Client) -> Check {
             format!("the coordinator has version {}, this program {own_version}", status.version);
         return Err(Error::new(Code::Newer, message).with_help("update the older one"));
     }
-    let v1::GetStatusResponse {
-        ready_worker_count: ready_workers,
-        disconnected_worker_count: away_workers,
-        live_run_count: live_runs,
-        ..
-    } = status;
-    if ready_workers == 0 {
+    let (ready, disconnected) = (status.ready_worker_count, status.disconnected_worker_count);
+    let live_runs = status.live_run_count;
+    if ready == 0 {
         return Err(Error::new(Code::Unreachable, "no worker is connected")
             .with_detail(format!("{} wait", format_count(live_runs, "run")))
             .with_help("dagmar worker --join ADDRESS"));
     }
-    let workers = format_count(ready_workers.into(), "worker");
-    Ok(format!("{workers} connected, {away_workers} away, {}", format_count(live_runs, "live run")))
+    let workers = format_count(ready.into(), "worker");
+    Ok(format!("{workers} connected, {disconnected} away, {}", format_count(live_runs, "live run")))
 }

@@ -121,11 +121,8 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
     };
     let last = node.attempts.last().filter(|_| exit != Exit::Success);
     let exit_reason = last.and_then(|last| last.reason).map(display::exit_reason);
-    let reason = match (reason.is_empty(), exit_reason) {
-        (false, _) => format!(": {reason}"),
-        (true, Some(reason)) => format!(": {reason}"),
-        (true, None) => String::new(),
-    };
+    let reason = if reason.is_empty() { exit_reason } else { Some(reason.to_string()) };
+    let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
     let line = format!("{path} {outcome}{reason}");
     session.hint(&line);
     write_termination_message(arguments, &line);

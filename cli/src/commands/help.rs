@@ -2,8 +2,6 @@
 
 mod guides;
 
-use std::io::Write;
-
 use clap::{Args, CommandFactory, Subcommand as _};
 use dagmar_common::error::Error;
 
@@ -11,7 +9,7 @@ use super::Command;
 use crate::commands::Arguments;
 use crate::exit::{self, Exit};
 use crate::failure::CommandResult;
-use crate::session::{Session, stdout};
+use crate::session::{Session, print_line, print_lines};
 
 /// The commands of `dagmar --help`, in groups.
 const GROUPS: &[(&str, &[&str])] = &[
@@ -86,19 +84,17 @@ fn topic_help(topic: &str) -> Result<String, Error> {
 /// Prints the output of `dagmar` without arguments.
 pub fn print_intro() -> CommandResult {
     let version = env!("CARGO_PKG_VERSION");
-    let mut out = stdout();
-    writeln!(out, "dagmar {version}: runs pipelines, and records exactly what it ran")?;
-    writeln!(out, "  run a pipeline here, without a server    dagmar run pipeline.yaml")?;
-    writeln!(out, "  see what ran here                        dagmar ls")?;
-    writeln!(out, "everything else: dagmar --help")?;
-    out.flush()?;
+    print_lines([
+        &*format!("dagmar {version}: runs pipelines, and records exactly what it ran"),
+        "  run a pipeline here, without a server    dagmar run pipeline.yaml",
+        "  see what ran here                        dagmar ls",
+        "everything else: dagmar --help",
+    ])?;
     Ok(Exit::Success)
 }
 
 pub fn version() -> CommandResult {
-    let mut out = stdout();
-    writeln!(out, "dagmar {}", env!("CARGO_PKG_VERSION"))?;
-    out.flush()?;
+    print_line(concat!("dagmar ", env!("CARGO_PKG_VERSION")))?;
     Ok(Exit::Success)
 }
 

@@ -10,7 +10,7 @@ use dagmar_submission::source;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{Session, print_line};
+use crate::session::{Session, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct ImportArguments {
@@ -46,7 +46,7 @@ pub fn execute(
             return Err(Error::new(Code::Usage, message).with_help(help).into());
         }
     };
-    runs.iter().try_for_each(print_line)?;
+    print_lines(runs)?;
     Ok(Exit::Success)
 }
 

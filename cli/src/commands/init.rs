@@ -10,7 +10,7 @@ use dagmar_storage::files;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{Session, stdout};
+use crate::session::{Session, print_line};
 
 /// The example pipeline. Its first comment is replaced when it is written.
 const EXAMPLE: &str = include_str!("../../../examples/hello.yaml");
@@ -44,7 +44,7 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     })?;
     session.project.prepare()?;
     let schema = session.project.state_dir().join(SCHEMA);
-    files::replace(&schema, schema_text().as_bytes())?;
+    files::replace(&schema, format!("{:#}\n", dagmar_compiler::schema()).as_bytes())?;
     // Editors resolve the schema path relative to the file.
     let is_in_root = path.parent() == Some(session.project.root());
     let relative = schema.strip_prefix(session.project.root()).unwrap_or(&schema);
@@ -58,13 +58,6 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     );
     let written = new.write_all(text.as_bytes());
     written.map_err(|error| Error::storage("write", &path, &error))?;
-    let mut out = stdout();
-    writeln!(out, "wrote {file}, a pipeline to run and to change")?;
-    writeln!(out, "  next   {command}")?;
-    out.flush()?;
+    print_line(format!("wrote {file}, a pipeline to run and to change\n  next   {command}"))?;
     Ok(Exit::Success)
-}
-
-fn schema_text() -> String {
-    format!("{:#}\n", dagmar_compiler::schema())
 }

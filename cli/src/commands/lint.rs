@@ -12,7 +12,7 @@ use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, ParameterArguments};
 use crate::render::error::json_of_diagnostics;
 use crate::render::text::escaped;
-use crate::session::{Session, stdout};
+use crate::session::{Session, print_lines, stdout};
 use crate::source;
 
 #[derive(Clone, Debug, Args)]
@@ -77,9 +77,6 @@ fn print_services(session: &Session, file: &std::path::Path) -> Result<(), Failu
     }
     let services = configuration.explain();
     let files: Vec<String> = source.files.iter().map(|file| file.display().to_string()).collect();
-    let mut out = stdout();
-    for (name, text) in [("files", files.join(", then "))].into_iter().chain(services) {
-        writeln!(out, "{name:<10}{text}")?;
-    }
-    Ok(out.flush()?)
+    let rows = [("files", files.join(", then "))].into_iter().chain(services);
+    Ok(print_lines(rows.map(|(name, text)| format!("{name:<10}{text}")))?)
 }

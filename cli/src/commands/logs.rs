@@ -10,6 +10,7 @@ use dagmar_standalone::signals;
 
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
+use crate::follow::detach_hint;
 use crate::render::output::{OutputPrinter, OutputStyle};
 use crate::session::{RunTarget, Session, stdout};
 
@@ -55,17 +56,14 @@ pub fn execute(session: &Session, arguments: &LogsArguments) -> CommandResult {
         select! {
             recv(chunks) -> chunk => match chunk {
                 Ok(chunk) => {
-                    printer.print(&chunk?, &mut |remark| session.hint(remark))?;
+                    printer.print(&chunk?, &mut |warning| session.hint(warning))?;
                     has_output = true;
                 }
                 Err(_) => break,
             },
             recv(interrupts) -> _ => {
                 printer.finish()?;
-                let run = &target.run;
-                session.hint(&format!(
-                    "the run continues: dagmar logs -f {run}    stop it: dagmar cancel {run}"
-                ));
+                session.hint(&detach_hint(&target.run));
                 return Err(Failure::Interrupted);
             }
         }

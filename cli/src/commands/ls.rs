@@ -1,7 +1,5 @@
 //! `dagmar ls`: lists runs, newest first.
 
-use std::io::Write;
-
 use clap::Args;
 use dagmar_api::list_runs;
 use dagmar_common::error::Error;
@@ -14,7 +12,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::{OutputFormat, RunFilter};
 use crate::render;
-use crate::session::{Session, stdout};
+use crate::session::{Session, print_lines, stdout};
 
 /// How many runs are listed without `--all`. Live runs are always listed, and count first.
 const DEFAULT_LIMIT: usize = 20;
@@ -35,23 +33,19 @@ pub struct LsArguments {
 
 pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
     let (runs, has_more) = select(session, arguments)?;
-    let mut out = stdout();
+
     match arguments.output {
-        OutputFormat::Json => write_json(&mut out, &runs)?,
-        OutputFormat::Table if arguments.quiet => {
-            runs.iter().try_for_each(|run| writeln!(out, "{}", run.run_id))?;
-        }
+        OutputFormat::Json => print_runs_json(&runs)?,
+        OutputFormat::Table if arguments.quiet => print_lines(runs.iter().map(|run| &run.run_id))?,
         OutputFormat::Table if runs.is_empty() && arguments.filter.is_empty() => {
             session.hint("no runs here yet: dagmar run FILE");
         }
         OutputFormat::Table if runs.is_empty() => session.hint("no run matches"),
         OutputFormat::Table => {
-            for line in render::runs::table(&runs, clock::wall(), &session.out) {
-                writeln!(out, "{line}")?;
-            }
+            print_lines(render::runs::table(&runs, clock::wall(), &session.out))?
         }
     }
-    out.flush()?;
+
     if arguments.output == OutputFormat::Table {
         if let Some(run) =
             runs.iter().find(|run| run.state() == RunState::Interrupted && !arguments.quiet)
@@ -82,8 +76,8 @@ fn select(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunSummary>
     Ok((runs, has_more))
 }
 
-fn write_json(out: &mut impl Write, runs: &[RunSummary]) -> std::io::Result<()> {
-    let mut json = JsonWriter::new(out);
+fn print_runs_json(runs: &[RunSummary]) -> std::io::Result<()> {
+    let mut json = JsonWriter::new(stdout());
     json.begin_array()?;
     for run in runs {
         write_summary(&mut json, run)?;

@@ -15,7 +15,7 @@ use crate::failure::CommandResult;
 use crate::options::RunFilter;
 use crate::reference::format_step_path;
 use crate::render::text::{escaped, padded, truncate, width};
-use crate::session::{Session, stdout};
+use crate::session::{Session, print_json, print_lines};
 
 /// Maximum number of runs to compare, unless more are named explicitly.
 const RUNS_MAX: usize = 20;
@@ -46,7 +46,7 @@ pub enum MetricsFormat {
 
 /// One run with its metrics, keyed by step path and metric name.
 struct RunMetrics {
-    run: String,
+    run_id: String,
     parameters: BTreeMap<String, Value>,
     metrics: BTreeMap<(String, String), Series>,
 }
@@ -54,23 +54,19 @@ struct RunMetrics {
 pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult {
     let runs = select(session, arguments)?.into_iter();
     let runs = runs.map(|run| load(session, run)).collect::<Result<Vec<_>, _>>()?;
-    if runs.iter().all(|metrics_of_run| metrics_of_run.metrics.is_empty()) {
+    if runs.iter().all(|run| run.metrics.is_empty()) {
         return Err(Error::new(Code::NotFound, "these runs have no metrics")
             .with_help("export DAGMAR_TRACK_loss=0.25    in the command of a step")
             .with_help("dagmar help python")
             .into());
     }
-    let mut out = stdout();
     match arguments.output {
-        MetricsFormat::Table => {
-            for line in table(&runs) {
-                writeln!(out, "{}", line.trim_end())?;
-            }
+        MetricsFormat::Table => print_lines(table(&runs).iter().map(|line| line.trim_end()))?,
+        MetricsFormat::Json => print_json(&runs.iter().map(to_json).collect())?,
+        MetricsFormat::Svg => {
+            std::io::stdout().write_all(metrics_svg(&panels(&runs)).as_bytes())?
         }
-        MetricsFormat::Json => writeln!(out, "{:#}", Json::from_iter(runs.iter().map(to_json)))?,
-        MetricsFormat::Svg => out.write_all(metrics_svg(&panels(&runs)).as_bytes())?,
     }
-    out.flush()?;
     Ok(Exit::Success)
 }
 
@@ -94,14 +90,13 @@ fn load(session: &Session, run: RunId) -> Result<RunMetrics, Error> {
         });
         ((metric.step, metric.name), points.collect())
     });
-    Ok(RunMetrics { run: run.to_string(), parameters, metrics: metrics.collect() })
+    Ok(RunMetrics { run_id: run.to_string(), parameters, metrics: metrics.collect() })
 }
 
 /// The metrics of all runs with their titles. A title includes the step if several steps report
 /// that metric.
 fn titles(runs: &[RunMetrics]) -> Vec<(&(String, String), String)> {
-    let keys: BTreeSet<_> =
-        runs.iter().flat_map(|metrics_of_run| metrics_of_run.metrics.keys()).collect();
+    let keys: BTreeSet<_> = runs.iter().flat_map(|run| run.metrics.keys()).collect();
     let is_unique = |name: &String| keys.iter().filter(|(_, other)| other == name).count() == 1;
     let title = |(step, name): &(String, String)| {
         let step = format_step_path(step).replace(".*", "[*]");
@@ -112,12 +107,9 @@ fn titles(runs: &[RunMetrics]) -> Vec<(&(String, String), String)> {
 
 /// A row for each run: the parameters that differ, and all metrics.
 fn table(runs: &[RunMetrics]) -> Vec<String> {
-    let names: BTreeSet<&String> =
-        runs.iter().flat_map(|metrics_of_run| metrics_of_run.parameters.keys()).collect();
+    let names: BTreeSet<&String> = runs.iter().flat_map(|run| run.parameters.keys()).collect();
     let differs = |name: &&String| {
-        runs.iter().any(|metrics_of_run| {
-            metrics_of_run.parameters.get(*name) != runs[0].parameters.get(*name)
-        })
+        runs.iter().any(|run| run.parameters.get(*name) != runs[0].parameters.get(*name))
     };
     let differing: Vec<&String> = names.into_iter().filter(differs).collect();
     let titles = titles(runs);
@@ -125,16 +117,16 @@ fn table(runs: &[RunMetrics]) -> Vec<String> {
     let header = ["RUN".to_owned()].into_iter().chain(differing.iter().map(|name| cell(name)));
     let mut rows =
         vec![header.chain(titles.iter().map(|(_, title)| cell(title))).collect::<Vec<_>>()];
-    for metrics_of_run in runs {
-        let values = differing.iter().map(|name| metrics_of_run.parameters.get(*name));
+    for run in runs {
+        let values = differing.iter().map(|name| run.parameters.get(*name));
         let values =
             values.map(|value| value.map_or_else(String::new, |value| cell(&value.unquoted())));
         let metrics = titles.iter().map(|(key, _)| {
-            let Some(series) = metrics_of_run.metrics.get(*key) else { return String::new() };
+            let Some(series) = run.metrics.get(*key) else { return String::new() };
             let last = series.last().map(|(_, value)| cell(&to_text(value))).unwrap_or_default();
             if series.len() > 1 { format!("{last} (of {})", series.len()) } else { last }
         });
-        rows.push([metrics_of_run.run.clone()].into_iter().chain(values).chain(metrics).collect());
+        rows.push([run.run_id.clone()].into_iter().chain(values).chain(metrics).collect());
     }
     let widths: Vec<usize> = (0..rows[0].len())
         .map(|column| rows.iter().map(|row| width(&row[column])).max().unwrap_or(0))
@@ -150,15 +142,14 @@ fn to_text(value: &Json) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn to_json(metrics_of_run: &RunMetrics) -> Json {
-    let parameters =
-        metrics_of_run.parameters.iter().map(|(name, value)| (name.clone(), value.to_json()));
-    let metrics = metrics_of_run.metrics.iter().map(|((step, name), series)| {
+fn to_json(run: &RunMetrics) -> Json {
+    let parameters = run.parameters.iter().map(|(name, value)| (name.clone(), value.to_json()));
+    let metrics = run.metrics.iter().map(|((step, name), series)| {
         let series: Vec<_> = series.iter().map(|(at, value)| json!([at, value])).collect();
         json!({ "step": step, "name": name, "series": series })
     });
     json!({
-        "run_id": metrics_of_run.run,
+        "run_id": run.run_id,
         "parameters": parameters.collect::<serde_json::Map<_, _>>(),
         "metrics": metrics.collect::<Vec<_>>(),
     })
@@ -171,10 +162,9 @@ fn panels(runs: &[RunMetrics]) -> Vec<MetricPanel> {
         series.iter().filter_map(|(at, value)| Some((*at as f64, value.as_f64()?))).collect()
     };
     let panel = |(key, title): (&(String, String), String)| {
-        let curves = runs.iter().filter_map(|metrics_of_run| {
-            let points =
-                metrics_of_run.metrics.get(key).map(numbers).filter(|points| !points.is_empty())?;
-            Some((metrics_of_run.run.clone(), points))
+        let curves = runs.iter().filter_map(|run| {
+            let points = run.metrics.get(key).map(numbers).filter(|points| !points.is_empty())?;
+            Some((run.run_id.clone(), points))
         });
         let curves: Vec<_> = curves.collect();
         (!curves.is_empty()).then_some(MetricPanel { title, curves })

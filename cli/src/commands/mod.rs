@@ -370,7 +370,7 @@ mod tests {
         assert_eq!(run.file.as_deref(), Some(std::path::Path::new("a.yaml")));
         assert_eq!(run.parameters.param, ["n=1", "m=x"]);
         assert_eq!((run.run_id.as_deref(), &*run.tag), (Some("r"), "t"));
-        assert!(run.detach && run.amount.verbose && !run.amount.quiet);
+        assert!(run.detach && run.verbosity.verbose && !run.verbosity.quiet);
         assert!(parse("").unwrap().command.is_none());
         assert!(matches!(parse("list --all").unwrap().command, Some(Command::Ls(_))));
         assert_eq!(parse("ls --color never").unwrap().color, ColorChoice::Never);

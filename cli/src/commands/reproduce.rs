@@ -42,12 +42,12 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
         is_id_generated: arguments.run_id.is_none(),
         submitter: None,
     };
-    let view = FollowOptions::new(Verbosity::Normal);
-    let started = session.service.reproduce(request, view.start_mode())?;
+    let follow_options = FollowOptions::new(Verbosity::Normal);
+    let started = session.service.reproduce(request, follow_options.start_mode())?;
     let run = started.run.clone();
     session.hint(&format!("{run}  reproduces {original}"));
     follow::report_start(session, &started);
-    follow::to_end(session, started, view)?;
+    follow::to_end(session, started, follow_options)?;
 
     let side = |run| diff::load_side(session.service.run_log(run)?);
     let sides = [side(&original)?, side(&run)?];

@@ -15,16 +15,16 @@ pub struct ResumeArguments {
     #[arg(add = crate::completion::runs())]
     pub run: String,
     #[command(flatten)]
-    pub amount: VerbosityArguments,
+    pub verbosity: VerbosityArguments,
 }
 
 pub fn execute(session: &Session, arguments: &ResumeArguments) -> CommandResult {
-    session.set_quiet(arguments.amount.quiet);
+    session.set_quiet(arguments.verbosity.quiet);
     let run = session.resolve_run("resume", &arguments.run)?;
-    let view = FollowOptions::new(Verbosity::from_flags(arguments.amount));
-    let started = session.service.resume(&run, new_request_id()?, view.start_mode())?;
+    let follow_options = FollowOptions::new(Verbosity::from_flags(arguments.verbosity));
+    let started = session.service.resume(&run, new_request_id()?, follow_options.start_mode())?;
     if started.foreground.is_some() {
-        return follow::to_end(session, started, view);
+        return follow::to_end(session, started, follow_options);
     }
     print_line(format!("{run} is resumed"))?;
     Ok(Exit::Success)

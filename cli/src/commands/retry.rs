@@ -15,7 +15,7 @@ use dagmar_submission::RetryOptions;
 use crate::completion::runs;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::follow::{self, FollowOptions, Verbosity};
+use crate::follow::{self, FollowOptions};
 use crate::options::{OutputFormat, ParameterArguments, VerbosityArguments};
 use crate::session::{Session, print_line};
 use crate::{render, source};
@@ -53,11 +53,11 @@ pub struct RetryArguments {
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
     #[command(flatten)]
-    pub amount: VerbosityArguments,
+    pub verbosity: VerbosityArguments,
 }
 
 pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
-    session.set_quiet(arguments.amount.quiet);
+    session.set_quiet(arguments.verbosity.quiet);
     let run = session.resolve_run("retry", &arguments.run)?;
     let run_log = session.service.run_log(&run)?;
     let graph = run_log.decode_graph()?;
@@ -78,16 +78,13 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
         return follow::report_plan(&session.service.plan_retry(request)?, arguments.output);
     }
 
-    let view = FollowOptions {
-        format: arguments.output,
-        ..FollowOptions::new(Verbosity::from_flags(arguments.amount))
-    };
-    let started = session.service.retry(request, view.start_mode())?;
+    let follow_options = FollowOptions::from_flags(arguments.verbosity, arguments.output);
+    let started = session.service.retry(request, follow_options.start_mode())?;
     let Some(plan) = &started.plan else { return report_live_retry(&record, &options.selection) };
     let reused = render::plan::reused_steps(plan.reused_count);
     session.notices().info(format!("{run}  retry {}: {reused}", plan.generation));
     follow::report_start(session, &started);
-    follow::to_end(session, started, view)
+    follow::to_end(session, started, follow_options)
 }
 
 /// Steps that run again within a live run are not waited for.

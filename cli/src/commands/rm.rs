@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::{OutputFormat, RunFilter};
-use crate::session::{Session, print_json, print_line};
+use crate::session::{Session, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct RemoveArguments {
@@ -62,7 +62,7 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
             "spared_files": removed.retained_blob_count,
         }))?,
         OutputFormat::Table if arguments.quiet || arguments.dry_run => {
-            removed.run_ids.iter().try_for_each(print_line)?;
+            print_lines(removed.run_ids)?;
         }
         OutputFormat::Table => {
             let runs = format_count(removed.run_ids.len() as u64, "run");

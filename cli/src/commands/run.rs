@@ -80,12 +80,12 @@ pub struct RunArguments {
     #[arg(long, conflicts_with_all = ["detach", "quiet"])]
     pub logs: bool,
     #[command(flatten)]
-    pub amount: VerbosityArguments,
+    pub verbosity: VerbosityArguments,
 }
 
 /// `has_target` is whether the user has chosen where to run: `--on`, `DAGMAR_ADDR` or `--local`.
 pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) -> CommandResult {
-    session.set_quiet(arguments.amount.quiet);
+    session.set_quiet(arguments.verbosity.quiet);
     let (step, debug) = (arguments.step.as_deref(), arguments.debug);
     let builder = session.submission_builder().with_options(RunOptions {
         run_id: arguments.run_id.as_deref().map(check_run_id).transpose()?,
@@ -108,7 +108,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     };
     let mut pipeline = builder.compile(&source).map_err(Failure::Rejected)?;
     if builder.needs_export(&pipeline) && !arguments.dry_run {
-        return export(session, (&source, &pipeline), None, None, arguments.output);
+        return export(session, &source, &pipeline, None, None, arguments.output);
     }
     let terminal = debug.then(terminal).transpose()?;
     if step.is_some() || debug {
@@ -116,7 +116,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     }
     // A single step declares no parameters, and only its output is of interest.
     let is_single = pipeline.is_inline && !is_on_stdin(arguments) || step.is_some();
-    if !arguments.amount.quiet && !is_single {
+    if !arguments.verbosity.quiet && !is_single {
         session.print_warnings(&pipeline.warnings);
     }
 
@@ -132,7 +132,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     let description = describe(&pipeline);
     let submission = builder.build(pipeline)?;
 
-    let verbosity = Verbosity::from_flags(arguments.amount);
+    let verbosity = Verbosity::from_flags(arguments.verbosity);
     let mode = if arguments.detach {
         StartMode::Detached
     } else {
@@ -154,7 +154,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     let mut session = session.clone();
     // A step that is being debugged has exclusive use of the terminal.
     session.err.is_live &= !debug;
-    let has_output = arguments.logs || is_single && !arguments.amount.quiet && !debug;
+    let has_output = arguments.logs || is_single && !arguments.verbosity.quiet && !debug;
     follow::to_end(
         &session,
         started,

@@ -6,7 +6,7 @@ use clap::Args;
 use dagmar_standalone::send::Transfer;
 
 use crate::failure::CommandResult;
-use crate::follow::{self, FollowOptions, Verbosity};
+use crate::follow::{self, FollowOptions};
 use crate::options::{OutputFormat, VerbosityArguments};
 use crate::render::plan::reused_steps;
 use crate::session::Session;
@@ -26,7 +26,7 @@ pub struct SendArguments {
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
     #[command(flatten)]
-    pub amount: VerbosityArguments,
+    pub verbosity: VerbosityArguments,
 }
 
 pub fn execute(
@@ -36,7 +36,7 @@ pub fn execute(
 ) -> CommandResult {
     let cluster_name = &*arguments.context;
     let cluster = local.connect(cluster_name, token_file)?;
-    local.set_quiet(arguments.amount.quiet);
+    local.set_quiet(arguments.verbosity.quiet);
     local.project.check_state()?;
     let run = local.resolve_run("send", &arguments.run)?;
     let started =
@@ -52,9 +52,6 @@ pub fn execute(
     if arguments.detach {
         return follow::report_detached(session, &run, arguments.output);
     }
-    let view = FollowOptions {
-        format: arguments.output,
-        ..FollowOptions::new(Verbosity::from_flags(arguments.amount))
-    };
-    follow::to_end(session, started, view)
+    let follow_options = FollowOptions::from_flags(arguments.verbosity, arguments.output);
+    follow::to_end(session, started, follow_options)
 }

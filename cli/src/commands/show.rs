@@ -1,6 +1,5 @@
 //! `dagmar show`: a run or a part of it, as tables or as the run log in JSON.
 
-use std::io::Write;
 use std::time::Duration;
 
 use clap::Args;
@@ -17,7 +16,7 @@ use crate::options::OutputFormat;
 use crate::render::failure::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::runs::{self, Origin, StepTable};
-use crate::session::{RunTarget, Session, stdout};
+use crate::session::{RunTarget, Session, print_lines};
 
 /// The process of a local run may hold its lock for a moment after it was killed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -45,9 +44,7 @@ pub fn execute(session: &Session, arguments: &ShowArguments) -> CommandResult {
         }
         lines => lines?,
     };
-    let mut out = stdout();
-    lines.iter().try_for_each(|line| writeln!(out, "{line}"))?;
-    out.flush()?;
+    print_lines(lines)?;
     Ok(Exit::Success)
 }
 

@@ -1,6 +1,6 @@
 //! `dagmar top`: runs, workers and queued steps, refreshed every second.
 
-use std::io::{IsTerminal, Read, Write, stdin};
+use std::io::{Read, Write, stdin};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -8,17 +8,16 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_common::error::Error;
 use dagmar_common::record::display::format_count;
 use dagmar_common::record::list::ListRunsQuery;
-use dagmar_common::record::{RunState, RunStatus};
+use dagmar_common::record::{RunState, RunStatus, RunSummary};
+use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_standalone::signals;
-use rustix::termios::{
-    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
-};
+use rustix::termios::{LocalModes, SpecialCodeIndex, Termios};
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
 use crate::render::{self, queue, workers};
-use crate::session::{Session, stdout};
+use crate::session::{Session, print_json, print_lines, stdout};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling the keyboard.
@@ -43,75 +42,60 @@ pub struct TopArguments {
 
 pub fn execute(session: &Session, arguments: &TopArguments) -> CommandResult {
     if arguments.output == OutputFormat::Json {
-        crate::session::print_json(&json(session)?)?;
+        print_json(&json(session)?)?;
         return Ok(Exit::Success);
     }
     let interrupts = signals::listen();
-    let is_live = session.out.is_live && !arguments.once;
-    let keys = if is_live { Keyboard::enable() } else { None };
+    if arguments.once || !session.out.is_live {
+        print_lines(lines(session)?)?;
+        return Ok(Exit::Success);
+    }
+    let terminal = TerminalGuard::change(read_keys_without_blocking);
     loop {
         let lines = lines(session)?;
+        // The terminal may have been resized.
+        let height = render::Screen::stdout(session.color).height;
         let mut out = stdout();
-        if is_live {
-            // The terminal may have been resized.
-            let height = crate::render::Screen::stdout(session.color).height;
-            let shown = lines.iter().take(height.saturating_sub(1));
-            out.write_all(CLEAR_SCREEN.as_bytes())?;
-            shown.into_iter().try_for_each(|line| writeln!(out, "{line}"))?;
-        } else {
-            lines.iter().try_for_each(|line| writeln!(out, "{line}"))?;
-        }
+        out.write_all(CLEAR_SCREEN.as_bytes())?;
+        lines.iter().take(height.saturating_sub(1)).try_for_each(|line| writeln!(out, "{line}"))?;
         out.flush()?;
-        if !is_live || wait_for_quit(&interrupts, keys.as_ref()) {
+        if wait_for_quit(&interrupts, terminal.is_some()) {
             return Ok(Exit::Success);
         }
     }
 }
 
 /// Waits until the next refresh. Returns true immediately on Ctrl-C or `q`.
-fn wait_for_quit(interrupts: &Receiver<()>, keys: Option<&Keyboard>) -> bool {
+fn wait_for_quit(interrupts: &Receiver<()>, has_keyboard: bool) -> bool {
     let started_at = Instant::now();
     while started_at.elapsed() < REFRESH_INTERVAL {
         let is_interrupted =
             interrupts.recv_timeout(KEY_POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
-        if is_interrupted || keys.is_some_and(Keyboard::quit_pressed) {
+        if is_interrupted || has_keyboard && is_quit_pressed() {
             return true;
         }
     }
     false
 }
 
-/// Puts the terminal in non-canonical mode, and restores it on drop.
-struct Keyboard(Termios);
-
-impl Keyboard {
-    /// Returns None if stdin is not a terminal.
-    fn enable() -> Option<Keyboard> {
-        let original = stdin().is_terminal().then(|| tcgetattr(stdin()).ok())??;
-        let mut unbuffered = original.clone();
-        unbuffered.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
-        unbuffered.special_codes[SpecialCodeIndex::VMIN] = 0;
-        unbuffered.special_codes[SpecialCodeIndex::VTIME] = 0;
-        tcsetattr(stdin(), OptionalActions::Now, &unbuffered).ok()?;
-        Some(Keyboard(original))
-    }
-
-    /// Whether `q` was pressed. Does not block.
-    fn quit_pressed(&self) -> bool {
-        let mut typed = [0; 64];
-        stdin().read(&mut typed).is_ok_and(|length| typed[..length].contains(&b'q'))
-    }
+fn read_keys_without_blocking(mode: &mut Termios) {
+    mode.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
+    mode.special_codes[SpecialCodeIndex::VMIN] = 0;
+    mode.special_codes[SpecialCodeIndex::VTIME] = 0;
 }
 
-impl Drop for Keyboard {
-    fn drop(&mut self) {
-        let _ = tcsetattr(stdin(), OptionalActions::Now, &self.0);
-    }
+fn is_quit_pressed() -> bool {
+    let mut keys = [0; 64];
+    stdin().read(&mut keys).is_ok_and(|length| keys[..length].contains(&b'q'))
+}
+
+fn live_runs(session: &Session) -> Result<Vec<RunSummary>, Error> {
+    let query = ListRunsQuery { statuses: vec![RunStatus::Running], ..ListRunsQuery::default() };
+    Ok(dagmar_api::list_runs(&*session.service, query, LIVE_MAX)?.0)
 }
 
 fn lines(session: &Session) -> Result<Vec<String>, Error> {
-    let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..ListRunsQuery::default() };
-    let (mut runs, _) = dagmar_api::list_runs(&*session.service, live, LIVE_MAX)?;
+    let mut runs = live_runs(session)?;
     let (newest, _) =
         dagmar_api::list_runs(&*session.service, Default::default(), runs.len() + ENDED_RUNS_MAX)?;
     runs.extend(
@@ -135,8 +119,7 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
 }
 
 fn json(session: &Session) -> Result<serde_json::Value, Error> {
-    let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..ListRunsQuery::default() };
-    let (runs, _) = dagmar_api::list_runs(&*session.service, live, LIVE_MAX)?;
+    let runs = live_runs(session)?;
     let (workers, queue) = (session.workers.workers()?, session.workers.queue()?);
     Ok(serde_json::json!({
         "live_runs": runs.iter().map(|run| run.run_id.as_str()).collect::<Vec<_>>(),

@@ -27,17 +27,18 @@ pub struct WaitArguments {
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
     #[command(flatten)]
-    pub amount: VerbosityArguments,
+    pub verbosity: VerbosityArguments,
 }
 
 pub fn execute(session: &Session, arguments: &WaitArguments) -> CommandResult {
     let deadline = arguments.timeout.map(|timeout| Instant::now() + timeout.as_std());
-    let verbosity = Verbosity::from_flags(arguments.amount);
-    let view = FollowOptions { verbosity, has_output: arguments.logs, format: arguments.output };
+    let verbosity = Verbosity::from_flags(arguments.verbosity);
+    let follow_options =
+        FollowOptions { verbosity, has_output: arguments.logs, format: arguments.output };
     // Resolve all names first, so that a typo is not reported only after a long wait.
     let runs = arguments.runs.iter().map(|run| session.resolve_run("wait", run));
     let runs = runs.collect::<Result<Vec<_>, _>>()?;
-    let exits = runs.iter().map(|run| follow::wait(session, run, view, deadline));
+    let exits = runs.iter().map(|run| follow::wait(session, run, follow_options, deadline));
     let exits = exits.collect::<Result<Vec<_>, _>>()?;
     let worst = [Exit::Failed, Exit::Cancelled].into_iter().find(|exit| exits.contains(exit));
     Ok(worst.unwrap_or(Exit::Success))

@@ -6,7 +6,8 @@ use clap::Args;
 use dagmar_api::no_such_step;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::{RunLogEntry, RunState, unfold};
+use dagmar_common::record::RunState;
+use dagmar_runs::steps::for_each_step;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -32,15 +33,17 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
         return explain_cache(session, &target);
     }
     let reasons = session.service.explain(&target.run, target.path.as_deref())?;
-    if let (true, Some(path)) = (reasons.is_empty(), &target.path) {
+    if reasons.is_empty()
+        && let Some(path) = &target.path
+    {
         return Err(no_such_step(&target.run, path).into());
     }
     let state = session.service.summary(&target.run)?.state();
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
         let reasons = reasons.iter().map(|reason| {
-            let (path, sentence) = (&*reason.path, &reason.message);
-            serde_json::json!({ "path": path, "sentence": sentence, "details": reason.details })
+            let (path, message) = (&*reason.path, &reason.message);
+            serde_json::json!({ "path": path, "sentence": message, "details": reason.details })
         });
         let json = serde_json::json!({
             "run_id": target.run.as_str(),
@@ -74,27 +77,19 @@ fn explain_cache(session: &Session, target: &RunTarget) -> CommandResult {
         let error = Error::new(Code::Usage, message);
         return Err(error.with_help(format!("dagmar why --cache {}/STEP", target.run)).into());
     };
-    let (mut status, mut exists) = (None, false);
-    for entry in session.service.run_log(&target.run)?.entries {
-        unfold(entry?, &mut |entry| {
-            if let RunLogEntry::Node(node) = entry
-                && *node.path == **path
-            {
-                exists = true;
-                let mut outputs = node.outputs.into_iter();
-                status = outputs
-                    .find(|(name, _)| OutputKind::CacheStatus.matches(name))
-                    .map(|(_, status)| status.to_json());
-            }
-            Ok::<(), Error>(())
-        })?;
-    }
-    if !exists {
-        return Err(no_such_step(&target.run, path).into());
-    }
+    let mut outputs = None;
+    for_each_step(session.service.run_log(&target.run)?.entries, |step| {
+        if *step.path == **path {
+            outputs = Some(step.outputs);
+        }
+        Ok(())
+    })?;
+    let outputs = outputs.ok_or_else(|| no_such_step(&target.run, path))?;
+    let status = outputs.iter().find(|(name, _)| OutputKind::CacheStatus.matches(name));
+    let status = status.map(|(_, status)| status.to_json()).unwrap_or_default();
     let mut out = stdout();
     let step = format!("{}/{}", target.run, step_name(path));
-    let status = status.unwrap_or(serde_json::Value::Null);
+
     let text = |key: &str| escaped(status[key].as_str().unwrap_or_default());
     match (&status, status["changed"].as_array()) {
         (serde_json::Value::Null, _) => {

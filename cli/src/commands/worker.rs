@@ -2,7 +2,6 @@
 
 mod scale;
 
-use std::io::Write;
 use std::path::Path;
 
 use clap::{Args, Subcommand};
@@ -14,8 +13,9 @@ use dagmar_worker::daemon::WorkerArguments;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
+use crate::reference::find_by_name_or_id;
 use crate::render::workers::{self, id_text};
-use crate::session::{Session, connect_or_local, stdout};
+use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -63,7 +63,7 @@ pub fn execute(
         let (_, client) = connect_or_local(on, token_file)?;
         client.workers().map(|workers| (client, workers))
     };
-    let mut out = stdout();
+
     match action {
         WorkerAction::Scale(arguments) => {
             return scale::execute(session, on, token_file, arguments);
@@ -71,29 +71,27 @@ pub fn execute(
         WorkerAction::Ls { output } => {
             let (_, summaries) = connect()?;
             if *output == OutputFormat::Json {
-                crate::session::print_json(&summaries.iter().map(workers::json).collect())?;
+                print_json(&summaries.iter().map(workers::json).collect())?;
             } else if summaries.is_empty() {
                 session.hint("no worker has joined yet: dagmar worker --join ADDRESS");
             } else {
-                workers::table(&summaries, &session.out)
-                    .iter()
-                    .try_for_each(|line| writeln!(out, "{line}"))?;
+                print_lines(workers::table(&summaries, &session.out))?;
             }
         }
         WorkerAction::Drain { worker, undo } => {
             let (client, summaries) = connect()?;
             let found = find_worker(&summaries, worker)?;
             client.drain_worker(&found.worker_id, *undo)?;
-            writeln!(out, "{}", drain_message(found, *undo))?;
+            print_line(drain_message(found, *undo))?;
         }
         WorkerAction::Remove { worker } => {
             let (client, summaries) = connect()?;
             let found = find_worker(&summaries, worker)?;
             client.remove_worker(&found.worker_id)?;
-            writeln!(out, "{} is removed; its steps run again elsewhere", found.name)?;
+            print_line(format!("{} is removed; its steps run again elsewhere", found.name))?;
         }
     }
-    out.flush()?;
+
     Ok(Exit::Success)
 }
 
@@ -112,22 +110,12 @@ pub fn find_worker<'a>(
     summaries: &'a [v1::WorkerSummary],
     query: &str,
 ) -> Result<&'a v1::WorkerSummary, Error> {
-    let by_name = summaries.iter().filter(|worker| worker.name == query);
-    let mut found: Vec<&v1::WorkerSummary> = by_name.collect();
-    if found.is_empty() && query.len() >= 4 {
-        found = summaries.iter().filter(|worker| id_text(worker).starts_with(query)).collect();
-    }
-    match found.as_slice() {
-        [worker] => Ok(worker),
-        [] => Err(Error::new(Code::NotFound, format!("there is no worker {}", sanitize(query)))
-            .with_help("dagmar worker ls")),
-        several => {
-            let ids = several.iter().map(|worker| id_text(worker)[..8].to_owned());
-            let message = format!("{} workers are called {}", several.len(), sanitize(query));
-            Err(Error::new(Code::Usage, message)
-                .with_detail(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
-        }
-    }
+    let has_name = |worker: &v1::WorkerSummary| worker.name == query;
+    let found = find_by_name_or_id(summaries, query, has_name, id_text, "workers are called")?;
+    found.ok_or_else(|| {
+        Error::new(Code::NotFound, format!("there is no worker {}", sanitize(query)))
+            .with_help("dagmar worker ls")
+    })
 }
 
 #[cfg(test)]

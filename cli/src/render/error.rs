@@ -33,13 +33,13 @@ pub fn rejection_json(diagnostics: &Diagnostics) -> serde_json::Value {
 
 pub fn json_of_diagnostics(diagnostics: &Diagnostics) -> Vec<serde_json::Value> {
     let to_json = |diagnostic: &Diagnostic| {
-        let place = diagnostic.location.as_ref();
-        let place = place.map(|it| format!("{}:{}:{}", it.file, it.line, it.column));
+        let location = diagnostic.location.as_ref();
+        let location = location.map(|it| format!("{}:{}:{}", it.file, it.line, it.column));
         serde_json::json!({
             "code": diagnostic.code.to_string(),
             "severity": if diagnostic.severity == Severity::Error { "error" } else { "warning" },
             "message": diagnostic.message,
-            "place": place.unwrap_or_default(),
+            "place": location.unwrap_or_default(),
             "help": diagnostic.help.as_deref().unwrap_or_default(),
         })
     };

@@ -17,13 +17,13 @@ pub fn line(run: &RunId, change: &RunChange) -> Option<String> {
             format!("{run} MISSED {count} changes; the run log has them: dagmar show {run}")
         }
         RunChange::Ended { at, status, reason } => {
-            let word = match status {
+            let label = match status {
                 RunStatus::Running => "RUNNING",
                 RunStatus::Succeeded => "SUCCEEDED",
                 RunStatus::Failed => "FAILED",
                 RunStatus::Cancelled => "CANCELLED",
             };
-            let mut line = format!("{} {run} {word}", at.rfc3339());
+            let mut line = format!("{} {run} {label}", at.rfc3339());
             message(&mut line, reason);
             line
         }
@@ -49,7 +49,7 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         message(&mut line, &ended.last_line);
         return Some(line);
     }
-    let word = match step.status {
+    let label = match step.status {
         NodeStatus::Waiting if !step.reason.is_empty() => "WAITING",
         NodeStatus::Waiting | NodeStatus::Ready => return None,
         NodeStatus::Leased => {
@@ -60,7 +60,7 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         NodeStatus::Skipped => "SKIPPED",
         NodeStatus::Cancelled => "CANCELLED",
     };
-    let mut line = format!("{time} {run} {path} {word}");
+    let mut line = format!("{time} {run} {path} {label}");
     message(&mut line, &step.reason);
     Some(line)
 }

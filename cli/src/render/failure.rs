@@ -73,7 +73,7 @@ impl Failures {
     /// take.
     fn slot_for(&self, path: &str) -> Option<usize> {
         let step = step_of(path);
-        let shown: Vec<String> = self.shown.iter().map(|one| step_of(&one.node.path)).collect();
+        let shown: Vec<String> = self.shown.iter().map(|shown| step_of(&shown.node.path)).collect();
         if shown.contains(&step) {
             return None;
         }
@@ -99,7 +99,7 @@ impl Failures {
         }
         let Some(first) = self.shown.first() else { return Vec::new() };
         let outputs: Vec<Vec<String>> =
-            self.shown.iter().map(|one| last_lines(&one.node, screen)).collect();
+            self.shown.iter().map(|step| last_lines(&step.node, screen)).collect();
         let mut lines = vec![String::new()];
         for ((failure, output), share) in self.shown.iter().zip(&outputs).zip(shares(&outputs)) {
             lines.push(headline(failure, screen.width));

@@ -30,14 +30,14 @@ pub fn lines(progress: &RunProgress, now: WallTime, screen: &Screen) -> Vec<Stri
         .zip(&names)
         .map(|(step, name)| line(step, name, column, now, screen))
         .collect();
-    let now = &progress.summary;
-    if now.state() == RunState::Paused {
-        let line = format!("  {}: dagmar resume {}", escaped(&now.reason), now.run_id);
+    let summary = &progress.summary;
+    if summary.state() == RunState::Paused {
+        let line = format!("  {}: dagmar resume {}", escaped(&summary.reason), summary.run_id);
         lines.push(truncate(&line, screen.width));
     }
     if progress.omitted_step_count > 0 {
         let more = if progress.steps.is_empty() { "" } else { "more " };
-        let (omitted, counts) = (progress.omitted_step_count, counts_text(&progress.summary));
+        let (omitted, counts) = (progress.omitted_step_count, counts_text(summary));
         let steps = display::format_count(omitted, &format!("{more}step"));
         lines.push(truncate(&format!("  {steps}; of all {counts}"), screen.width));
     }
@@ -57,19 +57,19 @@ fn line(step: &StepProgress, name: &str, column: usize, now: WallTime, screen: &
     let mark = mark_of(step);
     let duration = step.duration.or_else(|| {
         let is_running = mark == mark_of_node(NodeStatus::Leased);
-        step.started_at.filter(|_| is_running).map(|began| now.since(began))
+        step.started_at.filter(|_| is_running).map(|started_at| now.since(started_at))
     });
     let duration = duration.map(display::format_span_short).unwrap_or_default();
-    let note = note(step);
+    let details = details(step);
     let symbol_width = if screen.has_symbols { 1 } else { 4 };
     let head = padded("", 2);
     let available = screen.width.saturating_sub(head.len() + symbol_width + 1);
     let mut body = padded(&truncate(name, column), column);
-    if !duration.is_empty() || !note.is_empty() {
+    if !duration.is_empty() || !details.is_empty() {
         body += &format!("  {duration:>6}");
     }
-    if !note.is_empty() {
-        body += &format!("  {note}");
+    if !details.is_empty() {
+        body += &format!("  {details}");
     }
     let body = truncate(body.trim_end(), available);
     let symbol = screen.symbol(mark);
@@ -89,21 +89,21 @@ fn mark_of(step: &StepProgress) -> StatusMark {
     }
 }
 
-fn note(step: &StepProgress) -> String {
-    let mut notes = Vec::new();
+fn details(step: &StepProgress) -> String {
+    let mut details = Vec::new();
     if step.counts.failed > 0 {
-        notes.push(format!("{} failed", step.counts.failed));
+        details.push(format!("{} failed", step.counts.failed));
     }
     if step.attempt > 1 {
-        notes.push(format!("attempt {}", step.attempt));
+        details.push(format!("attempt {}", step.attempt));
     }
     match step.status {
-        NodeStatus::Skipped if step.reason.is_empty() => notes.push("skipped".to_owned()),
-        NodeStatus::Skipped => notes.push(format!("skipped: {}", escaped(&step.reason))),
-        _ if !step.reason.is_empty() => notes.push(escaped(&step.reason)),
+        NodeStatus::Skipped if step.reason.is_empty() => details.push("skipped".to_owned()),
+        NodeStatus::Skipped => details.push(format!("skipped: {}", escaped(&step.reason))),
+        _ if !step.reason.is_empty() => details.push(escaped(&step.reason)),
         _ => {}
     }
-    notes.join(", ")
+    details.join(", ")
 }
 
 /// `3 done, 1 failed, 2 running, 4 waiting`
@@ -119,7 +119,7 @@ pub fn counts_text(summary: &RunSummary) -> String {
         (counts.waiting, "waiting"),
     ];
     let nonzero = parts.iter().filter(|(count, _)| *count > 0);
-    let nonzero: Vec<String> = nonzero.map(|(count, word)| format!("{count} {word}")).collect();
+    let nonzero: Vec<String> = nonzero.map(|(count, label)| format!("{count} {label}")).collect();
     if nonzero.is_empty() { "nothing yet".to_owned() } else { nonzero.join(", ") }
 }
 
@@ -131,11 +131,11 @@ pub fn end_line(summary: &RunSummary, screen: &Screen) -> String {
     });
     let reason = match summary.reason.as_str() {
         "" => String::new(),
-        same if same == mark.word => String::new(),
+        same if same == mark.label => String::new(),
         reason => format!(": {}", escaped(reason)),
     };
-    let (symbol, word) = (screen.symbol(mark), mark.word);
-    format!("{symbol} {} {word}{duration}{reason}", summary.run_id)
+    let (symbol, label) = (screen.symbol(mark), mark.label);
+    format!("{symbol} {} {label}{duration}{reason}", summary.run_id)
 }
 
 #[cfg(test)]

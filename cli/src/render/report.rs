@@ -66,9 +66,9 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
 /// Adds the explanation of the run's state.
 pub fn reasons(out: &mut impl Write, reasons: &[Explanation]) -> io::Result<()> {
     out.write_all(b"<h2>Why</h2>\n<ul>\n")?;
-    for Explanation { path, message: sentence, details, .. } in reasons {
+    for Explanation { path, message, details, .. } in reasons {
         let prefix = if path.is_empty() { String::new() } else { format!("{path}: ") };
-        let lines = std::iter::once(format!("{prefix}{sentence}")).chain(details.iter().cloned());
+        let lines = std::iter::once(format!("{prefix}{message}")).chain(details.iter().cloned());
         let lines: Vec<String> = lines.map(|line| escape_xml(&line)).collect();
         writeln!(out, "<li>{}</li>", lines.join("<br>"))?;
     }

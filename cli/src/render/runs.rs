@@ -164,7 +164,7 @@ impl StepTable {
         let Some(step) = step else {
             return self.insert((priority, position), StepRow::new(node, path, mark, count));
         };
-        let group = self.groups.entry((step.clone(), mark.word)).or_default();
+        let group = self.groups.entry((step.clone(), mark.label)).or_default();
         if group.rows < if self.is_selection { STEPS_MAX } else { ROWS_PER_STEP } {
             group.rows += 1;
             let rank = if priority == 3 { 4 } else { priority };
@@ -205,9 +205,9 @@ impl StepTable {
             if is_summary {
                 cells[0].text += &format!(" ({count} more)");
             }
-            let word = frames.and_then(|(path, count)| Some((names?.frame_noun(&path)?, count)));
-            if let Some((word, count)) = word {
-                cells[0].text += &format!(" ({})", display::format_count(count.into(), word));
+            let noun = frames.and_then(|(path, count)| Some((names?.frame_noun(&path)?, count)));
+            if let Some((noun, count)) = noun {
+                cells[0].text += &format!(" ({})", display::format_count(count.into(), noun));
             }
             // Reserve half of the width for the state; `-o json` has the full name.
             cells[0].text = truncate_middle(&cells[0].text, screen.width / 2);
@@ -293,7 +293,7 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
         "{}  {} {}",
         screen.bold(summary.run_id.as_str()),
         screen.symbol(mark),
-        mark.word
+        mark.label
     )];
     let mut field = |name: &str, value: String| {
         if !value.is_empty() {

@@ -29,7 +29,7 @@ pub struct Screen {
 pub struct StatusMark {
     symbol: &'static str,
     plain: &'static str,
-    pub word: &'static str,
+    pub label: &'static str,
     color: Option<AnsiColor>,
 }
 
@@ -122,10 +122,10 @@ impl Screen {
 const fn mark(
     symbol: &'static str,
     plain: &'static str,
-    word: &'static str,
+    label: &'static str,
     color: Option<AnsiColor>,
 ) -> StatusMark {
-    StatusMark { symbol, plain, word, color }
+    StatusMark { symbol, plain, label, color }
 }
 
 const DONE: StatusMark = mark("✓", "ok", "done", Some(AnsiColor::Green));

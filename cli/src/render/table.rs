@@ -15,7 +15,7 @@ impl Cell {
     }
 
     pub fn marked(mark: StatusMark) -> Self {
-        Cell { text: mark.word.to_owned(), mark: Some(mark) }
+        Cell { text: mark.label.to_owned(), mark: Some(mark) }
     }
 
     fn width(&self, screen: &Screen) -> usize {

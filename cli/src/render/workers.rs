@@ -71,7 +71,7 @@ fn mark_of(worker: &v1::WorkerSummary) -> StatusMark {
     }
 }
 
-pub fn status_word(worker: &v1::WorkerSummary) -> &'static str {
+pub fn status_label(worker: &v1::WorkerSummary) -> &'static str {
     match worker.status() {
         v1::WorkerStatus::Lost => "lost",
         v1::WorkerStatus::Disconnected => "away",
@@ -101,7 +101,7 @@ pub fn json(worker: &v1::WorkerSummary) -> Json {
     json!({
         "name": worker.name,
         "id": id_text(worker),
-        "status": status_word(worker),
+        "status": status_label(worker),
         "unhealthy_reason": worker.unhealthy_reason,
         "lost_after_seconds": worker.lost_after.as_ref().map(|time| time.seconds),
         "drains": worker.draining,

@@ -1,6 +1,5 @@
 //! `dagmar worker scale`: autoscales workers as jobs of an external scheduler.
 
-use std::io::Write;
 use std::path::Path;
 
 use clap::Args;
@@ -14,7 +13,7 @@ use dagmar_worker::resources;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::session::{Session, connect_or_local, stdout};
+use crate::session::{Session, connect_or_local, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct ScaleArguments {
@@ -75,12 +74,12 @@ pub struct ScaleArguments {
     pub dry_run: bool,
     /// Arguments for the program that takes the jobs, such as --partition=gpu
     #[arg(last = true, value_name = "ARGUMENT")]
-    pub more: Vec<String>,
+    pub scheduler_arguments: Vec<String>,
 }
 
 /// Job names must also be valid Kubernetes names.
 fn pool_name(text: &str) -> Result<String, String> {
-    let is_allowed = |symbol: char| symbol.is_ascii_lowercase() || symbol.is_ascii_digit();
+    let is_allowed = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
     if !(1..=30).contains(&text.len()) || !text.chars().all(is_allowed) {
         return Err("up to 30 small letters and digits".to_owned());
     }
@@ -94,22 +93,21 @@ pub fn execute(
     token_file: Option<&Path>,
     arguments: &ScaleArguments,
 ) -> CommandResult {
-    let (places, client) = connect_or_local(on, token_file)?;
+    let (endpoints, client) = connect_or_local(on, token_file)?;
     let mut autoscaler = Autoscaler::new(
         client,
         arguments.with.clone(),
-        arguments.more.clone(),
+        arguments.scheduler_arguments.clone(),
         pool_config(arguments),
-        worker_template(session, arguments, &places.first())?,
+        worker_template(session, arguments, &endpoints.first())?,
         session.notices(),
     );
     if arguments.dry_run {
-        let mut out = stdout();
         for SchedulerCommand { argv, stdin } in autoscaler.dry_run()? {
             let argv: Vec<_> = argv.iter().map(|argument| shell_quote(argument)).collect();
-            writeln!(out, "{} <<'END'\n{}\nEND", argv.join(" "), stdin.trim_end())?;
+            print_line(format!("{} <<'END'\n{}\nEND", argv.join(" "), stdin.trim_end()))?;
         }
-        out.flush()?;
+
         return Ok(Exit::Success);
     }
     // Also with `--once`, a signal must not interrupt a poll.
