@@ -104,4 +104,7 @@ install_system_test_tools() {
 }
 
 # `--workspace` selects the same features as every other build, so dependencies are reused.
-optimized_test() { cargo test --config .ci/optimized.toml --locked --workspace "$@"; }
+optimized_test() {
+  cargo test --config .ci/optimized.toml --locked --workspace "$@" | tee "$scratch/tests"
+  grep -q '^test result: ok. [1-9]' "$scratch/tests" || fail "no test matches: $*"
+}
