@@ -69,7 +69,7 @@ impl Drop for OwnerSocket {
 /// We hold the run's lock, so existing sockets were left by a dead owner, and are replaced.
 fn bind(path: &Path) -> std::io::Result<UnixListener> {
     let temp_path = path.with_extension("new");
-    files::remove_if_exists(&temp_path)?;
+    files::remove_if_exists(&temp_path).map_err(std::io::Error::other)?;
     let listener = UnixListener::bind(SocketPath::new(&temp_path)?.path())?;
     std::fs::set_permissions(&temp_path, Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;

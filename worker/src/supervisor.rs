@@ -326,7 +326,7 @@ impl OnDisconnect {
     fn listener(&self) -> io::Result<Stdio> {
         let OnDisconnect::Keep { socket, .. } = self else { return Ok(Stdio::null()) };
         // A daemon tries to adopt before it starts a supervisor, so this socket is dead.
-        files::remove_if_exists(socket)?;
+        files::remove_if_exists(socket).map_err(io::Error::other)?;
         let (_directory, socket) = short_socket_path(socket)?;
         Ok(Stdio::from(OwnedFd::from(UnixListener::bind(socket)?)))
     }

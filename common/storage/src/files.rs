@@ -168,13 +168,6 @@ pub fn create_private_dir(path: &Path) -> Result<(), Error> {
     created.map_err(|error| Error::storage("make", path, &error))
 }
 
-pub fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
-}
-
 /// Creates a temporary directory that only its owner can enter.
 pub fn private_temp_dir() -> Result<TempDir, Error> {
     let permissions = Permissions::from_mode(0o700);

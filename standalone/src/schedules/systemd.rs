@@ -42,7 +42,7 @@ pub(super) fn remove(name: &str) -> Result<(), Error> {
     systemctl(&["disable", "--now", &timer])?;
     for unit in [timer, service] {
         let path = directory.join(unit);
-        files::remove_if_exists(&path).map_err(|error| Error::storage("remove", &path, &error))?;
+        files::remove_if_exists(&path)?;
     }
     systemctl(&["daemon-reload"])
 }

@@ -108,7 +108,7 @@ pub fn exports_path(output: &Path) -> PathBuf {
 /// Creates a file of the task user in place of whatever is there. A link from a step is not
 /// followed.
 pub fn recreate(path: &Path) -> io::Result<fs::File> {
-    files::remove_if_exists(path)?;
+    files::remove_if_exists(path).map_err(io::Error::other)?;
     let file = fs::File::create_new(path)?;
     if let Some(user) = run_as::current() {
         // By now the path may name another file.
