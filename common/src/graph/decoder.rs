@@ -5,8 +5,7 @@ use std::ops::Range;
 use prost::Message;
 use sha2::Digest as _;
 
-use super::codec::{self, DecodeError, malformed, wire};
-use super::composite_codec::composite_from_wire;
+use super::codec::{self, DecodeError, composite_from_wire, malformed, wire};
 use super::condition::condition_from_wire;
 use super::required_level::RequiredLevel;
 use super::{EdgeKind, Graph, NodeKind, Section};

@@ -4,12 +4,10 @@ mod assembler;
 mod builder;
 mod codec;
 mod composite;
-mod composite_codec;
 mod condition;
 mod decoder;
 mod duplicate_names;
 mod graft;
-mod node;
 mod parameter;
 mod path;
 mod placement;
@@ -18,6 +16,7 @@ mod rank;
 mod required_level;
 mod secrets;
 mod section;
+mod task;
 mod verifier;
 mod verify;
 
@@ -29,11 +28,6 @@ pub use codec::{
 };
 pub use composite::{Branch, Composite, CompositeMode, DynamicSection, SectionArgument};
 pub use condition::{Condition, FinalizerKind};
-pub use node::{
-    Backoff, Catalog, ExecutionGuarantees, Function, NodeKind, Notebook, PythonEnvironment,
-    PythonFunction, Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
-    TaskEnvironment,
-};
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use path::{PathComponent, is_inside};
 pub use placement::{
@@ -43,7 +37,12 @@ pub use placement::{
 };
 pub use propagate::propagate_between_tasks;
 pub use required_level::TEST_LEVEL_MUTEX;
-pub use section::{EdgeKind, Edges, Section};
+pub use section::{EdgeKind, Edges, NodeKind, Section};
+pub use task::{
+    Backoff, Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction,
+    Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
+    TaskEnvironment,
+};
 pub use verify::{
     MUTEX_NAME_RULE, NodeViolation, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
     check_step_name, is_env_name, is_image, is_mutex_name,

@@ -2,9 +2,28 @@
 
 use std::ops::Range;
 
-use super::NodeKind;
-use crate::ids::{NodeNo, SectionNo};
+use crate::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::scope::Rank;
+
+/// The kind of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeKind {
+    Task(TaskNo),
+    Composite(CompositeNo),
+    /// Waits until a user approves or rejects it.
+    Approval(ApprovalNo),
+    /// Succeeds at once, without a trial.
+    Stub,
+    /// Terminals decide how their frame ends, and need no trial either.
+    Success,
+    Fail,
+}
+
+impl NodeKind {
+    pub fn is_terminal(self) -> bool {
+        matches!(self, NodeKind::Success | NodeKind::Fail)
+    }
+}
 
 /// When an edge is taken, failed or skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -10,8 +10,7 @@ use dagmar_client::connection::{
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::Role;
-use dagmar_daemon::clock;
-use dagmar_daemon::systemd;
+use dagmar_daemon::{clock, systemd};
 
 /// The extension of the file that holds the hash of the token used to obtain the certificate.
 const TOKEN_HASH_EXTENSION: &str = "token";

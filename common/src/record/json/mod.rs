@@ -1,6 +1,5 @@
 //! The JSON run log, in the shape of Magnus's run logs with additional fields.
 
-mod composite;
 mod configuration;
 mod step;
 mod step_index;

@@ -1,6 +1,7 @@
 //! Applies one log entry to the state: its commands, due timers, the agenda, and scheduling.
 
 mod decisions;
+mod lease_expiry;
 mod outcomes;
 mod restore;
 mod retry_step;

@@ -1,6 +1,6 @@
-//! The lifecycle of a worker: hello, ready, suspended, lost, drained, removed.
+//! The lifecycle of a worker: hello, ready, suspended, drained, removed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::graph::LIFETIME;
@@ -11,7 +11,7 @@ use dagmar_common::time::{Span, WallTime};
 use crate::command::WorkerHello;
 use crate::effect::{ApplyOutput, Effect, Reply};
 use crate::rules::EntryContext;
-use crate::rules::end::{LeaseExpiry, LeaseLoss};
+use crate::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
 use crate::ruleset::Ruleset;
 use crate::state::State;
 use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
@@ -168,46 +168,6 @@ impl State {
         Reply::Done
     }
 
-    /// Restores an expired lease of the worker, with CPUs if any are free. A worker's leases are
-    /// linked in the order of their fences, so the fence must be above all that it has.
-    fn reacquire_lease(
-        &mut self,
-        entry: EntryContext,
-        worker: WorkerNo,
-        fence: Fence,
-        out: &mut ApplyOutput,
-    ) -> bool {
-        if self.leases.live(fence).is_some_and(|lease| lease.worker == worker) {
-            return true;
-        }
-        let row = self.workers.get(worker);
-        let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
-        let class =
-            self.leases.get(fence).map(|lease| &self.scheduler.classes[lease.class as usize]);
-        // A trial with a mutex is not reacquired: another one may hold the mutex by now.
-        let may_share =
-            class.is_some_and(|class| class.mutex == 0 && self.is_compatible(row, class));
-        let has_cpus =
-            row.first_prefetched == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
-        // A queued lease can wait only for CPUs, not for other resources.
-        let may_queue = class.is_some_and(|class| class.placement.amounts.is_empty());
-        if !has_capacity
-            || !may_share
-            || !(has_cpus || may_queue)
-            || !self.can_reacquire(worker, fence)
-        {
-            return false;
-        }
-        let Some(lease) = self.leases.get_mut(fence) else { return false };
-        (lease.is_live, lease.is_recalled) = (true, false);
-        let (slot, node, class) = (lease.slot, lease.node, lease.class);
-        let class = &self.scheduler.classes[class as usize];
-        self.workers.get_mut(worker).link(&mut self.leases, fence, class, has_cpus);
-        self.workers.leases += 1;
-        self.turn(slot, entry, out).on_lease_reacquired(node);
-        true
-    }
-
     fn make_worker_ready(&mut self, worker: WorkerNo, session: Session) {
         let row = self.workers.get_mut(worker);
         row.session = session;
@@ -233,7 +193,7 @@ impl State {
     }
 
     /// The worker keeps its leases and gets no new ones.
-    fn suspend(&mut self, worker: WorkerNo, entry: EntryContext) {
+    pub(super) fn suspend(&mut self, worker: WorkerNo, entry: EntryContext) {
         let leader_epoch = self.leader_epoch;
         let row = self.workers.get_mut(worker);
         let since = row.suspended_since(leader_epoch).unwrap_or(entry.now);
@@ -241,57 +201,6 @@ impl State {
         if let Some(class) = row.reserved_for.take() {
             self.scheduler.classes[class as usize].reserved = None;
         }
-    }
-
-    /// Ends the leases whose worker has been disconnected for their `lost_after` of log time; with
-    /// the last one the worker is lost. Dropped if it is too early or the entry lacks the units for
-    /// all leases: the leader retries, and the command comes first in a later entry.
-    pub(super) fn on_worker_lost(
-        &mut self,
-        entry: EntryContext,
-        worker: WorkerId,
-        (started, unsent): (&[Fence], &[Fence]),
-        units: &mut u32,
-        out: &mut ApplyOutput,
-    ) -> Reply {
-        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
-        let row = self.workers.get(worker);
-        let Some(since) = row.suspended_since(self.leader_epoch) else { return Reply::Dropped };
-        let has_elapsed = |lost_after: Span| since + lost_after <= entry.now;
-        let mut expired = self.leases_with_charge(worker);
-        expired.retain(|(fence, _)| has_elapsed(self.lost_after(worker, *fence)));
-        let (count, loses_all) = (expired.len() as u32, expired.len() as u32 == row.leases);
-        let has_capacity = *units <= 1 || *units + count <= self.ruleset.entry_units;
-        let is_early = expired.is_empty() && !has_elapsed(row.lost_after);
-        if is_early || !has_capacity {
-            return Reply::Dropped;
-        }
-        *units += count;
-        self.suspend(worker, entry);
-        if loses_all {
-            self.workers.get_mut(worker).readiness = Readiness::Lost;
-        }
-        let (started, unsent): (BTreeSet<_>, BTreeSet<_>) =
-            (started.iter().collect(), unsent.iter().collect());
-        for (fence, is_charged) in expired {
-            // A trial not known to have started is not blamed for the loss of its worker.
-            let (started, unsent) = (started.contains(&fence), unsent.contains(&fence));
-            let is_crash = started && !unsent;
-            let unknown = is_charged && !unsent;
-            let started = is_crash || unknown;
-            // After `lost_after` every exclusive process has stopped by itself.
-            let loss = LeaseLoss { started, is_crash, may_run_for: None };
-            self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
-        }
-        Reply::Done
-    }
-
-    /// Lists the worker's leases, and whether each occupies CPUs. Without better knowledge, a lease
-    /// with CPUs counts as started and one prefetched does not. Collected first, because ending
-    /// one lease gives its CPUs to the next.
-    pub(super) fn leases_with_charge(&self, worker: WorkerNo) -> Vec<(Fence, bool)> {
-        let is_charged = |fence| self.leases.live(fence).is_some_and(|lease| lease.is_charged);
-        self.leases_of(worker).map(|fence| (fence, is_charged(fence))).collect()
     }
 }
 

@@ -8,7 +8,7 @@ use dagmar_common::record::{AttemptStatus, NodeStatus};
 use dagmar_common::time::Span;
 
 use super::RunTurn;
-use super::end::AfterExpiry;
+use super::lease_expiry::AfterExpiry;
 use crate::state::lease::LeaseRow;
 use crate::state::node::{EndReason, NONE};
 use crate::state::trial::{TrialDetails, TrialRow};

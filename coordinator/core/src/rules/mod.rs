@@ -1,5 +1,6 @@
 //! The rules of a run: which node runs, how it ends and what follows, one turn at a time.
 
+mod attempts;
 mod avoidance;
 mod causes;
 mod decisions;
@@ -10,6 +11,7 @@ pub(crate) mod frame;
 pub(crate) mod group;
 pub(crate) mod items;
 pub(crate) mod join;
+pub(crate) mod lease_expiry;
 pub(crate) mod merge;
 pub(crate) mod restart;
 mod reuse;

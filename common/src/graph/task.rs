@@ -1,29 +1,8 @@
-//! The nodes of a graph: kinds, functions, policies.
+//! Tasks: what a step runs, its environment, its artifacts, and its retry policy and limits.
 
 use super::{ParameterKind, Placement, SecretLocation};
-use crate::ids::{ApprovalNo, CompositeNo, TaskNo};
 use crate::plugin::Plugin;
 use crate::time::Span;
-
-/// The kind of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeKind {
-    Task(TaskNo),
-    Composite(CompositeNo),
-    /// Waits until a user approves or rejects it.
-    Approval(ApprovalNo),
-    /// Succeeds at once, without a trial.
-    Stub,
-    /// Terminals decide how their frame ends, and need no trial either.
-    Success,
-    Fail,
-}
-
-impl NodeKind {
-    pub fn is_terminal(self) -> bool {
-        matches!(self, NodeKind::Success | NodeKind::Fail)
-    }
-}
 
 /// One computation with its policy. Equal tasks of a graph share one entry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

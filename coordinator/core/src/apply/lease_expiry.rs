@@ -1,0 +1,195 @@
+//! Leases that end without an outcome, because their worker is lost or returns them, and leases
+//! that a worker reacquires.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::ids::{Fence, Incarnation, WorkerId, WorkerNo};
+use dagmar_common::lease::ReturnedLease;
+use dagmar_common::time::Span;
+
+use crate::effect::{ApplyOutput, Effect, Reply};
+use crate::rules::EntryContext;
+use crate::rules::lease_expiry::{LeaseExpiry, LeaseLoss};
+use crate::state::State;
+use crate::state::lease::LeaseRow;
+use crate::state::run::ReadyQueue;
+use crate::state::worker::Readiness;
+
+impl State {
+    /// Ends the leases whose worker has been disconnected for their `lost_after` of log time; with
+    /// the last one the worker is lost. Dropped if it is too early or the entry lacks the units for
+    /// all leases: the leader retries, and the command comes first in a later entry.
+    pub(super) fn on_worker_lost(
+        &mut self,
+        entry: EntryContext,
+        worker: WorkerId,
+        (started, unsent): (&[Fence], &[Fence]),
+        units: &mut u32,
+        out: &mut ApplyOutput,
+    ) -> Reply {
+        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let row = self.workers.get(worker);
+        let Some(since) = row.suspended_since(self.leader_epoch) else { return Reply::Dropped };
+        let has_elapsed = |lost_after: Span| since + lost_after <= entry.now;
+        let mut expired = self.leases_with_charge(worker);
+        expired.retain(|(fence, _)| has_elapsed(self.lost_after(worker, *fence)));
+        let (count, loses_all) = (expired.len() as u32, expired.len() as u32 == row.leases);
+        let has_capacity = *units <= 1 || *units + count <= self.ruleset.entry_units;
+        let is_early = expired.is_empty() && !has_elapsed(row.lost_after);
+        if is_early || !has_capacity {
+            return Reply::Dropped;
+        }
+        *units += count;
+        self.suspend(worker, entry);
+        if loses_all {
+            self.workers.get_mut(worker).readiness = Readiness::Lost;
+        }
+        let (started, unsent): (BTreeSet<_>, BTreeSet<_>) =
+            (started.iter().collect(), unsent.iter().collect());
+        for (fence, is_charged) in expired {
+            // A trial not known to have started is not blamed for the loss of its worker.
+            let (started, unsent) = (started.contains(&fence), unsent.contains(&fence));
+            let is_crash = started && !unsent;
+            let unknown = is_charged && !unsent;
+            let started = is_crash || unknown;
+            // After `lost_after` every exclusive process has stopped by itself.
+            let loss = LeaseLoss { started, is_crash, may_run_for: None };
+            self.expire_lease(entry, fence, LeaseExpiry::Lost(loss), out);
+        }
+        Reply::Done
+    }
+
+    /// Lists the worker's leases, and whether each occupies CPUs. Without better knowledge, a lease
+    /// with CPUs counts as started and one prefetched does not. Collected first, because ending
+    /// one lease gives its CPUs to the next.
+    pub(super) fn leases_with_charge(&self, worker: WorkerNo) -> Vec<(Fence, bool)> {
+        let is_charged = |fence| self.leases.live(fence).is_some_and(|lease| lease.is_charged);
+        self.leases_of(worker).map(|fence| (fence, is_charged(fence))).collect()
+    }
+
+    pub(super) fn on_returned(
+        &mut self,
+        entry: EntryContext,
+        (worker, incarnation): (WorkerId, Incarnation),
+        returned: Vec<ReturnedLease>,
+        out: &mut ApplyOutput,
+    ) -> Reply {
+        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        let is_older = self.workers.get(worker).incarnation != incarnation;
+        if is_older {
+            return Reply::Dropped;
+        }
+        let charged = self.charged_leases(worker, &returned);
+        for ReturnedLease { fence, started, staging_failure } in returned {
+            let own_lease = self.leases.live(fence).filter(|row| row.worker == worker);
+            if let Some(lease) = own_lease {
+                // The worker returned it unstarted without a recall, so it cannot start it now.
+                let backs_off = !started && !lease.is_recalled;
+                let is_crash = started && charged.contains(&fence);
+                let expiry = match staging_failure.as_deref() {
+                    Some(reason) if !started => LeaseExpiry::NotStaged(reason),
+                    _ => LeaseExpiry::Returned { started, is_crash, backs_off },
+                };
+                self.expire_lease(entry, fence, expiry, out);
+            }
+            // Acknowledged in both cases, so that the worker stops repeating it.
+            out.effects.push(Effect::Recorded { worker, fence });
+        }
+        Reply::Done
+    }
+
+    /// The leases of `worker` that occupied CPUs. A supervisor is sent more than it can run, and
+    /// all are returned as started when it dies, but only these can have caused the crash.
+    fn charged_leases(&self, worker: WorkerNo, returned: &[ReturnedLease]) -> BTreeSet<Fence> {
+        if !returned.iter().any(|lease| lease.started) {
+            return BTreeSet::new();
+        }
+        let held =
+            self.leases_with_charge(worker).into_iter().filter(|(_, is_charged)| *is_charged);
+        held.map(|(fence, _)| fence).collect()
+    }
+
+    /// Ends a lease without an outcome. The trial may still be recorded under its fence.
+    pub(super) fn expire_lease(
+        &mut self,
+        entry: EntryContext,
+        fence: Fence,
+        expiry: LeaseExpiry<'_>,
+        out: &mut ApplyOutput,
+    ) {
+        let Some(lease) = self.leases.live(fence).cloned() else { return };
+        self.release_lease(fence, &lease);
+        if let Some(row) = self.leases.get_mut(fence) {
+            row.is_live = false;
+        }
+        if let LeaseExpiry::Lost(LeaseLoss { may_run_for: Some(wait), .. }) = expiry {
+            self.scheduler.hold_mutex(lease.class, entry.now + wait);
+        }
+        self.prepare_isolation(entry, &lease, expiry);
+        self.turn(lease.slot, entry, out).on_lease_expired(fence, &lease, expiry);
+        self.enqueue_run(lease.slot);
+    }
+
+    /// Creates the isolation queue if the trial must run in isolation after this crash.
+    fn prepare_isolation(
+        &mut self,
+        entry: EntryContext,
+        lease: &LeaseRow,
+        expiry: LeaseExpiry<'_>,
+    ) {
+        let run = self.runs.get_mut(lease.slot);
+        let crashes = u32::from(run.nodes.get(lease.node).crashes) + u32::from(expiry.is_crash());
+        if crashes < self.ruleset.isolate_after
+            || self.scheduler.classes[lease.class as usize].is_isolated
+        {
+            return;
+        }
+        let isolated = self.scheduler.intern_isolated(lease.class, entry.now);
+        let index = run.queues.len() as u32;
+        let queue = run.queues.iter_mut().find(|queue| queue.class == lease.class);
+        if let Some(queue) = queue.filter(|queue| queue.isolated.is_none()) {
+            queue.isolated = Some(index);
+            run.queues.push(ReadyQueue::new(isolated));
+        }
+    }
+
+    /// Restores an expired lease of the worker, with CPUs if any are free. A worker's leases are
+    /// linked in the order of their fences, so the fence must be above all that it has.
+    pub(super) fn reacquire_lease(
+        &mut self,
+        entry: EntryContext,
+        worker: WorkerNo,
+        fence: Fence,
+        out: &mut ApplyOutput,
+    ) -> bool {
+        if self.leases.live(fence).is_some_and(|lease| lease.worker == worker) {
+            return true;
+        }
+        let row = self.workers.get(worker);
+        let has_capacity = row.leases < self.ruleset.worker_leases && row.last_lease < fence.0;
+        let class =
+            self.leases.get(fence).map(|lease| &self.scheduler.classes[lease.class as usize]);
+        // A trial with a mutex is not reacquired: another one may hold the mutex by now.
+        let may_share =
+            class.is_some_and(|class| class.mutex == 0 && self.is_compatible(row, class));
+        let has_cpus =
+            row.first_prefetched == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
+        // A queued lease can wait only for CPUs, not for other resources.
+        let may_queue = class.is_some_and(|class| class.placement.amounts.is_empty());
+        if !has_capacity
+            || !may_share
+            || !(has_cpus || may_queue)
+            || !self.can_reacquire(worker, fence)
+        {
+            return false;
+        }
+        let Some(lease) = self.leases.get_mut(fence) else { return false };
+        (lease.is_live, lease.is_recalled) = (true, false);
+        let (slot, node, class) = (lease.slot, lease.node, lease.class);
+        let class = &self.scheduler.classes[class as usize];
+        self.workers.get_mut(worker).link(&mut self.leases, fence, class, has_cpus);
+        self.workers.leases += 1;
+        self.turn(slot, entry, out).on_lease_reacquired(node);
+        true
+    }
+}

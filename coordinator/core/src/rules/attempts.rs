@@ -1,0 +1,97 @@
+//! Automatic retries of a failed task: the number of attempts, and the backoff between them.
+
+use dagmar_common::ids::WorkerNo;
+use dagmar_common::lease::ExitReason;
+use dagmar_common::record::NodeStatus;
+use dagmar_common::time::Span;
+
+use crate::rules::RunTurn;
+use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::run::MemoryIncrease;
+use crate::state::timer::TimerEvent;
+
+impl RunTurn<'_> {
+    /// Handles a failed attempt: retries, with or without a backoff, or ends the node.
+    pub(super) fn on_attempt_failed(&mut self, row: u32, reason: ExitReason, worker: WorkerNo) {
+        let Some(task) = self.task(row) else { return };
+        let backoff = task.backoff;
+        let is_final = !task.retry_on.is_empty()
+            && !matches!(reason, ExitReason::Code(code) if task.retry_on.contains(&code));
+        let failed = self.count_failure(row);
+        // A finalizer of a stopped run has one attempt.
+        let is_last = failed >= self.max_attempts(row)
+            || is_final
+            || (self.run.stop.is_some() && self.is_exempt_from_stop(row));
+        if is_last {
+            self.end_node(row, NodeStatus::Failed, EndReason::Normal, NONE);
+        } else if self.is_stopped(row) {
+            self.end_node(row, NodeStatus::Cancelled, self.stop_reason(), NONE);
+        } else if let Some(backoff) = backoff {
+            self.avoid_after_failure(row, worker, backoff.delay_after(failed));
+            self.back_off(row, backoff.delay_after(failed));
+        } else {
+            self.avoid_after_failure(row, worker, Span(0));
+            self.make_ready(row);
+        }
+    }
+
+    /// Retries with more memory. That should fix it, so the trial does not wait for another worker.
+    pub(super) fn retry_with_more_memory(
+        &mut self,
+        row: u32,
+        memory_increase: MemoryIncrease,
+        worker: WorkerNo,
+    ) {
+        self.run.memory_increases.insert(row, memory_increase);
+        self.count_failure(row);
+        self.avoid(row, worker, Span(0));
+        self.make_ready(row);
+    }
+
+    /// Whether the node's task may be retried automatically.
+    pub(super) fn may_retry(&self, row: u32) -> bool {
+        !self.is_stopped(row) && self.task(row).is_some_and(|task| !task.guarantees.at_most_once)
+    }
+
+    /// The total number of attempts that the task may use.
+    pub(super) fn max_attempts(&self, row: u32) -> u32 {
+        let allowed = self.task(row).map_or(1, |task| task.max_attempts);
+        allowed
+            + self
+                .run
+                .memory_increases
+                .get(&row)
+                .map_or(0, |memory_increase| memory_increase.extra_attempts)
+    }
+
+    pub(super) fn count_failure(&mut self, row: u32) -> u32 {
+        let node = self.run.nodes.get_mut(row);
+        node.failed_attempts = node.failed_attempts.saturating_add(1);
+        node.crashes = 0;
+        node.flags.clear(NodeFlags::ISOLATED);
+        if let Some(avoidance) = self.run.avoidances.get_mut(&row) {
+            avoidance.staging_failures = 0;
+        }
+        u32::from(node.failed_attempts)
+    }
+
+    /// Sets a timer, after which the node is ready again.
+    pub(super) fn back_off(&mut self, row: u32, delay: Span) {
+        let event = TimerEvent::Backoff { run: self.run.number, node: row };
+        let timer = self.timers.set(self.entry.now + delay, event);
+        let node = self.run.nodes.get_mut(row);
+        let old_status = node.status;
+        node.status = NodeStatus::Waiting;
+        node.flags.set(NodeFlags::BACKOFF);
+        node.link = timer;
+        self.report_status(row, old_status, NodeStatus::Waiting);
+    }
+
+    /// Makes the node ready again; its timer has fired and is gone.
+    pub fn on_backoff_expired(&mut self, row: u32) {
+        let node = self.run.nodes.get_mut(row);
+        node.flags.clear(NodeFlags::BACKOFF);
+        node.link = NONE;
+        self.make_ready(row);
+    }
+}
