@@ -49,9 +49,9 @@ pub fn archive(
         )),
     });
     let warnings = [
-        delivered
-            .err()
-            .map(|error| format!("the run has ended, but its copies are incomplete: {error}")),
+        delivered.err().map(|error| {
+            format!("the run has ended, but not all of its destinations have it: {error}")
+        }),
         lost_output.map(|reason| format!("some output of its steps is lost: {reason}")),
     ];
     let ran_in_place = context.code_snapshot.is_none();

@@ -241,7 +241,13 @@ impl Endpoint {
 }
 
 fn parse_destination(kind: SinkKind, text: &str) -> Result<Destination, InvalidDestination> {
-    Endpoint::parse(kind, text)?.open(kind, DestinationOrigin::Operator)
+    let endpoint = Endpoint::parse(kind, text)?;
+    if let (SinkKind::Notifier, Endpoint::Plugin(plugin)) = (kind, &endpoint)
+        && plugin.config().get("when").is_some()
+    {
+        return Err(InvalidDestination::When);
+    }
+    endpoint.open(kind, DestinationOrigin::Operator)
 }
 
 fn named_destination_parser(
@@ -279,6 +285,8 @@ enum InvalidDestination {
     Plugin(#[from] InvalidPlugin),
     #[error("a {0} cannot have an address of this type")]
     Kind(SinkKind),
+    #[error("`when` is set by each run, as in `notifier: {{name: NAME, when: failure}}`")]
+    When,
     #[error("write NAME=TARGET, with a name of letters, digits, `-`, `_` and `.`")]
     Name,
     #[error("write the HTTP or Postgres URL of one host; define files and plugins by name")]

@@ -272,9 +272,19 @@ impl Archive {
         RunSummary::of(&self.manifest.record, &self.manifest.pipeline)
     }
 
+    /// The commits of the run. A local run finds them after its start, so they are in the manifest
+    /// instead of the context.
+    pub fn code_identities(&self) -> &[CodeIdentity] {
+        match &self.manifest.code[..] {
+            [] => &self.manifest.record.context.code_identities,
+            recorded => recorded,
+        }
+    }
+
     /// The run as sinks read it.
     pub fn for_sinks<'a>(&'a self, locate_blob: &'a BlobLocator) -> Result<EndedRun<'a>, Error> {
-        let ArchiveManifest { record, pipeline, code, .. } = &self.manifest;
+        let ArchiveManifest { record, pipeline, .. } = &self.manifest;
+        let code = self.code_identities();
         let (graph, entries) = (self.graph()?, Box::new(|| self.entries()));
         Ok(EndedRun { record, pipeline, code, graph, entries, locate_blob })
     }

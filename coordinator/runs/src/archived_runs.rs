@@ -64,10 +64,7 @@ impl RunAccess for ArchivedRuns {
         // Verify first, so that a response does not fail halfway.
         self.archive.verify_segments()?;
         let mut run_log = self.archive.run_log()?;
-        // A local run records its commits in the manifest, since they are found after its start.
-        if !self.archive.manifest.code.is_empty() {
-            run_log.record.context.code_identities.clone_from(&self.archive.manifest.code);
-        }
+        run_log.record.context.code_identities = self.archive.code_identities().to_vec();
         Ok(run_log)
     }
 

@@ -13,6 +13,8 @@ use crate::support::cluster::cluster_with_config;
 use crate::support::docs::block;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, example, wait_until};
 
+const READ_RUN_LOG: &str = "import gzip; print(gzip.open('run-logs/r.json.gz', 'rt').read())";
+
 /// A copy of the example project, without the programs.
 fn example_project() -> TestProject {
     let project = TestProject::new();
@@ -59,7 +61,7 @@ fn output_of(project: &TestProject, command: &mut Command) -> String {
 #[track_caller]
 pub fn check_sinks(project: &TestProject) {
     let python = |code: &str| output_of(project, Command::new("python3").args(["-c", code]));
-    let run_log = python("import gzip; print(gzip.open('run-logs/r.json.gz', 'rt').read())");
+    let run_log = python(READ_RUN_LOG);
     let run_log: Json = serde_json::from_str(&run_log).expect("it is JSON");
     assert_eq!(run_log["run_id"], "r");
     assert_eq!(run_log["steps"]["report"]["status"], "SUCCESS");
@@ -147,6 +149,28 @@ fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
         (is_notified && exists("run-logs/r.json.gz") && exists("artifacts/r.zip")).then_some(())
     });
     check_sinks(&cluster.project);
+    let stored = output_of(&cluster.project, Command::new("python3").args(["-c", READ_RUN_LOG]));
+    assert_eq!(stored.trim(), cluster.dagmar(&["show", "r", "-o", "json"]).out.trim());
+}
+
+#[test]
+fn an_operator_cannot_set_when_for_a_notifier() {
+    let definition = r#"log=exec:logfile {"when": "failure"}"#;
+    let output = TestProject::new().dagmar(&["coordinator", "--notifier", definition]);
+    assert!(output.err.contains("`when` is set by each run"), "{output:?}");
+}
+
+#[test]
+fn the_path_of_a_step_neither_hides_nor_replaces_its_executor() {
+    let project = TestProject::with("steps: {a: {command: echo ran, env: {PATH: 'tools:/bin'}}}");
+    fs::create_dir(project.path("tools")).expect("the project is writable");
+    install(&project, "tools/dagmar-nice", "#!/bin/sh\nexit 1\n");
+    let response = r#"{"protocol": 1, "result": {"command": ["/bin/echo", "wrapped"]}}"#;
+    install(&project, "dagmar-nice", &format!("#!/bin/sh\nread request\necho '{response}'\n"));
+    project.write("services.yaml", "executor: {type: 'exec:nice'}");
+    let output = run(&project);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!(project.dagmar(&["logs", "r/a"]).out, "wrapped\n");
 }
 
 #[test]

@@ -33,7 +33,9 @@ impl Executor for Plugin {
             "gpus": amount(GPUS),
             "time_limit_seconds": task.time_limit.map(|limit| limit.0.div_ceil(1_000_000)),
         });
-        vec!["/proc/self/exe".to_owned(), ARGUMENT.to_owned(), self.to_string(), params.to_string()]
+        let worker_path = env::var("PATH").unwrap_or_default();
+        let launcher = ["/proc/self/exe", ARGUMENT].map(str::to_owned);
+        [&launcher[..], &[self.to_string(), worker_path, params.to_string()]].concat()
     }
 }
 
@@ -46,7 +48,9 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>> {
-    let [plugin, params, command @ ..] = arguments else { return Err("too few arguments".into()) };
+    let [plugin, worker_path, params, command @ ..] = arguments else {
+        return Err("too few arguments".into());
+    };
     let (plugin, mut params): (Plugin, Json) = (plugin.parse()?, serde_json::from_str(params)?);
     let declared: BTreeSet<String> = serde_json::from_value(params["variables"].take())?;
     params["variables"] = variables::of_step(&declared).map(|(name, _)| name).collect();
@@ -54,8 +58,13 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     params["run_id"] = env::var("DAGMAR_RUN")?.into();
     params["step"] = env::var("DAGMAR_STEP")?.into();
     let call = PluginCall { plugin: &plugin, operation: PluginOperation::PrepareCommand, params };
-    // In the process group of the step, so that a cancellation reaches the plugin too.
-    let result = call.send(|program| run_as::command(program))?;
+    // In the process group of the step, so that a cancellation reaches the plugin too. The step's
+    // own PATH must neither hide the plugin nor replace it.
+    let result = call.send(|program| {
+        let mut command = run_as::command(program);
+        command.env("PATH", worker_path);
+        command
+    })?;
     let argv = strings(&result["command"]).unwrap_or_default();
     let [program, rest @ ..] = &argv[..] else {
         return Err(call.invalid_result("a list of strings in `result.command`").into());
