@@ -9,7 +9,7 @@ use dagmar_common::error::Error;
 use dagmar_common::record::timeline::TimelineQuery;
 
 use crate::options::ColorChoice;
-use crate::reference::format_step_path;
+use crate::run_reference::format_step_path;
 use crate::session::Session;
 
 const CANDIDATES_MAX: usize = 200;

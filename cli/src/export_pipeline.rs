@@ -10,7 +10,7 @@ use dagmar_compiler::{CompiledPipeline, ExportTarget, PipelineSource, graph_file
 use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
 use dagmar_standalone::exported::{ExportPlan, ExportStore};
 use dagmar_storage::files;
-use dagmar_submission::snapshot::{self, CodeSnapshot};
+use dagmar_submission::code_snapshot::{self, CodeSnapshot};
 use dagmar_submission::{git, run_context};
 use serde_json::json;
 
@@ -143,13 +143,14 @@ fn upload_plan(
 ) -> Result<ExportPlan, Error> {
     session.project.prepare()?;
     let project = session.project.dir();
-    snapshot::check_modules(project, &compiled.graph)?;
-    let secrets = snapshot::secret_paths(project, &compiled.graph)?;
+    code_snapshot::check_modules(project, &compiled.graph)?;
+    let secrets = code_snapshot::secret_paths(project, &compiled.graph)?;
     let snapshot = CodeSnapshot::take(project, &secrets)?;
     check_secrets(decoded, &snapshot)?;
     snapshot.exclusion_notice().inspect(|line| session.hint(line));
     snapshot.credentials_warning().inspect(|line| session.notices().warn(line));
-    let code = snapshot::store(&session.project.catalog(), project.root(), &snapshot.manifest)?;
+    let code =
+        code_snapshot::store(&session.project.catalog(), project.root(), &snapshot.manifest)?;
     let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();
     export_store.block_on(export_store.shared.upload(&export_store.cache, &blobs))?;
     let mut context = run_context(project, compiled);

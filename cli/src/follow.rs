@@ -19,9 +19,9 @@ use serde_json::json;
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::{OutputFormat, VerbosityArguments};
-use crate::render::failure::Failures;
-use crate::render::output::{OutputPrinter, OutputStyle};
-use crate::render::unstored::UnstoredFiles;
+use crate::render::failure_report::Failures;
+use crate::render::step_output::{OutputPrinter, OutputStyle};
+use crate::render::unstored_files::UnstoredFiles;
 use crate::render::{self, events, progress};
 use crate::session::{RunTarget, Session, default_cancel_reason, print_line, print_lines, stdout};
 

@@ -5,7 +5,7 @@ use std::panic::PanicHookInfo;
 use dagmar_common::error::{Code, Error};
 use dagmar_coordinator::raft::panic_context::{self, LogOperation};
 use dagmar_daemon::panics;
-use dagmar_standalone::damage;
+use dagmar_standalone::corruption;
 
 use crate::failure::Failure;
 use crate::render::Screen;
@@ -19,7 +19,7 @@ pub fn install_panic_hook(as_json: bool) {
         let error = match panic_context::current() {
             Some(LogOperation::Opening(directory)) => {
                 let reason = "the storage engine cannot read it";
-                damage::store_directory_error(
+                corruption::store_directory_error(
                     &directory,
                     format!("{reason}: {}", panic_message(info)),
                 )

@@ -20,9 +20,9 @@ use dagmar_submission::SubmissionBuilder;
 
 use crate::failure::Failure;
 use crate::options::ColorChoice;
-use crate::reference::Reference;
 use crate::render::Screen;
 use crate::render::text::escaped;
+use crate::run_reference::Reference;
 
 #[derive(Clone)]
 pub struct Session {

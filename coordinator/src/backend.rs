@@ -19,7 +19,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::{ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, paging};
 use dagmar_storage::CodeManifest;
 
-use crate::background::mirror::ArchiveMirror;
+use crate::background::archive_mirror::ArchiveMirror;
 use crate::free_space;
 use crate::grpc::blobs::{ClusterBlobs, RunStartGuard};
 use crate::live_runs::LiveRuns;

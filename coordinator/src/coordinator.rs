@@ -16,9 +16,9 @@ use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
 use dagmar_runs::RunHistory;
 use dagmar_runs::logs::LogReader;
 
+use crate::background::archive_mirror::ArchiveMirror;
 use crate::background::archiver::Archiver;
-use crate::background::evaluator::Evaluator;
-use crate::background::mirror::ArchiveMirror;
+use crate::background::condition_evaluator::Evaluator;
 use crate::background::run_sinks::RunSinks;
 use crate::live_runs::LiveRuns;
 use crate::raft::disk::DiskThread;

@@ -17,7 +17,9 @@ use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
 use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_storage::files;
-use dagmar_storage::segments::{self, LogSegmentError, complete_chunks, segment_path, segments_in};
+use dagmar_storage::log_segments::{
+    self, LogSegmentError, complete_chunks, segment_path, segments_in,
+};
 
 use crate::background::tombstones::{Tombstone, Tombstones};
 
@@ -113,7 +115,7 @@ impl WorkerLogs {
         write_at(&path, offset, bytes).map_err(|e| Error::storage("write", &path, &e))?;
         if is_late {
             let since = SystemTime::UNIX_EPOCH;
-            let redacted = segments::redact(&directory, number, &inner.redacted, since);
+            let redacted = log_segments::redact(&directory, number, &inner.redacted, since);
             redacted.map_err(|error| read_error(&directory, &error))?;
         }
         let chunks = parsed
@@ -177,7 +179,7 @@ impl WorkerLogs {
             for number in segments_in(&directory).map_err(to_error)? {
                 // Keeps workers from appending to the segment meanwhile.
                 let _inner = self.lock();
-                let redacted = segments::redact(&directory, number, attempts, since);
+                let redacted = log_segments::redact(&directory, number, attempts, since);
                 redacted.map_err(|error| read_error(&directory, &error))?;
             }
         }
@@ -243,9 +245,9 @@ impl LogReader for WorkerLogs {
         let directory = self.directory(worker);
         let read = if location.is_truncated() {
             // The worker was lost before it could report the output's location.
-            segments::search(&directory, location.fence, visit)
+            log_segments::search(&directory, location.fence, visit)
         } else {
-            segments::read(&directory, location.fence, location, visit)
+            log_segments::read(&directory, location.fence, location, visit)
         };
         read.map_err(|error| read_error(&directory, &error))
     }
@@ -263,7 +265,7 @@ impl LogReader for WorkerLogs {
             let length = range.end - range.start;
             let location =
                 LogRange { fence, segment, offset: range.start, length, dropped_bytes: 0 };
-            let read = segments::read(&directory, fence, &location, &mut |text| {
+            let read = log_segments::read(&directory, fence, &location, &mut |text| {
                 let skipped =
                     usize::try_from(live.next.saturating_sub(position)).unwrap_or(usize::MAX);
                 position += text.bytes.len() as u64;
@@ -297,7 +299,7 @@ impl WorkerLogs {
         };
         let Some((worker, location)) = found else { return Ok(false) };
         let directory = self.directory(worker);
-        match segments::read(&directory, location.fence, &location, visit) {
+        match log_segments::read(&directory, location.fence, &location, visit) {
             Err(LogSegmentError::Missing(_)) => Ok(false),
             read => read.map(|()| true).map_err(|error| read_error(&directory, &error)),
         }
@@ -329,10 +331,10 @@ impl WorkerLogs {
             let Some(worker) = id.map(WorkerId) else { continue };
             let directory = self.directory(worker);
             let is_present = if location.is_truncated() {
-                let located = segments::locate(&directory, location.fence);
+                let located = log_segments::locate(&directory, location.fence);
                 located.map_err(|error| read_error(&directory, &error))?.is_some()
             } else {
-                segments::contains(&directory, location)
+                log_segments::contains(&directory, location)
             };
             if is_present {
                 return Ok(Some(worker));
@@ -347,7 +349,7 @@ impl LogIndexState {
         if let Some(length) = self.lengths.get(&(worker, number)) {
             return Ok(*length);
         }
-        let chunks = segments::chunks_in(directory, number);
+        let chunks = log_segments::chunks_in(directory, number);
         let chunks = chunks.map_err(|error| read_error(directory, &error))?;
         let length = chunks.last().map_or(0, |(_, range)| range.end);
         self.add(worker, number, chunks);
@@ -427,8 +429,8 @@ fn read_error(directory: &Path, error: &LogSegmentError) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_storage::segments::LogStream;
-    use dagmar_storage::segments::chunk::ChunkBuilder;
+    use dagmar_storage::log_segments::LogStream;
+    use dagmar_storage::log_segments::chunk::ChunkBuilder;
     use tempfile::TempDir;
 
     use super::*;

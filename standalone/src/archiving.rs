@@ -11,8 +11,8 @@ use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 use dagmar_runs::index;
 use dagmar_submission::git::CodeLookup;
 
-use crate::live::{self, LiveRun, RunPresence};
-use crate::{Project, code_identities, logs, run_sinks, sources};
+use crate::live_directory::{self, LiveRun, RunPresence};
+use crate::{Project, code_identities, input_fingerprints, logs, run_sinks};
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
 pub fn archive(
@@ -31,8 +31,12 @@ pub fn archive(
     let (history, segments) = (project.history(), live.logs());
     let code = code_identities::read(live.dir())?;
     let graph = run_log.decode_graph()?;
-    let sources =
-        Some(sources::collect_at_end(live.project(), live.dir(), &graph, &run_log.record)?);
+    let sources = Some(input_fingerprints::collect_at_end(
+        live.project(),
+        live.dir(),
+        &graph,
+        &run_log.record,
+    )?);
     let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments), sources };
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "its archive is durable");
@@ -66,9 +70,9 @@ pub fn archive(
 /// Finishes the cleanup for crashed owners, which may have died between archiving and removal, or
 /// before their run started.
 pub fn clean_up(project: &Project) -> Result<(), Error> {
-    live::remove_stale(project)?;
+    live_directory::remove_stale(project)?;
     let history = project.history();
-    for (run, presence) in live::list(project)? {
+    for (run, presence) in live_directory::list(project)? {
         if presence != Ok(RunPresence::Interrupted) {
             continue;
         }
@@ -76,7 +80,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
         let Ok(Some(archive)) = Archive::newest(&history, &run) else { continue };
         let generation = archive.manifest.record.generation;
         // An archive of an earlier generation: the retry was interrupted, and can be resumed.
-        if generation < live::generation(project, &run) {
+        if generation < live_directory::generation(project, &run) {
             continue;
         }
         let Some(live) = LiveRun::adopt(project, &run)? else { continue };

@@ -13,20 +13,20 @@ use std::sync::Arc;
 use dagmar_api::{Notices, RunService, interrupted_error};
 use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::record::archive_format::{ArchiveManifest, open_manifest, seal_manifest};
 use dagmar_common::record::display;
-use dagmar_common::record::segment::{ArchiveManifest, open_manifest, seal_manifest};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::inputs::InputFiles;
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{blobs, index};
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::{BlobStore, BlobWriter};
-use dagmar_submission::{pipeline_files, snapshot};
+use dagmar_submission::{code_snapshot, pipeline_files};
 use tar::{Builder, EntryType, Header};
 use tempfile::TempDir;
 
-use crate::directory::not_found;
-use crate::live::{self, RunPresence};
+use crate::backend::not_found;
+use crate::live_directory::{self, RunPresence};
 use crate::{Project, StandaloneBackend, archiving, download};
 
 const RUNS: &str = "runs";
@@ -93,7 +93,7 @@ fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> 
         return Ok(());
     }
     let graph = archive.graph()?;
-    let snapshot = match snapshot::upload(
+    let snapshot = match code_snapshot::upload(
         &*directory.service(),
         project.dir(),
         &graph,
@@ -290,7 +290,7 @@ fn not_a_bundle(file: &Path, reason: &impl std::fmt::Display) -> Error {
 fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Error> {
     let history = project.history();
     let run_directory = history.run_directory(run)?;
-    if project.live_dir(run).is_dir() && live::presence_of(project, run)?.is_some() {
+    if project.live_dir(run).is_dir() && live_directory::presence_of(project, run)?.is_some() {
         return Err(Error::new(Code::RunIdTaken, format!("a run {run} is live in this directory"))
             .with_help(format!("dagmar wait {run}    and then import it")));
     }

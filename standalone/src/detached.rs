@@ -15,8 +15,8 @@ use dagmar_proto::v1;
 use dagmar_runs::{ImportedSteps, RecoveryAction, RunBackend as _, RunLaunch};
 use prost::Message;
 
-use crate::directory::{StandaloneBackend, taken_over_error};
-use crate::{Project, nested};
+use crate::backend::{StandaloneBackend, taken_over_error};
+use crate::{Project, nested_runs};
 
 /// The hidden subcommand that calls [`accept`].
 pub const SUBCOMMAND: &str = "__detached";
@@ -64,7 +64,7 @@ impl From<RunLaunch> for Request {
 
 /// Starts the child, and returns when the run is durable.
 pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, Error> {
-    nested::check_detachable()?;
+    nested_runs::check_detachable()?;
     let exchange = || -> io::Result<Response> {
         let mut child = Command::new(std::env::current_exe()?)
             .arg(SUBCOMMAND)

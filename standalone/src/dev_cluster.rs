@@ -20,7 +20,7 @@ use dagmar_common::record::{RunStatus, Submission};
 use dagmar_coordinator::auth::authority::{self, CertificateAuthority};
 use dagmar_coordinator::auth::local_token;
 use dagmar_storage::{files, ignore_if_empty};
-use dagmar_submission::names;
+use dagmar_submission::run_names;
 use dagmar_worker::daemon::stop_tasks;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
@@ -452,7 +452,7 @@ fn probe_submission() -> Result<Submission, Error> {
     };
     Ok(Submission {
         request: new_request_id()?,
-        run: RunId::new(&format!("ready-{}", names::generate())),
+        run: RunId::new(&format!("ready-{}", run_names::generate())),
         is_id_generated: false,
         tag: String::new(),
         graph: graph::encode(&graph.finish()).into(),

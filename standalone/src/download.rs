@@ -18,10 +18,10 @@ use dagmar_common::record::watch::{LogFragment, LogQuery, LogText};
 use dagmar_common::record::{RunLogEntry, RunStatus, display};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_coordinator::background::mirror::ArchiveMirror;
+use dagmar_coordinator::background::archive_mirror::ArchiveMirror;
 use dagmar_runs::archive::{self, Archive, ArchiveExtras};
 use dagmar_runs::retry::plan::lost_results;
-use dagmar_runs::{blobs, index, snapshots};
+use dagmar_runs::{blobs, code_snapshots, index};
 use dagmar_storage::BlobStore;
 use dagmar_worker::logs::segments::LogStore;
 
@@ -100,7 +100,8 @@ fn download_run_blobs(
     archive: &Archive,
 ) -> Result<(), Error> {
     // Fetch the manifests first, since they list the other files.
-    source.download_blobs(&snapshots::all_snapshots(&archive.manifest.record.context), store)?;
+    source
+        .download_blobs(&code_snapshots::all_snapshots(&archive.manifest.record.context), store)?;
     let mut referenced = BTreeSet::new();
     let read = |blob| store.content(blob);
     blobs::visit_run(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;

@@ -32,8 +32,8 @@ use dagmar_worker::stages::Stages;
 use dagmar_worker::{mutexes, resources};
 use dagmar_worker_core::WorkerIdentity;
 
-use super::damage;
-use super::live::{self, LOG};
+use super::corruption;
+use super::live_directory::{self, LOG};
 use crate::exported::ExportStore;
 use crate::interrupted;
 use crate::project::{CATALOG, MUTEXES, lock_directories};
@@ -121,7 +121,7 @@ pub enum OpenMode {
 impl EmbeddedCluster {
     /// Opens the engine of a live run, or of the part of it that belongs to this process.
     pub fn for_live_run(
-        live: &live::LiveRun,
+        live: &live_directory::LiveRun,
         mode: OpenMode,
         share: Option<ProcessShare>,
     ) -> Result<EmbeddedCluster, Error> {
@@ -139,9 +139,10 @@ impl EmbeddedCluster {
                 OpenLog::open(&directory)
             }
         };
-        let mut log = log.map_err(|error| damage::open_log_error(&settings.directory, &error))?;
+        let mut log =
+            log.map_err(|error| corruption::open_log_error(&settings.directory, &error))?;
         log.starts_with_command |= mode == OpenMode::Cancel;
-        let identity = identity(&log, live::jobs(&settings.directory));
+        let identity = identity(&log, live_directory::jobs(&settings.directory));
         let (cpus, incarnation) = (identity.cpu_millis / 1_000, identity.incarnation.number);
         tracing::debug!(?mode, cpus, incarnation, "its cluster opens");
         // The supervisor re-executes this binary, so it does not inherit this process's memory.
@@ -151,7 +152,7 @@ impl EmbeddedCluster {
         let state = settings.directory.ancestors().nth(2).unwrap_or(&settings.directory);
         let mutexes = state.join(MUTEXES);
         config.mutexes = Some(mutexes.clone());
-        config.terminal = live::terminal(&settings.directory);
+        config.terminal = live_directory::terminal(&settings.directory);
         let waker = handle.clone();
         let wake = move || {
             // Waking fails only if the driver has stopped.
@@ -173,7 +174,7 @@ impl EmbeddedCluster {
         };
         let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
         let driver = driver.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => damage::records_error(&settings.directory, &error),
+            io::ErrorKind::InvalidData => corruption::records_error(&settings.directory, &error),
             _ => cannot_start("start its supervisor process", &error),
         })?;
         let segments = driver.runner().logs().clone();

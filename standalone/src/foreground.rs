@@ -14,13 +14,13 @@ use dagmar_daemon::clock;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, RunLaunch};
 use dagmar_submission::git::CodeLookup;
-use dagmar_submission::{names, pipeline_files};
+use dagmar_submission::{pipeline_files, run_names};
 
-use crate::directory::{StandaloneBackend, not_found, taken_over_error};
+use crate::backend::{StandaloneBackend, not_found, taken_over_error};
+use crate::control_socket::OwnerSocket;
 use crate::embedded::{EmbeddedCluster, OpenMode};
-use crate::live::LiveRun;
-use crate::owner::OwnerSocket;
-use crate::{Project, archiving, code_identities, signals, sources};
+use crate::live_directory::LiveRun;
+use crate::{Project, archiving, code_identities, input_fingerprints, signals};
 
 /// How many suffixes are tried for a generated name that is taken.
 const SUFFIXES_MAX: u32 = 1_000;
@@ -55,7 +55,7 @@ pub(crate) fn launch(
 /// Claims the name of a new run. A generated name that is taken gets a suffix.
 pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<LiveRun, Error> {
     for collisions in 0..if is_generated { SUFFIXES_MAX } else { 1 } {
-        if let Some(live) = LiveRun::claim(project, &names::with_suffix(run, collisions))? {
+        if let Some(live) = LiveRun::claim(project, &run_names::with_suffix(run, collisions))? {
             return Ok(live);
         }
     }
@@ -79,7 +79,7 @@ fn claim_generation(
         code_identities::append(live.dir(), code)?;
     }
     if !inputs_verified {
-        sources::inherit(&live, &archive.sources()?)?;
+        input_fingerprints::inherit(&live, &archive.sources()?)?;
     }
     Ok(live)
 }
@@ -177,7 +177,7 @@ fn record_start(
         return Ok(());
     }
     let values = record.initial_parameters.iter().chain(&record.final_parameters);
-    sources::record_at_start(live, &run_log.decode_graph()?, context, values)
+    input_fingerprints::record_at_start(live, &run_log.decode_graph()?, context, values)
 }
 
 /// Fingerprints the files that steps read. This must happen before any step starts, or a file that
@@ -187,7 +187,12 @@ fn record_inputs(live: &LiveRun, submission: &Submission) -> Result<(), Error> {
         return Ok(());
     }
     let graph = submission.decode_graph()?;
-    sources::record_at_start(live, &graph, &submission.context, submission.parameters.iter())
+    input_fingerprints::record_at_start(
+        live,
+        &graph,
+        &submission.context,
+        submission.parameters.iter(),
+    )
 }
 
 /// Removes a live directory whose process died before the submission was acknowledged, and returns

@@ -12,8 +12,8 @@ use dagmar_coordinator::raft::open;
 use dagmar_runs::logs::{LiveOutput, LogReader};
 use dagmar_worker::records::{self, Leftovers, OpenTrial};
 
-use super::live::{LOG, LOGS};
-use super::{damage, logs};
+use super::live_directory::{LOG, LOGS};
+use super::{corruption, logs};
 
 /// Opens the view. Output of steps is read from the live directory on demand.
 pub fn open(live_dir: &Path) -> Result<InterruptedRuns, Error> {
@@ -37,7 +37,8 @@ pub fn check_records(live_dir: &Path) -> Result<(), Error> {
 
 fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Error> {
     let opened = open::read_only(&live_dir.join(LOG));
-    let (recovered, state) = opened.map_err(|error| damage::open_log_error(live_dir, &error))?;
+    let (recovered, state) =
+        opened.map_err(|error| corruption::open_log_error(live_dir, &error))?;
     let logs = Arc::new(StoredLogs(live_dir.join(LOGS)));
     let has_started = |open: &OpenTrial| open.process.is_some() || open.outcome.is_some();
     let started =
@@ -46,19 +47,19 @@ fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Erro
     let runs =
         InterruptedRuns::replay(state, recovered.entries, started.collect(), was_requested, logs);
     let runs =
-        runs.map_err(|error| damage::log_error(live_dir, &live_dir.join(LOG), error.message))?;
+        runs.map_err(|error| corruption::log_error(live_dir, &live_dir.join(LOG), error.message))?;
     if !leftovers.has_records
         && !runs.guarded_leases().is_empty()
-        && !damage::are_records_abandoned(live_dir)
+        && !corruption::are_records_abandoned(live_dir)
     {
-        return Err(damage::lost_records_error(live_dir));
+        return Err(corruption::lost_records_error(live_dir));
     }
     Ok(runs)
 }
 
 fn read_leftovers(live_dir: &Path) -> Result<Leftovers, Error> {
     Leftovers::read(&live_dir.join(records::FILE))
-        .map_err(|error| damage::records_error(live_dir, &error))
+        .map_err(|error| corruption::records_error(live_dir, &error))
 }
 
 /// Log segments of a worker that is gone.

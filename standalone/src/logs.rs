@@ -12,9 +12,9 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::lease::LogRange;
 use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::watch::LogText;
-use dagmar_storage::segments::{self, LogSegmentError};
+use dagmar_storage::log_segments::{self, LogSegmentError};
 
-use super::damage;
+use super::corruption;
 
 /// Bytes read from a running attempt at a time.
 pub const READ_CHUNK_BYTES: usize = 64 << 10;
@@ -28,9 +28,9 @@ pub fn read(
     let mut is_open = true;
     let visit = &mut |text: LogText<&[u8]>| is_open = is_open && consume(text);
     let read = if location.is_truncated() {
-        segments::search(directory, location.fence, visit)
+        log_segments::search(directory, location.fence, visit)
     } else {
-        segments::read(directory, location.fence, location, visit)
+        log_segments::read(directory, location.fence, location, visit)
     };
     read.map_err(|error| read_error(directory, &error))
 }
@@ -45,7 +45,7 @@ pub fn with_locations(
 ) -> RunLogEntries {
     let mut lengths = BTreeMap::new();
     let mut missing = move |directory: &Path, location: &LogRange| {
-        let path = segments::segment_path(directory, location.segment);
+        let path = log_segments::segment_path(directory, location.segment);
         let length = lengths
             .entry(location.segment)
             .or_insert_with(|| fs::metadata(path).map_or(0, |segment| segment.len()));
@@ -60,7 +60,7 @@ pub fn with_locations(
         };
         for attempt in nodes.iter_mut().flat_map(|node| &mut node.attempts) {
             if let Some(location) = attempt.log.filter(LogRange::is_truncated) {
-                let located = segments::locate(&directory, location.fence);
+                let located = log_segments::locate(&directory, location.fence);
                 // Damaged segments are reported when the output is read.
                 attempt.log = located.unwrap_or(Some(location));
             }
@@ -68,7 +68,7 @@ pub fn with_locations(
             let missing = missing(&directory, location);
             if missing > 0 {
                 lost.fetch_add(1, Ordering::Relaxed);
-                let found = segments::locate(&directory, location.fence).unwrap_or(None);
+                let found = log_segments::locate(&directory, location.fence).unwrap_or(None);
                 location.length = found.map_or(0, |found| found.length);
                 location.dropped_bytes += missing;
             }
@@ -85,5 +85,5 @@ pub fn read_error(directory: &Path, error: &LogSegmentError) -> Error {
         | LogSegmentError::Damaged(..)
         | LogSegmentError::TooLong(..) => Code::Damaged,
     };
-    damage::output_error(&error.path(directory), code, error)
+    corruption::output_error(&error.path(directory), code, error)
 }

@@ -12,7 +12,7 @@ use dagmar_storage::{files, prerelease};
 use dagmar_submission::ProjectDir;
 use dagmar_worker::path_locks::LockDirectories;
 
-use crate::{live, private, state_directory};
+use crate::{live_directory, private_files, state_directory};
 
 /// Name of the catalog in the state directory.
 pub(crate) const CATALOG: &str = "catalog";
@@ -91,7 +91,7 @@ impl Project {
             // The ownership check changes permissions, so it comes last.
             state_directory::check(self)?;
             prerelease::check_directory(self.state_dir(), self.sample_files())?;
-            private::check_owner(self.state_dir())?;
+            private_files::check_owner(self.state_dir())?;
             let _ = self.checked.set(());
         }
         Ok(())
@@ -103,7 +103,8 @@ impl Project {
         let entries = |directory: PathBuf| {
             std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
         };
-        let logs = entries(self.live()).map(|run| LocalLogStore::watermark(&run.join(live::LOG)));
+        let logs = entries(self.live())
+            .map(|run| LocalLogStore::watermark(&run.join(live_directory::LOG)));
         let generations = entries(self.history().runs_dir()).flat_map(entries);
         let manifest = generations.map(|it| it.join(MANIFEST_FILE)).find(|file| file.is_file());
         logs.chain(manifest)
@@ -112,21 +113,21 @@ impl Project {
     /// Under `sudo`, makes the caller the owner of new files, if the caller owns the directory.
     pub fn act_as_sudo_caller(&self) {
         let directory = if self.state_dir().exists() { self.state_dir() } else { self.root() };
-        private::act_as_sudo_caller(directory);
+        private_files::act_as_sudo_caller(directory);
     }
 
     /// Creates the directories and excludes them from git.
     pub fn prepare(&self) -> Result<(), Error> {
         let is_new = !self.state_dir().exists();
         self.check_state()?;
-        private::make_directory(self.state_dir())?;
+        private_files::make_directory(self.state_dir())?;
         // Another user may have created it since the check.
-        private::check_owner(self.state_dir())?;
+        private_files::check_owner(self.state_dir())?;
         // The index comes first: it marks the directory as Dagmar's.
         let index = self.history().index_path();
-        private::open(&index).map_err(|error| Error::storage("open", &index, &error))?;
-        private::make_directory(&self.live())?;
-        private::make_directory(&self.history().runs_dir())?;
+        private_files::open(&index).map_err(|error| Error::storage("open", &index, &error))?;
+        private_files::make_directory(&self.live())?;
+        private_files::make_directory(&self.history().runs_dir())?;
         let ignore = self.state_dir().join(".gitignore");
         let needs_ignore = !ignore.exists();
         if needs_ignore {

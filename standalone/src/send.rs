@@ -16,15 +16,15 @@ use dagmar_daemon::clock;
 use dagmar_proto::v1;
 use dagmar_runs::RunBackend as _;
 use dagmar_runs::archive::Archive;
+use dagmar_runs::code_snapshots::SourceHistory;
 use dagmar_runs::inputs::task_at;
 use dagmar_runs::retry::{end_paused, plan};
-use dagmar_runs::snapshots::SourceHistory;
 use dagmar_runs::steps::for_each_step;
 use dagmar_storage::{BlobStore, InputFingerprints};
-use dagmar_submission::{git, pipeline_files, snapshot};
+use dagmar_submission::{code_snapshot, git, pipeline_files};
 use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
-use crate::{Project, StandaloneBackend, live, sent};
+use crate::{Project, StandaloneBackend, live_directory, sent_marker};
 
 /// A transfer of runs from a directory to a cluster.
 pub struct Transfer<'a> {
@@ -52,10 +52,10 @@ impl Transfer<'_> {
         let generation = archive.manifest.record.generation + 1;
         let reuse = Some(ResultReuse::Transferred(plan::transferred(&plan, generation)?));
         // Record this first, because the run may start on the cluster even if no response arrives.
-        sent::record(project, run, generation, self.cluster_name)?;
+        sent_marker::record(project, run, generation, self.cluster_name)?;
         let started = self.cluster.submit(SubmitRequest { reuse, ..submission.into() });
         if started.is_err() && self.check_name(&archive).is_ok() {
-            sent::clear(project, run)?;
+            sent_marker::clear(project, run)?;
         }
         let plan =
             v1::RunPlan { generation, reused_count: plan.reused_count(), ..Default::default() };
@@ -67,7 +67,7 @@ impl Transfer<'_> {
         let StandaloneBackend { project, notices, .. } = self.directory;
         let record = &archive.manifest.record;
         self.check_name(archive)?;
-        sent::check_not_sent(project, &record.run_id)?;
+        sent_marker::check_not_sent(project, &record.run_id)?;
         let graph = archive.run_log()?.decode_graph()?;
         let plan = plan::build(archive, RetryPlanner::new(&graph, RetrySelection::Failed))?;
         plan::check_results_exist(self.directory, &record.run_id, &plan)?;
@@ -75,7 +75,7 @@ impl Transfer<'_> {
         let mut submission =
             Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
         let (snapshot, manifest) =
-            snapshot::upload(self.cluster, project.dir(), &submission.graph, notices)?;
+            code_snapshot::upload(self.cluster, project.dir(), &submission.graph, notices)?;
         let (history, current) = (
             SourceHistory::of(archive, self.directory)?,
             InputFingerprints::from_manifest(&manifest),
@@ -140,7 +140,7 @@ fn checkpoints(
     let run_log = archive.run_log()?;
     let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
     if run_log.record.context.code_snapshot.is_some() {
-        let listings = live::checkpoint_listings(project, run).into_iter();
+        let listings = live_directory::checkpoint_listings(project, run).into_iter();
         return Ok(listings.filter(|(_, listing)| store.contains(*listing)).collect());
     }
     // In place, all items of a map share their directories.

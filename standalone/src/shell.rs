@@ -17,13 +17,13 @@ use dagmar_common::graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
 use dagmar_common::record::watch::WatchDetail;
-use dagmar_runs::{RunLaunch, images, snapshots};
+use dagmar_runs::{RunLaunch, code_snapshots, images};
 use dagmar_submission::single_step::{SingleStep, StepInputs};
-use dagmar_submission::{names, snapshot};
+use dagmar_submission::{code_snapshot, run_names};
 use dagmar_worker::container;
 
 use crate::foreground::{self, FirstCommand};
-use crate::live::LiveRun;
+use crate::live_directory::LiveRun;
 use crate::{StandaloneBackend, archiving, download};
 
 /// The subdirectory of a live run through which the step and the shell communicate.
@@ -87,7 +87,7 @@ impl StepShell {
         if !self.is_in_place {
             self.choose_snapshot(directory)?;
         }
-        let live = foreground::claim(&directory.project, &names::generate(), true)?;
+        let live = foreground::claim(&directory.project, &run_names::generate(), true)?;
         directory.notices.info(format!(
             "type `{STEP_COMMAND}` to run the command of the step, and `exit` to leave"
         ));
@@ -100,14 +100,14 @@ impl StepShell {
     fn choose_snapshot(&mut self, directory: &StandaloneBackend) -> Result<(), Error> {
         let StandaloneBackend { project, notices, .. } = directory;
         let Submission { run, context, graph, .. } = &mut self.submission;
-        snapshots::use_recorded(directory, run, context)?;
+        code_snapshots::use_recorded(directory, run, context)?;
         if context.code_snapshot.is_some() {
             notices.info(format!("a copy of the project as {run} had it; it goes when you leave"));
             return Ok(());
         }
         let step = shell_quote(&format!("{run}/{}", format_step_path(&self.path)));
         let help = format!("dagmar shell --in-place {step}    starts it in this directory");
-        let uploaded = snapshot::upload(&*directory.service(), project.dir(), graph, notices);
+        let uploaded = code_snapshot::upload(&*directory.service(), project.dir(), graph, notices);
         context.code_snapshot = Some(uploaded.map_err(|error| error.with_help(help))?.0);
         notices.info(format!(
             "a copy of today's files, as {run} kept none; it goes when you leave (--in-place: no copy)"

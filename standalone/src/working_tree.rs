@@ -21,7 +21,9 @@ use dagmar_submission::local_images;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::copy_into;
 
-use crate::{StandaloneBackend, artifacts, embedded, forecast, sent, sources};
+use crate::{
+    StandaloneBackend, artifacts, cache_forecast, embedded, input_fingerprints, sent_marker,
+};
 
 impl LocalWorker for StandaloneBackend {
     fn capacity(&self, jobs: Option<u32>) -> LocalCapacity {
@@ -44,7 +46,7 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn environment(&self, graph: &Graph) -> Result<BTreeMap<String, Option<Digest>>, Error> {
-        sources::environment_hashes(self.project.root(), self.project.state_dir(), graph)
+        input_fingerprints::environment_hashes(self.project.root(), self.project.state_dir(), graph)
     }
 
     fn images(&self, graph: &Graph) -> ImagesByName {
@@ -53,7 +55,7 @@ impl WorkingTree for StandaloneBackend {
 
     fn sources_of_live_run(&self, run_log: &RunLog) -> Result<InputFingerprints, Error> {
         let live = self.project.live_dir(&run_log.record.run_id);
-        sources::collect_at_end(
+        input_fingerprints::collect_at_end(
             self.project.root(),
             &live,
             &run_log.decode_graph()?,
@@ -68,7 +70,7 @@ impl WorkingTree for StandaloneBackend {
         plan: &RetryPlan,
     ) -> Result<(), Error> {
         if submission.run == archive.manifest.record.run_id {
-            sent::check_not_sent(&self.project, &submission.run)?;
+            sent_marker::check_not_sent(&self.project, &submission.run)?;
         }
         let files = artifacts::to_restore(&self.project, archive, submission, plan)?;
         artifacts::check_restore(&self.project, archive, &files)
@@ -98,6 +100,6 @@ impl WorkingTree for StandaloneBackend {
     }
 
     fn forecast_cache(&self, submission: &Submission, graph: &Graph) -> CacheForecast {
-        forecast::cache_hits(&self.project, submission, graph)
+        cache_forecast::cache_hits(&self.project, submission, graph)
     }
 }

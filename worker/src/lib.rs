@@ -2,7 +2,6 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
-pub mod ancestors;
 pub mod container;
 pub mod daemon;
 pub mod driver;
@@ -10,15 +9,16 @@ mod eviction;
 pub mod executor;
 pub mod logs;
 pub mod mutexes;
+pub mod parent_processes;
 pub mod path_locks;
 pub mod records;
 pub mod reexec;
-mod regular;
-mod removal;
+mod remove_dir;
 pub mod resources;
 pub mod run_as;
 pub mod stages;
 pub mod supervisor;
+mod untrusted_files;
 
 pub mod task;
 #[cfg(test)]

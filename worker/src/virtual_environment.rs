@@ -26,9 +26,9 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use self::local::LocalPackage;
-use crate::removal::remove_all;
+use crate::remove_dir::remove_all;
 use crate::task::packages::{fingerprint_by_content, site_packages_dirs};
-use crate::{regular, run_as};
+use crate::{run_as, untrusted_files};
 
 /// The first argument that makes a program the builder of an environment.
 pub const ARGUMENT: &str = "__virtual-environment";
@@ -155,7 +155,8 @@ impl VirtualEnvironment {
         if lock(&VERIFIED).contains(&self.dir) {
             return true;
         }
-        let Ok(recorded) = regular::read(&self.dir.join(HASHES_FILE), LIST_BYTES_MAX) else {
+        let Ok(recorded) = untrusted_files::read(&self.dir.join(HASHES_FILE), LIST_BYTES_MAX)
+        else {
             return false;
         };
         let recorded: Packages = serde_json::from_slice(&recorded).unwrap_or_default();
@@ -169,7 +170,7 @@ impl VirtualEnvironment {
 
     /// The hash of all installed packages; None before the environment is built.
     pub fn identity(&self) -> Option<String> {
-        let packages = regular::read(&self.dir.join(PACKAGES_FILE), LIST_BYTES_MAX).ok()?;
+        let packages = untrusted_files::read(&self.dir.join(PACKAGES_FILE), LIST_BYTES_MAX).ok()?;
         Some(format!("sha256:{}", Digest::of(&packages)))
     }
 
@@ -285,7 +286,7 @@ pub fn installed_packages(identity: &str) -> Option<String> {
     let inherited: Vec<_> = std::env::vars_os().collect();
     let entries = fs::read_dir(cache_dir(&inherited, Path::new(""))).ok()?;
     let lists = entries.flatten().map(|entry| entry.path().join(PACKAGES_FILE));
-    let lists = lists.filter_map(|list| regular::read(&list, LIST_BYTES_MAX).ok());
+    let lists = lists.filter_map(|list| untrusted_files::read(&list, LIST_BYTES_MAX).ok());
     let mut lists = lists.filter(|list| format!("sha256:{}", Digest::of(list)) == identity);
     String::from_utf8(lists.next()?).ok()
 }
@@ -296,7 +297,7 @@ fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> 
     if *files > INCLUDES_MAX || text.len() as u64 > LIST_BYTES_MAX {
         return Err(io::Error::other("it includes too many other files; does it include itself?"));
     }
-    let content = regular::read(file, LIST_BYTES_MAX)
+    let content = untrusted_files::read(file, LIST_BYTES_MAX)
         .and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other))
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", file.display())))?;
     for line in content.lines() {

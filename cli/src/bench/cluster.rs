@@ -9,7 +9,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_proto::v1::WorkerStatus;
-use dagmar_submission::names;
+use dagmar_submission::run_names;
 
 use super::report::{BenchReport, ClusterReport, quantile_ms};
 use super::{
@@ -73,7 +73,7 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
 
 /// Gives a submission a name and a request id that no earlier benchmark has used.
 fn with_unique_name(submission: Submission) -> Result<Submission, Error> {
-    let run = RunId::new(&format!("{}-{}", submission.run, names::generate()));
+    let run = RunId::new(&format!("{}-{}", submission.run, run_names::generate()));
     Ok(Submission {
         request: new_request_id()?,
         run,

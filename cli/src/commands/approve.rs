@@ -5,7 +5,7 @@ use dagmar_api::ApprovalRequest;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
-use crate::reference::{Reference, format_step_path};
+use crate::run_reference::{Reference, format_step_path};
 use crate::session::{Session, print_line, user_name};
 
 #[derive(Clone, Debug, Args)]

@@ -16,8 +16,8 @@ use serde_json::{Value as Json, json};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
-use crate::reference::find_by_name_or_id;
 use crate::render::coordinators::{self, id_text, role};
+use crate::run_reference::find_by_name_or_id;
 use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
 
 /// How long a command waits for a new coordinator to become a voter.

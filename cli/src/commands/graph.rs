@@ -16,8 +16,8 @@ use dagmar_diagram::{StepStates, SvgLinks, dot, draw, json, mermaid, timeline_sv
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::options::ParameterArguments;
-use crate::render::output::{OutputPrinter, OutputStyle};
-use crate::render::report::{self, HtmlText};
+use crate::render::html_report::{self, HtmlText};
+use crate::render::step_output::{OutputPrinter, OutputStyle};
 use crate::render::tail::Tail;
 use crate::session::{RunTarget, Session, stdout};
 use crate::source;
@@ -101,9 +101,9 @@ fn write(
     match format {
         GraphFormat::Svg => out.write_all(draw(graph, entries, SvgLinks::None)?.as_bytes())?,
         GraphFormat::Html => {
-            report::begin(out, title)?;
-            report::diagram(out, "Steps", &draw(graph, entries, SvgLinks::None)?)?;
-            report::end(out)?;
+            html_report::begin(out, title)?;
+            html_report::diagram(out, "Steps", &draw(graph, entries, SvgLinks::None)?)?;
+            html_report::end(out)?;
         }
         GraphFormat::Mermaid => {
             out.write_all(mermaid(graph, &StepStates::read(graph, entries)?).as_bytes())?;
@@ -189,16 +189,16 @@ fn write_report(
     let summary = service.summary(run)?;
     let run_log = service.run_log(run)?;
     let graph = run_log.decode_graph()?;
-    report::begin(out, run.as_str())?;
-    report::summary(out, &summary, &run_log.record)?;
-    report::reasons(out, &service.explain(run, None)?)?;
-    report::diagram(out, "Timeline", &timeline(service, &summary, "")?)?;
+    html_report::begin(out, run.as_str())?;
+    html_report::summary(out, &summary, &run_log.record)?;
+    html_report::reasons(out, &service.explain(run, None)?)?;
+    html_report::diagram(out, "Timeline", &timeline(service, &summary, "")?)?;
     // A graph that is too large to draw is omitted.
     if let Ok(graph) = draw(&graph, run_log.entries, SvgLinks::None) {
-        report::diagram(out, "Steps", &graph)?;
+        html_report::diagram(out, "Steps", &graph)?;
     }
     write_output(service, run, out)?;
-    report::end(out)?;
+    html_report::end(out)?;
     Ok(())
 }
 
@@ -212,10 +212,10 @@ fn write_output(
     // Control characters other than colours are escaped, as on a terminal.
     let style = OutputStyle { is_terminal: true, ..OutputStyle::default() };
     let mut printer = OutputPrinter::new(HtmlText(&mut *out), style);
-    let (mut tail, mut remaining) = (Tail::default(), report::OUTPUT_BYTES_MAX);
+    let (mut tail, mut remaining) = (Tail::default(), html_report::OUTPUT_BYTES_MAX);
     for chunk in service.logs(run, LogQuery::default())? {
         let mut chunk = chunk?;
-        chunk.bytes = report::without_colors(&chunk.bytes);
+        chunk.bytes = html_report::without_colors(&chunk.bytes);
         for chunk in tail.push(chunk) {
             remaining = remaining.saturating_sub(chunk.bytes.len());
             printer.print(&chunk, &mut |_| {})?;
@@ -230,7 +230,7 @@ fn write_output(
     printer.finish()?;
     out.write_all(b"</pre>\n")?;
     if remaining == 0 {
-        report::more_output(out, run)?;
+        html_report::more_output(out, run)?;
     }
     Ok(())
 }

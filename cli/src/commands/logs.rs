@@ -11,7 +11,7 @@ use dagmar_standalone::signals;
 use crate::exit::Exit;
 use crate::failure::{CommandResult, Failure};
 use crate::follow::detach_hint;
-use crate::render::output::{OutputPrinter, OutputStyle};
+use crate::render::step_output::{OutputPrinter, OutputStyle};
 use crate::session::{RunTarget, Session, stdout};
 
 #[derive(Clone, Debug, Args)]

@@ -13,8 +13,8 @@ use serde_json::{Value as Json, json};
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::RunFilter;
-use crate::reference::format_step_path;
 use crate::render::text::{escaped, padded, truncate, width};
+use crate::run_reference::format_step_path;
 use crate::session::{Session, print_json, print_lines};
 
 /// Maximum number of runs to compare, unless more are named explicitly.

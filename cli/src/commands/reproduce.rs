@@ -9,7 +9,7 @@ use dagmar_common::ids::check_run_id;
 use dagmar_common::record::compare::{self, ComparedRun, OutputComparison, compare_outputs};
 use dagmar_common::record::display;
 use dagmar_runs::diff;
-use dagmar_submission::names;
+use dagmar_submission::run_names;
 
 use crate::exit::Exit;
 use crate::failure::CommandResult;
@@ -38,7 +38,7 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
     let request = ReproduceRequest {
         request: new_request_id()?,
         original: original.clone(),
-        run: arguments.run_id.as_deref().map_or_else(|| Ok(names::generate()), check_run_id)?,
+        run: arguments.run_id.as_deref().map_or_else(|| Ok(run_names::generate()), check_run_id)?,
         is_id_generated: arguments.run_id.is_none(),
         submitter: None,
     };

@@ -9,7 +9,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::record::{Submission, display};
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
-use dagmar_standalone::nested;
+use dagmar_standalone::nested_runs;
 use dagmar_submission::RunOptions;
 use dagmar_submission::source::{PipelineFile, inherit_parameters, pipeline_of_run};
 
@@ -17,8 +17,8 @@ use crate::export_pipeline::export;
 use crate::failure::{CommandResult, Failure};
 use crate::follow::{self, FollowOptions, Verbosity};
 use crate::options::{OutputFormat, ParameterArguments, VerbosityArguments};
-use crate::reference::Reference;
 use crate::render::text::escaped;
+use crate::run_reference::Reference;
 use crate::session::Session;
 use crate::single_command::{self, InlinePipeline};
 use crate::source;
@@ -127,7 +127,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
         return dry_run(session, submission, use_cached, arguments.output);
     }
     if !has_target {
-        nested::check_not_on_cluster()?;
+        nested_runs::check_not_on_cluster()?;
     }
     let description = describe(&pipeline);
     let submission = builder.build(pipeline)?;

@@ -13,7 +13,7 @@ use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::follow::retry_hint;
 use crate::options::OutputFormat;
-use crate::render::failure::Failures;
+use crate::render::failure_report::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::runs::{self, Origin, StepTable};
 use crate::session::{RunTarget, Session, print_lines};

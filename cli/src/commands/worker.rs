@@ -13,8 +13,8 @@ use dagmar_worker::daemon::WorkerArguments;
 use crate::exit::Exit;
 use crate::failure::CommandResult;
 use crate::options::OutputFormat;
-use crate::reference::find_by_name_or_id;
 use crate::render::workers::{self, id_text};
+use crate::run_reference::find_by_name_or_id;
 use crate::session::{Session, connect_or_local, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]

@@ -4,9 +4,9 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::watch::{AttemptEnd, RunChange, StepChange};
 use dagmar_common::record::{AttemptStatus, NodeStatus, RunStatus, display};
 
-use super::items::item_text;
+use super::map_items::item_text;
 use super::text::escaped;
-use crate::reference::format_step_path;
+use crate::run_reference::format_step_path;
 
 /// Formats a change; None for changes that are not shown.
 pub fn line(run: &RunId, change: &RunChange) -> Option<String> {

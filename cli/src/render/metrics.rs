@@ -5,7 +5,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
 
-use super::items::{Items, RowLimit};
+use super::map_items::{Items, RowLimit};
 use super::text::{escaped, padded, truncate, width};
 
 /// Steps that are shown; `-o json` has all.

@@ -1,25 +1,25 @@
 //! Rendering of progress, events, failures, tables and errors as text. No I/O of its own.
 
+mod artifacts;
 pub mod coordinators;
 pub mod diff;
 pub mod error;
 pub mod events;
-pub mod failure;
-mod files;
-mod items;
+pub mod failure_report;
+pub mod html_report;
+mod map_items;
 pub mod metrics;
-pub mod output;
 pub mod plan;
 pub mod progress;
 pub mod queue;
-pub mod report;
 pub mod runs;
 pub mod schedules;
 pub mod screen;
+pub mod step_output;
 mod table;
 pub mod tail;
 pub mod text;
-pub mod unstored;
+pub mod unstored_files;
 pub mod workers;
 
 pub use screen::Screen;

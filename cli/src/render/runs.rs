@@ -13,12 +13,12 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
 use super::Screen;
-use super::files::Files;
-use super::items::{Items, ROWS_PER_STEP, item_wildcard_name};
+use super::artifacts::Files;
+use super::map_items::{Items, ROWS_PER_STEP, item_wildcard_name};
 use super::screen::{INTERRUPTED, StatusMark, mark_of_node, mark_of_run};
 use super::table::{Cell, Table};
 use super::text::{escaped, padded, truncate, truncate_middle};
-use crate::reference::format_step_path;
+use crate::run_reference::format_step_path;
 
 /// Rows of a step table; `-o json` has all steps.
 const STEPS_MAX: usize = 200;

@@ -121,7 +121,7 @@ mod tests {
 
     use super::*;
     use crate::diagnostic::DiagnosticCode;
-    use crate::spec::keys;
+    use crate::spec::key_tables;
 
     #[test]
     fn every_code_is_explained() {
@@ -137,7 +137,9 @@ mod tests {
 
     #[test]
     fn every_task_and_pipeline_key_has_a_description() {
-        for (known, is_top_level) in [(keys::PIPELINE.known, true), (keys::TASK.known, false)] {
+        for (known, is_top_level) in
+            [(key_tables::PIPELINE.known, true), (key_tables::TASK.known, false)]
+        {
             for key in known {
                 assert!(describe(key, is_top_level).is_some_and(|text| text.len() > 10), "{key}");
             }
@@ -147,7 +149,8 @@ mod tests {
 
     #[test]
     fn every_key_is_explained() {
-        let tables = keys::OWNERS.iter().map(|(_, table)| table).chain(keys::NON_STEP_TABLES);
+        let tables =
+            key_tables::OWNERS.iter().map(|(_, table)| table).chain(key_tables::NON_STEP_TABLES);
         let known = tables.flat_map(|table| table.known.iter().chain(table.planned));
         let undocumented: BTreeSet<_> = known.filter(|key| explain(key).is_empty()).collect();
         assert!(

@@ -11,13 +11,13 @@ mod convert;
 mod diagnostic;
 mod doc_tables;
 mod dynamic_section;
-mod element;
 mod file;
-mod fire_times;
 pub mod graph_file;
-mod nesting;
+mod locate;
+mod nested_pipelines;
 mod parameters;
 mod pipeline;
+mod schedule_times;
 mod schema;
 mod source;
 mod spec;
@@ -45,11 +45,13 @@ pub use diagnostic::{
 };
 pub use doc_tables::{DocEntry, explain};
 pub use dynamic_section::compile_section;
-pub use element::PipelineElement;
 pub use file::read_file;
-pub use fire_times::{format_fire_time, latest_fire_time, next_fire_time, next_fire_time_zoned};
+pub use locate::PipelineElement;
 pub use parameters::{InitialParameters, ParameterDeclarations, ParameterSources, initial_values};
 pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
+pub use schedule_times::{
+    format_fire_time, latest_fire_time, next_fire_time, next_fire_time_zoned,
+};
 pub use schema::schema;
 use source::Source;
 pub use yaml::write as write_yaml;
@@ -86,7 +88,7 @@ pub fn compile_file(
     let mut report = Report::new(&source);
     report.capacity = capacity;
     report.configuration = configuration;
-    report.files = Some(nesting::FileStack::of(path));
+    report.files = Some(nested_pipelines::FileStack::of(path));
     finish(&source, report)
 }
 

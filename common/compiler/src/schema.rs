@@ -4,20 +4,20 @@
 use serde_json::{Map, Value as Json, json};
 
 use crate::doc_tables::describe;
-use crate::spec::keys::{self, Keys};
+use crate::spec::key_tables::{self, Keys};
 
 /// The definitions of steps, each with its types.
 const STEPS: [(&str, Keys, &[&str]); 10] = [
-    ("task", keys::TASK, &["task"]),
-    ("map", keys::MAP, &["map"]),
-    ("parallel", keys::PARALLEL, &["parallel"]),
-    ("conditional", keys::CONDITIONAL, &["conditional"]),
-    ("loop", keys::LOOP, &["loop"]),
-    ("file", keys::FILE, &["dag"]),
-    ("use", keys::USE, &["section"]),
-    ("stub", keys::STUB, &["stub", "as-is"]),
-    ("approval", keys::APPROVAL, &["approval"]),
-    ("terminal", keys::TERMINAL, &["success", "fail"]),
+    ("task", key_tables::TASK, &["task"]),
+    ("map", key_tables::MAP, &["map"]),
+    ("parallel", key_tables::PARALLEL, &["parallel"]),
+    ("conditional", key_tables::CONDITIONAL, &["conditional"]),
+    ("loop", key_tables::LOOP, &["loop"]),
+    ("file", key_tables::FILE, &["dag"]),
+    ("use", key_tables::USE, &["section"]),
+    ("stub", key_tables::STUB, &["stub", "as-is"]),
+    ("approval", key_tables::APPROVAL, &["approval"]),
+    ("terminal", key_tables::TERMINAL, &["success", "fail"]),
 ];
 
 /// Returns the schema in draft 7, which all editors support.
@@ -34,7 +34,7 @@ pub fn schema() -> Json {
         };
         types.push(json!({"if": condition, "then": reference(name)}));
     }
-    let names: Vec<&str> = keys::TYPES.iter().copied().chain(["as-is"]).collect();
+    let names: Vec<&str> = key_tables::TYPES.iter().copied().chain(["as-is"]).collect();
     definitions.insert(
         "step".to_owned(),
         json!({"type": "object", "properties": {"type": {"enum": names}}, "allOf": types}),
@@ -47,16 +47,16 @@ pub fn schema() -> Json {
     });
     definitions.insert("steps".to_owned(), steps);
     for (name, keys) in [
-        ("pipeline", keys::PIPELINE),
-        ("section", keys::SECTION),
-        ("retry", keys::RETRY),
-        ("backoff", keys::BACKOFF),
-        ("resources", keys::RESOURCES),
-        ("source", keys::SECRETS),
-        ("return", keys::RETURN),
-        ("schedule", keys::SCHEDULE),
-        ("catalog", keys::CATALOG),
-        ("python", keys::PYTHON),
+        ("pipeline", key_tables::PIPELINE),
+        ("section", key_tables::SECTION),
+        ("retry", key_tables::RETRY),
+        ("backoff", key_tables::BACKOFF),
+        ("resources", key_tables::RESOURCES),
+        ("source", key_tables::SECRETS),
+        ("return", key_tables::RETURN),
+        ("schedule", key_tables::SCHEDULE),
+        ("catalog", key_tables::CATALOG),
+        ("python", key_tables::PYTHON),
     ] {
         definitions.insert(name.to_owned(), mapping_schema(name, keys));
     }
@@ -78,7 +78,7 @@ fn reference(name: &str) -> Json {
 /// A mapping with the keys of one table.
 fn mapping_schema(name: &str, keys: Keys) -> Json {
     let is_step = keys.known.contains(&"next");
-    let foreign = keys::EXECUTOR_OVERRIDE_KEYS.iter().filter(|_| is_step);
+    let foreign = key_tables::EXECUTOR_OVERRIDE_KEYS.iter().filter(|_| is_step);
     let properties = keys.known.iter().chain(foreign).map(|key| {
         let mut value = value_schema(name, key);
         if let (Some(fields), Some(text)) =

@@ -13,10 +13,10 @@ use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::plugin::{InvalidPlugin, Plugin};
 
 use crate::sinks::RunSink;
+use crate::sinks::mlflow_tracker::Tracker;
 use crate::sinks::notifier::Notifier;
-use crate::sinks::stores::{CatalogPlugin, RunLogPlugin};
-use crate::sinks::traces::TraceCollector;
-use crate::sinks::tracker::Tracker;
+use crate::sinks::opentelemetry::TraceCollector;
+use crate::sinks::store_plugins::{CatalogPlugin, RunLogPlugin};
 use crate::sql::{Database, InvalidDatabase};
 use crate::{InvalidUrl, WebUrl};
 

@@ -3,11 +3,11 @@
 //! [`crate::destinations`] selects the sinks of a run. A local run then calls each of them once,
 //! and a coordinator calls them from queues that retry.
 
+pub mod mlflow_tracker;
 pub mod notifier;
-pub(crate) mod stores;
-mod tables;
-pub(crate) mod traces;
-pub mod tracker;
+pub(crate) mod opentelemetry;
+mod sql_tables;
+pub(crate) mod store_plugins;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

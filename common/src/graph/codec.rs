@@ -4,7 +4,7 @@ use prost::Message as _;
 use thiserror::Error;
 
 use super::condition::condition_to_wire;
-use super::verify::VerifyError;
+use super::invariants::VerifyError;
 use super::{
     Backoff, Branch, Catalog, Composite, CompositeMode, DynamicSection, ExecutionGuarantees,
     Function, Graph, GraphAssembler, NodeKind, Notebook, Parameter, ParameterKind, ParameterKinds,

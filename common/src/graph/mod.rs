@@ -7,7 +7,8 @@ mod composite;
 mod condition;
 mod decoder;
 mod duplicate_names;
-mod graft;
+mod invariants;
+mod merge;
 mod parameter;
 mod path;
 mod placement;
@@ -18,7 +19,6 @@ mod secrets;
 mod section;
 mod task;
 mod verifier;
-mod verify;
 
 pub use assembler::GraphAssembler;
 pub use builder::SectionBuilder;
@@ -28,6 +28,10 @@ pub use codec::{
 };
 pub use composite::{Branch, Composite, CompositeMode, DynamicSection, SectionArgument};
 pub use condition::{Condition, FinalizerKind};
+pub use invariants::{
+    MUTEX_NAME_RULE, NodeViolation, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
+    check_step_name, is_env_name, is_image, is_mutex_name,
+};
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use path::{PathComponent, is_inside};
 pub use placement::{
@@ -42,10 +46,6 @@ pub use task::{
     Backoff, Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction,
     Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
     TaskEnvironment,
-};
-pub use verify::{
-    MUTEX_NAME_RULE, NodeViolation, PYTHON_PATH_VARIABLE, StepNameError, VerifyError,
-    check_step_name, is_env_name, is_image, is_mutex_name,
 };
 
 use crate::ids::{ApprovalNo, CompositeNo, SectionNo, TaskNo};

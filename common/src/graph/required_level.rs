@@ -4,7 +4,7 @@
 //! after level 1 is rejected until the log has reached the level that introduced it.
 
 use super::{DecodeError, Task};
-use crate::level::TEST_LEVEL;
+use crate::rule_level::TEST_LEVEL;
 
 /// The mutex name that simulates a key of [`TEST_LEVEL`].
 pub const TEST_LEVEL_MUTEX: &str = "dagmar-test-level";

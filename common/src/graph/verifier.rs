@@ -4,8 +4,10 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use super::duplicate_names::{BUCKET_NAMES, DuplicateNameFinder};
+use super::invariants::{
+    NodeViolation, VerifyError, check_step_name, verify_composite, verify_task,
+};
 use super::rank::{Ranking, next_batch};
-use super::verify::{NodeViolation, VerifyError, check_step_name, verify_composite, verify_task};
 use super::{EdgeKind, Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::PIPELINE_DEPTH_MAX;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::description::{self, KIND_KEY, ORDER_KEY, StepAttributes};
+use super::pipeline_description::{self, KIND_KEY, ORDER_KEY, StepAttributes};
 use super::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, display};
 use crate::artifact::{ArtifactFile, PathPattern};
 use crate::code_identity;
@@ -100,7 +100,7 @@ pub fn compare(left: &ComparedRun, right: &ComparedRun) -> RunComparison {
 
 /// Adds the keys whose texts differ, those of the step `first` before others.
 fn compare_pipelines(graphs: [&Graph; 2], first: &str, differences: &mut Vec<Difference>) {
-    let [left, right] = graphs.map(description::describe);
+    let [left, right] = graphs.map(pipeline_description::describe);
     let first = wildcard_path(first);
     let mut paths: Vec<&String> = left.keys().chain(right.keys()).collect();
     // The order of all steps changes also with what one of them needs.

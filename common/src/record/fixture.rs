@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::segment::{ArchiveManifest, SegmentInfo};
+use super::archive_format::{ArchiveManifest, SegmentInfo};
 use super::{
     AttemptRecord, AttemptStatus, CodeIdentity, FrameRecord, NodeCounts, NodeRecord, NodeStatus,
     RunLogEntry, RunRecord, RunStatus,

@@ -1,17 +1,17 @@
 //! The record of a run: the source of archives and of every rendering of a run log.
 
 mod approval;
+pub mod archive_format;
 pub mod compare;
-mod description;
 pub mod display;
 pub mod eta;
 #[cfg(test)]
 mod fixture;
 pub mod json;
 pub mod list;
+mod pipeline_description;
 pub mod retry;
 mod run_log;
-pub mod segment;
 mod state;
 mod submission;
 pub mod timeline;

@@ -5,15 +5,15 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::regular;
+use crate::regular_file;
 
 const FILE_NAME: &str = ".gitignore";
 /// A larger file certainly has other rules than `*`.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 pub fn is_ignored_dir(directory: &Path) -> bool {
-    let file = regular::open(&directory.join(FILE_NAME));
-    let text = file.and_then(|file| regular::read(file, FILE_BYTES_MAX)).unwrap_or_default();
+    let file = regular_file::open(&directory.join(FILE_NAME));
+    let text = file.and_then(|file| regular_file::read(file, FILE_BYTES_MAX)).unwrap_or_default();
     let text = String::from_utf8(text).unwrap_or_default();
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let is_comment = |line: &str| line.starts_with('#');

@@ -4,17 +4,21 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod blob_store;
+mod code_manifest;
 pub mod files;
 mod gitignore;
 mod inputs;
-mod manifest;
+pub mod log_segments;
 pub mod prerelease;
-pub mod regular;
+pub mod regular_file;
 mod result_cache;
-pub mod segments;
-mod shared;
+mod shared_store;
 
 pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, hash};
+pub use code_manifest::{
+    CodeManifest, ManifestContent, ManifestEntry, check_size, is_unmodified_input, mark_as_input,
+    stays_inside,
+};
 pub use gitignore::{ignore_if_empty, is_ignored_dir};
 pub use inputs::comparison::{
     InputChange, InputComparison, MODIFIED_DURING_RUN, depends_on, python_interpreter,
@@ -24,9 +28,5 @@ pub use inputs::fingerprints::{
 };
 pub use inputs::references::{InputContext, InputReferences, decode_text, read_text_file};
 pub use inputs::upstream::{UpstreamArtifacts, writes_file};
-pub use manifest::{
-    CodeManifest, ManifestContent, ManifestEntry, check_size, is_unmodified_input, mark_as_input,
-    stays_inside,
-};
 pub use result_cache::{ResultCache, SALT, is_valid_entry_name};
-pub use shared::{REUPLOAD_AFTER, SharedStore};
+pub use shared_store::{REUPLOAD_AFTER, SharedStore};

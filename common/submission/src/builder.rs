@@ -11,9 +11,9 @@ use dagmar_common::record::Submission;
 use dagmar_compiler::{CompiledPipeline, Diagnostics, PipelineSource};
 use dagmar_daemon::{clock, host_name};
 use dagmar_integrations::container_engine::local_image_digests;
-use dagmar_integrations::sinks::tracker;
+use dagmar_integrations::sinks::mlflow_tracker;
 
-use crate::{ProjectDir, git, in_place, names, snapshot};
+use crate::{ProjectDir, code_snapshot, git, in_place, run_names};
 
 /// Builds submissions for one service. It decides what differs between a directory and a cluster,
 /// such as whether steps need a snapshot of the code.
@@ -73,7 +73,7 @@ impl<'a> SubmissionBuilder<'a> {
     pub fn build(&self, pipeline: CompiledPipeline) -> Result<Submission, Error> {
         // Only a program can have its modules outside of the project.
         if pipeline.is_inline && !self.runs_in_place() {
-            snapshot::check_modules(self.project, &pipeline.graph)?;
+            code_snapshot::check_modules(self.project, &pipeline.graph)?;
         }
         let mut submission = self.with_code(pipeline)?;
         self.add_tracking(&mut submission)?;
@@ -114,7 +114,7 @@ impl<'a> SubmissionBuilder<'a> {
         Ok(Submission {
             request: new_request_id()?,
             is_id_generated: run.is_none(),
-            run: run.unwrap_or_else(names::generate),
+            run: run.unwrap_or_else(run_names::generate),
             tag: self.options.tag.clone(),
             context: RunContext { jobs: self.options.jobs, ..run_context(self.project, &pipeline) },
             graph: pipeline.graph,
@@ -141,7 +141,7 @@ impl<'a> SubmissionBuilder<'a> {
     /// Uploads a snapshot of the working tree, and makes the steps run in it.
     pub(crate) fn add_snapshot(&self, submission: &mut Submission) -> Result<(), Error> {
         let (digest, _) =
-            snapshot::upload(self.service, self.project, &submission.graph, &self.notices)?;
+            code_snapshot::upload(self.service, self.project, &submission.graph, &self.notices)?;
         submission.context.code_snapshot = Some(digest);
         if !self.service.shares_working_tree() {
             // A cluster cannot look these up itself.
@@ -156,8 +156,11 @@ impl<'a> SubmissionBuilder<'a> {
 
     /// Lets the steps log to MLflow, if the configuration names a tracking server.
     pub(crate) fn add_tracking(&self, submission: &mut Submission) -> Result<(), Error> {
-        let variables =
-            tracker::start_run(&mut submission.context, &submission.tag, submission.run.as_str());
+        let variables = mlflow_tracker::start_run(
+            &mut submission.context,
+            &submission.tag,
+            submission.run.as_str(),
+        );
         // The metrics are still reported when the run has ended.
         let variables = variables.inspect_err(|error| self.notices.warn(error)).unwrap_or_default();
         if variables.is_empty() {

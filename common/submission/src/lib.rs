@@ -12,15 +12,15 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod builder;
-mod credentials;
+pub mod code_snapshot;
+mod credential_files;
 pub mod git;
 mod in_place;
-pub mod names;
 pub mod pipeline_files;
 mod project_dir;
 mod retry;
+pub mod run_names;
 pub mod single_step;
-pub mod snapshot;
 pub mod source;
 
 pub use builder::{RunOptions, SubmissionBuilder, local_images, run_context};

@@ -8,8 +8,8 @@ use dagmar_common::ids::{
     WorkerId,
 };
 use dagmar_common::lease::{HeldFence, Outcome, ReturnedLease};
-use dagmar_common::level::TEST_LEVEL;
 use dagmar_common::record::ApprovalDecision;
+use dagmar_common::rule_level::TEST_LEVEL;
 use dagmar_common::time::{LogTime, Span, WallTime};
 
 use crate::ruleset::Ruleset;

@@ -4,11 +4,11 @@ mod apply;
 pub mod command;
 pub mod effect;
 pub mod leader;
+mod placement;
 pub mod query;
 pub mod retry;
 mod rules;
 pub mod ruleset;
-mod schedule;
 mod state;
 pub mod stored;
 

@@ -4,8 +4,8 @@
 //! Replaying a log with other rules would grant other leases and rerun finished steps. So every
 //! leader writes its rule set into the log with `LeaderUp`, and replay uses that one.
 
-use dagmar_common::level::{self, LEVEL, LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::limits;
+use dagmar_common::rule_level::{self, LEVEL, LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::time::Span;
 
 /// A type of constant, and the range in which sums and products with it cannot overflow. Zero is
@@ -140,6 +140,6 @@ impl Ruleset {
     pub(crate) fn from_overrides(level: u32, overrides: &[(u8, u64)]) -> Option<Self> {
         let mut ruleset = Ruleset { level, ..Ruleset::baseline() };
         overrides.iter().try_for_each(|(id, number)| ruleset.set(*id, *number))?;
-        level::is_supported(level).then_some(ruleset)
+        rule_level::is_supported(level).then_some(ruleset)
     }
 }

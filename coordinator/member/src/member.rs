@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use dagmar_common::ids::{LogIndex, ReplicaId, RunId, StreamNo};
-use dagmar_common::level::LEVEL;
+use dagmar_common::rule_level::LEVEL;
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Command, LogPosition, WorkerHello};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dagmar_common::ids::{Digest, LogIndex, ReplicaId, RequestId, RunId, Term};
-use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
+use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, LogTime, Now, Span, WallTime};
 use dagmar_coordinator_core::command::{Command, CommandBatch, LogPosition, StagedPart};
 use dagmar_coordinator_core::effect::{ApplyOutput, Refusal, Reply};

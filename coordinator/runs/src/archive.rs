@@ -13,7 +13,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::limits::ARCHIVE_SEGMENTS_MAX;
-use dagmar_common::record::segment::{
+use dagmar_common::record::archive_format::{
     ArchiveDecodeError, ArchiveManifest, SegmentInfo, SegmentWriter, open_manifest, read_segment,
     seal_manifest, verify_segment,
 };

@@ -14,7 +14,7 @@ use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
 use dagmar_storage::{BlobStore, CodeManifest, InputFingerprints};
 
-use crate::snapshots;
+use crate::code_snapshots;
 
 /// Read access to the blobs of a backend.
 pub trait BlobSource {
@@ -64,7 +64,9 @@ pub fn visit_run(
     visit_values(&record.initial_parameters, visit);
     visit_values(&record.final_parameters, visit);
     let context = &record.context;
-    for manifest in snapshots::all_snapshots(context).into_iter().chain(context.exported_snapshot) {
+    for manifest in
+        code_snapshots::all_snapshots(context).into_iter().chain(context.exported_snapshot)
+    {
         visit_snapshot(manifest, read, visit)?;
     }
     visit_steps(run_log.entries, visit)

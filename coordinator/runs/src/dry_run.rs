@@ -17,7 +17,7 @@ use dagmar_proto::v1::{self, StepAction, WorkerStatus};
 
 use crate::retry::plan::{Listing, describe};
 use crate::steps::for_each_step;
-use crate::{RunBackend, reuse};
+use crate::{RunBackend, use_cached};
 
 /// For tasks with `cache: true`, by path: why they will run. No reason means a cache hit, and a
 /// task that is absent cannot be predicted.
@@ -33,7 +33,7 @@ pub(crate) fn plan(
 ) -> Result<v1::RunPlan, Error> {
     let graph = submission.decode_graph()?;
     let mut plan = match use_cached {
-        Some(source) => describe(&reuse::plan(backend, submission, source)?.1, Listing::All),
+        Some(source) => describe(&use_cached::plan(backend, submission, source)?.1, Listing::All),
         None => plan_from_cache(backend, submission, &graph)?,
     };
     let mut skipped = skipped_steps(submission, &graph);
@@ -94,7 +94,7 @@ fn forecast_from_last_run(
     else {
         return Ok(None);
     };
-    let (archive, plan) = reuse::plan(backend, submission, &last.run_id)?;
+    let (archive, plan) = use_cached::plan(backend, submission, &last.run_id)?;
     let uncached = uncached_steps(archive.entries(), &runs)?;
     let running = graph.steps().filter(|(path, task)| !task.cache || uncached.contains(path));
     let running: BTreeSet<String> = running.map(|(path, _)| path).collect();

@@ -7,6 +7,7 @@ mod archived_runs;
 mod backend;
 pub mod blobs;
 pub mod catch_up;
+pub mod code_snapshots;
 pub mod diff;
 pub mod dry_run;
 pub mod explain;
@@ -25,13 +26,12 @@ mod reproduce;
 mod resolve;
 mod retention;
 pub mod retry;
-mod reuse;
 mod run_log_json;
 mod service;
-pub mod snapshots;
 pub mod steps;
 #[cfg(test)]
 mod testing;
+mod use_cached;
 mod working_tree;
 
 pub use archived_runs::ArchivedRuns;

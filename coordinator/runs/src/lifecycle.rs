@@ -8,7 +8,7 @@ use dagmar_common::record::watch::RunChange;
 use dagmar_common::record::{RunState, RunStatus};
 use dagmar_coordinator_core::retry::encode_step_records;
 
-use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, reuse};
+use crate::{ImportedSteps, RecoveryAction, RunBackend, RunLaunch, use_cached};
 
 pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<StartedRun, Error> {
     let SubmitRequest { submission, reuse, mode } = request;
@@ -21,7 +21,7 @@ pub fn submit(backend: &impl RunBackend, request: SubmitRequest) -> Result<Start
             Some(ImportedSteps { generation, steps, inputs_verified: false })
         }
         Some(ResultReuse::ValidResults(source)) => {
-            return reuse::submit(backend, submission, &source, mode);
+            return use_cached::submit(backend, submission, &source, mode);
         }
     };
     backend.start(RunLaunch { submission, import }, mode)

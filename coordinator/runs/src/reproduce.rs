@@ -15,7 +15,7 @@ use dagmar_storage::{
 use crate::archive::Archive;
 use crate::blobs::{self, BlobSource};
 use crate::retry::not_ended_error;
-use crate::{RunBackend, RunLaunch, WorkingTree, images, snapshots};
+use crate::{RunBackend, RunLaunch, WorkingTree, code_snapshots, images};
 
 pub(crate) fn reproduce(
     backend: &impl RunBackend,
@@ -34,14 +34,14 @@ pub(crate) fn reproduce(
     submission.context.submitter = submitter;
 
     let mut warnings = Vec::new();
-    if snapshots::pin_steps(&mut submission.context, archive.run_log()?)? {
+    if code_snapshots::pin_steps(&mut submission.context, archive.run_log()?)? {
         warnings.push(format!("{original} was retried: each step gets the files that it had"));
     } else if record.generation > 0 {
         warnings.push(format!("{original} was retried: all steps get the files of its last retry"));
     }
-    snapshots::use_recorded(backend, &original, &mut submission.context)?;
+    code_snapshots::use_recorded(backend, &original, &mut submission.context)?;
     if record.context.exported_snapshot.is_some() && submission.context.code_snapshot.is_none() {
-        return Err(snapshots::missing_snapshot_error(&original));
+        return Err(code_snapshots::missing_snapshot_error(&original));
     }
     if let Some(tree) = backend.working_tree().filter(|_| record.context.code_snapshot.is_none()) {
         let exported = submission.context.code_snapshot;

@@ -17,9 +17,9 @@ use dagmar_runs::remove::{add_footprint, not_ended_error};
 use dagmar_runs::{BlobSource, Retention, RunBackend, RunFootprint, blobs, gc};
 
 use super::{ARCHIVE_POLL_INTERVAL, ClusterBackend};
-use crate::background::mirror::POLL_INTERVAL;
+use crate::background::archive_mirror::POLL_INTERVAL;
 use crate::background::tombstones::Tombstone;
-use crate::background::{scheduler, sweeper};
+use crate::background::{cron, retention};
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -82,7 +82,7 @@ impl Retention for ClusterBackend {
         for listing in self.blobs.current_checkpoints(|run| !removed.contains(run)) {
             blobs::visit_checkpoint(listing, self, visit)?;
         }
-        for snapshot in scheduler::code_snapshots(&self.live.handle)? {
+        for snapshot in cron::code_snapshots(&self.live.handle)? {
             blobs::visit_snapshot(snapshot, &|blob| self.read_blob(blob), visit)?;
         }
         Ok(())
@@ -186,7 +186,7 @@ impl ClusterBackend {
             let runs = state.runs().map(|run| (run.run_id().clone(), run.record().submitted_at));
             runs.collect::<BTreeMap<_, _>>()
         })?;
-        let expired = sweeper::expire(&self.history, &self.output, &live, horizon)?;
+        let expired = retention::expire(&self.history, &self.output, &live, horizon)?;
         if !expired.is_empty() {
             self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.delete_from_store(&expired))?;
             self.blobs.remove_cached_results(&expired)?;

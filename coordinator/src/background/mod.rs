@@ -1,11 +1,11 @@
 //! Threads that work beside the state machine: archiving, conditions, schedules, sinks, retention.
 
-pub(crate) mod announcer;
+pub mod archive_mirror;
 pub(crate) mod archiver;
-pub mod evaluator;
+pub mod condition_evaluator;
+pub(crate) mod cron;
 pub(crate) mod leader_state;
-pub mod mirror;
+pub(crate) mod notifications;
+pub(crate) mod retention;
 pub mod run_sinks;
-pub(crate) mod scheduler;
-pub(crate) mod sweeper;
 pub(crate) mod tombstones;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use dagmar_client::connection::{Address, DEFAULT_PORT};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::lease::parse_lost_after;
-use dagmar_common::level::LEVEL;
+use dagmar_common::rule_level::LEVEL;
 use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
 use dagmar_integrations::destinations::Destinations;

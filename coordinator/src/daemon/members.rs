@@ -18,7 +18,7 @@ use tonic::service::Routes;
 use super::{CoordinatorAction, CoordinatorArguments, open_log, recovery, spawn_error};
 use crate::InitialLog;
 use crate::auth::authority::CertificateAuthority;
-use crate::background::mirror::ArchiveMirror;
+use crate::background::archive_mirror::ArchiveMirror;
 use crate::grpc::forward::Forwarder;
 use crate::grpc::peers::PeerGrpc;
 use crate::raft::backup::Backups;

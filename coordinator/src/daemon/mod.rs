@@ -1,9 +1,9 @@
 //! The coordinator daemon: the log of a data directory, and one port for clients and workers.
 
 mod arguments;
+mod file_ownership;
+mod health_and_metrics;
 mod members;
-mod monitoring;
-mod ownership;
 mod recovery;
 
 use std::ffi::OsStr;
@@ -35,9 +35,9 @@ use crate::auth::authorize::Authorizer;
 use crate::auth::local_token::PublishedToken;
 use crate::auth::revocations::Revocations;
 use crate::auth::tls;
+use crate::background::cron::{Scheduler, SchedulerContext};
+use crate::background::retention::Sweeper;
 use crate::background::run_sinks::RunSinks;
-use crate::background::scheduler::{Scheduler, SchedulerContext};
-use crate::background::sweeper::Sweeper;
 use crate::grpc::access::AccessGrpc;
 use crate::grpc::blobs::{ClusterBlobs, NamedStore};
 use crate::grpc::cluster::ClusterGrpc;
@@ -81,7 +81,7 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     let arguments = &members::resolve_member_list(arguments)?;
     let watermark = LocalLogStore::watermark(&arguments.data.join("log"));
     prerelease::check_directory(&arguments.data, [watermark])?;
-    let owner = ownership::DataOwner::find(arguments);
+    let owner = file_ownership::DataOwner::find(arguments);
     let data_dir = prepare_data_dir(arguments)?;
     let result = dispatch(arguments, &data_dir);
     // A command that fails leaves files, too.
@@ -133,7 +133,7 @@ fn run_daemon(
     let (members, initial_log) =
         ClusterMember::start(data_dir, arguments, store, &authority, &handle, runtime)?;
     files::replace(&data_dir.join(ADDRESS_FILE), format!("{address}\n").as_bytes())?;
-    let metrics = monitoring::install_recorder()?;
+    let metrics = health_and_metrics::install_recorder()?;
     let (history, output) =
         (RunHistory::at(data_dir), Arc::new(WorkerLogs::open(&data_dir.join("output"))?));
     let roster = members.as_ref().map(|members| members.roster.clone());
@@ -190,7 +190,7 @@ fn run_daemon(
     let revocations =
         Revocations::open(driver.clone(), authority.high_water_mark.clone(), members.is_none())?;
     let status = ClusterGrpc::server(&driver, authority.cluster(), data_dir, roster.clone());
-    let monitoring_routes = monitoring::routes(driver, data_dir, metrics, roster);
+    let monitoring_routes = health_and_metrics::routes(driver, data_dir, metrics, roster);
     let advertised = arguments.advertise.as_ref();
     let external = external_address(advertised, address);
     let access_service =

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 
 use super::spawn_error;
 use crate::auth::authority::CertificateAuthority;
-use crate::background::mirror::ArchiveMirror;
+use crate::background::archive_mirror::ArchiveMirror;
 use crate::raft::backup;
 use crate::raft::restore::{self, FinishedRuns, RestoreSummary};
 use crate::raft::store::LocalLogStore;

@@ -16,7 +16,7 @@ pub(crate) mod quotas;
 pub mod runs;
 pub(crate) mod schedules;
 pub(crate) mod streams;
-pub(crate) mod submit;
+pub(crate) mod submit_yaml;
 pub(crate) mod watchdog;
 pub(crate) mod worker;
 pub(crate) mod worker_admin;

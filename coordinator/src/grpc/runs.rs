@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status};
 use super::handlers::{blocking, malformed_error, malformed_status};
 use super::streams::{ResponseStream, relay, stream_blocking};
 use crate::auth::caller::Caller;
-use crate::grpc::submit;
+use crate::grpc::submit_yaml;
 
 /// The largest submission, graph included; the transport refuses larger ones.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
@@ -435,7 +435,7 @@ fn validate_submission(
     request: v1::SubmitRunRequest,
     submitter: Submitter,
 ) -> Result<Submission, Error> {
-    submission(submit::compile_request(request, submitter)?).map_err(malformed_error)
+    submission(submit_yaml::compile_request(request, submitter)?).map_err(malformed_error)
 }
 
 fn cache_source(request: &v1::SubmitRunRequest) -> Result<Option<RunId>, Status> {

@@ -23,11 +23,11 @@ use tonic::{Request, Response, Status};
 
 use super::handlers::blocking;
 use crate::auth::caller::Caller;
-use crate::background::leader_state;
-use crate::background::scheduler::{
+use crate::background::cron::{
     self, LATE_THRESHOLD, RECENT_MAX, ScheduleHistory, parse_schedule, run_id_at,
 };
-use crate::grpc::submit;
+use crate::background::leader_state;
+use crate::grpc::submit_yaml;
 use crate::live_runs::propose_durably;
 use crate::raft::handle::DriverHandle;
 
@@ -55,7 +55,7 @@ impl ScheduleGrpc {
 
 impl ScheduleStore {
     fn list(&self) -> Result<Vec<v1::Schedule>, Error> {
-        let stored = scheduler::list_schedules(&self.driver)?.into_iter();
+        let stored = cron::list_schedules(&self.driver)?.into_iter();
         Ok(stored.filter_map(|(_, encoded)| v1::Schedule::decode(&*encoded).ok()).collect())
     }
 
@@ -66,7 +66,8 @@ impl ScheduleStore {
             let message = format!("the name of a schedule has at most {NAME_BYTES_MAX} bytes");
             return Err(Error::new(Code::Usage, message));
         }
-        let request = submit::compile_request(requested.submission.unwrap_or_default(), submitter)?;
+        let request =
+            submit_yaml::compile_request(requested.submission.unwrap_or_default(), submitter)?;
         let malformed = |reason: String| Error::new(Code::Usage, format!("its run: {reason}"));
         let run = submission(request.clone()).map_err(|error| malformed(error.to_string()))?;
         self.destinations.check(&run.context)?;

@@ -87,7 +87,7 @@ impl LiveRuns {
     }
 
     /// Starts the next generation of a run. `steps` comes from a
-    /// [`Plan`](dagmar_coordinator_core::retry::RetryPlan).
+    /// [`RetryPlan`](dagmar_coordinator_core::retry::RetryPlan).
     pub fn import(
         &self,
         submission: &Submission,

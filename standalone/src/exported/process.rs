@@ -11,7 +11,7 @@ use dagmar_common::record::watch::{RunChange, WatchDetail};
 use super::ExportedRun;
 use super::records::StepRecords;
 use crate::embedded::{EmbeddedCluster, OpenMode, ProcessShare};
-use crate::live::LiveRun;
+use crate::live_directory::LiveRun;
 
 /// Steps of other processes use no CPUs here, but the scheduler counts them.
 const JOBS: u32 = 1_000_000;

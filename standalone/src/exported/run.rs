@@ -15,10 +15,10 @@ use dagmar_common::record::watch::{LogFragment, LogQuery, RunChange};
 use dagmar_common::record::{NodeRecord, NodeStatus, Submission};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
-use dagmar_coordinator::background::mirror::ArchiveMirror;
+use dagmar_coordinator::background::archive_mirror::ArchiveMirror;
 use dagmar_daemon::clock;
 use dagmar_runs::steps::for_each_step;
-use dagmar_storage::segments::segment_path;
+use dagmar_storage::log_segments::segment_path;
 use dagmar_submission::git::CodeLookup;
 
 use super::process::ExportedProcess;

@@ -3,13 +3,15 @@
 use dagmar_common::envelope::{EnvelopeKind, HEADER_BYTES, seal};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::FOLDED_FRAMES_MAX;
-use dagmar_common::record::segment::{
+use dagmar_common::record::archive_format::{
     ArchiveDecodeError, SegmentInfo, SegmentWriter, open_manifest, read_segment, seal_manifest,
 };
 use dagmar_common::record::{RunLogEntry, unfold};
 
-const MANIFEST: &[u8] = include_bytes!("../../../common/src/record/segment/golden/manifest-v1.bin");
-const SEGMENT: &[u8] = include_bytes!("../../../common/src/record/segment/golden/segment-v1.bin");
+const MANIFEST: &[u8] =
+    include_bytes!("../../../common/src/record/archive_format/golden/manifest-v1.bin");
+const SEGMENT: &[u8] =
+    include_bytes!("../../../common/src/record/archive_format/golden/segment-v1.bin");
 
 /// Encoded segments without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use dagmar_common::graph::TEST_LEVEL_MUTEX;
-use dagmar_common::level::TEST_LEVEL;
+use dagmar_common::rule_level::TEST_LEVEL;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 

@@ -12,7 +12,7 @@ pub const CORES: [&str; 4] =
 const APPLY: [&str; 4] = [
     "coordinator/core/src/apply",
     "coordinator/core/src/rules",
-    "coordinator/core/src/schedule",
+    "coordinator/core/src/placement",
     "coordinator/core/src/state",
 ];
 
@@ -64,7 +64,7 @@ fn cores_share_one_list_of_clippy_bans() {
 fn banned_words_are_found() {
     let text = "async fn a(b: f64) {\n  c.await\n}\n// async, f64\nuse limits::MAX;\n";
     let count = |path| banned_words(path, text).len();
-    assert_eq!(count("coordinator/core/src/schedule/grant.rs"), 4);
+    assert_eq!(count("coordinator/core/src/placement/grant.rs"), 4);
     assert_eq!(count("coordinator/core/src/ruleset.rs"), 3);
     assert_eq!(count("worker/core/src/lib.rs"), 2);
     assert_eq!(count("worker/src/lib.rs"), 0);

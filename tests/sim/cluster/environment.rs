@@ -2,7 +2,7 @@
 
 use dagmar_common::ids::{Fence, Incarnation, ReplicaId, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
-use dagmar_common::level::{LEVEL, TEST_LEVEL};
+use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::StopCause;
 

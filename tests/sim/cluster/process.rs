@@ -3,10 +3,10 @@
 
 use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
 use dagmar_common::large_value;
-use dagmar_common::level::{LEVEL, TEST_LEVEL};
+use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_compiler::ConditionEvaluator;
-use dagmar_coordinator::background::evaluator;
+use dagmar_coordinator::background::condition_evaluator;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Effect;
@@ -306,8 +306,11 @@ impl ReplicaProcess {
             MemberOutput::Decide(question) => {
                 // No simulated step writes large values.
                 let texts = large_value::no_catalog();
-                let response =
-                    evaluator::evaluate(&question, &mut ConditionEvaluator::default(), &texts);
+                let response = condition_evaluator::evaluate(
+                    &question,
+                    &mut ConditionEvaluator::default(),
+                    &texts,
+                );
                 if let Some(response) = response {
                     self.member.propose(response, None);
                 }

@@ -13,8 +13,8 @@ use dagmar_proto::convert::span;
 use dagmar_proto::v1::{self, WorkerStatus};
 
 use crate::job::{ActiveJobs, WorkerTemplate};
+use crate::job_scheduler::{JobScheduler, SchedulerCommand};
 use crate::policy::{Demand, JoinedWorker, Observation, PoolConfig, PoolReview, ScalingPolicy};
-use crate::scheduler::{JobScheduler, SchedulerCommand};
 
 pub struct Autoscaler {
     client: Client,

@@ -7,10 +7,10 @@
 
 mod autoscaler;
 mod job;
+mod job_scheduler;
 mod policy;
-mod scheduler;
 
 pub use autoscaler::Autoscaler;
 pub use job::WorkerTemplate;
+pub use job_scheduler::{JobScheduler, SchedulerCommand};
 pub use policy::PoolConfig;
-pub use scheduler::{JobScheduler, SchedulerCommand};

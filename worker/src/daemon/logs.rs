@@ -13,7 +13,7 @@ use dagmar_common::ids::WorkerId;
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
-use dagmar_storage::segments::{complete_chunks, segment_path, segments_in};
+use dagmar_storage::log_segments::{complete_chunks, segment_path, segments_in};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

@@ -26,7 +26,7 @@ use dagmar_common::ids::{Digest, StreamNo};
 use dagmar_common::lease::{FromWorker, PROTOCOL_VERSION, Sequenced, ToWorker, parse_lost_after};
 use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::{BootTime, Span};
-use dagmar_common::trace;
+use dagmar_common::trace_ids;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::{clock, host_name, systemd};
 use dagmar_storage::files::create_private_dir;
@@ -415,8 +415,8 @@ fn inherited_variables() -> Vec<(OsString, OsString)> {
         "REQUESTS_CA_BUNDLE",
         "PIP_CERT",
         // The headers for the collector stay here, since they hold its password.
-        trace::ENDPOINT,
-        trace::TRACES_ENDPOINT,
+        trace_ids::ENDPOINT,
+        trace_ids::TRACES_ENDPOINT,
         "OTEL_EXPORTER_OTLP_PROTOCOL",
         "OTEL_SERVICE_NAME",
         "OTEL_RESOURCE_ATTRIBUTES",

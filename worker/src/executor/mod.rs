@@ -5,6 +5,7 @@
 //! process that is, so these guarantees hold for all of them.
 
 mod command_line;
+mod exit_recovery;
 pub mod gpus;
 mod journal;
 mod listener;
@@ -12,14 +13,13 @@ mod oom;
 pub(crate) mod plugin;
 pub mod process;
 mod trials;
-mod unread;
 
 use std::path::Path;
 
 use dagmar_common::graph::Task;
+pub(crate) use exit_recovery::wait_for_writer;
 pub use trials::TrialReport;
 pub(crate) use trials::spawn_failure_outcome;
-pub(crate) use unread::wait_for_writer;
 
 use crate::container::ContainerExecutor;
 

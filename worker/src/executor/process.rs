@@ -28,11 +28,11 @@ use rustix::io::Errno;
 use tracing::{debug, warn};
 
 use super::command_line::{CommandLine, command_line};
+use super::exit_recovery;
 use super::gpus::GpuAllocator;
 use super::journal::{self, Journal};
 use super::listener::Listener;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
-use super::unread;
 use crate::logs::segments::LogStore;
 use crate::records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
 use crate::stages::{EndedTrial, Workspace, objects_dir, task_directory};
@@ -91,7 +91,7 @@ impl TrialRunner {
     ) -> io::Result<Self> {
         let journal = config.root.join(journal::FILE);
         let records_path = config.root.join(records::FILE);
-        unread::wait_for_writer(&config.root);
+        exit_recovery::wait_for_writer(&config.root);
         let starts = journal::read(&journal).map_err(with_path(&journal))?;
         let mut leftovers = Leftovers::read(&records_path).map_err(with_path(&records_path))?;
         let killed = leftovers.sweep();
@@ -117,7 +117,7 @@ impl TrialRunner {
         };
         let shared = Shared::new(trials, logs);
         let mut listener = Listener::new(shared.clone());
-        unread::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
+        exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
         let (program, on_disconnect) = (&config.supervisor_binary, &config.on_disconnect);
         let listen = listener.forward_to(report);
         let supervisor = SupervisorClient::start(program, mark, cpu_millis, on_disconnect, listen)?;

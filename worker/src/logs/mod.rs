@@ -3,4 +3,4 @@
 pub mod segments;
 pub mod tail;
 
-pub use dagmar_storage::segments::{LogStream, LogText};
+pub use dagmar_storage::log_segments::{LogStream, LogText};

@@ -15,8 +15,10 @@ use std::time::SystemTime;
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogRange;
-use dagmar_storage::segments::chunk::{self, ChunkBuilder};
-use dagmar_storage::segments::{LogSegmentError, redact, segment_path, segments_in, visit_chunks};
+use dagmar_storage::log_segments::chunk::{self, ChunkBuilder};
+use dagmar_storage::log_segments::{
+    LogSegmentError, redact, segment_path, segments_in, visit_chunks,
+};
 use dagmar_supervisor::sync::lock;
 use tracing::error;
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ancestors::{self, TRIAL_VARIABLE};
+use crate::parent_processes::{self, TRIAL_VARIABLE};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Lineage {
@@ -21,8 +21,8 @@ impl Lineage {
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
         let name = |pid: &u32| format!("{}{pid}", namespace.display());
         let own_pid = std::process::id();
-        let ancestors: Vec<u32> = ancestors::pids().collect();
-        let trial_of = |pid: &u32| ancestors::initial_variable(*pid, TRIAL_VARIABLE);
+        let ancestors: Vec<u32> = parent_processes::pids().collect();
+        let trial_of = |pid: &u32| parent_processes::initial_variable(*pid, TRIAL_VARIABLE);
         let trials =
             std::env::var(TRIAL_VARIABLE).into_iter().chain(ancestors.iter().filter_map(trial_of));
         let mut steps: Vec<String> =

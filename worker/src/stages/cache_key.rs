@@ -13,7 +13,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::lease::StartTrial;
 use dagmar_storage::{InputContext, InputReferences, VARIABLE_PREFIX, depends_on, hash};
 
-use crate::regular;
+use crate::untrusted_files;
 
 /// Hashes by name, such as `file clean.py` or `parameter city`.
 pub type CacheKey = BTreeMap<String, String>;
@@ -64,7 +64,7 @@ pub fn cache_key(
         if cache_key.len() >= FILES_MAX {
             return Err(io::Error::other(format!("it reads more than {FILES_MAX} files")));
         }
-        let file = regular::open(path)?;
+        let file = untrusted_files::open(path)?;
         let is_executable = file.metadata()?.mode() & 0o111 != 0;
         add_file(&mut cache_key, name, hash(file)?, is_executable);
         Ok(())

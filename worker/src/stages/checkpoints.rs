@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::workspaces::{Workspaces, is_staging_failure};
-use super::{get, put, stage_thread, task_directory};
+use super::{catalog_get, catalog_put, stage_thread, task_directory};
 use crate::run_as;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
@@ -107,10 +107,10 @@ impl Workspaces {
         let files = ArtifactFile::decode_list(&text)?;
         self.ensure_local(files.iter().map(|file| file.blob))?;
         fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
-        files.iter().try_for_each(|file| get::copy_into(store, file, directory))?;
+        files.iter().try_for_each(|file| catalog_get::copy_into(store, file, directory))?;
         parse_list(&text)?.iter().try_for_each(|(name, target)| {
             match name.strip_prefix(LINK_PREFIX) {
-                Some(name) => get::link(directory, name, Path::new(target)),
+                Some(name) => catalog_get::link(directory, name, Path::new(target)),
                 None => Ok(()),
             }
         })
@@ -127,9 +127,9 @@ impl Workspaces {
         if has_succeeded {
             return self.set_pointer(key, (&checkpoint.run, fence), None);
         }
-        let scan = || put::fingerprint(&checkpoint.patterns, &checkpoint.directory);
+        let scan = || catalog_put::fingerprint(&checkpoint.patterns, &checkpoint.directory);
         let mut state = run_as::impersonate(scan)?;
-        let scan = || put::links(&checkpoint.patterns, &checkpoint.directory);
+        let scan = || catalog_put::links(&checkpoint.patterns, &checkpoint.directory);
         let links = run_as::impersonate(scan)?;
         state.extend(links.iter().map(|(name, target)| format!("{name} {target}\n")));
         if state.is_empty() || state == checkpoint.stored {
@@ -254,7 +254,7 @@ pub fn store_local_checkpoint(
         return Ok(None);
     }
     let files = store_files(store, &task.keep, &directory)?;
-    let links = put::links(&task.keep, &directory)?;
+    let links = catalog_put::links(&task.keep, &directory)?;
     (!files.is_empty()).then(|| write_list(store, &files, links)).transpose()
 }
 
@@ -264,9 +264,13 @@ fn store_files(
     directory: &Path,
 ) -> Result<Vec<ArtifactFile>, Error> {
     let catalog = Catalog { put: patterns.to_vec(), ..Catalog::default() };
-    let step =
-        put::PutSource { directory, objects: directory, has_succeeded: false, project: None };
-    put::store_files(store, &catalog, &step)
+    let step = catalog_put::PutSource {
+        directory,
+        objects: directory,
+        has_succeeded: false,
+        project: None,
+    };
+    catalog_put::store_files(store, &catalog, &step)
 }
 
 fn write_list(

@@ -11,7 +11,7 @@ use dagmar_supervisor::sync::lock;
 
 use super::project_copy::ProjectCopy;
 use super::workspaces::Workspaces;
-use crate::removal::remove_all;
+use crate::remove_dir::remove_all;
 
 /// How many copies are retained while idle. Each takes as much space as its project.
 const IDLE_COPIES_MAX: usize = 2;

@@ -1,4 +1,4 @@
-//! The files that match the `put` of a cached step, divided into its inputs and its outputs.
+//! The files that match the `catalog_put` of a cached step, divided into its inputs and its outputs.
 //!
 //! A pattern such as `data/*.csv` also matches files that the step only reads. They are put like
 //! the others, but they belong to the cache key, and a cache hit never restores them.
@@ -18,8 +18,8 @@ use dagmar_storage::{BlobStore, hash};
 use serde::{Deserialize, Serialize};
 
 use super::cache_key::fingerprint;
-use super::put;
-use crate::regular;
+use super::catalog_put;
+use crate::untrusted_files;
 
 /// Fingerprints by the name of the file.
 pub type Inputs = BTreeMap<String, String>;
@@ -65,7 +65,7 @@ impl FileSnapshot {
     pub fn take(start: &StartTrial, directory: PathBuf, is_in_place: bool) -> Result<Self, Error> {
         let (mut files, taken_at) = (BTreeMap::new(), SystemTime::now());
         for pattern in put_patterns(start).filter(|_| directory.is_dir()) {
-            for (name, path) in put::find(pattern, &directory, false)? {
+            for (name, path) in catalog_put::find(pattern, &directory, false)? {
                 match FileState::read(&path) {
                     Ok(state) => files.insert(name, state),
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -199,7 +199,7 @@ impl FileSnapshot {
 
 impl FileState {
     fn read(path: &Path) -> io::Result<FileState> {
-        let file = regular::open(path)?;
+        let file = untrusted_files::open(path)?;
         let metadata = file.metadata()?;
         let (is_executable, stamp) = (metadata.mode() & 0o100 != 0, Some(stamp_of(&metadata)?));
         Ok(FileState { content: hash(file)?, is_executable, stamp })
@@ -210,7 +210,7 @@ fn stamp_of(metadata: &fs::Metadata) -> io::Result<Stamp> {
     Ok((metadata.ino(), metadata.modified()?))
 }
 
-/// The patterns of `put`, without objects, which are in a directory of their own.
+/// The patterns of `catalog_put`, without objects, which are in a directory of their own.
 fn put_patterns(start: &StartTrial) -> impl Iterator<Item = &String> {
     start.task.catalog.put.iter().filter(|pattern| !is_object(pattern))
 }

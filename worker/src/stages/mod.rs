@@ -4,17 +4,17 @@
 //! blocks.
 
 mod cache_key;
+mod catalog_get;
+mod catalog_put;
 mod checkpoints;
 mod copy_pool;
-mod get;
+mod extra_threads;
 mod inputs;
 mod jobs;
 mod large_values;
-mod overflow;
 mod project_copy;
-mod put;
 mod result_cache;
-mod unstored;
+mod unstored_files;
 mod workspaces;
 
 use std::collections::{HashMap, HashSet};
@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+pub use catalog_get::{copy_into, select_artifacts};
 pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
@@ -35,9 +36,8 @@ use dagmar_common::{artifact, large_value};
 use dagmar_storage::BlobStore;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
-pub use get::{copy_into, select_artifacts};
+use extra_threads::OverflowThreads;
 use jobs::{Job, JobResult, serve, stage_thread};
-use overflow::OverflowThreads;
 use project_copy::ProjectCopy;
 pub use result_cache::CachePrediction;
 use workspaces::{PreparedWorkspace, Workspaces, trial_of};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use dagmar_common::ids::Digest;
 use dagmar_storage::CodeManifest;
 
-use crate::removal::remove_all;
+use crate::remove_dir::remove_all;
 
 /// Seconds and nanoseconds by the clock of the file system.
 type FileTime = (i64, i64);

@@ -29,7 +29,7 @@ use tracing::warn;
 use super::cache_key::{CacheKey, cache_key, with_upstream_files};
 use super::inputs::{FileRoles, FileSnapshot, Inputs};
 use super::workspaces::Workspaces;
-use super::{EndedTrial, Workspace, get, task_directory};
+use super::{EndedTrial, Workspace, catalog_get, task_directory};
 use crate::container::local_image_digests;
 use crate::executor::spawn_failure_outcome;
 use crate::run_as;
@@ -247,7 +247,7 @@ impl Workspaces {
         run_as::impersonate(|| missing.retain(|file| !current.has(file)));
         // A file without a copy cannot be placed, so it goes first.
         missing.sort_by_key(|file| file.is_stored);
-        missing.iter().try_for_each(|file| get::copy_into(store, file, current.directory()))
+        missing.iter().try_for_each(|file| catalog_get::copy_into(store, file, current.directory()))
     }
 
     /// Caches the result of a trial, and adds the reason for its miss to its outputs.

@@ -24,8 +24,10 @@ use super::checkpoints::CHECKPOINT_PREFIX;
 use super::copy_pool::CopyPool;
 use super::project_copy::ProjectCopy;
 use super::result_cache::CacheState;
-use super::{EndedTrial, RemoteStore, get, large_values, put, task_directory, unstored};
-use crate::removal::remove_all;
+use super::{
+    EndedTrial, RemoteStore, catalog_get, catalog_put, large_values, task_directory, unstored_files,
+};
+use crate::remove_dir::remove_all;
 use crate::run_as::{self, RunAs};
 use crate::task::secret_cache::SecretCaches;
 use crate::task::secrets::{mask_path, mask_value};
@@ -237,18 +239,19 @@ impl Workspaces {
         // A copy of the project has all of its files, also those that no step has written.
         let exists_locally = |text: &str| {
             !self.is_in_place(start)
-                && put::find(text, &directory, false).is_ok_and(|found| !found.is_empty())
+                && catalog_put::find(text, &directory, false).is_ok_and(|found| !found.is_empty())
         };
         let mut available = start.scope.files();
         if available.keys().any(|path| is_object(path)) {
-            get::drop_replaced_objects(&mut available, &start.scope, self.store()?)?;
+            catalog_get::drop_replaced_objects(&mut available, &start.scope, self.store()?)?;
         }
         let objects = objects_dir(&self.directory, start.fence);
         let on_demand_dir = objects.join(artifact::REQUESTED_FILES_DIR);
-        let selected = get::select_artifacts(catalog, &available, &exists_locally)?.into_iter();
+        let selected =
+            catalog_get::select_artifacts(catalog, &available, &exists_locally)?.into_iter();
         let selected =
             selected.map(|file| (if is_object(&file.path) { &objects } else { &directory }, file));
-        let on_demand = get::on_demand_files(catalog, &available)
+        let on_demand = catalog_get::on_demand_files(catalog, &available)
             .into_iter()
             .map(|file| (&on_demand_dir, file));
         let files: Vec<_> = selected.chain(on_demand).collect();
@@ -262,9 +265,9 @@ impl Workspaces {
         for (target_dir, file) in files {
             let is_marked = !self.is_in_place(start) && !is_object(&file.path);
             if is_marked {
-                get::remove_obstacle(target_dir, &file.path)?;
+                catalog_get::remove_obstacle(target_dir, &file.path)?;
             }
-            get::copy_into(self.store()?, &file, target_dir)?;
+            catalog_get::copy_into(self.store()?, &file, target_dir)?;
             if is_marked {
                 let path = target_dir.join(&*file.path);
                 let marked = File::open(&path).and_then(|file| mark_as_input(&file));
@@ -291,9 +294,9 @@ impl Workspaces {
             catalog.put.extend(path.map(str::to_owned));
             path.is_none()
         });
-        let masked = put::mask_notebook(ended);
+        let masked = catalog_put::mask_notebook(ended);
         let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
-        let step = put::PutSource {
+        let step = catalog_put::PutSource {
             directory: &ended.directory,
             objects: &objects,
             has_succeeded,
@@ -304,7 +307,7 @@ impl Workspaces {
             if catalog.put.is_empty() {
                 Ok(Vec::new())
             } else {
-                put::add_files(writer.insert(self.store()?.writer()?), &catalog, &step)
+                catalog_put::add_files(writer.insert(self.store()?.writer()?), &catalog, &step)
             }
         });
         if objects.exists() {
@@ -312,7 +315,7 @@ impl Workspaces {
         }
         let added = files.and_then(|mut files| {
             let checkpointed = if has_succeeded { &[][..] } else { &ended.task.keep };
-            let summarize = || unstored::summary(&ended.directory, &files, checkpointed);
+            let summarize = || unstored_files::summary(&ended.directory, &files, checkpointed);
             let mut unstored =
                 ended.workspace.as_ref().and_then(|_| run_as::impersonate(summarize));
             let mut outcome = outcome.clone();
@@ -442,7 +445,7 @@ fn add_artifacts(
 ) -> Result<Outcome, Error> {
     outcome.outputs.extend(files.iter().map(ArtifactFile::to_output));
     if outcome.bytes() > OUTCOME_BYTES_MAX {
-        return Err(put::too_many_files_error(files.len()));
+        return Err(catalog_put::too_many_files_error(files.len()));
     }
     if let Some(annotation) = annotation {
         outcome.outputs.push(annotation);

@@ -21,14 +21,14 @@ use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
-use dagmar_common::{artifact, large_value, trace};
+use dagmar_common::{artifact, large_value, trace_ids};
 use dagmar_supervisor::packed::PackedStrings;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::parameters::Parameters;
 use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exports, parameters};
-use crate::removal::remove_all;
+use crate::remove_dir::remove_all;
 use crate::run_as;
 use crate::stages::objects_dir;
 
@@ -116,7 +116,7 @@ impl Environments {
         let mut python_path = OsString::new();
         for (name, value) in inherited {
             is_buffering_chosen |= name == PYTHON_UNBUFFERED;
-            is_traced |= name == trace::ENDPOINT || name == trace::TRACES_ENDPOINT;
+            is_traced |= name == trace_ids::ENDPOINT || name == trace_ids::TRACES_ENDPOINT;
             if name == PYTHON_PATH {
                 python_path = value;
                 continue;
@@ -214,8 +214,9 @@ impl Environments {
         }
         if self.is_traced {
             let name = &start.name;
-            let parent = trace::traceparent(&name.run_id, name.origin, &name.path, name.attempt);
-            additions.push_entry(trace::TRACEPARENT, parent.as_bytes());
+            let parent =
+                trace_ids::traceparent(&name.run_id, name.origin, &name.path, name.attempt);
+            additions.push_entry(trace_ids::TRACEPARENT, parent.as_bytes());
         }
         Ok(TrialEnvironment { key, id, additions, output })
     }

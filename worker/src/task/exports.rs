@@ -22,7 +22,7 @@ use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 use dagmar_storage::files;
 
-use super::bad_output::{BadOutput, OutputLocation};
+use super::output_error::{BadOutput, OutputLocation};
 use super::shell_words::Commands;
 use crate::run_as;
 

@@ -1,10 +1,10 @@
 //! The interface of tasks: their environment, parameters and outputs.
 
-pub mod bad_output;
 mod dotenv;
 pub mod environment;
 pub mod exports;
 pub mod host_inputs;
+pub mod output_error;
 pub mod outputs;
 pub mod packages;
 pub mod parameters;

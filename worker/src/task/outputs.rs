@@ -21,9 +21,9 @@ use dagmar_storage::files;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::bad_output::{BadOutput, OutputLocation};
 use super::exports;
-use crate::removal::remove_all;
+use super::output_error::{BadOutput, OutputLocation};
+use crate::remove_dir::remove_all;
 use crate::run_as;
 
 /// The character in front of typed lines, which no name of a parameter can have.

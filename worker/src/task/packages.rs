@@ -14,7 +14,7 @@ use dagmar_daemon::subprocess;
 use dagmar_storage::hash;
 use dagmar_supervisor::sync::lock;
 
-use crate::{regular, run_as};
+use crate::{run_as, untrusted_files};
 
 /// Hashes by package. Another version of a package has another one.
 pub type Packages = BTreeMap<String, Digest>;
@@ -128,7 +128,7 @@ pub fn fingerprint_by_content(dirs: &[PathBuf]) -> Packages {
             // The name of a metadata directory contains the version.
             return (inside.components().count() == 1).then(|| format!("{}\n", inside.display()));
         }
-        let record = path.ends_with(RECORD).then(|| regular::open(path).ok()).flatten();
+        let record = path.ends_with(RECORD).then(|| untrusted_files::open(path).ok()).flatten();
         let recorded = record.and_then(|file| hash(file.take(RECORD_BYTES_MAX)).ok());
         let recorded = recorded.map(|hash| hash.to_string()).unwrap_or_default();
         Some(format!("{} {} {recorded}\n", inside.display(), metadata.len()))

@@ -18,7 +18,7 @@ use serde_json::Value as Json;
 
 use super::dotenv;
 use super::secret_cache::SecretCache;
-use crate::{regular, run_as};
+use crate::{run_as, untrusted_files};
 
 /// The directory of secrets that systemd gives to a service.
 pub const SYSTEMD_CREDENTIALS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
@@ -213,7 +213,7 @@ impl<'a> OpenSource<'a> {
                 OpenSource::Environment { variables, prefix, suffix }
             }
             SecretSource::Dotenv { file } => {
-                let text = regular::read(&path(file), OUTPUT_BYTES_MAX).ok();
+                let text = untrusted_files::read(&path(file), OUTPUT_BYTES_MAX).ok();
                 let text = text.and_then(|text| String::from_utf8(text).ok());
                 let lookup_env = |name: &str| Some(variable(variables, name)?.to_str()?.to_owned());
                 OpenSource::Dotenv(file, text.map(|text| dotenv::parse(&text, &lookup_env)))
@@ -245,11 +245,11 @@ impl<'a> OpenSource<'a> {
             OpenSource::HostFiles(dir) => {
                 // The operator has chosen this directory, so it is read with the daemon's
                 // privileges.
-                let file = dagmar_storage::regular::open(&dir.join(name)).ok()?;
-                dagmar_storage::regular::read(file, OUTPUT_BYTES_MAX).ok().map(trim_line_end)
+                let file = dagmar_storage::regular_file::open(&dir.join(name)).ok()?;
+                dagmar_storage::regular_file::read(file, OUTPUT_BYTES_MAX).ok().map(trim_line_end)
             }
             OpenSource::NamedFiles(dir) => {
-                regular::read(&dir.join(name), OUTPUT_BYTES_MAX).ok().map(trim_line_end)
+                untrusted_files::read(&dir.join(name), OUTPUT_BYTES_MAX).ok().map(trim_line_end)
             }
             OpenSource::Fetched(secret_cache, source) => secret_cache.find(source, name)?.ok(),
         }

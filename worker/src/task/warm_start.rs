@@ -12,8 +12,8 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::environment::{BASE_ID, PYTHON_PATH, with_library};
 use super::python::PythonSdk;
-use crate::regular;
 use crate::stages::task_directory;
+use crate::untrusted_files;
 use crate::virtual_environment::VirtualEnvironment;
 
 /// The variable with the file in which the first function records the modules that it has loaded.
@@ -111,7 +111,7 @@ fn step_of(name: &TrialName) -> StepKey {
 /// The files by which a shim in PATH chooses a version of Python, up to the directory `top`.
 fn version_files(directory: &Path, top: &Path) -> Vec<u8> {
     let dirs = directory.ancestors().take_while(|dir| dir.starts_with(top));
-    let read = |file: &Path| regular::read(file, VERSION_FILE_BYTES_MAX).ok();
+    let read = |file: &Path| untrusted_files::read(file, VERSION_FILE_BYTES_MAX).ok();
     let nearest = |name| dirs.clone().find_map(|dir| read(&dir.join(name)));
     VERSION_FILES.into_iter().filter_map(nearest).flatten().collect()
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use dagmar_storage::{hash, is_ignored_dir};
 
-use crate::regular;
+use crate::untrusted_files;
 
 /// The files that describe a package to its installer.
 const METADATA_FILES: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
@@ -88,7 +88,7 @@ fn hash_sources(dir: &Path, is_in_package: bool) -> io::Result<String> {
 }
 
 fn hash_file(path: &Path) -> io::Result<String> {
-    let mut file = regular::open(path)?;
+    let mut file = untrusted_files::open(path)?;
     let size = file.metadata()?.len();
     file.seek(SeekFrom::Start(size.saturating_sub(HASHED_BYTES_MAX)))?;
     Ok(format!(" {size} {}\n", hash(file.take(size))?))

@@ -12,7 +12,7 @@ use dagmar_common::lease::{Outcome, StartTrial, TrialName};
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::time::Span;
 use dagmar_common::value::Value;
-use dagmar_storage::segments::{LogText, read};
+use dagmar_storage::log_segments::{LogText, read};
 use dagmar_supervisor::procfs;
 use dagmar_worker::executor::TrialReport;
 use dagmar_worker::executor::process::{ExecutorConfig, TrialRunner};

@@ -12,7 +12,7 @@ use super::{
     Configuration, DO_NOTHING, Executor, ExportTarget, LocalSettings, Patch, PatchCommand,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::spec::fields::{Field, Fields};
+use crate::spec::field_reader::{Field, Fields};
 use crate::spec::{ModeSpec, StepKind};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;

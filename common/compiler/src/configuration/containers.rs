@@ -8,8 +8,8 @@ use super::LocalSettings;
 use super::apply::selected_override;
 use super::services::Service;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::spec::fields::{Field, Fields};
-use crate::spec::keys;
+use crate::spec::field_reader::{Field, Fields};
+use crate::spec::key_tables;
 
 /// The name of the executor, by which steps choose an override.
 pub(super) const NAME: &str = "local-container";
@@ -25,7 +25,7 @@ pub(super) struct ContainerSettings {
 }
 
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<LocalSettings> {
-    let options = service.options(keys::LOCAL_CONTAINER, report);
+    let options = service.options(key_tables::LOCAL_CONTAINER, report);
     let enable_parallel =
         options.as_ref().and_then(|options| options.boolean("enable_parallel", report));
     let settings = options.as_ref().map(|options| ContainerSettings::read(options, report));
@@ -68,7 +68,7 @@ impl ContainerSettings {
         let environment = environment.collect();
         let overrides = overrides.into_iter().filter_map(|(key, value)| {
             let map = Field { key, value }.map(report)?;
-            let options = Fields::read(map, keys::LOCAL_CONTAINER, "an override", report);
+            let options = Fields::read(map, key_tables::LOCAL_CONTAINER, "an override", report);
             Some((key.value.to_owned(), ContainerSettings::read(&options, report)))
         });
         let overrides = overrides.collect();

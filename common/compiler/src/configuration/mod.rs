@@ -1,9 +1,9 @@
 //! Configuration files, which select the services of a run. Names follow Magnus and runnable.
 
 mod apply;
-mod argo;
+mod argo_options;
 mod containers;
-mod kubernetes;
+mod kubernetes_pod_options;
 mod services;
 mod step_functions;
 mod template;
@@ -12,7 +12,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-pub use argo::ArgoSettings;
+pub use argo_options::ArgoSettings;
 use containers::ContainerSettings;
 use dagmar_common::context::{
     ExecutorConfig, NotifierConfig, RunContext, SecretsConfig, ServiceAddress, StoreConfig,
@@ -20,7 +20,7 @@ use dagmar_common::context::{
 };
 use dagmar_common::graph::{Return, SecretSource};
 use dagmar_common::plugin::Plugin;
-pub use kubernetes::quantity as kubernetes_quantity;
+pub use kubernetes_pod_options::quantity as kubernetes_quantity;
 pub use step_functions::StepFunctionsSettings;
 pub(crate) use template::placeholders;
 

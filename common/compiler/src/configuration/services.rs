@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use super::template::{first_placeholder, substitute};
 use super::{
     CATALOG_LOCATION, Configuration, DATABASE, DO_NOTHING, Executor, ExportTarget, LOG_FOLDER,
-    LocalSettings, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo, containers,
-    step_functions,
+    LocalSettings, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo_options,
+    containers, step_functions,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
-use crate::spec::fields::{Field, Fields};
-use crate::spec::{keys, plugin, returns, secrets};
+use crate::spec::field_reader::{Field, Fields};
+use crate::spec::{key_tables, plugin, returns, secrets};
 use crate::suggest::did_you_mean;
 use crate::yaml::{self, Map, View};
 
@@ -69,7 +69,7 @@ pub(super) fn read(
         let Some(defaults) = Field { key, value }.map(report) else { return };
         map = defaults;
     }
-    let fields = Fields::read(map, keys::CONFIGURATION, "a configuration", report);
+    let fields = Fields::read(map, key_tables::CONFIGURATION, "a configuration", report);
     let service = |names: &[&str], report: &mut Report<'_>| {
         let field = names.iter().find_map(|name| fields.get(name));
         field.filter(|field| !field.is_empty()).and_then(|field| Service::read(field, report))
@@ -110,7 +110,7 @@ pub(super) fn read(
 
 impl<'t> Service<'t> {
     fn read(block: Field<'t>, report: &mut Report<'_>) -> Option<Self> {
-        let fields = Fields::read(block.map(report)?, keys::SERVICE, "a service", report);
+        let fields = Fields::read(block.map(report)?, key_tables::SERVICE, "a service", report);
         let Some(kind) = fields.get("type") else {
             let named =
                 NAMED_SERVICES.iter().find(|(services, _)| services.contains(&block.key.value));
@@ -128,7 +128,7 @@ impl<'t> Service<'t> {
         Some(Service { kind: kind.text(report)?, options, block })
     }
 
-    pub fn options(&self, keys: keys::Keys, report: &mut Report<'_>) -> Option<Fields<'t>> {
+    pub fn options(&self, keys: key_tables::Keys, report: &mut Report<'_>) -> Option<Fields<'t>> {
         Some(Fields::read(self.options?.map(report)?, keys, "`config`", report))
     }
 
@@ -164,7 +164,7 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
     match service.check_kind(&kinds, report)? {
         containers::NAME => Some(Executor::Local(containers::read(service, report)?)),
         "argo" => {
-            let argo = ExportTarget::Argo(argo::read(service, report)?);
+            let argo = ExportTarget::Argo(argo_options::read(service, report)?);
             Some(Executor::ExportTarget(Box::new(argo)))
         }
         "step-functions" => {
@@ -172,7 +172,7 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
             Some(Executor::ExportTarget(Box::new(settings)))
         }
         "mocked" => {
-            let options = service.options(keys::MOCKED, report);
+            let options = service.options(key_tables::MOCKED, report);
             let patches = options.and_then(|options| options.non_empty("patches"));
             let Some(patches) = patches else { return Some(Executor::Mocked(BTreeMap::new())) };
             let patches = patches.map(report)?.iter().filter_map(|(key, value)| {
@@ -182,7 +182,7 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
             Some(Executor::Mocked(patches.collect()))
         }
         _ => {
-            let Some(options) = service.options(keys::LOCAL, report) else {
+            let Some(options) = service.options(key_tables::LOCAL, report) else {
                 return Some(Executor::Local(LocalSettings::default()));
             };
             let enable_parallel = options.boolean("enable_parallel", report);
@@ -190,7 +190,7 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
             let overrides = overrides.and_then(|field| field.map(report));
             let overrides = overrides.into_iter().flat_map(Map::iter).filter_map(|(key, value)| {
                 let options = Field { key, value }.map(report)?;
-                let options = Fields::read(options, keys::LOCAL, "an override", report);
+                let options = Fields::read(options, key_tables::LOCAL, "an override", report);
                 Some((key.value.to_owned(), options.boolean("enable_parallel", report)))
             });
             let overrides = overrides.collect();
@@ -200,7 +200,7 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
 }
 
 fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
-    let fields = Fields::read(field.map(report)?, keys::PATCH, "a patch", report);
+    let fields = Fields::read(field.map(report)?, key_tables::PATCH, "a patch", report);
     let Some(command) = fields.get("command") else {
         let message = format!("the patch of `{}` has no `command`", sanitize(field.key.value));
         report.error(DiagnosticCode::MissingKey, field.key.span, message);
@@ -239,8 +239,11 @@ fn read_store(
         )));
     }
     if service.kind.value == NAMED_STORE
-        && let Some(name) =
-            read_service_name(service.options(keys::NAMED_STORE, report).as_ref(), &[], report)
+        && let Some(name) = read_service_name(
+            service.options(key_tables::NAMED_STORE, report).as_ref(),
+            &[],
+            report,
+        )
     {
         return Some(with_target(ServiceAddress::Name(name)));
     }
@@ -252,7 +255,8 @@ fn read_store(
     if kind == DATABASE {
         return read_database(service, report).map(with_target);
     }
-    let location = service.options(keys::STORE, report).and_then(|options| options.get(option));
+    let location =
+        service.options(key_tables::STORE, report).and_then(|options| options.get(option));
     let location = match location {
         Some(location) => read_location(location, report)?,
         None => default.to_owned(),
@@ -263,7 +267,7 @@ fn read_store(
 
 /// Reads the address of a database: its URL, or the variable that holds it.
 fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAddress> {
-    let options = service.options(keys::DATABASE, report);
+    let options = service.options(key_tables::DATABASE, report);
     if let Some(name) = read_service_name(options.as_ref(), &["url", "url_variable"], report) {
         return Some(ServiceAddress::Name(name));
     }
@@ -302,7 +306,7 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
     if service.check_kind(&[DO_NOTHING, "mlflow"], report)? == DO_NOTHING {
         return None;
     }
-    let options = service.options(keys::TRACKER, report);
+    let options = service.options(key_tables::TRACKER, report);
     if let Some(name) = read_service_name(options.as_ref(), &["server_url", "autolog"], report) {
         return Some(Tracker::Named(name));
     }
@@ -328,7 +332,7 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
     if service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
         return None;
     }
-    let options = service.options(keys::NOTIFIER, report);
+    let options = service.options(key_tables::NOTIFIER, report);
     let mut text = |key: &str| options.as_ref()?.text(key, report);
     let (url, variable) = (text("url"), text("url_variable"));
     let failures_only = read_failures_only(options.and_then(|fields| fields.get("when")), report)?;
@@ -396,7 +400,7 @@ fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) ->
 
 /// The URL of a bucket.
 fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -> Option<String> {
-    let options = service.options(keys::BUCKET, report);
+    let options = service.options(key_tables::BUCKET, report);
     let mut text = |names: &[&str]| {
         let field = names.iter().find_map(|name| options.as_ref()?.get(name));
         field.and_then(|field| read_location(field, report))

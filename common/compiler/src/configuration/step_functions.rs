@@ -5,8 +5,8 @@ use serde_json::{Map as JsonMap, Value as Json};
 
 use super::services::Service;
 use crate::diagnostic::{DiagnosticCode, Report};
-use crate::spec::fields::Field;
-use crate::spec::keys;
+use crate::spec::field_reader::Field;
+use crate::spec::key_tables;
 use crate::yaml::View;
 
 /// Settings for AWS Step Functions.
@@ -28,7 +28,7 @@ pub(super) fn read(
     service: &Service<'_>,
     report: &mut Report<'_>,
 ) -> Option<StepFunctionsSettings> {
-    let options = service.options(keys::STEP_FUNCTIONS, report);
+    let options = service.options(key_tables::STEP_FUNCTIONS, report);
     let get = |name: &str| options.as_ref()?.non_empty(name);
     let mut text = |name: &str, default: &str| match get(name) {
         Some(field) => Some(field.text(report)?.value.to_owned()),

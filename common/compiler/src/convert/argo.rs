@@ -5,7 +5,7 @@ use super::files::{maps_in, syntax_errors, text_of, walk, with_root};
 use super::{Conversion, ConversionNote};
 use crate::diagnostic::Report;
 use crate::source::{Source, Spanned};
-use crate::spec::keys;
+use crate::spec::key_tables;
 use crate::yaml::{Map, View, Yaml, to_value};
 
 const VOLUMES: &str = "custom_volumes";
@@ -67,7 +67,9 @@ fn rename_override_options(conversion: &mut Conversion) {
     with_root(old, |root| {
         let overrides = options(root).and_then(|options| options.get("overrides")?.1.as_map());
         for settings in overrides.map_or_else(Vec::new, maps_in) {
-            for new in keys::ARGO_OVERRIDE.known.iter().filter(|new| settings.get(new).is_none()) {
+            for new in
+                key_tables::ARGO_OVERRIDE.known.iter().filter(|new| settings.get(new).is_none())
+            {
                 let Some((key, _)) = option(settings, new) else { continue };
                 let range = key.span.start as usize..key.span.end as usize;
                 edits.push(Edit { range, replacement: (*new).to_owned() });

@@ -13,7 +13,7 @@ use std::path::Path;
 use files::{convert_configuration, convert_pipeline, has_key, syntax_errors};
 use python::convert_python;
 
-use crate::spec::keys;
+use crate::spec::key_tables;
 
 /// Converts a file. Python programs are detected by name, pipelines and configurations by their
 /// keys.
@@ -23,7 +23,7 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
         convert_python(text)
     } else if has_key(text, &["dag", "steps"]) {
         convert_pipeline(&name, text)
-    } else if has_key(text, keys::CONFIGURATION.known) || has_key(text, &["defaults"]) {
+    } else if has_key(text, key_tables::CONFIGURATION.known) || has_key(text, &["defaults"]) {
         convert_configuration(&name, text)
     } else if let Some(unresolved) = syntax_errors(&name, text) {
         Conversion {

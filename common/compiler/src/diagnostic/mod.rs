@@ -16,9 +16,9 @@ use dagmar_common::limits::PIPELINE_STEPS_MAX;
 use origin::Origins;
 
 use crate::configuration::Configuration;
-use crate::nesting::FileStack;
+use crate::nested_pipelines::FileStack;
 use crate::source::{Source, SourceSpan};
-use crate::spec::implicit::ImplicitRequests;
+use crate::spec::magnus_requests::ImplicitRequests;
 
 /// The maximum number of diagnostics for one text; further ones are only counted.
 pub const DIAGNOSTICS_MAX: usize = 1_000;

@@ -3,8 +3,8 @@
 use dagmar_common::artifact::PathPattern;
 use dagmar_common::graph::Catalog;
 
-use super::fields::{Field, Fields};
-use super::keys;
+use super::field_reader::{Field, Fields};
+use super::key_tables;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
@@ -16,7 +16,7 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
         return Catalog::default();
     }
     let Some(map) = field.map(report) else { return Catalog::default() };
-    let fields = Fields::read(map, keys::CATALOG, "`catalog`", report);
+    let fields = Fields::read(map, key_tables::CATALOG, "`catalog`", report);
     let step_dir = fields.text("compute_data_folder", report);
     let configuration = report.configuration.clone();
     let base_dir = step_dir.map(|step_dir| step_dir.value).or(configuration.data_folder.as_deref());

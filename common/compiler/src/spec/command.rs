@@ -4,8 +4,8 @@ use dagmar_common::graph::{Function, PythonFunction, Shell, TaskCommand};
 use dagmar_common::limits::{COMMAND_ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX, SCRIPT_BYTES_MAX};
 
 use super::defaults::{Defaults, names_interpreter};
-use super::fields::{Field, Fields};
-use super::{keys, notebook};
+use super::field_reader::{Field, Fields};
+use super::{key_tables, notebook};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::did_you_mean;
@@ -83,14 +83,14 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
         "notebook" => return Some(CommandType::Notebook),
         _ => {}
     }
-    if keys::PLANNED_COMMAND_TYPES.contains(&name) {
+    if key_tables::PLANNED_COMMAND_TYPES.contains(&name) {
         let message = format!("`command_type: {name}` is not supported yet");
         let help = "there are `shell`, `python` and `notebook`";
         report.error(DiagnosticCode::NotImplemented, kind.span, message).help(help);
         return None;
     }
     let message = format!("unknown command type `{}`", sanitize(name));
-    let known = keys::PLANNED_COMMAND_TYPES.iter().copied().chain(COMMAND_TYPES);
+    let known = key_tables::PLANNED_COMMAND_TYPES.iter().copied().chain(COMMAND_TYPES);
     let help = did_you_mean(name, known).unwrap_or("write `command_type: shell`".to_owned());
     report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None

@@ -7,14 +7,14 @@ use dagmar_common::limits::LOOP_ITERATIONS_MAX;
 use dagmar_common::value::Value;
 
 use super::defaults::{Defaults, min_time_limit};
-use super::fields::{Field, Fields};
+use super::field_reader::{Field, Fields};
 use super::parameter::check_parameter_name;
 use super::{
-    BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, command, keys,
-    pipeline,
+    BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, command,
+    key_tables, pipeline,
 };
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::nesting;
+use crate::nested_pipelines;
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::to_value;
@@ -101,7 +101,7 @@ impl<'t> CompositeReader<'_, 't> {
     fn file(&self, report: &mut Report<'_>) -> ModeAndBranches<'t> {
         let path = self.required("dag_definition", report)?.text(report)?;
         let arguments = self.arguments(report);
-        let mut graph = nesting::compile(path, report)?;
+        let mut graph = nested_pipelines::compile(path, report)?;
         let limit = min_time_limit(graph.time_limit.take(), self.defaults.time_limit);
         for task in &mut graph.tasks {
             task.time_limit = min_time_limit(task.time_limit, limit);
@@ -204,7 +204,7 @@ impl<'t> CompositeReader<'_, 't> {
 
     /// Reads the graph under a key such as `branch`.
     fn body(&self, branch: Field<'t>, report: &mut Report<'_>) -> Option<BodySpec<'t>> {
-        let body = Fields::read(branch.map(report)?, keys::SECTION, "a branch", report);
+        let body = Fields::read(branch.map(report)?, key_tables::SECTION, "a branch", report);
         let limit = body.either("time_limit", "max_time", report);
         let defaults =
             self.defaults.with_time_limit(limit.and_then(|field| field.duration(report)));

@@ -6,7 +6,7 @@ use dagmar_common::graph::{
 use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
 
-use super::fields::{Field, Fields};
+use super::field_reader::{Field, Fields};
 use super::python;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::{Map, View};

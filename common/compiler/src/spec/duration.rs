@@ -3,7 +3,7 @@
 use dagmar_common::limits::TIME_LIMIT_MAX;
 use dagmar_common::time::Span;
 
-use super::fields::{Field, describe_value};
+use super::field_reader::{Field, describe_value};
 use crate::diagnostic::{DiagnosticCode, Report};
 use crate::yaml::View;
 

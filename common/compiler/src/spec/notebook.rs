@@ -5,7 +5,7 @@ use dagmar_common::graph::{Function, Notebook, TaskCommand};
 use dagmar_common::limits::COMMAND_ARGUMENT_BYTES_MAX;
 
 use super::defaults::Defaults;
-use super::fields::{Field, Fields};
+use super::field_reader::{Field, Fields};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 
 const SUFFIX: &str = ".ipynb";

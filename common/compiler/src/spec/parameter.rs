@@ -4,8 +4,8 @@ use dagmar_common::graph::ParameterKind;
 use dagmar_common::parameter;
 use dagmar_common::value::Value;
 
-use super::fields::{Field, Fields};
-use super::{confusables, keys};
+use super::field_reader::{Field, Fields};
+use super::{confusables, key_tables};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::{did_you_mean, nearest};
@@ -105,7 +105,7 @@ fn is_declaration(map: Map<'_>) -> bool {
     let mut has_only_known_keys = true;
     for (key, value) in map.iter() {
         is_empty = false;
-        has_only_known_keys &= keys::PARAMETER.known.contains(&key.value);
+        has_only_known_keys &= key_tables::PARAMETER.known.contains(&key.value);
         if key.value == "default" || key.value == "type" && is_kind(value) {
             return true;
         }
@@ -115,10 +115,12 @@ fn is_declaration(map: Map<'_>) -> bool {
 
 /// True if a mapping has almost the keys of a declaration, which suggests a typo.
 fn is_misspelled(map: Map<'_>) -> bool {
-    map.iter().any(|(key, value)| match nearest(key.value, keys::PARAMETER.known.iter().copied()) {
-        Some("type") => is_kind(value),
-        Some("default") => true,
-        _ => false,
+    map.iter().any(|(key, value)| {
+        match nearest(key.value, key_tables::PARAMETER.known.iter().copied()) {
+            Some("type") => is_kind(value),
+            Some("default") => true,
+            _ => false,
+        }
     })
 }
 
@@ -134,7 +136,7 @@ fn read_declaration<'t>(
     map: Map<'t>,
     report: &mut Report<'_>,
 ) -> Option<ParameterSpec<'t>> {
-    let fields = Fields::read(map, keys::PARAMETER, "a parameter", report);
+    let fields = Fields::read(map, key_tables::PARAMETER, "a parameter", report);
     let default = match fields.get("default") {
         Some(field) => Some((field, to_value(field.value, report)?)),
         None if fields.has_misspelling_of("default") => return None,

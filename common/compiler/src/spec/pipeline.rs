@@ -4,8 +4,10 @@ use dagmar_common::graph::{StepNameError, check_step_name};
 use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 
 use super::defaults::Defaults;
-use super::fields::{Field, Fields};
-use super::{PipelineSpec, SectionSpec, confusables, keys, parameter, schedule, secrets, step};
+use super::field_reader::{Field, Fields};
+use super::{
+    PipelineSpec, SectionSpec, confusables, key_tables, parameter, schedule, secrets, step,
+};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::nearest;
@@ -23,20 +25,20 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
             return None;
         }
     };
-    if top.iter().all(|(key, _)| keys::CONFIGURATION.known.contains(&key.value)) {
+    if top.iter().all(|(key, _)| key_tables::CONFIGURATION.known.contains(&key.value)) {
         let message = "this is a configuration, not a pipeline";
         let help = "give it to a run with `dagmar run PIPELINE -c FILE`";
         report.error(DiagnosticCode::WrongType, top.span, message).help(help);
         return None;
     }
     let Some((key, value)) = top.get("dag") else {
-        let fields = Fields::read(top, keys::PIPELINE, "a pipeline", report);
+        let fields = Fields::read(top, key_tables::PIPELINE, "a pipeline", report);
         let start = SourceSpan { start: top.span.start, end: top.span.start };
         return read_pipeline(start, &fields, fields.get("parameters"), false, report);
     };
     warn_beside_dag(top, report);
     let map = Field { key, value }.map(report)?;
-    let fields = Fields::read(map, keys::PIPELINE, "`dag`", report);
+    let fields = Fields::read(map, key_tables::PIPELINE, "`dag`", report);
     let outside = top.get("parameters");
     let outside = outside.map(|(key, value)| Field { key, value });
     let parameters = match (fields.get("parameters"), outside) {
@@ -191,7 +193,7 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
         if ["dag", "parameters"].contains(&name) || name.starts_with("x-") || value.has_anchor() {
             continue;
         }
-        let known = keys::PIPELINE.known.iter().copied().chain(["dag"]);
+        let known = key_tables::PIPELINE.known.iter().copied().chain(["dag"]);
         let help = match nearest(name, known) {
             Some(suggestion) if suggestion == name => "move it into `dag`".to_owned(),
             Some(suggestion) => format!("did you mean `{suggestion}`?"),

@@ -6,7 +6,7 @@ use dagmar_common::graph::{
 use dagmar_common::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
 use dagmar_common::record::display::format_amount;
 
-use super::fields::{Field, Fields, describe_value};
+use super::field_reader::{Field, Fields, describe_value};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 

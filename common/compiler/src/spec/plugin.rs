@@ -3,7 +3,7 @@
 use dagmar_common::plugin::Plugin;
 use serde_json::Map;
 
-use super::fields::Field;
+use super::field_reader::Field;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::yaml::to_value;

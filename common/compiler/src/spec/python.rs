@@ -3,13 +3,13 @@
 use dagmar_common::graph::PythonEnvironment;
 
 use super::defaults::read_path;
-use super::fields::{Field, Fields};
-use super::keys;
+use super::field_reader::{Field, Fields};
+use super::key_tables;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
 pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEnvironment> {
-    let fields = Fields::read(field.map(report)?, keys::PYTHON, "`python`", report);
+    let fields = Fields::read(field.map(report)?, key_tables::PYTHON, "`python`", report);
     let mut environment = PythonEnvironment::default();
     if let Some(version) = fields.text("version", report) {
         if !PythonEnvironment::is_version(version.value) {

@@ -7,8 +7,8 @@ use dagmar_common::graph::{
     Function, ParameterKind, PythonFunction, Return, ReturnKind, TaskCommand,
 };
 
-use super::fields::{Field, Fields};
-use super::{keys, parameter};
+use super::field_reader::{Field, Fields};
+use super::{key_tables, parameter};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::{SourceSpan, Spanned};
 use crate::suggest::did_you_mean;
@@ -59,7 +59,7 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
     let View::Map(map) = item.value.view() else {
         return item.text(report).map(|name| (name, Return::json(name.value)));
     };
-    let fields = Fields::read(map, keys::RETURN, "`returns`", report);
+    let fields = Fields::read(map, key_tables::RETURN, "`returns`", report);
     let kind =
         fields.get("kind").map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));
     let Some(name) = fields.get("name") else {

@@ -3,8 +3,8 @@
 use dagmar_common::schedule::{CronExpression, Schedule};
 use jiff::tz::TimeZone;
 
-use super::fields::{Field, Fields};
-use super::keys;
+use super::field_reader::{Field, Fields};
+use super::key_tables;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::yaml::View;
 
@@ -12,7 +12,7 @@ use crate::yaml::View;
 pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule> {
     let (cron, time_zone) = match field.value.view() {
         View::Map(map) => {
-            let fields = Fields::read(map, keys::SCHEDULE, "`schedule`", report);
+            let fields = Fields::read(map, key_tables::SCHEDULE, "`schedule`", report);
             let Some(cron) = fields.get("cron") else {
                 if !fields.has_misspelling_of("cron") {
                     let help = "such as `cron: 0 6 * * MON-FRI`";

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{SecretSource, Secrets, is_env_name};
 
-use super::fields::{Field, Fields};
-use super::{keys, plugin};
+use super::field_reader::{Field, Fields};
+use super::{key_tables, plugin};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
@@ -62,9 +62,9 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         let options = plugin::options(field, report);
         return plugin::read(kind, &options, report).map(SecretSource::Plugin);
     }
-    let outer = Fields::read(map, keys::SECRETS, "`secrets`", report);
+    let outer = Fields::read(map, key_tables::SECRETS, "`secrets`", report);
     let inner = match outer.get("config") {
-        Some(config) => Fields::read(config.map(report)?, keys::SECRETS, "`config`", report),
+        Some(config) => Fields::read(config.map(report)?, key_tables::SECRETS, "`config`", report),
         None => outer,
     };
     let Some(kind) = outer.get("type") else {

@@ -4,11 +4,11 @@ use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::limits::CONDITION_BYTES_MAX;
 
 use super::defaults::{Defaults, min_time_limit};
-use super::fields::{Field, Fields};
-use super::keys::{self, Keys};
+use super::field_reader::{Field, Fields};
+use super::key_tables::{self, Keys};
 use super::{
-    ConditionSpec, NeedsSpec, StepKind, StepSpec, catalog, command, composite, implicit, policy,
-    returns, secrets,
+    ConditionSpec, NeedsSpec, StepKind, StepSpec, catalog, command, composite, magnus_requests,
+    retry_and_limits, returns, secrets,
 };
 use crate::condition::{self, References};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
@@ -78,12 +78,12 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
     let kind = field.text(report)?;
     // Magnus once called a stub `as-is`.
     let name = if kind.value == "as-is" { "stub" } else { kind.value };
-    if let Some(known) = keys::TYPES.iter().find(|known| **known == name) {
+    if let Some(known) = key_tables::TYPES.iter().find(|known| **known == name) {
         return Some(known);
     }
     let message = format!("unknown type `{}`", sanitize(name));
-    let help = did_you_mean(name, keys::TYPES.iter().copied());
-    let help = help.unwrap_or_else(|| format!("types: {}", keys::TYPES.join(", ")));
+    let help = did_you_mean(name, key_tables::TYPES.iter().copied());
+    let help = help.unwrap_or_else(|| format!("types: {}", key_tables::TYPES.join(", ")));
     report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None
 }
@@ -91,17 +91,17 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
 /// Returns the allowed keys of a type, and its name for messages.
 fn keys_of(kind: Option<&str>) -> (Keys, &'static str) {
     match kind {
-        Some("task") => (keys::TASK, "a task"),
-        Some("map") => (keys::MAP, "a map"),
-        Some("parallel") => (keys::PARALLEL, "a parallel step"),
-        Some("dag") => (keys::FILE, "a step of `type: dag`"),
-        Some("section") => (keys::USE, "a step of `type: section`"),
-        Some("conditional") => (keys::CONDITIONAL, "a conditional"),
-        Some("loop") => (keys::LOOP, "a loop"),
-        Some("stub") => (keys::STUB, "a stub"),
-        Some("approval") => (keys::APPROVAL, "an approval"),
-        Some("success" | "fail") => (keys::TERMINAL, "a terminal"),
-        _ => (keys::UNSUPPORTED_STEP, "a step"),
+        Some("task") => (key_tables::TASK, "a task"),
+        Some("map") => (key_tables::MAP, "a map"),
+        Some("parallel") => (key_tables::PARALLEL, "a parallel step"),
+        Some("dag") => (key_tables::FILE, "a step of `type: dag`"),
+        Some("section") => (key_tables::USE, "a step of `type: section`"),
+        Some("conditional") => (key_tables::CONDITIONAL, "a conditional"),
+        Some("loop") => (key_tables::LOOP, "a loop"),
+        Some("stub") => (key_tables::STUB, "a stub"),
+        Some("approval") => (key_tables::APPROVAL, "an approval"),
+        Some("success" | "fail") => (key_tables::TERMINAL, "a terminal"),
+        _ => (key_tables::UNSUPPORTED_STEP, "a step"),
     }
 }
 
@@ -182,7 +182,7 @@ fn read_task<'t>(
     defaults: &Defaults<'t>,
     report: &mut Report<'_>,
 ) -> StepKind<'t> {
-    let policy = policy::read(fields, report);
+    let policy = retry_and_limits::read(fields, report);
     let settings = defaults.with_overrides(fields, report);
     let returns = fields.get("returns").map(|field| returns::read(field, report));
     let returns = returns.unwrap_or_default();
@@ -193,7 +193,7 @@ fn read_task<'t>(
     let Some(function) = command::read(name, fields, &settings, report) else {
         return StepKind::Invalid;
     };
-    let requests = implicit::read(&function, &settings, report);
+    let requests = magnus_requests::read(&function, &settings, report);
     catalog.on_demand = requests.files.into_iter().collect();
     let secrets = secrets::of_task(names, requests.secrets, &settings.secrets);
     if let Function::Process(TaskCommand::Notebook(notebook)) = &function {

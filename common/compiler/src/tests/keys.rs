@@ -14,7 +14,7 @@ fn check_task(keys: &str, expected: &[&str]) {
 #[test]
 fn unknown_keys_have_a_suggestion_or_a_list() {
     check_task("retrys: 3", &["2:19 E0102 unknown key `retrys` in a task (did you mean `retry`?)"]);
-    let keys = crate::spec::keys::TASK.known.join(", ");
+    let keys = crate::spec::key_tables::TASK.known.join(", ");
     let expected = format!(
         "2:19 E0102 unknown key `colour` in a task (keys here: {keys}; keys of your own begin with \
          `x-`)"

@@ -4,7 +4,7 @@
 //! `dagmar execute-step`, which applies the coordinator's rules to decide whether the step runs,
 //! and with which values.
 
-mod pods;
+mod pod_templates;
 mod resources;
 mod sections;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The JSON run log, in the shape of Magnus's run logs with additional fields.
 
-mod configuration;
+mod run_config;
 mod step;
 mod step_index;
 mod summary;
@@ -69,7 +69,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         self.json.end_object()?;
         let record = self.header.record;
         step::write_parameters(&mut self.json, "parameters", &record.final_parameters)?;
-        configuration::write(&mut self.json, self.header)?;
+        run_config::write(&mut self.json, self.header)?;
         self.json.field("generation", record.generation)?;
         self.json.text_field("state", record.state().as_str())?;
         self.json.text_field("reason", &record.reason)?;

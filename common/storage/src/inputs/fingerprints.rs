@@ -14,10 +14,10 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 
 use crate::blob_store::hash;
+use crate::code_manifest::{CodeManifest, ManifestContent};
 use crate::inputs::paths::{is_outside, resolve};
 use crate::inputs::references::{InputContext, InputReferences};
 use crate::inputs::upstream::WrittenFiles;
-use crate::manifest::{CodeManifest, ManifestContent};
 
 const VERSION: u16 = 1;
 /// Larger files are identified by size and modification time.

@@ -15,7 +15,7 @@ use crate::inputs::paths::{
     self, PathTokens, is_outside, is_separator, normal_components, relative_to, resolve,
 };
 use crate::inputs::upstream::compile_patterns;
-use crate::{is_ignored_dir, regular};
+use crate::{is_ignored_dir, regular_file};
 
 /// Identifies a directory as a Python virtual environment.
 const VENV_MARKER_FILE: &str = "pyvenv.cfg";
@@ -424,7 +424,7 @@ impl InputReferences {
 
 /// Reads a file for scanning; None if it is binary or too large.
 pub fn read_text_file(path: &Path) -> Option<String> {
-    decode_text(regular::read(regular::open(path).ok()?, TEXT_BYTES_MAX).ok()?)
+    decode_text(regular_file::read(regular_file::open(path).ok()?, TEXT_BYTES_MAX).ok()?)
 }
 
 /// Decodes content for scanning; None if it is binary or too large.

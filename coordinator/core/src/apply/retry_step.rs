@@ -10,7 +10,7 @@ use crate::command::RetryStep;
 use crate::effect::{ApplyOutput, Refusal, Reply};
 use crate::retry::{RetryError, RetryPlan, RetryPlanner};
 use crate::rules::EntryContext;
-use crate::rules::restart::RestartTarget;
+use crate::rules::retry_step::RestartTarget;
 use crate::state::State;
 
 impl State {

@@ -111,7 +111,7 @@ impl State {
         let run = self.runs.get_mut(slot);
         for queue in &mut run.queues {
             if let Some(leases) = queue.key.take() {
-                let head = crate::schedule::WaitingRun { leases, run: run.number, slot };
+                let head = crate::placement::WaitingRun { leases, run: run.number, slot };
                 self.scheduler.classes[queue.class as usize].waiting.remove(&head);
             }
         }

@@ -4,9 +4,9 @@
 //! sent is recovered by the worker's next hello, so nothing here is durable.
 
 mod effects;
+mod heartbeats;
 mod hello;
 mod known_worker;
-mod liveness;
 mod quorum;
 mod session;
 mod state_view;

@@ -8,7 +8,7 @@ use dagmar_common::record::{NodeStatus, display};
 use dagmar_common::value::Value;
 
 use super::records::FrameLocation;
-use crate::rules::items;
+use crate::rules::map_items;
 use crate::state::frame::FrameFlags;
 use crate::state::group::GroupRow;
 use crate::state::node::{NONE, NodeFlags, NodeSummary};
@@ -188,6 +188,6 @@ fn item_text(row: &GroupRow, frame: u32) -> Option<String> {
     if list.len() > SEARCHED_LIST_BYTES_MAX {
         return None;
     }
-    let (start, end) = items::nth(list, frame)?;
+    let (start, end) = map_items::nth(list, frame)?;
     Some(list[start as usize..end as usize].to_owned())
 }

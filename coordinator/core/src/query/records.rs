@@ -19,9 +19,9 @@ use dagmar_common::value::Value;
 
 use super::RunningTrials;
 use super::inputs::InputTracker;
-use crate::rules::end::{output_source_of, rank_of};
-use crate::rules::items;
-use crate::rules::restart::RestartTarget;
+use crate::rules::map_items;
+use crate::rules::node_end::{output_source_of, rank_of};
+use crate::rules::retry_step::RestartTarget;
 use crate::state::State;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::RunRow;
@@ -157,7 +157,7 @@ impl CompositeCursor {
             let own_frames = frames.filter(|(_, frame)| !frame.is_free() && frame.group == group);
             open.extend(own_frames.map(|(number, frame)| (frame.item, number)));
         }
-        let cursor = items::first_cursor(run.groups.get(group).items.raw_json()).unwrap_or(0);
+        let cursor = map_items::first_cursor(run.groups.get(group).items.raw_json()).unwrap_or(0);
         CompositeCursor {
             group,
             next: run.groups.get(group).first,
@@ -262,7 +262,7 @@ impl CompositeCursor {
         let group = run.groups.get(self.group);
         let list = group.items.raw_json();
         let span = if run.composite(group).is_map() {
-            items::next(list, self.cursor)
+            map_items::next(list, self.cursor)
         } else {
             Some((0, list.len() as u32, 0))
         };

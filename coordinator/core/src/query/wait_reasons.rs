@@ -8,7 +8,7 @@ use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
-use crate::schedule::SchedulingClass;
+use crate::placement::SchedulingClass;
 use crate::state::State;
 use crate::state::node::{NONE, NodeFlags};
 use crate::state::run::{RunRow, StopReason};

@@ -1,25 +1,25 @@
 //! The rules of a run: which node runs, how it ends and what follows, one turn at a time.
 
 mod attempts;
-mod avoidance;
-mod causes;
+pub(crate) mod composites;
 mod decisions;
-pub(crate) mod end;
 mod fail_fast;
+mod failure_causes;
 mod finalizers;
 pub(crate) mod frame;
-pub(crate) mod group;
-pub(crate) mod items;
 pub(crate) mod join;
 pub(crate) mod lease_expiry;
+pub(crate) mod map_items;
 pub(crate) mod merge;
-pub(crate) mod restart;
+pub(crate) mod node_end;
+pub(crate) mod retry_step;
 mod reuse;
+mod staging_failures;
 
-pub(crate) use causes::failure_causes;
 use dagmar_common::ids::LogIndex;
 use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::time::{LogTime, WallTime};
+pub(crate) use failure_causes::failure_causes;
 
 use crate::effect::{ApplyOutput, Effect, RunEvent};
 use crate::ruleset::Ruleset;

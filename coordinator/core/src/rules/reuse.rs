@@ -5,7 +5,7 @@ use dagmar_common::lease::OutputValue;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 use dagmar_common::scope::ValueView;
 
-use crate::rules::{RunTurn, items};
+use crate::rules::{RunTurn, map_items};
 use crate::state::group::ItemRange;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 
@@ -41,7 +41,7 @@ impl RunTurn<'_> {
         let (section, steps) = (row.body, self.run.graph.step_counts[row.body.0 as usize]);
         let (mut cursor, list) = (row.cursor, row.items.clone());
         for _ in 0..count {
-            let Some((.., next_cursor)) = items::next(list.raw_json(), cursor) else {
+            let Some((.., next_cursor)) = map_items::next(list.raw_json(), cursor) else {
                 return false;
             };
             cursor = next_cursor;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use dagmar_common::record::segment::decode_entry;
+use dagmar_common::record::archive_format::decode_entry;
 use dagmar_common::record::{NodeRecord, RepeatedFrames, RunLogEntry};
 
 /// Records by dot path, still in their archive encoding: decoding all at once would make one entry

@@ -30,9 +30,9 @@ use timer::Timers;
 use worker::{LeaderEpoch, Workers};
 
 use crate::effect::mix_hash;
+use crate::placement::Scheduler;
+use crate::placement::locality::FileHolders;
 use crate::ruleset::Ruleset;
-use crate::schedule::Scheduler;
-use crate::schedule::locality::FileHolders;
 
 /// The state machine. Once the state has a log, only [`State::apply`] changes it.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::time::{LogTime, Span};
 
 use super::lease::Leases;
-use crate::schedule::SchedulingClass;
+use crate::placement::SchedulingClass;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {

@@ -5,7 +5,7 @@
 
 use dagmar_common::encoding::{self, EncodingError};
 use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind};
-use dagmar_common::level::{self, LEVEL};
+use dagmar_common::rule_level::{self, LEVEL};
 use thiserror::Error;
 
 use crate::command::CommandBatch;
@@ -43,7 +43,7 @@ pub(super) fn open_at_level(
     bytes: &[u8],
 ) -> Result<(u16, &[u8]), EnvelopeError> {
     let (version, body) = envelope::open(kind, u16::MAX, bytes)?;
-    if !level::is_supported(version.into()) {
+    if !rule_level::is_supported(version.into()) {
         return Err(EnvelopeError::UnsupportedVersion {
             kind: kind as u16,
             found: version,

@@ -11,7 +11,7 @@ use super::basic_types::{fields, numbered};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::command::StagedPart;
 use crate::effect::{Refusal, Reply};
-use crate::schedule::{Scheduler, SchedulingClass};
+use crate::placement::{Scheduler, SchedulingClass};
 use crate::state::ArchivedRunSummary;
 use crate::state::frame::{FrameFlags, FrameRow};
 use crate::state::group::{GroupRow, ItemRange, ItemsScope, MergeState, MergedValue, Phase};

@@ -9,7 +9,7 @@ use dagmar_common::graph::{self, DecodeError, GraphAssembler};
 use dagmar_common::ids::{Digest, RunId};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
-use crate::schedule::WaitingRun;
+use crate::placement::WaitingRun;
 use crate::state::column::Freeze;
 use crate::state::lease::LeaseRow;
 use crate::state::run::SharedGraph;

@@ -11,8 +11,8 @@ use dagmar_common::lease::{
     ExitReason, HeldFence, LeaseState, LogRange, Outcome, OutputSource, OutputValue, ReturnedLease,
     TrialStatus,
 };
-use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::record::ApprovalDecision;
+use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
 

@@ -2,7 +2,7 @@
 
 use dagmar_common::graph;
 use dagmar_common::ids::Digest;
-use dagmar_common::level::{LEVEL, TEST_LEVEL};
+use dagmar_common::rule_level::{LEVEL, TEST_LEVEL};
 
 use super::builder::{graph, stub, task};
 use super::harness::{Harness, WORKER, hello};

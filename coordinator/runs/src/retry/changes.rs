@@ -15,8 +15,8 @@ use dagmar_storage::{InputComparison, InputContext, InputFingerprints, UpstreamA
 
 use super::plan;
 use crate::archive::Archive;
+use crate::code_snapshots::SourceHistory;
 use crate::images::ImageChanges;
-use crate::snapshots::SourceHistory;
 use crate::steps::for_each_step;
 use crate::{RunBackend, blobs};
 

@@ -24,7 +24,7 @@ use plan::Listing;
 
 use crate::archive::Archive;
 use crate::inputs::InputFiles;
-use crate::{ImportedSteps, RunBackend, RunLaunch, diff, snapshots};
+use crate::{ImportedSteps, RunBackend, RunLaunch, code_snapshots, diff};
 
 const LISTED_FILES_MAX: usize = 10;
 
@@ -96,7 +96,7 @@ impl NextGeneration {
             RetrySource::Recorded | RetrySource::Original => {
                 let mut recorded =
                     Submission::from_record(record.clone(), archive.graph()?, request);
-                snapshots::use_recorded(backend, &run, &mut recorded.context)?;
+                code_snapshots::use_recorded(backend, &run, &mut recorded.context)?;
                 recorded.context.code_identities.clear();
                 (recorded, InvalidationScope::Definitions)
             }
@@ -158,7 +158,7 @@ fn inherit(next: &mut RunContext, record: &RunRecord) {
         next.code_identities.clear();
     }
     next.code_identities.splice(..0, last.code_identities.iter().cloned());
-    snapshots::inherit(next, record);
+    code_snapshots::inherit(next, record);
 }
 
 /// The files that steps of the run read, and that the next generation has in another version.

@@ -20,7 +20,7 @@ use self::counters::EndCounters;
 pub use self::snapshotting::SnapshotWriter;
 use self::watchers::Watchers;
 use crate::background::archiver::Archiver;
-use crate::background::evaluator::Evaluator;
+use crate::background::condition_evaluator::Evaluator;
 use crate::quarantine::Quarantine;
 use crate::raft::disk::DiskThread;
 use crate::raft::handle::{DriverInput, StateRead, WatchFilter};

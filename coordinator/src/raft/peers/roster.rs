@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_client::connection::Address;
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
-use dagmar_common::level::LEVEL_MIN;
+use dagmar_common::rule_level::LEVEL_MIN;
 use dagmar_common::time::WallTime;
 use dagmar_member::{RuleLevels, StateHash};
 use dagmar_replica::{Membership, RaftRole};

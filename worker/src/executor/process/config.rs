@@ -10,8 +10,8 @@ use dagmar_common::limits::TERMINATION_GRACE_PERIOD;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
+use crate::executor::exit_recovery;
 use crate::executor::gpus::GpuOffer;
-use crate::executor::unread;
 use crate::resources::{self, VISIBLE_GPUS};
 use crate::supervisor::{OnDisconnect, current_exe};
 use crate::task::environment::Environments;
@@ -53,7 +53,7 @@ pub struct ExecutorConfig {
 impl ExecutorConfig {
     /// Settings for tasks that run in `directory` with the environment of this process.
     pub fn in_place(root: PathBuf, directory: PathBuf) -> Self {
-        let on_disconnect = OnDisconnect::Exit { unread_file: root.join(unread::FILE) };
+        let on_disconnect = OnDisconnect::Exit { unread_file: root.join(exit_recovery::FILE) };
         let default_visible = std::env::var(VISIBLE_GPUS).ok();
         ExecutorConfig {
             workspaces: root.join("workspaces"),

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::time::WallTime;
-use dagmar_storage::segments::{LogStream, locate, read, search};
+use dagmar_storage::log_segments::{LogStream, locate, read, search};
 use tempfile::TempDir;
 
 use super::*;

@@ -11,7 +11,7 @@ use super::State;
 use super::lease::RECORDED_OUTCOMES_MAX;
 use super::node::NodeFlags;
 use super::timer::TimerEvent;
-use crate::schedule::WaitingRun;
+use crate::placement::WaitingRun;
 
 /// Returns an error with this text unless the condition holds.
 macro_rules! holds {

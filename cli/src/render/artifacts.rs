@@ -1,0 +1,71 @@
+//! The table of the artifacts that steps received and stored, and of the files that they discarded.
+
+use std::sync::Arc;
+
+use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::record::{NodeRecord, display};
+use dagmar_common::value::Value;
+
+use super::map_items::RowLimit;
+use super::table::{Cell, Table};
+use super::text::escaped;
+use super::{Screen, unstored_files};
+
+/// Rows of the table; `-o json` has all files.
+const STEPS_MAX: usize = 50;
+/// Files named in one cell; the others are counted.
+const LISTED_MAX: usize = 3;
+
+#[derive(Default)]
+pub struct Files {
+    rows: Vec<[String; 4]>,
+    omitted: u64,
+    limit: RowLimit,
+}
+
+impl Files {
+    pub fn push(&mut self, node: &NodeRecord, path: &str) {
+        // A composite repeats the artifacts of its frames.
+        let inputs = node.attempts.last().map(|attempt| list_files(&attempt.parameters));
+        let Some(inputs) = inputs else { return };
+        let (put, unstored) = (list_files(&node.outputs), unstored_files::unstored_files(node));
+        if inputs.is_empty() && put.is_empty() && unstored.is_empty() {
+            return;
+        }
+        if self.rows.len() < STEPS_MAX && self.limit.admits(&node.path) {
+            self.rows.push([path.to_owned(), put, inputs, unstored]);
+        } else {
+            self.omitted += 1;
+        }
+    }
+
+    pub fn lines(self, screen: &Screen) -> Vec<String> {
+        if self.rows.is_empty() {
+            return Vec::new();
+        }
+        let mut table = Table::new(&["STEP", "PUT", "GOT", "NOT KEPT"], &[]);
+        for row in self.rows {
+            table.row(row.iter().map(|text| Cell::plain(text)).collect());
+        }
+        let mut lines = vec![String::new()];
+        lines.extend(table.lines(screen));
+        if self.omitted > 0 {
+            lines.push(format!("and {} more steps with files: -o json", self.omitted));
+        }
+        lines
+    }
+}
+
+/// The files among these entries: `data/a.csv (1.2 kB), b.csv (3 bytes) and 4 more`.
+fn list_files(entries: &[(Arc<str>, Value)]) -> String {
+    let files = entries.iter().filter_map(|(name, value)| ArtifactFile::from_output(name, value));
+    let files: Vec<ArtifactFile> = files.collect();
+    let describe = |file: &ArtifactFile| {
+        format!("{} ({})", escaped(&file.path), display::format_bytes(file.size))
+    };
+    let names: Vec<String> = files.iter().take(LISTED_MAX).map(describe).collect();
+    match files.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}

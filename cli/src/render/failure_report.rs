@@ -1,0 +1,290 @@
+//! The report of a failed run in at most 15 lines: failed steps, last lines, next command.
+
+use dagmar_common::error::shell_quote;
+use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, display};
+
+use super::Screen;
+use super::map_items::Items;
+use super::text::{self, escaped, truncate, truncate_middle, wrapped};
+use crate::run_reference::format_step_path;
+
+/// Failed steps that are listed.
+const STEPS_MAX: usize = 5;
+const NAME_WIDTH_MIN: usize = 30;
+/// Lines for the listed steps and their output.
+const STEP_LINES: usize = 10;
+
+/// Collects the first failed steps of a run log, and counts the rest.
+#[derive(Debug, Default)]
+pub struct Failures {
+    shown: Vec<FailedStep>,
+    count: u64,
+    first_composite: Option<FailedStep>,
+    items: Items,
+}
+
+#[derive(Debug)]
+struct FailedStep {
+    /// The step's path with the text of its item.
+    name: String,
+    node: NodeRecord,
+}
+
+impl Failures {
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        self.items.push(entry);
+        match entry {
+            RunLogEntry::Node(node) => self.push_node(node, 1, || node.clone()),
+            RunLogEntry::Frame(_) => {}
+            RunLogEntry::Repeated(repeated) => {
+                for node in &repeated.nodes {
+                    let path =
+                        format!("{}.{}.{}", repeated.composite, repeated.first_index, node.path);
+                    let expand = || NodeRecord { path: path.as_str().into(), ..node.clone() };
+                    self.push_node(node, repeated.count.into(), expand);
+                }
+            }
+        }
+    }
+
+    fn push_node(&mut self, node: &NodeRecord, times: u64, expand: impl Fn() -> NodeRecord) {
+        if node.status != NodeStatus::Failed {
+            return;
+        }
+        let items = &self.items;
+        let failure = || {
+            let node = expand();
+            FailedStep { name: items.name(&node.path), node }
+        };
+        // A composite fails because of its items; it is only named if no item has failed.
+        if node.frame_count > 0 {
+            self.first_composite.get_or_insert_with(failure);
+            return;
+        }
+        self.count += times;
+        if self.shown.len() < STEPS_MAX {
+            self.shown.push(failure());
+        } else if let Some(index) = self.slot_for(&node.path) {
+            self.shown[index] = failure();
+        }
+    }
+
+    /// The slot of a repeated step (another item of the same map) that a step not yet shown can
+    /// take.
+    fn slot_for(&self, path: &str) -> Option<usize> {
+        let step = step_of(path);
+        let shown: Vec<String> = self.shown.iter().map(|shown| step_of(&shown.node.path)).collect();
+        if shown.contains(&step) {
+            return None;
+        }
+        (1..shown.len()).rev().find(|index| shown[..*index].contains(&shown[*index]))
+    }
+
+    /// The first failed step, if all of them may have run and are not idempotent. Such steps are
+    /// only retried when they are named.
+    pub fn first_unknown_step(&self) -> Option<String> {
+        let is_unknown = |failure: &FailedStep| {
+            let last = failure.node.attempts.last();
+            last.is_some_and(|attempt| attempt.status == AttemptStatus::Unknown)
+        };
+        let first = self.shown.first().filter(|_| self.shown.iter().all(is_unknown))?;
+        Some(format_step_path(&first.node.path))
+    }
+
+    /// Renders the report; empty if nothing failed. `run` is the reference to use in hints.
+    pub fn lines(mut self, run: &str, screen: &Screen) -> Vec<String> {
+        if self.shown.is_empty() {
+            self.count += u64::from(self.first_composite.is_some());
+            self.shown.extend(self.first_composite.take());
+        }
+        let Some(first) = self.shown.first() else { return Vec::new() };
+        let outputs: Vec<Vec<String>> =
+            self.shown.iter().map(|step| last_lines(&step.node, screen)).collect();
+        let mut lines = vec![String::new()];
+        for ((failure, output), share) in self.shown.iter().zip(&outputs).zip(shares(&outputs)) {
+            lines.push(headline(failure, screen.width));
+            let last = &output[output.len() - share..];
+            lines.extend_from_slice(last);
+        }
+        let more = self.count.saturating_sub(self.shown.len() as u64);
+        if more > 0 {
+            lines.push(format!("  and {}", display::format_count(more, "more failed step")));
+        }
+        lines.push(String::new());
+        if first.node.attempts.iter().any(|attempt| attempt.log.is_some()) {
+            let step = shell_quote(&format!("{run}/{}", format_step_path(&first.node.path)));
+            lines.push(format!("  logs   dagmar logs {step}"));
+        }
+        lines
+    }
+}
+
+/// Divides the remaining lines fairly: a step that needs fewer leaves the rest to the others.
+fn shares(outputs: &[Vec<String>]) -> Vec<usize> {
+    let mut shares = vec![0; outputs.len()];
+    for _ in outputs.len()..STEP_LINES {
+        let unsatisfied = (0..outputs.len()).filter(|at| shares[*at] < outputs[*at].len());
+        let Some(next) = unsatisfied.min_by_key(|at| shares[*at]) else { break };
+        shares[next] += 1;
+    }
+    shares
+}
+
+/// The name that a step has in all items: `map.work` for `map.3.work`.
+fn step_of(path: &str) -> String {
+    path.split('.').step_by(2).collect::<Vec<_>>().join(".")
+}
+
+/// `square[1].work (b.csv) exit 1 attempt 2, after 0.2s on here`. A long name is truncated in the
+/// middle, so that the item and the reason stay visible.
+fn headline(FailedStep { name, node }: &FailedStep, width: usize) -> String {
+    let line = |reason_text: &str, details: &str| {
+        let available = width.saturating_sub(text::width(reason_text) + 5).max(NAME_WIDTH_MIN);
+        truncate(&format!("  {}  {reason_text}{details}", truncate_middle(name, available)), width)
+    };
+    let Some(last) = node.attempts.last() else {
+        let reason = if node.reason.is_empty() { "failed" } else { &*node.reason };
+        return line(&escaped(reason), "");
+    };
+    let reason_text = match (last.reason, &*node.reason) {
+        (Some(reason), _) => display::exit_reason(reason),
+        (None, "") => display::attempt_status(last.status).to_owned(),
+        (None, reason) => escaped(reason),
+    };
+    let mut details = Vec::new();
+    if last.number > 1 {
+        details.push(format!("attempt {}", last.number));
+    }
+    let after = display::format_attempt_duration(last.status, last.duration)
+        .map(|duration| format!("after {duration}"));
+    let worker = escaped(&last.worker);
+    let on = if worker.is_empty() { None } else { Some(format!("on {worker}")) };
+    let ending: Vec<String> = after.into_iter().chain(on).collect();
+    details.push(ending.join(" "));
+    details.retain(|detail| !detail.is_empty());
+    line(&reason_text, &format!("  {}", details.join(", ")))
+}
+
+fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<String> {
+    let Some(last) = node.attempts.last() else { return Vec::new() };
+    let written = last.last_lines.lines().filter(|line| !line.trim().is_empty());
+    let mut lines: Vec<String> =
+        written.flat_map(|line| wrapped(&escaped(line.trim_end()), "  | ", screen.width)).collect();
+    let missing = display::missing_output(last);
+    if !missing.is_empty() {
+        lines.extend(wrapped(&missing, "  ! ", screen.width));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::lease::{ExitReason, LogRange};
+    use dagmar_common::record::{AttemptRecord, AttemptStatus, RepeatedFrames};
+
+    use super::*;
+
+    fn rendered(entries: &[RunLogEntry], screen: Screen) -> Vec<String> {
+        let mut failures = Failures::default();
+        for entry in entries {
+            failures.push(entry);
+        }
+        failures.lines("hello-3", &screen)
+    }
+
+    #[test]
+    fn the_failed_step_shows_its_last_lines_escaped() {
+        assert_eq!(
+            rendered(&dagmar_fixtures::entries(), Screen::plain()).join("\n"),
+            "\n  square[1].work (2)  exit 1  after 0.2s on here\n  | Traceback:\n  \
+             |   square.py:7\\u{1b}[2J\n  | ValueError: cannot parse row 2\n"
+        );
+    }
+
+    #[test]
+    fn a_million_failures_are_at_most_fifteen_lines() {
+        let text: String = (0..40).map(|number| format!("line {number}\n")).collect();
+        let log = Some(LogRange::default());
+        let attempt = AttemptRecord {
+            log,
+            ..dagmar_fixtures::attempt(2, Some(ExitReason::TimeLimit), &text)
+        };
+        let failed = dagmar_fixtures::node("work", NodeStatus::Failed);
+        let node = NodeRecord { attempts: vec![attempt], ..failed };
+        let repeated = RepeatedFrames {
+            composite: "m".into(),
+            first_index: 0,
+            count: 1_000_000,
+            labels: Vec::new(),
+            status: NodeStatus::Failed,
+            nodes: vec![node.clone()],
+        };
+        let mut entries = vec![RunLogEntry::Repeated(repeated)];
+        entries.extend((0..9).map(|_| RunLogEntry::Node(node.clone())));
+        let lines = rendered(&entries, Screen { width: 40, ..Screen::plain() });
+        assert_eq!(lines.len(), 14);
+        assert!(lines.iter().all(|line| super::super::text::width(line) <= 48), "{lines:#?}");
+        assert_eq!(lines[1], "  m[0].work  time limit  attempt 2, aft…");
+        assert_eq!(lines[4], "  | line 39");
+        assert_eq!(lines[11], "  and 1000004 more failed steps");
+        assert_eq!(lines[13], "  logs   dagmar logs 'hello-3/m[0].work'");
+    }
+
+    #[test]
+    fn another_step_is_not_hidden_by_the_items_of_a_map() {
+        let failed = |path: &str| {
+            let attempts = vec![dagmar_fixtures::attempt(1, Some(ExitReason::Code(3)), "")];
+            RunLogEntry::Node(NodeRecord {
+                attempts,
+                ..dagmar_fixtures::node(path, NodeStatus::Failed)
+            })
+        };
+        let mut entries: Vec<_> = (0..9)
+            .map(|item| failed(&format!("prepare-data.{item}.download-the-archive")))
+            .collect();
+        entries.push(failed("publish"));
+        let lines = rendered(&entries, Screen { width: 44, ..Screen::plain() });
+        assert!(lines[1].contains("data[0]") && lines[1].contains("exit 3"), "{lines:#?}");
+        assert!(lines[5].starts_with("  publish  exit 3"), "{lines:#?}");
+        assert_eq!(lines[6], "  and 5 more failed steps");
+    }
+
+    #[test]
+    fn a_lost_step_shows_its_reason_and_no_duration() {
+        let attempt =
+            AttemptRecord { status: AttemptStatus::Lost, ..dagmar_fixtures::attempt(2, None, "") };
+        let reason = "crash limit".into();
+        let failed = dagmar_fixtures::node("a", NodeStatus::Failed);
+        let node = NodeRecord { reason, attempts: vec![attempt], ..failed };
+        let lines = rendered(&[RunLogEntry::Node(node)], Screen::plain());
+        assert_eq!(lines[1], "  a  crash limit  attempt 2, on here");
+    }
+
+    #[test]
+    fn a_composite_that_failed_by_itself_is_named() {
+        let reason = "`items` is a number, not a list".into();
+        let map =
+            NodeRecord { frame_count: 0, reason, ..dagmar_fixtures::node("m", NodeStatus::Failed) };
+        let lines = rendered(&[RunLogEntry::Node(map)], Screen::plain());
+        assert_eq!(lines[1], "  m  `items` is a number, not a list");
+        assert!(rendered(&[], Screen::plain()).is_empty());
+    }
+
+    #[test]
+    fn several_failed_steps_share_the_lines() {
+        let failed = |path: &str, lines: usize| {
+            let text: String = (1..=lines).map(|number| format!("{path} {number}\n")).collect();
+            let attempts = vec![dagmar_fixtures::attempt(1, Some(ExitReason::Code(1)), &text)];
+            let node = dagmar_fixtures::node(path, NodeStatus::Failed);
+            RunLogEntry::Node(NodeRecord { attempts, ..node })
+        };
+        let output = |entries: &[RunLogEntry]| -> Vec<String> {
+            let lines = rendered(entries, Screen::plain());
+            lines.iter().filter_map(|line| line.strip_prefix("  | ")).map(str::to_owned).collect()
+        };
+        let mut entries = vec![failed("a", 9), failed("b", 1), failed("c", 9)];
+        assert_eq!(output(&entries), ["a 7", "a 8", "a 9", "b 1", "c 7", "c 8", "c 9"]);
+        entries.extend([failed("d", 9), failed("e", 9)]);
+        assert_eq!(output(&entries), ["a 9", "b 1", "c 9", "d 9", "e 9"]);
+    }
+}

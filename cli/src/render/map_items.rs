@@ -1,0 +1,107 @@
+//! Names of steps inside maps, with the text of their items: `square[1].work (b.csv)`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use dagmar_common::record::{FrameRecord, RunLogEntry};
+
+use super::text::{escaped, truncate_middle};
+use crate::run_reference::format_step_path;
+
+const ITEM_WIDTH_MAX: usize = 30;
+
+/// The frames around the current entry of a run log.
+#[derive(Debug, Default)]
+pub struct Items {
+    frames: Vec<(Arc<str>, Arc<str>)>,
+}
+
+impl Items {
+    /// Must be called with every entry of the run log, in order.
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        if let RunLogEntry::Frame(FrameRecord { path, label, .. }) = entry {
+            self.frames.retain(|(outer, _)| is_below(path, outer));
+            self.frames.push((path.clone(), label.clone()));
+        }
+    }
+
+    /// Formats the path of the current node.
+    pub fn name(&self, path: &str) -> String {
+        let enclosing = self.frames.iter().filter(|(frame, _)| is_below(path, frame));
+        let texts = enclosing.filter(|(frame, label)| {
+            // A label that equals the item's index adds nothing.
+            !label.is_empty() && frame.rsplit('.').next() != Some(label)
+        });
+        let texts: Vec<String> = texts.map(|(_, label)| item_text(label)).collect();
+        let name = escaped(&format_step_path(path));
+        if texts.is_empty() { name } else { format!("{name} ({})", texts.join(", ")) }
+    }
+}
+
+/// Maximum rows for one step across the items of a map, so that other steps stay visible.
+pub const ROWS_PER_STEP: usize = 10;
+
+/// Counts the rows of a table by their step, whichever item they belong to.
+#[derive(Debug, Default)]
+pub struct RowLimit {
+    rows: HashMap<String, usize>,
+}
+
+impl RowLimit {
+    /// Counts a row for the step at `path`; false if the step has reached its limit.
+    pub fn admits(&mut self, path: &str) -> bool {
+        let Some(step) = item_wildcard_name(path) else { return true };
+        let rows = self.rows.entry(step).or_default();
+        *rows += 1;
+        *rows <= ROWS_PER_STEP
+    }
+}
+
+/// `each[*].work` for `each.3.work`; None for a step outside of maps and loops.
+pub fn item_wildcard_name(path: &str) -> Option<String> {
+    let (mut name, mut is_in_item) = (String::new(), false);
+    for (index, part) in path.split('.').enumerate() {
+        if index % 2 == 1 && part.bytes().all(|byte| byte.is_ascii_digit()) {
+            name += "[*]";
+            is_in_item = true;
+        } else {
+            name += if index == 0 { "" } else { "." };
+            name += &format_step_path(part);
+        }
+    }
+    is_in_item.then_some(name)
+}
+
+/// The label of an item, truncated in the middle: paths differ at their ends.
+pub fn item_text(label: &str) -> String {
+    truncate_middle(&escaped(label), ITEM_WIDTH_MAX)
+}
+
+fn is_below(path: &str, outer: &str) -> bool {
+    path.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'))
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::record::NodeStatus;
+
+    use super::*;
+
+    #[test]
+    fn a_step_is_named_with_the_items_around_it() {
+        let mut items = Items::default();
+        let enter = |items: &mut Items, path: &str, label: &str| {
+            let (path, label) = (path.into(), label.into());
+            let status = NodeStatus::Failed;
+            items.push(&RunLogEntry::Frame(FrameRecord { path, label, status }));
+        };
+        enter(&mut items, "a.0", "south");
+        enter(&mut items, "a.1", "north");
+        enter(&mut items, "a.1.b.11", "x\u{1b}.csv");
+        assert_eq!(items.name("a.1.b.11.w"), "a[1].b[11].w (north, x\\u{1b}.csv)");
+        assert_eq!(items.name("a.1.c"), "a[1].c (north)");
+        assert_eq!(items.name("a"), "a");
+        enter(&mut items, "n.3", "3");
+        assert_eq!(items.name("n.3.w"), "n[3].w");
+    }
+}

@@ -1,0 +1,339 @@
+//! Output of steps: raw for the selected step, otherwise line by line with the step's name.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+
+use dagmar_common::record::display;
+use dagmar_common::record::watch::{LogEnd, LogFragment, LogStream};
+use dagmar_common::time::WallTime;
+
+use super::text::{escaped, escaped_for_terminal};
+use crate::run_reference::format_step_path;
+
+/// Longest line that is buffered; longer ones are printed in parts.
+const LINE_BYTES_MAX: usize = 64 << 10;
+/// Separators after a step's name: a new line, the rest of a long line, a warning from Dagmar.
+const LINE: &str = "|";
+const CONTINUATION: &str = "+";
+const WARNING: &str = "!";
+
+#[derive(Clone, Debug, Default)]
+pub struct OutputStyle {
+    /// The path of the selected step, whose output has no prefix.
+    pub selected: Option<String>,
+    /// Whether each line begins with the time at which it was written.
+    pub has_timestamps: bool,
+    /// Whether control characters are escaped, so that no step can control the terminal.
+    pub is_terminal: bool,
+}
+
+/// Prints fragments of output as they arrive.
+pub struct OutputPrinter<W> {
+    out: W,
+    style: OutputStyle,
+    /// Incomplete lines of each step and stream.
+    partial: BTreeMap<(String, LogStream), PartialLine>,
+    /// Incomplete characters at the end of raw output.
+    incomplete: BTreeMap<LogStream, Vec<u8>>,
+}
+
+#[derive(Default)]
+struct PartialLine {
+    line: Vec<u8>,
+    /// When the first byte of the line was written.
+    at: Option<WallTime>,
+    /// Whether the start of this line has been printed.
+    is_continued: bool,
+}
+
+impl<W: Write> OutputPrinter<W> {
+    pub fn new(out: W, style: OutputStyle) -> Self {
+        OutputPrinter { out, style, partial: BTreeMap::new(), incomplete: BTreeMap::new() }
+    }
+
+    /// Prints one chunk. Gaps in raw output are reported to `warn`, so that the output stays
+    /// unchanged.
+    pub fn print(&mut self, fragment: &LogFragment, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
+        let name = self.name(fragment);
+        if fragment.omitted_bytes > 0 {
+            self.end_line(&name, fragment.stream)?;
+            let omitted = display::format_bytes(fragment.omitted_bytes);
+            self.warn(fragment, &format!("{omitted} of output left out here"), warn)?;
+        }
+        if let Some(end) = &fragment.end {
+            self.end_line(&name, LogStream::Stdout)?;
+            self.end_line(&name, LogStream::Stderr)?;
+            return match missing(end) {
+                Some(missing) => self.warn(fragment, &missing, warn),
+                None => Ok(()),
+            };
+        }
+        if self.is_selected(fragment) && !self.style.has_timestamps {
+            return self.print_raw(fragment);
+        }
+        let mut partial = self.partial.remove(&(name.clone(), fragment.stream)).unwrap_or_default();
+        for part in fragment.bytes.split_inclusive(|byte| *byte == b'\n') {
+            if partial.line.is_empty() {
+                partial.at = fragment.at;
+            }
+            partial.line.extend_from_slice(part);
+            if partial.line.ends_with(b"\n") || partial.line.len() > LINE_BYTES_MAX {
+                self.print_line(&name, &mut partial)?;
+            }
+        }
+        self.partial.insert((name, fragment.stream), partial);
+        Ok(())
+    }
+
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+
+    /// Prints incomplete lines too.
+    pub fn finish(&mut self) -> io::Result<()> {
+        for ((name, _), mut partial) in std::mem::take(&mut self.partial) {
+            if !partial.line.is_empty() {
+                self.print_line(&name, &mut partial)?;
+            }
+        }
+        self.out.flush()
+    }
+
+    fn print_raw(&mut self, fragment: &LogFragment) -> io::Result<()> {
+        if !self.style.is_terminal {
+            return self.out.write_all(&fragment.bytes);
+        }
+        let incomplete = self.incomplete.entry(fragment.stream).or_default();
+        incomplete.extend_from_slice(&fragment.bytes);
+        let (text, rest) = escaped_for_terminal(incomplete);
+        *incomplete = rest;
+        self.out.write_all(text.as_bytes())
+    }
+
+    fn print_line(&mut self, name: &str, partial: &mut PartialLine) -> io::Result<()> {
+        let separator = if partial.is_continued { CONTINUATION } else { LINE };
+        self.print_prefix(name, partial.at, separator)?;
+        if self.style.is_terminal {
+            self.out.write_all(escaped_for_terminal(&partial.line).0.as_bytes())?;
+        } else {
+            self.out.write_all(&partial.line)?;
+        }
+        partial.is_continued = !partial.line.ends_with(b"\n");
+        partial.line.clear();
+        if partial.is_continued { self.out.write_all(b"\n") } else { Ok(()) }
+    }
+
+    fn print_prefix(
+        &mut self,
+        name: &str,
+        at: Option<WallTime>,
+        separator: &str,
+    ) -> io::Result<()> {
+        if self.style.has_timestamps {
+            let time = at.map_or_else(|| "-".to_owned(), WallTime::rfc3339);
+            write!(self.out, "{time} ")?;
+        }
+        if !name.is_empty() {
+            write!(self.out, "{name} ")?;
+        }
+        write!(self.out, "{separator} ")
+    }
+
+    fn warn(
+        &mut self,
+        fragment: &LogFragment,
+        text: &str,
+        warn: &mut dyn FnMut(&str),
+    ) -> io::Result<()> {
+        if self.is_selected(fragment) {
+            self.out.flush()?;
+            warn(&format!("warning: {}: {text}", step_and_attempt(fragment)));
+            return Ok(());
+        }
+        self.print_prefix(&self.name(fragment), fragment.at, WARNING)?;
+        writeln!(self.out, "{text}")
+    }
+
+    /// The prefix of each line; empty for the selected step.
+    fn name(&self, fragment: &LogFragment) -> String {
+        if self.is_selected(fragment) { String::new() } else { step_and_attempt(fragment) }
+    }
+
+    fn is_selected(&self, fragment: &LogFragment) -> bool {
+        self.style.selected.as_deref() == Some(&*fragment.path)
+    }
+
+    /// Prints the incomplete line of a stream.
+    fn end_line(&mut self, name: &str, stream: LogStream) -> io::Result<()> {
+        match self.partial.remove(&(name.to_owned(), stream)) {
+            Some(mut partial) if !partial.line.is_empty() => self.print_line(name, &mut partial),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The step's name, with the number of the attempt unless it is the first.
+fn step_and_attempt(fragment: &LogFragment) -> String {
+    let name = escaped(&format_step_path(&fragment.path));
+    if fragment.attempt == 1 { name } else { format!("{name}:{}", fragment.attempt) }
+}
+
+/// Describes output that is missing; None if all of it is there.
+fn missing(end: &LogEnd) -> Option<String> {
+    match end {
+        LogEnd { dropped_bytes: 1.., .. } => {
+            Some(format!("{} of output dropped", display::format_bytes(end.dropped_bytes)))
+        }
+        LogEnd { is_truncated: true, .. } => Some(
+            "cut off: its worker or its supervisor was lost, and the end may be missing".to_owned(),
+        ),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_fixtures::NOON;
+
+    use super::*;
+
+    type TestFragment<'a> = (&'a str, u32, LogStream, &'a str);
+
+    fn printed_as(style: OutputStyle, fragments: &[TestFragment<'_>]) -> String {
+        let mut printer = OutputPrinter::new(Vec::new(), style);
+        for (path, attempt, stream, text) in fragments {
+            let bytes = text.as_bytes().to_vec();
+            let (path, attempt, stream) = ((*path).into(), *attempt, *stream);
+            let end = text
+                .is_empty()
+                .then_some(LogEnd { dropped_bytes: 32_949_999, is_truncated: false });
+            let omitted = if text.starts_with("the end") { 70_000_000 } else { 0 };
+            let fragment = LogFragment {
+                path,
+                attempt,
+                stream,
+                at: Some(NOON),
+                omitted_bytes: omitted,
+                bytes,
+                end,
+            };
+            printer.print(&fragment, &mut |_| {}).unwrap();
+        }
+        printer.finish().unwrap();
+        String::from_utf8(printer.out).unwrap()
+    }
+
+    fn printed(selected: Option<&str>, fragments: &[TestFragment<'_>]) -> String {
+        let selected = selected.map(str::to_owned);
+        printed_as(OutputStyle { selected, ..OutputStyle::default() }, fragments)
+    }
+
+    #[test]
+    fn output_of_one_step_is_raw() {
+        let fragments =
+            [("a", 1, LogStream::Stdout, "one\ntw"), ("a", 1, LogStream::Stderr, "o\n")];
+        assert_eq!(printed(Some("a"), &fragments), "one\ntwo\n");
+    }
+
+    #[test]
+    fn lines_of_several_steps_are_whole_and_named() {
+        let fragments = [
+            ("a", 1, LogStream::Stdout, "one\ntw"),
+            ("m.3.w", 2, LogStream::Stdout, "other\n"),
+            ("a", 1, LogStream::Stderr, "error\n"),
+            ("a", 1, LogStream::Stdout, "o\nrest"),
+        ];
+        assert_eq!(
+            printed(None, &fragments),
+            "a | one\nm[3].w:2 | other\na | error\na | two\na | rest\n"
+        );
+    }
+
+    #[test]
+    fn the_end_of_an_attempt_reports_missing_output() {
+        let fragments = [
+            ("a", 1, LogStream::Stdout, "half"),
+            ("a", 1, LogStream::Stdout, ""),
+            ("a", 1, LogStream::Stdout, "again\n"),
+        ];
+        let expected = "a | half\na ! 32.9 MB of output dropped\na | again\n";
+        assert_eq!(printed(None, &fragments), expected);
+        assert_eq!(printed(Some("a"), &fragments), "halfagain\n");
+    }
+
+    #[test]
+    fn a_gap_is_reported_in_place() {
+        let fragments = [
+            ("a", 1, LogStream::Stderr, "an err"),
+            ("a", 1, LogStream::Stdout, "cut he"),
+            ("a", 1, LogStream::Stdout, "the end\n"),
+            ("a", 1, LogStream::Stderr, "or\n"),
+        ];
+        let expected =
+            "a | cut he\na ! 70.0 MB of output left out here\na | the end\na | an error\n";
+        assert_eq!(printed(None, &fragments), expected);
+        assert_eq!(printed(Some("a"), &fragments), "an errcut hethe end\nor\n");
+    }
+
+    #[test]
+    fn a_long_line_is_continued() {
+        let long = "x".repeat(LINE_BYTES_MAX + 1);
+        let fragments = [
+            ("a", 1, LogStream::Stdout, long.as_str()),
+            ("a", 1, LogStream::Stdout, "end\nnext\n"),
+        ];
+        assert_eq!(printed(None, &fragments), format!("a | {long}\na + end\na | next\n"));
+    }
+
+    #[test]
+    fn lines_can_have_timestamps() {
+        let fragments =
+            [("a", 1, LogStream::Stdout, "one\ntw"), ("a", 1, LogStream::Stdout, "o\n")];
+        let style = |selected: Option<&str>| OutputStyle {
+            selected: selected.map(str::to_owned),
+            has_timestamps: true,
+            is_terminal: false,
+        };
+        let time = "2025-11-20T12:02:11.869Z";
+        let expected = format!("{time} a | one\n{time} a | two\n");
+        assert_eq!(printed_as(style(None), &fragments), expected);
+        let expected = format!("{time} | one\n{time} | two\n");
+        assert_eq!(printed_as(style(Some("a")), &fragments), expected);
+    }
+
+    #[test]
+    fn no_output_controls_the_terminal() {
+        let fragments = [
+            ("a", 1, LogStream::Stdout, "tab\t\u{1b}[2Jé\r\n"),
+            ("a", 1, LogStream::Stderr, "\u{9b}2J\n"),
+        ];
+        for (selected, expected) in [
+            (Some("a".to_owned()), "tab\t\\u{1b}[2Jé\n\\u{9b}2J\n"),
+            (None, "a | tab\t\\u{1b}[2Jé\na | \\u{9b}2J\n"),
+        ] {
+            let style = OutputStyle { selected, has_timestamps: false, is_terminal: true };
+            assert_eq!(printed_as(style, &fragments), expected);
+        }
+        assert_eq!(printed(Some("a"), &fragments), "tab\t\u{1b}[2Jé\r\n\u{9b}2J\n");
+    }
+
+    #[test]
+    fn a_character_split_across_fragments_stays_intact() {
+        let style =
+            OutputStyle { selected: Some("a".to_owned()), is_terminal: true, ..Default::default() };
+        let mut printer = OutputPrinter::new(Vec::new(), style);
+        for bytes in "aß".as_bytes().chunks(2) {
+            let fragment = LogFragment {
+                path: "a".into(),
+                attempt: 1,
+                stream: LogStream::Stdout,
+                at: None,
+                omitted_bytes: 0,
+                bytes: bytes.to_vec(),
+                end: None,
+            };
+            printer.print(&fragment, &mut |_| {}).unwrap();
+        }
+        assert_eq!(printer.out, "aß".as_bytes());
+    }
+}

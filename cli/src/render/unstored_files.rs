@@ -1,0 +1,50 @@
+//! Files that steps wrote in their workspaces without storing them, reported when a run ends.
+
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::{NodeRecord, RunLogEntry};
+
+use super::map_items::Items;
+use super::text::escaped;
+
+/// Steps that are listed; `dagmar show` has the others.
+const STEPS_MAX: usize = 3;
+
+#[derive(Debug, Default)]
+pub struct UnstoredFiles {
+    steps: Vec<String>,
+    omitted: usize,
+    items: Items,
+}
+
+impl UnstoredFiles {
+    pub fn push(&mut self, entry: &RunLogEntry) {
+        self.items.push(entry);
+        let RunLogEntry::Node(node) = entry else { return };
+        let files = unstored_files(node);
+        if files.is_empty() {
+            return;
+        }
+        if self.steps.len() < STEPS_MAX {
+            self.steps.push(format!("{} wrote {files}", self.items.name(&node.path)))
+        } else {
+            self.omitted += 1
+        }
+    }
+
+    pub fn lines(&self) -> Vec<String> {
+        if self.steps.is_empty() {
+            return Vec::new();
+        }
+        let steps = self.steps.iter().map(|step| format!("not kept: {step}"));
+        let more =
+            (self.omitted > 0).then(|| format!("not kept: files of {} more steps", self.omitted));
+        let hint = "  keep   catalog: {put: [FILE]}    in the step that writes it".to_owned();
+        steps.chain(more).chain([hint]).collect()
+    }
+}
+
+/// The files that a step discarded; empty if there are none.
+pub fn unstored_files(node: &NodeRecord) -> String {
+    let files = node.outputs.iter().find(|(name, _)| OutputKind::UnstoredFiles.matches(name));
+    files.map_or_else(String::new, |(_, files)| escaped(&files.unquoted()))
+}

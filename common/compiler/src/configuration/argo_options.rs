@@ -1,0 +1,210 @@
+//! Settings of the executor `type: argo`.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::context::ExecutorConfig;
+use dagmar_common::graph::{Task, TaskEnvironment};
+use serde_json::{Map as JsonMap, Value as Json};
+
+use super::apply::selected_override;
+use super::kubernetes_pod_options;
+use super::services::Service;
+use crate::diagnostic::{DiagnosticCode, Report};
+use crate::spec::field_reader::{Field, Fields};
+use crate::spec::key_tables;
+use crate::yaml::Map;
+
+/// The default output file, as in Magnus.
+const OUTPUT_FILE: &str = "argo-pipeline.yaml";
+/// The image that provides the `dagmar` binary to the pods.
+const DAGMAR_IMAGE: &str = concat!("dagmar-worker:", env!("CARGO_PKG_VERSION"));
+
+/// The environment variable that names a step's override. Other executors ignore it.
+const OVERRIDE_VARIABLE: &str = "ARGO_OVERRIDE";
+
+/// Settings for Argo Workflows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArgoSettings {
+    /// The image in which steps run.
+    pub image: String,
+    pub dagmar_image: String,
+    /// The prefix of workflow names; defaults to the name of the pipeline.
+    pub name: Option<String>,
+    pub output_file: String,
+    /// Whether declared parameters can be given when a workflow is submitted.
+    pub has_inputs: bool,
+    /// The store that all steps share; defaults to the run log store.
+    pub store: Option<String>,
+    /// Fields of the workflow's metadata and of its specification, as Argo names them.
+    pub metadata: JsonMap<String, Json>,
+    pub spec: JsonMap<String, Json>,
+    /// Fields of each container, as Kubernetes names them.
+    pub container: JsonMap<String, Json>,
+    pub secrets: Vec<Secret>,
+    /// Persistent volume claims with their mount paths.
+    pub claims: Vec<(String, String)>,
+    /// Settings that individual steps select by name.
+    pub overrides: BTreeMap<String, Override>,
+}
+
+/// Settings for the pods of some steps, as Argo names them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Override {
+    pub template: JsonMap<String, Json>,
+    pub container: JsonMap<String, Json>,
+}
+
+/// An environment variable that is set from a Kubernetes secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Secret {
+    pub variable: String,
+    pub name: String,
+    pub key: String,
+}
+
+/// Options that are copied into the workflow unchanged, with their field names.
+const METADATA: [&str; 3] = ["namespace", "labels", "annotations"];
+const SPEC: [(&str, &str); 5] = [
+    ("service_account_name", "serviceAccountName"),
+    ("node_selector", "nodeSelector"),
+    ("tolerations", "tolerations"),
+    ("parallelism", "parallelism"),
+    ("max_workflow_duration_in_seconds", "activeDeadlineSeconds"),
+];
+
+const CONTAINER: [(&str, &str); 2] =
+    [("image_pull_policy", "imagePullPolicy"), ("resources", "resources")];
+
+const OVERRIDE_TEMPLATE: [(&str, &str); 3] = [
+    ("service_account_name", "serviceAccountName"),
+    ("node_selector", "nodeSelector"),
+    ("tolerations", "tolerations"),
+];
+
+const OVERRIDE_CONTAINER: [(&str, &str); 3] =
+    [("image", "image"), ("image_pull_policy", "imagePullPolicy"), ("resources", "resources")];
+
+pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<ArgoSettings> {
+    let options = service.options(key_tables::ARGO, report);
+    let get = |name: &str| options.as_ref()?.non_empty(name);
+    let Some(image) = get("image") else {
+        let message = "`type: argo` needs the `image` in which steps run";
+        let help = "such as `image: python:3.12`";
+        report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
+        return None;
+    };
+    let mut text = |name: &str| Some(get(name)?.text(report)?.value.to_owned());
+    // runnable's `generateName` ends with a dash, which Kubernetes names must not.
+    let name = text("name").map(|name| name.trim_end_matches('-').to_owned());
+    let store = text("store");
+    let dagmar_image = text("dagmar_image").unwrap_or_else(|| DAGMAR_IMAGE.to_owned());
+    let output_file = text("output_file").unwrap_or_else(|| OUTPUT_FILE.to_owned());
+    let inputs = get("expose_parameters_as_inputs");
+    let has_inputs = inputs.and_then(|field| field.boolean(report)) != Some(false);
+    let metadata = read_members(&get, &METADATA.map(|name| (name, name)), report);
+    let mut spec = read_members(&get, &SPEC, report);
+    // Magnus uses 0 for no limit, but Argo would then start no pods.
+    spec.retain(|field, value| field != "parallelism" || *value != 0);
+    let container = read_members(&get, &CONTAINER, report);
+    let overrides = get("overrides").and_then(|field| field.map(report));
+    let overrides = overrides.into_iter().flat_map(Map::iter).filter_map(|(key, value)| {
+        let entry = Field { key, value };
+        if entry.is_empty() {
+            return Some((key.value.to_owned(), Override::default()));
+        }
+        let fields =
+            Fields::read(entry.map(report)?, key_tables::ARGO_OVERRIDE, "an override", report);
+        let get = |name: &str| fields.non_empty(name);
+        let template = read_members(&get, &OVERRIDE_TEMPLATE, report);
+        let container = read_members(&get, &OVERRIDE_CONTAINER, report);
+        Some((key.value.to_owned(), Override { template, container }))
+    });
+    let overrides = overrides.collect();
+    let secrets = read_rows(get("secrets_from_k8s"), key_tables::ARGO_SECRET, report).into_iter();
+    let secrets = secrets.map(|[variable, name, key]| Secret { variable, name, key }).collect();
+    let claims = read_rows(get("persistent_volumes"), key_tables::ARGO_VOLUME, report).into_iter();
+    let claims = claims.map(|[name, path]| (name, path)).collect();
+    let image = image.text(report)?.value.to_owned();
+    Some(ArgoSettings {
+        image,
+        dagmar_image,
+        name,
+        output_file,
+        has_inputs,
+        store,
+        metadata,
+        spec,
+        container,
+        secrets,
+        claims,
+        overrides,
+    })
+}
+
+/// Options under their Kubernetes and Argo field names.
+fn read_members<'t>(
+    get: &dyn Fn(&str) -> Option<Field<'t>>,
+    names: &[(&str, &str)],
+    report: &mut Report<'_>,
+) -> JsonMap<String, Json> {
+    let member = |(option, field): &(&str, &str)| {
+        Some(((*field).to_owned(), kubernetes_pod_options::read(get(option)?, report)?))
+    };
+    names.iter().filter_map(member).collect()
+}
+
+/// Reads a list of mappings that have a string for each of these keys.
+fn read_rows<const N: usize>(
+    field: Option<Field<'_>>,
+    keys: key_tables::Keys,
+    report: &mut Report<'_>,
+) -> Vec<[String; N]> {
+    let Some((field, list)) = field.and_then(|field| Some((field, field.list(report)?))) else {
+        return Vec::new();
+    };
+    let mut row = |value| {
+        let entry = Field { key: field.key, value };
+        let fields = Fields::read(entry.map(report)?, keys, "an entry", report);
+        let mut texts = Vec::new();
+        for name in keys.known {
+            let Some(found) = fields.get(name) else {
+                let message = format!("an entry of `{}` has no `{name}`", field.key.value);
+                report.error(DiagnosticCode::MissingKey, entry.span(), message);
+                return None;
+            };
+            texts.push(found.text(report)?.value.to_owned());
+        }
+        texts.try_into().ok()
+    };
+    list.iter().filter_map(&mut row).collect()
+}
+
+impl ArgoSettings {
+    /// Records in a task which override its step selects.
+    pub(super) fn select_override(
+        &self,
+        environment: &mut TaskEnvironment,
+        field: Option<Field<'_>>,
+        report: &mut Report<'_>,
+    ) {
+        if let Some((name, _)) = selected_override(field, "argo", &self.overrides, report) {
+            environment.env.push((OVERRIDE_VARIABLE.to_owned(), name.clone()));
+            environment.env.sort();
+        }
+    }
+
+    /// The override that a task selects.
+    pub fn override_for(&self, task: &Task) -> Option<&Override> {
+        let (_, name) = task.environment.env.iter().find(|(name, _)| name == OVERRIDE_VARIABLE)?;
+        self.overrides.get(name)
+    }
+
+    /// The executor as run logs show it.
+    pub(super) fn to_config(&self) -> ExecutorConfig {
+        ExecutorConfig {
+            kind: "argo".to_owned(),
+            pod_image: self.image.clone().into(),
+            ..ExecutorConfig::default()
+        }
+    }
+}

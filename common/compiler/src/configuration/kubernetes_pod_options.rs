@@ -1,0 +1,115 @@
+//! Type checks for options that are passed through to Kubernetes and Argo.
+
+use serde_json::Value as Json;
+
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::spec::field_reader::{Field, describe_value};
+use crate::yaml::to_value;
+
+/// These fields are 32-bit integers.
+const NUMBER_MAX: u64 = i32::MAX as u64;
+
+const TOLERATION: [&str; 5] = ["key", "operator", "value", "effect", "tolerationSeconds"];
+const RESOURCES: [&str; 3] = ["requests", "limits", "claims"];
+
+/// The suffixes of Kubernetes quantities, with their factors.
+const UNITS: [(&str, f64); 15] = [
+    ("n", 1e-9),
+    ("u", 1e-6),
+    ("m", 1e-3),
+    ("k", 1e3),
+    ("M", 1e6),
+    ("G", 1e9),
+    ("T", 1e12),
+    ("P", 1e15),
+    ("E", 1e18),
+    ("Ki", (1_u64 << 10) as f64),
+    ("Mi", (1_u64 << 20) as f64),
+    ("Gi", (1_u64 << 30) as f64),
+    ("Ti", (1_u64 << 40) as f64),
+    ("Pi", (1_u64 << 50) as f64),
+    ("Ei", (1_u64 << 60) as f64),
+];
+
+/// Parses a Kubernetes quantity such as `250m` or `2Gi`.
+pub fn quantity(amount: &Json) -> Option<f64> {
+    let Some(text) = amount.as_str() else { return amount.as_f64() };
+    let with_unit = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
+    let (number, size) = with_unit.unwrap_or((text, 1.0));
+    number.parse::<f64>().ok().map(|number| number * size).filter(|value| value.is_finite())
+}
+
+/// Reads an option by its name.
+pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    match field.key.value {
+        "parallelism" => field.unsigned(0, NUMBER_MAX, report).map(Json::from),
+        "max_workflow_duration_in_seconds" => field.unsigned(1, NUMBER_MAX, report).map(Json::from),
+        "labels" | "annotations" | "node_selector" => labels(field, report),
+        "resources" => mapping(field, resources, report),
+        "tolerations" => {
+            let entries = field.list(report)?.iter().map(|value| Field { key: field.key, value });
+            Some(entries.filter_map(|entry| mapping(entry, toleration, report)).collect())
+        }
+        _ => text(field, report),
+    }
+}
+
+/// Reads each value of a mapping. Keys without a value are left out.
+fn mapping(
+    field: Field<'_>,
+    read: fn(Field<'_>, &mut Report<'_>) -> Option<Json>,
+    report: &mut Report<'_>,
+) -> Option<Json> {
+    let entries = field.map(report)?.iter().map(|(key, value)| Field { key, value });
+    let entries = entries.filter(|entry| !entry.is_empty());
+    Some(entries.filter_map(|entry| Some((entry.key.value, read(entry, report)?))).collect())
+}
+
+/// Reads labels. Role labels often have no value, which means the empty string.
+fn labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    let entries = field.map(report)?.iter().map(|(key, value)| Field { key, value });
+    let mut value =
+        |entry: Field<'_>| if entry.is_empty() { Some("".into()) } else { text(entry, report) };
+    Some(entries.filter_map(|entry| Some((entry.key.value, value(entry)?))).collect())
+}
+
+fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    Some(field.text(report)?.value.into())
+}
+
+fn toleration(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    match check_key(field, &TOLERATION, report)? {
+        "tolerationSeconds" => field.unsigned(0, NUMBER_MAX, report).map(Json::from),
+        _ => text(field, report),
+    }
+}
+
+fn resources(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    match check_key(field, &RESOURCES, report)? {
+        "claims" => field.list(report).and_then(|_| Some(to_value(field.value, report)?.to_json())),
+        _ => mapping(field, amount, report),
+    }
+}
+
+fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    let amount = to_value(field.value, report)?.to_json();
+    if quantity(&amount).is_some() {
+        return Some(amount);
+    }
+    let (name, found) = (sanitize(field.key.value), describe_value(field.value));
+    let message = format!("`{name}` wants an amount as Kubernetes writes it, found {found}");
+    let help = "such as `cpu: 250m` or `memory: 2Gi`";
+    report.error(DiagnosticCode::Number, field.span(), message).help(help);
+    None
+}
+
+/// The key of a field, if it is one of these.
+fn check_key<'t>(field: Field<'t>, keys: &[&str], report: &mut Report<'_>) -> Option<&'t str> {
+    if keys.contains(&field.key.value) {
+        return Some(field.key.value);
+    }
+    let message = format!("Kubernetes has no key `{}` here", sanitize(field.key.value));
+    let help = format!("keys: {}", keys.join(", "));
+    report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(help);
+    None
+}

@@ -1,0 +1,215 @@
+//! Reading of mappings whose keys are checked against a table.
+
+use super::key_tables::{self, Keys};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::source::{SourceSpan, Spanned};
+use crate::suggest::{did_you_mean, nearest};
+use crate::yaml::{List, Map, View, Yaml};
+
+/// A mapping after its keys were checked.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Fields<'t> {
+    map: Map<'t>,
+    keys: Keys,
+}
+
+/// A key with its value.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Field<'t> {
+    pub key: Spanned<&'t str>,
+    pub value: Yaml<'t>,
+}
+
+/// Whether a key is an error. User annotations and keys of other engines are allowed.
+fn is_rejected(key: &str, keys: Keys) -> bool {
+    let is_foreign =
+        keys.known.contains(&"next") && key_tables::EXECUTOR_OVERRIDE_KEYS.contains(&key);
+    !key.starts_with("x-") && !is_foreign && !keys.known.contains(&key)
+}
+
+impl<'t> Fields<'t> {
+    /// Reports all keys that are not allowed in `owner`.
+    pub fn read(map: Map<'t>, keys: Keys, owner: &str, report: &mut Report<'_>) -> Self {
+        for (key, _) in map.iter().filter(|(key, _)| is_rejected(key.value, keys)) {
+            reject_key(key, keys, owner, report);
+        }
+        Fields { map, keys }
+    }
+
+    /// True if an unknown key was reported with the suggestion `name`, which then need not be
+    /// reported as missing.
+    pub fn has_misspelling_of(&self, name: &str) -> bool {
+        let suggestion_for = |key: &str| nearest(key, self.keys.known.iter().copied());
+        let mut rejected = self.map.iter().filter(|(key, _)| is_rejected(key.value, self.keys));
+        rejected.any(|(key, _)| suggestion_for(key.value) == Some(name))
+    }
+
+    /// All keys with their values, in order.
+    pub fn all(&self) -> impl Iterator<Item = Field<'t>> {
+        self.map.iter().map(|(key, value)| Field { key, value })
+    }
+
+    pub fn get(&self, name: &str) -> Option<Field<'t>> {
+        let (key, value) = self.map.get(name)?;
+        Some(Field { key, value })
+    }
+
+    /// Like [`Fields::get`], but a key without a value counts as absent.
+    pub fn non_empty(&self, name: &str) -> Option<Field<'t>> {
+        self.get(name).filter(|field| !field.is_empty())
+    }
+
+    pub fn text(&self, name: &str, report: &mut Report<'_>) -> Option<Spanned<&'t str>> {
+        self.get(name)?.text(report)
+    }
+
+    pub fn boolean(&self, name: &str, report: &mut Report<'_>) -> Option<bool> {
+        self.get(name)?.boolean(report)
+    }
+
+    /// Returns whichever of two synonymous keys is present.
+    pub fn either(&self, key: &str, synonym: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
+        match (self.get(key), self.get(synonym)) {
+            (Some(first), Some(second)) => {
+                let (first, second) = if first.key.span < second.key.span {
+                    (first, second)
+                } else {
+                    (second, first)
+                };
+                let message = format!("`{key}` and `{synonym}` mean the same");
+                report
+                    .error(DiagnosticCode::SynonymousKeys, second.key.span, message)
+                    .note(first.key.span, "and here")
+                    .help("keep one of them");
+                Some(first)
+            }
+            (first, second) => first.or(second),
+        }
+    }
+}
+
+impl<'t> Field<'t> {
+    /// Reads any scalar as text; an empty value is an error.
+    pub fn text(self, report: &mut Report<'_>) -> Option<Spanned<&'t str>> {
+        let key = self.key.value;
+        match self.value.view() {
+            View::Scalar(scalar) if !scalar.is_null() => {
+                Some(Spanned { value: scalar.text, span: scalar.span })
+            }
+            View::Invalid => None,
+            View::Scalar(_) => {
+                let message = format!("`{key}` has no value");
+                report.error(DiagnosticCode::WrongType, self.key.span, message);
+                None
+            }
+            View::List(_) | View::Map(_) => self.reject("text", report),
+        }
+    }
+
+    /// True if the key has no value.
+    pub fn is_empty(self) -> bool {
+        matches!(self.value.view(), View::Scalar(scalar) if scalar.is_null())
+    }
+
+    pub fn list(self, report: &mut Report<'_>) -> Option<List<'t>> {
+        match self.value.view() {
+            View::List(list) => Some(list),
+            _ => self.reject("a list", report),
+        }
+    }
+
+    /// Reads a list of scalars as text; stops at the first error.
+    pub fn texts(self, report: &mut Report<'_>) -> Option<Vec<String>> {
+        let items = self.list(report)?.iter().map(|value| Field { key: self.key, value });
+        items.map(|item| Some(item.text(report)?.value.to_owned())).collect()
+    }
+
+    pub fn map(self, report: &mut Report<'_>) -> Option<Map<'t>> {
+        self.value.as_map().or_else(|| self.reject("a mapping", report))
+    }
+
+    pub fn boolean(self, report: &mut Report<'_>) -> Option<bool> {
+        match self.value.view() {
+            View::Scalar(scalar) => match scalar.boolean() {
+                Some(flag) => Some(flag),
+                None => self.reject("true or false", report),
+            },
+            _ => self.reject("true or false", report),
+        }
+    }
+
+    /// Reads an integer in `min..=max`.
+    pub fn unsigned(self, min: u64, max: u64, report: &mut Report<'_>) -> Option<u64> {
+        let number = match self.value.view() {
+            View::Invalid => return None,
+            View::Scalar(scalar) => scalar.unsigned(),
+            View::List(_) | View::Map(_) => None,
+        };
+        if let Some(number) = number.filter(|number| (min..=max).contains(number)) {
+            return Some(number);
+        }
+        let message = format!(
+            "`{}` wants a whole number from {min} to {max}, found {}",
+            self.key.value,
+            describe_value(self.value)
+        );
+        report.error(DiagnosticCode::Number, self.value.span(), message);
+        None
+    }
+
+    /// Reports what is expected here, unless the value itself was reported before.
+    pub fn reject<T>(self, expected: &str, report: &mut Report<'_>) -> Option<T> {
+        if !matches!(self.value.view(), View::Invalid) {
+            let found = self.value.kind();
+            let message = format!("`{}` wants {expected}, found {found}", self.key.value);
+            report.error(DiagnosticCode::WrongType, self.span(), message);
+        }
+        None
+    }
+
+    /// The position of the value, or of its key if the value is empty.
+    pub fn span(self) -> SourceSpan {
+        let span = self.value.span();
+        if span.start == span.end { self.key.span } else { span }
+    }
+}
+
+/// Describes a value for a message: a scalar by its text, others by their kind.
+pub(crate) fn describe_value(value: Yaml<'_>) -> String {
+    match value.view() {
+        View::Scalar(scalar) if scalar.is_null() => "nothing".to_owned(),
+        View::Scalar(scalar) if scalar.is_plain => format!("`{}`", sanitize(scalar.text)),
+        View::Scalar(scalar) => format!("\"{}\"", sanitize(scalar.text)),
+        _ => value.kind().to_owned(),
+    }
+}
+
+fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'_>) {
+    let name = key.value;
+    if keys.planned.contains(&name) {
+        let message = format!("`{name}` is not supported yet");
+        report.error(DiagnosticCode::NotImplemented, key.span, message);
+        return;
+    }
+    if keys.allows_unknown {
+        return;
+    }
+    let message = format!("unknown key `{}` in {owner}", sanitize(name));
+    let known = keys.known.iter().chain(keys.planned).copied();
+    if report.is_full() {
+        report.error(DiagnosticCode::UnknownKey, key.span, message);
+        return;
+    }
+    let is_step = keys.known.contains(&"needs");
+    let other = key_tables::OWNERS.iter().find(|(_, other)| is_step && other.known.contains(&name));
+    let help = if let Some(("task", _)) = other {
+        format!("`{name}` belongs to a task; put it into the steps of the branch")
+    } else if let Some((other, _)) = other {
+        format!("`{name}` belongs to a step of `type: {other}`")
+    } else if let Some(suggestion) = did_you_mean(name, known) {
+        suggestion
+    } else {
+        format!("keys here: {}; keys of your own begin with `x-`", keys.known.join(", "))
+    };
+    report.error(DiagnosticCode::UnknownKey, key.span, message).help(help);
+}

@@ -1,0 +1,260 @@
+//! Detection of the secrets and files that Magnus code requests at run time.
+//!
+//! In Magnus, steps do not declare secrets and can get any file of the run. So the names and
+//! patterns that appear in the code count as declared. They are all optional, because the code may
+//! never request them.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::PathPattern;
+use dagmar_common::graph::{
+    Function, PYTHON_PATH_VARIABLE, PythonFunction, SecretSource, TaskCommand, is_env_name,
+};
+
+use super::defaults::Defaults;
+use crate::diagnostic::Report;
+use crate::file::read_file;
+
+/// The name under which such code imports the API.
+const MAGNUS: &str = "magnus";
+
+/// Modules beyond this number are not read.
+const MODULES_MAX: usize = 1_000;
+/// Standard login variables, which are never meant as secrets.
+const LOGIN_VARIABLES: [&str; 9] =
+    ["HOME", "LANG", "LOGNAME", "PATH", "PWD", "SHELL", "TERM", "TMPDIR", "USER"];
+
+/// Names of secrets, and patterns of files.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ImplicitRequests {
+    pub secrets: BTreeSet<String>,
+    pub files: BTreeSet<String>,
+}
+
+/// Reads the code of a function or a notebook, and the modules of the project that it imports.
+pub(super) fn read(
+    function: &Function,
+    defaults: &Defaults<'_>,
+    report: &mut Report<'_>,
+) -> ImplicitRequests {
+    let (environment, source) = (&defaults.environment, &defaults.secrets);
+    let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
+    let Function::Process(command) = function else { return ImplicitRequests::default() };
+    let working_dir = Path::new(environment.working_dir.as_deref().unwrap_or_default());
+    let python_path = environment.env.iter().filter(|(name, _)| name == PYTHON_PATH_VARIABLE);
+    let python_path =
+        python_path.flat_map(|(_, paths)| paths.split(':')).map(|path| working_dir.join(path));
+    let dirs: Vec<PathBuf> = std::iter::once(working_dir.to_owned()).chain(python_path).collect();
+    let first = match command {
+        _ if report.files.is_none() => None,
+        TaskCommand::Python(function) if is_magnus(&function.import_as) => {
+            let path = function.path.replace(':', ".");
+            dirs.iter().find_map(|dir| module(dir, &path))
+        }
+        TaskCommand::Notebook(notebook) if is_magnus(&notebook.import_as) => {
+            Some(working_dir.join(&notebook.path))
+        }
+        _ => None,
+    };
+    let Some(first) = first else { return ImplicitRequests::default() };
+    if let Some(cached) = report.implicit_requests.get(&first) {
+        return cached.clone();
+    }
+    let mut requests = ImplicitRequests::default();
+    let (mut seen, mut queue) = (BTreeSet::from([first.clone()]), VecDeque::from([first.clone()]));
+    while let Some(path) = queue.pop_front() {
+        let Ok(mut text) = read_file(&path) else { continue };
+        if path.extension().is_some_and(|extension| extension == "ipynb") {
+            // Each line of a cell is a JSON string.
+            text = text.replace("\\\"", "'").replace("\\n", "\n").replace('"', "\n");
+        }
+        requests.add(&text, source);
+        for name in imports(&text) {
+            let found = match name.strip_prefix('.') {
+                None => dirs.iter().find_map(|dir| module(dir, &name)),
+                Some(rest) => {
+                    let levels_up = rest.len() - rest.trim_start_matches('.').len();
+                    let package = path.ancestors().nth(levels_up + 1);
+                    package.and_then(|dir| module(dir, rest.trim_start_matches('.')))
+                }
+            };
+            let new = found.filter(|path| seen.len() < MODULES_MAX && seen.insert(path.clone()));
+            queue.extend(new);
+        }
+    }
+    report.implicit_requests.insert(first, requests.clone());
+    requests
+}
+
+impl ImplicitRequests {
+    fn add(&mut self, text: &str, source: &SecretSource) {
+        for name in calls(text, "get_secret", "secret_name") {
+            match name {
+                Some(name) => self.secrets.extend(
+                    Some(name).filter(|candidate| is_env_name(candidate)).map(str::to_owned),
+                ),
+                // The code computes the name, usually from string literals near the call. Querying
+                // an external source for each of them would be slow.
+                None if source.is_external() => {}
+                None => {
+                    let texts = text.split(['"', '\'']);
+                    let names = texts.filter(|candidate| {
+                        PythonFunction::is_identifier(candidate) && is_env_name(candidate)
+                    });
+                    let names = names.filter(|name| !LOGIN_VARIABLES.contains(name));
+                    self.secrets.extend(names.map(str::to_owned));
+                }
+            }
+        }
+        let patterns = calls(text, "get_from_catalog", "name");
+        let patterns = patterns.into_iter().map(|pattern| pattern.unwrap_or("**"));
+        self.files.extend(
+            patterns
+                .filter(|candidate| PathPattern::validate(candidate).is_ok())
+                .map(str::to_owned),
+        );
+    }
+}
+
+/// The first argument of each call of a function; None if it is not a string literal. An aliased
+/// import counts as such a call.
+fn calls<'t>(text: &'t str, function: &str, argument: &str) -> Vec<Option<&'t str>> {
+    let is_word = |c: char| c.is_alphanumeric() || c == '_';
+    let uses = text.match_indices(function);
+    let uses = uses.filter(|(at, _)| !text[..*at].ends_with(is_word));
+    let calls = uses.filter_map(|(at, _)| {
+        let rest = text[at + function.len()..].trim_start();
+        match rest.strip_prefix('(') {
+            Some(rest) => Some(literal(rest.trim_start(), argument)),
+            None => rest.starts_with("as ").then_some(None),
+        }
+    });
+    calls.collect()
+}
+
+fn literal<'t>(text: &'t str, argument: &str) -> Option<&'t str> {
+    let named = text.strip_prefix(argument).and_then(|rest| rest.trim_start().strip_prefix('='));
+    let text = named.unwrap_or(text).trim_start();
+    let quote = text.chars().next().filter(|first| ['"', '\''].contains(first))?;
+    let (inside, rest) = text[1..].split_once(quote)?;
+    let is_valid = rest.trim_start().starts_with([',', ')']) && !inside.contains(['\\', '\n']);
+    is_valid.then_some(inside)
+}
+
+/// The names of all modules that a text may import, relative ones with their dots.
+fn imports(text: &str) -> Vec<String> {
+    let (mut found, mut start) = (Vec::new(), 0);
+    for line in text.split_inclusive('\n') {
+        let rest = text[start..].trim_start_matches([' ', '\t']);
+        start += line.len();
+        let first_words = |names: &str, prefix: &str| -> Vec<String> {
+            let names = names.split(',').filter_map(|name| name.split_whitespace().next());
+            names.map(|name| format!("{prefix}{name}")).collect()
+        };
+        if let Some(names) = rest.strip_prefix("import ") {
+            found.extend(first_words(names.lines().next().unwrap_or_default(), ""));
+        } else if let Some((module, rest)) =
+            rest.strip_prefix("from ").and_then(|rest| rest.trim_start().split_once(' '))
+            && let Some(names) = rest.trim_start().strip_prefix("import ")
+        {
+            let names = match names.strip_prefix('(') {
+                Some(names) => names.split(')').next(),
+                None => names.lines().next(),
+            };
+            let prefix =
+                if module.ends_with('.') { module.to_owned() } else { format!("{module}.") };
+            found.extend(first_words(names.unwrap_or_default(), &prefix));
+        }
+    }
+    found
+}
+
+/// The file of a module in a directory. `name` may end with attributes of the module.
+fn module(dir: &Path, name: &str) -> Option<PathBuf> {
+    let name = name.trim_end_matches(".*");
+    if !PythonFunction::is_module(name) {
+        return None;
+    }
+    let mut path = dir.join(name.replace('.', "/"));
+    loop {
+        let files = [path.with_extension("py"), path.join("__init__.py")];
+        if let Some(file) = files.into_iter().find(|file| file.is_file()) {
+            return Some(file);
+        }
+        if !path.pop() || path == dir {
+            return None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use dagmar_common::graph::Notebook;
+
+    use super::*;
+    use crate::nested_pipelines::FileStack;
+    use crate::source::Source;
+
+    #[track_caller]
+    fn check(text: &str, secrets: &[&str], files: &[&str]) {
+        let mut requests = ImplicitRequests::default();
+        requests.add(text, &SecretSource::default());
+        let texts = |found: &BTreeSet<String>| found.iter().cloned().collect::<Vec<_>>();
+        assert_eq!(
+            (texts(&requests.secrets), texts(&requests.files)),
+            (owned(secrets), owned(files))
+        );
+    }
+
+    fn owned(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    #[test]
+    fn string_literals_in_calls_count_as_requests() {
+        check("x = get_secret('A') + magnus.get_secret( secret_name = \"B\" )", &["A", "B"], &[]);
+        check(
+            "get_from_catalog('**/*'); get_from_catalog(name=\"a.csv\", x)",
+            &[],
+            &["**/*", "a.csv"],
+        );
+        check("from magnus import get_secret, get_from_catalog\nprint('A')", &[], &[]);
+        check("forget_secret('A')", &[], &[]);
+        // A computed name or pattern can be anything.
+        check("get_from_catalog(f'{x}.csv')", &[], &["**"]);
+        check("get_from_catalog('a' + x)", &[], &["**"]);
+        check("from magnus import get_from_catalog as get", &[], &["**"]);
+        check("for name in ['A', 'B C', 'HOME']: get_secret(name)", &["A"], &[]);
+    }
+
+    #[test]
+    fn a_notebook_inherits_the_requests_of_its_imports() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        fs::create_dir_all(dir.join("lib")).unwrap();
+        let cell = r#"{"source": ["from lib import helpers\n", "x = get_secret(\"A\")\n"]}"#;
+        fs::write(dir.join("n.ipynb"), cell).unwrap();
+        fs::write(dir.join("lib/helpers.py"), "from . import other\n").unwrap();
+        fs::write(dir.join("lib/other.py"), "get_secret('B')").unwrap();
+        let mut defaults = Defaults::magnus();
+        defaults.environment.working_dir = Some(dir.display().to_string());
+        let import_as = defaults.import_as.clone();
+        let notebook = Notebook { path: "n.ipynb".to_owned(), import_as, ..Notebook::default() };
+        let source = Source::new("p.yaml", "");
+        let mut report = Report::new(&source);
+        report.files = Some(FileStack::of("p.yaml"));
+        let function = Function::Process(TaskCommand::Notebook(notebook));
+        let requests = read(&function, &defaults, &mut report);
+        assert_eq!(requests.secrets.into_iter().collect::<Vec<_>>(), ["A", "B"]);
+    }
+
+    #[test]
+    fn imports_yield_all_possible_module_names() {
+        let text = "import a.b as c, d  # e\nif x:\n    from f import (g,\n  h as i)\n\
+                    from . import j\nfrom ..k import l\nx = 'from m'\n";
+        assert_eq!(imports(text), ["a.b", "d", "f.g", "f.h", ".j", "..k.l"]);
+    }
+}

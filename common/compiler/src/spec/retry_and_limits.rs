@@ -1,0 +1,177 @@
+//! The policy of a task: `retry`, `timeout`, `resources`, `exclusive`, `mutex`, `idempotent`.
+
+use dagmar_common::graph::{self, Backoff, ExecutionGuarantees, Task, parse_thousandths};
+use dagmar_common::limits::{ATTEMPTS_MAX, BACKOFF_CAP_DEFAULT, TASK_CPUS_MAX};
+use dagmar_common::record::display::format_cpus;
+
+use super::field_reader::{Field, Fields, describe_value};
+use super::{key_tables, placement};
+use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::yaml::View;
+
+/// Returns a task that has the step's policy, and defaults for everything else.
+pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
+    let mutex = step.get("mutex").and_then(|field| read_mutex(field, report));
+    let mut task = Task { mutex, ..Task::default() };
+    let retry = step.get("retry");
+    let nested = retry.and_then(|retry| read_retry(retry, &mut task, report));
+    if let Some(attempts) = step.get("max_attempts") {
+        if let Some(nested) = nested {
+            let message = "`max_attempts` stands in the step and in its `retry`";
+            report
+                .error(DiagnosticCode::SynonymousKeys, attempts.key.span, message)
+                .note(nested.key.span, "and here")
+                .help("keep one of them");
+        } else if let Some(number) = read_attempts(attempts, report) {
+            task.max_attempts = number;
+        }
+    }
+    if let Some(limit) = step.either("timeout", "max_time", report) {
+        task.time_limit = limit.duration(report);
+    }
+    if let Some(resources) = step.get("resources") {
+        read_resources(resources, &mut task, report);
+    }
+    placement::read(step, &mut task.placement, report);
+    let exclusive = step.boolean("exclusive", report);
+    let idempotent = step.boolean("idempotent", report);
+    task.guarantees = ExecutionGuarantees {
+        // While a lost process may still be running, no other may acquire its mutex.
+        exclusive: exclusive == Some(true) || task.mutex.is_some(),
+        at_most_once: idempotent == Some(false),
+    };
+    task
+}
+
+fn read_mutex(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
+    let name = field.text(report)?;
+    if !graph::is_mutex_name(name.value) {
+        let message = format!("`{}` cannot be the name of a mutex", sanitize(name.value));
+        report.error(DiagnosticCode::MutexName, name.span, message).help(graph::MUTEX_NAME_RULE);
+        return None;
+    }
+    Some(name.value.to_owned())
+}
+
+/// Reads `retry`, and returns its field `max_attempts` if it has one.
+fn read_retry<'t>(retry: Field<'t>, task: &mut Task, report: &mut Report<'_>) -> Option<Field<'t>> {
+    if let View::Scalar(scalar) = retry.value.view()
+        && scalar.unsigned().is_some()
+    {
+        // In Magnus 0.4, `retry` was just the number of attempts.
+        task.max_attempts = read_attempts(retry, report).unwrap_or(1);
+        return Some(retry);
+    }
+    let View::Map(map) = retry.value.view() else {
+        return retry.reject("a number or a mapping", report);
+    };
+    let fields = Fields::read(map, key_tables::RETRY, "`retry`", report);
+    task.backoff = fields.get("backoff").and_then(|backoff| read_backoff(backoff, report));
+    task.retry_on = fields.get("on").map_or_else(Vec::new, |on| read_exit_codes(on, report));
+    let attempts = fields.get("max_attempts");
+    if let Some(number) = attempts.and_then(|attempts| read_attempts(attempts, report)) {
+        task.max_attempts = number;
+    }
+    attempts
+}
+
+/// Reads the retryable exit codes.
+fn read_exit_codes(field: Field<'_>, report: &mut Report<'_>) -> Vec<u8> {
+    let list = field.list(report);
+    let codes = list.into_iter().flat_map(|list| list.iter()).filter_map(|value| {
+        Field { key: field.key, value }
+            .unsigned(1, u64::from(u8::MAX), report)
+            .map(|code| code as u8)
+    });
+    let mut codes: Vec<u8> = codes.collect();
+    codes.sort_unstable();
+    codes.dedup();
+    codes
+}
+
+fn read_attempts(field: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
+    field.unsigned(1, u64::from(ATTEMPTS_MAX), report).map(|number| number as u32)
+}
+
+/// Reads `5s`, which doubles up to a default, or `{first: 5s, most: 1m}`.
+fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
+    let View::Map(map) = field.value.view() else {
+        let initial = field.duration(report)?;
+        return Some(Backoff { initial, max: BACKOFF_CAP_DEFAULT.max(initial) });
+    };
+    let fields = Fields::read(map, key_tables::BACKOFF, "`backoff`", report);
+    let Some(initial) = fields.get("first") else {
+        let message = "`backoff` has no `first`, the wait before the second attempt";
+        if !fields.has_misspelling_of("first") {
+            report.error(DiagnosticCode::MissingKey, field.key.span, message);
+        }
+        return None;
+    };
+    let initial = initial.duration(report);
+    let Some(field) = fields.get("most") else {
+        return initial.map(|initial| Backoff { initial, max: BACKOFF_CAP_DEFAULT.max(initial) });
+    };
+    let (max, initial) = (field.duration(report)?, initial?);
+    if max < initial {
+        let message = "`most` is shorter than `first`";
+        report.error(DiagnosticCode::Duration, field.value.span(), message);
+        return None;
+    }
+    Some(Backoff { initial, max })
+}
+
+fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
+    let Some(map) = field.map(report) else { return };
+    let fields = Fields::read(map, key_tables::RESOURCES, "`resources`", report);
+    placement::read_amounts(&fields, &mut task.placement, report);
+    let Some(cpus) = fields.get("cpus") else { return };
+    let millis = match cpus.value.view() {
+        View::Invalid => return,
+        View::Scalar(scalar) => parse_cpus(scalar.text),
+        View::List(_) | View::Map(_) => None,
+    };
+    match millis {
+        Some(millis) if (1..=TASK_CPUS_MAX * 1_000).contains(&millis) => {
+            task.resources.cpu_millis = millis;
+            let capacity = report.capacity.as_ref().map(|capacity| capacity.cpu_millis);
+            if let Some(capacity) = capacity.filter(|capacity| *capacity < millis) {
+                let (requested, capacity) =
+                    (format_cpus(millis.into()), format_cpus(capacity.into()));
+                let message = format!("this asks for {requested}, and there are {capacity} here");
+                let help =
+                    format!("no worker can run it, so it waits; ask for {capacity} or fewer");
+                report.warning(DiagnosticCode::ExceedsCapacity, cpus.span(), message).help(help);
+            }
+        }
+        _ => {
+            let max = TASK_CPUS_MAX;
+            let found = describe_value(cpus.value);
+            let message = format!("`cpus` wants a number from 0.001 to {max}, found {found}");
+            let help = "write `2`, or `0.5` for half of one";
+            report.error(DiagnosticCode::Number, cpus.span(), message).help(help);
+        }
+    }
+}
+
+/// Reads a number of CPUs as milli-cpus.
+fn parse_cpus(text: &str) -> Option<u32> {
+    parse_thousandths(text)?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpus_are_counted_in_thousandths() {
+        let check = |text, millis| assert_eq!(parse_cpus(text), millis, "{text}");
+        check("1", Some(1_000));
+        check("0.5", Some(500));
+        check("2.125", Some(2_125));
+        check("0", Some(0));
+        check("1e6", None);
+        check("-1", None);
+        check("0.0001", None);
+        check("9999999999", None);
+    }
+}

@@ -1,0 +1,212 @@
+//! One chunk of a log segment: records of one attempt's stdout and stderr, in an envelope.
+//!
+//! The body is `fence u64`, then any number of `stream u8 | at i64 | omitted u64 | length u32 |
+//! bytes`, little-endian. Stream 1 is stdout, 2 is stderr; `at` is in microseconds since 1970.
+
+use std::ops::Range;
+
+use dagmar_common::envelope::{self, EnvelopeError, EnvelopeKind, HEADER_BYTES};
+use dagmar_common::ids::Fence;
+use dagmar_common::time::WallTime;
+
+use crate::log_segments::{LogStream, LogText};
+
+const VERSION: u16 = 1;
+pub const FENCE_BYTES: usize = 8;
+const RECORD_HEADER_BYTES: usize = 21;
+/// Bytes that a stream writes within this time share a record, and the time of the first of them.
+const RECORD_WINDOW_MICROS: i64 = 1_000;
+
+/// Buffers the next chunk of an attempt.
+#[derive(Debug)]
+pub struct ChunkBuilder {
+    bytes: Vec<u8>,
+    /// The last record: its offset, its stream and its time.
+    last: Option<(usize, LogStream, i64)>,
+    /// Payload bytes of all records, headers excluded.
+    pub payload: u64,
+}
+
+impl ChunkBuilder {
+    pub fn new(fence: Fence) -> Self {
+        ChunkBuilder { bytes: fence.0.to_le_bytes().to_vec(), last: None, payload: 0 }
+    }
+
+    pub fn fence(&self) -> Fence {
+        Fence(self.bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.payload == 0
+    }
+
+    pub fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Adds bytes to the last record if they belong to it, else as a new one.
+    pub fn push(&mut self, text: LogText<&[u8]>) {
+        let LogText { stream, at, omitted_bytes, bytes } = text;
+        let at = at.map_or(0, |at| at.0);
+        let header = match self.last {
+            Some((header, last, since))
+                if last == stream
+                    && omitted_bytes == 0
+                    && (since..since + RECORD_WINDOW_MICROS).contains(&at) =>
+            {
+                header
+            }
+            _ => {
+                let header = self.bytes.len();
+                self.bytes.push(stream_number(stream));
+                self.bytes.extend(at.to_le_bytes());
+                self.bytes.extend(omitted_bytes.to_le_bytes());
+                self.bytes.extend([0; 4]);
+                self.last = Some((header, stream, at));
+                header
+            }
+        };
+        self.bytes.extend_from_slice(bytes);
+        let start = header + RECORD_HEADER_BYTES;
+        let length = (self.bytes.len() - start) as u32;
+        self.bytes[start - 4..start].copy_from_slice(&length.to_le_bytes());
+        self.payload += bytes.len() as u64;
+    }
+
+    /// Writes the chunk to `out`, empties this body, and returns the length of the chunk.
+    pub fn seal_into(&mut self, out: &mut Vec<u8>) -> u32 {
+        let start = out.len();
+        envelope::seal_into(EnvelopeKind::LogChunk, VERSION, &self.bytes, out);
+        self.bytes.truncate(FENCE_BYTES);
+        self.bytes.shrink_to(4 << 10);
+        self.last = None;
+        self.payload = 0;
+        (out.len() - start) as u32
+    }
+
+    pub fn records(&self) -> ChunkRecords<'_> {
+        ChunkRecords { rest: &self.bytes[FENCE_BYTES..] }
+    }
+}
+
+/// Parses the first chunk in `bytes` into its fence, its records, and the remaining bytes.
+pub fn open_first(bytes: &[u8]) -> Result<(Fence, ChunkRecords<'_>, &[u8]), EnvelopeError> {
+    let (_, body, remainder) = envelope::open_first(EnvelopeKind::LogChunk, VERSION, bytes)?;
+    let Some((fence, rest)) = body.split_first_chunk() else {
+        return Err(EnvelopeError::BadMagic);
+    };
+    Ok((Fence(u64::from_le_bytes(*fence)), ChunkRecords { rest }, remainder))
+}
+
+/// The chunk with the same length and its text zeroed.
+pub fn redacted(bytes: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
+    let (_, body, _) = envelope::open_first(EnvelopeKind::LogChunk, VERSION, bytes)?;
+    let mut body = body.to_vec();
+    // Zeros read as records without any bytes.
+    body.iter_mut().skip(FENCE_BYTES).for_each(|byte| *byte = 0);
+    Ok(envelope::seal(EnvelopeKind::LogChunk, VERSION, &body))
+}
+
+/// The complete chunks at the start of `bytes`: the fence and the range of each. A torn one at the
+/// end is left out.
+pub fn complete_chunks(bytes: &[u8]) -> Result<Vec<(Fence, Range<usize>)>, EnvelopeError> {
+    let (mut chunks, mut rest) = (Vec::new(), bytes);
+    while !rest.is_empty() {
+        let start = bytes.len() - rest.len();
+        match open_first(rest) {
+            Ok((fence, _, remainder)) => {
+                chunks.push((fence, start..bytes.len() - remainder.len()));
+                rest = remainder;
+            }
+            Err(EnvelopeError::Torn { .. }) => break,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(chunks)
+}
+
+/// The fence in a chunk's header, without verifying the checksum.
+pub fn fence_of(header: &[u8; HEADER_BYTES + FENCE_BYTES]) -> Fence {
+    Fence(header[HEADER_BYTES..].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
+}
+
+/// An iterator over records, in the order in which they were read from the task.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkRecords<'a> {
+    rest: &'a [u8],
+}
+
+impl<'a> Iterator for ChunkRecords<'a> {
+    type Item = LogText<&'a [u8]>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (stream, rest) = self.rest.split_first()?;
+        let (at, rest) = rest.split_first_chunk()?;
+        let (omitted_bytes, rest) = rest.split_first_chunk()?;
+        let (at, omitted_bytes) = (i64::from_le_bytes(*at), u64::from_le_bytes(*omitted_bytes));
+        let (length, rest) = rest.split_first_chunk()?;
+        let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        self.rest = rest;
+        let is_stderr = *stream == stream_number(LogStream::Stderr);
+        let stream = if is_stderr { LogStream::Stderr } else { LogStream::Stdout };
+        Some(LogText { stream, at: (at != 0).then_some(WallTime(at)), omitted_bytes, bytes })
+    }
+}
+
+fn stream_number(stream: LogStream) -> u8 {
+    match stream {
+        LogStream::Stdout => 1,
+        LogStream::Stderr => 2,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(stream: LogStream, at: i64, omitted_bytes: u64, bytes: &[u8]) -> LogText<&[u8]> {
+        LogText { stream, at: Some(WallTime(at)), omitted_bytes, bytes }
+    }
+
+    #[test]
+    fn records_keep_their_order_and_merge_within_a_millisecond() {
+        use LogStream::{Stderr, Stdout};
+        let mut body = ChunkBuilder::new(Fence(5));
+        body.push(text(Stdout, 7, 0, b"a"));
+        body.push(text(Stdout, 1_006, 0, b"b\n"));
+        body.push(text(Stdout, 1_007, 0, b"later"));
+        body.push(text(Stderr, 1_007, 0, b"oh"));
+        body.push(text(Stdout, 1_008, 0, b"c"));
+        body.push(text(Stdout, 1_008, 9, b"after a gap"));
+        assert_eq!(body.payload, 22);
+        let mut out = b"before".to_vec();
+        let length = body.seal_into(&mut out) as usize;
+        assert_eq!(out.len(), 6 + length);
+        assert!(body.is_empty());
+        out.extend(b"after");
+        let (fence, records, rest) = open_first(&out[6..]).unwrap();
+        let expected = [
+            text(Stdout, 7, 0, b"ab\n"),
+            text(Stdout, 1_007, 0, b"later"),
+            text(Stderr, 1_007, 0, b"oh"),
+            text(Stdout, 1_008, 0, b"c"),
+            text(Stdout, 1_008, 9, b"after a gap"),
+        ];
+        assert_eq!((fence, records.collect::<Vec<_>>()), (Fence(5), expected.to_vec()));
+        assert_eq!(rest, b"after");
+    }
+
+    /// Later versions must be able to read these bytes.
+    #[test]
+    fn the_version_1_encoding_is_stable() {
+        let mut body = ChunkBuilder::new(Fence(0x0102));
+        body.push(text(LogStream::Stderr, 3, 4, b"x"));
+        let mut out = Vec::new();
+        body.seal_into(&mut out);
+        let expected = [
+            &[2, 1, 0, 0, 0, 0, 0, 0][..],
+            &[2, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, b'x'],
+        ];
+        assert_eq!(out, envelope::seal(EnvelopeKind::LogChunk, 1, &expected.concat()));
+    }
+}

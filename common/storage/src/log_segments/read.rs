@@ -1,0 +1,253 @@
+//! Reads the output of an attempt from a directory of log segments.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use dagmar_common::envelope::{EnvelopeError, HEADER_BYTES};
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::LogRange;
+use thiserror::Error;
+
+use crate::log_segments::{LogText, chunk};
+
+/// The size of one read; larger than any chunk.
+const READ_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Error)]
+pub enum LogSegmentError {
+    #[error("log segment {0} is no longer here")]
+    Missing(u32),
+    #[error("cannot read a log segment: {0}")]
+    Read(io::Error),
+    #[error("log segment {0} is damaged: it {1}")]
+    Damaged(u32, EnvelopeError),
+    #[error("log segment {0} is damaged: a chunk of {1} bytes exceeds the limit")]
+    TooLong(u32, usize),
+}
+
+impl LogSegmentError {
+    /// The damaged or missing file in `directory`; the directory itself if it is not known.
+    pub fn path(&self, directory: &Path) -> PathBuf {
+        match self {
+            LogSegmentError::Missing(number)
+            | LogSegmentError::Damaged(number, _)
+            | LogSegmentError::TooLong(number, _) => segment_path(directory, *number),
+            LogSegmentError::Read(_) => directory.to_owned(),
+        }
+    }
+}
+
+pub fn segment_path(directory: &Path, number: u32) -> PathBuf {
+    directory.join(format!("{number:08}.log"))
+}
+
+/// The numbers of the segments in `directory`, in order.
+pub fn segments_in(directory: &Path) -> io::Result<Vec<u32>> {
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let name = entry?.file_name();
+        let number = name.to_str().and_then(|name| name.strip_suffix(".log"));
+        numbers.extend(number.and_then(|number| number.parse::<u32>().ok()));
+    }
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Reads the output of an attempt at the location in its outcome. On corruption, the output before
+/// it is visited and an error is returned.
+pub fn read(
+    directory: &Path,
+    fence: Fence,
+    location: &LogRange,
+    visit: &mut dyn FnMut(LogText<&[u8]>),
+) -> Result<(), LogSegmentError> {
+    if location.length == 0 {
+        return Ok(());
+    }
+    let range = location.offset..location.offset.saturating_add(location.length);
+    walk(directory, location.segment, range, &mut |_, chunk_fence, records| {
+        if chunk_fence == fence {
+            records.for_each(&mut *visit);
+        }
+    })
+}
+
+/// Reads the output of an attempt without an outcome, whose worker was killed. A torn chunk at the
+/// end of a segment counts as its end.
+pub fn search(
+    directory: &Path,
+    fence: Fence,
+    visit: &mut dyn FnMut(LogText<&[u8]>),
+) -> Result<(), LogSegmentError> {
+    search_chunks(directory, |_, _, chunk_fence, records| {
+        if chunk_fence == fence {
+            records.for_each(&mut *visit);
+        }
+    })
+}
+
+/// The complete chunks of one segment, in order: the fence and the range of each. A torn chunk at
+/// the end is left out.
+pub fn chunks_in(
+    directory: &Path,
+    number: u32,
+) -> Result<Vec<(Fence, Range<u64>)>, LogSegmentError> {
+    let mut chunks = Vec::new();
+    visit_chunks(directory, number, &mut |range, fence, _| chunks.push((fence, range)))?;
+    Ok(chunks)
+}
+
+/// Like [`chunks_in`], with the payload size of each chunk.
+pub fn visit_chunks(
+    directory: &Path,
+    number: u32,
+    visit: &mut dyn FnMut(Range<u64>, Fence, u64),
+) -> Result<(), LogSegmentError> {
+    let walked = walk(directory, number, 0..u64::MAX, &mut |range, fence, records| {
+        visit(range, fence, records.map(|text| text.bytes.len() as u64).sum());
+    });
+    match walked {
+        Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => Ok(()),
+        walked => walked,
+    }
+}
+
+/// Overwrites the output of these attempts in place, so that other chunks keep their offsets. Skips
+/// a segment that was last written before `since`.
+pub fn redact(
+    directory: &Path,
+    number: u32,
+    attempts: &BTreeSet<Fence>,
+    since: SystemTime,
+) -> Result<(), LogSegmentError> {
+    let stat =
+        fs::metadata(segment_path(directory, number)).and_then(|metadata| metadata.modified());
+    if stat.map_err(LogSegmentError::Read)? < since {
+        return Ok(());
+    }
+    let chunks = chunks_in(directory, number)?;
+    let mut chunks = chunks.iter().filter(|(fence, _)| attempts.contains(fence)).peekable();
+    if chunks.peek().is_none() {
+        return Ok(());
+    }
+    let path = segment_path(directory, number);
+    let file = File::options().read(true).write(true).open(path).map_err(LogSegmentError::Read)?;
+    let written =
+        file.metadata().and_then(|stat| stat.modified()).map_err(LogSegmentError::Read)?;
+    for (_, range) in chunks {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        file.read_exact_at(&mut bytes, range.start).map_err(LogSegmentError::Read)?;
+        let redacted =
+            chunk::redacted(&bytes).map_err(|error| LogSegmentError::Damaged(number, error))?;
+        file.write_all_at(&redacted, range.start).map_err(LogSegmentError::Read)?;
+    }
+    // The age of a segment decides when it is removed.
+    file.set_modified(written).and_then(|()| file.sync_all()).map_err(LogSegmentError::Read)
+}
+
+/// Whether these segments contain the whole range, starting with a chunk of its attempt.
+pub fn contains(directory: &Path, location: &LogRange) -> bool {
+    let Ok(file) = File::open(segment_path(directory, location.segment)) else { return false };
+    let length = file.metadata().map_or(0, |metadata| metadata.len());
+    let mut header = [0; HEADER_BYTES + chunk::FENCE_BYTES];
+    length >= location.offset + location.length
+        && file.read_exact_at(&mut header, location.offset).is_ok()
+        && chunk::fence_of(&header) == location.fence
+}
+
+/// Finds the location of an attempt's output; None if there is none.
+pub fn locate(directory: &Path, fence: Fence) -> Result<Option<LogRange>, LogSegmentError> {
+    let mut location: Option<LogRange> = None;
+    search_chunks(directory, |segment, chunk, chunk_fence, _| {
+        if chunk_fence == fence {
+            let first = LogRange { fence, segment, offset: chunk.start, ..LogRange::default() };
+            let location = location.get_or_insert(first);
+            location.length = chunk.end - location.offset;
+        }
+    })?;
+    Ok(location)
+}
+
+/// Visits every chunk of every segment, with the number of its segment.
+fn search_chunks(
+    directory: &Path,
+    mut visit: impl FnMut(u32, Range<u64>, Fence, chunk::ChunkRecords<'_>),
+) -> Result<(), LogSegmentError> {
+    for segment in segments_in(directory).map_err(LogSegmentError::Read)? {
+        let mut visit = |chunk, fence, records: chunk::ChunkRecords<'_>| {
+            visit(segment, chunk, fence, records);
+        };
+        match walk(directory, segment, 0..u64::MAX, &mut visit) {
+            Ok(()) | Err(LogSegmentError::Damaged(_, EnvelopeError::Torn { .. })) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Visits every chunk that starts in `range`.
+fn walk(
+    directory: &Path,
+    number: u32,
+    range: Range<u64>,
+    visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkRecords<'_>),
+) -> Result<(), LogSegmentError> {
+    let file = match File::open(segment_path(directory, number)) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Err(LogSegmentError::Missing(number));
+        }
+        Err(error) => return Err(LogSegmentError::Read(error)),
+    };
+    let (mut buffer, mut filled, mut next) = (vec![0; READ_BYTES], 0, range.start);
+    loop {
+        let remaining = range.end.saturating_sub(next + filled as u64);
+        let capacity = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len() - filled);
+        let offset = next + filled as u64;
+        let read = match file.read_at(&mut buffer[filled..filled + capacity], offset) {
+            Ok(read) => read,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) => return Err(LogSegmentError::Read(error)),
+        };
+        filled += read;
+        let mut rest = &buffer[..filled];
+        while !rest.is_empty() {
+            match chunk::open_first(rest) {
+                Ok((fence, records, remainder)) => {
+                    let start = next + (filled - rest.len()) as u64;
+                    let end = next + (filled - remainder.len()) as u64;
+                    visit(start..end, fence, records);
+                    rest = remainder;
+                }
+                Err(EnvelopeError::Torn { expected_len, .. }) if expected_len > READ_BYTES => {
+                    return Err(LogSegmentError::TooLong(number, expected_len));
+                }
+                Err(EnvelopeError::Torn { .. }) if read > 0 => break,
+                Err(error) => return Err(LogSegmentError::Damaged(number, error)),
+            }
+        }
+        let used = filled - rest.len();
+        if read == 0 {
+            // A file truncated between two chunks looks intact; only the range reveals the loss.
+            return match range.end {
+                u64::MAX => Ok(()),
+                end if next + used as u64 == end => Ok(()),
+                end => Err(LogSegmentError::Damaged(
+                    number,
+                    EnvelopeError::Torn {
+                        actual_len: usize::try_from(next - range.start).unwrap_or(usize::MAX),
+                        expected_len: usize::try_from(end - range.start).unwrap_or(usize::MAX),
+                    },
+                )),
+            };
+        }
+        buffer.copy_within(used..filled, 0);
+        filled -= used;
+        next += used as u64;
+    }
+}

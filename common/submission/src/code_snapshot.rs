@@ -1,0 +1,386 @@
+//! The code snapshot of a project: the files that are uploaded to a cluster with a run.
+//!
+//! In a git repository these are the files that git tracks or does not ignore, elsewhere all
+//! non-hidden files. Credentials, secret files and exported runs are included only if git tracks
+//! them.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read as _};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use dagmar_api::{Notices, RunService};
+use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::graph::{self, Function, PYTHON_PATH_VARIABLE, SecretSource, TaskCommand};
+use dagmar_common::ids::Digest;
+use dagmar_storage::{
+    BlobStore, CodeManifest, ManifestContent, ManifestEntry, check_size, files, hash,
+    is_ignored_dir, stays_inside,
+};
+use git2::{ErrorCode, Repository, Status, StatusOptions};
+use walkdir::WalkDir;
+
+use crate::ProjectDir;
+use crate::credential_files::is_credential;
+
+/// Maximum number of excluded paths that are listed by name; the rest are counted.
+const LISTED_PATHS_MAX: usize = 5;
+
+/// Maximum upload attempts for a project whose files keep changing.
+const UPLOAD_ATTEMPTS: usize = 4;
+
+pub struct CodeSnapshot {
+    pub manifest: CodeManifest,
+    /// Relative to the project.
+    excluded: BTreeSet<PathBuf>,
+    /// Well-known credential files, which are also excluded.
+    credentials: BTreeSet<PathBuf>,
+}
+
+impl CodeSnapshot {
+    /// Reads all files of the project except those in [`secret_paths`].
+    pub fn take(project: &ProjectDir, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Error> {
+        let root = project.root();
+        let (files, excluded, credentials) = Default::default();
+        let mut listing = Listing { project, secrets, files, excluded, credentials };
+        match repository_of(root).map_err(|error| listing_error(&error))? {
+            Some(repository) => listing.add_tracked(&repository, root)?,
+            None => listing.add_visible(root)?,
+        }
+        let Listing { files, mut excluded, credentials, .. } = listing;
+        let found = files.into_iter().filter_map(|path| {
+            let metadata = fs::symlink_metadata(root.join(&path));
+            // Git lists files that were deleted, too.
+            metadata.ok().map(|metadata| (path, metadata))
+        });
+        let found: Vec<(PathBuf, Metadata)> = found.collect();
+        check_size(found.iter().map(|(path, metadata)| (&**path, metadata.len())))?;
+        let mut entries = Vec::with_capacity(found.len());
+        for (path, metadata) in found {
+            let content = content(root, &path, &metadata);
+            let content = content.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
+            match content {
+                Some(content) => entries.push(ManifestEntry { path, content }),
+                None => _ = excluded.insert(path),
+            }
+        }
+        Ok(CodeSnapshot { manifest: CodeManifest::new(entries)?, excluded, credentials })
+    }
+
+    /// One line about the excluded files other than credentials; None if there are none.
+    pub fn exclusion_notice(&self) -> Option<String> {
+        list(&self.excluded).map(|names| format!("its steps get this project without {names}"))
+    }
+
+    /// A warning that lists the excluded credential files; None if there are none.
+    pub fn credentials_warning(&self) -> Option<String> {
+        list(&self.credentials).map(|names| {
+            format!(
+                "credential files that git does not track are left out: {names}\n  \
+                 use `secrets` for credentials, or `git add` a file that holds none"
+            )
+        })
+    }
+}
+
+/// Stores a snapshot of the project for the steps of `graph` to copy, and returns the hash that
+/// identifies it in a submission.
+pub fn upload(
+    service: &dyn RunService,
+    project: &ProjectDir,
+    graph: &[u8],
+    notices: &Notices,
+) -> Result<(Digest, CodeManifest), Error> {
+    let secrets = secret_paths(project, graph)?;
+    let mut snapshot = CodeSnapshot::take(project, &secrets)?;
+    snapshot.exclusion_notice().inspect(|line| notices.info(line));
+    snapshot.credentials_warning().inspect(|line| notices.warn(line));
+    for _ in 1..UPLOAD_ATTEMPTS {
+        match service.upload_snapshot(project.root(), &snapshot.manifest) {
+            // A file changed during the upload.
+            Err(error) if error.code == Code::BadProject => {
+                snapshot = CodeSnapshot::take(project, &secrets)?
+            }
+            uploaded => return Ok((uploaded?, snapshot.manifest)),
+        }
+    }
+    Ok((service.upload_snapshot(project.root(), &snapshot.manifest)?, snapshot.manifest))
+}
+
+/// Copies the files of a snapshot into a catalog, and returns the hash of their manifest.
+pub fn store(catalog: &Path, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
+    let store = BlobStore::open(catalog)?;
+    let mut writer = store.writer()?;
+    for ManifestEntry { path, content } in manifest.entries() {
+        let ManifestContent::File { blob, .. } = content else { continue };
+        if !store.renew(*blob) && writer.add_file(&root.join(path))?.0 != *blob {
+            let message = format!("{} changed while it was copied", path.display());
+            return Err(Error::new(Code::BadProject, message).with_help("the same again"));
+        }
+    }
+    let bytes = manifest.encode();
+    let code = Digest::of(&bytes);
+    writer.append(code, &bytes, true)?;
+    writer.commit()?;
+    Ok(code)
+}
+
+/// `a, b and 3 more`; None if there are no paths.
+fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
+    let names = paths.iter().take(LISTED_PATHS_MAX);
+    let names: Vec<String> =
+        names.map(|path| dagmar_common::error::escape_invisible(&path.to_string_lossy())).collect();
+    let more = match paths.len() - names.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    (!names.is_empty()).then(|| format!("{}{more}", names.join(", ")))
+}
+
+/// The files and directories in which the steps of a graph look up their secrets.
+pub fn secret_paths(project: &ProjectDir, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Error> {
+    let graph = graph::decode(graph);
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
+    let paths = all.filter_map(|(source, name)| match source {
+        SecretSource::Dotenv { file } => Some(project.root().join(file)),
+        SecretSource::Files { folder } if !folder.is_empty() => {
+            let dir = project.root().join(folder);
+            Some(if project.root().starts_with(&dir) { dir.join(name) } else { dir })
+        }
+        _ => None,
+    });
+    let paths: BTreeSet<PathBuf> = paths.collect();
+    // A symlink may point to another file of the project.
+    let real = paths.iter().filter_map(|path| path.canonicalize().ok());
+    Ok(real.chain(paths.clone()).collect())
+}
+
+/// Rejects a graph whose functions are defined next to a program outside the project, because its
+/// steps only get a copy of the project.
+pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
+    let graph = graph::decode(graph);
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    for task in &graph.tasks {
+        let Function::Process(TaskCommand::Python(function)) = &task.function else { continue };
+        let module_path =
+            task.environment.env.iter().find(|(name, _)| name == PYTHON_PATH_VARIABLE);
+        let module = function.path.split([':', '.']).next().unwrap_or_default();
+        let has = |dir: &Path| {
+            let dir = project.root().join(dir);
+            dir.join(module).is_dir() || dir.join(format!("{module}.py")).is_file()
+        };
+        let dirs = module_path.into_iter().flat_map(|(_, dirs)| dirs.split(':').map(Path::new));
+        let first = std::iter::once(Path::new("")).chain(dirs).find(|dir| has(dir));
+        if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
+            let dir = dagmar_common::error::escape_invisible(&dir.to_string_lossy());
+            let message = format!(
+                "the module `{module}` lies in {dir}, and steps get copies of this directory \
+                 alone"
+            );
+            return Err(Error::new(Code::BadProject, message)
+                .with_help(format!("cd {}    and start the program there", shell_quote(&dir))));
+        }
+    }
+    Ok(())
+}
+
+/// The repository that contains a directory; None if it ignores the directory.
+fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
+    let repository = match Repository::discover(directory) {
+        Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
+        found => found?,
+    };
+    let inside = repository.workdir().and_then(|top| directory.strip_prefix(top).ok());
+    let is_part = match inside {
+        None => false,
+        Some(inside) if inside == Path::new("") => true,
+        Some(inside) => !repository.is_path_ignored(inside)?,
+    };
+    Ok(is_part.then_some(repository))
+}
+
+fn listing_error(error: &git2::Error) -> Error {
+    Error::new(Code::Storage, "git cannot list the files of this project")
+        .with_detail(error.message())
+}
+
+/// The content of one path; None for what cannot be uploaded: a symlink that leaves the project, a
+/// socket or a pipe.
+fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<ManifestContent>> {
+    if metadata.is_symlink() {
+        let target = fs::read_link(root.join(path))?;
+        return Ok(stays_inside(path, &target).then_some(ManifestContent::Link { target }));
+    }
+    if !metadata.is_file() {
+        return Ok(None);
+    }
+    // A growing file, such as a log, is captured at its current length.
+    let blob = hash(File::open(root.join(path))?.take(metadata.len()))?;
+    let is_executable = metadata.permissions().mode() & 0o100 != 0;
+    Ok(Some(ManifestContent::File { blob, size: metadata.len(), is_executable }))
+}
+
+/// The paths of a project, relative to it.
+struct Listing<'a> {
+    project: &'a ProjectDir,
+    secrets: &'a BTreeSet<PathBuf>,
+    files: BTreeSet<PathBuf>,
+    excluded: BTreeSet<PathBuf>,
+    credentials: BTreeSet<PathBuf>,
+}
+
+impl Listing<'_> {
+    /// Adds a directory as git sees it, including nested repositories.
+    fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Error> {
+        let Some(top) = repository.workdir() else { return self.add_visible(directory) };
+        let mut options = StatusOptions::new();
+        options.include_unmodified(true).include_ignored(true);
+        options.include_untracked(true).recurse_untracked_dirs(true);
+        if let Ok(inside) = directory.strip_prefix(top)
+            && inside != Path::new("")
+        {
+            options.pathspec(inside).disable_pathspec_match(true);
+        }
+        let statuses = repository.statuses(Some(&mut options));
+        for entry in statuses.map_err(|error| listing_error(&error))?.iter() {
+            let path = top.join(OsStr::from_bytes(entry.path_bytes()));
+            if entry.status().contains(Status::IGNORED) {
+                // Git lists the content of a directory that ignores itself.
+                let parent = path.parent().filter(|it| *it != directory && is_ignored_dir(it));
+                self.exclude(parent.unwrap_or(&path));
+            } else if entry.status().contains(Status::WT_NEW) && self.is_private(&path) {
+                self.exclude(&path);
+            } else if entry.status().contains(Status::WT_NEW) && self.is_credential(&path) {
+                self.credentials.extend(self.inside(&path));
+            } else if !path.is_dir() || path.is_symlink() {
+                self.add(&path);
+            } else if let Ok(inner) = Repository::open(&path) {
+                self.add_tracked(&inner, &path)?;
+            } else {
+                self.add_visible(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds everything in a directory except hidden files and directories that exclude themselves.
+    fn add_visible(&mut self, directory: &Path) -> Result<(), Error> {
+        let mut entries = WalkDir::new(directory).min_depth(1).into_iter();
+        while let Some(entry) = entries.next() {
+            let entry = entry.map_err(|error| files::walk_error(directory, error))?;
+            let (path, is_dir) = (entry.path(), entry.file_type().is_dir());
+            let is_hidden = entry.file_name().as_bytes().starts_with(b".");
+            if !self.is_private(path) && self.is_credential(path) {
+                self.credentials.extend(self.inside(path));
+            } else if is_hidden || self.is_private(path) || is_dir && is_ignored_dir(path) {
+                self.exclude(path);
+            } else if is_dir {
+                continue;
+            } else {
+                self.add(path);
+            }
+            if is_dir {
+                entries.skip_current_dir();
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a file contains secrets, or is an export of one of this directory's runs.
+    fn is_private(&self, path: &Path) -> bool {
+        let is_run = |name| self.project.state().join("runs").join(name).is_dir();
+        self.secrets.iter().any(|secrets| path.starts_with(secrets))
+            || path.extension().is_some_and(|it| it == "tar")
+                && path.file_stem().is_some_and(is_run)
+    }
+
+    fn is_credential(&self, path: &Path) -> bool {
+        self.inside(path).is_some_and(|inside| is_credential(self.project.root(), &inside))
+    }
+
+    fn add(&mut self, path: &Path) {
+        self.files.extend(self.inside(path));
+    }
+
+    fn exclude(&mut self, path: &Path) {
+        self.excluded.extend(self.inside(path));
+    }
+
+    /// The path relative to the project. None for the state directory and for `.git`.
+    fn inside(&self, path: &Path) -> Option<PathBuf> {
+        let is_ours = path.starts_with(self.project.state()) || path.ends_with(".git");
+        let inside = path.strip_prefix(self.project.root()).ok().filter(|_| !is_ours);
+        inside.map(Path::to_owned)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn write(root: &Path, names: &[&str]) {
+        for name in names {
+            let path = root.join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, name).unwrap();
+        }
+    }
+
+    #[track_caller]
+    fn check(root: &Path, files: &[&str], excluded: &str) {
+        let code = CodeSnapshot::take(&ProjectDir::new(root, None), &BTreeSet::new()).unwrap();
+        let paths: Vec<&str> =
+            code.manifest.entries().iter().map(|entry| entry.path.to_str().unwrap()).collect();
+        assert_eq!(paths, files);
+        let notice = code.exclusion_notice().unwrap_or_default();
+        assert_eq!(notice.strip_prefix("its steps get this project without "), Some(excluded));
+    }
+
+    #[test]
+    fn snapshot_outside_git_includes_all_visible_files() {
+        let scratch = TempDir::new().unwrap();
+        let root = scratch.path();
+        write(root, &["a.sh", "data/b", "data/.c", ".hidden", ".dagmar/live/x", "venv/bin/d"]);
+        fs::write(root.join("venv/.gitignore"), "# by a tool\n*\n").unwrap();
+        symlink("b", root.join("data/inside")).unwrap();
+        symlink("/etc/hostname", root.join("data/outside")).unwrap();
+        let excluded = ".hidden, data/.c, data/outside, venv";
+        check(root, &["a.sh", "data/b", "data/inside"], excluded);
+    }
+
+    #[test]
+    fn snapshot_follows_git_ignore_rules() {
+        let scratch = TempDir::new().unwrap();
+        let root = scratch.path();
+        let repository = Repository::init(root).unwrap();
+        let files = [".flake8", "deep/a", "deep/new", "deep/x.log", "gone", "old.log", "target/x"];
+        write(root, &files);
+        write(root, &["inner/b", "inner/b.log", "venv/lib/c", "venv/d", ".dagmar/live/x"]);
+        fs::write(root.join(".gitignore"), "*.log\n/target/\n").unwrap();
+        fs::write(root.join("venv/.gitignore"), "*\n").unwrap();
+        Repository::init(root.join("inner")).unwrap();
+        let mut index = repository.index().unwrap();
+        for tracked in ["deep/a", "gone", "old.log"] {
+            index.add_path(Path::new(tracked)).unwrap();
+        }
+        index.write().unwrap();
+        fs::remove_file(root.join("gone")).unwrap();
+        // The inner repository ignores nothing, and a tracked file is included regardless of its
+        // name.
+        let files =
+            [".flake8", ".gitignore", "deep/a", "deep/new", "inner/b", "inner/b.log", "old.log"];
+        check(root, &files, "deep/x.log, target, venv");
+        check(&root.join("deep"), &["a", "new"], "x.log");
+        // Git's rules do not apply inside a directory that it ignores.
+        write(root, &["target/.y"]);
+        check(&root.join("target"), &["x"], ".y");
+    }
+}

@@ -1,0 +1,146 @@
+//! Data locality: a step goes to the worker that already has the most bytes of its inputs.
+//!
+//! This only chooses among workers with capacity; no step waits for locality. Changing the
+//! constants below needs a new rule level.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use dagmar_common::artifact::{self, ArtifactFile};
+use dagmar_common::ids::{LogIndex, WorkerNo};
+use dagmar_common::lease::OutputValue;
+use dagmar_common::output::OutputKind;
+
+use super::anti_affinity::ReadyTrial;
+use crate::query::scope;
+use crate::state::State;
+use crate::state::run::RunRow;
+
+/// Smaller files are too quick to fetch for locality to matter.
+const FILE_BYTES_MIN: u64 = 1 << 20;
+/// The number of files tracked; beyond that, the least recently transferred one is evicted.
+const FILES_MAX: usize = 4_096;
+/// The number of workers tracked per file.
+const HOLDERS_MAX: usize = 4;
+/// The number of files examined per input pattern.
+const FILES_READ_MAX: u32 = 256;
+
+/// The workers that produced or fetched large files, by the prefix of each file's hash.
+pub(crate) type FileHolders = BTreeMap<u64, Vec<(WorkerNo, LogIndex)>>;
+
+/// A large file that a step reads, and its size.
+type InputFile = (u64, u64);
+
+impl State {
+    /// Records the large files that a worker produced.
+    pub(crate) fn record_outputs(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
+        if !self.has_several_workers()
+            || !outputs.iter().any(|output| OutputKind::File.matches(&output.key))
+        {
+            return;
+        }
+        let files = outputs.iter().filter_map(|output| {
+            as_large_input(&ArtifactFile::from_output(&output.key, &output.value)?)
+        });
+        let files: Vec<InputFile> = files.collect();
+        self.record_holder(worker, &files, self.last_applied);
+    }
+
+    /// Among the workers with capacity that the trial does not avoid, chooses the one with the most
+    /// bytes of its inputs. None if no worker has any.
+    pub(super) fn best_by_locality(&mut self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
+        if !self.has_several_workers() || self.file_holders.is_empty() {
+            return None;
+        }
+        let run = self.runs.get(trial.slot);
+        let inputs = large_inputs(run, trial.row);
+        let held = self.held_bytes(&inputs, self.last_applied).into_iter();
+        let available = held.filter(|(worker, _)| {
+            self.capacity_at(class, *worker, false).is_some()
+                && self.avoided_until(run, trial.row, class, *worker).is_none()
+        });
+        let (best, _) = available.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
+        // By the next entry the worker will have fetched the others, too.
+        self.record_holder(best, &inputs, LogIndex(self.last_applied.0 + 1));
+        Some(best)
+    }
+
+    /// The bytes of a trial's inputs that its worker had when the trial was granted.
+    pub(crate) fn local_input_bytes(
+        &self,
+        run: &RunRow,
+        row: u32,
+        lease: (WorkerNo, LogIndex),
+    ) -> u64 {
+        if self.file_holders.is_empty() {
+            0
+        } else {
+            let held = self.held_bytes(&large_inputs(run, row), lease.1);
+            held.get(&lease.0).copied().unwrap_or(0)
+        }
+    }
+
+    /// Whether there is a choice between workers.
+    fn has_several_workers(&self) -> bool {
+        self.workers.rows.len() > 1
+    }
+
+    /// How much of these files each worker had at an entry.
+    fn held_bytes(&self, inputs: &[InputFile], at: LogIndex) -> BTreeMap<WorkerNo, u64> {
+        let mut held = BTreeMap::new();
+        for (file, size) in inputs {
+            let holders = self.file_holders.get(file).into_iter().flatten();
+            for (worker, _) in holders.filter(|(_, since)| *since <= at) {
+                *held.entry(*worker).or_default() += size;
+            }
+        }
+        held
+    }
+
+    fn record_holder(&mut self, worker: WorkerNo, files: &[InputFile], since: LogIndex) {
+        for (file, _) in files {
+            let holders = self.file_holders.entry(*file).or_default();
+            if holders.iter().any(|(holder, _)| *holder == worker) {
+                continue;
+            }
+            if holders.len() == HOLDERS_MAX {
+                holders.remove(0);
+            }
+            holders.push((worker, since));
+        }
+        while self.file_holders.len() > FILES_MAX {
+            let last = |holders: &[(WorkerNo, LogIndex)]| holders.last().map(|(_, since)| *since);
+            let oldest = self.file_holders.iter().min_by_key(|(_, holders)| last(holders));
+            let Some(file) = oldest.map(|(file, _)| *file) else { return };
+            self.file_holders.remove(&file);
+        }
+    }
+}
+
+/// The large input files of a step. A pattern is approximated by its prefix before the first
+/// wildcard.
+fn large_inputs(run: &RunRow, row: u32) -> Vec<InputFile> {
+    let task = run.task_of(row).map(|task| run.graph.graph.task(task));
+    let mut patterns = task.into_iter().flat_map(|task| task.catalog.input_patterns()).peekable();
+    let mut files = Vec::new();
+    if patterns.peek().is_some() {
+        let scope = scope::of_node(run, row);
+        for pattern in patterns {
+            let mut remaining = FILES_READ_MAX;
+            scope.files_with_prefix(artifact::literal_prefix(pattern), &mut |file| {
+                files.extend(as_large_input(&file));
+                remaining -= 1;
+                remaining > 0
+            });
+        }
+    }
+    files.sort_unstable();
+    files.dedup();
+    files
+}
+
+fn as_large_input(file: &ArtifactFile) -> Option<InputFile> {
+    let [a, b, c, d, e, f, g, h, ..] = file.blob.0;
+    let is_large = file.is_stored && file.size >= FILE_BYTES_MIN;
+    is_large.then_some((u64::from_le_bytes([a, b, c, d, e, f, g, h]), file.size))
+}

@@ -1,0 +1,540 @@
+//! Composites: their frames, which open lazily from a cursor, and what depends on their mode.
+//!
+//! Frames that ended identically are stored as one range.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{Branch, Composite, CompositeMode, NodeKind, SectionArgument};
+use dagmar_common::ids::{CompositeNo, Digest, SectionNo};
+use dagmar_common::large_value;
+use dagmar_common::lease::OutputSource;
+use dagmar_common::record::{NodeCounts, NodeStatus};
+use dagmar_common::scope::ValueView;
+use dagmar_common::value::Value;
+
+use crate::query::scope;
+use crate::rules::node_end::{output_source_of, rank_of};
+use crate::rules::{RunTurn, map_items};
+use crate::state::frame::FrameFlags;
+use crate::state::group::{GroupRow, ItemRange, MergeState, Phase};
+use crate::state::node::{EndReason, NONE, NodeSummary};
+use crate::state::run::{AgendaItem, RunRow};
+
+impl RunTurn<'_> {
+    pub(super) fn start_group(&mut self, row: u32, composite: CompositeNo) {
+        let graph = self.run.graph.clone();
+        let mode = graph.graph.composite(composite);
+        let frames = match initial_frames(self.run, row, mode) {
+            Ok(Some(frames)) => frames,
+            Ok(None) => return self.request_content(row),
+            Err(reason) => return self.end_node(row, NodeStatus::Failed, reason, NONE),
+        };
+        let node = self.run.nodes.get(row);
+        let frame = self.run.frames.get(node.frame);
+        let (parent, indices, old_status) = (frame.group, frame.indices.clone(), node.status);
+        let is_halted = frame.flags.has(FrameFlags::STOPPED) && !self.is_exempt_from_stop(row);
+        let view = node.view.clone();
+        let mut group = GroupRow {
+            node: row,
+            composite,
+            body: mode.body(frames.first.min(frames.end.saturating_sub(1))),
+            items: frames.items,
+            cursor: frames.cursor,
+            inputs: frames.inputs,
+            first: frames.first,
+            count: frames.end,
+            next: frames.first,
+            retried: Vec::new(),
+            open: 0,
+            ended: 0,
+            failed: 0,
+            cancelled: 0,
+            phase: Phase::Running,
+            is_opening: true,
+            is_halted,
+            is_reducing: false,
+            has_results: false,
+            counts: NodeCounts::default(),
+            indices,
+            view,
+            scope: Default::default(),
+            ranges: Default::default(),
+            range_by_item: Default::default(),
+            merge: MergeState::default(),
+            outputs: ValueView::default(),
+        };
+        let steps = self.run.unopened_steps(&group);
+        group.counts.waiting = steps;
+        let group = self.run.groups.push(group);
+        self.update_counts(parent, |counts| counts.waiting += steps);
+        let node = self.run.nodes.get_mut(row);
+        node.link = group;
+        node.status = NodeStatus::Leased;
+        self.report_status(row, old_status, NodeStatus::Leased);
+        match frames.failure {
+            Some(reason) => self.end_group(group, NodeStatus::Failed, reason),
+            None => self.run.agenda.push(AgendaItem::OpenFrames { group }),
+        }
+    }
+
+    /// Opens the next frame, if there is one and the concurrency limit allows it.
+    pub(super) fn open_next_frame(&mut self, group: u32) {
+        if self.reuse_item_range(group) {
+            return self.run.agenda.push(AgendaItem::OpenFrames { group });
+        }
+        let max_open_frames = self.max_open_frames(group);
+        let row = self.run.groups.get(group);
+        let (is_map, list) = (self.run.composite(row).is_map(), row.items.raw_json());
+        let next_item = match row.retried.first() {
+            _ if row.open >= max_open_frames => None,
+            Some(item) if is_map => {
+                map_items::nth(list, *item).map(|(start, end)| (*item, start, end, row.cursor))
+            }
+            Some(item) => Some((*item, 0, list.len() as u32, row.cursor)),
+            None if row.next >= row.count || row.is_truncated() => None,
+            None if row.is_reducing => Some((row.next, 0, 0, 0)),
+            None if is_map => map_items::next(list, row.cursor)
+                .map(|(start, end, next_cursor)| (row.next, start, end, next_cursor)),
+            None => Some((row.next, 0, list.len() as u32, 0)),
+        };
+        let row = self.run.groups.get_mut(group);
+        let Some((item, start, end, next_cursor)) = next_item else {
+            row.is_opening = false;
+            if row.all_ended() && row.phase == Phase::Running {
+                self.run.agenda.push(AgendaItem::GroupEnded { group });
+            }
+            return;
+        };
+        if item == row.next {
+            row.next += 1;
+        } else {
+            row.retried.retain(|other| *other != item);
+        }
+        row.open += 1;
+        row.cursor = next_cursor;
+        let (is_halted, node) = (row.is_halted, row.node);
+        let indices: Arc<[u32]> =
+            row.indices.iter().copied().chain(std::iter::once(item)).collect();
+        let body = self.run.body(self.run.groups.get(group), item);
+        self.run.agenda.push(AgendaItem::OpenFrames { group });
+        let frame = self.open_frame(body, group, (item, start, end), indices);
+        if is_halted {
+            self.run.frames.get_mut(frame).flags.set(FrameFlags::STOPPED);
+        }
+        if self.is_in_finalizer(node) {
+            self.run.frames.get_mut(frame).flags.set(FrameFlags::IN_FINALIZER);
+        }
+    }
+
+    /// The number of frames of the composite that may be open at once.
+    fn max_open_frames(&self, group: u32) -> u32 {
+        let composite = self.run.composite(self.run.groups.get(group));
+        composite.max_parallel().unwrap_or_else(|| {
+            let twice = u32::try_from(self.capacity / 500).unwrap_or(u32::MAX);
+            twice.max(self.ruleset.map_frames_open)
+        })
+    }
+
+    /// Ends a frame of a composite: keeps its record and frees its rows.
+    pub(super) fn end_nested_frame(&mut self, frame: u32) {
+        let has_next_iteration = self.has_next_iteration(frame);
+        self.record_frame(frame);
+        let row = self.run.frames.get_mut(frame);
+        let (group, flags, section) = (row.group, row.flags, row.section);
+        row.flags.set(FrameFlags::FREE);
+        row.result = ValueView::default();
+        row.indices = Arc::default();
+        let (first, length) = (row.first_row, self.run.graph.graph.section(section).len());
+        if flags.has(FrameFlags::DISTINCT) {
+            for node in first..first + length {
+                self.run.nodes.get_mut(node).view = ValueView::default();
+            }
+        }
+        self.run.free_frames.entry(section.0).or_default().push(frame);
+        // A frame that stopped itself after a failure has failed; it was not cancelled.
+        let is_failed = flags.has(FrameFlags::FAILED);
+        let stopped_itself = is_failed && flags.has(FrameFlags::STOPPED) && self.run.stop.is_none();
+        let row = self.run.groups.get_mut(group);
+        row.open -= 1;
+        row.ended += 1;
+        row.failed += u32::from(is_failed);
+        row.cancelled += u32::from(flags.has(FrameFlags::CANCELLED) && !stopped_itself);
+        if has_next_iteration {
+            self.add_frame(group);
+        }
+        let row = self.run.groups.get_mut(group);
+        if !row.is_opening && row.phase == Phase::Running {
+            if row.next < row.count || !row.retried.is_empty() {
+                row.is_opening = true;
+                self.run.agenda.push(AgendaItem::OpenFrames { group });
+            } else if row.all_ended() {
+                self.run.agenda.push(AgendaItem::GroupEnded { group });
+            }
+        }
+    }
+
+    /// Appends one frame.
+    pub(super) fn add_frame(&mut self, group: u32) {
+        self.run.groups.get_mut(group).count += 1;
+        let row = self.run.groups.get(group);
+        let steps = self.run.graph.step_counts[self.run.body(row, row.count - 1).0 as usize];
+        self.update_counts(group, |counts| counts.waiting += steps);
+    }
+
+    /// Records how the nodes of `frame` ended. A frame that ended like the one before it only
+    /// extends that range.
+    fn record_frame(&mut self, frame: u32) {
+        let result = self.frame_result(frame);
+        let row = self.run.frames.get(frame);
+        let (first, item) = (row.first_row, row.item);
+        let length = self.run.graph.graph.section(row.section).len();
+        let group_row = self.run.groups.get(row.group);
+        let is_item = self.run.composite(group_row).is_map() && !group_row.is_reducer(item);
+        let is_distinct = row.flags.has(FrameFlags::DISTINCT)
+            || !result.is_empty()
+            || self.run.imported.is_some()
+            || !is_item;
+        let ended = self.entry.index.0;
+        let group = self.run.groups.get_mut(row.group);
+        group.has_results |= !result.is_empty();
+        let mut block = None;
+        if let Some(last) = group.ranges.last_mut()
+            && !is_distinct
+            && !last.is_distinct
+        {
+            let is_equivalent = (0..length).all(|node| {
+                let row = NodeSummary::from_row(self.run.nodes.get(first + node));
+                row.is_equivalent(self.run.ended_nodes.get(last.block + node))
+            });
+            if is_equivalent && last.ended_at == ended && last.first + last.count == item {
+                last.count += 1;
+                return;
+            }
+            block = is_equivalent.then_some(last.block);
+        }
+        let block = block.unwrap_or_else(|| {
+            let block = self.run.ended_nodes.len() as u32;
+            for node in first..first + length {
+                self.run.ended_nodes.push(NodeSummary::from_row(self.run.nodes.get(node)));
+            }
+            block
+        });
+        let range =
+            ItemRange { first: item, count: 1, block, is_distinct, ended_at: ended, result };
+        let index = group.ranges.push(range);
+        group.index_range(item, index);
+    }
+
+    /// Cancels the frames of a composite that are not open yet.
+    pub(super) fn cancel_unopened(&mut self, group: u32) {
+        self.truncate_group(group, |counts, steps| counts.cancelled += steps);
+        let row = self.run.groups.get(group);
+        if row.all_ended() && row.phase == Phase::Running && !row.is_opening {
+            self.run.agenda.push(AgendaItem::GroupEnded { group });
+        }
+    }
+
+    /// Drops all frames that are not open yet; `count` adds their steps to the right counter.
+    pub(super) fn truncate_group(&mut self, group: u32, count: impl Fn(&mut NodeCounts, u64)) {
+        let steps = self.run.unopened_steps(self.run.groups.get(group));
+        let row = self.run.groups.get_mut(group);
+        let dropped = row.count - row.next;
+        if dropped == 0 || row.is_truncated() {
+            return;
+        }
+        row.cancelled += dropped;
+        row.ended += dropped;
+        // `next` stays where the composite was truncated; later frames are never opened.
+        row.cursor = NONE;
+        self.update_counts(group, |counts| {
+            counts.waiting -= steps;
+            count(counts, steps);
+        });
+    }
+
+    /// Ends the composite once all of its frames have ended.
+    pub(super) fn on_frames_ended(&mut self, group: u32) {
+        let row = self.run.groups.get(group);
+        if row.phase != Phase::Running {
+            return;
+        }
+        let (status, reason) = row.final_status();
+        let is_loop = self.run.composite(row).is_loop();
+        let makes_lists = self.run.makes_lists(row);
+        let has_values =
+            row.has_results || (makes_lists && !self.declared_lists(row.composite).is_empty());
+        // A failed loop keeps the values of its earlier iterations.
+        let publishes_values = match status {
+            NodeStatus::Succeeded => true,
+            NodeStatus::Failed => is_loop,
+            _ => false,
+        };
+        if publishes_values && has_values {
+            let row = self.run.groups.get_mut(group);
+            row.phase = Phase::Merging;
+            if is_loop || row.is_reducing {
+                // The last frame has the combined result: the last iteration, or the reducer.
+                row.merge.next = row.count - 1;
+            }
+            self.run.agenda.push(AgendaItem::Merge { group });
+            return;
+        }
+        self.end_group(group, status, reason);
+    }
+
+    pub(super) fn end_group(&mut self, group: u32, status: NodeStatus, reason: EndReason) {
+        let row = self.run.groups.get_mut(group);
+        row.phase = Phase::Ended;
+        row.merge = MergeState::default();
+        let node = row.node;
+        self.end_node(node, status, reason, NONE);
+    }
+}
+
+impl GroupRow {
+    /// How the composite ends, once all of its frames have ended.
+    pub(super) fn final_status(&self) -> (NodeStatus, EndReason) {
+        match (self.cancelled, self.failed) {
+            (0, 0) => (NodeStatus::Succeeded, EndReason::Normal),
+            (0, _) => (NodeStatus::Failed, EndReason::ItemsFailed),
+            (_, 1..) if self.is_halted => (NodeStatus::Failed, EndReason::ItemsFailed),
+            (_, _) if self.is_halted => (NodeStatus::Cancelled, EndReason::FailFast),
+            (_, _) => (NodeStatus::Cancelled, EndReason::RunStopped),
+        }
+    }
+}
+
+/// The initial frames of a composite.
+pub(super) struct InitialFrames {
+    pub first: u32,
+    /// One past the last frame.
+    pub end: u32,
+    /// The list of a map, or the value on which a conditional branches.
+    pub items: Value,
+    pub cursor: u32,
+    /// The arguments of a nested section.
+    pub inputs: ValueView,
+    /// Why the composite fails without opening a frame.
+    pub failure: Option<EndReason>,
+}
+
+impl InitialFrames {
+    fn range(first: u32, end: u32) -> Self {
+        let (items, inputs) = (Value::from_raw_json(""), ValueView::default());
+        InitialFrames { first, end, items, cursor: 0, inputs, failure: None }
+    }
+}
+
+/// Chooses the frames of the composite at `row`, or returns why it fails. None if the leader must
+/// first compile its section or load its list.
+fn initial_frames(
+    run: &RunRow,
+    row: u32,
+    composite: &Composite,
+) -> Result<Option<InitialFrames>, EndReason> {
+    let frames = match &composite.mode {
+        CompositeMode::Map { iterate_on, .. } => {
+            let items = scope::find(run, row, iterate_on).ok_or(EndReason::NoParameter)?;
+            let items = match large_value::as_reference(&items) {
+                None => items,
+                Some(text) => match run.lists.get(&text) {
+                    Some(items) => items.clone(),
+                    None => return Ok(None),
+                },
+            };
+            let end = map_items::count(items.raw_json()).ok_or(EndReason::NotAList)?;
+            let cursor = map_items::first_cursor(items.raw_json()).ok_or(EndReason::NotAList)?;
+            InitialFrames { items, cursor, ..InitialFrames::range(0, end) }
+        }
+        CompositeMode::Parallel { branches, .. } => InitialFrames::range(0, branches.len() as u32),
+        CompositeMode::Nested { arguments: with, .. } => InitialFrames {
+            inputs: resolve_arguments(run, row, with)?,
+            ..InitialFrames::range(0, 1)
+        },
+        CompositeMode::Dynamic { arguments: with, .. } => {
+            let source = run.section_source(row).ok_or(EndReason::NoParameter)?;
+            let inputs = resolve_arguments(run, row, with)?;
+            match composite.dynamic_frame(Digest::of(source.raw_json().as_bytes())) {
+                Some(frame) => InitialFrames { inputs, ..InitialFrames::range(frame, frame + 1) },
+                None => return Ok(None),
+            }
+        }
+        CompositeMode::Conditional { parameter, branches, has_default } => {
+            let items = scope::find(run, row, parameter).ok_or(EndReason::NoParameter)?;
+            let frames = match choose_branch(&items, branches, *has_default) {
+                Some(branch) => InitialFrames::range(branch, branch + 1),
+                None => InitialFrames {
+                    failure: Some(EndReason::NoBranch),
+                    ..InitialFrames::range(0, 0)
+                },
+            };
+            InitialFrames { items, ..frames }
+        }
+        CompositeMode::Loop { .. } => InitialFrames::range(0, 1),
+    };
+    Ok(Some(frames))
+}
+
+/// Resolves the arguments (`with`) of a section.
+fn resolve_arguments(
+    run: &RunRow,
+    row: u32,
+    with: &[SectionArgument],
+) -> Result<ValueView, EndReason> {
+    let mut inputs = ValueView::default();
+    for argument in with {
+        let value = match argument {
+            SectionArgument::Value { value, .. } => value.clone(),
+            SectionArgument::Parameter { from, .. } => {
+                scope::find(run, row, from).ok_or(EndReason::NoParameter)?
+            }
+        };
+        inputs = inputs.with(&argument.name().into(), 0, value);
+    }
+    Ok(inputs)
+}
+
+/// The branch whose name is the value in JSON or Python notation; otherwise the default.
+fn choose_branch(value: &Value, branches: &[Branch], has_default: bool) -> Option<u32> {
+    let last = branches.len() - usize::from(has_default);
+    let (json, bare) = (value.raw_json(), value.unquoted());
+    let python = match json {
+        "true" => "True",
+        "false" => "False",
+        "null" => "None",
+        _ => json,
+    };
+    let is_match = |branch: &Branch| [json, &bare, python].contains(&branch.name.as_str());
+    let index = branches[..last].iter().position(is_match);
+    index.or(has_default.then_some(last)).map(|index| index as u32)
+}
+
+impl RunTurn<'_> {
+    /// Whether another frame follows the one that is ending: the next iteration of a loop.
+    pub(super) fn has_next_iteration(&self, frame: u32) -> bool {
+        let row = self.run.frames.get(frame);
+        let group = self.run.groups.get(row.group);
+        let CompositeMode::Loop { max_iterations, break_on, .. } = &self.run.mode(group) else {
+            return false;
+        };
+        let is_true = |name: &String| {
+            scope::find_at_end(self.run, frame, name)
+                .is_some_and(|value| value.raw_json() == "true")
+        };
+        let is_stopped = row.flags.has(FrameFlags::CANCELLED) || row.flags.has(FrameFlags::STOPPED);
+        !row.flags.has(FrameFlags::FAILED)
+            && (!is_stopped || self.continues_when_halted(frame))
+            && row.item + 1 < *max_iterations
+            && !break_on.as_ref().is_some_and(is_true)
+    }
+
+    /// Whether a loop halted by `fail_fast` still opens its next iteration. A reused failure can
+    /// halt it before its own reused iterations, which may have run earlier, are imported. The
+    /// first iteration without a result ends the loop as cancelled.
+    fn continues_when_halted(&self, frame: u32) -> bool {
+        let row = self.run.frames.get(frame);
+        let Some(imported) = &self.run.imported else { return false };
+        let next = || format!("{}.{}.", self.run.composite_path(row.group), row.item + 1);
+        self.run.groups.get(row.group).is_halted
+            && (!row.flags.has(FrameFlags::CANCELLED) || imported.has_result_in(&next()))
+    }
+
+    /// The results of an ended frame: its own values and, in a loop, those of earlier iterations
+    /// that it did not overwrite.
+    pub(super) fn frame_result(&self, frame: u32) -> ValueView {
+        let row = self.run.frames.get(frame);
+        let group = self.run.groups.get(row.group);
+        if !self.run.composite(group).is_loop() {
+            return row.result.clone();
+        }
+        let mut result = group.initial_values(row.item, true);
+        row.result.for_each(&mut |name, rank, value| {
+            // A name that is list-valued in one iteration is list-valued for the whole loop.
+            let sources = [
+                result.get(name).map(|(rank, _)| output_source_of(rank)),
+                Some(output_source_of(rank)),
+            ];
+            let source = if sources.contains(&Some(OutputSource::File)) {
+                OutputSource::File
+            } else {
+                OutputSource::Variable
+            };
+            result = result.with(name, rank_of(row.item + 1, source), value.clone());
+        });
+        result
+    }
+}
+
+impl RunRow {
+    pub fn composite(&self, group: &GroupRow) -> &Composite {
+        self.graph.graph.composite(group.composite)
+    }
+
+    pub fn mode(&self, group: &GroupRow) -> &CompositeMode {
+        &self.composite(group).mode
+    }
+
+    /// The section of a frame.
+    pub fn body(&self, group: &GroupRow, frame: u32) -> SectionNo {
+        let composite = self.composite(group);
+        if composite.is_dynamic() {
+            return group.body;
+        }
+        let reducer = composite.reducer().filter(|_| group.is_reducer(frame));
+        reducer.unwrap_or_else(|| composite.body(frame))
+    }
+
+    /// The value from which the section of the composite at `row` is compiled.
+    pub fn section_source(&self, row: u32) -> Option<Value> {
+        match &self.composite_at(row)?.mode {
+            CompositeMode::Dynamic { parameter, .. } => scope::find(self, row, parameter),
+            _ => None,
+        }
+    }
+
+    /// The list of the map at `row`; None for any other composite.
+    pub fn list_at(&self, row: u32) -> Option<Value> {
+        match &self.composite_at(row)?.mode {
+            CompositeMode::Map { iterate_on, .. } => scope::find(self, row, iterate_on),
+            _ => None,
+        }
+    }
+
+    /// The frame in which the composite at `row` runs the section that was compiled from `source`.
+    pub fn dynamic_frame(&self, row: u32, source: Digest) -> Option<u32> {
+        self.composite_at(row)?.dynamic_frame(source)
+    }
+
+    pub fn composite_at(&self, row: u32) -> Option<&Composite> {
+        let NodeKind::Composite(composite) = self.kind(row) else { return None };
+        Some(self.graph.graph.composite(composite))
+    }
+
+    /// Whether the values of the frames become lists: those of a map do, until they are reduced.
+    pub fn makes_lists(&self, group: &GroupRow) -> bool {
+        self.composite(group).is_map() && !group.is_reducing
+    }
+
+    pub fn frame_noun(&self, group: &GroupRow) -> &'static str {
+        match self.mode(group) {
+            CompositeMode::Map { .. } => "item",
+            CompositeMode::Loop { .. } => "iteration",
+            CompositeMode::Parallel { .. }
+            | CompositeMode::Conditional { .. }
+            | CompositeMode::Nested { .. }
+            | CompositeMode::Dynamic { .. } => "branch",
+        }
+    }
+
+    /// The steps in frames that are not open yet, or never will be.
+    pub fn unopened_steps(&self, group: &GroupRow) -> u64 {
+        let (composite, steps) = (self.composite(group), &self.graph.step_counts);
+        let steps_of = |frame: u32| steps[composite.body(frame).0 as usize];
+        if composite.branches().is_empty() {
+            let body = self.body(group, group.next);
+            u64::from(group.count - group.next) * steps[body.0 as usize]
+        } else {
+            (group.next..group.count).map(steps_of).sum()
+        }
+    }
+}

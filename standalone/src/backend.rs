@@ -1,0 +1,370 @@
+//! The [`RunBackend`] for the runs of a directory.
+//!
+//! Each live run has a directory of its own under `.dagmar/live`, locked by the process that
+//! executes it: its owner. Other processes reach the owner over a Unix socket. If the lock is free,
+//! the run is interrupted.
+
+mod retention;
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::record::list::{ListRunsQuery, RunPage};
+use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
+use dagmar_common::time::WallTime;
+use dagmar_proto::v1;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::paging::page_in_memory;
+use dagmar_runs::{
+    ArchivedRuns, RecoveryAction, RunBackend, RunHistory, RunLaunch, Runs, WorkingTree,
+};
+use dagmar_storage::{BlobStore, CodeManifest};
+use dagmar_submission::code_snapshot;
+use dagmar_worker::virtual_environment;
+
+use crate::foreground::{self, FirstCommand};
+use crate::interrupted::{self, StoredLogs};
+use crate::live_directory::{self, LiveRun, Owner, RunPresence};
+use crate::{Project, archiving, code_identities, detached, logs, nested_runs, sent_marker};
+
+/// Maximum retries of a call whose run has moved, for example from its owner to its archive.
+const MOVES_MAX: u32 = 3;
+/// How long [`StandaloneBackend::settled_presence`] waits for an owner to archive its run.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Clone)]
+pub struct StandaloneBackend {
+    pub(crate) project: Project,
+    pub(crate) notices: Notices,
+    /// The runs that this process owns.
+    owned: Arc<Mutex<HashMap<RunId, Arc<dyn RunAccess>>>>,
+    catalog: Arc<OnceLock<BlobStore>>,
+    /// The bundle of which this is a read-only copy, if any.
+    pub(crate) bundle: Option<Arc<str>>,
+}
+
+/// Where the current generation of a run is.
+#[derive(PartialEq)]
+enum Location {
+    Archive,
+    Owner(Owner),
+    Interrupted,
+}
+
+impl StandaloneBackend {
+    pub fn new(project: Project, notices: Notices) -> Self {
+        StandaloneBackend {
+            project,
+            notices,
+            owned: Arc::default(),
+            catalog: Arc::default(),
+            bundle: None,
+        }
+    }
+
+    pub fn service(&self) -> Arc<dyn RunService> {
+        Arc::new(Runs(self.clone()))
+    }
+
+    pub(crate) fn owned(&self) -> MutexGuard<'_, HashMap<RunId, Arc<dyn RunAccess>>> {
+        self.owned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the state of a run. If the run has just ended, waits until it is archived.
+    pub fn settled_presence(&self, run: &RunId) -> Result<Option<RunPresence>, Error> {
+        let deadline = Instant::now() + ARCHIVE_TIMEOUT;
+        loop {
+            let presence = live_directory::presence_of(&self.project, run)?;
+            let Some(RunPresence::Owned(owner)) = &presence else { return Ok(presence) };
+            let summary = owner.connect(run).and_then(|owner| owner.summary(run));
+            if summary.is_ok_and(|summary| summary.status == RunStatus::Running) {
+                return Ok(presence);
+            }
+            if Instant::now() >= deadline {
+                return live_directory::presence_of(&self.project, run);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn locate(&self, run: &RunId) -> Result<Location, Error> {
+        Ok(match live_directory::presence_of(&self.project, run)? {
+            None => return Err(not_found(run)),
+            Some(RunPresence::Ended) => Location::Archive,
+            Some(_) if self.is_archived(run) => Location::Archive,
+            Some(RunPresence::Owned(owner)) => Location::Owner(owner),
+            Some(RunPresence::Interrupted) => Location::Interrupted,
+        })
+    }
+
+    /// Whether a run that still has a live directory has ended. A damaged archive does not count:
+    /// the live directory can replace it.
+    fn is_archived(&self, run: &RunId) -> bool {
+        let archive = Archive::newest(&self.project.history(), run).ok().flatten();
+        let live_generation = || live_directory::generation(&self.project, run);
+        archive.is_some_and(|archive| archive.manifest.record.generation >= live_generation())
+    }
+
+    fn open(&self, run: &RunId, location: &Location) -> Result<Arc<dyn RunAccess>, Error> {
+        match location {
+            Location::Archive => {
+                let archive = Archive::newest(&self.project.history(), run)?;
+                let archive = archive.ok_or_else(|| not_found(run))?;
+                let logs = Arc::new(StoredLogs(archive.logs()));
+                Ok(Arc::new(ArchivedRuns::new(archive, logs)))
+            }
+            Location::Owner(owner) => Ok(Arc::new(owner.connect(run)?)),
+            Location::Interrupted => {
+                let replayed =
+                    live_directory::with_interrupted_run(&self.project, run, interrupted::open)?;
+                let replayed = replayed.ok_or_else(|| taken_over_error(run))?;
+                if replayed.contains(run) {
+                    return Ok(Arc::new(replayed));
+                }
+                let live =
+                    LiveRun::adopt(&self.project, run)?.ok_or_else(|| taken_over_error(run))?;
+                Err(foreground::discard_unaccepted(live))
+            }
+        }
+    }
+
+    /// Returns all live runs and at least the newest `limit` ended ones, oldest first, with the
+    /// state of the live ones. Calls `on_damage` for anything that cannot be read.
+    pub fn scan(
+        &self,
+        limit: Option<usize>,
+        on_damage: impl Fn(&str),
+    ) -> Result<Vec<(RunSummary, RunPresence)>, Error> {
+        // Live runs first, so that a run that ends in between is found twice instead of missed.
+        let live = live_directory::list(&self.project)?;
+        let (history, name) = (self.project.history(), |name: &str| check_run_id(name).ok());
+        let index = match limit {
+            Some(limit) => history.newest(limit, name)?.0,
+            None => history.list_with(name)?,
+        };
+        index.damage.iter().for_each(|damage| on_damage(damage));
+        let mut runs: Vec<_> =
+            index.runs.into_iter().map(|run| (run, RunPresence::Ended)).collect();
+        for (run, presence) in live {
+            match presence {
+                _ if self.is_archived(&run) => {}
+                Ok(presence) => {
+                    runs.retain(|(earlier, _)| earlier.run_id != run);
+                    runs.push((self.summary_from_files(&run), presence));
+                }
+                Err(error) => on_damage(&error.message),
+            }
+        }
+        runs.sort_by(|(a, _), (b, _)| {
+            (a.submitted_at, &a.run_id).cmp(&(b.submitted_at, &b.run_id))
+        });
+        Ok(runs)
+    }
+
+    /// What is known about a live run without its log or its owner.
+    fn summary_from_files(&self, run: &RunId) -> RunSummary {
+        let project = &self.project;
+        let owner = live_directory::owner(project, run).ok().flatten();
+        let started = owner.and_then(|owner| owner.started.parse::<jiff::Timestamp>().ok());
+        let started = started.or_else(|| {
+            let directory = std::fs::metadata(project.live_dir(run)).ok()?;
+            directory.modified().ok()?.try_into().ok()
+        });
+        RunSummary {
+            run_id: run.clone(),
+            tag: String::new(),
+            pipeline: live_directory::pipeline(project, run),
+            generation: live_directory::generation(project, run),
+            graph: Digest::default(),
+            status: RunStatus::Running,
+            hold: None,
+            reason: String::new(),
+            submitted_at: WallTime(started.map_or(0, |at| at.as_microsecond())),
+            ended_at: None,
+            first_submitted_at: None,
+            counts: NodeCounts::default(),
+        }
+    }
+
+    /// Adds to a summary what only the owner or the files beside the archive know.
+    fn enrich(&self, mut summary: RunSummary, presence: &RunPresence) -> RunSummary {
+        let run = summary.run_id.clone();
+        match presence {
+            RunPresence::Ended => {}
+            RunPresence::Interrupted => summary.hold = Some(RunHold::Interrupted),
+            RunPresence::Owned(owner) if owner.is_starting() => {}
+            RunPresence::Owned(_) => match self.with_run(&run, |access| access.summary(&run)) {
+                Ok(current) => summary = current,
+                Err(error) if error.code == Code::NotFound => {}
+                Err(error) => self.notices.warn(error),
+            },
+        }
+        if summary.status != RunStatus::Succeeded
+            && let Ok(Some(cluster)) = sent_marker::cluster_of(&self.project, &run)
+        {
+            summary.reason = format!("sent to {cluster}");
+        }
+        summary
+    }
+}
+
+impl RunBackend for StandaloneBackend {
+    fn history(&self) -> Result<RunHistory, Error> {
+        Ok(self.project.history())
+    }
+
+    fn with_run<T>(
+        &self,
+        run: &RunId,
+        call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let owned = self.owned().get(run).cloned();
+        if let Some(access) = owned {
+            return call(&*access);
+        }
+        let mut location = self.locate(run)?;
+        for _ in 0..MOVES_MAX {
+            let error = match self.open(run, &location).and_then(|access| call(&*access)) {
+                Ok(result) => return Ok(result),
+                Err(error) => error,
+            };
+            match self.locate(run) {
+                Ok(moved) if moved != location => location = moved,
+                _ => return Err(error),
+            }
+        }
+        call(&*self.open(run, &location)?)
+    }
+
+    fn archive_if_ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
+        if self.owned().contains_key(run) {
+            return Ok(None);
+        }
+        archiving::clean_up(&self.project)?;
+        if self.settled_presence(run)? == Some(RunPresence::Interrupted) {
+            // Opening the run discards a retry that was never accepted.
+            self.with_run(run, |_| Ok(()))?;
+        }
+        match self.locate(run)? {
+            Location::Owner(_) => Ok(None),
+            Location::Interrupted => Err(dagmar_api::interrupted_error(run)),
+            Location::Archive => Archive::newest(&self.project.history(), run)?
+                .ok_or_else(|| not_found(run))
+                .map(Some),
+        }
+    }
+
+    fn contains(&self, run: &RunId) -> Result<bool, Error> {
+        Ok(live_directory::presence_of(&self.project, run)?.is_some())
+    }
+
+    fn summaries(&self) -> Result<Vec<RunSummary>, Error> {
+        Ok(self.scan(None, |_| {})?.into_iter().map(|(summary, _)| summary).collect())
+    }
+
+    fn list(&self, query: &ListRunsQuery) -> Result<RunPage, Error> {
+        // The index of a directory with very many runs is read only as far as needed.
+        let limit = if query.statuses == [RunStatus::Running] {
+            Some(1)
+        } else {
+            let is_unfiltered =
+                *query == ListRunsQuery { limit: query.limit, ..Default::default() };
+            query.limit.checked_add(1).filter(|_| is_unfiltered)
+        };
+        let runs = self.scan(limit, |damage| self.notices.warn(damage))?;
+        let runs = runs.into_iter().map(|(summary, presence)| self.enrich(summary, &presence));
+        page_in_memory(runs.collect(), query)
+    }
+
+    fn start(&self, launch: RunLaunch, mode: StartMode) -> Result<StartedRun, Error> {
+        if let Some(bundle) = &self.bundle {
+            return Err(crate::bundle::read_only(bundle));
+        }
+        archiving::clean_up(&self.project)?;
+        nested_runs::check_mutexes(&self.project, &launch.submission.graph)?;
+        match mode {
+            StartMode::Attached { detail, terminal } => {
+                foreground::launch(self, launch, detail, terminal.as_deref())
+            }
+            StartMode::Detached => detached::spawn(&self.project, launch.into()),
+        }
+    }
+
+    fn recover(&self, run: &RunId, recovery: RecoveryAction) -> Result<Option<StartedRun>, Error> {
+        if self.owned().contains_key(run) {
+            return Ok(None);
+        }
+        archiving::clean_up(&self.project)?;
+        if live_directory::presence_of(&self.project, run)? != Some(RunPresence::Interrupted) {
+            return Ok(None);
+        }
+        let (command, detail) = match recovery {
+            RecoveryAction::Resume(StartMode::Detached) => {
+                return detached::spawn(&self.project, detached::Request::resume(run)).map(Some);
+            }
+            RecoveryAction::Resume(StartMode::Attached { detail, .. }) => {
+                (FirstCommand::Resume, detail)
+            }
+            RecoveryAction::Cancel { reason } => {
+                (FirstCommand::Cancel { reason }, Default::default())
+            }
+        };
+        let live = LiveRun::adopt(&self.project, run)?.ok_or_else(|| taken_over_error(run))?;
+        foreground::start(self, live, command, detail).map(Some)
+    }
+
+    fn working_tree(&self) -> Option<&dyn WorkingTree> {
+        Some(self)
+    }
+
+    fn annotate(&self, mut run_log: RunLog) -> Result<RunLog, Error> {
+        let run = &run_log.record.run_id;
+        let directory = self.project.live_dir(run);
+        if !directory.is_dir() {
+            return Ok(run_log);
+        }
+        if self.locate(run) == Ok(Location::Interrupted) {
+            let segments = directory.join(live_directory::LOGS);
+            run_log.entries = logs::with_locations(run_log.entries, segments, Arc::default());
+        }
+        let commits = code_identities::read(&directory)?;
+        if !commits.is_empty() {
+            run_log.record.context.code_identities = commits;
+        }
+        Ok(run_log)
+    }
+
+    fn python_packages(&self, identity: &str) -> Option<String> {
+        virtual_environment::installed_packages(identity)
+    }
+
+    fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
+        code_snapshot::store(&self.project.catalog(), root, manifest)
+    }
+}
+
+/// Each run has its own embedded worker, so no workers join and no queue is shared.
+impl WorkerRegistry for StandaloneBackend {
+    fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
+        Ok(Vec::new())
+    }
+
+    fn queue(&self) -> Result<Vec<v1::QueuedSteps>, Error> {
+        Ok(Vec::new())
+    }
+}
+
+pub fn not_found(run: &RunId) -> Error {
+    Error::new(Code::NotFound, format!("no run {run} here")).with_help("dagmar ls --all")
+}
+
+pub fn taken_over_error(run: &RunId) -> Error {
+    Error::new(Code::StillRunning, format!("another process has just taken over {run}"))
+        .with_help(format!("dagmar show {run}"))
+}

@@ -1,0 +1,166 @@
+//! The catalog of a directory, and deletion of runs and blobs.
+
+use std::cell::RefCell;
+use std::collections::{BTreeSet, HashSet};
+use std::fs::File;
+use std::time::{Duration, SystemTime};
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::RunSummary;
+use dagmar_common::time::WallTime;
+use dagmar_daemon::clock;
+use dagmar_runs::remove::not_ended_error;
+use dagmar_runs::{BlobSource, Retention, RunBackend, RunFootprint, blobs, index};
+use dagmar_storage::{BLOB_RETENTION, BlobStore, ResultCache};
+
+use super::{StandaloneBackend, not_found};
+use crate::archiving;
+use crate::live_directory::{self, RunPresence};
+
+/// File times lag behind the clock by up to one tick of the kernel.
+const CLOCK_TICK: Duration = Duration::from_millis(20);
+
+impl StandaloneBackend {
+    /// Opens the catalog, and creates it if necessary.
+    pub fn catalog(&self) -> Result<&BlobStore, Error> {
+        if let Some(store) = self.catalog.get() {
+            return Ok(store);
+        }
+        self.project.prepare()?;
+        let store = BlobStore::open(&self.project.catalog())?;
+        Ok(self.catalog.get_or_init(|| store))
+    }
+
+    fn existing_catalog(&self) -> Result<Option<&BlobStore>, Error> {
+        self.project.catalog().is_dir().then(|| self.catalog()).transpose()
+    }
+}
+
+impl BlobSource for StandaloneBackend {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        self.catalog()?.read(blob)
+    }
+
+    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
+        Ok(self.existing_catalog()?.map(|store| store.sizes(blobs)).unwrap_or_default())
+    }
+}
+
+impl Retention for StandaloneBackend {
+    fn prepare_deletion(&self) -> Result<(), Error> {
+        // A run that has just ended is listed as live until its process has archived it.
+        for (run, presence) in live_directory::list(&self.project)? {
+            if matches!(presence, Ok(RunPresence::Owned(_))) {
+                self.settled_presence(&run)?;
+            }
+        }
+        archiving::clean_up(&self.project)
+    }
+
+    fn all_runs(&self) -> Result<Vec<RunSummary>, Error> {
+        self.summaries()
+    }
+
+    fn unreadable_runs(&self) -> Result<Vec<String>, Error> {
+        let damage = RefCell::new(Vec::new());
+        self.scan(None, |message| damage.borrow_mut().push(message.to_owned()))?;
+        Ok(damage.into_inner())
+    }
+
+    fn await_archive(&self, run: &RunId) -> Result<bool, Error> {
+        match self.settled_presence(run)? {
+            Some(RunPresence::Ended) => Ok(true),
+            Some(_) if self.is_archived(run) => Ok(true),
+            Some(_) => Err(not_ended_error(run)),
+            // Its archive may have been deleted by hand.
+            None => {
+                let indexed = index::read(&self.project.history())?.runs;
+                let is_indexed = indexed.iter().any(|summary| summary.run_id == *run);
+                if is_indexed { Ok(false) } else { Err(not_found(run)) }
+            }
+        }
+    }
+
+    fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
+        Ok(live_directory::checkpoint_listings(&self.project, run)
+            .into_iter()
+            .map(|(_, listing)| listing)
+            .collect())
+    }
+
+    fn visit_roots(
+        &self,
+        removed: &BTreeSet<RunId>,
+        visit: &mut dyn FnMut(Digest),
+    ) -> Result<(), Error> {
+        let runs = live_directory::runs_with_checkpoints(&self.project);
+        for run in runs.iter().filter(|run| !removed.contains(run)) {
+            for listing in self.checkpoints_of(run)? {
+                blobs::visit_checkpoint(listing, self, visit)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_shared_store(&self) -> bool {
+        false
+    }
+
+    fn blobs_older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
+        self.existing_catalog()?.map_or(Ok(Vec::new()), |store| store.older_than(time))
+    }
+
+    fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
+        let Some(store) = self.existing_catalog()? else { return Ok(Vec::new()) };
+        let is_unused =
+            |blob: &Digest| store.last_used(*blob).is_some_and(|at| at < clock::system(time));
+        let unused: Vec<Digest> = blobs.iter().copied().filter(is_unused).collect();
+        store.remove(&unused).map(|()| unused)
+    }
+
+    fn block_submissions(
+        &self,
+        work: &mut dyn FnMut(u64) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        work(0)
+    }
+
+    fn begin_removal(
+        &self,
+        _: &BTreeSet<RunId>,
+        footprint: &mut RunFootprint,
+    ) -> Result<(), Error> {
+        let Some(store) = self.existing_catalog()? else {
+            footprint.blobs.clear();
+            return Ok(());
+        };
+        footprint.blobs.retain(|blob| store.contains(*blob));
+        // A directory has no background thread for garbage collection.
+        footprint.blobs.extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);
+        // Failed attempts have stored files that no run log references.
+        if let Some((start, end)) = footprint.period {
+            let earlier: HashSet<Digest> =
+                store.older_than(clock::system(start) - CLOCK_TICK)?.into_iter().collect();
+            let until_end = store.older_than(clock::system(end) + CLOCK_TICK)?;
+            footprint.blobs.extend(until_end.into_iter().filter(|blob| !earlier.contains(blob)));
+        }
+        Ok(())
+    }
+
+    fn finish_removal(
+        &self,
+        runs: &BTreeSet<RunId>,
+        _footprint: RunFootprint,
+        _deleted: &[Digest],
+    ) -> Result<(), Error> {
+        runs.iter().for_each(|run| live_directory::remove_checkpoints(&self.project, run));
+        let cache = ResultCache::next_to(&self.project.catalog());
+        let removed = cache.remove_runs(|run| runs.contains(run)).map(drop);
+        removed.map_err(|error| Error::storage("clean up", &cache.path(""), &error))
+    }
+
+    fn finish_collection(&self, _deleted: &[Digest]) -> Result<(), Error> {
+        Ok(())
+    }
+}

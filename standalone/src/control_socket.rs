@@ -1,0 +1,157 @@
+//! The socket of a live run's owner, which serves `dagmar.v1` to the user's other terminals.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use dagmar_api::RunService;
+use dagmar_client::socket::SocketPath;
+use dagmar_common::error::Error;
+use dagmar_coordinator::grpc::runs::RunGrpc;
+use dagmar_storage::files;
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::live_directory::LiveRun;
+
+/// Time for followers to read the last messages after the run has ended.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval for checking that the socket file still exists.
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A socket that is served until this value is dropped.
+pub struct OwnerSocket {
+    path: PathBuf,
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl OwnerSocket {
+    /// Binds the socket and serves it on a dedicated thread.
+    pub fn open(live: &LiveRun, runs: Arc<dyn RunService>) -> Result<Self, Error> {
+        let path = live.socket();
+        let to_error = |error| Error::storage("listen on", &path, &error);
+        let listener = bind(&path).map_err(to_error)?;
+        tracing::debug!(path = %path.display(), "other terminals can ask");
+        let (stop, stopped) = oneshot::channel();
+        let socket_path = path.clone();
+        let serve = move || {
+            if let Err(error) = serve(listener, socket_path, runs, stopped) {
+                tracing::warn!(%error, "other terminals cannot reach this run");
+            }
+        };
+        let builder = std::thread::Builder::new().name("owner-socket".to_owned());
+        let thread = builder.spawn(serve).map_err(to_error)?;
+        Ok(OwnerSocket { path, stop: Some(stop), thread: Some(thread) })
+    }
+}
+
+impl Drop for OwnerSocket {
+    fn drop(&mut self) {
+        // The socket or its thread may be gone already.
+        let _ = std::fs::remove_file(&self.path);
+        let _ = self.stop.take().map(|stop| stop.send(()));
+        let _ = self.thread.take().map(JoinHandle::join);
+        // The thread may have bound it again meanwhile.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// Binds a socket under a temporary name and renames it when it is ready, so that deleting it
+/// cannot break the setup.
+///
+/// We hold the run's lock, so existing sockets were left by a dead owner, and are replaced.
+fn bind(path: &Path) -> std::io::Result<UnixListener> {
+    let temp_path = path.with_extension("new");
+    files::remove_if_exists(&temp_path).map_err(std::io::Error::other)?;
+    let listener = UnixListener::bind(SocketPath::new(&temp_path)?.path())?;
+    std::fs::set_permissions(&temp_path, Permissions::from_mode(0o600))?;
+    listener.set_nonblocking(true)?;
+    std::fs::rename(&temp_path, path)?;
+    Ok(listener)
+}
+
+/// Forwards connections, and binds the socket again if it was deleted.
+async fn accept(
+    mut listener: tokio::net::UnixListener,
+    path: PathBuf,
+    accepted: mpsc::Sender<std::io::Result<UnixStream>>,
+) {
+    let mut check = tokio::time::interval(SOCKET_CHECK_INTERVAL);
+    loop {
+        tokio::select! {
+            stream = listener.accept() => {
+                if accepted.send(stream.map(|(stream, _)| stream)).await.is_err() {
+                    return;
+                }
+            }
+            _ = check.tick() => {
+                if path.exists() {
+                    continue;
+                }
+                // If the directory is missing, the run is unreachable until it is restored.
+                if let Ok(bound) = bind(&path).and_then(tokio::net::UnixListener::from_std) {
+                    tracing::warn!(path = %path.display(), "the socket was deleted; it is back");
+                    listener = bound;
+                }
+            }
+        }
+    }
+}
+
+fn serve(
+    listener: UnixListener,
+    path: PathBuf,
+    runs: Arc<dyn RunService>,
+    stopped: oneshot::Receiver<()>,
+) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = runtime.block_on(async { tokio::net::UnixListener::from_std(listener) })?;
+    runtime.block_on(async move {
+        let (accepted, connections) = mpsc::channel(1);
+        tokio::spawn(accept(listener, path, accepted));
+        let (draining, drain_started) = oneshot::channel::<()>();
+        let server = tonic::transport::Server::builder()
+            .add_service(RunGrpc::server(runs.clone()))
+            .add_service(RunGrpc::diagram_server(runs))
+            .serve_with_incoming_shutdown(
+                ReceiverStream::new(connections).filter_map(accept_own_user),
+                async move {
+                    // Both a message and a dropped sender mean that the run is over.
+                    let _ = stopped.await;
+                    drop(draining);
+                },
+            );
+        let drain_deadline = async move {
+            let _ = drain_started.await;
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
+        };
+        tokio::select! {
+            result = server => if let Err(error) = result {
+                tracing::warn!(%error, "the owner's socket ended");
+            },
+            () = drain_deadline => {}
+        }
+    });
+    runtime.shutdown_background();
+    Ok(())
+}
+
+/// Accepts this user and root only, even if the directory was opened to others.
+fn accept_own_user(stream: std::io::Result<UnixStream>) -> Option<std::io::Result<UnixStream>> {
+    let Ok(stream) = stream else { return Some(stream) };
+    let own_uid = rustix::process::geteuid().as_raw();
+    match stream.peer_cred() {
+        Ok(peer) if peer.uid() == own_uid || peer.uid() == 0 => Some(Ok(stream)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,153 @@
+//! Error messages for damaged or missing files of a local run.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::envelope::EnvelopeError;
+use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_coordinator::raft::open::OpenError;
+use dagmar_coordinator::raft::store::StoreError;
+use dagmar_runs::deletion_hint;
+use dagmar_worker::records::{DamagedWatermark, FILE, watermark_path};
+
+use super::live_directory::LOG;
+
+/// Error for a damaged log. `path` is the file in which the damage was found.
+pub fn log_error(live_dir: &Path, path: &Path, detail: impl Into<String>) -> Error {
+    let run = run_name(live_dir);
+    Error::new(Code::Damaged, format!("the log of {run} is damaged"))
+        .at(path.display().to_string())
+        .with_detail(detail)
+        .with_detail("none of it is used; other runs here are not affected")
+        .with_help(format!(
+            "restore {} from a backup, then dagmar resume {run}",
+            live_dir.display()
+        ))
+        .with_help(deletion_hint(live_dir))
+}
+
+/// Error for a log that cannot be opened.
+pub fn open_log_error(live_dir: &Path, error: &OpenError) -> Error {
+    match error {
+        OpenError::Store(error) => store_error(live_dir, error),
+        OpenError::Snapshot { .. } => log_error(live_dir, &live_dir.join(LOG), error.to_string()),
+        OpenError::Random(_) => Error::new(Code::Storage, error.to_string()),
+    }
+}
+
+fn store_error(live_dir: &Path, error: &StoreError) -> Error {
+    let run = run_name(live_dir);
+    match error {
+        StoreError::Corrupt { reason, path } => log_error(live_dir, path, reason),
+        StoreError::NoLog { path } => log_error(live_dir, path, "the log file is missing"),
+        StoreError::Newer { reason, path } => {
+            newer_version_error(&format!("the log of {run} was"), path, reason)
+        }
+        StoreError::Locked { pid, .. } => {
+            let holder =
+                pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"));
+            Error::new(Code::StillRunning, format!("{holder} has the log of {run} open"))
+                .with_help("try again in a moment")
+        }
+        StoreError::Io { action, path, source } => Error::storage(action, path, source),
+        StoreError::Exists { .. }
+        | StoreError::Poisoned { .. }
+        | StoreError::NotSnapshotted { .. } => Error::new(Code::Internal, error.to_string()),
+    }
+}
+
+/// Error for a damaged store directory, if nothing else is known of the run.
+pub fn store_directory_error(directory: &Path, detail: impl Into<String>) -> Error {
+    log_error(directory.parent().unwrap_or(directory), directory, detail)
+}
+
+/// Error for damaged worker records. The run can continue from the log alone.
+pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
+    let (run, path) = (run_name(live_dir), live_dir.join(FILE));
+    if error.kind() != ErrorKind::InvalidData {
+        return Error::storage("read", &path, error);
+    }
+    if error.get_ref().is_some_and(|cause| cause.is::<DamagedWatermark>()) {
+        return watermark_error(live_dir);
+    }
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<EnvelopeError>());
+    if let Some(newer @ EnvelopeError::UnsupportedVersion { .. }) = cause {
+        return newer_version_error(&format!("the worker's records of {run} were"), &path, newer);
+    }
+    let detail = cause.map_or_else(|| error.to_string(), |cause| format!("a record {cause}"));
+    let error = Error::new(Code::Damaged, format!("the worker's records of {run} are damaged"));
+    let abandoned = abandoned_records_path(live_dir);
+    let command = format!("mv {} {}", quoted_path(&path), quoted_path(&abandoned));
+    suggest_abandoning_records(live_dir, error.with_detail(detail), &command)
+}
+
+/// Error for a damaged length file next to the records; the records themselves are intact.
+fn watermark_error(live_dir: &Path) -> Error {
+    let (run, watermark) = (run_name(live_dir), watermark_path(&live_dir.join(FILE)));
+    Error::new(Code::Damaged, format!("a note on the worker's records of {run} is damaged"))
+        .at(watermark.display().to_string())
+        .with_detail("the note holds the length of the records; the records themselves are intact")
+        .with_help(format!("rm {}    then dagmar resume {run}", quoted_path(&watermark)))
+}
+
+/// Error for missing records, when the log shows leases of steps that must not run twice.
+pub fn lost_records_error(live_dir: &Path) -> Error {
+    let run = run_name(live_dir);
+    let error = Error::new(Code::Damaged, format!("the worker's records of {run} are gone"))
+        .with_detail("steps that must not run twice were leased to it, and may have started");
+    suggest_abandoning_records(
+        live_dir,
+        error,
+        &format!("touch {}", quoted_path(&abandoned_records_path(live_dir))),
+    )
+}
+
+/// Whether the user has abandoned the records with the command that these errors suggest.
+pub fn are_records_abandoned(live_dir: &Path) -> bool {
+    abandoned_records_path(live_dir).exists()
+}
+
+/// Adds the `command` after which [`are_records_abandoned`] is true.
+fn suggest_abandoning_records(live_dir: &Path, error: Error, command: &str) -> Error {
+    error
+        .at(live_dir.join(FILE).display().to_string())
+        .with_detail("they show which steps had started, and which had just ended")
+        .with_help(format!("{command}    then dagmar resume {}", run_name(live_dir)))
+        .with_help(
+            "steps then run again, except those that must not run twice: these fail as unknown",
+        )
+}
+
+fn quoted_path(path: &Path) -> String {
+    shell_quote(&path.display().to_string())
+}
+
+fn abandoned_records_path(live_dir: &Path) -> PathBuf {
+    live_dir.join(format!("{FILE}.damaged"))
+}
+
+fn newer_version_error(subject: &str, path: &Path, detail: &dyn std::fmt::Display) -> Error {
+    Error::new(Code::Newer, format!("{subject} written by a newer dagmar"))
+        .at(path.display().to_string())
+        .with_detail(detail.to_string())
+        .with_help("use the version that wrote it, or a newer one")
+}
+
+/// Error for unreadable output of one attempt.
+pub fn output_error(path: &Path, code: Code, error: &dyn std::fmt::Display) -> Error {
+    let error = Error::new(code, "some output cannot be read")
+        .at(path.display().to_string())
+        .with_detail(error.to_string())
+        .with_detail(
+            "the output of other steps is on stdout; the state of each step: dagmar show RUN",
+        );
+    match code {
+        Code::Newer => error.with_help("use the version that wrote it, or a newer one"),
+        _ => error,
+    }
+}
+
+fn run_name(live_dir: &Path) -> String {
+    debug_assert!(!live_dir.ends_with(LOG), "the directory of a run, not of its store");
+    live_dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}

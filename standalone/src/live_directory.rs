@@ -1,0 +1,483 @@
+//! Live runs: a directory claimed with `mkdir`, and a lock that the owner holds until it exits.
+
+use std::fs::{self, File, TryLockError};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_coordinator::raft::store::LocalLogStore;
+use dagmar_storage::files;
+use serde::Deserialize;
+
+use super::{Project, private_files, sent_marker};
+
+/// A live run that this process owns. Dropping it, or the end of the process, frees the lock.
+#[derive(Debug)]
+pub struct LiveRun {
+    run: RunId,
+    /// Directory in which its steps run.
+    project: PathBuf,
+    dir: PathBuf,
+    /// Held, never read.
+    _lock: File,
+}
+
+/// Owner of a run, as written in `owner.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct Owner {
+    pub pid: u32,
+    pub socket: PathBuf,
+    /// RFC 3339.
+    pub started: String,
+    pub version: String,
+}
+
+impl Owner {
+    pub fn connect(&self, run: &RunId) -> Result<dagmar_client::Client, Error> {
+        dagmar_client::Client::connect_to_owner(run, self.pid, &self.socket)
+    }
+
+    /// Whether the owner has no socket, because it is starting or its run has just ended.
+    pub fn is_starting(&self) -> bool {
+        !self.socket.exists() && !dagmar_client::is_process_stopped(self.pid)
+    }
+}
+
+/// State of a run in this directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RunPresence {
+    /// The run has a live owner process; reach it over its socket.
+    Owned(Owner),
+    /// The owner process is gone; `resume` continues the run.
+    Interrupted,
+    /// Only the archive is left.
+    Ended,
+}
+
+impl LiveRun {
+    /// Claims a name; None if a live run or an archive has it.
+    pub fn claim(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
+        project.prepare()?;
+        let _claims = lock_claims(project, LockMode::Exclusive)?;
+        let dir = project.live_dir(run);
+        if project.history().contains(run)? {
+            return Ok(None);
+        }
+        if !create_live_dir(&dir)? {
+            return Ok(None);
+        }
+        // The claim must survive a power loss as soon as a submission is acknowledged.
+        files::sync(&project.live())?;
+        lock_run(project, run)
+    }
+
+    /// Claims the next generation of an archived run; None if another process was faster.
+    pub fn claim_next(
+        project: &Project,
+        run: &RunId,
+        generation: u32,
+    ) -> Result<Option<LiveRun>, Error> {
+        let _claims = lock_claims(project, LockMode::Exclusive)?;
+        let dir = project.live_dir(run);
+        sent_marker::check_not_sent(project, run)?;
+        let archive = project.history().runs_dir().join(run.as_str()).join(generation.to_string());
+        let is_archived = archive.try_exists();
+        let is_archived = is_archived.map_err(|it| Error::storage("look for", &archive, &it))?;
+        if is_archived || !create_live_dir(&dir)? {
+            return Ok(None);
+        }
+        files::replace(&dir.join(GENERATION), generation.to_string().as_bytes())?;
+        if let Some(target) = checkpoint_dir(&dir, run) {
+            move_dir(&target, &dir.join(CHECKPOINTS));
+        }
+        files::sync(&project.live())?;
+        lock_run(project, run)
+    }
+
+    /// Takes over an interrupted run, waiting for readers; None if the run has an owner.
+    pub fn adopt(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
+        let started_at = Instant::now();
+        loop {
+            let claims = lock_claims(project, LockMode::Exclusive)?;
+            if let Some(live) = lock_run(project, run)? {
+                return Ok(Some(live));
+            }
+            let is_owned = matches!(lock_to_read(&project.live_dir(run))?, ReadLock::Denied);
+            if is_owned || started_at.elapsed() >= READERS_TIMEOUT {
+                return Ok(None);
+            }
+            drop(claims);
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+    }
+
+    pub fn run(&self) -> &RunId {
+        &self.run
+    }
+
+    /// Directory in which its steps run.
+    pub fn project(&self) -> &Path {
+        &self.project
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Directory of the worker's log segments.
+    pub fn logs(&self) -> PathBuf {
+        self.dir.join(LOGS)
+    }
+
+    /// The owner's socket, which is accessible to whoever may read the run.
+    pub fn socket(&self) -> PathBuf {
+        self.dir.join(SOCKET)
+    }
+
+    /// Whether the run continues an archived one.
+    pub fn is_retry(&self) -> bool {
+        self.dir.join(GENERATION).exists()
+    }
+
+    /// Records the pipeline's name for `ls`, which does not read logs.
+    pub fn record_pipeline(&self, name: &str) -> Result<(), Error> {
+        files::replace(&self.dir.join(PIPELINE), name.as_bytes())
+    }
+
+    /// Records the run's CPU limit, for this process and for any that resume the run.
+    pub fn record_jobs(&self, jobs: Option<u32>) -> Result<(), Error> {
+        jobs.map_or(Ok(()), |jobs| {
+            files::replace(&self.dir.join(JOBS), jobs.to_string().as_bytes())
+        })
+    }
+
+    /// Records the terminal that the run's only step is attached to, or the directory through which
+    /// it communicates with a shell.
+    pub fn record_terminal(&self, terminal: Option<&Path>) -> Result<(), Error> {
+        terminal.map_or(Ok(()), |terminal| {
+            files::replace(&self.dir.join(TERMINAL), terminal.as_os_str().as_encoded_bytes())
+        })
+    }
+
+    /// Removes the live directory, once the archive is durable.
+    pub fn remove(self) -> Result<(), Error> {
+        // Preserve checkpoints for the next generation.
+        if let Some(target) = checkpoint_dir(&self.dir, &self.run) {
+            move_dir(&self.dir.join(CHECKPOINTS), &target);
+        }
+        // Rename first, so that no other process finds a half-removed run. The process id avoids a
+        // collision with leftovers of an earlier removal.
+        let target = format!("{ENDED_PREFIX}{}.{}", self.run, std::process::id());
+        let target = self.dir.with_file_name(target);
+        let renamed = fs::rename(&self.dir, &target);
+        renamed.map_err(|error| Error::storage("remove", &self.dir, &error))?;
+        try_remove_dir(&target);
+        Ok(())
+    }
+}
+
+/// The checkpoint directory of an ended run.
+fn checkpoint_dir(live: &Path, run: &RunId) -> Option<PathBuf> {
+    Some(live.ancestors().nth(2)?.join(CHECKPOINTS).join(run.as_str()))
+}
+
+/// Deletes the checkpoints of a removed run.
+pub fn remove_checkpoints(project: &Project, run: &RunId) {
+    let _ = fs::remove_dir_all(project.state_dir().join(CHECKPOINTS).join(run.as_str()));
+}
+
+/// The runs that may have checkpoints: the live ones, and ended ones that have left some.
+pub fn runs_with_checkpoints(project: &Project) -> Vec<RunId> {
+    let directories = [project.live(), project.state_dir().join(CHECKPOINTS)];
+    let entries = directories.into_iter().filter_map(|it| fs::read_dir(it).ok()).flatten();
+    entries.flatten().filter_map(|it| check_run_id(it.file_name().to_str()?).ok()).collect()
+}
+
+/// The checkpoints of a run, as pairs of key and file listing.
+pub fn checkpoint_listings(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
+    let ended = project.state_dir().join(CHECKPOINTS).join(run.as_str());
+    let live = project.live_dir(run).join(CHECKPOINTS);
+    let files = [ended, live].into_iter().filter_map(|it| fs::read_dir(it).ok());
+    let read = |file: fs::DirEntry| {
+        let list = Digest::from_hex(&fs::read_to_string(file.path()).ok()?);
+        Digest::from_hex(file.file_name().to_str()?).zip(list)
+    };
+    files.flatten().flatten().filter_map(read).collect()
+}
+
+/// Moves a directory unless it is empty. If that fails, steps start from scratch.
+fn move_dir(from: &Path, to: &Path) {
+    if !fs::read_dir(from).is_ok_and(|mut entries| entries.next().is_some()) {
+        return;
+    }
+    let _ = fs::remove_dir_all(to);
+    let created = to.parent().map_or(Ok(()), fs::create_dir_all);
+    if let Err(error) = created.and_then(|()| fs::rename(from, to)) {
+        tracing::warn!("{} is not kept: {error}", from.display());
+    }
+}
+
+/// Creates a live directory; false if it already belongs to a run.
+fn create_live_dir(dir: &Path) -> Result<bool, Error> {
+    match fs::create_dir(dir) {
+        Ok(()) => return Ok(true),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(Error::storage("make", dir, &error)),
+    }
+    if presence_in(dir)?.is_some() {
+        return Ok(false);
+    }
+    remove_dir(dir)?;
+    fs::create_dir(dir).map_err(|error| Error::storage("make", dir, &error))?;
+    Ok(true)
+}
+
+/// Timeout for readers, which hold the lock only briefly.
+const READERS_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The coordinator's log in a live directory.
+pub const LOG: &str = "log";
+/// The owner's socket in a live directory.
+const SOCKET: &str = "socket";
+const OWNER: &str = "owner.json";
+const LOCK: &str = "lock";
+/// File with the pipeline's name in a live directory.
+const PIPELINE: &str = "pipeline";
+/// File with the run's CPU limit in a live directory.
+const JOBS: &str = "jobs";
+/// File with the path of the terminal of a step in a live directory.
+const TERMINAL: &str = "terminal";
+/// File with the generation of a retried run in a live directory.
+const GENERATION: &str = "generation";
+/// The checkpoint directory: in a live directory, and in the state directory for ended runs.
+const CHECKPOINTS: &str = "kept";
+/// Prefix of a live directory that is being removed.
+const ENDED_PREFIX: &str = ".ended-";
+/// The log segments in a live directory and in an archive.
+pub const LOGS: &str = "logs";
+
+/// Returns the state of one run; None if there is no such run here.
+pub fn presence_of(project: &Project, run: &RunId) -> Result<Option<RunPresence>, Error> {
+    let dir = project.live_dir(run);
+    if dir.is_dir() {
+        let _claims = lock_claims(project, LockMode::Shared)?;
+        if let Some(presence) = presence_in(&dir)? {
+            return Ok(Some(presence));
+        }
+    }
+    Ok(project.history().contains(run)?.then_some(RunPresence::Ended))
+}
+
+/// Calls `read` on an interrupted run under a shared lock, which delays a new owner until it
+/// returns. None if the run has an owner.
+pub fn with_interrupted_run<T>(
+    project: &Project,
+    run: &RunId,
+    read: impl FnOnce(&Path) -> Result<T, Error>,
+) -> Result<Option<T>, Error> {
+    let dir = project.live_dir(run);
+    match lock_to_read(&dir)? {
+        ReadLock::Denied => Ok(None),
+        _shared => read(&dir).map(Some),
+    }
+}
+
+/// Reads the current or last owner of a run.
+pub fn owner(project: &Project, run: &RunId) -> Result<Option<Owner>, Error> {
+    let dir = project.live_dir(run);
+    let owner = files::read_if_exists(&dir.join(OWNER))?;
+    owner.map(|owner| parse_owner(&dir, &owner)).transpose()
+}
+
+/// Reads the CPU limit of the run in this live directory; None if it may use all CPUs.
+pub fn jobs(dir: &Path) -> Option<u32> {
+    fs::read_to_string(dir.join(JOBS)).ok()?.parse().ok()
+}
+
+/// Reads the terminal to which steps of the run in this live directory are connected.
+pub fn terminal(dir: &Path) -> Option<PathBuf> {
+    fs::read_to_string(dir.join(TERMINAL)).ok().map(PathBuf::from)
+}
+
+/// Reads the name of a live run's pipeline; empty if it was not recorded.
+pub fn pipeline(project: &Project, run: &RunId) -> String {
+    let path = project.live_dir(run).join(PIPELINE);
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Reads the generation of a live run; 0 unless it is being retried.
+pub fn generation(project: &Project, run: &RunId) -> u32 {
+    let path = project.live_dir(run).join(GENERATION);
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => 0,
+        // Newer than any archive, so that the run is not mistaken for an ended one.
+        text => text.ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX),
+    }
+}
+
+/// A listed run with its state, or the error from reading that run.
+pub type ListedRun = (RunId, Result<RunPresence, Error>);
+
+/// Lists all live and interrupted runs, by name.
+pub fn list(project: &Project) -> Result<Vec<ListedRun>, Error> {
+    let live = project.live();
+    let entries = match fs::read_dir(&live) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(Error::storage("read", &live, &error)),
+    };
+    let _claims = lock_claims(project, LockMode::Shared)?;
+    let mut runs = Vec::new();
+    for entry in entries.flatten() {
+        let Some(run) = entry.file_name().to_str().and_then(|name| check_run_id(name).ok()) else {
+            continue;
+        };
+        if let Some(presence) = presence_in(&entry.path()).transpose() {
+            runs.push((run, presence));
+        }
+    }
+    runs.sort_by(|(a, _), (b, _)| a.cmp(b));
+    Ok(runs)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LockMode {
+    Exclusive,
+    Shared,
+}
+
+/// Takes the directory-wide claim lock, so that no reader sees a run between `mkdir` and the
+/// owner's lock.
+fn lock_claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
+    let path = project.live().join(".claims");
+    let opened = match mode {
+        LockMode::Exclusive => private_files::open(&path),
+        LockMode::Shared => File::open(&path),
+    };
+    let file = match (opened, mode) {
+        (Ok(file), _) => file,
+        // Without the file nothing was claimed yet; if it is only readable, we cannot claim either.
+        (Err(_), LockMode::Shared) => return Ok(None),
+        (Err(error), LockMode::Exclusive) => return Err(Error::storage("open", &path, &error)),
+    };
+    let locked = match mode {
+        LockMode::Exclusive => file.lock(),
+        LockMode::Shared => file.lock_shared(),
+    };
+    locked.map_err(|error| Error::storage("lock", &path, &error))?;
+    Ok(Some(file))
+}
+
+/// Locks a live directory and writes `owner.json`; None if another process holds the lock.
+fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
+    let dir = project.live_dir(run);
+    let path = dir.join(LOCK);
+    let lock = private_files::open(&path).map_err(|error| Error::storage("open", &path, &error))?;
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Ok(None),
+        Err(TryLockError::Error(error)) => return Err(Error::storage("lock", &path, &error)),
+    }
+    let (run, project) = (run.clone(), project.root().to_owned());
+    let live = LiveRun { run, project, dir, _lock: lock };
+    tracing::debug!(run = %live.run, "this process owns it");
+    let owner = serde_json::json!({
+        "run": live.run.as_str(),
+        "pid": std::process::id(),
+        "socket": SOCKET,
+        "started": jiff::Timestamp::now().to_string(),
+        "version": env!("CARGO_PKG_VERSION"),
+    });
+    files::replace(&live.dir.join(OWNER), format!("{owner:#}\n").as_bytes())?;
+    Ok(Some(live))
+}
+
+/// A reader's lock on a live directory.
+enum ReadLock {
+    /// Held as long as the directory is read.
+    Held(#[expect(dead_code, reason = "held, never read")] File),
+    /// There is no lock file, so no owner.
+    NotNeeded,
+    /// The run has an owner.
+    Denied,
+}
+
+fn lock_to_read(dir: &Path) -> Result<ReadLock, Error> {
+    let path = dir.join(LOCK);
+    let file = match File::open(&path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ReadLock::NotNeeded),
+        Err(error) => return Err(Error::storage("open", &path, &error)),
+    };
+    match file.try_lock_shared() {
+        Ok(()) => Ok(ReadLock::Held(file)),
+        Err(TryLockError::WouldBlock) => Ok(ReadLock::Denied),
+        Err(TryLockError::Error(error)) => Err(Error::storage("lock", &path, &error)),
+    }
+}
+
+/// Removes claims whose processes died before the submission was acknowledged, and directories
+/// whose removal was interrupted.
+pub fn remove_stale(project: &Project) -> Result<(), Error> {
+    let Ok(entries) = fs::read_dir(project.live()) else { return Ok(()) };
+    let _claims = lock_claims(project, LockMode::Exclusive)?;
+    for entry in entries.flatten() {
+        let name = entry.file_name();
+        let is_run = name.to_str().is_some_and(|name| check_run_id(name).is_ok());
+        let has_ended = name.to_str().is_some_and(|name| name.starts_with(ENDED_PREFIX));
+        if has_ended && !matches!(lock_to_read(&entry.path()), Ok(ReadLock::Denied)) {
+            try_remove_dir(&entry.path());
+        }
+        if is_run && entry.path().is_dir() && presence_in(&entry.path()) == Ok(None) {
+            try_remove_dir(&entry.path());
+        }
+    }
+    Ok(())
+}
+
+/// Leftovers that cannot be removed, perhaps another user's, must not block other runs.
+fn try_remove_dir(dir: &Path) {
+    if let Err(error) = remove_dir(dir) {
+        tracing::warn!(%error, "a leftover stays");
+    }
+}
+
+fn remove_dir(dir: &Path) -> Result<(), Error> {
+    match fs::remove_dir_all(dir) {
+        // Another process may have removed it first.
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Error::storage("remove", dir, &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Reads the state of a directory; None if its process died before the submission was acknowledged.
+fn presence_in(dir: &Path) -> Result<Option<RunPresence>, Error> {
+    let is_held = matches!(lock_to_read(dir)?, ReadLock::Denied);
+    let owner = files::read_if_exists(&dir.join(OWNER))?;
+    Ok(match (owner, is_held) {
+        (Some(owner), true) => Some(RunPresence::Owned(parse_owner(dir, &owner)?)),
+        // Only the log shows whether a submission was acknowledged; the owner file can be missing.
+        (_, false) if !LocalLogStore::is_uninitialized(&dir.join(LOG)) => {
+            Some(RunPresence::Interrupted)
+        }
+        _ => None,
+    })
+}
+
+fn parse_owner(dir: &Path, json: &[u8]) -> Result<Owner, Error> {
+    let owner: Owner = serde_json::from_slice(json).map_err(|_| {
+        let message = format!("{} does not say who owns the run", dir.join(OWNER).display());
+        Error::new(Code::Damaged, message)
+            .with_detail("its owner is alive, and cannot be reached without this file")
+            .with_help(format!("fuser {}    shows the process", dir.join(LOCK).display()))
+    })?;
+    Ok(Owner { socket: dir.join(owner.socket), ..owner })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,77 @@
+//! Runs that are started by a step of another run.
+
+use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::graph;
+use dagmar_worker::task::variables::ON_CLUSTER;
+use dagmar_worker::{mutexes, parent_processes};
+
+use crate::Project;
+
+/// Refuses to detach a run from a step, whose end would kill it.
+pub fn check_detachable() -> Result<(), Error> {
+    let Some(step) = enclosing_step() else { return Ok(()) };
+    let message = format!("--detach does not work inside a step, here {}", step.display_name());
+    Err(Error::new(Code::Usage, message)
+        .with_detail("when a step ends, all of its processes are killed, detached runs too")
+        .with_help("dagmar run, without --detach: the step then waits for the run"))
+}
+
+/// Refuses a run inside a cluster step that is local only by default: its record would be deleted
+/// with the step's workspace.
+pub fn check_not_on_cluster() -> Result<(), Error> {
+    let step = enclosing_step().filter(|step| step.is_on_cluster);
+    let Some(step) = step else { return Ok(()) };
+    let message =
+        format!("`dagmar run` in the cluster step {} needs --on or --local", step.display_name());
+    Err(Error::new(Code::Usage, message)
+        .with_detail("a local run would be deleted with the step's workspace, and leave no record")
+        .with_help("`type: dag` runs another pipeline as a part of this run")
+        .with_help("dagmar run --on ADDRESS    submits a run of its own (Python: on=ADDRESS)")
+        .with_help("dagmar run --local    runs in the workspace anyway (Python: local=True)"))
+}
+
+/// The step that started this process.
+struct EnclosingStep {
+    /// Run, step and attempt.
+    trial: String,
+    is_on_cluster: bool,
+}
+
+impl EnclosingStep {
+    /// Reads the step from a process's environment; None if the process is not in a step.
+    fn from_environment(variable: impl Fn(&str) -> Option<String>) -> Option<EnclosingStep> {
+        let is_on_cluster = variable(ON_CLUSTER).is_some();
+        variable(parent_processes::TRIAL_VARIABLE)
+            .map(|trial| EnclosingStep { trial, is_on_cluster })
+    }
+
+    fn display_name(&self) -> String {
+        sanitize(&self.trial)
+    }
+}
+
+/// The step in which this process runs, even if it was started with an empty environment.
+fn enclosing_step() -> Option<EnclosingStep> {
+    let of_ancestor =
+        |pid| EnclosingStep::from_environment(|name| parent_processes::initial_variable(pid, name));
+    EnclosingStep::from_environment(|name| std::env::var(name).ok())
+        .or_else(|| parent_processes::pids().find_map(of_ancestor))
+}
+
+/// Refuses a run that would deadlock on a mutex held by the enclosing step.
+pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Error> {
+    let Some(enclosing) = enclosing_step() else { return Ok(()) };
+    let graph = graph::decode(graph)
+        .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
+    let holder = enclosing.trial.rsplit_once(':').map(|(step, _)| step);
+    let is_held_by_enclosing = |name: &&str| {
+        let current = mutexes::holder(&project.mutexes(), name);
+        current.is_some_and(|current| Some(&*current) == holder)
+    };
+    let mut required = graph.tasks.iter().filter_map(|task| task.mutex.as_deref());
+    let Some(name) = required.find(is_held_by_enclosing) else { return Ok(()) };
+    let message = format!("this run would wait for ever for the mutex {}", sanitize(name));
+    Err(Error::new(Code::Usage, message)
+        .with_detail(format!("{} holds it, and waits for this run", enclosing.display_name()))
+        .with_help("another `mutex`, or none, for one of the two steps"))
+}

@@ -1,0 +1,103 @@
+//! Finds files that a task wrote in its workspace but did not store as artifacts.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::artifact::ArtifactFile;
+use dagmar_common::lease::{OutputSource, OutputValue};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::display;
+use dagmar_common::value::Value;
+use dagmar_storage::is_unmodified_input;
+
+use super::catalog_put::find;
+
+/// This directory is ignored, as are hidden files.
+const PYCACHE_DIR: &str = "__pycache__";
+/// How many files are named; the rest are counted.
+const LISTED_MAX: usize = 3;
+/// The search stops after this many entries.
+const VISITED_MAX: usize = 100_000;
+
+/// A note for the run log, largest file first: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`.
+/// None if there are no such files. Files that match the checkpoint patterns in `checkpointed` are
+/// excluded.
+pub fn summary(
+    directory: &Path,
+    put: &[ArtifactFile],
+    checkpointed: &[String],
+) -> Option<OutputValue> {
+    let checkpointed =
+        checkpointed.iter().filter_map(|pattern| find(pattern, directory, false).ok());
+    let checkpointed: Vec<String> = checkpointed.flat_map(|found| found.into_keys()).collect();
+    let put =
+        put.iter().map(|file| &*file.path).chain(checkpointed.iter().map(String::as_str)).collect();
+    let mut unstored = search(directory, &put);
+    unstored.sort_unstable_by(|a, b| (Reverse(a.0), &a.1).cmp(&(Reverse(b.0), &b.1)));
+    let listed = unstored.iter().take(LISTED_MAX);
+    let listed = listed.map(|(size, path)| format!("{path} ({})", display::format_bytes(*size)));
+    let mut text = listed.collect::<Vec<_>>().join(", ");
+    if unstored.len() > LISTED_MAX {
+        text += &format!(" and {} more", unstored.len() - LISTED_MAX);
+    }
+    let (key, value) = (OutputKind::UnstoredFiles.key(""), Value::text(&text));
+    (!unstored.is_empty()).then_some(OutputValue { key, value, source: OutputSource::Variable })
+}
+
+/// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.
+fn search(directory: &Path, put: &BTreeSet<&str>) -> Vec<(u64, String)> {
+    let mut first = Search { put, unstored: Vec::new(), pending_dirs: Vec::new(), visited: 0 };
+    first.visit(directory, "");
+    let pending_dirs = first.pending_dirs.split_off(first.pending_dirs.len().div_ceil(2));
+    let mut second = Search { put, unstored: Vec::new(), pending_dirs, visited: 0 };
+    std::thread::scope(|scope| {
+        if !second.pending_dirs.is_empty() {
+            scope.spawn(|| second.visit_pending());
+        }
+        first.visit_pending();
+    });
+    first.unstored.append(&mut second.unstored);
+    first.unstored
+}
+
+struct Search<'a> {
+    put: &'a BTreeSet<&'a str>,
+    /// Sizes and paths.
+    unstored: Vec<(u64, String)>,
+    /// Directories still to visit.
+    pending_dirs: Vec<(PathBuf, String)>,
+    visited: usize,
+}
+
+impl Search<'_> {
+    fn visit_pending(&mut self) {
+        while let Some((directory, path)) = self.pending_dirs.pop() {
+            self.visit(&directory, &path);
+        }
+    }
+
+    /// Visits a directory. Unreadable entries are skipped, since the step itself succeeded.
+    fn visit(&mut self, directory: &Path, path: &str) {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            self.visited += 1;
+            if self.visited > VISITED_MAX {
+                return;
+            }
+            let Ok(metadata) = entry.metadata() else { continue };
+            let name = entry.file_name();
+            let name = name.to_string_lossy();
+            if is_unmodified_input(&metadata) || name.starts_with('.') || name == PYCACHE_DIR {
+                continue;
+            }
+            let child_path =
+                if path.is_empty() { name.into_owned() } else { format!("{path}/{name}") };
+            if metadata.is_dir() {
+                self.pending_dirs.push((entry.path(), child_path));
+            } else if metadata.is_file() && !self.put.contains(&*child_path) {
+                self.unstored.push((metadata.len(), child_path));
+            }
+        }
+    }
+}
