@@ -106,6 +106,7 @@ fn extensions(context: &RunContext) -> Json {
     let nested = context.nested_files.iter().map(|(file, digest)| (file, digest.to_string()));
     json!({
         "submitter": submitter.map(|submitter| json!({ "name": submitter.name, "role": text(&submitter.role) })),
+        "first_submitted": context.first_submit_time.map(|time| time.rfc3339()),
         "program": text(&context.client),
         "host": text(&context.client_host),
         "notifier": notifier,
