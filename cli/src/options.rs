@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use dagmar_common::graph::parse_bytes;
-use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_common::time::{Span, WallTime};
 

@@ -12,7 +12,6 @@ pub mod large_value;
 pub mod lease;
 pub mod limits;
 pub mod member;
-pub mod metrics;
 pub mod output;
 pub mod parameter;
 pub mod plugin;
@@ -20,6 +19,7 @@ pub mod record;
 pub mod rule_level;
 pub mod schedule;
 pub mod scope;
+pub mod step_metrics;
 #[cfg(test)]
 mod test_random;
 pub mod time;

@@ -11,7 +11,7 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, StartMode, StartedRun};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::list::{ListRunsQuery, RunPage};
+use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, StartedRun, WorkerRegistry};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::record::list::{ListRunsQuery, RunPage};
+use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{NodeCounts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_proto::v1;

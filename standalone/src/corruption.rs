@@ -8,7 +8,7 @@ use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_coordinator::raft::open::OpenError;
 use dagmar_coordinator::raft::store::StoreError;
 use dagmar_runs::deletion_hint;
-use dagmar_worker::records::{DamagedWatermark, FILE, watermark_path};
+use dagmar_worker::trial_records::{DamagedWatermark, FILE, watermark_path};
 
 use super::live_directory::LOG;
 

@@ -10,7 +10,7 @@ use dagmar_common::record::watch::LogText;
 use dagmar_coordinator::live_runs::InterruptedRuns;
 use dagmar_coordinator::raft::open;
 use dagmar_runs::logs::{LiveOutput, LogReader};
-use dagmar_worker::records::{self, Leftovers, OpenTrial};
+use dagmar_worker::trial_records::{self, Leftovers, OpenTrial};
 
 use super::live_directory::{LOG, LOGS};
 use super::{corruption, logs};
@@ -31,8 +31,8 @@ pub fn check_records(live_dir: &Path) -> Result<(), Error> {
     if guarded.is_empty() {
         return Ok(());
     }
-    let path = live_dir.join(records::FILE);
-    records::recreate(&path, &guarded).map_err(|error| Error::storage("write", &path, &error))
+    let path = live_dir.join(trial_records::FILE);
+    trial_records::recreate(&path, &guarded).map_err(|error| Error::storage("write", &path, &error))
 }
 
 fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Error> {
@@ -58,7 +58,7 @@ fn replay(live_dir: &Path, leftovers: Leftovers) -> Result<InterruptedRuns, Erro
 }
 
 fn read_leftovers(live_dir: &Path) -> Result<Leftovers, Error> {
-    Leftovers::read(&live_dir.join(records::FILE))
+    Leftovers::read(&live_dir.join(trial_records::FILE))
         .map_err(|error| corruption::records_error(live_dir, &error))
 }
 

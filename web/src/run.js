@@ -7,7 +7,7 @@ import {
   describeValue, displayRow, formatCounts, formatDateTime, formatDuration, formatExit, isLive,
   isPaused, isRunning, parseDuration, parseTime, routeUrl, statusStyle,
 } from "ui/format";
-import { Graph } from "ui/graph";
+import { Graph } from "ui/embedded_diagram";
 import { Logs } from "ui/logs";
 import { formatRunDuration } from "ui/runs";
 import { Timeline, useNow, useTimeline } from "ui/timeline";

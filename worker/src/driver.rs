@@ -21,8 +21,8 @@ use rustix::io::Errno;
 use crate::eviction::Eviction;
 use crate::executor::process::{ExecutorConfig, TrialRunner};
 use crate::executor::{TrialReport, spawn_failure_outcome};
-use crate::records::{OpenTrial, RecordedTrial};
 use crate::stages::{StagedTrial, Stages, error_text, is_staging_failure};
+use crate::trial_records::{OpenTrial, RecordedTrial};
 
 /// The delay before restarting a supervisor that exited during startup.
 const RESTART_DELAY: Duration = Duration::from_millis(250);

@@ -11,13 +11,13 @@ pub mod logs;
 pub mod mutexes;
 pub mod parent_processes;
 pub mod path_locks;
-pub mod records;
 pub mod reexec;
 mod remove_dir;
 pub mod resources;
 pub mod run_as;
 pub mod stages;
 pub mod supervisor;
+pub mod trial_records;
 mod untrusted_files;
 
 pub mod task;

@@ -4,7 +4,7 @@ use clap::Args;
 use dagmar_api::list_runs;
 use dagmar_common::error::Error;
 use dagmar_common::record::json::{JsonWriter, write_summary};
-use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_daemon::clock;
 

@@ -7,7 +7,7 @@ use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use dagmar_common::error::Error;
 use dagmar_common::record::display::format_count;
-use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunState, RunStatus, RunSummary};
 use dagmar_daemon::terminal::TerminalGuard;
 use dagmar_standalone::signals;

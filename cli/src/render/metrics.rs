@@ -1,8 +1,8 @@
 //! The metrics of a run, with one line for each step that tracked any.
 
-use dagmar_common::metrics;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
+use dagmar_common::step_metrics;
 use dagmar_common::value::Value;
 
 use super::map_items::{Items, RowLimit};
@@ -57,7 +57,7 @@ fn text_of(node: &NodeRecord) -> Option<String> {
 }
 
 fn last_value(value: &Value) -> (String, usize) {
-    let points = metrics::points(value);
+    let points = step_metrics::points(value);
     let last = points.iter().max_by_key(|(at, _)| *at);
     match last {
         Some((Some(_), last)) => (Value::from_json(last).unquoted(), points.len()),

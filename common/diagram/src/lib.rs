@@ -2,7 +2,7 @@
 
 mod formats;
 mod layout;
-mod metrics;
+mod metric_charts;
 mod states;
 mod sugiyama;
 mod svg;
@@ -13,7 +13,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::record::RunLogEntry;
 pub use formats::{dot, json, mermaid};
 use layout::{Diagram, Line, Shape, ShapeKind, diagram};
-pub use metrics::{MetricPanel, metrics_svg};
+pub use metric_charts::{MetricPanel, metrics_svg};
 pub use states::StepStates;
 use svg::svg;
 pub use svg::{DIAGRAM_CSS, SvgLinks, escape_xml};

@@ -1,6 +1,7 @@
 //! The compiled graph: sections of nodes in compressed rows, and the tables they point into.
 
 mod assembler;
+mod backoff;
 mod builder;
 mod codec;
 mod composite;
@@ -21,6 +22,7 @@ mod task;
 mod verifier;
 
 pub use assembler::GraphAssembler;
+pub use backoff::Backoff;
 pub use builder::SectionBuilder;
 pub use codec::{
     DecodeError, decode, decode_at_level, decode_kinds, decode_task, encode, encode_kinds,
@@ -43,9 +45,8 @@ pub use propagate::propagate_between_tasks;
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, NodeKind, Section};
 pub use task::{
-    Backoff, Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction,
-    Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
-    TaskEnvironment,
+    Catalog, ExecutionGuarantees, Function, Notebook, PythonEnvironment, PythonFunction, Resources,
+    Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand, TaskEnvironment,
 };
 
 use crate::ids::{ApprovalNo, CompositeNo, SectionNo, TaskNo};

@@ -1,6 +1,6 @@
 //! Tasks: what a step runs, its environment, its artifacts, and its retry policy and limits.
 
-use super::{ParameterKind, Placement, SecretLocation};
+use super::{Backoff, ParameterKind, Placement, SecretLocation};
 use crate::plugin::Plugin;
 use crate::time::Span;
 
@@ -268,27 +268,6 @@ impl Catalog {
     /// The patterns of all files that the task may find.
     pub fn input_patterns(&self) -> impl Iterator<Item = &String> {
         self.get.iter().chain(&self.on_demand)
-    }
-}
-
-/// The wait before attempt n + 1: `initial * 2^(n-1)`, capped at `max`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Backoff {
-    pub initial: Span,
-    pub max: Span,
-}
-
-impl Backoff {
-    /// The wait after `failed_attempts` failures (at least 1).
-    pub fn delay_after(&self, failed_attempts: u32) -> Span {
-        let doubled =
-            self.initial.0.checked_shl(failed_attempts.saturating_sub(1)).unwrap_or(u64::MAX);
-        let doubled = if doubled >> failed_attempts.saturating_sub(1).min(63) == self.initial.0 {
-            doubled
-        } else {
-            u64::MAX
-        };
-        Span(doubled.min(self.max.0))
     }
 }
 

@@ -8,9 +8,9 @@ pub mod eta;
 #[cfg(test)]
 mod fixture;
 pub mod json;
-pub mod list;
 mod pipeline_description;
 pub mod retry;
+pub mod run_filter;
 mod run_log;
 mod state;
 mod submission;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_api::{RunLog, RunService};
 use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error, sanitize};
-use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::value::Value;
 use dagmar_proto::v1;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::metrics;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::wildcard_path;
+use dagmar_common::step_metrics;
 use dagmar_proto::v1;
 
 use crate::steps::for_each_step;
@@ -21,7 +21,7 @@ pub(crate) fn collect(run_log: RunLog) -> Result<v1::GetMetricsResponse, Error> 
     for_each_step(entries, |step| {
         for (name, value) in &step.outputs {
             let Some(name) = OutputKind::Metric.name_in(name) else { continue };
-            let points = metrics::points(value);
+            let points = step_metrics::points(value);
             count += points.len();
             if count > POINTS_MAX {
                 let run = &record.run_id;

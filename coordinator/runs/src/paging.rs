@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::error::{Code, Error, sanitize};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::list::{ListRunsQuery, RunPage};
+use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 

@@ -12,8 +12,8 @@ use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
 use dagmar_common::record::eta::{self, Eta};
-use dagmar_common::record::list::{ListRunsQuery, RunPage};
 use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 use dagmar_common::record::timeline::{Timeline, TimelineQuery};
 use dagmar_common::record::watch::{
     Explanation, LogFragment, LogQuery, RunChange, RunProgress, WatchDetail,

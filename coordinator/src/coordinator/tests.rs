@@ -8,7 +8,7 @@ use dagmar_common::error::Code;
 use dagmar_common::ids::{LogIndex, RequestId, RunId, Session, StreamNo};
 use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::watch::{RunChange, WatchDetail};
 use dagmar_common::time::BootTime;
 use dagmar_member::StreamEvent;

@@ -24,7 +24,7 @@ const MODULES: [(&str, &str); 16] = [
     ("ui/runs", include_str!("../../../web/src/runs.js")),
     ("ui/timeline", include_str!("../../../web/src/timeline.js")),
     ("ui/logs", include_str!("../../../web/src/logs.js")),
-    ("ui/graph", include_str!("../../../web/src/graph.js")),
+    ("ui/embedded_diagram", include_str!("../../../web/src/embedded_diagram.js")),
     ("ui/history", include_str!("../../../web/src/history.js")),
     ("ui/compare", include_str!("../../../web/src/compare.js")),
     ("ui/schedules", include_str!("../../../web/src/schedules.js")),

@@ -1,7 +1,7 @@
 //! Conversion of run list queries.
 
 use dagmar_common::record::eta::Eta;
-use dagmar_common::record::list::{ListRunsQuery, RunPage};
+use dagmar_common::record::run_filter::{ListRunsQuery, RunPage};
 
 use super::MalformedMessage;
 use super::scalars::{duration, run_status_from_wire, run_status_to_wire, timestamp, wall_time};

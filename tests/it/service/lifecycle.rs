@@ -4,7 +4,7 @@ use dagmar_api::{ApprovalRequest, StartMode, list_runs, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::watch::{LogQuery, RunChange, WatchDetail};
 
 use super::{Target, on_each_backend};

@@ -19,7 +19,7 @@ use super::images;
 use super::reaper::Reaper;
 use super::spec::ContainerSpec;
 use super::terminal::{self, forward_stdin};
-use crate::task::{exports, outputs, variables};
+use crate::task::{exported_variables, outputs, variables};
 
 /// Variables that name the trial's files to mount read-only.
 const INPUT_FILES: [&str; 3] = ["DAGMAR_PARAMETERS", "DAGMAR_LISTS", "DAGMAR_FAILURES"];
@@ -178,7 +178,7 @@ fn mounts(spec: &ContainerSpec) -> std::io::Result<Vec<Mount>> {
     if let Some(output) = env::var_os(OUTPUT).map(PathBuf::from) {
         // The engine mounts only what exists.
         OpenOptions::new().append(true).create(true).open(&output)?;
-        let exports = exports::exports_path(&output);
+        let exports = exported_variables::exports_path(&output);
         mounts.extend(exports.exists().then(|| bind(&exports, false)));
         mounts.push(bind(&output, false));
     }

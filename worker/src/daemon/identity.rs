@@ -10,7 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Incarnation, WorkerId};
 use dagmar_storage::files;
 
-use crate::records;
+use crate::trial_records;
 
 pub const FILE: &str = "worker";
 /// Holds the current records epoch and what it is valid for.
@@ -48,8 +48,9 @@ pub fn next_incarnation(
 /// different file.
 fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> {
     let (path, lock) = (data_dir.join(EPOCH_FILE), lock.metadata()?);
-    let prefix = format!("{worker:032x} {} {}:{} ", records::boot_id()?, lock.dev(), lock.ino());
-    let recorded = if data_dir.join(records::FILE).exists() {
+    let prefix =
+        format!("{worker:032x} {} {}:{} ", trial_records::boot_id()?, lock.dev(), lock.ino());
+    let recorded = if data_dir.join(trial_records::FILE).exists() {
         fs::read_to_string(&path).unwrap_or_default()
     } else {
         String::new()
@@ -113,7 +114,7 @@ mod tests {
     fn the_records_epoch_lasts_until_the_records_are_deleted_or_copied() {
         let (directory, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         let next = |directory: &TempDir| start_worker(directory, None).1;
-        let records = directory.path().join(records::FILE);
+        let records = directory.path().join(trial_records::FILE);
         let first = next(&directory);
         fs::write(&records, "").unwrap();
         let (second, third) = (next(&directory), next(&directory));
@@ -123,7 +124,7 @@ mod tests {
                 && third.has_records_of(second)
         );
         assert!(!first.has_records_of(second) && second.nonce != third.nonce);
-        for name in [FILE, records::FILE, EPOCH_FILE] {
+        for name in [FILE, trial_records::FILE, EPOCH_FILE] {
             fs::copy(directory.path().join(name), copy.path().join(name)).unwrap();
         }
         assert!(!next(&copy).has_records_of(third));

@@ -42,12 +42,12 @@ use crate::driver::{DriverOutput, WorkerDriver};
 use crate::eviction::Eviction;
 use crate::executor::gpus::GpuOffer;
 use crate::executor::process::ExecutorConfig;
-use crate::records::{self, Leftovers};
 use crate::resources;
 use crate::run_as::RunAs;
 use crate::stages::Stages;
 use crate::supervisor::{OnDisconnect, SupervisorClient};
 use crate::task::secrets;
+use crate::trial_records::{self, Leftovers};
 
 /// How often output of running tasks is written to its segments, from where it is uploaded.
 const FLUSH_INTERVAL: Span = Span::from_millis(200);
@@ -460,7 +460,7 @@ fn executor_config(
 pub fn stop_tasks(data_dir: &Path) -> Result<(), Error> {
     prerelease::check_directory(data_dir, [data_dir.join(identity::FILE)])?;
     let _lock = lock_data_dir(data_dir)?;
-    let records = data_dir.join(records::FILE);
+    let records = data_dir.join(trial_records::FILE);
     let leftovers = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;
     let on_disconnect =
         OnDisconnect::Keep { socket: data_dir.join(SOCKET), wait: ADOPTION_TIMEOUT };

@@ -8,7 +8,7 @@ use dagmar_common::graph::{Shell, Task, TaskCommand};
 use dagmar_supervisor::packed::PackedStrings;
 
 use super::TaskLaunch;
-use crate::task::exports;
+use crate::task::exported_variables;
 use crate::task::python::PythonSdk;
 use crate::virtual_environment::VirtualEnvironment;
 
@@ -115,7 +115,7 @@ fn base_command_line(
         TaskCommand::Script { text, shell } => {
             let (text, collects_exports) = match shell {
                 Shell::Sh | Shell::Bash | Shell::ShNoErrexit => {
-                    exports::with_preamble(text, &task.returns)
+                    exported_variables::with_preamble(text, &task.returns)
                 }
                 // Not every language has exports.
                 Shell::Custom(_) => (text.into(), false),

@@ -14,9 +14,9 @@ use super::journal::JournalEntry;
 use super::listener::Listener;
 use super::process::{ExecutorConfig, restore_running};
 use super::trials::{Shared, TrialReport};
-use crate::records::OpenTrial;
 use crate::supervisor::SupervisorMessage;
-use crate::task::exports;
+use crate::task::exported_variables;
+use crate::trial_records::OpenTrial;
 
 /// The name of the file in a worker's directory.
 pub const FILE: &str = "unread";
@@ -62,8 +62,8 @@ pub fn recover(
         let output = trials.environments.output_path(trial.trial.run, *fence);
         let entry = starts.get(fence);
         // Parsing outputs requires the types and parameters of the start message.
-        let is_readable =
-            entry.is_some() || !output.exists() && !exports::exports_path(&output).exists();
+        let is_readable = entry.is_some()
+            || !output.exists() && !exported_variables::exports_path(&output).exists();
         let running = restore_running(config, entry, None, output, None);
         if !started_fences.contains(fence) || !is_readable || running.publishes {
             return false;

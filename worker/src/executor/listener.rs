@@ -19,10 +19,10 @@ use super::trials::{RunningTrial, Shared, TrialReport, spawn_failure_outcome};
 use crate::logs::segments::FinishedLog;
 use crate::logs::tail::Tail;
 use crate::logs::{LogStream, LogText};
-use crate::records::RecordedProcess;
 use crate::stages::EndedTrial;
 use crate::supervisor::SupervisorMessage;
 use crate::task::{outputs, secrets};
+use crate::trial_records::RecordedProcess;
 use crate::virtual_environment::VirtualEnvironment;
 
 pub struct Listener {

@@ -34,14 +34,14 @@ use super::journal::{self, Journal};
 use super::listener::Listener;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
 use crate::logs::segments::LogStore;
-use crate::records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
 use crate::stages::{EndedTrial, Workspace, objects_dir, task_directory};
 use crate::supervisor::{SupervisorClient, SupervisorMark};
 use crate::task::environment::TrialEnvironment;
 use crate::task::python::PythonSdk;
 use crate::task::secret_cache::SecretCaches;
 use crate::task::warm_start::ColdSteps;
-use crate::task::{exports, outputs, secrets};
+use crate::task::{exported_variables, outputs, secrets};
+use crate::trial_records::{self, Leftovers, OpenTrial, RecordedTrial, TrialRecords, with_path};
 use crate::{mutexes, run_as};
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
@@ -90,7 +90,7 @@ impl TrialRunner {
         report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
         let journal = config.root.join(journal::FILE);
-        let records_path = config.root.join(records::FILE);
+        let records_path = config.root.join(trial_records::FILE);
         exit_recovery::wait_for_writer(&config.root);
         let starts = journal::read(&journal).map_err(with_path(&journal))?;
         let mut leftovers = Leftovers::read(&records_path).map_err(with_path(&records_path))?;
@@ -385,7 +385,7 @@ impl TrialRunner {
         if !start.task.catalog.put.is_empty() {
             // While this file exists, an unread exit is not an outcome: the artifacts are not
             // stored.
-            exports::recreate(output)
+            exported_variables::recreate(output)
                 .map_err(|error| StartRefusal::write_failed("the outputs", &error))?;
             return Ok(true);
         }

@@ -19,11 +19,11 @@ use super::gpus::GpuAllocator;
 use super::journal::{Journal, JournalEntry};
 use super::oom::OomDetector;
 use crate::logs::segments::LogStore;
-use crate::records::TrialRecords;
 use crate::stages::{EndedTrial, Workspace};
 use crate::task::environment::{Environments, ScopeKey};
 use crate::task::outputs;
 use crate::task::warm_start::{ColdSteps, StepKey};
+use crate::trial_records::TrialRecords;
 use crate::virtual_environment::VirtualEnvironment;
 
 /// A report of the executor on one of its trials.

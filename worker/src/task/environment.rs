@@ -27,7 +27,7 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::parameters::Parameters;
 use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
-use super::{exports, parameters};
+use super::{exported_variables, parameters};
 use crate::remove_dir::remove_all;
 use crate::run_as;
 use crate::stages::objects_dir;
@@ -201,7 +201,7 @@ impl Environments {
             lchown(dir, Some(user.uid), Some(user.gid))?;
         }
         if collects_exports {
-            exports::create_file(&output)?;
+            exported_variables::create_file(&output)?;
         }
         let id = self.by_key.get_mut(&key).map_or(BASE_ID, |shared| {
             shared.references += 1;

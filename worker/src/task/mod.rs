@@ -2,7 +2,7 @@
 
 mod dotenv;
 pub mod environment;
-pub mod exports;
+pub mod exported_variables;
 pub mod host_inputs;
 pub mod output_error;
 pub mod outputs;

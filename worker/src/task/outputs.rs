@@ -16,12 +16,12 @@ use dagmar_common::limits::{EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_M
 use dagmar_common::output::OutputKind;
 use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
-use dagmar_common::{artifact, code_identity, metrics, parameter};
+use dagmar_common::{artifact, code_identity, parameter, step_metrics};
 use dagmar_storage::files;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::exports;
+use super::exported_variables;
 use super::output_error::{BadOutput, OutputLocation};
 use crate::remove_dir::remove_all;
 use crate::run_as;
@@ -42,7 +42,7 @@ pub fn collect(
     kinds: &ParameterKinds,
 ) -> Result<Vec<OutputValue>, BadOutput> {
     let lines = read(path, OutputLocation::File, VALUES_BYTES_MAX);
-    let exports = parameters.map(|parameters| (exports::exports_path(path), parameters));
+    let exports = parameters.map(|parameters| (exported_variables::exports_path(path), parameters));
     let exported =
         exports.as_ref().map(|(path, _)| read(path, OutputLocation::Exports, EXPORTS_BYTES_MAX));
     let lines = lines?.map_or_else(|| Ok(Vec::new()), |bytes| parse(&bytes, kinds))?;
@@ -54,7 +54,7 @@ pub fn collect(
         reason: "was deleted before the script ended; keep the directory of $DAGMAR_OUTPUT".into(),
     };
     let exported = exported.ok_or_else(deleted)?;
-    let mut merged = exports::outputs(&exported, parameters, returns, kinds)?;
+    let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
     // A line of the file wins over a variable.
     merged.extend(lines.into_iter().map(|output| (output.key.to_string(), output)));
     let merged: Vec<OutputValue> = merged.into_values().collect();
@@ -132,7 +132,7 @@ pub fn read_identities(path: &Path) -> Vec<OutputValue> {
 pub fn remove(path: &Path, collects_exports: bool) {
     remove_one(path);
     if collects_exports {
-        remove_one(&exports::exports_path(path));
+        remove_one(&exported_variables::exports_path(path));
     }
 }
 
@@ -186,7 +186,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             };
             match way {
                 Some(precedence) => add(name, precedence, value),
-                None => others.push(metrics::output(name, value)),
+                None => others.push(step_metrics::output(name, value)),
             }
             continue;
         }
@@ -501,7 +501,7 @@ mod tests {
         let path = directory.path().join("out");
         let create = |lines: &str, exports: &str| {
             fs::write(&path, lines).unwrap();
-            fs::write(exports::exports_path(&path), exports).unwrap();
+            fs::write(exported_variables::exports_path(&path), exports).unwrap();
             let collected =
                 collect(&path, Some(&Scope::default()), &[], &ParameterKinds::default());
             remove(&path, true);
@@ -526,7 +526,7 @@ mod tests {
         };
         let bad = refused();
         assert!(bad.starts_with("what this script exports: was deleted"), "{bad}");
-        fs::create_dir(exports::exports_path(&path)).unwrap();
+        fs::create_dir(exported_variables::exports_path(&path)).unwrap();
         let bad = refused();
         assert!(bad.starts_with("what this script exports: is no plain file"), "{bad}");
     }

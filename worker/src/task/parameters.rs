@@ -11,7 +11,7 @@ use dagmar_common::scope::Scope;
 use dagmar_common::value::Value;
 use dagmar_supervisor::packed::{PackedStrings, is_valid_name};
 
-use super::exports;
+use super::exported_variables;
 
 /// Parameters by name.
 pub type Parameters = BTreeMap<Arc<str>, Value>;
@@ -125,7 +125,7 @@ fn variables_size(name: &str, json: &str, bare: Option<&str>) -> usize {
 
 /// Whether a shell accepts the name as a variable, and no program depends on it.
 fn is_plain_name(name: &str) -> bool {
-    exports::is_variable_name(name) && !is_reserved(name)
+    exported_variables::is_variable_name(name) && !is_reserved(name)
 }
 
 #[cfg(test)]

@@ -25,7 +25,6 @@ macro_rules! package {
 const PACKAGE: [(&str, &str); 35] = package![
     "__init__.py",
     "_aliases.py",
-    "_api.py",
     "_catalog.py",
     "_cli.py",
     "_coercion.py",
@@ -53,6 +52,7 @@ const PACKAGE: [(&str, &str); 35] = package![
     "_preload.py",
     "_runner.py",
     "_runs.py",
+    "_step_api.py",
     "_steps.py",
     "_warm.py",
     "_yaml.py",

@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use dagmar_common::code_identity::PINNED_IMAGE_VARIABLE;
 use dagmar_common::graph::Task;
-use dagmar_common::{metrics, parameter};
+use dagmar_common::{parameter, step_metrics};
 use serde_json::{Map, Value as Json};
 
 /// Set for the steps of a cluster, and not for those of a local run.
@@ -43,7 +43,7 @@ pub const PYTHON_UNBUFFERED: &str = "PYTHONUNBUFFERED";
 
 /// Whether only we set a variable, so that no step inherits it from its worker.
 pub fn is_reserved(name: &str) -> bool {
-    RESERVED.contains(&name) || parameter::is_variable(name) || metrics::is_variable(name)
+    RESERVED.contains(&name) || parameter::is_variable(name) || step_metrics::is_variable(name)
 }
 
 /// Whether a step needs a variable wherever it runs: in a container, too.

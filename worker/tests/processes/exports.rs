@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use dagmar_common::lease::{ExitReason, OutputSource, TrialStatus};
-use dagmar_worker::task::{exports, outputs};
+use dagmar_worker::task::{exported_variables, outputs};
 
 use crate::fixture::{Fixture, scope, script};
 
@@ -33,12 +33,12 @@ fn check(text: &str, expected: Result<&[(&str, &str)], &str>) {
     let fixture = Fixture::new();
     let dir = fixture.root.join("here");
     let parameters = scope(&PARAMETERS);
-    let (prepared, has_preamble) = exports::with_preamble(text, &[]);
+    let (prepared, has_preamble) = exported_variables::with_preamble(text, &[]);
     assert!(has_preamble, "{text}");
     for shell in ["/bin/dash", "/bin/bash"].into_iter().filter(|shell| Path::new(shell).exists()) {
         let plain = run(shell, text, &dir);
         // A script that ran before may have put something else in the place of the file.
-        let _ = exports::create_file(&dir.join("it's output"));
+        let _ = exported_variables::create_file(&dir.join("it's output"));
         let instrumented = run(shell, &prepared, &dir);
         let observed = |output: &Output| {
             let streams = [&output.stdout, &output.stderr];

@@ -10,7 +10,7 @@ use dagmar_common::lease::TrialStatus;
 use dagmar_supervisor::procfs;
 use dagmar_worker::executor::TrialReport;
 use dagmar_worker::executor::process::TrialRunner;
-use dagmar_worker::records::{self, Leftovers};
+use dagmar_worker::trial_records::{self, Leftovers};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -175,7 +175,7 @@ pub fn a_sweep_kills_the_orphans_of_a_dead_worker_and_supervisor() {
     victim.child.wait().unwrap();
     procfs::kill(supervisor);
     assert!(!live_pids(&victim.sign).is_empty());
-    let sweep = || Leftovers::read(&victim.root.path().join(records::FILE)).unwrap().sweep();
+    let sweep = || Leftovers::read(&victim.root.path().join(trial_records::FILE)).unwrap().sweep();
     assert!(sweep() >= 15);
     assert!(live_pids(&victim.sign).is_empty());
     assert_eq!(sweep(), 0);

@@ -2,9 +2,9 @@
 
 use dagmar_common::artifact::ArtifactFile;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::metrics;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunRecord, display};
+use dagmar_common::step_metrics;
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 
@@ -163,7 +163,7 @@ fn node_rows(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
         "metrics" => {
             let metrics = node.outputs.iter().filter_map(|(name, value)| {
                 let name = OutputKind::Metric.name_in(name)?;
-                let points = metrics::points(value).into_iter();
+                let points = step_metrics::points(value).into_iter();
                 Some(points.map(move |(position, value)| {
                     let number = value.as_f64().map(|number| number.to_string());
                     let string = value.as_str().map_or_else(|| value.to_string(), str::to_owned);

@@ -36,7 +36,8 @@ fn a_segment_round_trips_and_corruption_is_detected() {
 
 /// Reads a golden file, after writing it if `DAGMAR_WRITE_GOLDEN` is set.
 fn golden(file_name: &str, bytes: &[u8]) -> Vec<u8> {
-    let path = format!("{}/src/record/segment/golden/{file_name}", env!("CARGO_MANIFEST_DIR"));
+    let path =
+        format!("{}/src/record/archive_format/golden/{file_name}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("DAGMAR_WRITE_GOLDEN").is_some() {
         std::fs::write(&path, bytes).unwrap();
     }

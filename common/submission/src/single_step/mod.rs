@@ -17,7 +17,7 @@ use dagmar_common::graph::{
 use dagmar_common::ids::{Digest, NodeNo, RunId, SectionNo, TaskNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter;
-use dagmar_common::record::list::ListRunsQuery;
+use dagmar_common::record::run_filter::ListRunsQuery;
 use dagmar_common::record::{RunLogEntry, display, unfold};
 use dagmar_common::value::Value;
 use dagmar_compiler::{CompiledPipeline, PipelineSource};

@@ -1,12 +1,12 @@
 //! Applies one log entry to the state: its commands, due timers, the agenda, and scheduling.
 
 mod decisions;
-mod lease_expiry;
 mod outcomes;
 mod restore;
 mod retry_step;
 mod runs;
 mod submit;
+mod worker_loss;
 mod workers;
 
 use crate::command::{Command, CommandBatch, LogPosition};

@@ -8,7 +8,7 @@ use dagmar_common::limits::LARGE_VALUE_BYTES;
 use dagmar_common::record::{ApprovalDecision, NodeStatus};
 
 use super::records::FrameLocation;
-use crate::state::group::GroupRow;
+use crate::state::composite::GroupRow;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::RunRow;
 

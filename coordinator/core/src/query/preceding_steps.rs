@@ -9,8 +9,8 @@ use dagmar_common::value::Value;
 
 use super::records::FrameLocation;
 use crate::rules::map_items;
+use crate::state::composite::GroupRow;
 use crate::state::frame::FrameFlags;
-use crate::state::group::GroupRow;
 use crate::state::node::{NONE, NodeFlags, NodeSummary};
 use crate::state::run::{RunRow, StopReason, StoredContext};
 

@@ -8,8 +8,8 @@ use dagmar_common::lease::MapNames;
 use dagmar_common::scope::{Rank, Scope, ValueView};
 use dagmar_common::value::Value;
 
+use crate::state::composite::GroupRow;
 use crate::state::frame::FrameRow;
-use crate::state::group::GroupRow;
 use crate::state::node::NONE;
 use crate::state::run::RunRow;
 

@@ -15,8 +15,8 @@ use dagmar_common::value::Value;
 use crate::query::scope;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::{RunTurn, map_items};
+use crate::state::composite::{GroupRow, ItemRange, MergeState, Phase};
 use crate::state::frame::FrameFlags;
-use crate::state::group::{GroupRow, ItemRange, MergeState, Phase};
 use crate::state::node::{EndReason, NONE, NodeSummary};
 use crate::state::run::{AgendaItem, RunRow};
 

@@ -9,7 +9,7 @@ use dagmar_common::value::Value;
 
 use crate::rules::RunTurn;
 use crate::rules::node_end::{output_source_of, rank_of};
-use crate::state::group::{GroupRow, MergedValue, Phase};
+use crate::state::composite::{GroupRow, MergedValue, Phase};
 use crate::state::run::AgendaItem;
 
 impl RunTurn<'_> {

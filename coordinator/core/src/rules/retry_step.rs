@@ -11,8 +11,8 @@ use dagmar_common::record::{NodeCounts, NodeStatus};
 use dagmar_common::scope::ValueView;
 
 use crate::rules::RunTurn;
+use crate::state::composite::Phase;
 use crate::state::frame::{FrameFlags, FrameRow};
-use crate::state::group::Phase;
 use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
 use crate::state::run::{AgendaItem, RunRow};
 

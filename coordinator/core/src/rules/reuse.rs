@@ -6,7 +6,7 @@ use dagmar_common::record::{NodeRecord, NodeStatus};
 use dagmar_common::scope::ValueView;
 
 use crate::rules::{RunTurn, map_items};
-use crate::state::group::ItemRange;
+use crate::state::composite::ItemRange;
 use crate::state::node::{EndReason, NONE, NodeSummary};
 
 impl RunTurn<'_> {

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::column::{Freeze, Page};
+use super::cow_table::{Freeze, Page};
 
 /// Rows keep their numbers; a page is dropped with its last row.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::scope::ValueView;
 
-use super::column::Freeze;
+use super::cow_table::Freeze;
 use super::node::NONE;
 
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::ids::{Fence, WorkerNo};
 
-use super::column::{Column, Freeze, Page};
+use super::cow_table::{Column, Freeze, Page};
 
 /// The bits above this one hold the restore epoch of a fence, those below a counter.
 const EPOCH_SHIFT: u32 = 48;

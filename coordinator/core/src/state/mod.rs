@@ -1,10 +1,10 @@
 //! The replicated state: the result of all applied entries, and nothing else.
 
 pub(crate) mod check;
-pub(crate) mod column;
+pub(crate) mod composite;
+pub(crate) mod cow_table;
 pub(crate) mod fifo;
 pub(crate) mod frame;
-pub(crate) mod group;
 pub(crate) mod imported;
 pub(crate) mod lease;
 pub(crate) mod node;
@@ -18,7 +18,7 @@ pub(crate) mod worker;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-use column::{Column, Freeze};
+use cow_table::{Column, Freeze};
 use dagmar_common::ids::{ClusterId, Digest, LogIndex, RunId, RunNo, WorkerId, WorkerNo};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{LogTime, WallTime};

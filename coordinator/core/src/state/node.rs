@@ -3,7 +3,7 @@
 use dagmar_common::record::NodeStatus;
 use dagmar_common::scope::ValueView;
 
-use super::column::Freeze;
+use super::cow_table::Freeze;
 
 /// The empty link: no row.
 pub(crate) const NONE: u32 = u32::MAX;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use dagmar_common::ids::{Digest, RequestId};
 use dagmar_common::time::{LogTime, Span};
 
-use super::column::Freeze;
+use super::cow_table::Freeze;
 use super::fifo::Fifo;
 use crate::effect::Reply;
 

@@ -13,9 +13,9 @@ use dagmar_common::scope::{Rank, Scope};
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_common::value::Value;
 
-use super::column::{Column, Freeze};
+use super::composite::GroupRow;
+use super::cow_table::{Column, Freeze};
 use super::frame::FrameRow;
-use super::group::GroupRow;
 use super::imported::ImportedSteps;
 use super::node::{NONE, NodeFlags, NodeRow, NodeSummary};
 use super::trial::TrialRow;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use dagmar_common::ids::RunNo;
 use dagmar_common::time::LogTime;
 
-use super::column::{Column, Freeze};
+use super::cow_table::{Column, Freeze};
 use super::node::NONE;
 
 #[derive(Clone, Debug, Default)]

@@ -8,7 +8,7 @@ use dagmar_common::record::AttemptStatus;
 use dagmar_common::scope::ValueView;
 use dagmar_common::time::{Span, WallTime};
 
-use super::column::Freeze;
+use super::cow_table::Freeze;
 
 #[derive(Clone, Debug)]
 pub(crate) struct TrialRow {

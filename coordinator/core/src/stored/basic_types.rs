@@ -10,7 +10,7 @@ use dagmar_common::ids::{
 use dagmar_common::time::{LogTime, Span, WallTime};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
-use crate::state::column::Column;
+use crate::state::cow_table::Column;
 
 /// Stores a struct as a sequence of its fields. Their order is the stored format and never changes.
 /// Fields added by a later version follow, as in `{ a, b; 2: c }`, and get their default in older

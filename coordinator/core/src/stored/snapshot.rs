@@ -10,7 +10,7 @@ use dagmar_common::ids::{Digest, RunId};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::placement::WaitingRun;
-use crate::state::column::Freeze;
+use crate::state::cow_table::Freeze;
 use crate::state::lease::LeaseRow;
 use crate::state::run::SharedGraph;
 use crate::state::{RunLocation, RunTable, State};

@@ -10,7 +10,7 @@ use dagmar_replica::{HardState, LogEntry, PersistRequest, RecoveredLog, Snapshot
 use tempfile::TempDir;
 
 use super::file::FileOperation;
-use super::local::LocalLogStore;
+use super::local_store::LocalLogStore;
 use super::{LogOwner, RaftLogStore, SnapshotStore};
 
 const OWNER: LogOwner =

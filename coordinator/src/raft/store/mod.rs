@@ -6,7 +6,7 @@ mod directory;
 mod error;
 mod file;
 mod format;
-mod local;
+mod local_store;
 mod lock;
 mod log;
 mod snapshots;
@@ -21,7 +21,7 @@ use dagmar_replica::durable::EntryKind;
 use dagmar_replica::{LogEntry, PersistRequest, RecoveredLog, SnapshotMeta, WriteToken};
 pub use error::StoreError;
 pub use format::LogOwner;
-pub use local::{LocalLogStore, OpenedStore, StoreContents};
+pub use local_store::{LocalLogStore, OpenedStore, StoreContents};
 pub use snapshots::{CHUNK_BYTES_MAX, LocalSnapshots, read_file};
 
 /// The log of one replica. After its first error a store refuses everything: whether that write is

@@ -6,7 +6,7 @@ classes are imported lazily.
 
 from typing import TYPE_CHECKING
 
-from dagmar._api import (
+from dagmar._step_api import (
     NotFound,
     end_interactive_session,
     get_experiment_tracker_context,

@@ -19,12 +19,12 @@ use crate::executor::journal::{self, Journal, JournalEntry};
 use crate::executor::listener::Listener;
 use crate::executor::trials::{RunningTrial, Shared, TrialReport, Trials};
 use crate::logs::segments::LogStore;
-use crate::records::{self, Leftovers, OpenTrial, RecordedProcess, TrialRecords};
 use crate::stages::{Stages, Workspace, task_directory};
 use crate::supervisor::{AdoptableSupervisor, SupervisorClient};
 use crate::task::environment::ScopeKey;
 use crate::task::warm_start::ColdSteps;
-use crate::task::{exports, secrets};
+use crate::task::{exported_variables, secrets};
+use crate::trial_records::{self, Leftovers, OpenTrial, RecordedProcess, TrialRecords};
 
 impl TrialRunner {
     /// Takes over the supervisor of an earlier daemon with all that runs there. If it is gone, what
@@ -36,7 +36,7 @@ impl TrialRunner {
         report: impl FnMut(Vec<TrialReport>) + Send + 'static,
     ) -> io::Result<Self> {
         let logs = Arc::new(LogStore::open(&config.root.join("logs"))?);
-        let leftovers = Leftovers::read(&config.root.join(records::FILE))?;
+        let leftovers = Leftovers::read(&config.root.join(trial_records::FILE))?;
         let mark = leftovers.mark().cloned();
         let adoptable =
             mark.map(|mark| SupervisorClient::connect(mark, cpu_millis, &config.on_disconnect));
@@ -104,7 +104,7 @@ fn adopt(
     }
     let first = starts.values().map(|entry| entry.segment).min().unwrap_or(u32::MAX);
     logs.resume(&adopted.keys().copied().collect(), first)?;
-    let records = config.root.join(records::FILE);
+    let records = config.root.join(trial_records::FILE);
     let trials = Trials {
         running,
         environments,
@@ -159,7 +159,7 @@ pub(in crate::executor) fn restore_running(
         task_secrets.masks()
     };
     let masks = start.and_then(secrets);
-    let collects_exports = exports::exports_path(&output).exists();
+    let collects_exports = exported_variables::exports_path(&output).exists();
     RunningTrial {
         key: ScopeKey::default(),
         output,

@@ -4,8 +4,8 @@ use dagmar_common::graph::NodeKind;
 use dagmar_common::record::{NodeCounts, NodeStatus};
 
 use super::holds;
+use crate::state::composite::Phase;
 use crate::state::frame::FrameRow;
-use crate::state::group::Phase;
 use crate::state::node::{NONE, NodeFlags};
 use crate::state::run::RunRow;
 

@@ -8,7 +8,7 @@ use dagmar_common::record::NodeCounts;
 use dagmar_common::scope::{Scope, ValueView};
 use dagmar_common::value::Value;
 
-use super::column::{Column, Freeze};
+use super::cow_table::{Column, Freeze};
 use super::node::NONE;
 
 /// The frames of one composite node. Those before `next` are open or have ended; later ones cost

@@ -15,10 +15,10 @@ use dagmar_common::graph::{ParameterKinds, Return, ReturnKind};
 use dagmar_common::ids::Digest;
 use dagmar_common::large_value;
 use dagmar_common::lease::{OutputSource, OutputValue};
-use dagmar_common::metrics::{self, TrackedMetrics};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::scope::Scope;
+use dagmar_common::step_metrics::{self, TrackedMetrics};
 use dagmar_common::value::Value;
 use dagmar_storage::files;
 
@@ -203,7 +203,7 @@ fn metrics_in(
     }
     let returned = returns.iter().filter(|entry| entry.kind == ReturnKind::Metric);
     let returned = returned.filter_map(|entry| Some((&entry.name, outputs.get(&entry.name)?)));
-    let returned = returned.map(|(name, output)| metrics::output(name, output.value.clone()));
+    let returned = returned.map(|(name, output)| step_metrics::output(name, output.value.clone()));
     tracked.outputs().chain(returned).collect()
 }
 
@@ -229,7 +229,7 @@ fn parse_variables(
         };
         let Some(equals) = word.iter().position(|byte| *byte == b'=') else { continue };
         let Ok(name) = std::str::from_utf8(&word[..equals]) else { continue };
-        let is_reserved = parameter::is_variable(name) || metrics::is_variable(name);
+        let is_reserved = parameter::is_variable(name) || step_metrics::is_variable(name);
         if is_reserved || returns.iter().any(|entry| entry.name == name) {
             if is_list {
                 let reason = "is an array of the shell; write JSON to $DAGMAR_OUTPUT, such as \
