@@ -27,7 +27,7 @@ fn write_log(live: &LiveRun) {
 
 fn spawn_claimant(project: &Project) -> (std::process::Child, bool) {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "live::tests::a_process_that_claims", "--nocapture"])
+        .args(["--exact", "live_directory::tests::a_process_that_claims", "--nocapture"])
         .env("DAGMAR_TEST_CLAIM_IN", project.root())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -53,3 +53,33 @@ fn failed_run() {
         ],
     );
 }
+
+#[test]
+fn retried_run() {
+    let project = TestProject::with(ETL);
+    assert_eq!(project.dagmar(&["run", "--run-id", "etl-1"]).code, Some(1));
+    project.write("pipeline.yaml", &ETL.replace("exit 3", "true"));
+    let commands = ["retry etl-1 --dry-run", "retry etl-1", "logs etl-1/load", "retry etl-1"];
+    assert_session("retried_run", &project, &commands);
+}
+
+#[test]
+fn parameters_and_metrics() {
+    let project = TestProject::with(
+        "
+parameters: {rate: 0.1}
+steps:
+  fit: {command: 'export DAGMAR_TRACK_loss=$rate; echo model=m-$rate >> $DAGMAR_OUTPUT'}
+  publish: {needs: [fit], command: 'echo $model'}
+",
+    );
+    let commands = [
+        "graph pipeline.yaml",
+        "run -q --run-id slow",
+        "run -q --run-id fast -p rate=0.3",
+        "run -p rate=high",
+        "metrics slow fast",
+        "diff slow fast",
+    ];
+    assert_session("parameters_and_metrics", &project, &commands);
+}
