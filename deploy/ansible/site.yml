@@ -1,5 +1,5 @@
 # Installs a Dagmar cluster: ansible-playbook -i inventory deploy/ansible/site.yml
-# Hosts stand in the groups `coordinators` (one or three) and `workers`. docs/deploy.md explains the
+# Hosts are in the groups `coordinators` (one or three) and `workers`. docs/deploy.md explains the
 # variables.
 - name: Coordinators
   hosts: coordinators
@@ -10,8 +10,8 @@
         name: dagmar
         tasks_from: coordinator
 
-# The others go on meanwhile. If one does not get ready, the next keeps its old program.
-- name: New programs and options of coordinators, one host after another
+# The others keep serving. If one does not become ready, the next keeps its old binary.
+- name: Rolling restart of the coordinators
   hosts: coordinators
   become: true
   serial: 1

@@ -1,11 +1,11 @@
-# Two images of Dagmar from one file. docs/deploy.md says where the program beside it comes from.
+# Two images of Dagmar from one file. docs/deploy.md says where the binary comes from.
 FROM debian:12-slim AS system
-# The authorities that sign the certificates of object stores.
+# CA certificates, for TLS connections to object stores.
 RUN [ -e /etc/ssl/certs/ca-certificates.crt ] || { \
   apt-get update && apt-get install --yes --no-install-recommends ca-certificates && \
   rm -r /var/lib/apt/lists; }
 
-# The coordinator starts no other programs: its image has only its own, and a C library.
+# The coordinator starts no other programs: its image has only the binary and a C library.
 FROM scratch AS coordinator
 COPY --from=system /lib64/ld-linux-x86-64.so.2 /lib64/
 COPY --from=system \

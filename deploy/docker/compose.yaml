@@ -19,7 +19,7 @@ services:
       test: [CMD, /usr/bin/dagmar, ls, --on, 127.0.0.1]
       interval: 2s
 
-  # Writes a token with which workers join, and ends.
+  # Writes a token with which workers join, and exits.
   invitation:
     <<: *beside
     # The first service with this image builds it; else Compose would ask a registry.
@@ -40,7 +40,7 @@ services:
     depends_on:
       invitation: {condition: service_completed_successfully}
 
-  # For people: PROJECT=~/reports docker compose run --rm client run report.yaml
+  # The CLI: PROJECT=~/reports docker compose run --rm client run report.yaml
   client:
     <<: *beside
     profiles: [client]

@@ -36,7 +36,7 @@ job "dagmar-workers" {
     task "worker" {
       # Steps run as processes of the host, with the programs that are installed there.
       driver = "raw_exec"
-      # With SIGTERM its steps would go on, and nobody would be left to watch them.
+      # With SIGTERM its steps would keep running unsupervised.
       kill_signal  = "SIGINT"
       kill_timeout = "60s"
 

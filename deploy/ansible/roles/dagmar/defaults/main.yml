@@ -1,16 +1,16 @@
-# The program on the machine where Ansible runs; deploy/packages/build makes it.
+# The binary on the control node; deploy/packages/build builds it.
 dagmar_program: "{{ role_path }}/../../../../target/packages/dagmar"
 
 # The port of the coordinators, for workers and clients.
 dagmar_port: 7420
 
-# The coordinators as workers and other coordinators reach them.
+# The addresses at which workers and other coordinators reach the coordinators.
 dagmar_addresses: >-
   {%- for host in groups['coordinators'] -%}
   {{ hostvars[host].ansible_host | default(host) }}:{{ dagmar_port }}{{ '' if loop.last else ',' }}
   {%- endfor -%}
 
-# The store for files, which three coordinators need: s3://BUCKET/PREFIX. Its credentials are
+# The object store, which three coordinators need: s3://BUCKET/PREFIX. Its credentials are
 # variables of the services, such as AWS_ACCESS_KEY_ID.
 dagmar_store: ""
 dagmar_environment: {}

@@ -1,4 +1,4 @@
-# Copies the authority of the cluster to coordinators without one: new hosts, and wiped ones.
+# Copies the cluster's certificate authority (CA) to new and wiped coordinators.
 - name: Create the data directory
   ansible.builtin.file:
     path: /var/lib/dagmar
@@ -7,9 +7,9 @@
     group: dagmar
     mode: "0700"
 
-# Also on hosts that --limit leaves out: with an authority of its own, a wiped host would never find
-# back to the others.
-- name: Look for the authority on all coordinators
+# Also on hosts that --limit leaves out: with a CA of its own, a wiped host could never rejoin
+# the others.
+- name: Look for the CA on all coordinators
   ansible.builtin.stat:
     path: /var/lib/dagmar/authority.pem
   loop: "{{ groups['coordinators'] }}"
@@ -17,7 +17,7 @@
   register: dagmar_authority
   ignore_unreachable: true
 
-- name: Name the hosts that have it, and those that do not answer
+- name: List the hosts that have it, and the unreachable ones
   ansible.builtin.set_fact:
     dagmar_have: >-
       {{ dagmar_authority.results | selectattr('stat', 'defined') | selectattr('stat.exists')
@@ -25,7 +25,7 @@
     dagmar_silent: >-
       {{ dagmar_authority.results | selectattr('stat', 'undefined') | map(attribute='item') }}
 
-- name: Refuse a new authority while a host that does not answer may have one
+- name: Refuse to create a CA while an unreachable host may have one
   ansible.builtin.assert:
     that: dagmar_have != [] or dagmar_silent == []
     fail_msg: >-
@@ -37,7 +37,7 @@
   ansible.builtin.set_fact:
     dagmar_authority_host: "{{ (dagmar_have + ansible_play_hosts) | first }}"
 
-- name: Make the authority of a new cluster
+- name: Create the CA of a new cluster
   ansible.builtin.command:
     argv: [runuser, -u, dagmar, --, dagmar, coordinator, init, --data, /var/lib/dagmar]
     creates: /var/lib/dagmar/authority.pem
@@ -47,7 +47,7 @@
   when: >-
     inventory_hostname not in dagmar_have + [dagmar_authority_host] and not ansible_check_mode
   block:
-    - name: Read the authority
+    - name: Read the CA
       ansible.builtin.slurp:
         src: "/var/lib/dagmar/{{ item }}"
       loop: [authority.key, authority.pem]
@@ -55,8 +55,8 @@
       register: dagmar_files
       no_log: true
 
-    # The certificate comes last: a coordinator without it makes an authority of its own.
-    - name: Write the authority
+    # The certificate comes last: a coordinator without it creates its own CA.
+    - name: Write the CA
       ansible.builtin.copy:
         content: "{{ item.content | b64decode }}"
         dest: "/var/lib/dagmar/{{ item.item }}"

@@ -1,4 +1,4 @@
-- name: Ask for a store, without which several coordinators cannot work
+- name: Require a shared store for several coordinators
   ansible.builtin.assert:
     that: groups['coordinators'] | length == 1 or dagmar_store != ''
     fail_msg: "Set dagmar_store to s3://BUCKET/PREFIX, or list one coordinator."
@@ -15,7 +15,7 @@
       {{ '--store ' + dagmar_store if dagmar_store != '' else '' }}
       {{ dagmar_coordinator_options }}
 
-- name: Give all coordinators the same authority
+- name: Give all coordinators the same CA
   ansible.builtin.import_tasks: authority.yml
   when: groups['coordinators'] | length > 1
 

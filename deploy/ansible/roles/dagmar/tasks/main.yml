@@ -1,3 +1,3 @@
-- name: Say which part of the role is meant
+- name: Require tasks_from
   ansible.builtin.fail:
     msg: "Import this role with `tasks_from: coordinator` or `tasks_from: worker`, as site.yml does."

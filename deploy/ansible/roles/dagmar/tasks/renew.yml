@@ -2,7 +2,7 @@
   ansible.builtin.import_tasks: restart.yml
   vars:
     dagmar_service: coordinator
-    dagmar_began: /var/lib/dagmar/address
+    dagmar_start_marker: /var/lib/dagmar/address
 
 - name: Wait until the coordinator has a vote and has caught up
   ansible.builtin.uri:

@@ -1,9 +1,9 @@
-# Restarts a service whose program, unit or options are newer than its last start, at which it writes
-# the file `dagmar_began`. So the playbook also finds what an earlier run of it did not get to. The
+# Restarts a service whose binary, unit or options are newer than its last start, at which it writes
+# the file `dagmar_start_marker`. The playbook thus also catches up after an interrupted run. The
 # file is missing if somebody has removed the data of a running service.
 - name: Look for the last start of the service
   ansible.builtin.stat:
-    path: "{{ dagmar_began }}"
+    path: "{{ dagmar_start_marker }}"
   register: dagmar_start
 
 - name: Look for files that are newer than the service
@@ -15,7 +15,7 @@
       - "/etc/dagmar/{{ 'token' if dagmar_service == 'worker' else dagmar_service }}"
       - "/etc/systemd/system/dagmar-{{ dagmar_service }}.service"
       - -newer
-      - "{{ dagmar_began }}"
+      - "{{ dagmar_start_marker }}"
   register: dagmar_newer
   changed_when: false
   # With --check there may be no service yet.

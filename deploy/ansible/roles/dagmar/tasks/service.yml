@@ -1,5 +1,5 @@
-# Installs the program, and one service with its user and its options: `dagmar_service` names it.
-- name: Copy the program
+# Installs the binary, and one service with its user and its options: `dagmar_service` names it.
+- name: Copy the binary
   ansible.builtin.copy:
     src: "{{ dagmar_program }}"
     dest: /usr/bin/dagmar
@@ -15,7 +15,7 @@
     create_home: false
     shell: /usr/sbin/nologin
 
-- name: Create the directory of the options
+- name: Create the configuration directory
   ansible.builtin.file:
     path: /etc/dagmar
     state: directory

@@ -1,4 +1,4 @@
-- name: Start the service, also after a boot
+- name: Start and enable the service
   ansible.builtin.systemd:
     name: "dagmar-{{ dagmar_service }}"
     enabled: true

@@ -5,7 +5,7 @@
     # The user of steps. The daemon is root, and keeps its key from them.
     dagmar_user: dagmar-task
     dagmar_home: /var/lib/dagmar-worker/work
-    dagmar_began: /var/lib/dagmar-worker/worker
+    dagmar_start_marker: /var/lib/dagmar-worker/worker
     dagmar_options: >-
       --join {{ dagmar_addresses }} --token-file /etc/dagmar/token {{ dagmar_worker_options }}
 
@@ -14,7 +14,7 @@
     path: /var/lib/dagmar-worker/certificate.pem
   register: dagmar_certificate
 
-- name: Ask the worker whether its cluster takes it
+- name: Check whether the cluster accepts this worker
   ansible.builtin.command: systemctl show --property StatusText --value dagmar-worker
   register: dagmar_status
   until: dagmar_status.stdout is search('works for|removed from this cluster|another cluster')
@@ -24,8 +24,8 @@
   ignore_errors: true
   when: dagmar_certificate.stat.exists and not ansible_check_mode
 
-# Also one that was removed, or whose coordinators have begun anew.
-- name: Let a new worker in
+# Also one that was removed, or whose cluster was recreated.
+- name: Enroll a new worker
   when: >-
     not ansible_check_mode and (not dagmar_certificate.stat.exists
     or dagmar_status.stdout | default('') is search('removed from this cluster|another cluster'))
@@ -60,12 +60,12 @@
   ansible.builtin.import_tasks: start.yml
   vars: *service
 
-# Running steps go on meanwhile.
+# Running steps survive the restart.
 - name: Restart the service if something has changed
   ansible.builtin.import_tasks: restart.yml
   vars: *service
 
-- name: Wait until the worker works for the cluster
+- name: Wait until the worker has joined
   ansible.builtin.command: systemctl show --property StatusText --value dagmar-worker
   register: dagmar_status
   until: dagmar_status.stdout is match('works for')

@@ -1,5 +1,5 @@
-# Three coordinators on one machine, of which any may die:
-# docker compose --file three.yaml up --detach --scale worker=2
+# Three coordinators on one machine, which tolerate the loss of one:
+# docker compose --file compose.ha.yaml up --detach --scale worker=2
 version: "3.8"
 
 x-coordinator: &coordinator
@@ -18,7 +18,7 @@ x-coordinator: &coordinator
     authority: {condition: service_completed_successfully}
 
 services:
-  # Gives all coordinators the same authority, and ends.
+  # Gives all coordinators the same certificate authority, and exits.
   authority:
     image: dagmar-worker
     build: {context: ., target: worker}
@@ -48,7 +48,7 @@ services:
     ports: ["7422:7420"]
     volumes: ["c3:/data", "store:/store"]
 
-  # Writes a token with which workers join, lets the client in, and ends.
+  # Writes a token with which workers join, enrolls the client, and exits.
   invitation:
     image: dagmar-worker
     network_mode: "service:c2"
@@ -75,7 +75,7 @@ services:
     depends_on:
       invitation: {condition: service_completed_successfully}
 
-  # For people: PROJECT=~/reports docker compose --file three.yaml run --rm client run report.yaml
+  # The CLI: PROJECT=~/reports docker compose --file compose.ha.yaml run --rm client run report.yaml
   client:
     image: dagmar-worker
     profiles: [client]
