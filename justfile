@@ -47,7 +47,7 @@ lint:
 generate:
     DAGMAR_WRITE_PAGES=1 cargo test --workspace the_page_of
 
-# Build the documentation site in target/site; needs mkdocs
+# Build the documentation site in target/site; needs zensical
 docs:
     docs/site/build target/site
 

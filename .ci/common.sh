@@ -93,8 +93,8 @@ install_system_test_tools() {
   fi
   if [ -z "${DAGMAR_PYTHON:-}" ]; then
     python3 -m venv "$scratch/python"
-    "$scratch/python/bin/pip" install --quiet grpcio grpcio-tools grpcio-reflection mkdocs mlflow \
-      'moto[server]'
+    "$scratch/python/bin/pip" install --quiet grpcio grpcio-tools grpcio-reflection mlflow \
+      'moto[server]' zensical==0.1.6
     export DAGMAR_PYTHON=$scratch/python/bin/python
   fi
   if [ -z "${DAGMAR_ARGO_VALIDATE:-}" ]; then

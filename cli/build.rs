@@ -12,18 +12,21 @@ use flate2::write::ZlibEncoder;
 /// Makes the binary 4 % smaller. Not every linker supports it.
 const ICF_FLAG: &str = "-Wl,--icf=all";
 
+/// The directories of `docs` that `dagmar help` shows.
+const CHAPTERS: [&str; 5] = ["get-started", "guides", "concepts", "operations", "reference"];
+
 fn main() -> Result<(), Box<dyn Error>> {
     if std::env::var("PROFILE")? == "release" && linker_supports(ICF_FLAG)? {
         println!("cargo::rustc-link-arg-bins={ICF_FLAG}");
     }
-    let docs_dir = Path::new("../docs");
-    println!("cargo::rerun-if-changed={}", docs_dir.display());
     let mut pages = BTreeMap::new();
-    for entry in fs::read_dir(docs_dir)? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "md") {
-            let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-            pages.insert(name, fs::read_to_string(&path)?);
+    for chapter in CHAPTERS {
+        let dir = Path::new("../docs").join(chapter);
+        println!("cargo::rerun-if-changed={}", dir.display());
+        for entry in fs::read_dir(dir)? {
+            let path = entry?.path();
+            let name = path.file_stem().unwrap_or_default().to_string_lossy();
+            pages.insert(format!("{chapter}/{name}"), fs::read_to_string(&path)?);
         }
     }
     let archive_path = PathBuf::from(std::env::var("OUT_DIR")?).join("docs");

@@ -2,19 +2,16 @@
 //! validation.
 
 use crate::support::argo_controller::{FakeArgoController, Phase, Values};
-use crate::support::docs::{
-    assert_output_matches, block, blocks, project_with_binary, read, run_transcript, shell,
-};
+use crate::support::docs::{Terminal, assert_output_matches, block, exchanges, named_blocks};
 use crate::support::export::{COMPOSITES, argo_project, export};
 use crate::tools::bucket::Bucket;
 use crate::tools::require_variable;
 
-const PAGE: &str = "docs/argo-tutorial.md";
-
 #[test]
 fn the_tutorial_runs_on_argo() {
     let bucket = Bucket::start();
-    let project = project_with_binary();
+    let terminal = Terminal::new();
+    let project = &terminal.project;
     let variables = bucket.variables();
     let export: String =
         variables.iter().map(|(name, value)| format!("export {name}='{value}'\n")).collect();
@@ -27,19 +24,13 @@ fn the_tutorial_runs_on_argo() {
         secret("user", "AWS_ACCESS_KEY_ID"),
         secret("password", "AWS_SECRET_ACCESS_KEY"),
     ]);
-    let text = read(PAGE).replace("bucket: my-bucket", "bucket: files");
-    let mut files = ["weather.py", "weather.yaml", "argo.yaml"].iter();
+    project.write("weather.py", &block("argo-module"));
+    project.write("weather.yaml", &block("argo-pipeline"));
+    project.write("argo.yaml", &block("argo-tutorial-config").replace("my-bucket", "files"));
+    terminal.run_script("variables", &export);
     let mut phases = Vec::new();
-    for block in blocks(&text) {
-        if ["python", "yaml"].contains(&&*block.language) {
-            project.write(files.next().expect("the page names it"), &block.text);
-            continue;
-        }
-        if block.language == "sh" {
-            continue;
-        }
-        for exchange in block.text.trim_start_matches("$ ").split("\n$ ") {
-            let (command, expected) = exchange.split_once('\n').unwrap_or((exchange, ""));
+    for block in named_blocks("argo-tutorial") {
+        for (command, expected) in exchanges(&block.text) {
             if let Some(options) = command.strip_prefix("argo submit -n argo --watch workflow.yaml")
             {
                 let parameters = options.split_once('=').map(|(_, value)| value.trim_matches('\''));
@@ -48,7 +39,7 @@ fn the_tutorial_runs_on_argo() {
                 // The names that the page shows.
                 let run = ["weather-x7k2p", "weather-b9w4d"][phases.len()];
                 let mut controller =
-                    FakeArgoController::submit(&project, "workflow.yaml", run, &parameters);
+                    FakeArgoController::submit(project, "workflow.yaml", run, &parameters);
                 controller.secrets = secrets.clone();
                 phases.push(controller.run());
                 // The next workflow has pods of the same names.
@@ -58,17 +49,16 @@ fn the_tutorial_runs_on_argo() {
                 }
                 continue;
             }
-            let output = shell(&project, &format!("exec 2>&1\n{export}{command}"));
-            assert_output_matches(command, &output.out, expected);
+            assert_output_matches(command, &terminal.run(command).out, expected);
         }
     }
     assert_eq!(phases, [Phase::Succeeded, Phase::Failed]);
 
-    let other = project_with_binary();
-    other.write("argo.yaml", &project.read("argo.yaml"));
-    other.write("variables", &export);
-    let transcript = block("docs/argo.md", "Runs of the past", 1).replace("report-", "weather-");
-    run_transcript(&other, &format!("$ eval . ./variables\n{transcript}"));
+    let other = Terminal::new();
+    other.save("argo.yaml", &project.read("argo.yaml"));
+    other.run_script("variables", &export);
+    let transcript = block("argo-import").replace("report-", "weather-");
+    other.run_transcript("argo-import", &transcript);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::support::docs::{assert_output_matches, files, run_in_parallel};
+use crate::support::docs::{assert_output_matches, run_in_parallel};
 use crate::support::project::TestProject;
 use crate::support::repository;
 use crate::tools::require;
@@ -10,9 +10,13 @@ use crate::tools::require;
 /// The scripts' exit code if this machine lacks a prerequisite.
 const EXIT_SKIPPED: i32 = 77;
 
+/// `DAGMAR_SCENARIO` selects one script.
 #[test]
 fn documented_multi_machine_transcripts_match_the_output() {
-    run_in_parallel(&files("tests/docs/scenarios"), |file| run_script(file));
+    let prefix = std::env::var("DAGMAR_SCENARIO").unwrap_or_default();
+    let scripts = repository::files(&format!("tests/docs/scenarios/{prefix}")).collect::<Vec<_>>();
+    assert!(!scripts.is_empty(), "no scenario starts with {prefix:?}");
+    run_in_parallel(&scripts, |(file, _)| run_script(file));
 }
 
 fn run_script(file: &str) {

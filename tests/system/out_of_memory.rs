@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::support::docs::{block, project_with_binary, run_transcript};
+use crate::support::docs::{Terminal, block};
 use crate::tools::require;
 
 /// A cgroup with a 50 MB memory limit, if this user can create one.
@@ -35,7 +35,8 @@ impl Drop for MemoryCgroup {
 fn an_oom_killed_step_is_retried_with_more_memory() {
     let cgroup = MemoryCgroup::create();
     let allocate = "python3 -c 'b\"x\" * (200 << 20)'";
-    let project = project_with_binary();
+    let terminal = Terminal::new();
+    let project = &terminal.project;
     project.write(
         "pipeline.yaml",
         &format!(
@@ -61,8 +62,8 @@ steps:
     assert!(run.err.contains("train:1 FAILED reason=OUT_OF_MEMORY"), "{}", run.err);
     let killed = project.dagmar(&["show", "night-3/killed"]).out;
     assert!(killed.contains("killed by SIGKILL"), "{killed}");
-    run_transcript(&project, &block("docs/tour.md", "Too little memory", 1));
-    let on_cluster = block("docs/pipelines.md", "Out of memory", 1);
-    run_transcript(&project, &on_cluster.replace("worker-1", "local").replace("worker-3", "local"));
+    let transcript = block("out-of-memory-attempts");
+    let transcript = transcript.replace("worker-1", "local").replace("worker-3", "local");
+    terminal.run_transcript("out-of-memory-attempts", &transcript);
     drop(cgroup);
 }

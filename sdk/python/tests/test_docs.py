@@ -6,8 +6,6 @@ import pytest
 
 from harness import REPOSITORY, SDK, Project
 
-GUIDE = (REPOSITORY / "docs/sdk.md").read_text("utf-8")
-
 
 def programs(markdown: str) -> list[str]:
     return re.findall(r"```python\n(.*?)```", markdown, re.DOTALL)
@@ -19,16 +17,6 @@ def test_reference_is_up_to_date(project: Project, request: pytest.FixtureReques
     if request.config.getoption("--update-docs"):
         page.write_text(generated, "utf-8")
     assert page.read_text("utf-8") == generated, "run `sdk/python/check --update-docs`"
-
-
-def test_programs_in_the_guide_run(project: Project) -> None:
-    outputs = []
-    for number, program in enumerate(programs(GUIDE)):
-        project.write(f"program{number}.py", program)
-        outputs.append(project.python(f"program{number}.py").stdout)
-    report, _, events = outputs
-    assert report == "6\n"
-    assert events.startswith("{'type': 'word', 'text': 'It'}\n")
 
 
 def test_program_in_the_readme_runs(project: Project) -> None:

@@ -1,7 +1,7 @@
 //! Pipelines as Rust programs, whose steps can be functions of the same program.
 
 // The example on this page is compiled as a test.
-#![doc = include_str!("../../../docs/rust.md")]
+#![doc = include_str!("../../../docs/guides/rust.md")]
 
 mod cluster;
 mod error;

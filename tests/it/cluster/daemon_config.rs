@@ -10,7 +10,7 @@ fn a_file_sets_the_flags_of_a_worker_and_the_command_line_wins() {
     let project = TestProject::new();
     let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
     cluster.start_coordinator();
-    let config = block("docs/cluster.md", "Configuration file", 1);
+    let config = block("worker-config");
     cluster.project.write("worker.toml", &config.replace("10.0.0.5:7420", &cluster.address));
     let user = rustix::process::geteuid().as_raw().to_string();
     let flags = ["worker", "--name", "given", "--config", "worker.toml", "--task-user", &user];

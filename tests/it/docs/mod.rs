@@ -1,4 +1,3 @@
-//! The code blocks of the documentation.
+//! The documentation: its code blocks work, and its generated pages are up to date.
 
-pub mod files;
-pub mod transcripts;
+mod pages;

@@ -207,12 +207,12 @@ fn a_run_selects_what_the_operator_has_defined() {
     let path =
         format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());
     let block =
-        crate::support::docs::block("docs/cluster.md", "Notifiers, trackers and databases", 1);
+        crate::support::docs::block("sink-definitions");
     let config = block.replace("https://", &format!("{}/", server.url));
     let config = config.replace("/var/lib/dagmar/", "");
     let cluster = cluster_with_config(project, &config, &[TOKEN, ("PATH", &path)]);
     let services =
-        crate::support::docs::block("docs/cluster.md", "Notifiers, trackers and databases", 2);
+        crate::support::docs::block("sink-selection");
     let output = submit(&cluster, "r", &services.replace(", when: failure", ""));
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(!server.wait_for(&["POST /chat.example.com/", "r done"]).contains(TOKEN.1));

@@ -73,16 +73,16 @@ pub fn check_sinks(project: &TestProject) {
 #[test]
 fn the_guide_starts_with_a_working_plugin() {
     let project = TestProject::new();
-    let plugin = block("docs/extending.md", "Write a plugin", 1);
+    let plugin = block("plugin-source");
     assert_eq!(plugin, example_file("dagmar-logfile"));
     fs::create_dir(project.path("bin")).expect("the project is writable");
     project.write("bin/dagmar-logfile", &plugin);
-    project.write("services.yaml", &block("docs/extending.md", "Write a plugin", 2));
+    project.write("services.yaml", &block("plugin-config"));
     let dagmar = project.command(&[]).get_program().to_owned();
     std::os::unix::fs::symlink(dagmar, project.path("bin/dagmar"))
         .expect("the project is writable");
-    let script = block("docs/extending.md", "Write a plugin", 3)
-        + &block("docs/extending.md", "Write a plugin", 4);
+    let script = block("plugin-run")
+        + &block("plugin-request");
     let output = output_of(&project, Command::new("sh").args(["-ec", &script]));
     assert!(output.contains("run.ended first done after "), "{output}");
     assert!(output.ends_with(r#"{"protocol": 1, "result": {}}"#), "{output}");
@@ -127,7 +127,7 @@ if __name__ == "__main__":
 fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
     let project = example_project();
     let (path, definitions) =
-        (search_path(&project), block("docs/extending.md", "Where plugins run", 1));
+        (search_path(&project), block("plugin-definitions"));
     let cluster = cluster_with_config(project, &definitions, &[("PATH", &path)]);
     let services = example_file("services.yaml");
     let services: Vec<&str> = services.lines().collect();
@@ -136,7 +136,7 @@ fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
         let refused = submit(&cluster, "r", service);
         assert!(refused.code == Some(4) && refused.err.contains("does not allow"), "{refused:?}");
     }
-    let named = block("docs/extending.md", "Where plugins run", 2);
+    let named = block("plugin-selection");
     let submitted = submit(&cluster, "r", &(named + &on_workers.join("\n")));
     assert_eq!(submitted.code, Some(0), "{submitted:?}");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));

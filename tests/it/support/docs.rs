@@ -9,105 +9,163 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 use crate::support::repository;
 
-/// A block of code: its section, its language and its text.
+/// A fenced code block, or the script in a `<!-- setup` comment.
 pub struct Block {
-    pub section: String,
-    /// Blocks count from 1 in each section.
-    pub number: usize,
+    /// `PAGE:LINE`
+    pub location: String,
     pub language: String,
+    /// From `title="…"`.
+    pub file_name: Option<String>,
+    pub tested_by: TestedBy,
     pub text: String,
 }
 
-/// Seconds after which a command that the page shows as killed gets SIGKILL.
-pub const KILLED_AFTER: &str = "2";
-
-pub fn read(page: &str) -> String {
-    fs::read_to_string(repository::path(page)).expect("the page is there")
+#[derive(Default)]
+pub enum TestedBy {
+    /// Runs with the other blocks of its page.
+    #[default]
+    Page,
+    /// Follows `<!-- test: NAME -->`. Another test asks for it by this name.
+    Name(String),
+    /// Follows `<!-- not tested: REASON -->`.
+    Nothing,
 }
 
-/// The files directly in a directory of the repository.
-pub fn files(dir: &str) -> Vec<String> {
-    let entries = fs::read_dir(repository::path(dir)).expect("the folder is there").flatten();
-    let files = entries.filter(|entry| entry.path().is_file());
-    files.map(|file| format!("{dir}/{}", file.file_name().to_string_lossy())).collect()
-}
-
-/// All pages for users.
-pub fn pages() -> Vec<String> {
-    [vec!["README.md".to_owned()], files("docs")].concat()
-}
-
-pub fn block(page: &str, section: &str, number: usize) -> String {
-    let mut output = blocks(&read(page)).into_iter();
-    output.find(|it| it.section == section && it.number == number).expect("the block is there").text
-}
-
-pub fn blocks(text: &str) -> Vec<Block> {
-    let (mut blocks, mut section, mut open) = (Vec::<Block>::new(), String::new(), None::<Block>);
-    for line in text.lines() {
-        match (&mut open, line.trim_start().strip_prefix("```")) {
-            (Some(_), Some("")) => blocks.extend(open.take()),
-            (Some(block), _) => block.text += &format!("{line}\n"),
-            (None, Some(language)) => {
-                let (section, language) = (section.clone(), language.to_owned());
-                let number = 1 + blocks.iter().filter(|it| it.section == section).count();
-                open = Some(Block { section, number, language, text: String::new() });
-            }
-            (None, None) if line.starts_with('#') => {
-                section = line.trim_start_matches('#').trim().to_owned();
-            }
-            (None, None) => {}
+impl Block {
+    pub fn name(&self) -> Option<&str> {
+        match &self.tested_by {
+            TestedBy::Name(name) => Some(name),
+            TestedBy::Page | TestedBy::Nothing => None,
         }
+    }
+}
+
+/// The paths of all hand-written pages for users.
+pub fn pages() -> impl Iterator<Item = &'static str> {
+    let docs = repository::files("docs/").filter(|(path, text)| {
+        path.ends_with(".md")
+            && !path.starts_with("docs/decisions/")
+            && !text.contains("\n<!-- Generated")
+    });
+    docs.map(|(path, _)| path).chain(["README.md"])
+}
+
+/// The blocks with this name, in the order of their page.
+pub fn named_blocks(name: &str) -> Vec<Block> {
+    let all = pages().flat_map(|page| blocks(page, repository::text(page)));
+    all.filter(|block| block.name() == Some(name)).collect()
+}
+
+/// The text of the only block with this name.
+pub fn block(name: &str) -> String {
+    let mut found = named_blocks(name);
+    assert_eq!(found.len(), 1, "blocks named {name}");
+    found.remove(0).text
+}
+
+pub fn blocks(page: &str, text: &str) -> Vec<Block> {
+    let (mut blocks, mut tested_by) = (Vec::new(), TestedBy::Page);
+    let mut lines = (1..).zip(text.lines());
+    while let Some((number, line)) = lines.next() {
+        let content = line.trim_start();
+        let (info, end) = if let Some(info) = content.strip_prefix("```") {
+            (info, "```")
+        } else if content == "<!-- setup" {
+            ("sh", "-->")
+        } else {
+            if let Some(name) = content.strip_prefix("<!-- test: ") {
+                tested_by = TestedBy::Name(name.trim_end_matches(" -->").to_owned());
+            } else if content.starts_with("<!-- not tested: ") {
+                tested_by = TestedBy::Nothing;
+            }
+            continue;
+        };
+        let indent = &line[..line.len() - content.len()];
+        let body = lines.by_ref().map(|(_, line)| line.strip_prefix(indent).unwrap_or(line));
+        blocks.push(Block {
+            location: format!("{page}:{number}"),
+            language: info.split(' ').next().unwrap_or_default().to_owned(),
+            file_name: info.split('"').nth(1).map(str::to_owned),
+            tested_by: std::mem::take(&mut tested_by),
+            text: body.take_while(|line| *line != end).flat_map(|line| [line, "\n"]).collect(),
+        });
     }
     blocks
 }
 
-/// Runs each line that starts with `$`, and compares its output with the lines that follow.
-pub fn run_transcript(project: &TestProject, text: &str) {
-    // Each command has a shell of its own, which gets the variables of earlier ones.
-    let mut variables = String::new();
-    for exchange in text.strip_prefix("$ ").expect("a command comes first").split("\n$ ") {
-        let (command, expected) = exchange.split_once('\n').unwrap_or((exchange, ""));
-        let is_killed = expected.lines().any(|line| line == "Killed");
-        let script = if is_killed {
-            format!("timeout --signal KILL {KILLED_AFTER} {command} || echo Killed")
-        } else {
-            command.to_owned()
-        };
-        let output = shell(project, &format!("exec 2>&1\n{variables}{script}")).out;
-        if command.starts_with("eval ") {
-            variables += &format!("{command}\n");
-        }
-        assert_output_matches(command, &output, expected);
+/// A reader's shell in an empty project. It finds `dagmar`, and a `python` with the SDK. Exported
+/// variables and the working directory carry over from one command to the next.
+pub struct Terminal {
+    pub project: TestProject,
+    home: TestProject,
+}
+
+impl Terminal {
+    pub fn new() -> Terminal {
+        let terminal = Terminal { project: TestProject::new(), home: TestProject::new() };
+        let sdk = repository::path("sdk/python/src");
+        terminal.install("dagmar", &format!("exec {} \"$@\"", env!("CARGO_BIN_EXE_test-dagmar")));
+        terminal.install("python", &format!("PYTHONPATH={} exec python3 \"$@\"", sdk.display()));
+        terminal.home.write("state", "");
+        terminal
     }
+
+    /// Puts a shell script on the `PATH`.
+    pub fn install(&self, name: &str, script: &str) {
+        let path = self.home.path("bin").join(name);
+        write_with_parents(&path, &format!("#!/bin/sh\n{script}\n"));
+        fs::set_permissions(path, Permissions::from_mode(0o755)).expect("the file is writable");
+    }
+
+    pub fn save(&self, name: &str, text: &str) {
+        write_with_parents(&self.project.path(name), text);
+    }
+
+    pub fn run(&self, script: &str) -> CommandOutput {
+        let state = self.home.path("state").display().to_string();
+        let save_state = format!("(export -p; echo cd \\\"$PWD\\\") > {state}");
+        let script = format!("exec 2>&1; . {state}; trap '{save_state}' EXIT\n{script}");
+        let path = std::env::var("PATH").unwrap_or_default();
+        let mut command = Command::new("/bin/sh");
+        command.args(["-ec", &script]).current_dir(self.project.path(""));
+        command.env("PATH", format!("{}:{path}", self.home.path("bin").display()));
+        command.env("HOME", self.home.path("")).env("COLUMNS", "120").env_remove("DAGMAR_LOG");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        RunningCommand::start(command).wait()
+    }
+
+    pub fn run_script(&self, location: &str, script: &str) {
+        let output = self.run(script);
+        assert_eq!(output.code, Some(0), "{location}:\n{script}\n{}", output.out);
+    }
+
+    /// Runs each line that starts with `$`, and compares its output with the lines that follow. A
+    /// command may only fail if the transcript shows an error or a failed run.
+    pub fn run_transcript(&self, location: &str, text: &str) {
+        for (command, expected) in exchanges(text) {
+            let output = self.run(command);
+            assert_output_matches(&format!("{command}    # {location}"), &output.out, expected);
+            let shows_failure = expected.contains("error") || expected.contains('✗');
+            assert!(output.code == Some(0) || shows_failure, "{location}: {command}: {output:?}");
+        }
+    }
+}
+
+fn write_with_parents(path: &std::path::Path, text: &str) {
+    let parent = path.parent().expect("the path is absolute");
+    fs::create_dir_all(parent).and_then(|()| fs::write(path, text)).expect("it is writable");
+}
+
+/// The commands of a transcript, each with its expected output.
+pub fn exchanges(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    let exchanges = text.strip_prefix("$ ").expect("a command comes first").split("\n$ ");
+    exchanges.map(|exchange| exchange.split_once('\n').unwrap_or((exchange, "")))
 }
 
 pub fn assert_output_matches(command: &str, actual: &str, expected: &str) {
     if let Err(missing) = match_lines(actual, expected) {
         panic!("$ {command}\nexpected the line {missing:?} in:\n{actual}");
     }
-}
-
-/// A directory in which a shell finds the program `dagmar`.
-pub fn project_with_binary() -> TestProject {
-    let project = TestProject::new();
-    fs::create_dir(project.path("bin")).expect("the directory is writable");
-    let program = env!("CARGO_BIN_EXE_test-dagmar");
-    project.write("bin/dagmar", &format!("#!/bin/sh\nexec {program} \"$@\"\n"));
-    fs::set_permissions(project.path("bin/dagmar"), Permissions::from_mode(0o755))
-        .expect("the file is writable");
-    project
-}
-
-pub fn shell(project: &TestProject, script: &str) -> CommandOutput {
-    let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = Command::new("/bin/sh");
-    command.args(["-ec", script]).current_dir(project.path("")).env("HOME", project.path(""));
-    command
-        .env("PATH", format!("{}:{path}", project.path("bin").display()))
-        .env_remove("DAGMAR_LOG");
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    RunningCommand::start(command).wait()
 }
 
 /// Checks that the expected lines appear in order, possibly with others between them. The error is
@@ -177,5 +235,5 @@ pub fn run_in_parallel<T: Sync + RefUnwindSafe>(cases: &[T], run_case: fn(&T)) {
         let threads = [(); 2].map(|()| scope.spawn(work));
         threads.map(|thread| thread.join().expect("it catches panics")).iter().sum::<u32>()
     });
-    assert_eq!(failed, 0, "sections whose output differs from the docs");
+    assert_eq!(failed, 0, "cases whose output differs from the docs");
 }

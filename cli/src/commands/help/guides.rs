@@ -1,81 +1,162 @@
-//! The guides in `docs/`, which are compiled into the program.
+//! The pages of `docs/`, which are compiled into the program, and a search in them.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, IsTerminal, Write};
-use std::process::{Command, Stdio};
 
-use dagmar_common::error::{Code, Error, sanitize};
+use dagmar_common::error::{Code, Error};
 use flate2::read::ZlibDecoder;
-
-use crate::session::stdout;
 
 /// Packed by `build.rs`.
 const PACKED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/docs"));
 
-/// The text of each guide, by name.
-pub type Guides = BTreeMap<String, String>;
+pub struct Guides(Vec<Guide>);
 
-pub fn load() -> Result<Guides, Error> {
-    serde_json::from_reader(ZlibDecoder::new(PACKED))
-        .map_err(|error| Error::new(Code::Internal, format!("the guides are damaged: {error}")))
+pub struct Guide {
+    chapter: String,
+    pub name: String,
+    /// Markdown without comments.
+    pub text: String,
 }
 
-pub fn index(guides: &Guides) -> String {
-    list(guides.iter().map(|(name, text)| (&**name, title(text))))
+/// The best section of a guide for a query.
+pub struct Match<'g> {
+    pub guide: &'g Guide,
+    pub heading: &'g str,
+    pub relevance: Relevance,
 }
 
-/// The sections that mention a word, each with its guide.
-pub fn sections_about(guides: &Guides, word: &str) -> Result<String, Error> {
-    let folded = word.to_lowercase();
-    let mut found = Vec::new();
-    for (name, text) in guides {
-        let mut section = title(text);
-        for line in text.lines() {
-            section = line.strip_prefix("## ").unwrap_or(section);
-            if found.last() != Some(&(&**name, section)) && line.to_lowercase().contains(&folded) {
-                found.push((name, section));
+/// Where a guide mentions a query, from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Relevance {
+    Text,
+    Heading,
+    Title,
+    Name,
+}
+
+impl Guides {
+    pub fn load() -> Result<Guides, Error> {
+        let pages = serde_json::from_reader(ZlibDecoder::new(PACKED)).map_err(|error| {
+            Error::new(Code::Internal, format!("cannot read the embedded guides: {error}"))
+        })?;
+        Ok(Guides::new(pages))
+    }
+
+    /// The keys are `CHAPTER/NAME`.
+    fn new(pages: BTreeMap<String, String>) -> Guides {
+        let guides = pages.iter().map(|(path, text)| {
+            let (chapter, name) = path.split_once('/').unwrap_or(("", path));
+            Guide { chapter: chapter.into(), name: name.into(), text: strip_comments(text) }
+        });
+        Guides(guides.collect())
+    }
+
+    /// All guides by chapter, with their titles.
+    pub fn index(&self) -> String {
+        let chapters = self.0.chunk_by(|a, b| a.chapter == b.chapter).map(|guides| {
+            let rows = guides.iter().map(|guide| format!("  {:24}{}\n", guide.name, guide.title()));
+            format!("{}:\n{}", guides[0].chapter, rows.collect::<String>())
+        });
+        chapters.collect::<Vec<_>>().join("\n")
+    }
+
+    /// The guides that mention a word or a phrase, best first.
+    pub fn search(&self, query: &str) -> Vec<Match<'_>> {
+        let query = stems(query);
+        if query.is_empty() {
+            return Vec::new();
+        }
+        let mut matches: Vec<_> = self.0.iter().filter_map(|guide| guide.find(&query)).collect();
+        matches.sort_by_cached_key(|found| {
+            Reverse((found.relevance, occurrences(&query, &found.guide.text)))
+        });
+        matches
+    }
+}
+
+impl Guide {
+    pub fn title(&self) -> &str {
+        self.sections()[0].0
+    }
+
+    fn find(&self, query: &[String]) -> Option<Match<'_>> {
+        let sections = self.sections().into_iter().enumerate();
+        let ranked = sections.filter_map(|(number, (heading, text))| {
+            let count = occurrences(query, &text);
+            let relevance = match (number, occurrences(query, heading)) {
+                (0, _) if stems(&self.name) == query => Relevance::Name,
+                (0, 1..) => Relevance::Title,
+                (_, 1..) => Relevance::Heading,
+                _ if count > 0 => Relevance::Text,
+                _ => return None,
+            };
+            Some((relevance, count, Reverse(number), heading))
+        });
+        ranked.max().map(|(relevance, _, _, heading)| Match { guide: self, heading, relevance })
+    }
+
+    /// Each heading with the text below it, starting with the title.
+    fn sections(&self) -> Vec<(&str, String)> {
+        let mut lines = self.text.lines();
+        let title = lines.next().unwrap_or_default().trim_start_matches("# ");
+        let (mut sections, mut is_code) = (vec![(title, String::new())], false);
+        for line in lines {
+            is_code ^= line.starts_with("```");
+            if line.starts_with("##") && !is_code {
+                sections.push((line.trim_start_matches(['#', ' ']), String::new()));
+            } else if let Some((_, text)) = sections.last_mut() {
+                text.extend([line, "\n"]);
             }
         }
+        sections
     }
-    if found.is_empty() {
-        let message = format!("there is no help about {}", sanitize(word));
-        return Err(
-            Error::new(Code::NotFound, message).with_help("dagmar help guides    lists all guides")
-        );
-    }
-    Ok(list(found.into_iter()))
 }
 
-fn title(text: &str) -> &str {
-    text.lines().next().unwrap_or_default().trim_start_matches("# ")
+fn occurrences(query: &[String], text: &str) -> usize {
+    stems(text).windows(query.len()).filter(|words| *words == query).count()
 }
 
-fn list<'t>(rows: impl Iterator<Item = (&'t str, &'t str)>) -> String {
-    rows.map(|(name, about)| format!("{name:18}{about}\n")).collect()
+/// The words of a text without their English endings, so that `cache` finds "Caching".
+fn stems(text: &str) -> Vec<String> {
+    let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+    let stem = |word: String| {
+        let endings = ["ing", "ies", "es", "s", "e", "y"].into_iter();
+        let mut stems = endings.filter_map(|ending| word.strip_suffix(ending));
+        stems.find(|stem| stem.len() >= 3).unwrap_or(&word).to_owned()
+    };
+    words.map(str::to_lowercase).map(stem).collect()
 }
 
-/// Shows text in the user's pager if stdout is a terminal.
-pub fn show(text: &str) -> Result<(), std::io::Error> {
-    if !std::io::stdout().is_terminal() {
-        let mut out = stdout();
-        out.write_all(text.as_bytes())?;
-        return out.flush();
+/// Removes the HTML comments that tell the tests how to run a page.
+fn strip_comments(markdown: &str) -> String {
+    let mut parts = markdown.split("\n<!--");
+    let first = parts.next();
+    let others = parts.map(|part| part.split_once("-->").map_or(part, |(_, rest)| rest));
+    first.into_iter().chain(others).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn guides() -> Guides {
+        let pages = [
+            ("guides/caching", "# Caching\n\n<!-- setup\nhidden\n-->\n## Retries\nNone.\n"),
+            ("guides/maps", "# Maps and fan-out\n## Limits\nA retry.\n```sh\n## cache\n```\n"),
+        ];
+        Guides::new(pages.map(|(path, text)| (path.to_owned(), text.to_owned())).into())
     }
-    let pager = std::env::var("PAGER").ok().filter(|pager| !pager.is_empty());
-    let pager = pager.unwrap_or_else(|| "less".to_owned());
-    let mut command = Command::new("/bin/sh");
-    command.args(["-c", &pager]).stdin(Stdio::piped());
-    if std::env::var_os("LESS").is_none() {
-        // Make `less` exit immediately if the text fits on one screen.
-        command.env("LESS", "FRX");
-    }
-    let mut child = command.spawn()?;
-    let written = child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(text.as_bytes()));
-    let status = child.wait()?;
-    match written {
-        // The user quit the pager before the end.
-        Err(error) if error.kind() == ErrorKind::BrokenPipe && status.success() => Ok(()),
-        Ok(()) if status.success() => Ok(()),
-        _ => std::io::stdout().write_all(text.as_bytes()),
+
+    #[test]
+    fn names_rank_before_titles_headings_and_text() {
+        let guides = guides();
+        let search = |query| -> Vec<_> {
+            guides.search(query).iter().map(|found| (found.heading, found.relevance)).collect()
+        };
+        assert_eq!(search("cache"), [("Caching", Relevance::Name), ("Limits", Relevance::Text)]);
+        assert_eq!(search("Fan out"), [("Maps and fan-out", Relevance::Title)]);
+        assert_eq!(search("retry"), [("Retries", Relevance::Heading), ("Limits", Relevance::Text)]);
+        assert_eq!(search("hidden"), []);
+        assert_eq!(search("?"), []);
     }
 }

@@ -1,0 +1,32 @@
+//! Long text on a terminal.
+
+use std::io::{ErrorKind, IsTerminal, Write};
+use std::process::{Command, Stdio};
+
+use crate::session::stdout;
+
+/// Shows text in the user's pager if stdout is a terminal.
+pub fn show(text: &str) -> Result<(), std::io::Error> {
+    if !std::io::stdout().is_terminal() {
+        let mut out = stdout();
+        out.write_all(text.as_bytes())?;
+        return out.flush();
+    }
+    let pager = std::env::var("PAGER").ok().filter(|pager| !pager.is_empty());
+    let pager = pager.unwrap_or_else(|| "less".to_owned());
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", &pager]).stdin(Stdio::piped());
+    if std::env::var_os("LESS").is_none() {
+        // Make `less` exit immediately if the text fits on one screen.
+        command.env("LESS", "FRX");
+    }
+    let mut child = command.spawn()?;
+    let written = child.stdin.take().map_or(Ok(()), |mut pipe| pipe.write_all(text.as_bytes()));
+    let status = child.wait()?;
+    match written {
+        // The user quit the pager before the end.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe && status.success() => Ok(()),
+        Ok(()) if status.success() => Ok(()),
+        _ => std::io::stdout().write_all(text.as_bytes()),
+    }
+}
