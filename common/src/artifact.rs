@@ -197,17 +197,17 @@ impl PathPattern {
 /// The pattern without `.` and doubled slashes; `.` itself means everything.
 fn normalize(text: &str) -> Result<String, String> {
     if text.is_empty() || text.contains(char::is_control) {
-        return Err("it is empty or holds a control character".to_owned());
+        return Err("the path is empty or contains a control character".to_owned());
     }
     if text.len() > PATH_PATTERN_BYTES_MAX {
-        return Err(format!("it is longer than {PATH_PATTERN_BYTES_MAX} bytes"));
+        return Err(format!("the path is longer than {PATH_PATTERN_BYTES_MAX} bytes"));
     }
     let mut components = Vec::new();
     for component in Path::new(text).components() {
         match component {
             Component::Normal(name) => components.push(name.to_string_lossy()),
             Component::CurDir => {}
-            _ => return Err("it leads out of the directory of the step".to_owned()),
+            _ => return Err("the path is outside the step's working directory".to_owned()),
         }
     }
     Ok(if components.is_empty() { "**".to_owned() } else { components.join("/") })

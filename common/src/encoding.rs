@@ -18,7 +18,7 @@ const DECODED_BYTES_MAX: usize = 1 << 30;
 pub enum EncodingError {
     #[error("{0}")]
     Invalid(String),
-    #[error("bytes are left over")]
+    #[error("unexpected trailing bytes")]
     TrailingBytes,
 }
 

@@ -50,18 +50,20 @@ pub enum EnvelopeKind {
 }
 
 /// Why bytes are not the envelope that was expected. Only `Torn` can come from an unfinished write:
-/// a damaged length is reported as `Corrupt`, not as `Torn`.
+/// a corrupt length is reported as `Corrupt`, not as `Torn`.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum EnvelopeError {
-    #[error("ends after {actual_len} of {expected_len} bytes")]
+    #[error("is truncated after {actual_len} of {expected_len} bytes")]
     Torn { actual_len: usize, expected_len: usize },
-    #[error("does not begin like a file of Dagmar")]
+    #[error("is not in a Dagmar format")]
     BadMagic,
     #[error("has checksum {found:08x}, expected {expected:08x}")]
     Corrupt { expected: u32, found: u32 },
-    #[error("holds kind {found}, expected kind {expected}")]
+    #[error("has kind {found}, expected kind {expected}")]
     WrongKind { expected: u16, found: u16 },
-    #[error("is version {found} of kind {kind}; this program knows up to {max_version}")]
+    #[error(
+        "has version {found} of kind {kind}, but the newest supported version is {max_version}"
+    )]
     UnsupportedVersion { kind: u16, found: u16, max_version: u16 },
     #[error("was written by a pre-release build of Dagmar, whose formats are not supported")]
     Prerelease,

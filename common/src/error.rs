@@ -129,9 +129,10 @@ impl Error {
         let link = escape_invisible(&link.to_string_lossy());
         Error::new(Code::Forbidden, format!("{link} is a symbolic link"))
             .with_detail(
-                "Dagmar follows no links in its state: it could delete the files behind them",
+                "Dagmar does not follow links in its state directory, to avoid deleting their \
+                 targets",
             )
-            .with_help(format!("rm {}    removes only the link", shell_quote(&link)))
+            .with_help(format!("rm {}    to remove only the link", shell_quote(&link)))
     }
 
     /// Renders the error as plain text: message, location, details and help.
@@ -186,10 +187,12 @@ pub fn describe_io_error(error: &std::io::Error) -> String {
 fn io_error_help(kind: ErrorKind) -> Option<&'static str> {
     Some(match kind {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            "make room on this file system, then the same again"
+            "free up space on the file system, then run the command again"
         }
-        ErrorKind::PermissionDenied => "the same as the user who owns it, or chmod it",
-        ErrorKind::ReadOnlyFilesystem => "the same in a directory that can be written",
+        ErrorKind::PermissionDenied => {
+            "run the command as the file's owner, or change the permissions"
+        }
+        ErrorKind::ReadOnlyFilesystem => "run the command in a writable directory",
         _ => return None,
     })
 }

@@ -153,23 +153,20 @@ impl fmt::Display for RunId {
 /// Checks that a run id can serve as a directory name and in references.
 pub fn check_run_id(text: &str) -> Result<RunId, Error> {
     let reason = if text.is_empty() {
-        "it is empty".to_owned()
+        "must not be empty".to_owned()
     } else if text.len() > RUN_ID_BYTES_MAX {
-        format!("it is longer than {RUN_ID_BYTES_MAX} bytes")
+        format!("must be at most {RUN_ID_BYTES_MAX} bytes")
     } else if !text.starts_with(|first: char| first.is_ascii_alphanumeric()) {
-        "it does not begin with a letter or a digit".to_owned()
+        "must start with a letter or digit".to_owned()
     } else if let Some(bad) =
         text.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_.".contains(*c))
     {
-        format!("it contains {bad:?}")
+        format!("must not contain {bad:?}")
     } else {
         return Ok(RunId::new(text));
     };
-    Err(Error::new(
-        Code::BadRunId,
-        format!("\"{}\" is not a valid run id: {reason}", sanitize(text)),
-    )
-    .with_help("letters, digits, `-`, `_` and `.`, such as nightly-2026-11-20"))
+    Err(Error::new(Code::BadRunId, format!("invalid run id \"{}\": {reason}", sanitize(text)))
+        .with_help("use only letters, digits, `-`, `_` and `.`, as in nightly-2026-11-20"))
 }
 
 /// The SHA-256 of canonical bytes: of a graph, a staged blob, a segment.

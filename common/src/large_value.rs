@@ -114,7 +114,12 @@ pub type LargeValueReader = Arc<dyn Fn(Digest) -> Result<String, Error> + Send +
 
 /// The reader where there is no catalog.
 pub fn no_catalog() -> LargeValueReader {
-    Arc::new(|digest| Err(Error::new(Code::NotFound, format!("there is no store with {digest}"))))
+    Arc::new(|digest| {
+        Err(Error::new(
+            Code::NotFound,
+            format!("cannot read blob {digest}: no catalog is available"),
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use crate::limits::PARAMETER_NAME_BYTES_MAX;
 
 /// The rule of [`is_name`], for messages.
 pub const NAME_RULE: &str =
-    "a name has no spaces, no `=`, no control characters, and at most 255 bytes";
+    "names must be at most 255 bytes, without spaces, `=` or control characters";
 
 /// Prefixes of parameters in the environment, in increasing precedence. The first two are those of
 /// Magnus and runnable, which only had lowercase names.

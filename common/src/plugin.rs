@@ -21,9 +21,9 @@ pub struct Plugin {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPlugin {
-    #[error("a plugin is `exec:NAME`, with a name of letters, digits, `-`, `_` and `.`")]
+    #[error("expected `exec:NAME`, where NAME contains only letters, digits, `-`, `_` and `.`")]
     Name,
-    #[error("the settings of a plugin are a JSON object of at most 64 KiB")]
+    #[error("plugin settings must be a JSON object of at most 64 KiB")]
     Config,
 }
 

@@ -22,11 +22,11 @@ pub struct CronExpression(Box<CronPattern>);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CronError {
-    #[error("a schedule has 5 fields: minute, hour, day, month, weekday; found {0}")]
+    #[error("expected 5 cron fields (minute, hour, day, month, weekday), found {0}")]
     FieldCount(usize),
-    #[error("`{text}` is not a valid {name}: use {allowed}, ascending ranges, lists or steps")]
+    #[error("invalid {name} `{text}`: use {allowed}, ascending ranges, lists or steps")]
     InvalidField { text: String, name: &'static str, allowed: &'static str },
-    #[error("none of these months has such a day")]
+    #[error("the schedule never runs: the day does not exist in the given months")]
     NeverOccurs,
 }
 
@@ -211,17 +211,17 @@ mod tests {
         check("6 * * MON", "found 4");
         check("0 0 6 * * MON", "found 6");
         check("@reboot", "found 1");
-        check("60 * * * *", "`60` is not a valid minute: use 0 to 59");
-        check("0 6 * * MONDAY", "`MONDAY` is not a valid weekday: use 0 to 7 or SUN to SAT");
+        check("60 * * * *", "invalid minute `60`: use 0 to 59");
+        check("0 6 * * MONDAY", "invalid weekday `MONDAY`: use 0 to 7 or SUN to SAT");
         check("0 6 * * FRI-MON", "ascending ranges");
-        check("*/0 * * * *", "`*/0` is not a valid minute");
-        check("*/90 * * * *", "`*/90` is not a valid minute");
-        check("0 0 30,31 2 *", "none of these months has such a day");
+        check("*/0 * * * *", "invalid minute `*/0`");
+        check("*/90 * * * *", "invalid minute `*/90`");
+        check("0 0 30,31 2 *", "the schedule never runs");
         for day in ["+1", "L", "15W", "?"] {
-            check(&format!("0 0 {day} * *"), "is not a valid day");
+            check(&format!("0 0 {day} * *"), "invalid day");
         }
         for weekday in ["+1", "5L", "FRI#2"] {
-            check(&format!("0 0 * * {weekday}"), "is not a valid weekday");
+            check(&format!("0 0 * * {weekday}"), "invalid weekday");
         }
     }
 

@@ -94,7 +94,7 @@ fn an_unresponsive_store_is_reported_at_submission() {
     bucket.inject(&[Fault::Silent; 100]);
     let output = cluster.dagmar(&["run", "--detach", "-p", "dir=/"]);
     assert_eq!(output.code, Some(5), "{output:?}");
-    assert!(output.err.contains("s3://files/team does not answer"), "{output:?}");
+    assert!(output.err.contains("s3://files/team is unreachable"), "{output:?}");
     assert!(
         bucket.proxy.next_fault().is_some(),
         "the work was not repeated until the faults ended"
@@ -111,7 +111,10 @@ fn a_store_that_denies_access_is_reported_at_startup() {
     command.args(["--store", "s3://files/team"]).envs(settings.variables);
     let output = RunningCommand::start(command).wait();
     assert_eq!(output.code, Some(4), "{output:?}");
-    assert!(output.err.contains("s3://files/team denies writing to this host"), "{output:?}");
+    assert!(
+        output.err.contains("access denied while writing objects in s3://files/team"),
+        "{output:?}"
+    );
 }
 
 #[test]

@@ -125,7 +125,7 @@ fn the_web_ui_shows_the_queue_and_the_schedules() {
     let address = format!("http://{}/", cluster.address);
     browser
         .navigate(&format!("{address}#token={}/workers", cluster.project.read("c/token").trim()));
-    browser.wait_for_text("1\t999 cpus\t1 too small\tno worker can run them");
+    browser.wait_for_text("1\t999 CPUs\t1 too small\tno worker can run them");
     browser.check_accessibility();
     browser.click("Schedules");
     browser.wait_for_text("nightly\t");

@@ -80,8 +80,8 @@ mod tests {
         let simple = v1::QueuedSteps { step_count: 1, cpu_millis: 500, ..Default::default() };
         let expected = "\
 STEPS  EACH NEEDS                 WORKERS
-12     4 cpus, 2 gpus and zone=a  2 busy, 1 too small
-1      0.5 cpus                   0 workers";
+12     4 CPUs, 2 GPUs and zone=a  2 busy, 1 too small
+1      0.5 CPUs                   0 workers";
         assert_eq!(
             table(&[demanding, simple], &Screen { width: 100, ..Screen::plain() }).join("\n"),
             expected

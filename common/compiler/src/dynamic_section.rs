@@ -33,10 +33,12 @@ pub fn compile_section(
     };
     if let Some(parameter) = graph.parameters.first() {
         let name = &parameter.name;
-        return Err(format!("it declares the parameter `{name}`; give it a value under `with`"));
+        return Err(format!(
+            "a generated section cannot declare the parameter `{name}`; pass a value under `with`"
+        ));
     }
     if graph.time_limit.take().is_some() || compiled.schedule.is_some() {
-        return Err("only a whole pipeline has a time limit or a schedule".to_owned());
+        return Err("a generated section cannot have a time limit or a schedule".to_owned());
     }
     Ok(graph)
 }
@@ -71,8 +73,8 @@ mod tests {
         let CompositeMode::Dynamic { secrets, .. } = &graph.composites[0].mode else { panic!() };
         assert_eq!(*secrets, source);
         let own = "secrets: {type: env}\nsteps: {a: {command: x, secrets: [K]}}";
-        let expected = "line 1: a section has the source of secrets that its pipeline names (leave \
-                        `secrets` out here, or move it into the pipeline file)";
+        let expected = "line 1: a generated section cannot set its own secrets provider (remove \
+                        `secrets`, or move it to the pipeline file)";
         assert_eq!(compiled(own), Err(expected.to_owned()));
     }
 }

@@ -13,9 +13,9 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
     let name = path.display();
     let fail = |error: io::Error| {
         let reason = match error.kind() {
-            io::ErrorKind::NotFound => "there is no such file".to_owned(),
-            io::ErrorKind::PermissionDenied => "you may not read it".to_owned(),
-            io::ErrorKind::IsADirectory => "it is a directory".to_owned(),
+            io::ErrorKind::NotFound => "no such file".to_owned(),
+            io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
+            io::ErrorKind::IsADirectory => "is a directory".to_owned(),
             _ => error.to_string(),
         };
         Diagnostics::file_error(DiagnosticCode::File, format!("cannot read {name}: {reason}"), None)
@@ -31,7 +31,7 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
     let is_utf16 = bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]);
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
-        let hint = if is_utf16 { "it looks like UTF-16; " } else { "" };
+        let hint = if is_utf16 { "the file looks like UTF-16; " } else { "" };
         let message = format!("{name} is not valid UTF-8 at byte {at}");
         let help = format!("{hint}save it as UTF-8");
         Diagnostics::file_error(DiagnosticCode::File, message, Some(help))
@@ -40,7 +40,7 @@ pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
 
 pub(crate) fn too_large() -> Diagnostics {
     let message = format!("the file is larger than {} MiB", PIPELINE_FILE_BYTES_MAX >> 20);
-    let help = "larger pipelines come through the API as a graph".to_owned();
+    let help = "submit larger pipelines as a graph through the API".to_owned();
     Diagnostics::file_error(DiagnosticCode::TooLarge, message, Some(help))
 }
 
@@ -73,8 +73,8 @@ mod tests {
         );
         check(
             b"\xff\xfes\0t\0e\0",
-            "error[E0126]: FILE is not valid UTF-8 at byte 0\n |\n \
-             = help: it looks like UTF-16; save it as UTF-8\n\n1 error, nothing submitted.\n",
+            "error[E0126]: FILE is not valid UTF-8 at byte 0\n |\n = help: the file looks like \
+             UTF-16; save it as UTF-8\n\n1 error, nothing submitted.\n",
         );
     }
 
@@ -92,9 +92,9 @@ mod tests {
         let missing = read_file(Path::new("/nowhere/p.yaml")).expect_err("a missing file");
         let message =
             |diagnostics: &Diagnostics| diagnostics.iter().next().map(|d| d.message.clone());
-        let expected = "cannot read /nowhere/p.yaml: there is no such file";
+        let expected = "cannot read /nowhere/p.yaml: no such file";
         assert_eq!(message(&missing).as_deref(), Some(expected));
         let directory = read_file(Path::new("/")).expect_err("a directory");
-        assert_eq!(message(&directory).as_deref(), Some("cannot read /: it is a directory"));
+        assert_eq!(message(&directory).as_deref(), Some("cannot read /: is a directory"));
     }
 }

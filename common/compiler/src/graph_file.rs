@@ -36,7 +36,7 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     let read = file.read_to_end(&mut bytes).map_err(|error| error.to_string());
     let graph = read.and_then(|_| open(&bytes)).map_err(|reason| {
         let name = path.display();
-        let message = format!("{name} is no graph that this program can run: {reason}");
+        let message = format!("cannot load the compiled graph {name}: {reason}");
         let help = "compile the pipeline again".to_owned();
         Diagnostics::file_error(DiagnosticCode::File, message, Some(help))
     });
@@ -45,8 +45,8 @@ pub(crate) fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
 
 fn open(bytes: &[u8]) -> Result<Graph, String> {
     let opened = envelope::open(EnvelopeKind::Graph, VERSION, bytes);
-    let (_, graph) = opened.map_err(|error| format!("it {error}"))?;
-    let graph = graph::decode(graph).map_err(|error| format!("the graph {error}"))?;
+    let (_, graph) = opened.map_err(|error| format!("the file {error}"))?;
+    let graph = graph::decode(graph).map_err(|error| error.to_string())?;
     check_conditions(graph.conditions.iter().filter_map(|condition| condition.when.as_deref()))?;
     Ok(graph)
 }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_graph_is_distinguished_from_other_file_types() {
+    fn a_corrupt_graph_is_distinguished_from_other_file_types() {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let read_back = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();

@@ -35,14 +35,14 @@ impl FileStack {
 /// Compiles the file that `dag_definition` names.
 pub(crate) fn compile(name: Spanned<&str>, report: &mut Report<'_>) -> Option<Graph> {
     let Some(mut files) = report.files.clone() else {
-        let message = "other files are not read here";
-        let help = "submit the pipeline with `dagmar run`, which reads them";
+        let message = "nested pipeline files are not supported here";
+        let help = "submit the pipeline with `dagmar run`, which reads nested files";
         report.error(DiagnosticCode::File, name.span, message).help(help);
         return None;
     };
     let path = files.find(name.value);
     if files.contains(&path) || files.0.len() > PIPELINE_DEPTH_MAX {
-        let message = format!("the pipeline `{}` contains itself", sanitize(name.value));
+        let message = format!("pipeline `{}` includes itself", sanitize(name.value));
         report.error(DiagnosticCode::Cycle, name.span, message);
         return None;
     }

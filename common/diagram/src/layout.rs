@@ -181,7 +181,7 @@ pub fn width_of(text: &str) -> f64 {
 
 fn condition_label(condition: &Condition) -> String {
     match condition.when.as_deref() {
-        None => "switched off".to_owned(),
+        None => "disabled".to_owned(),
         Some(when) if when.chars().count() <= CONDITION_CHARS_MAX => format!("when {when}"),
         Some(when) => format!("when {when:.CONDITION_CHARS_MAX$}…"),
     }
@@ -193,7 +193,7 @@ fn mode_label(composite: &Composite) -> String {
             format!("each {iterate_as} of {iterate_on}")
         }
         CompositeMode::Parallel { .. } => "in parallel".to_owned(),
-        CompositeMode::Conditional { parameter, .. } => format!("one by {parameter}"),
+        CompositeMode::Conditional { parameter, .. } => format!("branch on {parameter}"),
         CompositeMode::Loop { break_on: Some(parameter), .. } => format!("until {parameter}"),
         CompositeMode::Loop { max_iterations, .. } => format!("{max_iterations} times"),
         CompositeMode::Dynamic { parameter, .. } => format!("from {parameter}"),

@@ -30,10 +30,10 @@ pub fn draw(
 ) -> Result<String, Error> {
     let steps = graph.step_count();
     if steps > STEPS_MAX {
-        let message = format!("{steps} steps are too many for a readable diagram");
+        let message = format!("too many steps for a readable diagram: {steps}");
         return Err(Error::new(Code::Usage, message)
             .with_detail(format!("the limit is {STEPS_MAX}"))
-            .with_help("dagmar graph -o dot    for other programs"));
+            .with_help("dagmar graph -o dot    to render the graph with another tool"));
     }
     let diagram = diagram(graph);
     let mut states = StepStates::of(&diagram);

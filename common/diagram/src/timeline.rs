@@ -146,11 +146,11 @@ fn bars(row: &TimelineRow, start: WallTime, now: WallTime) -> Vec<Bar> {
             class: "ready",
             from,
             to: now,
-            tooltip: format!("waits for {}", format_elapsed(from, now)),
+            tooltip: format!("waiting for {}", format_elapsed(from, now)),
         });
     }
     if !earlier_attempts.is_empty() {
-        let tooltip = format!("before the run was retried: {}", earlier_attempts.join(", "));
+        let tooltip = format!("before the retry: {}", earlier_attempts.join(", "));
         bars.insert(0, Bar { class: "before", from: start, to: start, tooltip });
     }
     bars

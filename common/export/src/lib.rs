@@ -112,20 +112,20 @@ pub fn exporter(target: &ExportTarget) -> &dyn Exporter {
 }
 
 const PARAMETER_NAME: Limitation = Limitation {
-    reason: "is a parameter whose name no input can have",
-    help: "a name of the letters A to Z and a to z, digits, `_` and `-`",
+    reason: "is a parameter name that the engine does not accept",
+    help: "use only ASCII letters, digits, `_` and `-` in parameter names",
 };
 const APPROVAL: Limitation = Limitation {
-    reason: "waits for an approval",
-    help: "two pipelines, and start the second one after a look at the first",
+    reason: "is an approval step",
+    help: "split the pipeline in two, and start the second part after reviewing the first",
 };
 const EXECUTOR: Limitation = Limitation {
     reason: "was compiled for an executor plugin",
-    help: "the pipeline file itself, in place of its compiled graph",
+    help: "export the pipeline file instead of its compiled graph",
 };
 const GENERATED: Limitation = Limitation {
-    reason: "runs steps that another step writes",
-    help: "dagmar run    runs such pipelines, here or on a cluster",
+    reason: "runs steps that are generated at run time",
+    help: "dagmar run    to run the pipeline locally or on a cluster",
 };
 
 /// Characters in names that an engine would interpret.

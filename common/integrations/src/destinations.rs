@@ -23,7 +23,7 @@ use crate::{InvalidUrl, WebUrl};
 /// The operator's rules. By default, runs can use no destination.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Destinations {
-    /// A URL or a plugin (exec:NAME) that is notified of every ended run
+    /// URL or plugin (exec:NAME) to notify when any run ends
     #[arg(
         long,
         value_name = "TARGET",
@@ -33,26 +33,28 @@ pub struct Destinations {
     )]
     #[arg(value_parser = |text: &str| parse_destination(SinkKind::Notifier, text))]
     notify: Option<Destination>,
-    /// A notifier that runs can select by name: a URL, or exec:PLUGIN; may be repeated
+    /// Define a named notifier for runs: a URL or exec:PLUGIN (repeatable)
     #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::Notifier), global = true)]
     notifier: Vec<NamedDestination>,
-    /// An MLflow server that runs can select by name. It gets the MLFLOW_TRACKING_* credentials of
-    /// this process; may be repeated
+    /// Define a named MLflow server for runs (repeatable)
+    ///
+    /// The server receives the MLFLOW_TRACKING_* credentials of this process.
     #[arg(long, value_name = "NAME=URL", value_parser = named_destination_parser(SinkKind::Tracker), global = true)]
     tracker: Vec<NamedDestination>,
-    /// A run log store that runs can select by name: postgres://…, sqlite:PATH or exec:PLUGIN; may
-    /// be repeated
+    /// Define a named run log store for runs: postgres://…, sqlite:PATH or exec:PLUGIN (repeatable)
     #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::RunLogStore), global = true)]
     run_log_store: Vec<NamedDestination>,
-    /// A catalog store that runs can select by name: exec:PLUGIN; may be repeated
+    /// Define a named catalog store for runs: exec:PLUGIN (repeatable)
     #[arg(long, value_name = "NAME=TARGET", value_parser = named_destination_parser(SinkKind::Catalog), global = true)]
     catalog: Vec<NamedDestination>,
-    /// An HTTP or Postgres URL that runs may give themselves, with the paths below it. It gets no
-    /// credentials of this process; may be repeated
+    /// Allow runs to use this HTTP or Postgres URL and the paths below it (repeatable)
+    ///
+    /// The credentials of this process are never sent to the URL.
     #[arg(long, value_name = "URL", value_parser = parse_allowed_url, global = true)]
     allow_url: Vec<Endpoint>,
-    /// Let runs use any URL, file, plugin and variable with the rights of this process; only for a
-    /// cluster whose submitters are its operators
+    /// Allow runs to use any URL, file, plugin or variable with the permissions of this process
+    ///
+    /// Use this only if everyone who submits runs is also an operator of the cluster.
     #[arg(long, global = true)]
     allow_any_url: bool,
 }
@@ -283,13 +285,16 @@ enum InvalidDestination {
     Database(#[from] InvalidDatabase),
     #[error(transparent)]
     Plugin(#[from] InvalidPlugin),
-    #[error("a {0} cannot have an address of this type")]
+    #[error("unsupported address type for a {0}")]
     Kind(SinkKind),
     #[error("`when` is set by each run, as in `notifier: {{name: NAME, when: failure}}`")]
     When,
-    #[error("write NAME=TARGET, with a name of letters, digits, `-`, `_` and `.`")]
+    #[error("expected NAME=TARGET, where NAME contains only letters, digits, `-`, `_` and `.`")]
     Name,
-    #[error("write the HTTP or Postgres URL of one host; define files and plugins by name")]
+    #[error(
+        "expected the HTTP or Postgres URL of a single host; files and plugins must be defined by \
+         name"
+    )]
     Entry,
 }
 
@@ -317,10 +322,10 @@ impl Display for DestinationRefusal {
         let kind = self.kind;
         match &self.reason {
             RefusalReason::Invalid(error) => {
-                write!(f, "the URL of the run's {kind} is invalid: {error}")
+                write!(f, "invalid {kind} URL: {error}")
             }
             RefusalReason::Unknown(name) => {
-                write!(f, "no {kind} named `{}` is defined here", sanitize(name))
+                write!(f, "unknown {kind} `{}`", sanitize(name))
             }
             RefusalReason::NotAllowed => write!(f, "this cluster does not allow the run's {kind}"),
             RefusalReason::Variable => {
@@ -339,10 +344,11 @@ impl From<DestinationRefusal> for Error {
         let mut error = match refusal.reason {
             RefusalReason::Invalid(_) | RefusalReason::Unset(_) => {
                 return Error::new(Code::Usage, message)
-                    .with_help(format!("dagmar lint -c FILE    shows the {kind} of a run"));
+                    .with_help(format!("dagmar lint -c FILE    to show the configured {kind}"));
             }
-            RefusalReason::Unknown(_) => Error::new(Code::Usage, message)
-                .with_detail("the operator of a cluster defines names; a local run has none"),
+            RefusalReason::Unknown(_) => Error::new(Code::Usage, message).with_detail(
+                "names are defined by a cluster's operator and are not available in local runs",
+            ),
             RefusalReason::Variable => Error::new(Code::Forbidden, message)
                 .with_detail("runs cannot read the environment of a coordinator"),
             RefusalReason::NotAllowed => Error::new(Code::Forbidden, message).with_detail(
@@ -351,9 +357,11 @@ impl From<DestinationRefusal> for Error {
         };
         if !refusal.defined.is_empty() {
             let names = refusal.defined.join(", ");
-            error = error.with_help(format!("`name: NAME` in the configuration, one of: {names}"));
+            error = error.with_help(format!("set `name` in the configuration to one of: {names}"));
         }
         let flag = kind.to_string().replace(' ', "-");
-        error.with_help(format!("coordinator --{flag} NAME=TARGET    lets the operator define one"))
+        error.with_help(format!(
+            "coordinator --{flag} NAME=TARGET    to define one, as the operator"
+        ))
     }
 }

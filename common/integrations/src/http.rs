@@ -66,9 +66,10 @@ impl BlockingHttpClient {
             let json = if body.is_empty() { Ok(Json::Null) } else { serde_json::from_slice(&body) };
             match json {
                 Ok(json) if status.is_success() => Ok(json),
-                Err(_) if status.is_success() => {
-                    Err(HttpError { message: "the answer is no JSON".to_owned(), body: Json::Null })
-                }
+                Err(_) if status.is_success() => Err(HttpError {
+                    message: "the response is not valid JSON".to_owned(),
+                    body: Json::Null,
+                }),
                 json => {
                     Err(HttpError { message: status.to_string(), body: json.unwrap_or_default() })
                 }

@@ -92,7 +92,8 @@ impl MlflowClient {
         let run = json!({ "experiment_id": id, "run_name": name, "start_time": timestamp });
         let run = self.post("runs/create", &run).map_err(|error| self.describe_error(&error))?;
         let id = run["run"]["info"]["run_id"].as_str();
-        id.map(str::to_owned).ok_or_else(|| format!("{}: the answer has no run", self.url))
+        id.map(str::to_owned)
+            .ok_or_else(|| format!("{}: the response contains no run ID", self.url))
     }
 
     pub fn log_metrics(&self, run: &str, points: &[MlflowMetric]) -> Result<(), String> {
@@ -144,7 +145,7 @@ impl MlflowClient {
 
     fn post(&self, path: &str, body: &Json) -> Result<Json, HttpError> {
         if Instant::now() > self.deadline {
-            let message = format!("not done within {} s", TOTAL_TIMEOUT.as_secs());
+            let message = format!("timed out after {} s", TOTAL_TIMEOUT.as_secs());
             return Err(HttpError { message, body: Json::Null });
         }
         let mut headers = vec![("content-type", "application/json")];

@@ -64,13 +64,15 @@ pub struct PluginError {
 enum Failure {
     #[error(transparent)]
     Program(SubprocessError),
-    #[error("did not print one JSON response on stdout: {0}")]
+    #[error("did not print a single JSON response on stdout: {0}")]
     Syntax(serde_json::Error),
-    #[error("speaks protocol {0}, but this version of Dagmar speaks protocol {PROTOCOL}")]
+    #[error(
+        "uses protocol version {0}, but this version of Dagmar supports only version {PROTOCOL}"
+    )]
     Version(u64),
-    #[error("gave an invalid response: expected {0}")]
+    #[error("returned an invalid response: expected {0}")]
     Invalid(&'static str),
-    #[error("reports: {0}")]
+    #[error("failed: {0}")]
     Reported(String),
 }
 
@@ -173,13 +175,13 @@ mod tests {
         let missing = "the secrets plugin `dagmar-test` is not in PATH";
         assert_eq!(call(subprocess::command), Err(missing.to_owned()));
         for (text, expected) in [
-            ("echo canary", "did not print one JSON response"),
-            ("true", "did not print one JSON response"),
+            ("echo canary", "did not print a single JSON response"),
+            ("true", "did not print a single JSON response"),
             (r#"echo '"canary"'"#, "expected an object with a number in `protocol`"),
-            (r#"echo '{"protocol": 2, "result": {}}'"#, "speaks protocol 2, but"),
+            (r#"echo '{"protocol": 2, "result": {}}'"#, "uses protocol version 2, but"),
             (r#"echo '{"protocol": 1, "result": "canary"}'"#, "expected an object in `result`"),
-            (r#"echo '{"protocol": 1, "error": "sealed"}'"#, "reports: sealed"),
-            (r#"echo '{"protocol": 1, "error": "sealed"}'; exit 1"#, "reports: sealed"),
+            (r#"echo '{"protocol": 1, "error": "sealed"}'"#, "failed: sealed"),
+            (r#"echo '{"protocol": 1, "error": "sealed"}'; exit 1"#, "failed: sealed"),
             (r#"echo '{"protocol": 1, "result": {}}'; echo no >&2; exit 3"#, "with exit 3: no"),
             ("yes canary", "prints more than 1024 KiB"),
         ] {

@@ -48,7 +48,7 @@ fn from_command(mut shell: Command, text: &str, name: &str) -> SecretLookup {
         subprocess::TIMEOUT,
     );
     match trim_line_end(value.map_err(|reason| format!("`{text}` {reason}"))?) {
-        value if value.is_empty() => Err(format!("`{text}` prints nothing")),
+        value if value.is_empty() => Err(format!("`{text}` printed nothing")),
         value => Ok(value),
     }
 }
@@ -66,7 +66,7 @@ fn from_plugin(
     let get = |name: &&str| match secrets.get(*name) {
         Some(Json::String(value)) => Ok(value.clone().into_bytes()),
         None | Some(Json::Null) => {
-            Err(format!("the plugin `{}` does not have it", plugin.binary_name()))
+            Err(format!("the plugin `{}` did not return the secret", plugin.binary_name()))
         }
         Some(_) => Err(invalid()),
     };
@@ -85,7 +85,7 @@ fn from_aws(
         return Ok(names.iter().map(get).collect());
     }
     let object: Json = serde_json::from_str(&manager.get(location)?)
-        .map_err(|_| format!("the secret `{location}` is no JSON object"))?;
+        .map_err(|_| format!("the secret `{location}` is not a JSON object"))?;
     let get = |name: &&str| match &object[format!("{prefix}{name}")] {
         Json::String(value) => Ok(value.clone().into_bytes()),
         Json::Null => Err(format!("the secret `{location}` has no key `{prefix}{name}`")),

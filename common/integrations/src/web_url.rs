@@ -13,7 +13,7 @@ pub struct WebUrl(Url);
 /// The reason why a text is not a [`WebUrl`]. URLs can be secrets, so none is quoted.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidUrl {
-    #[error("a URL starts with http:// or https://")]
+    #[error("the URL must start with http:// or https://")]
     Scheme,
     #[error(transparent)]
     Url(#[from] url::ParseError),

@@ -45,7 +45,7 @@ bincode::impl_borrow_decode!(RunContext);
 /// The reason why a context is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidContext {
-    #[error("it has {0} bytes, and the limit is {RUN_CONTEXT_BYTES_MAX}")]
+    #[error("the size must be at most {RUN_CONTEXT_BYTES_MAX} bytes (got {0})")]
     TooLarge(usize),
     #[error("`{0}` is longer than {RUN_CONTEXT_NAME_BYTES_MAX} bytes")]
     TooLong(&'static str),
@@ -59,7 +59,7 @@ pub enum InvalidContext {
 
 impl From<InvalidContext> for Error {
     fn from(invalid: InvalidContext) -> Error {
-        Error::new(Code::Usage, format!("the run context is invalid: {invalid}"))
+        Error::new(Code::Usage, format!("invalid run context: {invalid}"))
     }
 }
 
@@ -211,7 +211,7 @@ mod tests {
         );
         assert!(
             error_after(|context| context.explicit_parameters.push("x".repeat(2 << 20)))
-                .contains("limit")
+                .contains("must be at most")
         );
         assert!(
             error_after(|context| context.original_run_id = Some("../x".into()))

@@ -54,7 +54,7 @@ impl GraphAssembler {
     pub fn finish(mut self) -> Result<(Graph, Digest), DecodeError> {
         self.advance(u64::MAX)?;
         let Some(Verification { mut graph, digest, verifier }) = self.verification else {
-            return Err(DecodeError::Malformed("there are no bytes".to_owned()));
+            return Err(DecodeError::Malformed("the input is empty".to_owned()));
         };
         for (section, derived) in graph.sections.iter_mut().zip(verifier.derived) {
             section.incoming = derived.incoming;

@@ -27,21 +27,18 @@ pub(super) const VERSION: u32 = 1;
 /// Why bytes are not a valid graph for this build.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    #[error("these bytes are not a graph: {0}")]
+    #[error("malformed graph: {0}")]
     Malformed(String),
-    #[error("the graph is of version {found}; this program knows up to {VERSION}")]
+    #[error("the graph has version {found}, but the newest supported version is {VERSION}")]
     Newer { found: u32 },
-    #[error(
-        "the graph is not in its canonical form: its bytes differ from those that this \
-         program would write"
-    )]
+    #[error("the graph is not in canonical form: encoding it again produces different bytes")]
     NotCanonical,
     #[error(
-        "a coordinator of this cluster has an older version, which does not know `{key}`: submit \
-         the same again when all have the new version"
+        "a coordinator in this cluster is too old to support `{key}`: upgrade all coordinators, \
+         then submit again"
     )]
     LevelTooLow { key: &'static str },
-    #[error("the graph cannot run: {0}")]
+    #[error("invalid graph: {0}")]
     Invalid(#[from] VerifyError),
 }
 
@@ -280,7 +277,9 @@ fn script_to_wire(text: String, shell: &Shell) -> wire::Script {
 fn script_from_wire(script: wire::Script) -> Result<TaskCommand, DecodeError> {
     let shell = match (wire::Shell::try_from(script.shell), script.program) {
         (Ok(wire::Shell::Custom), argv) => Shell::Custom(argv),
-        (_, argv) if !argv.is_empty() => return Err(malformed("a shell has a program")),
+        (_, argv) if !argv.is_empty() => {
+            return Err(malformed("a built-in shell has a custom program"));
+        }
         (Ok(wire::Shell::Sh), _) => Shell::Sh,
         (Ok(wire::Shell::Bash), _) => Shell::Bash,
         (Ok(wire::Shell::ShNoErrexit), _) => Shell::ShNoErrexit,
@@ -315,7 +314,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         None => return Err(malformed("a task has an unknown function")),
     };
     let Some(resources) = message.resources else {
-        return Err(malformed("a task lacks its resources"));
+        return Err(malformed("a task is missing its resources"));
     };
     Ok(Task {
         function,
@@ -400,8 +399,9 @@ fn parameter_to_wire(parameter: &Parameter) -> wire::Parameter {
 pub(super) fn parameter_from_wire(message: wire::Parameter) -> Result<Parameter, DecodeError> {
     let kind = type_from_wire(message.kind)?;
     if let Some(text) = &message.default {
-        let value = Value::parse(text)
-            .map_err(|error| DecodeError::Malformed(format!("a default is not JSON: {error}")))?;
+        let value = Value::parse(text).map_err(|error| {
+            DecodeError::Malformed(format!("a default is not valid JSON: {error}"))
+        })?;
         if value.raw_json() != text {
             return Err(DecodeError::NotCanonical);
         }
@@ -545,7 +545,7 @@ fn dynamic_section_from_wire(
     message: &wire::DynamicSection,
 ) -> Result<DynamicSection, DecodeError> {
     let source = message.source_digest.as_slice().try_into();
-    let source = source.map_err(|_| malformed("a written section has no digest"))?;
+    let source = source.map_err(|_| malformed("a generated section has no digest"))?;
     Ok(DynamicSection { source_digest: Digest(source), body: SectionNo(message.body) })
 }
 
@@ -566,7 +566,9 @@ fn argument_from_wire(message: wire::Argument) -> Result<SectionArgument, Decode
         Some(Source::Value(text)) => match Value::parse(&text) {
             Ok(value) if value.raw_json() == text => Ok(SectionArgument::Value { name, value }),
             Ok(_) => Err(DecodeError::NotCanonical),
-            Err(error) => Err(DecodeError::Malformed(format!("a value is not JSON: {error}"))),
+            Err(error) => {
+                Err(DecodeError::Malformed(format!("a value is not valid JSON: {error}")))
+            }
         },
         None => Err(malformed("a parameter of a section has no value")),
     }

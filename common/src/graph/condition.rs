@@ -46,7 +46,7 @@ impl Graph {
             let previous =
                 index.checked_sub(1).map(|previous| self.conditions[previous].sort_key());
             if previous.is_some_and(|previous| previous >= condition.sort_key()) {
-                return violation(index, "is not in order");
+                return violation(index, "is out of order");
             }
             let section = self.sections.get(condition.section.0 as usize);
             let Some(section) = section.filter(|rows| condition.node.0 < rows.len()) else {
@@ -61,13 +61,13 @@ impl Graph {
             }
             let is_approval = matches!(section.kind(condition.node), NodeKind::Approval(_));
             if is_approval && condition.finalizer.is_some() {
-                return violation(index, "makes an approval a closing step");
+                return violation(index, "makes an approval a finalizer");
             }
             let exists = |name: &NodeNo| name.0 < section.len();
             if !condition.referenced_steps.is_sorted_by(|a, b| a < b)
                 || !condition.referenced_steps.iter().all(exists)
             {
-                return violation(index, "names states of steps that do not exist, or twice");
+                return violation(index, "refers to unknown or duplicate steps");
             }
         }
         if self.approvals.iter().any(|message| message.len() > CONDITION_BYTES_MAX) {
@@ -82,7 +82,10 @@ impl Graph {
             let section = self.section(condition.section);
             if condition.finalizer.is_none() {
                 if condition.ends_section {
-                    return Err(VerifyError::Condition { index, rule: "ends a section too early" });
+                    return Err(VerifyError::Condition {
+                        index,
+                        rule: "ends a section but does not belong to a finalizer",
+                    });
                 }
                 continue;
             }
@@ -97,7 +100,7 @@ impl Graph {
             if !section.is_head(condition.node)
                 || !section.edges(condition.node).iter().all(is_allowed)
             {
-                let rule = "is that of a closing step which others wait for";
+                let rule = "belongs to a finalizer that is linked to regular steps";
                 return Err(VerifyError::Condition { index, rule });
             }
         }
@@ -132,7 +135,7 @@ pub(super) fn condition_from_wire(message: wire::Condition) -> Result<Condition,
         Ok(wire::FinalizerKind::Unspecified) => None,
         Ok(wire::FinalizerKind::OnFailure) => Some(FinalizerKind::OnFailure),
         Ok(wire::FinalizerKind::Always) => Some(FinalizerKind::Always),
-        Err(_) => return Err(malformed("a closing step is of an unknown kind")),
+        Err(_) => return Err(malformed("a finalizer has an unknown kind")),
     };
     Ok(Condition {
         section: SectionNo(message.section),

@@ -64,7 +64,7 @@ impl StreamingDecoder {
     /// Returns the decoded but unverified graph and its hash, after the last chunk.
     pub fn finish(self) -> Result<(Graph, Digest), DecodeError> {
         if self.field == 0 || !self.pending.is_empty() || self.section.is_some() {
-            return Err(malformed("the bytes end too early"));
+            return Err(malformed("unexpected end of input"));
         }
         Ok((self.graph, Digest(self.hasher.finalize().into())))
     }
@@ -130,7 +130,7 @@ impl StreamingDecoder {
         let text = || match std::str::from_utf8(body) {
             Ok("") => Err(DecodeError::NotCanonical),
             Ok(text) => Ok(text.to_owned()),
-            Err(_) => Err(malformed("a text is not valid UTF-8")),
+            Err(_) => Err(malformed("a string is not valid UTF-8")),
         };
         match field {
             2 => self.graph.name = text()?,
@@ -248,7 +248,7 @@ impl OpenSection {
 
     fn finish(mut self) -> Result<Section, DecodeError> {
         match find_unresolved(&self.rows, &mut self.next_unresolved) {
-            Some(_) => Err(malformed("a node lacks its reference")),
+            Some(_) => Err(malformed("a node is missing its reference")),
             None => Ok(self.rows),
         }
     }

@@ -31,13 +31,13 @@ pub enum VerifyError {
     TooMany { section: SectionNo, items: &'static str, found: usize, max: usize },
     #[error("section {section}: {node} {violation}")]
     Node { section: SectionNo, node: NodeNo, violation: NodeViolation },
-    #[error("section {0} is used by no node, or by several, or by one that stands after it")]
+    #[error("section {0} must be used by exactly one node, in an earlier section")]
     InvalidParent(SectionNo),
-    #[error("composite {0} is used by no node, or by several")]
+    #[error("composite {0} must be used by exactly one node")]
     NotUsedOnce(CompositeNo),
     #[error("section {0} is nested deeper than {PIPELINE_DEPTH_MAX}")]
     TooDeep(SectionNo),
-    #[error("section {0} has more than one success or more than one fail")]
+    #[error("section {0} has more than one success or fail node")]
     Terminals(SectionNo),
     #[error("task {task}: {rule}")]
     Task { task: TaskNo, rule: &'static str },
@@ -51,14 +51,14 @@ pub enum VerifyError {
     ApprovalMessage,
     #[error("the time limit is zero")]
     TimeLimit,
-    #[error("the list of sections that fail fast is not sorted, or names one that does not exist")]
+    #[error("the list of fail-fast sections is unsorted or refers to an unknown section")]
     FailFast,
 }
 
 /// The invariant that a node violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NodeViolation {
-    #[error("has a name that is not allowed")]
+    #[error("has an invalid name")]
     Name,
     #[error("has the same name as another node")]
     DuplicateName,
@@ -70,15 +70,15 @@ pub enum NodeViolation {
     EdgeOrder,
     #[error("has more than one `next` or more than one `on_failure`")]
     MultipleSuccessors,
-    #[error("is a terminal with needs or outgoing edges, or a head")]
+    #[error("is a terminal but has needs or outgoing edges, or starts a chain")]
     Terminal,
-    #[error("heads a chain and is reached by another")]
+    #[error("starts a chain but is also reached from another chain")]
     ReachedHead,
-    #[error("has needs but is not a head")]
+    #[error("has needs but does not start a chain")]
     NeedsWithoutHead,
     #[error("is reached from two chains that can both run")]
     TwoChains,
-    #[error("lies on a cycle or behind one")]
+    #[error("is part of a cycle or depends on one")]
     Cycle,
 }
 
@@ -145,23 +145,23 @@ pub(super) fn verify_composite(composite: &Composite) -> Result<(), &'static str
         CompositeMode::Conditional { parameter, .. } => parameters.push(parameter),
         CompositeMode::Loop { max_iterations, break_on, index_as, .. } => {
             if !(1..=LOOP_ITERATIONS_MAX).contains(max_iterations) {
-                return Err("its number of iterations is out of range");
+                return Err("the number of iterations is out of range");
             }
             parameters.extend([break_on, index_as].into_iter().flatten().map(String::as_str));
         }
         CompositeMode::Parallel { .. } => {}
     }
     if !parameters.into_iter().all(parameter::is_name) {
-        return Err("a parameter's name is not allowed");
+        return Err("invalid parameter name");
     }
     let mut names = HashSet::new();
     for branch in composite.branches() {
         if check_step_name(&branch.name).is_err() || !names.insert(&branch.name) {
-            return Err("a branch has a name that is not allowed, or that of another branch");
+            return Err("invalid or duplicate branch name");
         }
     }
     if composite.sections().is_empty() && !composite.is_dynamic() {
-        return Err("it has no branches");
+        return Err("no branches are defined");
     }
     if composite.max_parallel() == Some(0) { Err("max_parallel is zero") } else { Ok(()) }
 }
@@ -173,7 +173,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     verify_environment(&task.environment)?;
     secrets::verify(&task.secrets)?;
     if !task.returns.iter().all(|item| parameter::is_name(&item.name)) {
-        return Err("a name that it returns is not allowed");
+        return Err("invalid name in `returns`");
     }
     let catalog = &task.catalog;
     if catalog
@@ -181,25 +181,25 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
         .chain(&catalog.put)
         .any(|pattern| PathPattern::validate(pattern).is_err())
     {
-        return Err("a pattern of its catalog is malformed, or leads out of its directory");
+        return Err("a catalog pattern is malformed or outside the working directory");
     }
     task.placement.verify()?;
     if !(1..=ATTEMPTS_MAX).contains(&task.max_attempts) {
-        return Err("its number of attempts is out of range");
+        return Err("the number of attempts is out of range");
     }
     if task.backoff.is_some_and(|backoff| backoff.initial > backoff.max || backoff.max == Span(0)) {
-        return Err("its backoff is zero or begins above its most");
+        return Err("the initial backoff is zero or exceeds the maximum");
     }
     if !task.retry_on.is_sorted_by(|item, next| item < next) || task.retry_on.first() == Some(&0) {
-        return Err("its exit codes for another attempt are not sorted, or one is 0");
+        return Err("the exit codes to retry on are unsorted or include 0");
     }
     if task.time_limit == Some(Span(0)) {
-        return Err("its time limit is zero");
+        return Err("the timeout is zero");
     }
     if task.mutex.as_ref().is_some_and(|name| !is_mutex_name(name) || !task.guarantees.exclusive) {
-        return Err("its mutex has a name that is not allowed, or it is not exclusive");
+        return Err("the mutex name is invalid, or the task is not exclusive");
     }
-    if task.resources.cpu_millis == 0 { Err("it asks for no cpu") } else { Ok(()) }
+    if task.resources.cpu_millis == 0 { Err("the CPU request is zero") } else { Ok(()) }
 }
 
 fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
@@ -221,7 +221,7 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
             && !output_path.is_empty()
             && texts.chain(import_as).all(|text| !text.contains('\0'))
             && path.len() + output_path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
-        return if is_valid { Ok(()) } else { Err("it names no notebook") };
+        return if is_valid { Ok(()) } else { Err("invalid notebook path") };
     }
     if let TaskCommand::Python(function) = command {
         let PythonFunction { path, interpreter, import_as, is_reducer, cold_start: _, preload } =
@@ -233,52 +233,54 @@ fn verify_command(command: &TaskCommand) -> Result<(), &'static str> {
             && (PythonFunction::is_path(path)
                 || is_text && (*is_reducer || PythonFunction::is_lambda(path)))
             && path.len() <= COMMAND_ARGUMENT_BYTES_MAX;
-        return if is_valid { Ok(()) } else { Err("it names no Python function") };
+        return if is_valid { Ok(()) } else { Err("invalid Python function") };
     }
     let TaskCommand::Script { text, .. } = command else { return Ok(()) };
     if text.trim().is_empty() {
-        return Err("its script is empty");
+        return Err("the script is empty");
     }
     if text.contains('\0') {
-        return Err("its script holds NUL");
+        return Err("the script contains a NUL character");
     }
-    if text.len() > SCRIPT_BYTES_MAX { Err("its script is too long") } else { Ok(()) }
+    if text.len() > SCRIPT_BYTES_MAX { Err("the script is too long") } else { Ok(()) }
 }
 
 fn verify_argv(argv: &[String]) -> Result<(), &'static str> {
     if argv.first().is_none_or(String::is_empty) {
-        return Err("it names no program");
+        return Err("the command has no program");
     }
     if argv.iter().any(|argument| argument.contains('\0')) {
-        return Err("a word of its command holds NUL");
+        return Err("the command contains a NUL character");
     }
     let bytes: usize = argv.iter().map(String::len).sum();
     let longest = argv.iter().map(String::len).max().unwrap_or_default();
     let is_long = bytes > COMMAND_BYTES_MAX || longest > COMMAND_ARGUMENT_BYTES_MAX;
-    if is_long { Err("its command is too long") } else { Ok(()) }
+    if is_long { Err("the command is too long") } else { Ok(()) }
 }
 
 fn verify_environment(environment: &TaskEnvironment) -> Result<(), &'static str> {
     let TaskEnvironment { env, working_dir, container, python, executor: _ } = environment;
     let is_allowed = |(name, value): &(String, String)| is_env_name(name) && !value.contains('\0');
     if !env.iter().all(is_allowed) || !env.is_sorted_by(|one, next| one.0 < next.0) {
-        return Err("a variable of its `env` is not allowed");
+        return Err("invalid variable in `env`");
     }
     if env.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > ENV_BYTES_MAX {
-        return Err("its `env` is too large");
+        return Err("`env` is too large");
     }
     if working_dir.as_ref().is_some_and(|path| path.is_empty() || path.contains('\0')) {
-        return Err("its working directory is empty or holds NUL");
+        return Err("the working directory is empty or contains a NUL character");
     }
     if container.as_ref().is_some_and(|image| !is_image(image)) {
-        return Err("the image of its container has a name that is not allowed");
+        return Err("invalid container image name");
     }
     if let Some(python) = python {
         let PythonEnvironment { version, packages, requirements, lockfile } = python;
         let mut texts = packages.iter().chain([requirements, lockfile]);
         let has_version = version.is_empty() || PythonEnvironment::is_version(version);
         if !has_version || texts.any(|text| text.contains('\0')) {
-            return Err("its Python environment has a malformed version, or holds NUL");
+            return Err(
+                "the Python environment has a malformed version or contains a NUL character",
+            );
         }
     }
     Ok(())
@@ -318,7 +320,7 @@ pub fn is_image(name: &str) -> bool {
 
 /// The rule of [`is_mutex_name`], for messages.
 pub const MUTEX_NAME_RULE: &str =
-    "letters, digits, `-`, `_`, `.`; first a letter or digit; at most 128 bytes";
+    "use at most 128 letters, digits, `-`, `_` and `.`, starting with a letter or digit";
 
 /// True if `name` can be the name of a mutex, which may become the name of a file.
 pub fn is_mutex_name(name: &str) -> bool {

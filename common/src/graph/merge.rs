@@ -59,7 +59,7 @@ impl Graph {
         let deepest = (0..).map(SectionNo).take(section.sections.len());
         let deepest = deepest.map(|number| section.depth(number)).max().unwrap_or_default();
         if self.depth(parent) + 1 + deepest > PIPELINE_DEPTH_MAX {
-            return Err(format!("steps lie in each other more than {PIPELINE_DEPTH_MAX} deep"));
+            return Err(format!("steps are nested more than {PIPELINE_DEPTH_MAX} levels deep"));
         }
         let mut graph = self.clone();
         let body = graph.graft(section, |tasks, task| {
@@ -67,13 +67,17 @@ impl Graph {
             TaskNo(tasks.len() as u32 - 1)
         });
         let NodeKind::Composite(composite) = self.section(parent).kind(node) else {
-            return Err("only a step of `type: section` runs a written section".to_owned());
+            return Err("only a step of `type: section` can run a generated section".to_owned());
         };
         match &mut graph.composites[composite.0 as usize].mode {
             CompositeMode::Dynamic { sections, .. } if sections.len() < DYNAMIC_SECTIONS_MAX => {
                 sections.push(DynamicSection { source_digest: source, body });
             }
-            _ => return Err(format!("a step runs at most {DYNAMIC_SECTIONS_MAX} sections")),
+            _ => {
+                return Err(format!(
+                    "a step can run at most {DYNAMIC_SECTIONS_MAX} generated sections"
+                ));
+            }
         }
         propagate_between_tasks(&mut graph.tasks);
         Ok(graph.finish())

@@ -50,7 +50,7 @@ impl SecretLocation {
 
 /// The rule of [`is_resource_name`], for messages.
 pub const RESOURCE_NAME_RULE: &str =
-    "names have letters, digits, `-`, `_`, `.` and `/`, at most 63 of them";
+    "names must consist of at most 63 letters, digits, `-`, `_`, `.` and `/`";
 
 /// Memory units in their common spellings, with their sizes in bytes.
 const UNITS: [(&str, u64); 15] = [
@@ -159,17 +159,17 @@ impl Placement {
     pub(super) fn verify(&self) -> Result<(), &'static str> {
         let Placement { amounts, requires, .. } = self;
         if amounts.len() + requires.len() > PLACEMENT_ENTRIES_MAX {
-            return Err("it asks for too many resources and labels");
+            return Err("too many resources and labels");
         }
         if !amounts.is_sorted_by(|a, b| a.0 < b.0)
             || !amounts.iter().all(|(name, amount)| is_resource_name(name) && *amount > 0)
         {
-            return Err("a resource that it asks for is not allowed");
+            return Err("invalid resource request");
         }
         let is_allowed =
             |(key, value): &(String, String)| is_resource_name(key) && is_label_value(value);
         if !requires.is_sorted_by(|a, b| a.0 < b.0) || !requires.iter().all(is_allowed) {
-            return Err("a label that it requires is not allowed");
+            return Err("invalid label requirement");
         }
         Ok(())
     }

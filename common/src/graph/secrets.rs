@@ -58,7 +58,7 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         Some(Source::Aws(wire::SecretsManager { region, prefix, location })) => {
             SecretSource::Aws { region, prefix, location }
         }
-        None => return Err(malformed("secrets have an unknown source")),
+        None => return Err(malformed("unknown secrets provider")),
     };
     let others = message.other_sources.into_iter().map(from_wire);
     let others = others.map(|other| other.map(|other| (other.source, other.masked)));
@@ -73,7 +73,7 @@ pub(super) fn verify(secrets: &Secrets) -> Result<(), &'static str> {
         .chain(secrets.other_sources.iter().map(|(source, _)| source));
     let is_valid = sources.all(is_valid_source)
         && secrets.all().all(|(_, name)| is_env_name(name) && !name.contains('\0'));
-    if is_valid { Ok(()) } else { Err("a name or the source of its secrets is not allowed") }
+    if is_valid { Ok(()) } else { Err("invalid secret name or provider") }
 }
 
 fn is_valid_source(source: &SecretSource) -> bool {

@@ -327,31 +327,31 @@ fn unreached_steps_and_shared_terminals_are_valid() {
 fn every_rule_of_the_tables_is_checked() {
     type Break = fn(&mut Graph);
     let breaks: &[(Break, &str)] = &[
-        (|g| g.tasks[0].max_attempts = 0, "task 0: its number of attempts is out of range"),
-        (|g| g.tasks[0].resources.cpu_millis = 0, "task 0: it asks for no cpu"),
-        (|g| g.tasks[0].time_limit = Some(Span(0)), "task 0: its time limit is zero"),
-        (|g| g.tasks[0] = script(" \n"), "task 0: its script is empty"),
-        (|g| g.tasks[0] = script(&"x".repeat(1 << 17)), "task 0: its script is too long"),
-        (|g| g.tasks[0] = script("a\0b"), "task 0: its script holds NUL"),
+        (|g| g.tasks[0].max_attempts = 0, "task 0: the number of attempts is out of range"),
+        (|g| g.tasks[0].resources.cpu_millis = 0, "task 0: the CPU request is zero"),
+        (|g| g.tasks[0].time_limit = Some(Span(0)), "task 0: the timeout is zero"),
+        (|g| g.tasks[0] = script(" \n"), "task 0: the script is empty"),
+        (|g| g.tasks[0] = script(&"x".repeat(1 << 17)), "task 0: the script is too long"),
+        (|g| g.tasks[0] = script("a\0b"), "task 0: the script contains a NUL character"),
         (
             |g| g.tasks[0].mutex = Some("db".into()),
-            "task 0: its mutex has a name that is not allowed, or it is not exclusive",
+            "task 0: the mutex name is invalid, or the task is not exclusive",
         ),
         (|g| g.time_limit = Some(Span(0)), "the time limit is zero"),
         (
             |g| g.parameters.push(g.parameters[0].clone()),
             "parameter 1: has the same name as another parameter",
         ),
-        (|g| g.parameters[0].name = "a=b".into(), "parameter 0: has a name that is not allowed"),
+        (|g| g.parameters[0].name = "a=b".into(), "parameter 0: has an invalid name"),
         (
             |g| g.composites.push(g.composites[0].clone()),
-            "composite 1 is used by no node, or by several",
+            "composite 1 must be used by exactly one node",
         ),
         (
             |g| g.sections.push(g.sections[1].clone()),
-            "section 2 is used by no node, or by several, or by one that stands after it",
+            "section 2 must be used by exactly one node, in an earlier section",
         ),
-        (|g| g.sections.truncate(1), "composite 0: its body is not there"),
+        (|g| g.sections.truncate(1), "composite 0: the body is missing"),
     ];
     for (damage, expected) in breaks {
         let mut graph = map_graph();

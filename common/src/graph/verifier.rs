@@ -164,7 +164,7 @@ impl Verifier {
             let bodies = graph.composites[index].sections();
             if bodies.iter().any(|body| body.0 as usize >= sections) {
                 let composite = CompositeNo(index as u32);
-                return Err(VerifyError::Composite { composite, rule: "its body is not there" });
+                return Err(VerifyError::Composite { composite, rule: "the body is missing" });
             }
         }
         self.cursor = batch.end;
@@ -411,7 +411,7 @@ fn verify_tables(graph: &Graph) -> Result<(), VerifyError> {
     let mut names = HashSet::new();
     for (index, parameter) in graph.parameters.iter().enumerate() {
         if !parameter::is_name(&parameter.name) {
-            return Err(VerifyError::Parameter { index, rule: "has a name that is not allowed" });
+            return Err(VerifyError::Parameter { index, rule: "has an invalid name" });
         }
         if !names.insert(parameter.name.as_str()) {
             return Err(VerifyError::Parameter {

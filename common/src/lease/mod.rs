@@ -16,12 +16,12 @@ use crate::time::Span;
 /// Reads the value of `--lost-after`.
 pub fn parse_lost_after(text: &str) -> Result<Span, &'static str> {
     match Span::parse(text) {
-        None => Err("a length of time is written 90s, 5m or 1h"),
-        Some(span) if span < LOST_AFTER_MIN => Err(
-            "at least 60s, so that exclusive steps of a lost worker have stopped before they run \
-             elsewhere",
-        ),
-        Some(span) if span > TIME_LIMIT_MAX => Err("at most 366d"),
+        None => Err("expected a duration such as 90s, 5m or 1h"),
+        Some(span) if span < LOST_AFTER_MIN => {
+            Err("must be at least 60s, so that a lost worker's exclusive steps stop before they \
+                 restart elsewhere")
+        }
+        Some(span) if span > TIME_LIMIT_MAX => Err("must be at most 366d"),
         Some(span) => Ok(span),
     }
 }

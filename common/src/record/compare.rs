@@ -52,7 +52,7 @@ pub struct RunComparison {
 pub enum OutputComparison {
     Same,
     Different([Option<String>; 2]),
-    /// The pipeline says that it varies.
+    /// The pipeline declares that it varies.
     Varies,
 }
 
@@ -293,7 +293,7 @@ fn code_attributes(side: &ComparedRun) -> Attributes {
     if let Some(code) = side.code.last() {
         attributes.insert(code.kind.clone(), code.identifier.clone());
         if !code.message.is_empty() {
-            attributes.insert("files that are not committed".to_owned(), code.message.clone());
+            attributes.insert("uncommitted files".to_owned(), code.message.clone());
         }
     }
     attributes

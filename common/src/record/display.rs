@@ -16,7 +16,7 @@ pub fn run_status(status: RunStatus) -> &'static str {
     }
 }
 
-/// The same for a run that may be interrupted. Magnus knows no other hold.
+/// The same for a run that may be interrupted. Magnus has no paused state.
 pub fn run_state(state: RunState) -> &'static str {
     match state {
         RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
@@ -68,8 +68,8 @@ pub fn paused(by: &str) -> String {
 /// The state of a run that waits for approvals, given the first such step and their total number.
 pub fn awaiting_approval(step: &str, total: usize) -> String {
     match total {
-        0 | 1 => format!("waits for approval: {step}"),
-        _ => format!("waits for {total} approvals: {step}, …"),
+        0 | 1 => format!("waiting for approval: {step}"),
+        _ => format!("waiting for {total} approvals: {step}, …"),
     }
 }
 
@@ -91,7 +91,7 @@ pub fn attempt_status_label(status: AttemptStatus) -> &'static str {
         AttemptStatus::Failed => "failed",
         AttemptStatus::Cancelled => "cancelled",
         AttemptStatus::Lost => "lost",
-        AttemptStatus::Unknown => "of unknown end",
+        AttemptStatus::Unknown => "unknown",
     }
 }
 
@@ -102,19 +102,19 @@ pub fn format_cpus(millis: u64) -> String {
         0 => integer.to_string(),
         _ => format!("{integer}.{fraction:03}").trim_end_matches('0').to_owned(),
     };
-    if millis == 1_000 { "1 cpu".to_owned() } else { format!("{number} cpus") }
+    if millis == 1_000 { "1 CPU".to_owned() } else { format!("{number} CPUs") }
 }
 
-/// Formats an amount of a resource besides CPUs: `2 gpus`, `4.0 GB of memory`, `3 licences`.
+/// Formats an amount of a resource besides CPUs: `2 GPUs`, `4.0 GB of memory`, `3 licences`.
 pub fn format_amount(name: &str, amount: u64) -> String {
     match name {
         MEMORY => format!("{} of memory", format_bytes(amount)),
-        GPUS => format_count(amount, "gpu"),
+        GPUS => format_count(amount, "GPU"),
         name => format!("{amount} {name}"),
     }
 }
 
-/// Formats the requirements of a step: `1 cpu, 2 gpus and zone=a`.
+/// Formats the requirements of a step: `1 CPU, 2 GPUs and zone=a`.
 pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
     let mut requirements = vec![format_cpus(u64::from(cpu_millis))];
     requirements
@@ -140,7 +140,7 @@ pub fn format_count(count: u64, noun: &str) -> String {
 pub fn attempt_cause(attempt: &AttemptRecord) -> String {
     match (attempt.reason, attempt.status) {
         (Some(reason), _) => exit_reason(reason),
-        (None, AttemptStatus::Lost) => "its worker or its supervisor died".to_owned(),
+        (None, AttemptStatus::Lost) => "worker or supervisor lost".to_owned(),
         (None, _) => String::new(),
     }
 }
@@ -154,11 +154,11 @@ pub fn exit_reason(reason: ExitReason) -> String {
             None => format!("killed by signal {signal}"),
         },
         ExitReason::TimeLimit => "time limit".to_owned(),
-        ExitReason::NotStarted(ENOKEY) => "has not been started: a secret is missing".to_owned(),
+        ExitReason::NotStarted(ENOKEY) => "not started: missing secret".to_owned(),
         ExitReason::NotStarted(errno) => {
-            format!("cannot be started: {}", std::io::Error::from_raw_os_error(errno))
+            format!("failed to start: {}", std::io::Error::from_raw_os_error(errno))
         }
-        ExitReason::InvalidOutput => "its outputs cannot be used".to_owned(),
+        ExitReason::InvalidOutput => "invalid outputs".to_owned(),
         ExitReason::OutOfMemory => "killed: out of memory".to_owned(),
     }
 }
@@ -225,17 +225,17 @@ pub fn format_attempt_duration(status: AttemptStatus, duration: Span) -> Option<
     status.has_duration().then(|| format_span_short(duration))
 }
 
-/// `in 2m10s to 5m00s, like 12 earlier runs`
+/// `in 2m10s to 5m00s, based on 12 earlier runs`
 pub fn format_eta(eta: Eta, now: WallTime) -> String {
     match eta {
         Eta::Between { earliest, latest, runs } => {
             let [first, last] = [earliest, latest].map(|at| format_span_short(at.since(now)));
             let range = if first == last { first } else { format!("{first} to {last}") };
-            format!("in {range}, like {runs} earlier runs")
+            format!("in {range}, based on {runs} earlier runs")
         }
         Eta::Late { longest, runs } => {
             let longest = format_span_short(longest);
-            format!("later than usual: {runs} earlier runs took {longest} at most")
+            format!("later than usual: {runs} earlier runs took at most {longest}")
         }
     }
 }

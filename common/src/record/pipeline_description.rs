@@ -156,7 +156,7 @@ fn describe_function(function: &Function, add: &mut impl FnMut(&str, String)) {
             let shell = match shell {
                 Shell::Sh => "sh".to_owned(),
                 Shell::Bash => "bash".to_owned(),
-                Shell::ShNoErrexit => "sh, where the last line decides".to_owned(),
+                Shell::ShNoErrexit => "sh-last-line".to_owned(),
                 Shell::Custom(argv) => argv.join(" "),
             };
             add("shell", shell);
@@ -196,7 +196,7 @@ fn describe_mode(mode: &CompositeMode, add: &mut impl FnMut(&str, String)) {
         CompositeMode::Dynamic { parameter, arguments, .. } => {
             add("parameter", parameter.clone());
             add("with", describe_arguments(arguments));
-            "written by a step"
+            "generated section"
         }
         CompositeMode::Conditional { parameter, .. } => {
             add("parameter", parameter.clone());

@@ -25,7 +25,7 @@ const ROUNDS: u32 = 5;
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> BenchResult {
     let mut arguments = std::env::args().skip(1);
-    let bucket = arguments.next().ok_or("name a bucket")?;
+    let bucket = arguments.next().ok_or("missing bucket argument")?;
     let files: u32 = arguments.next().map_or(Ok(10_000), |text| text.parse())?;
     let dir = tempfile::tempdir()?;
     measure(dir.path(), &bucket, files).await

@@ -144,7 +144,7 @@ impl BlobStore {
     pub fn writer(&self) -> Result<BlobWriter<'_>, Error> {
         loop {
             let directory = TempDir::with_prefix_in(STAGING_PREFIX, &self.root)
-                .map_err(|error| Error::storage("write into", &self.root, &error))?;
+                .map_err(|error| Error::storage("write to", &self.root, &error))?;
             // A concurrent `open` may have removed the directory before it was locked.
             if let Ok(Some(lock)) = lock(directory.path())
                 && directory.path().exists()
@@ -175,7 +175,7 @@ impl BlobStore {
 
     fn read_error(&self, blob: Digest, error: &io::Error) -> Error {
         match error.kind() {
-            ErrorKind::NotFound => Error::new(Code::NotFound, format!("there is no blob {blob}"))
+            ErrorKind::NotFound => Error::new(Code::NotFound, format!("blob {blob} not found"))
                 .with_help(HELP_RESUBMIT)
                 .with_help(HELP_RETRY_STEP),
             _ => Error::storage("read", &self.path(blob), error),
@@ -185,9 +185,9 @@ impl BlobStore {
     fn damaged(&self, blob: Digest) -> Error {
         let path = self.path(blob);
         if let Err(error) = fs::remove_file(&path) {
-            return Error::storage("remove the damaged blob", &path, &error);
+            return Error::storage("remove the corrupt blob", &path, &error);
         }
-        Error::new(Code::Damaged, format!("blob {blob} was damaged on disk"))
+        Error::new(Code::Damaged, format!("blob {blob} is corrupt on disk"))
             .at(path.display().to_string())
             .with_help(HELP_RESUBMIT)
             .with_help(HELP_RETRY_STEP)
@@ -260,9 +260,9 @@ impl BlobStore {
     }
 }
 
-pub(crate) const HELP_RESUBMIT: &str = "the same run again    sends the files of the project again";
+pub(crate) const HELP_RESUBMIT: &str = "submit the run again to upload the project files again";
 pub(crate) const HELP_RETRY_STEP: &str =
-    "dagmar retry RUN --step NAME    with the step that has put the file";
+    "dagmar retry RUN --step NAME    to rerun the step that produced the file";
 
 /// Returns None if another process holds the lock.
 fn lock(directory: &Path) -> io::Result<Option<File>> {

@@ -59,7 +59,7 @@ impl CodeManifest {
     pub fn new(mut entries: Vec<ManifestEntry>) -> Result<CodeManifest, Error> {
         entries.sort_by(|a, b| a.path.cmp(&b.path));
         if let Some(entry) = entries.iter().find(|entry| !entry.is_inside()) {
-            return Err(invalid(&format!("{} leads out of the project", entry.path.display())));
+            return Err(invalid(&format!("{} is outside the project", entry.path.display())));
         }
         // Sorting puts a path directly before its descendants. Without this check, a file could be
         // written through a link.
@@ -126,12 +126,11 @@ impl CodeManifest {
 
     pub fn decode(bytes: &[u8]) -> Result<CodeManifest, Error> {
         let opened = envelope::open(EnvelopeKind::CodeSnapshot, VERSION, bytes);
-        let (_, mut rest) = opened.map_err(|error| invalid(&format!("its manifest {error}")))?;
+        let (_, mut rest) = opened.map_err(|error| invalid(&format!("the manifest {error}")))?;
         let mut entries = Vec::new();
         while !rest.is_empty() {
-            entries.push(
-                parse_entry(&mut rest).ok_or_else(|| invalid("its manifest cannot be read"))?,
-            );
+            entries
+                .push(parse_entry(&mut rest).ok_or_else(|| invalid("the manifest is malformed"))?);
         }
         CodeManifest::new(entries)
     }
@@ -199,24 +198,26 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
         let files = display::format_count(files as u64, "file");
         format!("{files} and {}", display::format_bytes(bytes))
     };
-    let message =
-        format!("this project is too large for a cluster: {}", describe(files.len(), bytes));
+    let message = format!(
+        "the project is too large to upload to a cluster: {}",
+        describe(files.len(), bytes)
+    );
     let limit = describe(PROJECT_FILES_MAX, PROJECT_BYTES_MAX);
     let error = Error::new(Code::BadProject, message)
-        .with_detail(format!("every step gets a copy of the project, of at most {limit}"))
-        .with_help(".gitignore with the names of what no step needs")
+        .with_detail(format!("each step gets a copy of the project, so the limit is {limit}"))
+        .with_help("add files that no step needs to .gitignore")
         .with_help(
-            "outside of git: a .gitignore with the line * in a directory that no step needs",
+            "outside a git repository, exclude a directory by adding a .gitignore that contains *",
         );
     files.sort_by_key(|(_, size)| Reverse(*size));
     let largest = files.iter().take(LARGEST_FILES_SHOWN);
-    let largest = largest
-        .map(|(path, size)| format!("{} has {}", path.display(), display::format_bytes(*size)));
+    let largest =
+        largest.map(|(path, size)| format!("{}: {}", path.display(), display::format_bytes(*size)));
     Err(largest.fold(error, Error::with_detail))
 }
 
 fn invalid(reason: &str) -> Error {
-    Error::new(Code::BadProject, "this code snapshot cannot be used").with_detail(reason)
+    Error::new(Code::BadProject, "invalid code snapshot").with_detail(reason)
 }
 
 /// Consumes one entry; None if it is malformed.
@@ -278,7 +279,7 @@ fn copy(
     if SystemTime::UNIX_EPOCH + changed <= verified_at {
         io::copy(&mut source, &mut copy)?;
     } else if hash_into(source, &mut copy)? != blob {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "its blob is damaged"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the blob is corrupt"));
     }
     set_mtime(&copy, PROJECT_FILE_MTIME)?;
     if is_executable {
@@ -353,7 +354,7 @@ mod tests {
         fs::remove_file(store.path(blob)).unwrap();
         fs::write(store.path(blob), "3,4\n").unwrap();
         let damaged = manifest.unpack(&store, &dir.path().join("other"), long_ago);
-        assert!(damaged.unwrap_err().message.contains("its blob is damaged"));
+        assert!(damaged.unwrap_err().message.contains("the blob is corrupt"));
     }
 
     #[test]

@@ -172,7 +172,7 @@ pub fn create_private_dir(path: &Path) -> Result<(), Error> {
 pub fn private_temp_dir() -> Result<TempDir, Error> {
     let permissions = Permissions::from_mode(0o700);
     let created = tempfile::Builder::new().prefix("dagmar-").permissions(permissions).tempdir();
-    created.map_err(|error| Error::storage("write into", &tempfile::env::temp_dir(), &error))
+    created.map_err(|error| Error::storage("write to", &tempfile::env::temp_dir(), &error))
 }
 
 pub fn create_dir_all(path: &Path) -> Result<(), Error> {
@@ -215,7 +215,7 @@ pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), 
 /// The error of a walk from `root`, with the path that could not be read.
 pub fn walk_error(root: &Path, error: walkdir::Error) -> Error {
     let path = error.path().unwrap_or(root).to_owned();
-    let cause = error.into_io_error().unwrap_or_else(|| io::Error::other("a cycle of links"));
+    let cause = error.into_io_error().unwrap_or_else(|| io::Error::other("symbolic link loop"));
     Error::storage("read", &path, &cause)
 }
 

@@ -32,8 +32,8 @@ pub fn is_prerelease_file(file: &Path) -> bool {
 /// The error for `subject`, such as "the backup FILE".
 pub fn error(subject: &str) -> Error {
     Error::new(Code::Older, format!("{subject} was written by a pre-release build of Dagmar"))
-        .with_detail("this version cannot read that format, and has changed nothing")
-        .with_help("the build that wrote it can still read it")
+        .with_detail("this version cannot read that format; nothing was changed")
+        .with_help("read it with the build that wrote it")
 }
 
 /// Refuses a directory if a pre-release build wrote one of these files in it.
@@ -47,5 +47,5 @@ pub fn check_directory(
         (shell_quote(&name), shell_quote(&format!("{}.old", name.trim_end_matches('/'))));
     Err(error(&name)
         .at(file.display().to_string())
-        .with_help(format!("mv {from} {to}    to keep the old data and start empty")))
+        .with_help(format!("mv {from} {to}    to keep the old data and start from scratch")))
 }

@@ -17,7 +17,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// Rejects anything but a regular file: a pipe would block its reader, and a device may not end.
 pub fn checked(file: File) -> io::Result<File> {
     if !file.metadata()?.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
+        return Err(io::Error::other("not a regular file"));
     }
     Ok(file)
 }
@@ -29,7 +29,7 @@ pub fn read(file: File, limit: u64) -> io::Result<Vec<u8>> {
     if file.metadata()?.len() > limit
         || file.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit
     {
-        let message = format!("it has more than {limit} bytes");
+        let message = format!("the file is larger than {limit} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     Ok(bytes)

@@ -80,10 +80,11 @@ impl SharedStore {
             Some(("file", path)) if path.starts_with("///") => {
                 let directory = Path::new(&path[2..]);
                 if !directory.is_dir() {
-                    let message = format!("there is no directory {} here", directory.display());
+                    let message =
+                        format!("directory {} not found on this host", directory.display());
                     return Err(Error::new(Code::Storage, message)
-                        .with_detail(format!("{url} is the store of this cluster"))
-                        .with_help("mount it at this place on every host"));
+                        .with_detail(format!("the cluster's store is {url}"))
+                        .with_help("mount the store at the same path on every host"));
                 }
                 let opened = LocalFileSystem::new_with_prefix(directory).map_err(open_error)?;
                 (Arc::new(opened.with_fsync(true)), "")
@@ -102,9 +103,9 @@ impl SharedStore {
                 )
             }
             _ => {
-                let message = format!("{url} is not a supported store URL");
+                let message = format!("unsupported store URL {url}");
                 return Err(Error::new(Code::Usage, message)
-                    .with_help("file:///DIRECTORY, s3://BUCKET/PREFIX or memory:"));
+                    .with_help("use file:///DIRECTORY, s3://BUCKET/PREFIX or memory:"));
             }
         };
         Ok(SharedStore { url: url.to_owned(), store, prefix: Key::from(prefix) })
@@ -132,9 +133,9 @@ impl SharedStore {
     }
 
     fn timeout_error(&self, waited: Duration) -> Error {
-        Error::new(Code::Unreachable, format!("{} does not answer", self.url))
+        Error::new(Code::Unreachable, format!("{} is unreachable", self.url))
             .with_detail(format!("no response within {} seconds", waited.as_secs()))
-            .with_help("AWS_ENDPOINT_URL, AWS_REGION and credentials in the environment")
+            .with_help("check AWS_ENDPOINT_URL, AWS_REGION and the credentials in the environment")
     }
 
     async fn write_and_read_probe(&self, new_name: Option<&str>) -> Result<String, Error> {
@@ -344,7 +345,7 @@ impl SharedStore {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         Err(last.unwrap_or_else(|| {
-            let message = format!("{} does not return an uploaded blob", self.url);
+            let message = format!("cannot read back an uploaded blob from {}", self.url);
             Error::new(Code::Unreachable, message).with_detail(format!("blob {blob} is missing"))
         }))
     }
@@ -413,8 +414,10 @@ impl SharedStore {
         }
         let key = self.key(blob);
         let outcome = match self.delete(&key).await {
-            Ok(()) => "the damaged object is removed".to_owned(),
-            Err(_) => format!("this host cannot remove the object {key}, which has to go first"),
+            Ok(()) => "the corrupt object was deleted".to_owned(),
+            Err(_) => format!(
+                "this host cannot delete the corrupt object {key}; delete it manually first"
+            ),
         };
         self.damaged(blob).with_detail(outcome).with_help(HELP_RESUBMIT).with_help(HELP_RETRY_STEP)
     }
@@ -422,7 +425,7 @@ impl SharedStore {
     fn read_error(&self, blob: Digest, error: &StoreError) -> Error {
         match error {
             StoreError::NotFound { .. } if !errors::cause(error).contains("NoSuchBucket") => {
-                Error::new(Code::NotFound, format!("{} has no blob {blob}", self.url))
+                Error::new(Code::NotFound, format!("blob {blob} not found in {}", self.url))
                     .with_help(HELP_RESUBMIT)
                     .with_help(HELP_RETRY_STEP)
             }
@@ -431,7 +434,7 @@ impl SharedStore {
     }
 
     fn damaged(&self, blob: Digest) -> Error {
-        Error::new(Code::Damaged, format!("{} has other content for blob {blob}", self.url))
+        Error::new(Code::Damaged, format!("blob {blob} is corrupt in {}", self.url))
     }
 
     /// The size of each of these blobs that exists, whatever its age.
@@ -662,10 +665,10 @@ mod tests {
     #[test]
     fn invalid_urls_are_rejected() {
         for (url, message) in [
-            ("ftp://x", "ftp://x is not a supported store URL"),
-            ("s3://", "s3:// is not a supported store URL"),
-            ("file://relative", "file://relative is not a supported store URL"),
-            ("file:///nowhere/at/all", "there is no directory /nowhere/at/all here"),
+            ("ftp://x", "unsupported store URL ftp://x"),
+            ("s3://", "unsupported store URL s3://"),
+            ("file://relative", "unsupported store URL file://relative"),
+            ("file:///nowhere/at/all", "directory /nowhere/at/all not found on this host"),
         ] {
             assert_eq!(
                 SharedStore::open(url).map_err(|error| error.message).err().as_deref(),

@@ -351,8 +351,8 @@ mod tests {
         let placement = Placement::default();
         check(
             WaitReason::Unschedulable { cpu_millis: 1_500, placement: placement.clone(), workers },
-            "it needs 1.5 cpus on one worker",
-            &["a: has 0.5 cpus free", "b: has 1 cpu in all", "c: not heard of for 3.0 s"],
+            "it needs 1.5 CPUs on one worker",
+            &["a: has 0.5 CPUs free", "b: has 1 CPU in all", "c: not heard of for 3.0 s"],
         );
         check(
             WaitReason::Unschedulable {
@@ -363,8 +363,8 @@ mod tests {
                     UnschedulableReason::InsufficientCpu { cpu_millis: 2_000 },
                 )],
             },
-            "no worker can run it: it needs 16 cpus on one (E0217)",
-            &["a: has 2 cpus in all", "ask for less and run it anew; till then it waits"],
+            "no worker can run it: it needs 16 CPUs on one (E0217)",
+            &["a: has 2 CPUs in all", "ask for less and run it anew; till then it waits"],
         );
         let placement = Placement {
             amounts: vec![("gpus".to_owned(), 2), ("memory".to_owned(), 4_000_000_000)],
@@ -394,7 +394,7 @@ mod tests {
         ];
         check(
             WaitReason::Unschedulable { cpu_millis: 1_000, placement, workers },
-            "it needs 1 cpu, 2 gpus, 4.0 GB of memory and zone=a on one worker",
+            "it needs 1 CPU, 2 GPUs, 4.0 GB of memory and zone=a on one worker",
             &[
                 "a: has no gpus",
                 "b: has 500.0 MB of memory free",

@@ -147,7 +147,7 @@ class TestParameters:
         assert f'{pipeline.line}, default "text")' in str(caught.value)
 
     def test_need_valid_names(self, pipeline: Pipeline) -> None:
-        with pytest.raises(PipelineError, match=r"^error\[E0132\]: `x=y` "):
+        with pytest.raises(PipelineError, match=r"^error\[E0132\]: invalid .* `x=y`"):
             pipeline.run(parameters={"x=y": 1}, parameters_file="values.yaml")
 
 

@@ -248,7 +248,7 @@ steps:
     assert_eq!(run("one", "r3"), (2.into(), 2.into()));
     assert!(why("r3/f").ends_with("since r1/f\n  package tiny of python3\n"), "{}", why("r3/f"));
     let stdout = project.dagmar(&["diff", "r2", "r3"]).out;
-    assert!(stdout.contains("\n  package tiny of python3  one value → another\n"), "{stdout}");
+    assert!(stdout.contains("\n  package tiny of python3  old value → new value\n"), "{stdout}");
 
     install("two", 3);
     let other =

@@ -91,7 +91,7 @@ steps:
     project.write("go", "");
     assert_eq!(run.wait().code, Some(0));
     let output = plan(&project, &[]);
-    assert!(output.contains("file script, which was written while that run went on"), "{output}");
+    assert!(output.contains("file script (modified during that run)"), "{output}");
 }
 
 /// Each step reads something that is not a separate word of its command.

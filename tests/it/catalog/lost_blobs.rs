@@ -23,7 +23,7 @@ fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
     let blob = Digest::of(b"plain\n").to_string();
     let object = format!("blobs/{}/{blob}", &blob[..2]);
     shared.write(&object, "plaiN\n");
-    for message in ["the damaged object is removed", "has no blob"] {
+    for message in ["the corrupt object was deleted", "not found in file:"] {
         let output = cluster.dagmar(&["export", "r"]);
         assert!(
             output.err.contains(message) && output.err.contains("its result own"),

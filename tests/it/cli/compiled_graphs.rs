@@ -20,11 +20,11 @@ fn a_compiled_graph_runs_without_its_pipeline_file() {
     assert_eq!(destination.dagmar(&["logs", "r/greet"]).out, "hello 1.10\n");
     let missing = destination.dagmar(&["run", "greet.graph"]);
     assert_eq!(missing.code, Some(2));
-    assert!(missing.err.contains("parameter name has no value"), "{}", missing.err);
+    assert!(missing.err.contains("missing value for parameter name"), "{}", missing.err);
     std::fs::write(destination.path("greet.graph"), &graph[..40])
         .expect("the directory is writable");
     let torn = destination.dagmar(&["run", "greet.graph"]);
-    assert!(torn.err.contains("greet.graph is no graph that this program can run"), "{}", torn.err);
+    assert!(torn.err.contains("cannot load the compiled graph greet.graph"), "{}", torn.err);
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn a_pipeline_and_its_runs_are_drawn() {
     let timeline = draw(&["graph", "--timeline", "r"]);
     let load = timeline.split("<g><title>").find(|row| row.starts_with("load: done"));
     let load = load.expect("the step has a row");
-    assert!(load.contains("<title>before the run was retried: attempt 1: "), "{load}");
+    assert!(load.contains("<title>before the retry: attempt 1: "), "{load}");
 
     let red = r"a: {command: [printf, '\033[31mred\033[0m']}";
     project.write("red.yaml", &format!("steps:\n  {red}\n  tell: {{type: stub, when: failure()}}"));

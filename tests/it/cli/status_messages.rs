@@ -64,11 +64,13 @@ fn a_step_that_no_worker_can_run_is_reported_at_once() {
     assert_eq!((lint.code, lint.err.as_str()), (Some(0), ""), "nothing is wrong with the file");
     let run = project.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    for part in ["warning[E0217]: this asks for 4000 cpus", "pipeline.yaml:2:", "ask for "] {
+    for part in
+        ["warning[E0217]: the step requests 4000 CPUs", "pipeline.yaml:2:", "request at most "]
+    {
         assert!(run.err.contains(part), "no {part:?} in {}", run.err);
     }
     let why = project.dagmar(&["why", "r/fit"]);
-    for part in ["r/fit  no worker can run it: it needs 4000 cpus on one (E0217)", "local: has "] {
+    for part in ["r/fit  no worker can run it: it needs 4000 CPUs on one (E0217)", "local: has "] {
         assert!(why.out.contains(part), "no {part:?} in {}", why.out);
     }
     let cancel = project.dagmar(&["cancel", "r"]);

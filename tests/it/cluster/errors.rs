@@ -146,17 +146,13 @@ fn an_unusable_store_is_reported_at_startup() {
     let nowhere = "http://127.0.0.1:9";
     assert_fails_with(
         || start("s3://files", nowhere),
-        "writing fails in s3://files",
+        "error while writing objects in s3://files",
         "AWS_ENDPOINT_URL",
     );
     assert_fails_with(
         || start("file:///nowhere", nowhere),
-        "there is no directory /nowhere",
-        "mount it",
+        "directory /nowhere",
+        "mount the store",
     );
-    assert_fails_with(
-        || start("ftp://files", nowhere),
-        "is not a supported store URL",
-        "s3://BUCKET",
-    );
+    assert_fails_with(|| start("ftp://files", nowhere), "unsupported store URL", "s3://BUCKET");
 }

@@ -259,7 +259,7 @@ fn coordinators_support_a_rolling_upgrade() {
     cluster.wait_for_voters(&first);
     for name in names {
         let refused = cluster.dagmar(&["run", "new.yaml"], &first);
-        assert!(refused.err.contains("older version, which does not know"), "{refused:?}");
+        assert!(refused.err.contains("too old to support"), "{refused:?}");
         cluster.dev(&["kill", name, "--signal", "TERM"]);
         wait_until("it starts again", || {
             let mut start = cluster.project.command(&["dev", "start", name, "--data", "d"]);

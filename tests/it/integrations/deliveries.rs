@@ -41,7 +41,7 @@ fn a_write_to_a_silent_postgres_has_a_deadline() {
     let services = format!("run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}");
     project.write("services.yaml", &services);
     let output = project.dagmar(&["run", "-c", "services.yaml"]);
-    assert!(output.code == Some(0) && output.err.contains("no answer within 20 s"), "{output:?}");
+    assert!(output.code == Some(0) && output.err.contains("no response within 20 s"), "{output:?}");
 }
 
 #[test]

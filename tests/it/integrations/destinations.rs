@@ -123,7 +123,10 @@ fn an_invalid_url_fails_lint() {
     ] {
         project.write("services.yaml", services);
         let output = project.dagmar(&["lint", "-c", "services.yaml"]);
-        assert!(output.code != Some(0) && output.err.contains("is no address of"), "{output:?}");
+        assert!(
+            output.code != Some(0) && output.err.contains("error[E0152]: invalid "),
+            "{output:?}"
+        );
     }
 }
 
@@ -131,8 +134,16 @@ fn an_invalid_url_fails_lint() {
 fn an_invalid_url_is_refused_at_submission() {
     let cluster = Cluster::with(SUCCEEDS);
     for url in ["http://127.0.0.1:80800/hook", "http://1.2.3.999/", "http://a{b/", "/hook", ""] {
-        assert_refused(&cluster, &json!({"notifier": {"target": {"url": url}}}), "is invalid");
-        assert_refused(&cluster, &json!({"tracker": {"target": {"url": url}}}), "is invalid");
+        assert_refused(
+            &cluster,
+            &json!({"notifier": {"target": {"url": url}}}),
+            "invalid notifier URL",
+        );
+        assert_refused(
+            &cluster,
+            &json!({"tracker": {"target": {"url": url}}}),
+            "invalid tracker URL",
+        );
     }
     assert_refused(&cluster, &json!([]), "invalid type: sequence");
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));

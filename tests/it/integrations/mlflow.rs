@@ -12,7 +12,7 @@ fn a_run_continues_without_its_tracker() {
     );
     let output = project.dagmar(&["run", "--run-id", "r", "-c", "tracked.yaml"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
-    let expected = "MLflow does not take the metrics: http://127.0.0.1:1: Connection refused";
+    let expected = "cannot send metrics to MLflow: http://127.0.0.1:1: Connection refused";
     assert!(output.err.contains(expected), "{}", output.err);
     assert!(project.dagmar(&["show", "r"]).out.contains("loss"));
 }

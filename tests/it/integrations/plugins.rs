@@ -231,9 +231,14 @@ fn a_failing_plugin_is_named_and_only_fails_the_steps_that_need_it() {
     for (service, plugin, code, expected) in [
         ("executor", "missing", 1, "the executor plugin `dagmar-missing` is not in PATH"),
         ("executor", "empty", 1, "expected a list of strings in `result.command`"),
-        ("secrets", "newer", 1, "the secrets plugin `dagmar-newer` speaks protocol 2"),
-        ("catalog", "garbage", 0, "the catalog plugin `dagmar-garbage` did not print one JSON"),
-        ("run_log_store", "nice", 0, "`dagmar-nice` reports: unsupported request"),
+        ("secrets", "newer", 1, "the secrets plugin `dagmar-newer` uses protocol version 2"),
+        (
+            "catalog",
+            "garbage",
+            0,
+            "the catalog plugin `dagmar-garbage` did not print a single JSON",
+        ),
+        ("run_log_store", "nice", 0, "`dagmar-nice` failed: unsupported request"),
         ("notifier", "logfile", 0, "`dagmar-logfile` failed with exit 1: KeyError: 'file'"),
     ] {
         let project = TestProject::with("steps: {a: {command: 'true', secrets: [PATH]}}");

@@ -82,7 +82,7 @@ fn an_invalid_schedule_is_a_pipeline_error() {
     let project = project("schedule: 0 6 * * MO\nsteps: {a: {type: stub}}\n", &[]);
     let lint = project.dagmar(&["lint"]);
     assert!(
-        lint.err.contains("E0154") && lint.err.contains("`MO` is not a valid weekday"),
+        lint.err.contains("E0154") && lint.err.contains("invalid weekday `MO`"),
         "{}",
         lint.err
     );

@@ -40,7 +40,7 @@ fn a_run_missed_during_a_database_outage_is_added_with_the_next_one() {
     for name in ["first", "second"] {
         let result = run(name);
         assert_eq!(result.code, Some(0));
-        assert!(result.err.contains("the database does not take the run"), "{}", result.err);
+        assert!(result.err.contains("cannot write the run to the database"), "{}", result.err);
     }
     fs::create_dir(project.path("away")).expect("the directory is writable");
     assert!(!run("third").err.contains("warning"));

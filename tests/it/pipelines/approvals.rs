@@ -33,7 +33,7 @@ fn a_run_continues_when_its_step_is_approved() {
     let run = start_run(&project, "r");
     assert!(project.dagmar(&["show", "r"]).out.contains("dagmar approve r/sure"));
     wait_until("`ls` shows it", || {
-        project.dagmar(&["ls"]).out.contains("waits for approval: sure").then_some(())
+        project.dagmar(&["ls"]).out.contains("waiting for approval: sure").then_some(())
     });
     let wrong = project.dagmar(&["approve", "r/build"]);
     assert_eq!(wrong.code, Some(7), "{wrong:?}");

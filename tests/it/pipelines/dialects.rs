@@ -52,7 +52,7 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
     let convert = || project.dagmar(&["convert", "pipeline.yaml", "steps.py", "-o", "new"]);
     let converted = convert();
     assert_eq!(converted.code, Some(0), "{converted:?}");
-    assert!(converted.out.contains("+ `as-is` is called `stub`"), "{converted:?}");
+    assert!(converted.out.contains("+ renamed `as-is` to `stub`"), "{converted:?}");
     assert!(converted.out.ends_with("steps.py\n  nothing to change\n"), "{converted:?}");
     assert!(!project.read("new/pipeline.yaml").contains("dag:"));
     assert!(convert().err.contains("is there already"));
@@ -136,12 +136,12 @@ executor:
     let project = TestProject::with("steps: {a: {command: x, overrides: {argo: slow}}}");
     project.write("c.yaml", old);
     let output = project.dagmar(&["convert", "-o", "new", "c.yaml"]);
-    assert!(output.out.contains("line 9: `parallelism` is no option here"), "{output:?}");
+    assert!(output.out.contains("line 9: `parallelism` is not supported"), "{output:?}");
     assert!(
-        output.out.contains("write `retry`") && output.out.contains("DAGMAR_VAR_store"),
+        output.out.contains("set `retry`") && output.out.contains("DAGMAR_VAR_store"),
         "{output:?}"
     );
-    assert!(output.out.contains("line 16: `retryStrategy` is no option here"), "{output:?}");
+    assert!(output.out.contains("line 16: `retryStrategy` is not supported"), "{output:?}");
     let end = "\"ours\"\n    # defaults:\n    #   retryStrategy: {limit: 3}\n    \
                name: \"x-\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
     assert!(project.read("new/c.yaml").ends_with(end), "{}", project.read("new/c.yaml"));

@@ -122,7 +122,7 @@ const CASES: &[DiffCase] = &[
         "a: {secrets: [KEY], command: 'echo x=${#KEY} >> $DAGMAR_OUTPUT'}",
         &[(".env", "KEY=secret")],
         (".env", "", "KEY=longer-secret"),
-        "secret KEY  one value → another",
+        "secret KEY  old value → new value",
     ),
     case(
         "a: {command_type: python, command: steps.f, returns: [x], python: env}",
@@ -137,7 +137,7 @@ const CASES: &[DiffCase] = &[
             ("env/.gitignore", "*"),
         ],
         ("env/lib/p/site-packages/tiny.py", "", "V = 200"),
-        "package tiny of env  one value → another",
+        "package tiny of env  old value → new value",
     ),
 ];
 

@@ -57,10 +57,7 @@ fn a_crafted_region_cannot_leak_worker_credentials() {
         let pipeline = format!("{source}\nsteps: {{a: {{secrets: [KEY], command: 'true'}}}}");
         let output = run(&cluster, &pipeline, &[]);
         assert!(listener.accept().is_err(), "the worker has connected to {region}");
-        assert!(
-            output.code == Some(1) && output.err.contains("is not an AWS region"),
-            "{output:?}"
-        );
+        assert!(output.code == Some(1) && output.err.contains("invalid AWS region"), "{output:?}");
     }
 }
 

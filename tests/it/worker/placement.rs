@@ -70,7 +70,7 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(
-        output.err.contains("no worker can run one now: it needs 0.1 cpus and 1 gpu"),
+        output.err.contains("no worker can run one now: it needs 0.1 CPUs and 1 GPU"),
         "{output:?}"
     );
     let why = cluster.dagmar(&["why", "r/four"]);
@@ -95,9 +95,9 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
     assert_eq!(seen[0], "four sees ", "it asked for none");
     assert!(devices == ["0", "1"] || devices == ["1", "0"], "{seen:?}");
     let why = cluster.dagmar(&["why", "r/three"]);
-    assert!(why.out.contains("big: has 0 gpus free"), "{why:?}");
+    assert!(why.out.contains("big: has 0 GPUs free"), "{why:?}");
     let queue = cluster.dagmar(&["top"]);
-    let row = "1      0.1 cpus and 1 gpu";
+    let row = "1      0.1 CPUs and 1 GPU";
     assert!(queue.out.contains(row) && queue.out.contains("1 busy, 1 too small"), "{queue:?}");
     cluster.project.write("go", "");
     let followed = cluster.dagmar(&["logs", "-f", "r"]);
@@ -116,7 +116,7 @@ fn a_step_runs_where_its_secrets_are() {
         cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
     });
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach"]);
-    assert!(output.err.contains("it needs 1 cpu and the secret `API_TOKEN`"), "{output:?}");
+    assert!(output.err.contains("it needs 1 CPU and the secret `API_TOKEN`"), "{output:?}");
     let why = cluster.dagmar(&["why", "r"]);
     assert!(why.out.contains("and `--secret API_TOKEN`"), "{why:?}");
     let _second =

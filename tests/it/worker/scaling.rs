@@ -87,7 +87,7 @@ fn workers_scale_up_for_queued_steps_and_exit_when_idle() {
         scale(&cluster, &[&["--with", "exec:here", "--idle", "1s"], flags].concat())
     };
     let output = scale(&["--once", "--", "--queue=long"]).wait();
-    assert!(output.err.contains("for steps that need 1 cpu and zone=a"), "{output:?}");
+    assert!(output.err.contains("for steps that need 1 CPU and zone=a"), "{output:?}");
     assert_eq!(
         cluster.project.read("asked"),
         "3 cpus, 1 gpus, 3730 s, --queue=long\n",
@@ -143,7 +143,7 @@ fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
         "./noted",
     ];
     let output = scale(&cluster, &once).wait();
-    assert!(output.err.contains("a job with 1 cpu for 10h02m is refused"), "{output:?}");
+    assert!(output.err.contains("a job with 1 CPU for 10h02m is refused"), "{output:?}");
     assert_ne!(output.code, Some(0));
     wait_until("the scaler reports what the worker lacks", || {
         let output = scale(&cluster, &once).wait();

@@ -21,7 +21,7 @@ pub struct Job {
 }
 
 impl Job {
-    /// `2 cpus and 1 gpu for 1h5m`
+    /// `2 CPUs and 1 GPU for 1h5m`
     pub fn describe_size(&self) -> String {
         let amounts = [(GPUS, self.gpus), (MEMORY, self.memory_mib << 20)];
         let amounts = amounts.into_iter().filter(|(_, amount)| *amount > 0);

@@ -402,7 +402,7 @@ mod tests {
         assert_rejected(b"\n\n=1\n", OutputLocation::Line(3), "no name");
         assert_rejected(b"  =1\n", OutputLocation::Line(1), "no name");
         assert_rejected(b"a=1\nb=\xff\n", OutputLocation::Line(2), "not UTF-8");
-        let rule = "cannot be the name of a parameter: a name has no spaces";
+        let rule = "cannot be the name of a parameter: names must be at most 255 bytes";
         assert_rejected(b"a\x07b=1\n", OutputLocation::Line(1), &format!("`a\\u{{7}}b` {rule}"));
         assert_rejected(b"a b=1\n", OutputLocation::Line(1), &format!("`a b` {rule}"));
         assert_rejected(

@@ -178,7 +178,7 @@ mod tests {
     fn a_command_prints_secrets() {
         check("echo \"of $DAGMAR_SECRET\"", Ok("of TOKEN"));
         check("echo no key >&2; exit 3", Err("failed with exit 3: no key"));
-        check("true", Err("prints nothing"));
+        check("true", Err("printed nothing"));
         check("cat /dev/zero", Err("prints more than 1024 KiB"));
     }
 
@@ -199,7 +199,10 @@ mod tests {
         let found = |name| secret_cache.find(&source, name).unwrap();
         assert_eq!(found("A"), Ok(b"a b".to_vec()));
         assert!(found("B").unwrap_err().contains("expected an object of strings"));
-        assert_eq!(found("C"), Err("the plugin `dagmar-test` does not have it".to_owned()));
+        assert_eq!(
+            found("C"),
+            Err("the plugin `dagmar-test` did not return the secret".to_owned())
+        );
         assert_eq!(fs::read_to_string(directory.path().join("calls")).unwrap(), "\n");
     }
 }

@@ -73,26 +73,27 @@ fn find_start(
     let steps = &spec.steps;
     let declared = steps.iter().position(|step| step.name.value == start.value);
     let Some(index) = declared else {
-        names.report_unknown("`start_at` names", start, report);
+        names.report_unknown("`start_at` refers to", start, report);
         return None;
     };
     if steps[index].kind.is_terminal() {
-        let message = format!("`start_at` names the terminal `{}`", sanitize(start.value));
-        let help = "nothing would run; name the first step";
+        let message = format!("`start_at` cannot be the terminal step `{}`", sanitize(start.value));
+        let help = "set `start_at` to the first step to run";
         report.error(DiagnosticCode::StartAt, start.span, message).help(help);
         return None;
     }
     if steps[index].is_finalizer() {
         let message =
-            format!("`{}` runs at the end and cannot be `start_at`", sanitize(start.value));
+            format!("`{}` is a finalizer and cannot be `start_at`", sanitize(start.value));
         report.error(DiagnosticCode::Finalizer, start.span, message);
         return None;
     }
     if let Some(needs) = &steps[index].needs {
-        let message = format!("`{}` is `start_at` and cannot have `needs`", sanitize(start.value));
+        let message =
+            format!("the `start_at` step `{}` cannot have `needs`", sanitize(start.value));
         report
             .error(DiagnosticCode::StartAt, needs.key, message)
-            .note(start.span, "it starts the section");
+            .note(start.span, "`start_at` is set here");
     }
     Some(node_at(index))
 }
@@ -114,14 +115,15 @@ fn report_reached_heads(
         let from = sanitize(steps[link.from.0 as usize].name.value);
         if let Some(needs) = &step.needs {
             let message =
-                format!("`{name}` has `needs` and is reached by `{keyword}` of `{from}`, too");
-            let help = format!("leave out `{keyword}`, and let `{name}` need `{from}`");
+                format!("`{name}` cannot both have `needs` and be the `{keyword}` of `{from}`");
+            let help = format!("remove `{keyword}` and add `{from}` to the `needs` of `{name}`");
             report
                 .error(DiagnosticCode::NeedsAndNext, link.span, message)
-                .note(needs.key, "its needs")
+                .note(needs.key, "`needs` is set here")
                 .help(help);
         } else if start == Some(link.to) && link.from != link.to {
-            let message = format!("`{name}` is `start_at` and cannot be reached by `{keyword}`");
+            let message =
+                format!("the `start_at` step `{name}` cannot be the target of `{keyword}`");
             report.error(DiagnosticCode::StartAt, link.span, message);
         }
     }
@@ -186,16 +188,16 @@ fn report_two_chains(
     let (first, second) = if one.from < other.from { (one, other) } else { (other, one) };
     let name_of = |link: Link| sanitize(steps[link.from.0 as usize].name.value);
     let (a, b, step) = (name_of(first), name_of(second), sanitize(step.name.value));
-    let message = format!("`{step}` is reached from `{a}` and `{b}`, which can both run");
+    let message = format!("`{step}` follows both `{a}` and `{b}`, so it could start twice");
     let help = match (first.kind, second.kind) {
         (EdgeKind::OnFailure, EdgeKind::OnFailure) => {
-            format!("write `when: failure()` in `{step}`, and leave out both `on_failure`")
+            format!("add `when: failure()` to `{step}` and remove both `on_failure` keys")
         }
         _ => format!("use `needs: [{a}, {b}]` in `{step}` instead"),
     };
     report
         .error(DiagnosticCode::TwoChains, second.span, message)
-        .note(first.span, "and from here")
+        .note(first.span, "also reached from here")
         .help(help);
 }
 
@@ -228,11 +230,11 @@ fn report_unreachable(
             Some(other) => {
                 let other = sanitize(steps[other.0 as usize].name.value);
                 match step.needs {
-                    Some(_) => format!("it needs `{other}`, which never runs"),
-                    None => format!("only `{other}` leads to it, which never runs"),
+                    Some(_) => format!("it needs the unreachable step `{other}`"),
+                    None => format!("it only follows the unreachable step `{other}`"),
                 }
             }
-            None => "nothing reaches it from `start_at`".to_owned(),
+            None => "it is unreachable from `start_at`".to_owned(),
         };
         let message = format!("`{}` never runs: {reason}", sanitize(step.name.value));
         report.warning(DiagnosticCode::Unreachable, step.name.span, message);

@@ -118,13 +118,13 @@ fn report_cycle(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo], report:
         names.splice(LISTED_NAMES_MAX - 1..last, [format!("… {omitted} more …")]);
     }
     names.push(name(&cycle[0]));
-    let message = format!("cycle: {}", names.join(" → "));
+    let message = format!("dependency cycle: {}", names.join(" → "));
     let back_edge = cycle.last().and_then(|last| {
         links.outgoing(*last).iter().find(|link| link.to == cycle[0]).map(|link| link.span)
     });
     let start = steps[cycle[0].0 as usize].name.span;
     report
         .error(DiagnosticCode::Cycle, start, message)
-        .note(back_edge.unwrap_or(start), "this closes it")
-        .help("leave out one of these references");
+        .note(back_edge.unwrap_or(start), "this reference completes the cycle")
+        .help("remove one of these references");
 }

@@ -18,21 +18,17 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
         let keyword = edge_keyword(link.kind);
         let (message, help) = match (from.is_finalizer(), to.is_finalizer()) {
             (_, true) if is_chain_link(link) => (
-                format!(
-                    "`{to_name}` runs at the end by itself; `{keyword}` of `{from_name}` cannot \
-                     lead to it"
-                ),
-                "leave it out: an `on_failure` to a clean-up would turn a broken run green",
+                format!("the finalizer `{to_name}` cannot be the `{keyword}` of `{from_name}`"),
+                "remove this key: finalizers run automatically, and an `on_failure` would hide the \
+                 failure",
             ),
             (true, _) if is_chain_link(link) && !to.kind.is_terminal() => (
-                format!(
-                    "`{from_name}` runs at the end; its `{keyword}` can only be `success` or `fail`"
-                ),
-                "let the other step need this one, and run at the end as well",
+                format!("`{keyword}` of the finalizer `{from_name}` must be `success` or `fail`"),
+                "make the other step a finalizer too, and add this step to its `needs`",
             ),
             (true, false) if !is_chain_link(link) => (
-                format!("`{to_name}` waits for `{from_name}`, which runs at the end"),
-                "only a step that runs at the end itself can: `when: always()`",
+                format!("`{to_name}` cannot depend on the finalizer `{from_name}`"),
+                "only finalizers can depend on a finalizer; add `when: always()`",
             ),
             _ => continue,
         };
@@ -55,10 +51,12 @@ fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Rep
         }
         let (from, to) = (&steps[handler.from.0 as usize], sanitize(to.name.value));
         let from = sanitize(from.name.value);
-        let message =
-            format!("a failure of `{from}` counts as handled by `{to}`, which always runs");
+        let message = format!(
+            "a failure of `{from}` is hidden, because `{to}` is both its `next` and its \
+             `on_failure`"
+        );
         let help = format!(
-            "if `{to}` only cleans up or tells, write `when: always()` in it instead of both ways"
+            "if `{to}` only cleans up or notifies, give it `when: always()` and remove both keys"
         );
         report.warning(DiagnosticCode::MaskedFailure, handler.span, message).help(help);
     }

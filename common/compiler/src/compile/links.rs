@@ -56,7 +56,7 @@ pub(super) fn resolve<'t>(
             match names.find(reference.value) {
                 Some(to) => links.push(Link { from, kind, to, span: reference.span }),
                 None => {
-                    let referrer = format!("`{key}` of `{}` names", sanitize(step.name.value));
+                    let referrer = format!("`{key}` of `{}` refers to", sanitize(step.name.value));
                     names.report_unknown(&referrer, reference, report);
                 }
             }
@@ -95,7 +95,7 @@ fn resolve_needs<'t>(
         let from = if is_terminal_word { None } else { names.find(need.value) };
         if let Some(first) = seen.insert(need.value, span) {
             let message = format!("step `{name}` needs `{}` twice", sanitize(need.value));
-            report.error(DiagnosticCode::Needs, span, message).note(first, "first here");
+            report.error(DiagnosticCode::Needs, span, message).note(first, "first listed here");
             continue;
         }
         match from {
@@ -135,7 +135,7 @@ fn resolve_states<'t>(
             let found = spec.steps.get(from.0 as usize);
             found.is_some_and(|found| !found.kind.is_terminal())
         };
-        let referrer = format!("`when` of `{}` names", sanitize(step.name.value));
+        let referrer = format!("`when` of `{}` refers to", sanitize(step.name.value));
         match names.declared(name).filter(is_step) {
             None => names.report_unknown(&referrer, Spanned { value: name, span }, report),
             Some(from) if from == node => {
@@ -155,7 +155,7 @@ fn resolve_states<'t>(
 }
 
 fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'_>) {
-    let message = format!("step `{step}` needs the terminal `{}`", sanitize(need.value));
-    let help = "a terminal ends the section; name the step before it";
+    let message = format!("step `{step}` cannot need the terminal step `{}`", sanitize(need.value));
+    let help = "a terminal step ends the section; list the step before it instead";
     report.error(DiagnosticCode::Needs, need.span, message).help(help);
 }

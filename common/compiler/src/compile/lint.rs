@@ -45,8 +45,8 @@ fn check_list(
         return;
     }
     let (display_name, kind) = (sanitize(name.value), describe_kind(declared.kind));
-    let message = format!("`iterate_on` wants a list, and `{display_name}` is {kind}");
-    let help = "unless a step before writes a list under this name, the map fails";
+    let message = format!("`iterate_on` must be a list, but `{display_name}` is {kind}");
+    let help = "the map will fail unless an earlier step returns a list with this name";
     report
         .warning(DiagnosticCode::NotAList, name.span, message)
         .note(declared.name.span, "declared here")

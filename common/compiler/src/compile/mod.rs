@@ -63,7 +63,7 @@ impl Lowering {
             self.graph.fail_fast.push(number);
         }
         if spec.steps.iter().all(|step| step.kind.is_terminal()) {
-            let message = "there is nothing to run: every step here is a terminal";
+            let message = "nothing to run: there are only terminal steps";
             report.error(DiagnosticCode::Empty, spec.span, message);
         }
         let mut names = SymbolTable::of(&spec.steps, report);

@@ -72,13 +72,13 @@ pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<
 fn warn(name: &str, earlier: Spanned<&str>, later: Spanned<&str>, report: &mut Report<'_>) {
     let (first, second) = (sanitize(earlier.value), sanitize(later.value));
     let message = format!(
-        "`{first}` and `{second}` both return `{}`, and neither comes after the other",
+        "`{first}` and `{second}` both return `{}`, and neither depends on the other",
         sanitize(name)
     );
-    let help = "later steps see only one of the values; return two names to keep both";
+    let help = "later steps see only one of the values; use different names to keep both";
     report
         .warning(DiagnosticCode::ConflictingReturns, later.span, message)
-        .note(earlier.span, "the other one")
+        .note(earlier.span, "also returned here")
         .help(help);
 }
 

@@ -52,11 +52,11 @@ impl<'t> SymbolTable<'t> {
             };
             let keyword = ["success", "fail"][slot];
             if let Some(first) = declared[slot] {
-                let message = format!("a second step of `type: {keyword}` in one section");
+                let message = format!("a section can have only one step of `type: {keyword}`");
                 report
                     .error(DiagnosticCode::Terminal, step.name.span, message)
-                    .note(first.span, "the first")
-                    .help("lead both to one of them");
+                    .note(first.span, "first defined here")
+                    .help("remove one of them and point its references to the other");
                 continue;
             }
             declared[slot] = Some(step.name);
@@ -104,7 +104,7 @@ impl<'t> SymbolTable<'t> {
             report.error(DiagnosticCode::UnknownStep, reference.span, "");
             return;
         }
-        let message = format!("{referrer} `{}`, which does not exist", sanitize(name));
+        let message = format!("{referrer} unknown step `{}`", sanitize(name));
         let declared = match (name, self.success, self.fail) {
             ("success", Terminal::Declared(name), _) => Some(name),
             ("fail", _, Terminal::Declared(name)) => Some(name),
@@ -112,14 +112,14 @@ impl<'t> SymbolTable<'t> {
         };
         let known = self.names.iter().copied().chain(["success", "fail"]);
         let help = if let Some(declared) = declared {
-            Some(format!("the `{name}` of this section is named `{}`", sanitize(declared)))
+            Some(format!("the `{name}` step of this section is named `{}`", sanitize(declared)))
         } else if name.starts_with("x-") {
-            Some("keys that begin with `x-` are notes, not steps".to_owned())
+            Some("keys that start with `x-` are annotations, not steps".to_owned())
         } else if let Some(suggestion) = did_you_mean(name, known) {
             Some(suggestion)
         } else if self.names.len() <= LISTED_MAX {
             let names: Vec<_> = self.names.iter().map(|name| sanitize(name)).collect();
-            Some(format!("steps here: {}", names.join(", ")))
+            Some(format!("available steps: {}", names.join(", ")))
         } else {
             None
         };
@@ -147,8 +147,8 @@ fn check_reserved(step: &StepSpec<'_>, report: &mut Report<'_>) {
         _ => true,
     };
     if !is_valid {
-        let message = format!("a step named `{name}` must be of `type: {name}`");
-        let help = "give it another name";
+        let message = format!("a step named `{name}` must have `type: {name}`");
+        let help = "rename the step";
         report.error(DiagnosticCode::Terminal, step.name.span, message).help(help);
     }
 }

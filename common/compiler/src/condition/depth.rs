@@ -23,7 +23,10 @@ pub(super) fn with_stack<T>(work: impl FnOnce() -> T) -> T {
 }
 
 pub(super) fn too_deep() -> String {
-    format!("it is nested more than {DEPTH_MAX} levels deep; compute the value in an earlier step")
+    format!(
+        "the expression is nested more than {DEPTH_MAX} levels deep; compute the value in an \
+         earlier step"
+    )
 }
 
 /// Rejects a tree that is too deep, without recursion.
@@ -166,6 +169,6 @@ mod tests {
         assert_eq!(evaluate(format!("'{}' != ''", "([{?".repeat(500))), Ok(true));
         assert_eq!(evaluate("!".repeat(2_000) + "true"), Ok(true));
         let too_long = format!("'{}' != ''", "x".repeat(CONDITION_BYTES_MAX));
-        assert_eq!(evaluate(too_long), Err("it is longer than 4096 bytes".to_owned()));
+        assert_eq!(evaluate(too_long), Err("the expression is longer than 4096 bytes".to_owned()));
     }
 }

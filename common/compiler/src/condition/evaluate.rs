@@ -88,7 +88,7 @@ fn evaluate(
     added.map_err(|error| error.to_string())?;
     match context.resolve(&parsed.expression) {
         Ok(Value::Bool(value)) => Ok(value),
-        Ok(other) => Err(format!("its value is {}, not true or false", other.type_of())),
+        Ok(other) => Err(format!("expected true or false, found {}", other.type_of())),
         Err(ExecutionError::NoSuchKey(name)) if references.parameters.contains(&**name) => {
             Err(unknown_parameter_message(&name, bindings.parameters))
         }
@@ -119,9 +119,9 @@ fn unknown_parameter_message(name: &str, parameters: &Scope) -> String {
         names.push("…".to_owned());
     }
     if names.is_empty() {
-        format!("no parameter `{name}`, and no other either")
+        format!("unknown parameter `{name}`; no parameters are defined")
     } else {
-        format!("no parameter `{name}`; there are {}", names.join(", "))
+        format!("unknown parameter `{name}`; available parameters: {}", names.join(", "))
     }
 }
 
@@ -190,9 +190,10 @@ mod tests {
 
     #[test]
     fn evaluation_errors_explain_the_cause() {
-        let names = "no parameter `nope`; there are `a b`, `city`, `n`, `rate`, `rows`";
+        let names =
+            "unknown parameter `nope`; available parameters: `a b`, `city`, `n`, `rate`, `rows`";
         check("params.nope > 3", Err(names));
-        check("params.n + 1", Err("its value is int, not true or false"));
+        check("params.n + 1", Err("expected true or false, found int"));
     }
 
     #[test]
@@ -220,7 +221,10 @@ mod tests {
             bomb = format!("[{sum}].all({variable}, {bomb})");
         }
         let result = ConditionEvaluator::default().evaluate(&bomb, &bindings);
-        assert_eq!(result, Err("it would take more than 1000000 steps".to_owned()));
+        assert_eq!(
+            result,
+            Err("the expression exceeds the limit of 1000000 operations".to_owned())
+        );
     }
 
     #[test]
@@ -233,7 +237,7 @@ mod tests {
         let doubled = |pair: &str| format!("size([params.text]{}) == 1", pair.repeat(40));
         let repeated = "size(params.xs.map(x, params.text)) > 0".to_owned();
         for bomb in [doubled(".map(x, [x, x])"), doubled(".map(x, {1: x, 2: x})"), repeated] {
-            let expected = "it would copy more than 64 MiB of values".to_owned();
+            let expected = "the expression would copy more than 64 MiB of values".to_owned();
             assert_eq!(evaluate(&bomb), Err(expected), "{bomb}");
         }
         assert_eq!(evaluate("params.xs.all(x, type(x) in [int, double])"), Ok(true));

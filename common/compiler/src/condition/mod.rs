@@ -52,7 +52,7 @@ pub fn check_conditions<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<
 
 pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
     if text.len() > CONDITION_BYTES_MAX {
-        return Err(format!("it is longer than {CONDITION_BYTES_MAX} bytes"));
+        return Err(format!("the expression is longer than {CONDITION_BYTES_MAX} bytes"));
     }
     depth::with_stack(|| {
         let parser = Parser::new().max_recursion_depth(depth::DEPTH_MAX);
@@ -63,7 +63,9 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
         collector.walk(&expression)?;
         match &expression.expr {
             Expr::Literal(LiteralValue::Boolean(_)) => {}
-            Expr::Literal(_) => return Err("its value is never true or false".to_owned()),
+            Expr::Literal(_) => {
+                return Err("the expression must evaluate to true or false".to_owned());
+            }
             _ => {}
         }
         Ok(Parsed { references: collector.references, expression: operators::rewrite(&expression) })
@@ -168,20 +170,20 @@ impl<'a> ReferenceCollector<'a> {
                 self.references.uses_all_parameters = true;
                 Ok(())
             }
-            STEPS => Err("only `steps.NAME.state` can be asked for".to_owned()),
-            "True" | "False" => Err(format!("`{name}` is written `{}`", name.to_lowercase())),
-            "None" => Err("`None` is written `null`".to_owned()),
+            STEPS => Err("`steps` can only be used as `steps.NAME.state`".to_owned()),
+            "True" | "False" => Err(format!("replace `{name}` with `{}`", name.to_lowercase())),
+            "None" => Err("replace `None` with `null`".to_owned()),
             "success" => Err(unknown_function_message(name)),
-            "always" | "failure" => Err(format!("`{name}` is written `{name}()`")),
-            _ => Err(format!("there is no `{name}`; a parameter is `params.{name}`")),
+            "always" | "failure" => Err(format!("replace `{name}` with `{name}()`")),
+            _ => Err(format!("unknown name `{name}`; for a parameter, use `params.{name}`")),
         }
     }
 }
 
 fn unknown_function_message(name: &str) -> String {
     format!(
-        "there is no function `{name}()`, only `failure()` and `always()`; a step without `when` \
-         runs after success"
+        "unknown function `{name}()`; use `failure()` or `always()`, or omit `when` to run after \
+         success"
     )
 }
 
@@ -219,13 +221,15 @@ fn check_state(sides: &[IdedExpr]) -> Result<(), String> {
     };
     let state = sides.iter().any(is_state).then(|| sides.iter().find_map(text)).flatten();
     match state.filter(|state| !STATES.contains(&&**state)) {
-        Some(state) => Err(format!("no step has the state `{state}`, only {}", STATES.join(", "))),
+        Some(state) => {
+            Err(format!("unknown step state `{state}`; expected one of: {}", STATES.join(", ")))
+        }
         None => Ok(()),
     }
 }
 
 fn only_states_message(name: &str) -> String {
-    format!("`steps` has nothing but states: write `steps.{name}.state`")
+    format!("steps have only the field `state`; use `steps.{name}.state`")
 }
 
 #[cfg(test)]
@@ -266,14 +270,14 @@ mod tests {
 
     #[test]
     fn invalid_references_are_reported() {
-        check("n > 3", "there is no `n`; a parameter is `params.n`");
-        check("steps.load.output", "`steps` has nothing but states: write `steps.load.state`");
-        check("size(steps)", "only `steps.NAME.state` can be asked for");
-        check("params.flag == True", "`True` is written `true`");
-        check("always", "`always` is written `always()`");
-        check("failure && params.tell", "`failure` is written `failure()`");
-        let success = "there is no function `success()`, only `failure()` and `always()`; a step \
-                       without `when` runs after success";
+        check("n > 3", "unknown name `n`; for a parameter, use `params.n`");
+        check("steps.load.output", "steps have only the field `state`; use `steps.load.state`");
+        check("size(steps)", "`steps` can only be used as `steps.NAME.state`");
+        check("params.flag == True", "replace `True` with `true`");
+        check("always", "replace `always` with `always()`");
+        check("failure && params.tell", "replace `failure` with `failure()`");
+        let success = "unknown function `success()`; use `failure()` or `always()`, or omit `when` \
+                       to run after success";
         check("success", success);
         check("success()", success);
     }

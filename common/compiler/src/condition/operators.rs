@@ -46,7 +46,7 @@ pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<(), Declara
     let charge = move |items: usize| {
         let before = used.fetch_add(items as u64, Ordering::Relaxed);
         let is_over = before.saturating_add(items as u64) > STEPS_MAX;
-        let reason = || format!("it would take more than {STEPS_MAX} steps");
+        let reason = || format!("the expression exceeds the limit of {STEPS_MAX} operations");
         if is_over { Err(ExecutionError::function_error(EACH, reason())) } else { Ok(()) }
     };
     OPERATORS.into_iter().try_for_each(|(_, name, function)| {
@@ -70,8 +70,10 @@ fn count_copies() -> RawFunction {
         let value = call.args.pop().ok_or(ExecutionError::invalid_argument_count(1, 0))?;
         let bytes = size(value.as_ref());
         if copied.fetch_add(bytes, Ordering::Relaxed) + bytes > COPIED_BYTES_MAX {
-            let reason =
-                format!("it would copy more than {} MiB of values", COPIED_BYTES_MAX >> 20);
+            let reason = format!(
+                "the expression would copy more than {} MiB of values",
+                COPIED_BYTES_MAX >> 20
+            );
             return Err(ExecutionError::function_error(COPY, reason));
         }
         Ok(value)

@@ -27,20 +27,20 @@ pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> Stri
     if let Some((word, operator)) =
         CEL_EQUIVALENTS.iter().find(|(word, _)| adjacent_words.contains(word))
     {
-        return format!("`{word}` is written `{operator}`");
+        return format!("replace `{word}` with `{operator}`");
     }
     if rest.starts_with(['\'', '"']) {
-        return "a text in it has no closing quote".to_owned();
+        return "unterminated string".to_owned();
     }
     if !rest.is_empty() {
         let excerpt: String = rest.chars().take(QUOTED_CHARS_MAX).collect();
-        return format!("it cannot be read from `{excerpt}` on");
+        return format!("syntax error at `{excerpt}`");
     }
     let count = |symbols: [char; 3]| text.matches(symbols).count();
     if count(['(', '[', '{']) > count([')', ']', '}']) {
-        "a bracket in it is not closed".to_owned()
+        "unclosed bracket".to_owned()
     } else {
-        "it ends too early".to_owned()
+        "unexpected end of expression".to_owned()
     }
 }
 
@@ -60,16 +60,16 @@ mod tests {
         let check = |text: &str, expected: &str| {
             assert_eq!(parse(text).err().as_deref(), Some(expected), "{text}");
         };
-        check("params.n >", "it ends too early");
-        check("(params.n > 3", "a bracket in it is not closed");
-        check("params['n'", "a bracket in it is not closed");
-        check("params.n = 3", "`=` is written `==`");
-        check("params.n and params.m", "`and` is written `&&`");
-        check("not params.n", "`not` is written `!`");
-        check("params.n is None", "`is` is written `==`");
-        check("params.city == 'Oslo", "a text in it has no closing quote");
-        check("params.n > 3) && true", "it cannot be read from `) && true` on");
-        check("true &&\nparams..n", "it cannot be read from `.n` on");
-        check("$x > 3", "it cannot be read from `$x > 3` on");
+        check("params.n >", "unexpected end of expression");
+        check("(params.n > 3", "unclosed bracket");
+        check("params['n'", "unclosed bracket");
+        check("params.n = 3", "replace `=` with `==`");
+        check("params.n and params.m", "replace `and` with `&&`");
+        check("not params.n", "replace `not` with `!`");
+        check("params.n is None", "replace `is` with `==`");
+        check("params.city == 'Oslo", "unterminated string");
+        check("params.n > 3) && true", "syntax error at `) && true`");
+        check("true &&\nparams..n", "syntax error at `.n`");
+        check("$x > 3", "syntax error at `$x > 3`");
     }
 }

@@ -55,10 +55,7 @@ impl Configuration {
             })
             .collect();
         for name in patches.keys().filter(|name| !tasks.contains(name.as_str())) {
-            let message = format!(
-                "the configuration has a patch for `{}`, which is no task here",
-                sanitize(name)
-            );
+            let message = format!("the configuration patches unknown task `{}`", sanitize(name));
             let help = did_you_mean(name, tasks.iter().copied());
             report.warning(DiagnosticCode::UnusedPatch, None, message).help_if(help);
         }
@@ -136,12 +133,13 @@ pub(super) fn selected_override<'a, T>(
     let choice = Field { key, value }.text(report)?;
     let found = overrides.get_key_value(choice.value);
     if found.is_none() {
-        let message = format!("the configuration has no override `{}`", sanitize(choice.value));
+        let message =
+            format!("override `{}` not found in the configuration", sanitize(choice.value));
         let known: Vec<&str> = overrides.keys().map(String::as_str).collect();
         let help = if known.is_empty() {
-            "write it under `overrides` in the `config` of the executor".to_owned()
+            "define it under `overrides` in the executor's `config`".to_owned()
         } else {
-            format!("there are: {}", known.join(", "))
+            format!("available overrides: {}", known.join(", "))
         };
         report.error(DiagnosticCode::Service, choice.span, message).help(help);
     }

@@ -88,8 +88,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     let options = service.options(key_tables::ARGO, report);
     let get = |name: &str| options.as_ref()?.non_empty(name);
     let Some(image) = get("image") else {
-        let message = "`type: argo` needs the `image` in which steps run";
-        let help = "such as `image: python:3.12`";
+        let message = "`type: argo` requires an `image` to run steps in";
+        let help = "for example, `image: python:3.12`";
         report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
         return None;
     };
@@ -168,7 +168,7 @@ fn read_rows<const N: usize>(
         let mut texts = Vec::new();
         for name in keys.known {
             let Some(found) = fields.get(name) else {
-                let message = format!("an entry of `{}` has no `{name}`", field.key.value);
+                let message = format!("an entry of `{}` is missing `{name}`", field.key.value);
                 report.error(DiagnosticCode::MissingKey, entry.span(), message);
                 return None;
             };

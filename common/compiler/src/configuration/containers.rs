@@ -31,8 +31,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Loc
     let settings = options.as_ref().map(|options| ContainerSettings::read(options, report));
     let settings = settings.unwrap_or_default();
     if settings.image.is_none() && settings.run_in_local != Some(true) {
-        let message = format!("`type: {NAME}` has no `docker_image`");
-        let help = "such as `docker_image: python:3.12-slim`";
+        let message = format!("`type: {NAME}` requires `docker_image`");
+        let help = "for example, `docker_image: python:3.12-slim`";
         report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
         return None;
     }
@@ -49,7 +49,7 @@ impl ContainerSettings {
         let image = image.filter(|image| {
             let is_name = is_image(image.value);
             if !is_name {
-                let message = format!("`{}` cannot be the name of an image", sanitize(image.value));
+                let message = format!("invalid image name `{}`", sanitize(image.value));
                 report.error(DiagnosticCode::Command, image.span, message);
             }
             is_name

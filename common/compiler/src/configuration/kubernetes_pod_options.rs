@@ -97,8 +97,8 @@ fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
         return Some(amount);
     }
     let (name, found) = (sanitize(field.key.value), describe_value(field.value));
-    let message = format!("`{name}` wants an amount as Kubernetes writes it, found {found}");
-    let help = "such as `cpu: 250m` or `memory: 2Gi`";
+    let message = format!("`{name}` must be a Kubernetes quantity, found {found}");
+    let help = "for example, `cpu: 250m` or `memory: 2Gi`";
     report.error(DiagnosticCode::Number, field.span(), message).help(help);
     None
 }

@@ -227,28 +227,28 @@ impl Configuration {
     /// Each service with a one-sentence description.
     pub fn explain(&self) -> Vec<(&'static str, String)> {
         let executor = match &self.executor {
-            None => "each step runs as a process, as many at once as there are cpus".to_owned(),
+            None => "steps run as processes, in parallel up to the number of CPUs".to_owned(),
             Some(Executor::Local(LocalSettings { containers: Some(containers), .. })) => {
-                let image = containers.image.as_deref().unwrap_or("the image that they name");
-                format!("{}: tasks run in containers of {image}", containers::NAME)
+                let image = containers.image.as_deref().unwrap_or("the image set in each step");
+                format!("{}: steps run in containers using {image}", containers::NAME)
             }
             Some(Executor::Local(local)) => match local.enable_parallel {
                 Some(false) => "local: branches and items run one at a time".to_owned(),
-                _ => "local: branches and items run at the same time".to_owned(),
+                _ => "local: branches and items run in parallel".to_owned(),
             },
             Some(Executor::ExportTarget(engine)) => {
                 let file = engine.output_file();
-                format!("{}: `dagmar run` writes the pipeline to {file}", engine.name())
+                format!("{}: `dagmar run` exports the pipeline to {file}", engine.name())
             }
             Some(Executor::Plugin(plugin)) => {
-                format!("the plugin {} decides how each task starts", plugin.binary_name())
+                format!("steps are started by the plugin {}", plugin.binary_name())
             }
             Some(Executor::Mocked(patches)) if patches.is_empty() => {
-                "mocked: no step runs, all succeed".to_owned()
+                "mocked: all steps succeed without running".to_owned()
             }
             Some(Executor::Mocked(patches)) => {
                 let names: Vec<_> = patches.keys().map(|name| format!("`{name}`")).collect();
-                format!("mocked: no step runs but {}, with other commands", names.join(", "))
+                format!("mocked: only patched steps run ({})", names.join(", "))
             }
         };
         let copies = |store: &Option<Store>, primary: &str, path: &str| {
@@ -258,42 +258,44 @@ impl Configuration {
                 }
                 (Some(ServiceAddress::Url(url)), _) => Some(format!("tables in {url}")),
                 (Some(ServiceAddress::UrlVariable(name)), _) => {
-                    Some(format!("tables in the database that `{name}` names"))
+                    Some(format!("tables in the database whose URL is in `{name}`"))
                 }
-                (Some(ServiceAddress::Plugin(plugin)), _) => Some(format!("a copy to {plugin}")),
+                (Some(ServiceAddress::Plugin(plugin)), _) => {
+                    Some(format!("a copy sent to {plugin}"))
+                }
                 (None, folder) => folder.as_ref().map(|dir| format!("a copy in {dir}/{path}")),
             });
             copy.map_or_else(|| primary.to_owned(), |copy| format!("{primary}, and {copy}"))
         };
         let catalog = match &self.catalog {
             Some(store) if store.kind == DO_NOTHING => {
-                "do-nothing: files stay where they are, and their hashes are recorded".to_owned()
+                "do-nothing: files are not copied, only their hashes are recorded".to_owned()
             }
             catalog => copies(catalog, ".dagmar/catalog", "RUN/PATH"),
         };
         let secrets = match &self.secrets {
-            None => "where the pipeline says, else in the environment".to_owned(),
+            None => "as set in the pipeline, otherwise in environment variables".to_owned(),
             Some(SecretSource::Environment { prefix, suffix }) => {
                 format!("in environment variables `{prefix}NAME{suffix}`")
             }
             Some(SecretSource::Dotenv { file }) => format!("in the file {file}"),
             Some(SecretSource::Files { folder }) if folder.is_empty() => {
-                "in the folder of systemd or in /run/secrets".to_owned()
+                "in the systemd credentials directory or /run/secrets".to_owned()
             }
-            Some(SecretSource::Files { folder }) => format!("in the files of {folder}"),
-            Some(SecretSource::Command { text }) => format!("printed by `{text}`"),
+            Some(SecretSource::Files { folder }) => format!("in files under {folder}"),
+            Some(SecretSource::Command { text }) => format!("from the output of `{text}`"),
             Some(SecretSource::Plugin(plugin)) => {
                 format!("from the plugin {}", plugin.binary_name())
             }
             Some(SecretSource::Aws { .. }) => "in AWS Secrets Manager".to_owned(),
         };
         let metrics = match &self.tracker {
-            Some(Tracker::Named(name)) => format!("in the run log, and in the tracker `{name}`"),
-            Some(Tracker::Server { url, .. }) => format!("in the run log, and at {url}"),
+            Some(Tracker::Named(name)) => format!("in the run log and the tracker `{name}`"),
+            Some(Tracker::Server { url, .. }) => format!("in the run log and at {url}"),
             None => "in the run log".to_owned(),
         };
         let notifications = match &self.notifier {
-            None => "nobody is told when a run has ended".to_owned(),
+            None => "none".to_owned(),
             Some(notifier) => notifier.explain(),
         };
         vec![
@@ -302,7 +304,7 @@ impl Configuration {
             ("catalog", catalog),
             ("secrets", secrets),
             ("metrics", metrics),
-            ("notices", notifications),
+            ("notifier", notifications),
         ]
     }
 }
@@ -342,8 +344,8 @@ impl Notifier {
             ServiceAddress::UrlVariable(name) => format!("the URL in `{name}`"),
             ServiceAddress::Plugin(plugin) => plugin.clone(),
         };
-        let event = if self.failures_only { "has failed" } else { "has ended" };
-        format!("{recipient} is told when a run {event}")
+        let event = if self.failures_only { "fails" } else { "ends" };
+        format!("sent to {recipient} when a run {event}")
     }
 }
 

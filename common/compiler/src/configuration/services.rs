@@ -19,9 +19,9 @@ use crate::yaml::{self, Map, View};
 const REPLACED_TYPES: [(&[&str], &str); 4] = [
     (
         &["kfp", "k8s-job", "mini-k8s-job", "slurm", "slurm-job"],
-        "use `type: local`, and send the run to a cluster of Dagmar with `dagmar run --on ADDRESS`",
+        "use `type: local` and submit the run to a Dagmar cluster with `dagmar run --on ADDRESS`",
     ),
-    (&["retry"], "`dagmar retry RUN` does this without a configuration"),
+    (&["retry"], "use `dagmar retry RUN`, which needs no configuration"),
     (&["k8s-pvc", "chunked-k8s-pvc"], "use `type: file-system` or `type: s3`"),
     (&["db"], "use `type: database` with a `url`"),
 ];
@@ -58,8 +58,8 @@ pub(super) fn read(
         View::Scalar(scalar) if scalar.is_null() => return,
         View::Invalid => return,
         View::List(_) | View::Scalar(_) => {
-            let message = format!("a configuration is a mapping, found {}", root.kind());
-            let help = "such as `catalog: {type: file-system}`";
+            let message = format!("a configuration must be a mapping, found {}", root.kind());
+            let help = "for example, `catalog: {type: file-system}`";
             report.error(DiagnosticCode::WrongType, root.span(), message).help(help);
             return;
         }
@@ -118,8 +118,8 @@ impl<'t> Service<'t> {
                 let kind = Spanned { value: *kind, span: name.key.span };
                 return Some(Service { kind, options: Some(block), block });
             }
-            let message = format!("`{}` has no `type`", block.key.value);
-            let help = "such as `type: file-system`";
+            let message = format!("`{}` is missing `type`", block.key.value);
+            let help = "for example, `type: file-system`";
             report.error(DiagnosticCode::MissingKey, block.key.span, message).help(help);
             return None;
         };
@@ -140,13 +140,11 @@ impl<'t> Service<'t> {
         let (service, kind) = (self.block.key.value, sanitize(self.kind.value));
         let replacement = REPLACED_TYPES.iter().find(|(kinds, _)| kinds.contains(&self.kind.value));
         let (message, help) = match replacement {
-            Some((_, help)) => {
-                (format!("Dagmar has no {service} of `type: {kind}`"), (*help).to_owned())
-            }
+            Some((_, help)) => (format!("unsupported {service} type `{kind}`"), (*help).to_owned()),
             None => {
                 let help = did_you_mean(self.kind.value, known.iter().copied());
-                let help = help.unwrap_or_else(|| format!("types: {}", known.join(", ")));
-                (format!("unknown type `{kind}` of {service}"), help)
+                let help = help.unwrap_or_else(|| format!("expected one of: {}", known.join(", ")));
+                (format!("unknown {service} type `{kind}`"), help)
             }
         };
         report.error(DiagnosticCode::Service, self.kind.span, message).help(help);
@@ -202,7 +200,7 @@ fn read_executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Execu
 fn read_patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
     let fields = Fields::read(field.map(report)?, key_tables::PATCH, "a patch", report);
     let Some(command) = fields.get("command") else {
-        let message = format!("the patch of `{}` has no `command`", sanitize(field.key.value));
+        let message = format!("the patch for `{}` is missing `command`", sanitize(field.key.value));
         report.error(DiagnosticCode::MissingKey, field.key.span, message);
         return None;
     };
@@ -279,15 +277,15 @@ fn read_database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Servi
             if schemes.iter().any(|scheme| url.value.starts_with(scheme)) {
                 return Some(ServiceAddress::Url(url.value.to_owned()));
             }
-            let message = format!("`{}` is no address of a database", sanitize(url.value));
-            let help = "`url: sqlite:runs.db` or `url: postgres://HOST/NAME`";
+            let message = format!("invalid database URL `{}`", sanitize(url.value));
+            let help = "use `url: sqlite:runs.db` or `url: postgres://HOST/NAME`";
             report.error(DiagnosticCode::Service, url.span, message).help(help);
             None
         }
         (None, None) => {
-            let message = "the database has no `url`";
-            let help = "`url: sqlite:runs.db`, or `url_variable: NAME`, which keeps a password out \
-                        of the run log";
+            let message = "the database is missing `url`";
+            let help = "set `url: sqlite:runs.db`, or use `url_variable: NAME` to keep a password \
+                        out of the run log";
             report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
             None
         }
@@ -311,8 +309,8 @@ fn read_tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracke
         return Some(Tracker::Named(name));
     }
     let Some(url) = options.as_ref().and_then(|options| options.get("server_url")) else {
-        let message = "the experiment tracker has no `server_url`";
-        let help = "such as `server_url: http://127.0.0.1:5000`";
+        let message = "the experiment tracker is missing `server_url`";
+        let help = "for example, `server_url: http://127.0.0.1:5000`";
         report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
         return None;
     };
@@ -341,11 +339,11 @@ fn read_notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notif
     }
     let address = match (url, variable) {
         (_, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
-        (Some(url), None) => ServiceAddress::Url(check_http_url(url, "a webhook", report)?),
+        (Some(url), None) => ServiceAddress::Url(check_http_url(url, "webhook", report)?),
         (None, None) => {
-            let message = "the notifier has no `url`";
-            let help = "`url_variable: NAME` reads it from the environment when a run ends, so \
-                        that it is in no run log";
+            let message = "the notifier is missing `url`";
+            let help = "set `url`, or use `url_variable: NAME` to read it from the environment \
+                        when a run ends and keep it out of the run log";
             report.error(DiagnosticCode::MissingKey, service.kind.span, message).help(help);
             return None;
         }
@@ -357,8 +355,8 @@ fn read_failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Optio
     let Some(when) = when else { return Some(false) };
     let when = when.text(report)?;
     if !["always", "failure"].contains(&when.value) {
-        let message = format!("`when: {}` is unknown", sanitize(when.value));
-        let help = "`when: failure` or `when: always`";
+        let message = format!("unknown value `{}` for `when`", sanitize(when.value));
+        let help = "use `when: failure` or `when: always`";
         report.error(DiagnosticCode::Service, when.span, message).help(help);
         return None;
     }
@@ -375,7 +373,7 @@ fn read_service_name(
     let name = options.text("name", report)?;
     for other in others.iter().filter_map(|other| options.get(other)) {
         let message = format!("`{}` cannot be combined with `name`", other.key.value);
-        let help = "`name` selects a service that the cluster's operator defines";
+        let help = "`name` selects a service defined by the cluster's operator";
         report.error(DiagnosticCode::Service, other.key.span, message).help(help);
     }
     Some(name.value.to_owned())
@@ -391,9 +389,9 @@ fn check_http_url(url: Spanned<&str>, service: &str, report: &mut Report<'_>) ->
             Err(error) => error.to_string(),
         }
     } else {
-        "it begins with http:// or https://".to_owned()
+        "the URL must start with http:// or https://".to_owned()
     };
-    let message = format!("`{}` is no address of {service}", sanitize(url.value));
+    let message = format!("invalid {service} URL `{}`", sanitize(url.value));
     report.error(DiagnosticCode::Service, url.span, message).help(help);
     None
 }
@@ -412,10 +410,10 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
     if let Some(url) = endpoint_field.and_then(|field| field.text(report))
         && first_placeholder(url.value).is_none()
     {
-        check_http_url(url, "an object store", report)?;
+        check_http_url(url, "object store", report)?;
     }
     let Some(name) = name else {
-        let message = format!("`type: {kind}` needs a `bucket`");
+        let message = format!("`type: {kind}` requires `bucket`");
         report.error(DiagnosticCode::MissingKey, service.kind.span, message);
         return None;
     };
@@ -427,8 +425,8 @@ fn read_bucket_url(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -
 fn read_location(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let location = field.text(report)?;
     if let Some(name) = first_placeholder(location.value) {
-        let message = format!("`${name}` has no value");
-        let help = format!("export DAGMAR_VAR_{name}=…");
+        let message = format!("variable `${name}` is not set");
+        let help = format!("set it with `export DAGMAR_VAR_{name}=…`");
         report.error(DiagnosticCode::Template, location.span, message).help(help);
         return None;
     }

@@ -34,7 +34,7 @@ pub(super) fn read(
         Some(field) => Some(field.text(report)?.value.to_owned()),
         None if !default.is_empty() => Some(default.to_owned()),
         None => {
-            let message = format!("`type: step-functions` needs a `{name}`");
+            let message = format!("`type: step-functions` requires `{name}`");
             report.error(DiagnosticCode::MissingKey, service.kind.span, message);
             None
         }

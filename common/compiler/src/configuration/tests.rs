@@ -51,7 +51,7 @@ defaults:
         ("catalog", ".dagmar/catalog, and a copy in .catalog/RUN/PATH"),
         ("secrets", "in the file my.env"),
         ("metrics", "in the run log"),
-        ("notices", "exec:mail {\"when\": \"failure\"} is told when a run has failed"),
+        ("notifier", "sent to exec:mail {\"when\": \"failure\"} when a run fails"),
     ];
     assert_eq!(explained, Ok(expected.map(|(name, text)| (name, text.to_owned())).to_vec()));
     assert_eq!(read(&["", "# nothing"]), Ok(Configuration::default()));
@@ -86,21 +86,27 @@ fn unsupported_services_are_rejected_with_a_replacement() {
         let found = read(&[text]).expect_err("an invalid configuration");
         assert!(found.len() == 1 && found[0].starts_with(expected), "{found:?}");
     }
-    check("executor: {type: kfp}", "E0152 Dagmar has no executor of `type: kfp` (use `type: loc");
-    check("executor: {type: argo}", "E0122 `type: argo` needs the `image` in which steps run");
-    check("catalog: {type: k8s-pvc}", "E0152 Dagmar has no catalog of `type: k8s-pvc` (use `type:");
-    check("catalog: {type: minio}", "E0122 `type: minio` needs a `bucket`");
-    check("experiment_tracker: {type: mlflow}", "E0122 the experiment tracker has no `server_url`");
-    check("notifier: {type: webhook}", "E0122 the notifier has no `url`");
-    check("notifier: {type: webhook, url: ftp://x}", "E0152 `ftp://x` is no address of a webhook");
-    check("notifier: {type: 'exec:m', when: late}", "E0152 `when: late` is unknown");
-    check("catalog: {type: file-sytem}", "E0152 unknown type `file-sytem` of catalog (did you me");
-    check("catalog: {config: {}}", "E0122 `catalog` has no `type`");
+    check("executor: {type: kfp}", "E0152 unsupported executor type `kfp` (use `type: loc");
+    check("executor: {type: argo}", "E0122 `type: argo` requires an `image` to run steps in");
+    check("catalog: {type: k8s-pvc}", "E0152 unsupported catalog type `k8s-pvc` (use `type:");
+    check("catalog: {type: minio}", "E0122 `type: minio` requires `bucket`");
+    check(
+        "experiment_tracker: {type: mlflow}",
+        "E0122 the experiment tracker is missing `server_url`",
+    );
+    check("notifier: {type: webhook}", "E0122 the notifier is missing `url`");
+    check("notifier: {type: webhook, url: ftp://x}", "E0152 invalid webhook URL `ftp://x`");
+    check("notifier: {type: 'exec:m', when: late}", "E0152 unknown value `late` for `when`");
+    check("catalog: {type: file-sytem}", "E0152 unknown catalog type `file-sytem` (did you me");
+    check("catalog: {config: {}}", "E0122 `catalog` is missing `type`");
     check("catalogue: {type: do-nothing}", "E0102 unknown key `catalogue` in a configuration (di");
-    check("[]", "E0104 a configuration is a mapping, found a list");
+    check("[]", "E0104 a configuration must be a mapping, found a list");
     let template = "catalog: {type: file-system, catalog_location: $home/x}";
-    check(template, "E0153 `$home` has no value (export DAGMAR_VAR_home=…)");
-    check("executor: {type: mocked, patches: {a: {}}}", "E0122 the patch of `a` has no `command`");
+    check(template, "E0153 variable `$home` is not set (set it with `export DAGMAR_VAR_home=…`)");
+    check(
+        "executor: {type: mocked, patches: {a: {}}}",
+        "E0122 the patch for `a` is missing `command`",
+    );
 }
 
 #[test]
@@ -144,7 +150,7 @@ fn an_unused_patch_is_reported() {
     let found = found
         .iter()
         .map(|diagnostic| (diagnostic.code, diagnostic.message.clone(), diagnostic.help.clone()));
-    let message = "the configuration has a patch for `laod`, which is no task here".to_owned();
+    let message = "the configuration patches unknown task `laod`".to_owned();
     let help = Some("did you mean `load`?".to_owned());
     assert_eq!(found.collect::<Vec<_>>(), [(DiagnosticCode::UnusedPatch, message, help)]);
 }
@@ -180,5 +186,5 @@ steps:
     let configuration = Arc::new(read(&[slow]).expect("a valid configuration"));
     let text = pipeline("overrides: {local: fast}");
     let found = compile_file("p.yaml", &text, None, configuration).diagnostics.render(false);
-    assert!(found.contains("has no override `fast`") && found.contains("slow"), "{found}");
+    assert!(found.contains("override `fast` not found") && found.contains("slow"), "{found}");
 }

@@ -31,18 +31,18 @@ const MOVED: [(&str, &str); 13] = [
 
 /// Options that must be migrated by hand, with instructions.
 const REPLACED: [(&str, &str); 12] = [
-    ("env", "write `env` in the steps"),
-    ("active_deadline_seconds", "write `timeout` in the steps"),
-    ("timeout", "write `timeout` in the steps"),
-    ("fail_fast", "the pipeline says what follows a failure"),
-    ("secret_from_k8s", "name each key of the Secret under `secrets_from_k8s`"),
-    (VOLUMES, "`persistent_volumes` mounts claims, and lets steps write to them"),
-    ("pvc_for_runnable", "steps share a store; `persistent_volumes` mounts a volume of your own"),
-    ("configmap_cache_name", "the results of steps lie in the store"),
-    ("cron_schedule", "write `schedule: {cron: …, time_zone: …}` in the pipeline"),
-    ("retry_strategy", "write `retry` in the steps"),
-    ("max_step_duration_in_seconds", "write `timeout` in the steps"),
-    ("parallelism", "write `max_parallel` in the map or the parallel step"),
+    ("env", "set `env` on the steps"),
+    ("active_deadline_seconds", "set `timeout` on the steps"),
+    ("timeout", "set `timeout` on the steps"),
+    ("fail_fast", "define failure handling in the pipeline"),
+    ("secret_from_k8s", "list each key of the Secret under `secrets_from_k8s`"),
+    (VOLUMES, "use `persistent_volumes`, which mounts claims as writable"),
+    ("pvc_for_runnable", "steps share a store; to mount your own volume, use `persistent_volumes`"),
+    ("configmap_cache_name", "step results are kept in the store"),
+    ("cron_schedule", "set `schedule: {cron: …, time_zone: …}` in the pipeline"),
+    ("retry_strategy", "set `retry` on the steps"),
+    ("max_step_duration_in_seconds", "set `timeout` on the steps"),
+    ("parallelism", "set `max_parallel` on the map or parallel step"),
 ];
 
 /// Renames and moves runnable's options.
@@ -54,7 +54,7 @@ pub fn translate(conversion: &mut Conversion) {
         let edits = with_root(text, |root| move_option(text, options(root)?, old, new));
         if let Some(edits) = edits {
             conversion.text = apply(text, edits);
-            let text = format!("`{old}` is called `{new}`");
+            let text = format!("renamed `{old}` to `{new}`");
             conversion.translated.push(ConversionNote { lines: Vec::new(), text });
         }
     }
@@ -74,7 +74,7 @@ fn rename_override_options(conversion: &mut Conversion) {
                 let range = key.span.start as usize..key.span.end as usize;
                 edits.push(Edit { range, replacement: (*new).to_owned() });
                 let lines = vec![Source::new("", old).line_and_column(key.span.start).0];
-                let text = format!("`{}` is called `{new}`", key.value);
+                let text = format!("renamed `{}` to `{new}`", key.value);
                 conversion.translated.push(ConversionNote { lines, text });
             }
         }
@@ -97,13 +97,14 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
     for unsupported in remaining {
         let name = unsupported.path.rsplit('.').next().unwrap_or_default();
         let replaced = REPLACED.iter().find(|item| is_same_option(item.0, name));
-        let help = replaced.map_or("docs/argo.md lists the settings", |item| item.1);
+        let help =
+            replaced.map_or("see `dagmar help argo` for the supported options", |item| item.1);
         let is_comment = is_readable && comment_out(old, unsupported.entry).is_some();
-        let done = if is_comment { ", and is a comment now" } else { "" };
+        let done = if is_comment { " and was commented out" } else { "" };
         let occurrences = original_options.iter().filter(|item| item.path == unsupported.path);
         let lines =
             occurrences.map(|item| Source::new("", original).line_and_column(item.key).0).collect();
-        let text = format!("`{name}` is no option here{done}: {help}");
+        let text = format!("`{name}` is not supported{done}: {help}");
         conversion.unresolved.push(ConversionNote { lines, text });
     }
     if is_readable {
@@ -177,13 +178,14 @@ pub fn add_store_placeholder(conversion: &mut Conversion) {
     });
     let help = match edit {
         Some(_) => {
-            "replace `$store` in the new file, or set DAGMAR_VAR_store: `s3://BUCKET/PREFIX`, or \
-             `file:///DIRECTORY` on a volume that the pods and this machine have at the same place"
+            "replace `$store` in the new file or set DAGMAR_VAR_store, to `s3://BUCKET/PREFIX` or \
+             to `file:///DIRECTORY` on a volume mounted at the same path in the pods and on this \
+             machine"
         }
-        None => "write `run_log_store: {type: s3, bucket: NAME}`",
+        None => "set `run_log_store: {type: s3, bucket: NAME}`",
     };
     conversion.text = apply(old, edit.into_iter().collect());
-    let text = format!("steps in containers share a store, and the file names none; {help}");
+    let text = format!("steps in containers need a shared store, but none is configured; {help}");
     conversion.unresolved.push(ConversionNote { lines: Vec::new(), text });
 }
 

@@ -19,29 +19,32 @@ struct Rule {
 }
 
 const PIPELINE_RULES: [Rule; 8] = [
-    Rule { summary: "`as-is` is called `stub`", edits: rename_as_is },
-    Rule { summary: "a function has `command_type: python`", edits: add_python_command_type },
-    Rule { summary: "`dag:` is not needed, and its keys stand at the top", edits: unwrap_dag },
+    Rule { summary: "renamed `as-is` to `stub`", edits: rename_as_is },
     Rule {
-        summary: "`dag:` is not needed, and its keys stand at the top; with `import_as`, functions \
-               find the API under its old names, until they import `dagmar`",
+        summary: "added `command_type: python` to steps that call a function",
+        edits: add_python_command_type,
+    },
+    Rule { summary: "removed `dag:` and moved its keys to the top level", edits: unwrap_dag },
+    Rule {
+        summary: "removed `dag:` and moved its keys to the top level; added `import_as` so that \
+                  the old imports work until you change them to `dagmar`",
         edits: unwrap_dag_with_import_as,
     },
-    Rule { summary: "`max_attempts` is called `retry`", edits: rename_max_attempts },
-    Rule { summary: "`max_time` of a step is called `timeout`", edits: rename_step_max_time },
+    Rule { summary: "renamed `max_attempts` to `retry`", edits: rename_max_attempts },
+    Rule { summary: "renamed `max_time` of a step to `timeout`", edits: rename_step_max_time },
     Rule {
-        summary: "`max_time` of a pipeline or a branch is called `time_limit`",
+        summary: "renamed `max_time` of a pipeline or branch to `time_limit`",
         edits: rename_section_max_time,
     },
-    Rule { summary: "`type: task` is the default", edits: remove_default_type },
+    Rule { summary: "removed `type: task`, which is the default", edits: remove_default_type },
 ];
 
 const CONFIGURATION_RULES: [Rule; 2] = [
     Rule {
-        summary: "services have names with `_`, and all executors are one",
+        summary: "renamed services to `executor`, `run_log_store` and `experiment_tracker`",
         edits: rename_services,
     },
-    Rule { summary: "secrets come from `type: env`", edits: rename_env_secrets },
+    Rule { summary: "changed the secrets provider to `type: env`", edits: rename_env_secrets },
 ];
 
 /// Options that Dagmar accepts and ignores.
@@ -83,7 +86,7 @@ pub fn convert_pipeline(path: &str, text: &str) -> Conversion {
         };
         conversion.apply_rules(&PIPELINE_RULES, &is_equivalent);
         if has_key(&conversion.text, &["dag"]) {
-            let text = "`dag:` stays, since other keys stand beside it".to_owned();
+            let text = "kept `dag:` because the file has other top-level keys".to_owned();
             conversion.unresolved.push(ConversionNote { lines: Vec::new(), text });
         }
     }

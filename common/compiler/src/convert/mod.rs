@@ -33,7 +33,7 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
             ..Conversion::default()
         }
     } else {
-        let summary = "no pipeline and no configuration; a file of parameters works as it is";
+        let summary = "not a pipeline or a configuration; parameter files need no conversion";
         let unresolved = vec![ConversionNote { lines: Vec::new(), text: summary.to_owned() }];
         Conversion { text: text.to_owned(), unresolved, ..Conversion::default() }
     }

@@ -33,7 +33,8 @@ pub fn convert_python(text: &str) -> Conversion {
         match verb {
             "from" | "import" if is_inside(module, PLUGINS) => {
                 add_unresolved(format!(
-                    "if `{module}` is a part of runnable: `dagmar` has no such module"
+                    "`{module}` has no equivalent in `dagmar` (ignore this if the module is not \
+                     from runnable)"
                 ));
             }
             "from" if LEGACY_PACKAGES.iter().any(|old| is_inside(module, old)) => {
@@ -42,7 +43,7 @@ pub fn convert_python(text: &str) -> Conversion {
                 if !names.unknown.is_empty() {
                     let unknown: Vec<_> =
                         names.unknown.iter().map(|name| first_word(name)).collect();
-                    add_unresolved(format!("`dagmar` has no `{}`", unknown.join("`, `")));
+                    add_unresolved(format!("`dagmar` does not provide `{}`", unknown.join("`, `")));
                 }
                 if !names.exported.is_empty() {
                     edits.push(names.import_from_dagmar(text, start, offset, module));
@@ -60,7 +61,7 @@ pub fn convert_python(text: &str) -> Conversion {
             }
             _ => {
                 for name in unknown_attributes(line, &packages) {
-                    add_unresolved(format!("`dagmar` has no `{name}`"));
+                    add_unresolved(format!("`dagmar` does not provide `{name}`"));
                 }
             }
         }
@@ -69,7 +70,7 @@ pub fn convert_python(text: &str) -> Conversion {
         }
     }
     if !edits.is_empty() {
-        let text = "the API comes from `dagmar`".to_owned();
+        let text = "changed imports to `dagmar`".to_owned();
         conversion.translated.push(ConversionNote { lines, text });
     }
     conversion.text = apply(text, edits);
@@ -93,7 +94,7 @@ fn import<'a>(
         (".sdk", None) => format!("dagmar.sdk, dagmar as {old}"),
         _ => {
             return Err(format!(
-                "`{module}` is no part of the API, and `dagmar` has no such module"
+                "`{module}` is not part of the public API and has no equivalent in `dagmar`"
             ));
         }
     };

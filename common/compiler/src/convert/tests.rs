@@ -95,7 +95,7 @@ dag:
     assert_eq!(conversion.text, text.replace("type: task, ", ""));
     assert_eq!(
         note_texts(&conversion.unresolved),
-        ["`dag:` stays, since other keys stand beside it"]
+        ["kept `dag:` because the file has other top-level keys"]
     );
 }
 
@@ -149,10 +149,7 @@ fn invalid_yaml_is_not_mistaken_for_a_parameters_file() {
     assert_eq!(conversion.unresolved[0].lines, [1], "{conversion:?}");
     let parameters = convert(Path::new("parameters.yaml"), "x: 1\n");
     assert!(!parameters.is_unreadable);
-    assert!(
-        note_texts(&parameters.unresolved)[0].contains("a file of parameters"),
-        "{parameters:?}"
-    );
+    assert!(note_texts(&parameters.unresolved)[0].contains("parameter files"), "{parameters:?}");
 }
 
 #[test]
@@ -223,5 +220,5 @@ import dagmar.sdk as sdk
     assert_eq!(text, expected);
     assert_eq!(translated[0].lines, [1, 5, 6, 7, 13, 14, 16, 18, 19]);
     assert_eq!(unresolved.iter().map(|note| note.lines[0]).collect::<Vec<_>>(), [8, 9, 13, 14, 16]);
-    assert_eq!(unresolved[0].text, "`dagmar` has no `BaseNode`");
+    assert_eq!(unresolved[0].text, "`dagmar` does not provide `BaseNode`");
 }

@@ -35,7 +35,7 @@ codes! {
     MultipleDocuments = "E0106",
     /// The file is larger or nested more deeply than allowed.
     TooLarge = "E0107",
-    /// An alias has no anchor, or lies inside its own anchor.
+    /// An alias has no anchor, or is inside its own anchor.
     Alias = "E0108",
     Tag = "E0109",
     /// A reference to a step that does not exist.

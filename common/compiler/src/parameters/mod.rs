@@ -79,9 +79,11 @@ pub fn initial_values(
     for parameter in parameters.iter().filter(|_| !had_errors && !inputs.allows_missing) {
         if !values.contains_key(parameter.name.as_str()) {
             let name = &parameter.name;
-            let message =
-                format!("parameter {name} has no value{}", declared.describe_declaration(name));
-            let help = format!("give it with `-p {name}=…`, or declare a default");
+            let message = format!(
+                "missing value for parameter {name}{}",
+                declared.describe_declaration(name)
+            );
+            let help = format!("pass `-p {name}=…`, or declare a default");
             report.error(DiagnosticCode::MissingParameter, None, message).help(help);
         }
     }
@@ -113,7 +115,7 @@ impl<'a> DeclarationIndex<'a> {
     fn warn_if_undeclared(&self, name: &str, report: &mut Report<'_>) {
         if self.is_exhaustive && !self.parameters.is_empty() && self.find(name).is_none() {
             let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
-            let message = format!("the pipeline declares no parameter {name}");
+            let message = format!("parameter {name} is not declared in the pipeline");
             report
                 .warning(DiagnosticCode::UndeclaredParameter, None, message)
                 .help_if(did_you_mean(name, names));
@@ -125,17 +127,17 @@ impl<'a> DeclarationIndex<'a> {
         let Some(position) = self.positions.get(name).copied() else { return String::new() };
         let location = self.locations.get(position);
         let location =
-            location.map(|location| format!("declared {}:{}", location.file, location.line));
+            location.map(|location| format!("declared at {}:{}", location.file, location.line));
         let default = self.parameters[position].default.as_ref();
         let default = default.map(|value| format!("default {}", sanitize(value.raw_json())));
         let details: Vec<_> = location.into_iter().chain(default).collect();
         if details.is_empty() { String::new() } else { format!(" ({})", details.join(", ")) }
     }
 
-    /// The message `parameter n wants an integer, got "abc" (declared pipeline.yaml:4, default 4)`
+    /// `parameter n must be an integer, found "abc" (declared at pipeline.yaml:4, default 4)`
     fn mismatch(&self, name: &str, found: &str) -> String {
         let (expected, location) =
             (describe_kind(self.kind_of(name)), self.describe_declaration(name));
-        format!("parameter {name} wants {expected}, got {found}{location}")
+        format!("parameter {name} must be {expected}, found {found}{location}")
     }
 }

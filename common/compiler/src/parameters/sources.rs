@@ -30,7 +30,8 @@ pub(super) fn from_file(
         View::Scalar(scalar) if scalar.is_null() => return,
         View::List(_) | View::Scalar(_) => {
             let found = root.kind();
-            let message = format!("a parameters file is a mapping from names, found {found}");
+            let message =
+                format!("a parameters file must be a mapping of names to values, found {found}");
             report.error(DiagnosticCode::WrongType, root.span(), message);
             return;
         }
@@ -39,7 +40,7 @@ pub(super) fn from_file(
     let json: Map<String, Json> = serde_json::from_str(source.text).unwrap_or_default();
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
-            let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
+            let message = format!("invalid parameter name `{}`", sanitize(name.value));
             report.error(DiagnosticCode::Declaration, name.span, message);
             continue;
         }
@@ -73,7 +74,7 @@ pub(super) fn from_environment(
                 }
                 None => {
                     let message = declared.mismatch(&name, &format!("\"{}\"", sanitize(text)));
-                    let help = format!("it comes from the environment variable {variable}");
+                    let help = format!("the value comes from the environment variable {variable}");
                     report.error(DiagnosticCode::ParameterType, None, message).help(help);
                 }
             }
@@ -94,7 +95,7 @@ pub(super) fn from_arguments(
         let Some((name, text)) = pair.filter(|(name, _)| parameter::is_name(name)) else {
             let message = format!("-p {}: expected name=value", sanitize(argument));
             let help = (pair.is_none() && parameter::is_name(argument))
-                .then(|| format!("such as `-p {argument}=1`"));
+                .then(|| format!("for example, `-p {argument}=1`"));
             report.error(DiagnosticCode::ParameterArgument, None, message).help_if(help);
             continue;
         };
@@ -126,7 +127,7 @@ pub(super) fn from_program(
 ) {
     for (name, json) in supplied.into_iter().flatten() {
         if !parameter::is_name(name) {
-            let message = format!("`{}` cannot be the name of a parameter", sanitize(name));
+            let message = format!("invalid parameter name `{}`", sanitize(name));
             report
                 .error(DiagnosticCode::ParameterArgument, None, message)
                 .help(parameter::NAME_RULE);

@@ -162,17 +162,20 @@ fn a_type_mismatch_names_both_types_and_the_declaration() {
         "",
         &[],
         &["n=abc", "name=x"],
-        &["E0131 parameter n wants an integer, got \"abc\" (declared pipeline.yaml:2, default 4)"],
+        &["E0131 parameter n must be an integer, found \"abc\" (declared at pipeline.yaml:2, \
+           default 4)"],
     );
     assert_rejected(
         "",
         &[("DAGMAR_PRM_flag", "yes")],
         &["n=2.5", "list={}", "name=x"],
         &[
-            "E0131 parameter flag wants a boolean, got \"yes\" (declared pipeline.yaml:5, default \
-             false) (it comes from the environment variable DAGMAR_PRM_flag)",
-            "E0131 parameter n wants an integer, got \"2.5\" (declared pipeline.yaml:2, default 4)",
-            "E0131 parameter list wants a list, got \"{}\" (declared pipeline.yaml:6, default [1])",
+            "E0131 parameter flag must be a boolean, found \"yes\" (declared at pipeline.yaml:5, \
+             default false) (the value comes from the environment variable DAGMAR_PRM_flag)",
+            "E0131 parameter n must be an integer, found \"2.5\" (declared at pipeline.yaml:2, \
+             default 4)",
+            "E0131 parameter list must be a list, found \"{}\" (declared at pipeline.yaml:6, \
+             default [1])",
         ],
     );
     assert_rejected(
@@ -180,8 +183,9 @@ fn a_type_mismatch_names_both_types_and_the_declaration() {
         &[],
         &[],
         &[
-            "values.yaml:1:7 E0131 parameter name wants text, got [5] (declared pipeline.yaml:3)",
-            "values.yaml:2:4 E0131 parameter n wants an integer, got [1] (declared \
+            "values.yaml:1:7 E0131 parameter name must be a string, found [5] (declared at \
+             pipeline.yaml:3)",
+            "values.yaml:2:4 E0131 parameter n must be an integer, found [1] (declared at \
              pipeline.yaml:2, default 4)",
         ],
     );
@@ -194,7 +198,7 @@ fn malformed_and_repeated_arguments_are_rejected() {
         &[],
         &["x", "=v", "a b=1", "name=1", "name=2"],
         &[
-            "E0132 -p x: expected name=value (such as `-p x=1`)",
+            "E0132 -p x: expected name=value (for example, `-p x=1`)",
             "E0132 -p =v: expected name=value",
             "E0132 -p a b=1: expected name=value",
             "E0132 -p name is given twice: name=1 and name=2",
@@ -208,8 +212,8 @@ fn a_declared_parameter_without_a_default_must_be_given() {
         "",
         &[],
         &[],
-        &["E0133 parameter name has no value (declared pipeline.yaml:3) (give it with \
-           `-p name=…`, or declare a default)"],
+        &["E0133 missing value for parameter name (declared at pipeline.yaml:3) (pass `-p \
+             name=…`, or declare a default)"],
     );
 }
 
@@ -217,8 +221,7 @@ fn a_declared_parameter_without_a_default_must_be_given() {
 fn an_undeclared_parameter_is_accepted_with_a_warning() {
     let found = initial(PIPELINE, "", &[], &["name=x", "nme=y"]);
     assert_eq!(found.values.map(|values| values.len()), Some(7));
-    let expected = "\
-warning[E0204]: the pipeline declares no parameter nme
+    let expected = "warning[E0204]: parameter nme is not declared in the pipeline
  |
  = help: did you mean `name`?
 
@@ -246,15 +249,16 @@ fn a_parameters_file_that_is_not_a_mapping_is_rejected() {
         "- 1\n",
         &[],
         &[],
-        &["values.yaml:1:1 E0104 a parameters file is a mapping from names, found a list"],
+        &["values.yaml:1:1 E0104 a parameters file must be a mapping of names to values, found a \
+           list"],
     );
     assert_rejected(
         "a: 1\na: 2\n\"b c\": 1\n",
         &[],
         &["name=x"],
         &[
-            "values.yaml:2:1 E0103 `a` appears twice in one mapping",
-            "values.yaml:3:1 E0130 `b c` cannot be the name of a parameter",
+            "values.yaml:2:1 E0103 duplicate key `a`",
+            "values.yaml:3:1 E0130 invalid parameter name `b c`",
         ],
     );
 }

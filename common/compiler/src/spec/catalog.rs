@@ -10,8 +10,9 @@ use crate::yaml::View;
 
 pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     if let View::List(_) = field.value.view() {
-        let message = "`catalog` wants a mapping, found a list";
-        let help = "`put: [a.csv]` in it hands files on to later steps, `get: [a.csv]` takes them";
+        let message = "`catalog` must be a mapping, found a list";
+        let help =
+            "use `put: [a.csv]` to store artifacts and `get: [a.csv]` to fetch them in later steps";
         report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
         return Catalog::default();
     }
@@ -42,9 +43,9 @@ pub(crate) fn patterns(field: Field<'_>, report: &mut Report<'_>) -> Vec<String>
 /// Reads a list of patterns, which are relative to `base_dir` if there is one.
 fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'_>) -> Vec<String> {
     if let View::Scalar(scalar) = field.value.view() {
-        let message = format!("`{}` wants a list, found {}", field.key.value, scalar.kind());
+        let message = format!("`{}` must be a list, found {}", field.key.value, scalar.kind());
         let example = if scalar.is_null() { "data/*.csv" } else { scalar.text };
-        let help = format!("write `{}: [\"{}\"]`", field.key.value, sanitize(example));
+        let help = format!("use `{}: [\"{}\"]`", field.key.value, sanitize(example));
         report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
         return Vec::new();
     }
@@ -62,9 +63,9 @@ fn read_patterns(field: Field<'_>, base_dir: Option<&str>, report: &mut Report<'
         match PathPattern::validate(&pattern) {
             Ok(()) => patterns.push(pattern),
             Err(reason) => {
-                let message = format!("`{}` chooses no files: {reason}", sanitize(&pattern));
-                let help = "names of files and folders, such as `data/*.csv`, `models` or \
-                            `**/*.json`, below the directory in which the step runs";
+                let message = format!("invalid path pattern `{}`: {reason}", sanitize(&pattern));
+                let help = "use paths relative to the step's working directory, such as \
+                            `data/*.csv`, `models` or `**/*.json`";
                 report.error(DiagnosticCode::CatalogPath, text.span, message).help(help);
             }
         }

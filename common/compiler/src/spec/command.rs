@@ -20,9 +20,9 @@ pub(crate) fn read(
     let kind = step.get("command_type");
     let kind = kind.map(|kind| read_type(kind, report));
     let Some(field) = step.get("command") else {
-        let message = format!("step `{}` has no `command`", sanitize(name.value));
+        let message = format!("step `{}` is missing `command`", sanitize(name.value));
         if !step.has_misspelling_of("command") {
-            let help = "a step that does nothing is `type: stub`";
+            let help = "for a step that does nothing, use `type: stub`";
             report.error(DiagnosticCode::MissingKey, name.span, message).help(help);
         }
         return None;
@@ -42,20 +42,18 @@ pub(crate) fn read(
     }
     let interpreter = step.get("python").filter(|field| names_interpreter(*field));
     for key in interpreter.into_iter().chain(step.get("warm")) {
-        let message = format!(
-            "`{}` belongs to a Python function, and this is a command for a shell",
-            key.key.value
-        );
-        let help = "add `command_type: python`, or write the program into `command`";
+        let message =
+            format!("`{}` applies only to Python functions, not to shell commands", key.key.value);
+        let help = "add `command_type: python`, or put the interpreter in `command`";
         report.error(DiagnosticCode::SynonymousKeys, key.key.span, message).help(help);
     }
     let command = read_command(field, &defaults.shell, report)?;
     if let (TaskCommand::Argv(_), Some(shell)) = (&command, step.get("shell")) {
-        let message = "a `command` that is a list runs without a shell";
+        let message = "`shell` cannot be used when `command` is a list";
         report
             .error(DiagnosticCode::SynonymousKeys, shell.key.span, message)
-            .note(field.key.span, "the list")
-            .help("write the command as text");
+            .note(field.key.span, "a list runs without a shell")
+            .help("write the command as a string");
     }
     let is_rejected = kind == Some(None);
     (!is_rejected).then_some(Function::Process(command))
@@ -85,13 +83,13 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
     }
     if key_tables::PLANNED_COMMAND_TYPES.contains(&name) {
         let message = format!("`command_type: {name}` is not supported yet");
-        let help = "there are `shell`, `python` and `notebook`";
+        let help = "expected one of: shell, python, notebook";
         report.error(DiagnosticCode::NotImplemented, kind.span, message).help(help);
         return None;
     }
     let message = format!("unknown command type `{}`", sanitize(name));
     let known = key_tables::PLANNED_COMMAND_TYPES.iter().copied().chain(COMMAND_TYPES);
-    let help = did_you_mean(name, known).unwrap_or("write `command_type: shell`".to_owned());
+    let help = did_you_mean(name, known).unwrap_or("use `command_type: shell`".to_owned());
     report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None
 }
@@ -112,8 +110,8 @@ pub(super) fn read_reducer(
     let path = text.value.trim();
     let is_function = PythonFunction::is_path(path) || PythonFunction::is_identifier(path);
     if !(is_function || is_lambda(path)) || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
-        let message = format!("`{}` names no Python function", sanitize(path));
-        let help = "write `max`, `statistics.mean`, `module.function` or `\"lambda *x: sum(x)\"`";
+        let message = format!("invalid Python function `{}`", sanitize(path));
+        let help = "use `max`, `statistics.mean`, `module.function` or `\"lambda *x: sum(x)\"`";
         report.error(DiagnosticCode::Command, text.span, message).help(help);
         return None;
     }
@@ -145,19 +143,19 @@ fn read_function(
     let text = field.text(report)?;
     let path = text.value.trim();
     let (is_function, help) = match kind {
-        CommandType::Lambda => (is_lambda(path), "write `lambda x: {\"y\": x + 1}`"),
+        CommandType::Lambda => (is_lambda(path), "for example, `lambda x: {\"y\": x + 1}`"),
         _ => (
             PythonFunction::is_path(path),
-            "write `module.function`; a command for a shell has `command_type: shell`",
+            "use `module.function`, or set `command_type: shell` for a shell command",
         ),
     };
     if !is_function || path.len() > COMMAND_ARGUMENT_BYTES_MAX {
-        let message = format!("`{}` names no Python function", sanitize(path));
+        let message = format!("invalid Python function `{}`", sanitize(path));
         report.error(DiagnosticCode::Command, text.span, message).help(help);
         return None;
     }
     if let Some(shell) = step.get("shell") {
-        let message = "a Python function runs without a shell";
+        let message = "`shell` cannot be used with a Python function";
         report.error(DiagnosticCode::SynonymousKeys, shell.key.span, message);
     }
     Some(python(path, defaults, false))
@@ -169,7 +167,7 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
     };
     match field.value.view() {
         View::Invalid => None,
-        View::Map(_) => field.reject("text for a shell or a list of words", report),
+        View::Map(_) => field.reject("a string or a list of arguments", report),
         View::Scalar(scalar) if scalar.is_null() || scalar.text.trim().is_empty() => {
             reject(field.span(), "`command` must not be empty".to_owned(), report);
             None
@@ -188,11 +186,14 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
                 let error = match word.view() {
                     View::Scalar(scalar) if !scalar.is_null() => {
                         argv.push(scalar.text.to_owned());
-                        let subject = format!("word {} of `command`", index + 1);
+                        let subject = format!("element {} of `command`", index + 1);
                         validate_text(&subject, scalar.text, COMMAND_ARGUMENT_BYTES_MAX)
                     }
                     View::Invalid => Some(String::new()),
-                    _ => Some(format!("words of `command` are text, found {}", word.kind())),
+                    _ => Some(format!(
+                        "elements of `command` must be strings, found {}",
+                        word.kind()
+                    )),
                 };
                 if let Some(error) = error {
                     is_valid = false;
@@ -207,7 +208,8 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
             }
             let bytes: usize = argv.iter().map(String::len).sum();
             if bytes > COMMAND_BYTES_MAX {
-                let message = format!("`command` is {bytes} bytes long; limit {COMMAND_BYTES_MAX}");
+                let message =
+                    format!("`command` must be at most {COMMAND_BYTES_MAX} bytes (got {bytes})");
                 reject(field.key.span, message, report);
                 return None;
             }
@@ -218,8 +220,8 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
 
 fn validate_text(subject: &str, text: &str, max: usize) -> Option<String> {
     if text.contains('\0') {
-        return Some(format!("{subject} holds a NUL character"));
+        return Some(format!("{subject} contains a NUL character"));
     }
     let bytes = text.len();
-    (bytes > max).then(|| format!("{subject} is {bytes} bytes long; limit {max}"))
+    (bytes > max).then(|| format!("{subject} must be at most {max} bytes (got {bytes})"))
 }

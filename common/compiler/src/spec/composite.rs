@@ -61,11 +61,11 @@ impl<'t> CompositeReader<'_, 't> {
             && item.value == index.value
         {
             let message =
-                format!("`iterate_as` and `index_as` both name `{}`", sanitize(item.value));
+                format!("`iterate_as` and `index_as` are both set to `{}`", sanitize(item.value));
             report
                 .error(DiagnosticCode::Declaration, index.span, message)
-                .note(item.span, "the other one")
-                .help("give one another name");
+                .note(item.span, "also used here")
+                .help("rename one of them");
         }
         let max_parallel = self.max_parallel(report);
         let reducer = self.fields.get("reducer").and_then(|field| self.reducer(field, report));
@@ -115,11 +115,11 @@ impl<'t> CompositeReader<'_, 't> {
         if let Some(from) = self.fields.get("from") {
             let arguments = self.arguments(report);
             if let Some(name) = self.fields.get("use") {
-                let message = "`use` and `from` both name a section";
+                let message = "`use` and `from` cannot be combined";
                 report
                     .error(DiagnosticCode::SynonymousKeys, from.key.span, message)
-                    .note(name.key.span, "the other one")
-                    .help("keep one of them");
+                    .note(name.key.span, "`use` is set here")
+                    .help("remove one of them");
                 return None;
             }
             let parameter = read_parameter_name(from, report)?.value.to_owned();
@@ -134,15 +134,15 @@ impl<'t> CompositeReader<'_, 't> {
         let sections = self.defaults.sections;
         let found = sections.and_then(|all| all.get(name.value));
         let Some((key, value)) = found else {
-            let message = format!("there is no section `{}`", sanitize(name.value));
+            let message = format!("unknown section `{}`", sanitize(name.value));
             let known = sections.into_iter().flat_map(|all| all.iter().map(|(key, _)| key.value));
             let help = did_you_mean(name.value, known)
-                .unwrap_or("write it under `sections` at the top of the file".to_owned());
+                .unwrap_or("define it under the top-level key `sections`".to_owned());
             report.error(DiagnosticCode::UnknownStep, name.span, message).help(help);
             return None;
         };
         if self.defaults.section_stack.contains(&key.value) {
-            let message = format!("the section `{}` uses itself", sanitize(key.value));
+            let message = format!("section `{}` uses itself", sanitize(key.value));
             report.error(DiagnosticCode::Cycle, name.span, message);
             return None;
         }
@@ -189,7 +189,7 @@ impl<'t> CompositeReader<'_, 't> {
         let field = self.fields.get(key);
         if field.is_none() {
             let (kind, name) = (self.kind, sanitize(self.name.value));
-            let message = format!("the {kind} `{name}` has no `{key}`");
+            let message = format!("{kind} step `{name}` is missing `{key}`");
             if !self.fields.has_misspelling_of(key) {
                 report.error(DiagnosticCode::MissingKey, self.name.span, message);
             }
@@ -222,8 +222,8 @@ impl<'t> CompositeReader<'_, 't> {
         let mut branches = Some(Vec::with_capacity(map.len()));
         for (name, value) in map.iter().filter(|(name, _)| !name.value.starts_with("x-")) {
             if check_step_name(name.value).is_err() {
-                let message = format!("`{}` cannot be the name of a branch", sanitize(name.value));
-                let help = "names of branches have no `.`, no `%` and no control characters";
+                let message = format!("invalid branch name `{}`", sanitize(name.value));
+                let help = "branch names cannot contain `.`, `%` or control characters";
                 report.error(DiagnosticCode::StepName, name.span, message).help(help);
             }
             match (self.body(Field { key: name, value }, report), &mut branches) {
@@ -285,11 +285,11 @@ fn reject_ambiguous_branches(
             continue;
         }
         let (first_name, second_name) = (sanitize(first.value), sanitize(name.value));
-        let message = format!("one value can mean both `{first_name}` and `{second_name}`");
+        let message = format!("branches `{first_name}` and `{second_name}` match the same value");
         report
             .error(DiagnosticCode::DuplicateKey, name.span, message)
-            .note(first.span, "the first")
-            .help("keep one of them");
+            .note(first.span, "first defined here")
+            .help("remove one of them");
     }
 }
 

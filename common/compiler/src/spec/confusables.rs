@@ -21,13 +21,13 @@ pub(crate) fn check<'t>(
         let (escaped, first_escaped) =
             (escape_non_ascii(name.value), escape_non_ascii(first.value));
         let message = format!(
-            "`{}` stands twice, in two Unicode forms: {escaped} and {first_escaped}",
+            "`{}` appears twice, in different Unicode forms: {escaped} and {first_escaped}",
             sanitize(name.value)
         );
-        let help = "write it the same way everywhere, or give one of them another name";
+        let help = "use the same form everywhere, or rename one of them";
         report
             .error(DiagnosticCode::DuplicateKey, name.span, message)
-            .note(first.span, "first here")
+            .note(first.span, "first used here")
             .help(help);
     }
 }

@@ -100,19 +100,20 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
     for (name, value) in map.iter() {
         if !is_env_name(name.value) || name.value.contains('\0') {
             let message = format!("`env` cannot set `{}`", sanitize(name.value));
-            let help = "names have no `=`; parameters and the variables of Dagmar are not set here";
+            let help = "variable names cannot contain `=`, and Dagmar's own variables and \
+                        parameters are reserved";
             report.error(DiagnosticCode::Variable, name.span, message).help(help);
             continue;
         }
         let text = match value.view() {
             View::Scalar(scalar) if scalar.text.contains('\0') => {
-                let message = format!("`{}` holds a NUL character", sanitize(name.value));
+                let message = format!("`{}` contains a NUL character", sanitize(name.value));
                 report.error(DiagnosticCode::Variable, scalar.span, message);
                 continue;
             }
             View::Scalar(scalar) => scalar.text.to_owned(),
             _ => {
-                Field { key: name, value }.reject::<()>("text", report);
+                Field { key: name, value }.reject::<()>("a string", report);
                 continue;
             }
         };
@@ -123,7 +124,7 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
     }
     let bytes: usize = env.iter().map(|(name, value)| name.len() + value.len()).sum();
     if bytes > ENV_BYTES_MAX {
-        let message = format!("`env` is {bytes} bytes long; limit {ENV_BYTES_MAX}");
+        let message = format!("`env` must be at most {ENV_BYTES_MAX} bytes (got {bytes})");
         report.error(DiagnosticCode::Variable, field.key.span, message);
     }
 }
@@ -131,7 +132,7 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
 pub(super) fn read_path(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let path = field.text(report)?;
     if path.value.is_empty() || path.value.contains('\0') {
-        let message = format!("`{}` is empty or holds a NUL character", field.key.value);
+        let message = format!("`{}` must not be empty or contain a NUL character", field.key.value);
         report.error(DiagnosticCode::Command, field.span(), message);
         return None;
     }
@@ -147,8 +148,8 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     }
     let image = field.text(report)?;
     if !is_image(image.value) {
-        let message = format!("`{}` cannot be the name of an image", sanitize(image.value));
-        let help = "such as `python:3.12-slim` or `registry.example.com/team/tool:4`";
+        let message = format!("invalid image name `{}`", sanitize(image.value));
+        let help = "for example, `python:3.12-slim` or `registry.example.com/team/tool:4`";
         report.error(DiagnosticCode::Command, image.span, message).help(help);
         return None;
     }
@@ -177,9 +178,8 @@ fn read_names(
     for value in items {
         let name = Field { key: field.key, value }.text(report)?;
         if !is_name(name.value) {
-            let message =
-                format!("`{}` cannot be the name of a Python module", sanitize(name.value));
-            report.error(DiagnosticCode::Command, name.span, message).help("such as `magnus`");
+            let message = format!("invalid Python module name `{}`", sanitize(name.value));
+            report.error(DiagnosticCode::Command, name.span, message).help("for example, `magnus`");
             return None;
         }
         names.push(name.value.to_owned());
@@ -204,7 +204,7 @@ fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
         "sh-last-line" => Some(Shell::ShNoErrexit),
         other => {
             let message = format!("unknown shell `{}`", sanitize(other));
-            let help = "shells: sh, bash, sh-last-line; others as a list, such as `[zsh, -ec]`";
+            let help = "use sh, bash, sh-last-line, or a list such as `[zsh, -ec]`";
             report.error(DiagnosticCode::Command, name.span, message).help(help);
             None
         }

@@ -20,14 +20,14 @@ impl Field<'_> {
         let key = self.key.value;
         let message = match parsed {
             Some(span) if span > Span(0) && span <= TIME_LIMIT_MAX => return Some(span),
-            Some(Span(0)) => format!("`{key}` must be longer than 0"),
+            Some(Span(0)) => format!("`{key}` must be greater than 0"),
             Some(_) => {
                 let days = TIME_LIMIT_MAX.0 / DAY_MICROS;
-                format!("`{key}` is longer than {days} days: {}", describe_value(self.value))
+                format!("`{key}` must be at most {days} days, found {}", describe_value(self.value))
             }
-            None => format!("`{key}` wants a length of time, found {}", describe_value(self.value)),
+            None => format!("`{key}` must be a duration, found {}", describe_value(self.value)),
         };
-        let help = "write `90s`, `5m`, `2h`, `1d` or `500ms`; a bare number is seconds";
+        let help = "for example, `90s`, `5m`, `2h`, `1d` or `500ms`; a plain number means seconds";
         report.error(DiagnosticCode::Duration, self.span(), message).help(help);
         None
     }

@@ -76,11 +76,12 @@ impl<'t> Fields<'t> {
                 } else {
                     (second, first)
                 };
-                let message = format!("`{key}` and `{synonym}` mean the same");
+                let message =
+                    format!("`{key}` and `{synonym}` are synonyms and cannot be combined");
                 report
                     .error(DiagnosticCode::SynonymousKeys, second.key.span, message)
-                    .note(first.key.span, "and here")
-                    .help("keep one of them");
+                    .note(first.key.span, "also set here")
+                    .help("remove one of them");
                 Some(first)
             }
             (first, second) => first.or(second),
@@ -102,7 +103,7 @@ impl<'t> Field<'t> {
                 report.error(DiagnosticCode::WrongType, self.key.span, message);
                 None
             }
-            View::List(_) | View::Map(_) => self.reject("text", report),
+            View::List(_) | View::Map(_) => self.reject("a string", report),
         }
     }
 
@@ -149,7 +150,7 @@ impl<'t> Field<'t> {
             return Some(number);
         }
         let message = format!(
-            "`{}` wants a whole number from {min} to {max}, found {}",
+            "`{}` must be an integer from {min} to {max}, found {}",
             self.key.value,
             describe_value(self.value)
         );
@@ -161,7 +162,7 @@ impl<'t> Field<'t> {
     pub fn reject<T>(self, expected: &str, report: &mut Report<'_>) -> Option<T> {
         if !matches!(self.value.view(), View::Invalid) {
             let found = self.value.kind();
-            let message = format!("`{}` wants {expected}, found {found}", self.key.value);
+            let message = format!("`{}` must be {expected}, found {found}", self.key.value);
             report.error(DiagnosticCode::WrongType, self.span(), message);
         }
         None

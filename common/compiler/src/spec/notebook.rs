@@ -20,8 +20,8 @@ pub(crate) fn read(
     let path = field.text(report)?;
     let stem = path.value.trim().strip_suffix(SUFFIX).filter(|stem| !stem.is_empty());
     let Some(stem) = stem.filter(|stem| stem.len() < COMMAND_ARGUMENT_BYTES_MAX / 2) else {
-        let message = format!("`{}` is no notebook", sanitize(path.value));
-        let help = "the name of a notebook ends with `.ipynb`";
+        let message = format!("invalid notebook path `{}`", sanitize(path.value));
+        let help = "the path must end with `.ipynb`";
         report.error(DiagnosticCode::Command, path.span, message).help(help);
         return None;
     };
@@ -31,8 +31,10 @@ pub(crate) fn read(
         output.map_or_else(|| format!("{stem}_out{SUFFIX}"), |configured| configured.value.into());
     // The executed notebook is stored like any other artifact.
     if let Err(reason) = PathPattern::validate(&output_path) {
-        let message =
-            format!("`{}` cannot hold the executed notebook: {reason}", sanitize(&output_path));
+        let message = format!(
+            "invalid output path `{}` for the executed notebook: {reason}",
+            sanitize(&output_path)
+        );
         let span = output.map_or(path.span, |output| output.span);
         report.error(DiagnosticCode::CatalogPath, span, message);
         return None;

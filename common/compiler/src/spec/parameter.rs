@@ -44,7 +44,7 @@ pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
         ParameterKind::Boolean => "a boolean",
         ParameterKind::Integer => "an integer",
         ParameterKind::Number => "a number",
-        ParameterKind::Text => "text",
+        ParameterKind::Text => "a string",
         ParameterKind::List => "a list",
         ParameterKind::Object => "an object",
     }
@@ -68,8 +68,11 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
             continue;
         }
         if parameter::is_reserved(name.value) {
-            let message = format!("tasks do not see `{}` under its plain name", name.value);
-            let help = format!("they see `DAGMAR_PRM_{}`, and all in the file", name.value);
+            let message = format!(
+                "parameter `{}` is not exported to steps because the variable name is reserved",
+                name.value
+            );
+            let help = format!("read it from `DAGMAR_PRM_{}` or from the file", name.value);
             let help = format!("{help} `$DAGMAR_PARAMETERS`");
             report.warning(DiagnosticCode::HiddenParameter, name.span, message).help(help);
         }
@@ -93,7 +96,7 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
 pub(super) fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
     let is_name = parameter::is_name(name.value);
     if !is_name {
-        let message = format!("`{}` cannot be the name of a parameter", sanitize(name.value));
+        let message = format!("invalid parameter name `{}`", sanitize(name.value));
         report.error(DiagnosticCode::Declaration, name.span, message).help(parameter::NAME_RULE);
     }
     is_name
@@ -152,7 +155,8 @@ fn read_declaration<'t>(
             let typed = read_typed(kind, field.value, value);
             if typed.is_none() {
                 let (name, expected, found) = (name.value, describe_kind(kind), field.value.kind());
-                let message = format!("parameter {name} wants {expected}, its default is {found}");
+                let message =
+                    format!("the default of parameter {name} must be {expected}, found {found}");
                 report.error(DiagnosticCode::ParameterType, field.span(), message);
                 return None;
             }
@@ -174,9 +178,9 @@ pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<Par
     if let Some((_, kind)) = KINDS.iter().find(|(known, _)| *known == word.value) {
         return Some(*kind);
     }
-    let message = format!("unknown type `{}` of a parameter", sanitize(word.value));
+    let message = format!("unknown parameter type `{}`", sanitize(word.value));
     let help = did_you_mean(word.value, KINDS.iter().map(|(known, _)| *known));
-    let all = "types: any, boolean, integer, number, text, list, object".to_owned();
+    let all = "expected one of: any, boolean, integer, number, text, list, object".to_owned();
     report.error(DiagnosticCode::Declaration, word.span, message).help(help.unwrap_or(all));
     None
 }

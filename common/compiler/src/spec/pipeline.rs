@@ -26,8 +26,8 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
         }
     };
     if top.iter().all(|(key, _)| key_tables::CONFIGURATION.known.contains(&key.value)) {
-        let message = "this is a configuration, not a pipeline";
-        let help = "give it to a run with `dagmar run PIPELINE -c FILE`";
+        let message = "this file is a configuration, not a pipeline";
+        let help = "pass it with `dagmar run PIPELINE -c FILE`";
         report.error(DiagnosticCode::WrongType, top.span, message).help(help);
         return None;
     }
@@ -43,11 +43,11 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     let outside = outside.map(|(key, value)| Field { key, value });
     let parameters = match (fields.get("parameters"), outside) {
         (Some(inside), Some(outside)) => {
-            let message = "`parameters` stands in `dag` and beside it";
+            let message = "`parameters` is set both inside and outside `dag`";
             report
                 .error(DiagnosticCode::SynonymousKeys, outside.key.span, message)
-                .note(inside.key.span, "and here")
-                .help("keep one of them");
+                .note(inside.key.span, "also set here")
+                .help("remove one of them");
             Some(inside)
         }
         (inside, outside) => inside.or(outside),
@@ -56,13 +56,13 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
 }
 
 pub(crate) fn report_empty(report: &mut Report<'_>) {
-    let message = "this file is empty: it has no `steps`";
-    let help = "such as `steps: {hello: {command: echo hello}}`";
+    let message = "the pipeline is empty: missing `steps`";
+    let help = "for example, `steps: {hello: {command: echo hello}}`";
     report.error(DiagnosticCode::Empty, SourceSpan::default(), message).help(help);
 }
 
 fn reject_root<T>(root: Yaml<'_>, report: &mut Report<'_>) -> Option<T> {
-    let message = format!("a pipeline is a mapping with `steps`, found {}", root.kind());
+    let message = format!("a pipeline must be a mapping with `steps`, found {}", root.kind());
     report.error(DiagnosticCode::WrongType, root.span(), message);
     None
 }
@@ -87,8 +87,8 @@ fn read_pipeline<'t>(
     let defaults = if is_magnus { Defaults::magnus() } else { Defaults::default() };
     let own_secrets = fields.get("secrets");
     if let Some(own_secrets) = own_secrets.filter(|_| report.is_dynamic) {
-        let message = "a section has the source of secrets that its pipeline names";
-        let help = "leave `secrets` out here, or move it into the pipeline file";
+        let message = "a generated section cannot set its own secrets provider";
+        let help = "remove `secrets`, or move it to the pipeline file";
         report.error(DiagnosticCode::UnknownKey, own_secrets.key.span, message).help(help);
     }
     let own_secrets = own_secrets.and_then(|field| secrets::read_source(field, report));
@@ -109,15 +109,15 @@ pub(crate) fn read_section<'t>(
     let fail_fast = fields.boolean("fail_fast", report);
     let Some(field) = fields.get("steps") else {
         if !fields.has_misspelling_of("steps") {
-            report.error(DiagnosticCode::MissingKey, span, "there are no `steps` here");
+            report.error(DiagnosticCode::MissingKey, span, "missing key `steps`");
         }
         return None;
     };
     let map = match field.value.view() {
         View::Map(map) if !map.is_empty() => map,
         View::List(_) => {
-            let message = "`steps` wants a mapping from names to steps, found a list";
-            let help = "write `NAME: {command: …}` for each, without the dashes";
+            let message = "`steps` must be a mapping of names to steps, found a list";
+            let help = "write each step as `NAME: {command: …}`, without a leading dash";
             report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
             return None;
         }
@@ -133,7 +133,9 @@ pub(crate) fn read_section<'t>(
     };
     if !report.charge_steps(map.len()) {
         let max = PIPELINE_STEPS_MAX;
-        let message = format!("more than {max} steps, with sections and nested files expanded");
+        let message = format!(
+            "the pipeline has more than {max} steps after expanding sections and nested files"
+        );
         report.error(DiagnosticCode::TooLarge, field.key.span, message);
         return None;
     }
@@ -153,8 +155,8 @@ pub(crate) fn read_section<'t>(
 /// Warns about an annotation (`x-…`) among the steps that looks like a step.
 fn warn_of_step_like_annotation(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
     if matches!(value.view(), View::Map(_)) && !value.has_anchor() {
-        let message = format!("`{}` is a note, not a step", sanitize(name.value));
-        let help = "keys that begin with `x-` are free; steps have other names";
+        let message = format!("`{}` is an annotation, not a step", sanitize(name.value));
+        let help = "keys that start with `x-` are ignored; rename the step to run it";
         report.warning(DiagnosticCode::StepLikeAnnotation, name.span, message).help(help);
     }
 }
@@ -163,15 +165,16 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
     let Err(error) = check_step_name(name.value) else { return };
     let text = sanitize(name.value);
     let (message, help) = match error {
-        StepNameError::Empty => ("a step has no name".to_owned(), None),
+        StepNameError::Empty => ("a step name must not be empty".to_owned(), None),
         StepNameError::TooLong => {
             let bytes = name.value.len();
-            let message = format!("this name is {bytes} bytes long; limit {STEP_NAME_BYTES_MAX}");
+            let message =
+                format!("a step name must be at most {STEP_NAME_BYTES_MAX} bytes (got {bytes})");
             (message, None)
         }
         StepNameError::Separator(c) => (
             format!("`{c}` is not allowed in the name `{text}`"),
-            Some(format!("such as `{}`", text.replace(['.', '%'], "_"))),
+            Some(format!("for example, `{}`", text.replace(['.', '%'], "_"))),
         ),
         StepNameError::Control(c) => {
             let number = c as u32;
@@ -199,7 +202,7 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
             Some(suggestion) => format!("did you mean `{suggestion}`?"),
             None => continue,
         };
-        let message = format!("`{}` beside `dag` is not read", sanitize(name));
+        let message = format!("`{}` is ignored outside `dag`", sanitize(name));
         report.warning(DiagnosticCode::KeyOutsideDag, key.span, message).help(help);
     }
 }

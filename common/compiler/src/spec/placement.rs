@@ -36,7 +36,9 @@ pub(crate) fn read(step: &Fields<'_>, placement: &mut Placement, report: &mut Re
     if let Some(field) = step.get("requires").or(step.get("resources"))
         && entries > PLACEMENT_ENTRIES_MAX
     {
-        let message = format!("{entries} resources and labels; limit {PLACEMENT_ENTRIES_MAX}");
+        let message = format!(
+            "a step can have at most {PLACEMENT_ENTRIES_MAX} resources and labels (got {entries})"
+        );
         report.error(DiagnosticCode::Number, field.key.span, message);
     }
 }
@@ -76,7 +78,7 @@ fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
         return false;
     }
     if !is_resource_name(name) {
-        let message = format!("`{}` cannot be the name of a resource", sanitize(name));
+        let message = format!("invalid resource name `{}`", sanitize(name));
         report.error(DiagnosticCode::UnknownKey, field.key.span, message).help(RESOURCE_NAME_RULE);
         return false;
     }
@@ -93,8 +95,8 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
     };
     if available < amount {
         let (requested, available) = (format_amount(name, amount), format_amount(name, available));
-        let message = format!("this asks for {requested}, and there is {available} here");
-        let help = "no worker can run it, so it waits; ask for less";
+        let message = format!("the step requests {requested}, but this machine has {available}");
+        let help = "the step will wait indefinitely; lower the request";
         report.warning(DiagnosticCode::ExceedsCapacity, field.span(), message).help(help);
     }
 }
@@ -107,8 +109,8 @@ fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {
     };
     if bytes.is_none() {
         let found = describe_value(field.value);
-        let message = format!("`memory` wants a size such as `4GB`, found {found}");
-        let help = "units: MB, GB, TB, or MiB, GiB, TiB for powers of 1024";
+        let message = format!("`memory` must be a size such as `4GB`, found {found}");
+        let help = "use MB, GB or TB, or MiB, GiB or TiB for powers of 1024";
         report.error(DiagnosticCode::Number, field.span(), message).help(help);
     }
     bytes
@@ -116,13 +118,13 @@ fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {
 
 fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
     let View::Scalar(scalar) = field.value.view() else {
-        return field.reject("a whole number", report);
+        return field.reject("an integer", report);
     };
     let number = scalar.text.parse().ok().filter(|number: &i32| number.abs() <= PRIORITY_MAX);
     if number.is_none() {
         let found = describe_value(field.value);
-        let message = format!("`priority` wants a whole number, found {found}");
-        let help = format!("from -{PRIORITY_MAX} to {PRIORITY_MAX}; higher ones run first");
+        let message = format!("`priority` must be an integer, found {found}");
+        let help = format!("use -{PRIORITY_MAX} to {PRIORITY_MAX}; higher priorities run first");
         report.error(DiagnosticCode::Number, field.span(), message).help(help);
     }
     number
@@ -133,7 +135,7 @@ fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<
     for (key, value) in map.iter() {
         let Some(text) = Field { key, value }.text(report) else { continue };
         if !is_resource_name(key.value) || !graph::is_label_value(text.value) {
-            let message = format!("`{}` cannot be a label", sanitize(key.value));
+            let message = format!("invalid label name `{}`", sanitize(key.value));
             report.error(DiagnosticCode::UnknownKey, key.span, message).help(RESOURCE_NAME_RULE);
             continue;
         }

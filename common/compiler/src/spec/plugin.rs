@@ -38,7 +38,7 @@ pub(crate) fn read(
     }
     let plugin = Plugin::new(kind.value.strip_prefix(Plugin::PREFIX)?, &config.into());
     let reject = |reason: &_| {
-        let message = format!("`{}` is not a valid plugin", sanitize(kind.value));
+        let message = format!("invalid plugin `{}`", sanitize(kind.value));
         report.error(DiagnosticCode::UnknownType, kind.span, message).help(format!("{reason}"));
     };
     plugin.inspect_err(reject).ok()

@@ -13,8 +13,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
     let mut environment = PythonEnvironment::default();
     if let Some(version) = fields.text("version", report) {
         if !PythonEnvironment::is_version(version.value) {
-            let message = format!("`{}` is no version of Python", sanitize(version.value));
-            let help = "write it in quotes, such as `version: \"3.12\"`";
+            let message = format!("invalid Python version `{}`", sanitize(version.value));
+            let help = "quote the version, as in `version: \"3.12\"`";
             report.error(DiagnosticCode::Command, version.span, message).help(help);
             return None;
         }
@@ -29,8 +29,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
     if let Some(field) = fields.get("lockfile") {
         environment.lockfile = read_path(field, report)?;
         if let Some(other) = fields.get("requirements") {
-            let message = "`python` has `requirements` and a `lockfile`";
-            let help = "a lockfile names all packages; take `requirements` out";
+            let message = "`requirements` and `lockfile` cannot be combined";
+            let help = "remove `requirements`: the lockfile already lists all packages";
             report.error(DiagnosticCode::SynonymousKeys, other.key.span, message).help(help);
         }
     }

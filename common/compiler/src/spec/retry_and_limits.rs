@@ -17,11 +17,11 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
     let nested = retry.and_then(|retry| read_retry(retry, &mut task, report));
     if let Some(attempts) = step.get("max_attempts") {
         if let Some(nested) = nested {
-            let message = "`max_attempts` stands in the step and in its `retry`";
+            let message = "`max_attempts` is set both on the step and in `retry`";
             report
                 .error(DiagnosticCode::SynonymousKeys, attempts.key.span, message)
-                .note(nested.key.span, "and here")
-                .help("keep one of them");
+                .note(nested.key.span, "also set here")
+                .help("remove one of them");
         } else if let Some(number) = read_attempts(attempts, report) {
             task.max_attempts = number;
         }
@@ -46,7 +46,7 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Task {
 fn read_mutex(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let name = field.text(report)?;
     if !graph::is_mutex_name(name.value) {
-        let message = format!("`{}` cannot be the name of a mutex", sanitize(name.value));
+        let message = format!("invalid mutex name `{}`", sanitize(name.value));
         report.error(DiagnosticCode::MutexName, name.span, message).help(graph::MUTEX_NAME_RULE);
         return None;
     }
@@ -101,7 +101,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     };
     let fields = Fields::read(map, key_tables::BACKOFF, "`backoff`", report);
     let Some(initial) = fields.get("first") else {
-        let message = "`backoff` has no `first`, the wait before the second attempt";
+        let message = "`backoff` is missing `first`, the delay before the second attempt";
         if !fields.has_misspelling_of("first") {
             report.error(DiagnosticCode::MissingKey, field.key.span, message);
         }
@@ -113,7 +113,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     };
     let (max, initial) = (field.duration(report)?, initial?);
     if max < initial {
-        let message = "`most` is shorter than `first`";
+        let message = "`most` must not be shorter than `first`";
         report.error(DiagnosticCode::Duration, field.value.span(), message);
         return None;
     }
@@ -137,17 +137,17 @@ fn read_resources(field: Field<'_>, task: &mut Task, report: &mut Report<'_>) {
             if let Some(capacity) = capacity.filter(|capacity| *capacity < millis) {
                 let (requested, capacity) =
                     (format_cpus(millis.into()), format_cpus(capacity.into()));
-                let message = format!("this asks for {requested}, and there are {capacity} here");
-                let help =
-                    format!("no worker can run it, so it waits; ask for {capacity} or fewer");
+                let message =
+                    format!("the step requests {requested}, but this machine has {capacity}");
+                let help = format!("the step will wait indefinitely; request at most {capacity}");
                 report.warning(DiagnosticCode::ExceedsCapacity, cpus.span(), message).help(help);
             }
         }
         _ => {
             let max = TASK_CPUS_MAX;
             let found = describe_value(cpus.value);
-            let message = format!("`cpus` wants a number from 0.001 to {max}, found {found}");
-            let help = "write `2`, or `0.5` for half of one";
+            let message = format!("`cpus` must be a number from 0.001 to {max}, found {found}");
+            let help = "for example, `2`, or `0.5` for half a CPU";
             report.error(DiagnosticCode::Number, cpus.span(), message).help(help);
         }
     }

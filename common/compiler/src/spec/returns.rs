@@ -41,11 +41,12 @@ pub(crate) fn object_patterns(
             Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_))
         );
         if !is_python {
-            let message = format!("`{}` is an object, which a shell cannot return", sanitize(name));
-            let help = "write it to a file, and name that under `catalog`";
+            let message =
+                format!("a shell command cannot return the Python object `{}`", sanitize(name));
+            let help = "write it to a file and list the file under `catalog`";
             report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
         } else if !PythonFunction::is_identifier(name) {
-            let message = format!("`{}` cannot be the name of an argument", sanitize(name));
+            let message = format!("invalid Python argument name `{}`", sanitize(name));
             report.error(DiagnosticCode::Declaration, field.key.span, message);
         } else {
             files.push(artifact::object_dir(name));
@@ -64,13 +65,17 @@ fn read_return<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<
         fields.get("kind").map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));
     let Some(name) = fields.get("name") else {
         if !fields.has_misspelling_of("name") {
-            report.error(DiagnosticCode::MissingKey, map.span, "a returned value has no `name`");
+            report.error(
+                DiagnosticCode::MissingKey,
+                map.span,
+                "an entry of `returns` is missing `name`",
+            );
         }
         return None;
     };
     let declared_type = match fields.get("type") {
         Some(field) if kind == Some(ReturnKind::Object) => {
-            let message = "an object has no `type`, since only Python can read it";
+            let message = "`type` cannot be combined with `kind: object`";
             report.error(DiagnosticCode::SynonymousKeys, field.key.span, message);
             return None;
         }
@@ -89,7 +94,7 @@ fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     }
     let message = format!("unknown kind `{}`", sanitize(kind.value));
     let help = did_you_mean(kind.value, ["json", "object", "metric"]);
-    let help = help.unwrap_or_else(|| "leave it out for a value that JSON can hold".to_owned());
+    let help = help.unwrap_or_else(|| "omit `kind` for a JSON value".to_owned());
     report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None
 }
@@ -103,8 +108,10 @@ fn check_name<'t>(
         return false;
     }
     if let Some(first) = first_seen.insert(name.value, name.span) {
-        let message = format!("`returns` names `{}` twice", sanitize(name.value));
-        report.error(DiagnosticCode::Declaration, name.span, message).note(first, "first here");
+        let message = format!("`returns` lists `{}` twice", sanitize(name.value));
+        report
+            .error(DiagnosticCode::Declaration, name.span, message)
+            .note(first, "first listed here");
         return false;
     }
     true

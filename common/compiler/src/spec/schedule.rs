@@ -15,9 +15,13 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
             let fields = Fields::read(map, key_tables::SCHEDULE, "`schedule`", report);
             let Some(cron) = fields.get("cron") else {
                 if !fields.has_misspelling_of("cron") {
-                    let help = "such as `cron: 0 6 * * MON-FRI`";
+                    let help = "for example, `cron: 0 6 * * MON-FRI`";
                     report
-                        .error(DiagnosticCode::Schedule, field.key.span, "there is no `cron`")
+                        .error(
+                            DiagnosticCode::Schedule,
+                            field.key.span,
+                            "`schedule` is missing `cron`",
+                        )
                         .help(help);
                 }
                 return None;
@@ -34,7 +38,7 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
     match text.value.parse::<CronExpression>() {
         Ok(cron) => Some(Schedule { cron, time_zone }),
         Err(error) => {
-            let help = "such as `0 6 * * MON-FRI`, at 6:00 on working days";
+            let help = "for example, `0 6 * * MON-FRI` runs at 06:00 on weekdays";
             report.error(DiagnosticCode::Schedule, text.span, error.to_string()).help(help);
             None
         }
@@ -47,8 +51,8 @@ fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     // The canonical name, because systemd is case-sensitive.
     let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
     if name.is_none() {
-        let message = format!("there is no time zone `{}`", sanitize(text.value));
-        let help = "a name such as `Europe/Oslo` or `UTC`";
+        let message = format!("unknown time zone `{}`", sanitize(text.value));
+        let help = "use an IANA name such as `Europe/Oslo` or `UTC`";
         report.error(DiagnosticCode::Schedule, text.span, message).help(help);
     }
     name

@@ -13,7 +13,7 @@ use crate::yaml::View;
 
 /// The source types, without their aliases in Magnus and runnable.
 const TYPES: [&str; 5] = ["env", "dotenv", "files", "command", "aws-secrets-manager"];
-const KNOWN_TYPES: &str = "env, dotenv, files, command, aws-secrets-manager, or exec:NAME";
+const KNOWN_TYPES: &str = "env, dotenv, files, command, aws-secrets-manager, exec:NAME";
 
 /// Reads the names of a step's secrets.
 pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<String> {
@@ -22,8 +22,8 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
     for value in list.iter() {
         let Some(name) = (Field { key: field.key, value }).text(report) else { continue };
         if !is_env_name(name.value) {
-            let message = format!("`{}` cannot be the name of a secret", sanitize(name.value));
-            let help = "the step finds it under this name in its environment, such as `API_TOKEN`";
+            let message = format!("invalid secret name `{}`", sanitize(name.value));
+            let help = "use a valid environment variable name, such as `API_TOKEN`";
             report.error(DiagnosticCode::Variable, name.span, message).help(help);
             continue;
         }
@@ -48,8 +48,8 @@ pub(super) fn of_task(
 /// Reads `{type: dotenv, location: .env}`. As in Magnus, the options may be nested in `config`.
 pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<SecretSource> {
     if let View::List(_) = field.value.view() {
-        let message = "here `secrets` says where secrets are looked up, such as `{type: dotenv}`";
-        let help = "names of secrets stand in the steps that need them";
+        let message = "top-level `secrets` must select a provider, such as `{type: dotenv}`";
+        let help = "list secret names in the steps that use them";
         report.error(DiagnosticCode::WrongType, field.key.span, message).help(help);
         return None;
     }
@@ -70,7 +70,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
     let Some(kind) = outer.get("type") else {
         if !outer.has_misspelling_of("type") {
             report
-                .error(DiagnosticCode::MissingKey, field.key.span, "`secrets` has no `type`")
+                .error(DiagnosticCode::MissingKey, field.key.span, "`secrets` is missing `type`")
                 .help(KNOWN_TYPES);
         }
         return None;
@@ -91,8 +91,8 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         "command" => match text("command") {
             Some(text) => Some(SecretSource::Command { text }),
             None => {
-                let message = "`secrets` has no `command`";
-                let help = "such as `command: pass show app/$DAGMAR_SECRET`";
+                let message = "`secrets` is missing `command`";
+                let help = "for example, `command: pass show app/$DAGMAR_SECRET`";
                 report.error(DiagnosticCode::MissingKey, kind.span, message).help(help);
                 None
             }
@@ -103,9 +103,9 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             Some(SecretSource::Aws { region, prefix, location })
         }
         _ => {
-            let message = format!("unknown type of secrets `{}`", sanitize(kind.value));
+            let message = format!("unknown secrets provider `{}`", sanitize(kind.value));
             let help = did_you_mean(kind.value, TYPES);
-            let help = help.unwrap_or_else(|| format!("types: {KNOWN_TYPES}"));
+            let help = help.unwrap_or_else(|| format!("expected one of: {KNOWN_TYPES}"));
             report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
             None
         }

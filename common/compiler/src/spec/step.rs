@@ -25,8 +25,8 @@ pub(crate) fn read<'t>(
     let View::Map(map) = value.view() else {
         if !matches!(value.view(), View::Invalid) {
             let (step, found) = (sanitize(name.value), value.kind());
-            let message = format!("step `{step}` wants a mapping, found {found}");
-            let help = "such as `{command: echo hello}`";
+            let message = format!("step `{step}` must be a mapping, found {found}");
+            let help = "for example, `{command: echo hello}`";
             report.error(DiagnosticCode::WrongType, name.span, message).help(help);
         }
         let kind = StepKind::Invalid;
@@ -81,9 +81,9 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
     if let Some(known) = key_tables::TYPES.iter().find(|known| **known == name) {
         return Some(known);
     }
-    let message = format!("unknown type `{}`", sanitize(name));
+    let message = format!("unknown step type `{}`", sanitize(name));
     let help = did_you_mean(name, key_tables::TYPES.iter().copied());
-    let help = help.unwrap_or_else(|| format!("types: {}", key_tables::TYPES.join(", ")));
+    let help = help.unwrap_or_else(|| format!("expected one of: {}", key_tables::TYPES.join(", ")));
     report.error(DiagnosticCode::UnknownType, kind.span, message).help(help);
     None
 }
@@ -116,8 +116,8 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
         }),
         Err(reason) => {
             report
-                .error(DiagnosticCode::Condition, text.span, format!("`when`: {reason}"))
-                .help("such as `when: params.n > 3` or `when: failure()`");
+                .error(DiagnosticCode::Condition, text.span, format!("invalid `when`: {reason}"))
+                .help("for example, `when: params.n > 3` or `when: failure()`");
             None
         }
     });
@@ -134,8 +134,8 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
 
 fn reject_finalizer(condition: &ConditionSpec, report: &mut Report<'_>) {
     if condition.references.calls_failure || condition.references.calls_always {
-        let message = "nobody is asked at the end of a run: `when` of an approval has no \
-                       `failure()` and no `always()`";
+        let message =
+            "an approval cannot be a finalizer: its `when` must not use `failure()` or `always()`";
         report.error(DiagnosticCode::Condition, condition.span, message);
     }
 }
@@ -152,11 +152,11 @@ fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> StepKind<'
 fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
     let mut needs = NeedsSpec { key: field.key.span, names: Vec::new() };
     if let View::Scalar(scalar) = field.value.view() {
-        let message = format!("`needs` wants a list, found {}", scalar.kind());
+        let message = format!("`needs` must be a list, found {}", scalar.kind());
         let help = if scalar.is_null() {
-            "a step that needs nothing says `needs: []`".to_owned()
+            "for a step without dependencies, use `needs: []`".to_owned()
         } else {
-            format!("write `needs: [{}]`", sanitize(scalar.text))
+            format!("use `needs: [{}]`", sanitize(scalar.text))
         };
         report.error(DiagnosticCode::WrongType, field.span(), message).help(help);
         return needs;
@@ -169,7 +169,7 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
                 needs.names.push(Spanned { value: scalar.text, span: scalar.span });
             }
             _ => {
-                name.reject::<()>("names of steps", report);
+                name.reject::<()>("a list of step names", report);
             }
         }
     }

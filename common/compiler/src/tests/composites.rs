@@ -51,7 +51,7 @@ fn a_map_can_reduce_its_lists() {
     }
     check(
         &map("max of them"),
-        &["7:14 E0123 `max of them` names no Python function (write `max`, `statistics.mean`, \
+        &["7:14 E0123 invalid Python function `max of them` (use `max`, `statistics.mean`, \
            `module.function` or `\"lambda *x: sum(x)\"`)"],
     );
 }
@@ -70,7 +70,7 @@ fn a_conditional_has_a_default() {
     check(
         "steps:\n  c:\n    type: conditional\n    parameter: x\n    branches:\n      \
          true: {steps: {a: {type: stub}}}\n      True: {steps: {a: {type: stub}}}\n",
-        &["7:7 E0103 one value can mean both `true` and `True` (keep one of them)"],
+        &["7:7 E0103 branches `true` and `True` match the same value (remove one of them)"],
     );
 }
 
@@ -80,13 +80,13 @@ fn missing_keys_of_a_composite_are_reported() {
         "steps:\n  p: {type: parallel}\n  c: {type: conditional}\n  l: {type: loop}\n  \
          s: {type: section}\n  d: {type: dag}\n",
         &[
-            "2:3 E0122 the parallel `p` has no `branches`",
-            "3:3 E0122 the conditional `c` has no `parameter`",
-            "3:3 E0122 the conditional `c` has no `branches`",
-            "4:3 E0122 the loop `l` has no `max_iterations`",
-            "4:3 E0122 the loop `l` has no `branch`",
-            "5:3 E0122 the section `s` has no `use`",
-            "6:3 E0122 the dag `d` has no `dag_definition`",
+            "2:3 E0122 parallel step `p` is missing `branches`",
+            "3:3 E0122 conditional step `c` is missing `parameter`",
+            "3:3 E0122 conditional step `c` is missing `branches`",
+            "4:3 E0122 loop step `l` is missing `max_iterations`",
+            "4:3 E0122 loop step `l` is missing `branch`",
+            "5:3 E0122 section step `s` is missing `use`",
+            "6:3 E0122 dag step `d` is missing `dag_definition`",
         ],
     );
     check(
@@ -94,7 +94,7 @@ fn missing_keys_of_a_composite_are_reported() {
          branch: {steps: {a: {type: stub}}}}\n",
         &[
             "2:23 E0105 `branches` is empty",
-            "3:35 E0119 `max_iterations` wants a whole number from 1 to 100000, found `0`",
+            "3:35 E0119 `max_iterations` must be an integer from 1 to 100000, found `0`",
         ],
     );
 }
@@ -120,8 +120,8 @@ fn a_named_section_is_reusable() {
         "sections:\n  r:\n    steps: {a: {type: section, use: r}}\nsteps:\n  \
          one: {type: section, use: r}\n  two: {type: section, use: R}\n",
         &[
-            "3:37 E0113 the section `r` uses itself",
-            "6:29 E0110 there is no section `R` (did you mean `r`?)",
+            "3:37 E0113 section `r` uses itself",
+            "6:29 E0110 unknown section `R` (did you mean `r`?)",
         ],
     );
 }
@@ -176,10 +176,10 @@ fn pipeline_files_can_be_nested() {
     assert!(found.contains("parts/b.yaml:1:19"), "{found}");
     write("parts/b.yaml", "steps: {m: {type: dag, dag_definition: ../main.yaml}}\n");
     let found = compile_file(&main, text, None, Arc::default()).diagnostics.render(false);
-    assert!(found.contains("the pipeline `../main.yaml` contains itself"), "{found}");
+    assert!(found.contains("pipeline `../main.yaml` includes itself"), "{found}");
     check(
         "steps: {a: {type: dag, dag_definition: b.yaml}}\n",
-        &["1:40 E0126 other files are not read here (submit the pipeline with `dagmar run`, \
-           which reads them)"],
+        &["1:40 E0126 nested pipeline files are not supported here (submit the pipeline with \
+           `dagmar run`, which reads nested files)"],
     );
 }

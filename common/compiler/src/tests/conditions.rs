@@ -53,18 +53,18 @@ fn invalid_finalizers_are_rejected() {
         "steps:\n  a: {type: stub, next: clean, on_failure: clean}\n  \
          clean: {type: stub, when: always(), next: report}\n  report: {type: stub}\n",
         &[
-            "2:25 E0151 `clean` runs at the end by itself; `next` of `a` cannot lead to it (leave \
-             it out: an `on_failure` to a clean-up would turn a broken run green)",
-            "2:44 E0151 `clean` runs at the end by itself; `on_failure` of `a` cannot lead to it \
-             (leave it out: an `on_failure` to a clean-up would turn a broken run green)",
-            "3:45 E0151 `clean` runs at the end; its `next` can only be `success` or `fail` (let \
-             the other step need this one, and run at the end as well)",
+            "2:25 E0151 the finalizer `clean` cannot be the `next` of `a` (remove this key: \
+             finalizers run automatically, and an `on_failure` would hide the failure)",
+            "2:44 E0151 the finalizer `clean` cannot be the `on_failure` of `a` (remove this key: \
+             finalizers run automatically, and an `on_failure` would hide the failure)",
+            "3:45 E0151 `next` of the finalizer `clean` must be `success` or `fail` (make the \
+             other step a finalizer too, and add this step to its `needs`)",
         ],
     );
     check(
         "steps:\n  clean: {type: stub, when: always()}\n  a: {type: stub, needs: [clean]}\n",
-        &["3:27 E0151 `a` waits for `clean`, which runs at the end (only a step that runs at the \
-           end itself can: `when: always()`)"],
+        &["3:27 E0151 `a` cannot depend on the finalizer `clean` (only finalizers can depend on \
+             a finalizer; add `when: always()`)"],
     );
 }
 
@@ -73,14 +73,15 @@ fn a_cleanup_that_masks_failures_gets_a_warning() {
     check(
         "start_at: a\nsteps:\n  a: {type: stub, next: clean, on_failure: clean}\n  \
          clean: {type: stub}\n",
-        &["3:44 E0207 a failure of `a` counts as handled by `clean`, which always runs (if \
-           `clean` only cleans up or tells, write `when: always()` in it instead of both ways)"],
+        &["3:44 E0207 a failure of `a` is hidden, because `clean` is both its `next` and its \
+           `on_failure` (if `clean` only cleans up or notifies, give it `when: always()` and \
+           remove both keys)"],
     );
     check(
         "steps:\n  a: {type: stub, on_failure: tell}\n  b: {type: stub, on_failure: tell}\n  \
          tell: {type: stub}\n",
-        &["3:31 E0112 `tell` is reached from `a` and `b`, which can both run (write `when: \
-           failure()` in `tell`, and leave out both `on_failure`)"],
+        &["3:31 E0112 `tell` follows both `a` and `b`, so it could start twice (add `when: \
+           failure()` to `tell` and remove both `on_failure` keys)"],
     );
 }
 
@@ -90,21 +91,23 @@ fn invalid_conditions_are_reported() {
         let text = format!("steps:\n  a: {{type: stub, when: {when}}}\n  b: {{type: stub}}\n");
         check(&text, &[expected]);
     };
-    let help = "(such as `when: params.n > 3` or `when: failure()`)";
+    let help = "(for example, `when: params.n > 3` or `when: failure()`)";
     assert_error(
         "n > 3",
-        &format!("2:25 E0150 `when`: there is no `n`; a parameter is `params.n` {help}"),
+        &format!(
+            "2:25 E0150 invalid `when`: unknown name `n`; for a parameter, use `params.n` {help}"
+        ),
     );
-    assert_error("steps.a.state == 'failed'", "2:19 E0150 `when` of `a` names its own state");
+    assert_error("steps.a.state == 'failed'", "2:19 E0150 `when` of `a` refers to its own state");
     assert_error(
         "steps.c.state == 'failed'",
-        "2:19 E0110 `when` of `a` names `c`, which does not exist (steps here: a, b)",
+        "2:19 E0110 `when` of `a` refers to unknown step `c` (available steps: a, b)",
     );
     let text = "steps:
   a: {type: stub, when: steps.b.state == 'failed'}
   b: {type: stub, needs: [a]}
 ";
-    check(text, &["2:3 E0113 cycle: a → b → a (leave out one of these references)"]);
+    check(text, &["2:3 E0113 dependency cycle: a → b → a (remove one of these references)"]);
 }
 
 #[test]
@@ -126,8 +129,8 @@ fn an_approval_is_requested_once_its_condition_is_true() {
     let bytes = dagmar_common::graph::encode(&graph);
     assert_eq!(dagmar_common::graph::decode(&bytes).as_ref(), Ok(&graph));
     let finalizer = "steps:\n  a: {type: stub}\n  b: {type: approval, when: failure()}\n";
-    let expected = "3:23 E0150 nobody is asked at the end of a run: `when` of an approval has no \
-               `failure()` and no `always()`";
+    let expected = "3:23 E0150 an approval cannot be a finalizer: its `when` must not use \
+                    `failure()` or `always()`";
     check(finalizer, &[expected]);
 }
 

@@ -4,35 +4,37 @@ use super::{check, graph, messages};
 
 #[test]
 fn empty_and_malformed_pipelines_are_reported() {
-    let help = "(such as `steps: {hello: {command: echo hello}}`)";
+    let help = "(for example, `steps: {hello: {command: echo hello}}`)";
     for text in ["", "# only a comment\n", "---\n", "{}", "~"] {
-        check(text, &[&format!("1:1 E0105 this file is empty: it has no `steps` {help}")]);
+        check(text, &[&format!("1:1 E0105 the pipeline is empty: missing `steps` {help}")]);
     }
-    check("42", &["1:1 E0104 a pipeline is a mapping with `steps`, found an integer"]);
-    check("- a\n", &["1:1 E0104 a pipeline is a mapping with `steps`, found a list"]);
-    check("name: x\n", &["1:1 E0122 there are no `steps` here"]);
+    check("42", &["1:1 E0104 a pipeline must be a mapping with `steps`, found an integer"]);
+    check("- a\n", &["1:1 E0104 a pipeline must be a mapping with `steps`, found a list"]);
+    check("name: x\n", &["1:1 E0122 missing key `steps`"]);
     // The key is an annotation, not a misspelling.
-    check("x-steps: {a: 1}\n", &["1:1 E0122 there are no `steps` here"]);
-    check("dag:\n  name: x\n", &["1:1 E0122 there are no `steps` here"]);
-    check("dag:\n", &["1:1 E0104 `dag` wants a mapping, found nothing"]);
+    check("x-steps: {a: 1}\n", &["1:1 E0122 missing key `steps`"]);
+    check("dag:\n  name: x\n", &["1:1 E0122 missing key `steps`"]);
+    check("dag:\n", &["1:1 E0104 `dag` must be a mapping, found nothing"]);
     check("steps:\n", &["1:1 E0105 `steps` is empty"]);
     check("steps: {}\n", &["1:1 E0105 `steps` is empty"]);
-    check("steps: none\n", &["1:8 E0104 `steps` wants a mapping, found text"]);
+    check("steps: none\n", &["1:8 E0104 `steps` must be a mapping, found a string"]);
     check(
         "steps:\n  - a\n",
-        &["1:1 E0104 `steps` wants a mapping from names to steps, found a list (write \
-           `NAME: {command: …}` for each, without the dashes)"],
+        &["1:1 E0104 `steps` must be a mapping of names to steps, found a list (write each step \
+             as `NAME: {command: …}`, without a leading dash)"],
     );
     check(
         "steps:\n  a: echo\n  b:\n",
         &[
-            "2:3 E0104 step `a` wants a mapping, found text (such as `{command: echo hello}`)",
-            "3:3 E0104 step `b` wants a mapping, found nothing (such as `{command: echo hello}`)",
+            "2:3 E0104 step `a` must be a mapping, found a string (for example, `{command: echo \
+             hello}`)",
+            "3:3 E0104 step `b` must be a mapping, found nothing (for example, `{command: echo \
+             hello}`)",
         ],
     );
     check(
         "steps: {fail: {type: fail}}\n",
-        &["1:1 E0105 there is nothing to run: every step here is a terminal"],
+        &["1:1 E0105 nothing to run: there are only terminal steps"],
     );
 }
 
@@ -40,8 +42,8 @@ fn empty_and_malformed_pipelines_are_reported() {
 fn oversized_files_are_rejected_before_parsing() {
     let text = format!("steps: {{a: {{command: \"{}\"}}}}", "x".repeat(64 << 20));
     let found = messages(&text);
-    let expected = "0:0 E0107 the file is larger than 64 MiB (larger pipelines come through the \
-                    API as a graph)";
+    let expected = "0:0 E0107 the file is larger than 64 MiB (submit larger pipelines as a graph \
+                    through the API)";
     assert_eq!(found, [expected]);
 }
 
@@ -49,8 +51,8 @@ fn oversized_files_are_rejected_before_parsing() {
 fn yaml_errors_have_readable_messages() {
     check(
         "steps:\n  a: {type: stub}\n---\nsteps: {}\n",
-        &["3:1 E0106 a second YAML document begins here, but a file holds one pipeline \
-             (move it to a file of its own)"],
+        &["3:1 E0106 a pipeline file must contain only one YAML document (move this document to \
+             a separate file)"],
     );
     check(
         "steps:\n\ta: {type: stub}\n",
@@ -58,21 +60,21 @@ fn yaml_errors_have_readable_messages() {
     );
     check(
         "steps:\n  a:\n    command: echo a: b\n",
-        &["3:20 E0101 this is not valid YAML: a `:` is not allowed here (put text that holds \
-           `: ` in quotes, and check the indentation)"],
+        &["3:20 E0101 invalid YAML: unexpected `:` (quote strings that contain `: `, and check \
+             the indentation)"],
     );
     check(
         "steps:\n  a: {type: stub}\n  b: {type: stub}\n  a: {type: stub}\n",
-        &["4:3 E0103 `a` appears twice in one mapping"],
+        &["4:3 E0103 duplicate key `a`"],
     );
     check(
         "name: *nope\nsteps: {a: {type: stub}}\n",
-        &["1:7 E0108 `*nope` has no anchor before it (mark the value it refers to with `&nope`)"],
+        &["1:7 E0108 alias `*nope` refers to an undefined anchor (define the anchor `&nope` \
+             before the alias)"],
     );
     check(
         "steps:\n  a: {command: !!python/object/apply:os.system ls}\n",
-        &["2:16 E0109 the tag `!!python/object/apply:os.system` is not supported (write the \
-           plain value)"],
+        &["2:16 E0109 the tag `!!python/object/apply:os.system` is not supported (remove the tag)"],
     );
     graph("\u{feff}steps:\r\n  a: {type: stub}\r\n");
     graph("steps:\n  on: {type: stub, next: yes}\n  yes: {type: stub}\n");
@@ -87,15 +89,18 @@ fn an_anchor_is_read_for_each_alias_and_reported_once() {
 #[test]
 fn step_names_are_validated() {
     let named = |name: &str| format!("steps: {{\"{name}\": {{type: stub}}}}\n");
-    check(&named("a.b%c"), &["1:9 E0114 `.` is not allowed in the name `a.b%c` (such as `a_b_c`)"]);
+    check(
+        &named("a.b%c"),
+        &["1:9 E0114 `.` is not allowed in the name `a.b%c` (for example, `a_b_c`)"],
+    );
     check(
         &named("../../etc"),
-        &["1:9 E0114 `.` is not allowed in the name `../../etc` (such as `__/__/etc`)"],
+        &["1:9 E0114 `.` is not allowed in the name `../../etc` (for example, `__/__/etc`)"],
     );
     // These characters separate the parts of a reference to an attempt or an item.
     check(&named("a:2 [b]"), &[]);
-    check(&named(""), &["1:9 E0114 a step has no name"]);
-    check(&named(&"x".repeat(300)), &["1:9 E0114 this name is 300 bytes long; limit 255"]);
+    check(&named(""), &["1:9 E0114 a step name must not be empty"]);
+    check(&named(&"x".repeat(300)), &["1:9 E0114 a step name must be at most 255 bytes (got 300)"]);
     check(&named("a\\0b"), &["1:9 E0114 the control character U+0000 is not allowed in a name"]);
     check(
         &named("a\u{202e}b"),
@@ -112,23 +117,24 @@ fn references_to_unknown_steps_are_reported() {
         "start_at: extrct\nsteps:\n  extract: {type: stub, next: totl, on_failure: nowhere}\n  \
          total: {type: stub, needs: [extract, biuld]}\n",
         &[
-            "1:11 E0110 `start_at` names `extrct`, which does not exist (did you mean `extract`?)",
-            "3:31 E0110 `next` of `extract` names `totl`, which does not exist (did you mean \
-             `total`?)",
-            "3:49 E0110 `on_failure` of `extract` names `nowhere`, which does not exist (steps \
-             here: extract, total)",
-            "4:40 E0110 step `total` needs `biuld`, which does not exist (steps here: extract, \
-             total)",
+            "1:11 E0110 `start_at` refers to unknown step `extrct` (did you mean `extract`?)",
+            "3:31 E0110 `next` of `extract` refers to unknown step `totl` (did you mean `total`?)",
+            "3:49 E0110 `on_failure` of `extract` refers to unknown step `nowhere` (available \
+             steps: extract, total)",
+            "4:40 E0110 step `total` needs unknown step `biuld` (available steps: extract, total)",
         ],
     );
     check(
         "steps:\n  a: {type: stub, next: success}\n  done: {type: success}\n",
-        &["2:25 E0110 `next` of `a` names `success`, which does not exist (the `success` of \
-           this section is named `done`)"],
+        &["2:25 E0110 `next` of `a` refers to unknown step `success` (the `success` step of this \
+           section is named `done`)"],
     );
     check(
         "steps:\n  a: {type: stub, next: [b], on_failure: }\n",
-        &["2:25 E0104 `next` wants text, found a list", "2:30 E0104 `on_failure` has no value"],
+        &[
+            "2:25 E0104 `next` must be a string, found a list",
+            "2:30 E0104 `on_failure` has no value",
+        ],
     );
 }
 
@@ -145,42 +151,45 @@ fn invalid_needs_are_reported() {
     check(
         &of("[good, fail]"),
         &[
-            "2:27 E0111 step `a` needs the terminal `good` (a terminal ends the section; name \
-             the step before it)",
-            "2:33 E0111 step `a` needs the terminal `fail` (a terminal ends the section; name \
-             the step before it)",
+            "2:27 E0111 step `a` cannot need the terminal step `good` (a terminal step ends the \
+             section; list the step before it instead)",
+            "2:33 E0111 step `a` cannot need the terminal step `fail` (a terminal step ends the \
+             section; list the step before it instead)",
         ],
     );
-    check(&of("b"), &["2:26 E0104 `needs` wants a list, found text (write `needs: [b]`)"]);
+    check(&of("b"), &["2:26 E0104 `needs` must be a list, found a string (use `needs: [b]`)"]);
     check(
         &of("~"),
-        &["2:26 E0104 `needs` wants a list, found nothing (a step that needs nothing says \
-           `needs: []`)"],
+        &["2:26 E0104 `needs` must be a list, found nothing (for a step without dependencies, \
+             use `needs: []`)"],
     );
-    check(&of("[[b]]"), &["2:27 E0104 `needs` wants names of steps, found a list"]);
+    check(&of("[[b]]"), &["2:27 E0104 `needs` must be a list of step names, found a list"]);
 }
 
 #[test]
 fn cycles_are_listed_in_execution_order() {
-    let help = "(leave out one of these references)";
+    let help = "(remove one of these references)";
     check(
         "steps:\n  a: {type: stub, needs: [c]}\n  b: {type: stub, needs: [a]}\n  \
          c: {type: stub, needs: [b]}\n",
-        &[&format!("2:3 E0113 cycle: a → b → c → a {help}")],
+        &[&format!("2:3 E0113 dependency cycle: a → b → c → a {help}")],
     );
     check(
         "start_at: a\nsteps:\n  a: {type: stub, next: b}\n  b: {type: stub, next: a}\n",
-        &[&format!("3:3 E0113 cycle: a → b → a {help}")],
+        &[&format!("3:3 E0113 dependency cycle: a → b → a {help}")],
     );
-    check("steps: {a: {type: stub, next: a}}\n", &[&format!("1:9 E0113 cycle: a → a {help}")]);
+    check(
+        "steps: {a: {type: stub, next: a}}\n",
+        &[&format!("1:9 E0113 dependency cycle: a → a {help}")],
+    );
     // Mixed kinds of links, two separate cycles, and a step after one of them.
     check(
         "steps:\n  h: {type: stub, on_failure: i}\n  i: {type: stub, next: h}\n  \
          p: {type: stub, needs: [q]}\n  q: {type: stub, needs: [p]}\n  \
          z: {type: stub, needs: [q]}\n",
         &[
-            &format!("2:3 E0113 cycle: h → i → h {help}"),
-            &format!("4:3 E0113 cycle: p → q → p {help}"),
+            &format!("2:3 E0113 dependency cycle: h → i → h {help}"),
+            &format!("4:3 E0113 dependency cycle: p → q → p {help}"),
         ],
     );
 }
@@ -190,20 +199,20 @@ fn a_step_belongs_to_one_chain() {
     check(
         "steps:\n  a: {type: stub}\n  b: {type: stub, needs: [a], next: z}\n  \
          x: {type: stub, needs: [a], next: z}\n  z: {type: stub}\n",
-        &["4:37 E0112 `z` is reached from `b` and `x`, which can both run (use `needs: [b, x]` \
+        &["4:37 E0112 `z` follows both `b` and `x`, so it could start twice (use `needs: [b, x]` \
            in `z` instead)"],
     );
     // The first declared step is named first, even if the cycle is found from another one.
     check(
         "steps:\n  z: {type: stub, next: y}\n  y: {type: stub}\n  x: {type: stub, next: z}\n  \
          b: {type: stub, on_failure: z}\n",
-        &["5:31 E0112 `z` is reached from `x` and `b`, which can both run (use `needs: [x, b]` \
+        &["5:31 E0112 `z` follows both `x` and `b`, so it could start twice (use `needs: [x, b]` \
            in `z` instead)"],
     );
     check(
         "steps:\n  a: {type: stub, next: c}\n  b: {type: stub}\n  c: {type: stub, needs: [b]}\n",
-        &["2:25 E0117 `c` has `needs` and is reached by `next` of `a`, too (leave out `next`, \
-           and let `c` need `a`)"],
+        &["2:25 E0117 `c` cannot both have `needs` and be the `next` of `a` (remove `next` and \
+             add `a` to the `needs` of `c`)"],
     );
 }
 
@@ -214,12 +223,12 @@ fn names_that_differ_only_in_unicode_form_are_rejected() {
          \"\u{c5}\": {type: stub}\n  \"A\u{30a}\": {type: stub}\n  \"\u{212b}\": {type: stub}\n  \
          \"\u{e5}\": {type: stub}\n",
         &[
-            "1:25 E0103 `cafe\u{301}` stands twice, in two Unicode forms: cafe\\u{301} and \
-             caf\\u{e9} (write it the same way everywhere, or give one of them another name)",
-            "4:3 E0103 `A\u{30a}` stands twice, in two Unicode forms: A\\u{30a} and \\u{c5} \
-             (write it the same way everywhere, or give one of them another name)",
-            "5:3 E0103 `\u{212b}` stands twice, in two Unicode forms: \\u{212b} and \\u{c5} \
-             (write it the same way everywhere, or give one of them another name)",
+            "1:25 E0103 `cafe\u{301}` appears twice, in different Unicode forms: cafe\\u{301} and \
+             caf\\u{e9} (use the same form everywhere, or rename one of them)",
+            "4:3 E0103 `A\u{30a}` appears twice, in different Unicode forms: A\\u{30a} and \\u{c5} \
+             (use the same form everywhere, or rename one of them)",
+            "5:3 E0103 `\u{212b}` appears twice, in different Unicode forms: \\u{212b} and \\u{c5} \
+             (use the same form everywhere, or rename one of them)",
         ],
     );
 }
@@ -228,19 +237,19 @@ fn names_that_differ_only_in_unicode_form_are_rejected() {
 fn nothing_may_lead_to_start_at() {
     check(
         "start_at: b\nsteps:\n  a: {type: stub, needs: []}\n  b: {type: stub, needs: [a]}\n",
-        &["4:19 E0116 `b` is `start_at` and cannot have `needs`"],
+        &["4:19 E0116 the `start_at` step `b` cannot have `needs`"],
     );
     check(
         "start_at: b\nsteps:\n  a: {type: stub, next: b}\n  b: {type: stub}\n",
         &[
-            "3:25 E0116 `b` is `start_at` and cannot be reached by `next`",
-            "3:3 E0201 `a` never runs: nothing reaches it from `start_at`",
+            "3:25 E0116 the `start_at` step `b` cannot be the target of `next`",
+            "3:3 E0201 `a` never runs: it is unreachable from `start_at`",
         ],
     );
     check(
         "start_at: end\nsteps:\n  a: {type: stub}\n  end: {type: success}\n",
-        &["1:11 E0116 `start_at` names the terminal `end` (nothing would run; name the first \
-           step)"],
+        &["1:11 E0116 `start_at` cannot be the terminal step `end` (set `start_at` to the first \
+           step to run)"],
     );
 }
 
@@ -250,10 +259,10 @@ fn unreachable_steps_get_a_warning() {
         "start_at: a\nsteps:\n  a: {type: stub}\n  q: {type: stub, next: r}\n  r: {type: stub}\n  \
          n: {type: stub, needs: [a, r], next: m}\n  m: {type: stub}\n  fail: {type: fail}\n",
         &[
-            "4:3 E0201 `q` never runs: nothing reaches it from `start_at`",
-            "5:3 E0201 `r` never runs: only `q` leads to it, which never runs",
-            "6:3 E0201 `n` never runs: it needs `r`, which never runs",
-            "7:3 E0201 `m` never runs: only `n` leads to it, which never runs",
+            "4:3 E0201 `q` never runs: it is unreachable from `start_at`",
+            "5:3 E0201 `r` never runs: it only follows the unreachable step `q`",
+            "6:3 E0201 `n` never runs: it needs the unreachable step `r`",
+            "7:3 E0201 `m` never runs: it only follows the unreachable step `n`",
         ],
     );
 }
@@ -263,20 +272,20 @@ fn an_unreachable_step_may_lead_into_a_chain() {
     check(
         "start_at: a\nsteps:\n  a: {type: stub, next: b}\n  b: {type: stub}\n  \
          q: {type: stub, next: b}\n",
-        &["5:3 E0201 `q` never runs: nothing reaches it from `start_at`"],
+        &["5:3 E0201 `q` never runs: it is unreachable from `start_at`"],
     );
     check(
         "start_at: a\nsteps:\n  q: {type: stub, on_failure: b}\n  a: {type: stub, next: b}\n  \
          b: {type: stub}\n",
-        &["3:3 E0201 `q` never runs: nothing reaches it from `start_at`"],
+        &["3:3 E0201 `q` never runs: it is unreachable from `start_at`"],
     );
 }
 
 #[test]
 fn unordered_steps_that_return_one_name_get_a_warning() {
     let step = |name: &str, rest: &str| format!("  {name}: {{command: ls, returns: [x]{rest}}}\n");
-    let both = "both return `x`, and neither comes after the other (later steps see only one of \
-        the values; return two names to keep both)";
+    let both = "both return `x`, and neither depends on the other (later steps see only one of the \
+                values; use different names to keep both)";
     check(
         &format!("steps:\n  a: {{type: stub}}\n{}{}", step("b", ", needs: [a]"), step("c", "")),
         &[&format!("4:3 E0208 `b` and `c` {both}")],
@@ -299,7 +308,8 @@ fn invalid_terminals_are_reported() {
     check(
         "steps:\n  a: {type: stub}\n  good: {type: success}\n  fine: {type: success, next: a}\n",
         &[
-            "4:3 E0115 a second step of `type: success` in one section (lead both to one of them)",
+            "4:3 E0115 a section can have only one step of `type: success` (remove one of them and \
+             point its references to the other)",
             "4:25 E0102 unknown key `next` in a terminal (keys here: type; keys of your own \
              begin with `x-`)",
         ],
@@ -307,8 +317,8 @@ fn invalid_terminals_are_reported() {
     check(
         "steps:\n  success: {command: echo}\n  fail: {type: success}\n",
         &[
-            "2:3 E0115 a step named `success` must be of `type: success` (give it another name)",
-            "3:3 E0115 a step named `fail` must be of `type: fail` (give it another name)",
+            "2:3 E0115 a step named `success` must have `type: success` (rename the step)",
+            "3:3 E0115 a step named `fail` must have `type: fail` (rename the step)",
         ],
     );
 }
@@ -320,11 +330,11 @@ fn all_diagnostics_are_reported_at_once_errors_first() {
     check(
         text,
         &[
-            "4:15 E0127 unknown type `stubb` (did you mean `stub`?)",
+            "4:15 E0127 unknown step type `stubb` (did you mean `stub`?)",
             "6:18 E0123 `command` must name a program",
-            "5:5 E0201 `b` never runs: nothing reaches it from `start_at`",
-            "6:5 E0201 `c` never runs: nothing reaches it from `start_at`",
-            "7:1 E0202 `step` beside `dag` is not read (did you mean `steps`?)",
+            "5:5 E0201 `b` never runs: it is unreachable from `start_at`",
+            "6:5 E0201 `c` never runs: it is unreachable from `start_at`",
+            "7:1 E0202 `step` is ignored outside `dag` (did you mean `steps`?)",
         ],
     );
 }
@@ -337,13 +347,13 @@ fn errors_inside_a_step_with_errors_are_reported_too() {
     check(
         text,
         &[
-            "2:46 E0130 `a b` cannot be the name of a parameter (a name has no spaces, no `=`, \
-             no control characters, and at most 255 bytes)",
-            "3:29 E0110 step `r` needs `q`, which does not exist (steps here: r)",
-            "3:75 E0120 `first` wants a length of time, found `1x` (write `90s`, `5m`, `2h`, `1d` \
-             or `500ms`; a bare number is seconds)",
-            "3:85 E0120 `most` must be longer than 0 (write `90s`, `5m`, `2h`, `1d` or \
-             `500ms`; a bare number is seconds)",
+            "2:46 E0130 invalid parameter name `a b` (names must be at most 255 bytes, without \
+             spaces, `=` or control characters)",
+            "3:29 E0110 step `r` needs unknown step `q` (available steps: r)",
+            "3:75 E0120 `first` must be a duration, found `1x` (for example, `90s`, `5m`, `2h`, \
+             `1d` or `500ms`; a plain number means seconds)",
+            "3:85 E0120 `most` must be greater than 0 (for example, `90s`, `5m`, `2h`, `1d` or \
+             `500ms`; a plain number means seconds)",
         ],
     );
 }
@@ -366,14 +376,14 @@ fn a_thousand_diagnostics_are_kept_and_all_are_counted() {
 fn a_configuration_is_rejected_as_a_pipeline() {
     check(
         "executor: {type: local}\ncatalog: {type: file-system}\n",
-        &["1:1 E0104 this is a configuration, not a pipeline (give it to a run with `dagmar run \
+        &["1:1 E0104 this file is a configuration, not a pipeline (pass it with `dagmar run \
            PIPELINE -c FILE`)"],
     );
 }
 
 #[test]
 fn a_misspelt_terminal_has_a_suggestion() {
-    let message = "`next` of `a` names `sucess`, which does not exist (did you mean `success`?)";
+    let message = "`next` of `a` refers to unknown step `sucess` (did you mean `success`?)";
     check(
         "dag: {start_at: a, steps: {a: {type: stub, next: sucess}}}\n",
         &[&format!("1:50 E0110 {message}")],

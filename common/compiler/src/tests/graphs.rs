@@ -229,6 +229,6 @@ fn a_wide_fan_in_and_a_long_chain_compile() {
     assert_eq!(graph(&open).step_count(), 4_001);
     let closed = format!("{chain}  s4000: {{type: stub, next: s0}}\n");
     let found = messages(&closed);
-    assert!(found[0].starts_with("2:3 E0113 cycle: s0 → s1 → "), "{found:?}");
+    assert!(found[0].starts_with("2:3 E0113 dependency cycle: s0 → s1 → "), "{found:?}");
     assert!(found[0].contains("→ … 3992 more … → s4000 → s0"), "{found:?}");
 }

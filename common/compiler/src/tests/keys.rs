@@ -48,10 +48,10 @@ fn annotation_keys_are_accepted() {
     check(
         "steps:\n  a: {type: stub, next: x-ray}\n  x-ray: {command: y}\n",
         &[
-            "2:25 E0110 `next` of `a` names `x-ray`, which does not exist (keys that begin with \
-             `x-` are notes, not steps)",
-            "3:3 E0206 `x-ray` is a note, not a step (keys that begin with `x-` are free; steps \
-             have other names)",
+            "2:25 E0110 `next` of `a` refers to unknown step `x-ray` (keys that start with `x-` \
+             are annotations, not steps)",
+            "3:3 E0206 `x-ray` is an annotation, not a step (keys that start with `x-` are \
+             ignored; rename the step to run it)",
         ],
     );
 }
@@ -62,14 +62,14 @@ fn only_near_misses_next_to_dag_are_reported() {
         "shared: 1\nsteps: &s {}\nparamters: {n: 1}\ndescription: x\n\
          dag: {steps: {a: {type: stub}}}\n",
         &[
-            "3:1 E0202 `paramters` beside `dag` is not read (did you mean `parameters`?)",
-            "4:1 E0202 `description` beside `dag` is not read (move it into `dag`)",
+            "3:1 E0202 `paramters` is ignored outside `dag` (did you mean `parameters`?)",
+            "4:1 E0202 `description` is ignored outside `dag` (move it into `dag`)",
         ],
     );
     assert_eq!(graph("parameters: {n: 1}\ndag: {steps: {a: {type: stub}}}\n").parameters.len(), 1);
     check(
         "parameters: {n: 1}\ndag: {parameters: {n: 2}, steps: {a: {type: stub}}}\n",
-        &["1:1 E0124 `parameters` stands in `dag` and beside it (keep one of them)"],
+        &["1:1 E0124 `parameters` is set both inside and outside `dag` (remove one of them)"],
     );
 }
 
@@ -84,8 +84,8 @@ fn planned_keys_are_rejected_with_a_message() {
         check_task(
             &format!("command_type: {kind}"),
             &[&format!(
-                "2:33 E0118 `command_type: {kind}` is not supported yet (there are `shell`, \
-                 `python` and `notebook`)"
+                "2:33 E0118 `command_type: {kind}` is not supported yet (expected one of: shell, \
+                 python, notebook)"
             )],
         );
     }
@@ -95,7 +95,7 @@ fn planned_keys_are_rejected_with_a_message() {
     );
     check_task(
         "retry: {on: [0, 1]}",
-        &["2:32 E0119 `on` wants a whole number from 1 to 255, found `0`"],
+        &["2:32 E0119 `on` must be an integer from 1 to 255, found `0`"],
     );
 }
 
@@ -106,56 +106,61 @@ fn resources_labels_and_priorities_are_validated() {
     check_task(
         "resources: {memory: 10, gpu: 1, RAM: 1GB, a b: 1}",
         &[
-            "2:39 E0119 `memory` wants a size such as `4GB`, found `10` (units: MB, GB, TB, or \
-             MiB, GiB, TiB for powers of 1024)",
+            "2:39 E0119 `memory` must be a size such as `4GB`, found `10` (use MB, GB or TB, or \
+             MiB, GiB or TiB for powers of 1024)",
             "2:43 E0102 unknown key `gpu` in `resources` (did you mean `gpus`?)",
             "2:51 E0102 unknown key `RAM` in `resources` (did you mean `memory`?)",
-            "2:61 E0102 `a b` cannot be the name of a resource (names have letters, digits, `-`, \
-             `_`, `.` and `/`, at most 63 of them)",
+            "2:61 E0102 invalid resource name `a b` (names must consist of at most 63 letters, \
+             digits, `-`, `_`, `.` and `/`)",
         ],
     );
     check_task(
         "priority: high",
-        &["2:29 E0119 `priority` wants a whole number, found `high` (from -1000000 to 1000000; \
-           higher ones run first)"],
+        &["2:29 E0119 `priority` must be an integer, found `high` (use -1000000 to 1000000; \
+             higher priorities run first)"],
     );
 }
 
 #[test]
 fn env_and_shell_are_validated() {
-    let help = "(names have no `=`; parameters and the variables of Dagmar are not set here)";
+    let help = "(variable names cannot contain `=`, and Dagmar's own variables and parameters are \
+                reserved)";
     for name in ["A=B", "DAGMAR_RUN", "MAGNUS_PRM_x", "MAGNUS_RUN_ID"] {
         let expected = format!("2:25 E0135 `env` cannot set `{name}` {help}");
         check_task(&format!("env: {{{name}: 1}}"), &[expected.as_str()]);
     }
-    check_task("env: {A: [1]}", &["2:28 E0104 `A` wants text, found a list"]);
-    check_task("env: 5", &["2:24 E0104 `env` wants a mapping, found an integer"]);
+    check_task("env: {A: [1]}", &["2:28 E0104 `A` must be a string, found a list"]);
+    check_task("env: 5", &["2:24 E0104 `env` must be a mapping, found an integer"]);
     check_task(
         "shell: fish",
-        &["2:26 E0123 unknown shell `fish` (shells: sh, bash, sh-last-line; others as a list, \
-           such as `[zsh, -ec]`)"],
+        &["2:26 E0123 unknown shell `fish` (use sh, bash, sh-last-line, or a list such as `[zsh, \
+           -ec]`)"],
     );
     check_task("shell: []", &["2:26 E0123 `shell` must name a program"]);
     check(
         "steps: {a: {command: [x], shell: bash}}\n",
-        &["1:27 E0124 a `command` that is a list runs without a shell (write the command as text)"],
+        &["1:27 E0124 `shell` cannot be used when `command` is a list (write the command as a \
+           string)"],
     );
 }
 
 #[test]
 fn mutex_names_are_validated() {
-    let help = "letters, digits, `-`, `_`, `.`; first a letter or digit; at most 128 bytes";
+    let help = "use at most 128 letters, digits, `-`, `_` and `.`, starting with a letter or digit";
     for name in ["a b", "../a", ".a", "a/b"] {
-        let expected = format!("2:26 E0134 `{name}` cannot be the name of a mutex ({help})");
+        let expected = format!("2:26 E0134 invalid mutex name `{name}` ({help})");
         check_task(&format!("mutex: {name}"), &[expected.as_str()]);
     }
-    check_task("mutex: []", &["2:26 E0104 `mutex` wants text, found a list"]);
+    check_task("mutex: []", &["2:26 E0104 `mutex` must be a string, found a list"]);
 }
 
 #[test]
 fn exclusive_and_idempotent_are_booleans() {
-    check_task("exclusive: yes", &["2:30 E0104 `exclusive` wants true or false, found text"]);
-    check_task("idempotent: 0", &["2:31 E0104 `idempotent` wants true or false, found an integer"]);
+    check_task("exclusive: yes", &["2:30 E0104 `exclusive` must be true or false, found a string"]);
+    check_task(
+        "idempotent: 0",
+        &["2:31 E0104 `idempotent` must be true or false, found an integer"],
+    );
 }
 
 #[test]
@@ -165,20 +170,20 @@ fn numbers_are_range_checked() {
         check_task(
             &format!("max_attempts: {input}"),
             &[&format!(
-                "2:33 E0119 `max_attempts` wants a whole number from 1 to 100, found {found}"
+                "2:33 E0119 `max_attempts` must be an integer from 1 to 100, found {found}"
             )],
         );
     }
     check_task(
         "max_attempts: [3]",
-        &["2:33 E0119 `max_attempts` wants a whole number from 1 to 100, found a list"],
+        &["2:33 E0119 `max_attempts` must be an integer from 1 to 100, found a list"],
     );
     for input in ["0", "1e6", "-1", "1000000", ".inf", "0.0001"] {
         check_task(
             &format!("resources: {{cpus: {input}}}"),
             &[&format!(
-                "2:37 E0119 `cpus` wants a number from 0.001 to 10000, found `{input}` (write \
-                 `2`, or `0.5` for half of one)"
+                "2:37 E0119 `cpus` must be a number from 0.001 to 10000, found `{input}` (for \
+                 example, `2`, or `0.5` for half a CPU)"
             )],
         );
     }
@@ -186,39 +191,43 @@ fn numbers_are_range_checked() {
 
 #[test]
 fn durations_are_validated() {
-    let help = "(write `90s`, `5m`, `2h`, `1d` or `500ms`; a bare number is seconds)";
+    let help = "(for example, `90s`, `5m`, `2h`, `1d` or `500ms`; a plain number means seconds)";
     for input in ["-3s", "1y", "soon", "1.5h"] {
-        let message = format!("`timeout` wants a length of time, found `{input}`");
+        let message = format!("`timeout` must be a duration, found `{input}`");
         check_task(&format!("timeout: {input}"), &[&format!("2:28 E0120 {message} {help}")]);
     }
-    check_task("timeout: 0s", &[&format!("2:28 E0120 `timeout` must be longer than 0 {help}")]);
+    check_task("timeout: 0s", &[&format!("2:28 E0120 `timeout` must be greater than 0 {help}")]);
     check_task(
         "max_time: 99999d",
-        &[&format!("2:29 E0120 `max_time` is longer than 366 days: `99999d` {help}")],
+        &[&format!("2:29 E0120 `max_time` must be at most 366 days, found `99999d` {help}")],
     );
     check_task(
         "timeout: 5, max_time: 5",
-        &["2:31 E0124 `timeout` and `max_time` mean the same (keep one of them)"],
+        &["2:31 E0124 `timeout` and `max_time` are synonyms and cannot be combined (remove one \
+             of them)"],
     );
 }
 
 #[test]
 fn retry_policies_are_validated() {
-    check_task("retry: 0", &["2:26 E0119 `retry` wants a whole number from 1 to 100, found `0`"]);
-    check_task("retry: often", &["2:26 E0104 `retry` wants a number or a mapping, found text"]);
+    check_task("retry: 0", &["2:26 E0119 `retry` must be an integer from 1 to 100, found `0`"]);
+    check_task(
+        "retry: often",
+        &["2:26 E0104 `retry` must be a number or a mapping, found a string"],
+    );
     let graph = graph("steps: {a: {command: x, retry: 3}}\n");
     assert_eq!(graph.tasks[0].max_attempts, 3, "as in Magnus 0.4");
     check_task(
         "retry: {max_attempts: 3}, max_attempts: 3",
-        &["2:45 E0124 `max_attempts` stands in the step and in its `retry` (keep one of them)"],
+        &["2:45 E0124 `max_attempts` is set both on the step and in `retry` (remove one of them)"],
     );
     check_task(
         "retry: {backoff: {most: 5}}",
-        &["2:27 E0122 `backoff` has no `first`, the wait before the second attempt"],
+        &["2:27 E0122 `backoff` is missing `first`, the delay before the second attempt"],
     );
     check_task(
         "retry: {backoff: {first: 10, most: 5}}",
-        &["2:54 E0120 `most` is shorter than `first`"],
+        &["2:54 E0120 `most` must not be shorter than `first`"],
     );
 }
 
@@ -234,25 +243,31 @@ fn commands_are_validated() {
     command("['', x]", &["2:16 E0123 `command` must name a program"]);
     command(
         "{a: b}",
-        &["2:16 E0104 `command` wants text for a shell or a list of words, found a mapping"],
+        &["2:16 E0104 `command` must be a string or a list of arguments, found a mapping"],
     );
     command(
         "[echo, [x], ~]",
         &[
-            "2:23 E0123 words of `command` are text, found a list",
-            "2:28 E0123 words of `command` are text, found nothing",
+            "2:23 E0123 elements of `command` must be strings, found a list",
+            "2:28 E0123 elements of `command` must be strings, found nothing",
         ],
     );
-    command("\"a\\0b\"", &["2:16 E0123 `command` holds a NUL character"]);
-    command("[echo, \"a\\0b\"]", &["2:23 E0123 word 2 of `command` holds a NUL character"]);
+    command("\"a\\0b\"", &["2:16 E0123 `command` contains a NUL character"]);
+    command("[echo, \"a\\0b\"]", &["2:23 E0123 element 2 of `command` contains a NUL character"]);
     let long = "x".repeat(200_000);
     command(
         &format!("[echo, {long}]"),
-        &["2:23 E0123 word 2 of `command` is 200000 bytes long; limit 131071"],
+        &["2:23 E0123 element 2 of `command` must be at most 131071 bytes (got 200000)"],
     );
-    command(&format!("\"{long}\""), &["2:16 E0123 `command` is 200000 bytes long; limit 130048"]);
+    command(
+        &format!("\"{long}\""),
+        &["2:16 E0123 `command` must be at most 130048 bytes (got 200000)"],
+    );
     let many = format!("{},", "x".repeat(100_000)).repeat(11);
-    command(&format!("[{many}]"), &["2:7 E0123 `command` is 1100000 bytes long; limit 1048576"]);
+    command(
+        &format!("[{many}]"),
+        &["2:7 E0123 `command` must be at most 1048576 bytes (got 1100000)"],
+    );
     check(
         "steps:\n  a: {comand: x}\n",
         &["2:7 E0102 unknown key `comand` in a task (did you mean `command`?)"],
@@ -261,13 +276,15 @@ fn commands_are_validated() {
     check(
         "steps:\n  a: {retrys: 3}\n",
         &[
-            "2:3 E0122 step `a` has no `command` (a step that does nothing is `type: stub`)",
+            "2:3 E0122 step `a` is missing `command` (for a step that does nothing, use `type: \
+             stub`)",
             "2:7 E0102 unknown key `retrys` in a task (did you mean `retry`?)",
         ],
     );
     check(
         "steps:\n  a: {next: b}\n  b: {type: stub}\n",
-        &["2:3 E0122 step `a` has no `command` (a step that does nothing is `type: stub`)"],
+        &["2:3 E0122 step `a` is missing `command` (for a step that does nothing, use `type: \
+           stub`)"],
     );
 }
 
@@ -276,9 +293,9 @@ fn maps_are_validated() {
     check(
         "steps:\n  m: {type: map, next: z}\n  z: {type: stub}\n",
         &[
-            "2:3 E0122 the map `m` has no `iterate_on`",
-            "2:3 E0122 the map `m` has no `iterate_as`",
-            "2:3 E0122 the map `m` has no `branch`",
+            "2:3 E0122 map step `m` is missing `iterate_on`",
+            "2:3 E0122 map step `m` is missing `iterate_as`",
+            "2:3 E0122 map step `m` is missing `branch`",
         ],
     );
     check(
@@ -286,25 +303,26 @@ fn maps_are_validated() {
          max_parallel: 0\n    command: x\n    branch:\n      start: a\n      \
          steps: {a: {needs: [b]}}\n",
         &[
-            "4:17 E0130 `the list` cannot be the name of a parameter (a name has no \
-             spaces, no `=`, no control characters, and at most 255 bytes)",
-            "6:19 E0119 `max_parallel` wants a whole number from 1 to 4294967295, found `0`",
+            "4:17 E0130 invalid parameter name `the list` (names must be at most 255 bytes, \
+             without spaces, `=` or control characters)",
+            "6:19 E0119 `max_parallel` must be an integer from 1 to 4294967295, found `0`",
             "7:5 E0102 unknown key `command` in a map (`command` belongs to a task; put it into \
              the steps of the branch)",
             "9:7 E0102 unknown key `start` in a branch (did you mean `start_at`?)",
-            "10:15 E0122 step `a` has no `command` (a step that does nothing is `type: stub`)",
+            "10:15 E0122 step `a` is missing `command` (for a step that does nothing, use `type: \
+             stub`)",
         ],
     );
     check(
         "steps:\n  m: {type: map, iterate_on: xs, iterate_as: x, index_as: x, branch: {steps: {a: \
          {type: stub}}}}\n",
-        &["2:59 E0130 `iterate_as` and `index_as` both name `x` (give one another name)"],
+        &["2:59 E0130 `iterate_as` and `index_as` are both set to `x` (rename one of them)"],
     );
     check(
         "parameters: {n: 3}\nsteps:\n  m: {type: map, iterate_on: n, iterate_as: x, branch: \
          {steps: {a: {type: stub}}}}\n",
-        &["3:30 E0205 `iterate_on` wants a list, and `n` is an integer (unless a step before \
-           writes a list under this name, the map fails)"],
+        &["3:30 E0205 `iterate_on` must be a list, but `n` is an integer (the map will fail \
+             unless an earlier step returns a list with this name)"],
     );
 }
 
@@ -315,16 +333,16 @@ fn parameter_declarations_are_validated() {
     };
     declared(
         "\"A=B\": 1",
-        &["2:3 E0130 `A=B` cannot be the name of a parameter (a name has no \
-             spaces, no `=`, no control characters, and at most 255 bytes)"],
+        &["2:3 E0130 invalid parameter name `A=B` (names must be at most 255 bytes, without \
+           spaces, `=` or control characters)"],
     );
     declared(
         "n: {type: integr, default: 3}",
-        &["2:13 E0130 unknown type `integr` of a parameter (did you mean `integer`?)"],
+        &["2:13 E0130 unknown parameter type `integr` (did you mean `integer`?)"],
     );
     declared(
         "n: {type: integer, default: abc}",
-        &["2:31 E0131 parameter n wants an integer, its default is text"],
+        &["2:31 E0131 the default of parameter n must be an integer, found a string"],
     );
     declared(
         "n: {type: integer, defualt: 3}",
@@ -346,12 +364,12 @@ fn parameter_declarations_are_validated() {
     declared("value: {typ: express, tape: 3}", &[]);
     declared(
         "n: [1, .nan]",
-        &["2:10 E0119 `.nan` is not a finite number (write it in quotes if it is meant as text)"],
+        &["2:10 E0119 `.nan` is not a finite number (quote the value if it is a string)"],
     );
     declared(
         "PATH: x",
-        &["2:3 E0203 tasks do not see `PATH` under its plain name (they see `DAGMAR_PRM_PATH`, \
-           and all in the file `$DAGMAR_PARAMETERS`)"],
+        &["2:3 E0203 parameter `PATH` is not exported to steps because the variable name is \
+           reserved (read it from `DAGMAR_PRM_PATH` or from the file `$DAGMAR_PARAMETERS`)"],
     );
 }
 
@@ -368,8 +386,8 @@ fn steps_too_large_for_the_known_worker_get_a_warning() {
     let capacity = |cpu_millis| Some(LocalCapacity { cpu_millis, amounts: Vec::new() });
     assert_eq!(found(capacity(2_500)), "");
     let rendered = found(capacity(2_000));
-    assert!(rendered.contains("warning[E0217]: this asks for 2.5 cpus"), "{rendered}");
-    assert!(rendered.contains("and there are 2 cpus here"), "{rendered}");
+    assert!(rendered.contains("warning[E0217]: the step requests 2.5 CPUs"), "{rendered}");
+    assert!(rendered.contains("but this machine has 2 CPUs"), "{rendered}");
     assert!(rendered.contains("p.yaml:2:37"), "{rendered}");
 }
 
@@ -392,23 +410,23 @@ fn catalog_patterns_stay_in_the_working_directory() {
     assert!(catalog("optional: true").is_empty() && catalog("").is_empty());
     check_task(
         "catalog: {put: a.csv}",
-        &["2:34 E0104 `put` wants a list, found text (write `put: [\"a.csv\"]`)"],
+        &["2:34 E0104 `put` must be a list, found a string (use `put: [\"a.csv\"]`)"],
     );
     check_task(
         "catalog: [a.csv]",
-        &["2:28 E0104 `catalog` wants a mapping, found a list (`put: [a.csv]` in it hands files \
-           on to later steps, `get: [a.csv]` takes them)"],
+        &["2:28 E0104 `catalog` must be a mapping, found a list (use `put: [a.csv]` to store \
+           artifacts and `get: [a.csv]` to fetch them in later steps)"],
     );
-    let help = "names of files and folders, such as `data/*.csv`, `models` or `**/*.json`, below \
-                the directory in which the step runs";
+    let help = "use paths relative to the step's working directory, such as `data/*.csv`, `models` \
+                or `**/*.json`";
     for (pattern, reason) in [
-        ("../a", "it leads out of the directory of the step"),
-        ("/etc/passwd", "it leads out of the directory of the step"),
-        ("a/../../b", "it leads out of the directory of the step"),
+        ("../a", "the path is outside the step's working directory"),
+        ("/etc/passwd", "the path is outside the step's working directory"),
+        ("a/../../b", "the path is outside the step's working directory"),
         ("'a[b'", "unclosed character class; missing ']'"),
     ] {
         let shown = pattern.trim_matches('\'');
-        let expected = format!("2:35 E0160 `{shown}` chooses no files: {reason} ({help})");
+        let expected = format!("2:35 E0160 invalid path pattern `{shown}`: {reason} ({help})");
         check_task(&format!("catalog: {{put: [{pattern}]}}"), &[&expected]);
     }
 }

@@ -40,21 +40,21 @@ fn python_functions_are_recognized_and_validated() {
         "steps: {a: {command_type: python, command: 'a-b.c:D.e', returns: [x, {name: y}]}}\n";
     assert_eq!(function(yaml), found("a-b.c:D.e", None, &["x", "y"]));
     for invalid in ["print(1)", "hello", "a.b c", "a..b", ".a", "a.1", "a:b-c", "'a:'"] {
-        let help = "(write `module.function`; a command for a shell has `command_type: shell`)";
+        let help = "(use `module.function`, or set `command_type: shell` for a shell command)";
         let shown = invalid.trim_matches('\'');
         check(
             &format!("steps: {{a: {{command_type: python, command: {invalid}}}}}\n"),
-            &[&format!("1:44 E0123 `{shown}` names no Python function {help}")],
+            &[&format!("1:44 E0123 invalid Python function `{shown}` {help}")],
         );
     }
     check_task(
         "returns: [a, a, {kind: json}, {name: b, kind: pickle}, b c]",
         &[
-            "2:32 E0130 `returns` names `a` twice",
-            "2:35 E0122 a returned value has no `name`",
-            "2:65 E0127 unknown kind `pickle` (leave it out for a value that JSON can hold)",
-            "2:74 E0130 `b c` cannot be the name of a parameter (a name has no spaces, no `=`, no \
-             control characters, and at most 255 bytes)",
+            "2:32 E0130 `returns` lists `a` twice",
+            "2:35 E0122 an entry of `returns` is missing `name`",
+            "2:65 E0127 unknown kind `pickle` (omit `kind` for a JSON value)",
+            "2:74 E0130 invalid parameter name `b c` (names must be at most 255 bytes, without \
+             spaces, `=` or control characters)",
         ],
     );
     let magnus = ["magnus", "runnable"].map(str::to_owned);
@@ -68,12 +68,12 @@ fn python_functions_are_recognized_and_validated() {
     assert_eq!(names(yaml), magnus[..1]);
     check_task(
         "import_as: [a.b]",
-        &["2:31 E0123 `a.b` cannot be the name of a Python module (such as `magnus`)"],
+        &["2:31 E0123 invalid Python module name `a.b` (for example, `magnus`)"],
     );
     check_task(
         "python: .venv",
-        &["2:19 E0124 `python` belongs to a Python function, and this is a command for a shell \
-           (add `command_type: python`, or write the program into `command`)"],
+        &["2:19 E0124 `python` applies only to Python functions, not to shell commands (add \
+           `command_type: python`, or put the interpreter in `command`)"],
     );
 }
 
@@ -95,12 +95,12 @@ fn warm_selects_forking_and_preloaded_modules() {
     assert_eq!(all("warm: [pandas, a.b-c]\n", ""), (true, named.to_vec()));
     check(
         "steps:\n  a: {command: x.y, command_type: python, warm: maybe}\n",
-        &["2:49 E0104 `warm` wants true or false, found text"],
+        &["2:49 E0104 `warm` must be true or false, found a string"],
     );
     check(
         "steps:\n  a: {command: x, warm: true}\n",
-        &["2:19 E0124 `warm` belongs to a Python function, and this is a command for a shell \
-           (add `command_type: python`, or write the program into `command`)"],
+        &["2:19 E0124 `warm` applies only to Python functions, not to shell commands (add \
+           `command_type: python`, or put the interpreter in `command`)"],
     );
 }
 
@@ -123,7 +123,7 @@ fn a_notebook_stores_its_executed_copy() {
     assert_eq!(found.collect::<Vec<_>>(), expected);
     check(
         "steps: {a: {command_type: notebook, command: a.py}}\n",
-        &["1:46 E0123 `a.py` is no notebook (the name of a notebook ends with `.ipynb`)"],
+        &["1:46 E0123 invalid notebook path `a.py` (the path must end with `.ipynb`)"],
     );
 }
 
@@ -140,8 +140,8 @@ fn objects_are_passed_between_functions_as_files() {
     assert_eq!(catalog(2), (&[][..], &[][..]));
     check_task(
         "returns: [{name: x, kind: object}]",
-        &["2:19 E0104 `x` is an object, which a shell cannot return (write it to a file, and \
-             name that under `catalog`)"],
+        &["2:19 E0104 a shell command cannot return the Python object `x` (write it to a file \
+             and list the file under `catalog`)"],
     );
 }
 
@@ -174,18 +174,18 @@ fn secrets_are_declared_by_name_and_masked_in_other_tasks() {
     assert_eq!(tasks[2].secrets.other_sources, tasks[0].secrets.other_sources);
     let none = graph("secrets: {type: files}\nsteps: {a: {command: x}}\n");
     assert_eq!(none.tasks[0].secrets, Secrets::default());
-    let help = "(the step finds it under this name in its environment, such as `API_TOKEN`)";
-    let expected = format!("2:29 E0135 `DAGMAR_RUN` cannot be the name of a secret {help}");
+    let help = "(use a valid environment variable name, such as `API_TOKEN`)";
+    let expected = format!("2:29 E0135 invalid secret name `DAGMAR_RUN` {help}");
     check_task("secrets: [DAGMAR_RUN]", &[&expected]);
     check(
         "secrets: {type: vault}\nsteps: {a: {command: x}}\n",
-        &["1:17 E0127 unknown type of secrets `vault` (types: env, dotenv, files, command, \
-             aws-secrets-manager, or exec:NAME)"],
+        &["1:17 E0127 unknown secrets provider `vault` (expected one of: env, dotenv, files, \
+             command, aws-secrets-manager, exec:NAME)"],
     );
     check(
         "secrets: [A]\nsteps: {a: {command: x}}\n",
-        &["1:1 E0104 here `secrets` says where secrets are looked up, such as `{type: dotenv}` \
-           (names of secrets stand in the steps that need them)"],
+        &["1:1 E0104 top-level `secrets` must select a provider, such as `{type: dotenv}` (list \
+           secret names in the steps that use them)"],
     );
 }
 
@@ -200,7 +200,8 @@ fn a_function_can_be_a_lambda() {
         check(
             &format!("steps: {{a: {{command_type: python-lambda, command: {invalid}}}}}\n"),
             &[&format!(
-                "1:51 E0123 `{invalid}` names no Python function (write `lambda x: {{\"y\": x + 1}}`)"
+                "1:51 E0123 invalid Python function `{invalid}` (for example, `lambda x: {{\"y\": \
+                 x + 1}}`)"
             )],
         );
     }

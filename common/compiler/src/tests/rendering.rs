@@ -27,8 +27,7 @@ steps:
   check: {type: stub, needs: [total]}
   x-old: {command: ./old}
 ",
-        "\
-error[E0102]: unknown key `retrys` in a task
+        "error[E0102]: unknown key `retrys` in a task
  --> pipeline.yaml:5:5
   |
 5 |     retrys: 3
@@ -36,7 +35,7 @@ error[E0102]: unknown key `retrys` in a task
   |
   = help: did you mean `retry`?
 
-error[E0110]: step `report` needs `totl`, which does not exist
+error[E0110]: step `report` needs unknown step `totl`
  --> pipeline.yaml:9:13
   |
 9 |     needs: [totl, fit]
@@ -44,23 +43,23 @@ error[E0110]: step `report` needs `totl`, which does not exist
   |
   = help: did you mean `total`?
 
-error[E0117]: `check` has `needs` and is reached by `next` of `total`, too
+error[E0117]: `check` cannot both have `needs` and be the `next` of `total`
   --> pipeline.yaml:10:35
    |
 10 |   total: {command: ./total, next: check}
    |                                   ^^^^^
 11 |   check: {type: stub, needs: [total]}
-   |                       ----- its needs
+   |                       ----- `needs` is set here
    |
-   = help: leave out `next`, and let `check` need `total`
+   = help: remove `next` and add `total` to the `needs` of `check`
 
-warning[E0206]: `x-old` is a note, not a step
+warning[E0206]: `x-old` is an annotation, not a step
   --> pipeline.yaml:12:3
    |
 12 |   x-old: {command: ./old}
    |   ^^^^^
    |
-   = help: keys that begin with `x-` are free; steps have other names
+   = help: keys that start with `x-` are ignored; rename the step to run it
 
 3 errors and 1 warning, nothing submitted.
 ",
@@ -75,24 +74,23 @@ steps:
   a name that is rather long: {command: x, needs: [some other name that is nowhere to be found]}
   b: {command: x, returns: [a b]}
 ",
-        "\
-error[E0110]: step `a name that is rather long` needs `some other name that is
-              nowhere to be found`, which does not exist
+        "error[E0110]: step `a name that is rather long` needs unknown step `some other
+              name that is nowhere to be found`
  --> pipeline.yaml:2:52
   |
 2 | ...: x, needs: [some other name that is nowhere to be found]}
   |                 ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
   |
-  = help: steps here: a name that is rather long, b
+  = help: available steps: a name that is rather long, b
 
-error[E0130]: `a b` cannot be the name of a parameter
+error[E0130]: invalid parameter name `a b`
  --> pipeline.yaml:3:29
   |
 3 |   b: {command: x, returns: [a b]}
   |                             ^^^
   |
-  = help: a name has no spaces, no `=`, no control characters, and at most 255
-          bytes
+  = help: names must be at most 255 bytes, without spaces, `=` or control
+          characters
 
 2 errors, nothing submitted.
 ",
@@ -108,8 +106,7 @@ fn marks_far_apart_get_separate_excerpts() {
     );
     check(
         &text,
-        "\
-error[E0112]: `z` is reached from `a` and `b`, which can both run
+        "error[E0112]: `z` follows both `a` and `b`, so it could start twice
   --> pipeline.yaml:23:25
    |
 23 |   b: {type: stub, next: z}
@@ -118,7 +115,7 @@ error[E0112]: `z` is reached from `a` and `b`, which can both run
   ::: pipeline.yaml:2:25
    |
  2 |   a: {type: stub, next: z}
-   |                         - and from here
+   |                         - also reached from here
    |
    = help: use `needs: [a, b]` in `z` instead
 
@@ -146,21 +143,20 @@ error[E0102]: unknown key `retrys` in a task
 fn control_characters_do_not_reach_the_terminal() {
     check(
         "steps: {\"a\\e[2J\": {type: \"x\\ey\"}}\n",
-        "\
-error[E0114]: the control character U+001B is not allowed in a name
+        "error[E0114]: the control character U+001B is not allowed in a name
  --> pipeline.yaml:1:9
   |
 1 | steps: {\"a\\e[2J\": {type: \"x\\ey\"}}
   |         ^^^^^^^^
 
-error[E0127]: unknown type `x\\u{1b}y`
+error[E0127]: unknown step type `x\\u{1b}y`
  --> pipeline.yaml:1:26
   |
 1 | steps: {\"a\\e[2J\": {type: \"x\\ey\"}}
   |                          ^^^^^^
   |
-  = help: types: task, stub, map, parallel, conditional, loop, dag, section,
-          approval, success, fail
+  = help: expected one of: task, stub, map, parallel, conditional, loop, dag,
+          section, approval, success, fail
 
 2 errors, nothing submitted.
 ",

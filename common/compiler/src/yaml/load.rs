@@ -100,9 +100,8 @@ impl<'t> Loader<'_, '_, 't> {
             Event::DocumentStart(..) => {
                 self.documents += 1;
                 if self.documents > 1 {
-                    let message =
-                        "a second YAML document begins here, but a file holds one pipeline";
-                    let help = "move it to a file of its own";
+                    let message = "a pipeline file must contain only one YAML document";
+                    let help = "move this document to a separate file";
                     self.report.error(DiagnosticCode::MultipleDocuments, span, message).help(help);
                     return false;
                 }
@@ -124,8 +123,8 @@ impl<'t> Loader<'_, '_, 't> {
             Event::SequenceEnd | Event::MappingEnd => self.end(span),
             Event::Alias(anchor) => self.alias(anchor, span),
             Event::UnresolvedAlias(name) => {
-                let message = format!("`*{}` has no anchor before it", sanitize(&name));
-                let help = format!("mark the value it refers to with `&{}`", sanitize(&name));
+                let message = format!("alias `*{}` refers to an undefined anchor", sanitize(&name));
+                let help = format!("define the anchor `&{}` before the alias", sanitize(&name));
                 self.report.error(DiagnosticCode::Alias, span, message).help(help);
                 self.leaf(Content::Invalid, span, 0)
             }
@@ -205,8 +204,11 @@ impl<'t> Loader<'_, '_, 't> {
         parent.height = parent.height.max(subtree.height + 1);
         self.expanded += added_nodes;
         if self.expanded > self.max_nodes {
-            let message = format!("more than {} YAML nodes, with aliases expanded", self.max_nodes);
-            let help = "larger pipelines come through the API as a graph";
+            let message = format!(
+                "the file has more than {} YAML nodes after expanding aliases",
+                self.max_nodes
+            );
+            let help = "submit larger pipelines as a graph through the API";
             self.report.error(DiagnosticCode::TooLarge, span, message).help(help);
             return false;
         }
@@ -231,7 +233,7 @@ impl<'t> Loader<'_, '_, 't> {
                 Content::Text { .. } => entries.push((key, value)),
                 Content::Invalid => {}
                 Content::List(_) | Content::Map(_) => {
-                    let message = "a key must be text";
+                    let message = "a key must be a string";
                     self.report.error(DiagnosticCode::WrongType, node.span, message);
                 }
             }
@@ -268,11 +270,11 @@ impl<'t> Loader<'_, '_, 't> {
         }
         for (index, first) in &duplicates {
             let key = entries[*index].0;
-            let message = format!("`{}` appears twice in one mapping", sanitize(key_of(key)));
+            let message = format!("duplicate key `{}`", sanitize(key_of(key)));
             let span = nodes[key.0 as usize].span;
             self.report
                 .error(DiagnosticCode::DuplicateKey, span, message)
-                .note(nodes[first.0 as usize].span, "first here");
+                .note(nodes[first.0 as usize].span, "first defined here");
         }
         let dropped: HashSet<usize> = duplicates.into_iter().map(|(index, _)| index).collect();
         if !dropped.is_empty() {
@@ -309,7 +311,7 @@ impl<'t> Loader<'_, '_, 't> {
                 }
                 Content::Invalid => {}
                 Content::List(_) | Content::Text { .. } => {
-                    let message = "`<<` merges a mapping or a list of mappings";
+                    let message = "`<<` must be a mapping or a list of mappings";
                     self.report.error(DiagnosticCode::WrongType, node.span, message);
                 }
             }
@@ -325,7 +327,7 @@ impl<'t> Loader<'_, '_, 't> {
             None if tag.original() == "!" => false,
             None => {
                 let message = format!("the tag `{}` is not supported", sanitize(&tag.original()));
-                let help = "write the plain value";
+                let help = "remove the tag";
                 self.report
                     .error(DiagnosticCode::Tag, span.unwrap_or_default(), message)
                     .help(help);
@@ -335,7 +337,7 @@ impl<'t> Loader<'_, '_, 't> {
     }
 
     fn report_depth(&mut self, span: SourceSpan) {
-        let message = format!("nesting deeper than {PIPELINE_DEPTH_MAX}");
+        let message = format!("the YAML is nested more than {PIPELINE_DEPTH_MAX} levels deep");
         self.report.error(DiagnosticCode::TooLarge, span, message);
     }
 
@@ -358,10 +360,10 @@ impl<'t> Loader<'_, '_, 't> {
                 (format!("the control character U+{number:04X} is not allowed"), None)
             }
             ErrorKind::MappingValueNotAllowed => (
-                "this is not valid YAML: a `:` is not allowed here".to_owned(),
-                Some("put text that holds `: ` in quotes, and check the indentation"),
+                "invalid YAML: unexpected `:`".to_owned(),
+                Some("quote strings that contain `: `, and check the indentation"),
             ),
-            _ => (format!("this is not valid YAML: {}", error.info()), None),
+            _ => (format!("invalid YAML: {}", error.info()), None),
         };
         self.report.error(DiagnosticCode::Syntax, span, message).help_if(help.map(str::to_owned));
     }
@@ -416,7 +418,10 @@ mod tests {
             let aliases = format!("*{last},").repeat(9);
             text.push_str(&format!("{next}: &{next} [{aliases}]\n"));
         }
-        assert_rejected(&text, &["4:8 E0107 more than 1000 YAML nodes, with aliases expanded"]);
+        assert_rejected(
+            &text,
+            &["4:8 E0107 the file has more than 1000 YAML nodes after expanding aliases"],
+        );
     }
 
     #[test]
@@ -430,18 +435,27 @@ mod tests {
     #[test]
     fn depth_is_bounded_with_and_without_aliases() {
         let deep = "[".repeat(20_000);
-        assert_eq!(read(&deep, 1_000).1, ["1:65 E0107 nesting deeper than 64"]);
+        assert_eq!(
+            read(&deep, 1_000).1,
+            ["1:65 E0107 the YAML is nested more than 64 levels deep"]
+        );
         let block = (0..100).map(|depth| format!("{}a:\n", " ".repeat(depth))).collect::<String>();
-        assert_eq!(read(&block, 1_000).1, ["65:65 E0107 nesting deeper than 64"]);
+        assert_eq!(
+            read(&block, 1_000).1,
+            ["65:65 E0107 the YAML is nested more than 64 levels deep"]
+        );
         let half = format!("{}{}", "[".repeat(40), "]".repeat(40));
         let chained = format!("a: &a {half}\nb: {}*a{}\n", "[".repeat(40), "]".repeat(40));
-        assert_eq!(read(&chained, 1_000).1, ["2:44 E0107 nesting deeper than 64"]);
+        assert_eq!(
+            read(&chained, 1_000).1,
+            ["2:44 E0107 the YAML is nested more than 64 levels deep"]
+        );
     }
 
     #[test]
     fn invalid_yaml_is_reported() {
-        assert_rejected("a: 1\na: 2\n", &["2:1 E0103 `a` appears twice in one mapping"]);
-        assert_rejected("a: *nope\n", &["1:4 E0108 `*nope` has no anchor before it"]);
+        assert_rejected("a: 1\na: 2\n", &["2:1 E0103 duplicate key `a`"]);
+        assert_rejected("a: *nope\n", &["1:4 E0108 alias `*nope` refers to an undefined anchor"]);
         assert_rejected("x: &a [*a]\n", &["1:8 E0108 this alias is inside its own anchor"]);
         assert_rejected(
             "x: !!python/object/apply:os.system [ls]\n",
@@ -450,9 +464,9 @@ mod tests {
         assert_rejected("a:\n\tb: 1\n", &["2:1 E0101 tabs are not allowed for indentation"]);
         assert_rejected(
             "a: 1\n---\nb: 2\n",
-            &["2:1 E0106 a second YAML document begins here, but a file holds one pipeline"],
+            &["2:1 E0106 a pipeline file must contain only one YAML document"],
         );
-        assert_rejected("[a]: 1\n", &["1:1 E0104 a key must be text"]);
+        assert_rejected("[a]: 1\n", &["1:1 E0104 a key must be a string"]);
         assert_rejected("a: \"\0\"\n", &["1:5 E0101 the control character U+0000 is not allowed"]);
     }
 }

@@ -121,7 +121,7 @@ impl<'t> Yaml<'t> {
             View::Scalar(scalar) => scalar.kind(),
             View::List(_) => "a list",
             View::Map(_) => "a mapping",
-            View::Invalid => "something broken",
+            View::Invalid => "an invalid value",
         }
     }
 

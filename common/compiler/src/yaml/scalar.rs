@@ -35,7 +35,7 @@ impl<'t> Scalar<'t> {
             ScalarType::Boolean(_) => "a boolean",
             ScalarType::Integer => "an integer",
             ScalarType::Float => "a number",
-            ScalarType::Text => "text",
+            ScalarType::Text => "a string",
         }
     }
 
@@ -164,7 +164,7 @@ fn write_json(yaml: Yaml<'_>, out: &mut String, report: &mut Report<'_>) -> bool
             Ok(value) => out.push_str(value.raw_json()),
             Err(error) => {
                 let message = format!("`{}` {error}", crate::diagnostic::sanitize(scalar.text));
-                let help = "write it in quotes if it is meant as text";
+                let help = "quote the value if it is a string";
                 report.error(DiagnosticCode::Number, scalar.span, message).help(help);
                 return false;
             }
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn scalars_follow_the_core_schema() {
-        check("yes", "text", r#""yes""#);
-        check("off", "text", r#""off""#);
+        check("yes", "a string", r#""yes""#);
+        check("off", "a string", r#""off""#);
         check("True", "a boolean", "true");
         check("", "nothing", "null");
         check("~", "nothing", "null");
@@ -215,7 +215,7 @@ mod tests {
         check("+17", "an integer", "17");
         check("0x1f", "an integer", "31");
         check("0o17", "an integer", "15");
-        check("010", "text", r#""010""#);
+        check("010", "a string", r#""010""#);
         check("99999999999999999999999", "an integer", "99999999999999999999999");
         check("1.5", "a number", "1.5");
         check("1.10", "a number", "1.10");
@@ -223,14 +223,14 @@ mod tests {
         check("+2.", "a number", "2.0");
         check("1e-3", "a number", "1e-3");
         check("2.5E+07", "a number", "2.5E+07");
-        check("12e4567", "text", r#""12e4567""#);
-        check("1e3", "text", r#""1e3""#);
-        check("01.5", "text", r#""01.5""#);
+        check("12e4567", "a string", r#""12e4567""#);
+        check("1e3", "a string", r#""1e3""#);
+        check("01.5", "a string", r#""01.5""#);
         check(".nan", "a number", "is not a finite number");
         check("-.inf", "a number", "is not a finite number");
-        check(".", "text", r#"".""#);
-        check("1.2.3", "text", r#""1.2.3""#);
-        check("2024-01-01", "text", r#""2024-01-01""#);
-        check("e5", "text", r#""e5""#);
+        check(".", "a string", r#"".""#);
+        check("1.2.3", "a string", r#""1.2.3""#);
+        check("2024-01-01", "a string", r#""2024-01-01""#);
+        check("e5", "a string", r#""e5""#);
     }
 }

@@ -31,8 +31,8 @@ impl Exporter for ArgoSettings {
     fn check_task(&self, task: &Task) -> Option<Limitation> {
         let has = |name: &String| self.secrets.iter().any(|secret| secret.variable == *name);
         (!task.secrets.variables().iter().all(has)).then_some(Limitation {
-            reason: "needs a secret that no pod has",
-            help: "secrets_from_k8s: …    in the options of the executor, with each of its secrets",
+            reason: "needs a secret that is not available to pods",
+            help: "secrets_from_k8s: …    in the executor options, listing each secret of the step",
         })
     }
 
@@ -44,8 +44,8 @@ impl Exporter for ArgoSettings {
         let first = finalizer_tasks(graph).next().map(|(_, task)| pod(task));
         let others = finalizer_tasks(graph).filter(|(_, task)| Some(pod(task)) != first);
         let limitation = Limitation {
-            reason: "wants another pod than the other closing steps",
-            help: "the same `container`, `mutex` and `overrides` for all closing steps",
+            reason: "needs different pod settings than the other finalizers",
+            help: "use the same `container`, `mutex` and `overrides` for all finalizers",
         };
         others
             .map(|(path, _)| Unsupported { element: PipelineElement::Step(path), limitation })

@@ -178,13 +178,13 @@ fn no_two_templates_or_tasks_have_the_same_name() {
 #[test]
 fn options_have_the_types_that_argo_reads() {
     let cases = [
-        ("parallelism: '4'", "`parallelism` wants a whole number"),
-        ("max_workflow_duration_in_seconds: 1h", "wants a whole number"),
-        ("tolerations: {key: a}", "`tolerations` wants a list"),
-        ("overrides: {o: {tolerations: [a]}}", "`tolerations` wants a mapping"),
-        ("node_selector: fast", "`node_selector` wants a mapping"),
+        ("parallelism: '4'", "`parallelism` must be an integer"),
+        ("max_workflow_duration_in_seconds: 1h", "must be an integer"),
+        ("tolerations: {key: a}", "`tolerations` must be a list"),
+        ("overrides: {o: {tolerations: [a]}}", "`tolerations` must be a mapping"),
+        ("node_selector: fast", "`node_selector` must be a mapping"),
         ("resources: {memory: 1Gi}", "Kubernetes has no key `memory` here"),
-        ("resources: {limits: {memory: 1GB}}", "`memory` wants an amount"),
+        ("resources: {limits: {memory: 1GB}}", "`memory` must be a Kubernetes quantity"),
     ];
     for (options, expected) in cases {
         let text = format!("executor: {{type: argo, image: tools, {options}}}");

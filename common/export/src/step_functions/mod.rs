@@ -34,12 +34,12 @@ impl Exporter for StepFunctionsSettings {
 
     fn check_task(&self, task: &Task) -> Option<Limitation> {
         let mutex = task.mutex.is_some().then_some(Limitation {
-            reason: "excludes other steps by a `mutex`",
-            help: "needs: …    in place of `mutex`",
+            reason: "uses a `mutex`",
+            help: "order the steps with `needs` instead of `mutex`",
         });
         mutex.or(task.environment.container.is_some().then_some(Limitation {
-            reason: "names a container",
-            help: "task_definition: …    with an image that has all tools",
+            reason: "sets its own container",
+            help: "task_definition: …    with an image that contains all required tools",
         }))
     }
 
@@ -47,8 +47,9 @@ impl Exporter for StepFunctionsSettings {
         let is_fixed =
             matches!(composite.mode, CompositeMode::Nested { .. } | CompositeMode::Parallel { .. });
         (!is_fixed && !store.starts_with("s3://")).then_some(Limitation {
-            reason: "needs a store in S3, where the machine reads which items or branches run",
-            help: "store: s3://BUCKET/PREFIX    in the options of the executor",
+            reason: "needs an S3 store, from which the state machine reads the items or branches \
+                     to run",
+            help: "store: s3://BUCKET/PREFIX    in the executor options",
         })
     }
 }

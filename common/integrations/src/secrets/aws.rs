@@ -31,8 +31,8 @@ impl SecretsManager {
             region if is_region(region) => region.to_owned(),
             region => {
                 return Err(format!(
-                    "`region: {}` is not an AWS region; use a name such as `eu-west-1`, or leave \
-                     it out and set AWS_REGION where the step runs",
+                    "invalid AWS region `{}`; use a name such as `eu-west-1`, or omit `region` and \
+                     set AWS_REGION where the step runs",
                     region.escape_debug()
                 ));
             }
@@ -41,7 +41,7 @@ impl SecretsManager {
             builder.with_region(&region).build().map_err(|error| HttpError::from(error).message)?;
         let credential = http.block_on(store.credentials().get_credential());
         let credential = credential.map_err(|error| {
-            format!("no credentials for AWS: {}", HttpError::from(error).message)
+            format!("cannot load AWS credentials: {}", HttpError::from(error).message)
         })?;
         let url = ["AWS_ENDPOINT_URL_SECRETS_MANAGER", "AWS_ENDPOINT_URL"]
             .into_iter()
@@ -69,7 +69,7 @@ impl SecretsManager {
         })?;
         match &response["SecretString"] {
             Json::String(text) => Ok(text.clone()),
-            _ => Err("AWS has it as bytes, and Dagmar reads text".to_owned()),
+            _ => Err("the AWS secret is binary, but only text secrets are supported".to_owned()),
         }
     }
 }

@@ -155,7 +155,7 @@ fn milliseconds(at: WallTime) -> i64 {
 }
 
 fn delivery_error(reason: &str) -> Error {
-    Error::new(Code::Unreachable, format!("MLflow does not take the metrics: {reason}"))
-        .with_detail("they are in the run log all the same")
+    Error::new(Code::Unreachable, format!("cannot send metrics to MLflow: {reason}"))
+        .with_detail("the metrics are still recorded in the run log")
         .with_help("dagmar show RUN")
 }

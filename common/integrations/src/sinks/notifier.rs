@@ -39,8 +39,9 @@ impl RunSink for Notifier {
             0 => Vec::new(),
             _ => failed_steps((run.entries)())?,
         };
-        self.notify(&run_ended_message(&summary, &failed))
-            .map_err(|error| error.with_help("dagmar lint -c FILE    shows the notifier"))
+        self.notify(&run_ended_message(&summary, &failed)).map_err(|error| {
+            error.with_help("dagmar lint -c FILE    to show the configured notifier")
+        })
     }
 
     fn notify(&self, event: &Json) -> Result<(), Error> {
@@ -55,10 +56,10 @@ impl RunSink for Notifier {
             }
             // The address can be a secret, so the reason does not name it.
             Notifier::Webhook(url) => webhook::send(url.as_str(), &[], event)
-                .map_err(|reason| format!("the webhook says: {reason}")),
+                .map_err(|reason| format!("webhook error: {reason}")),
         };
         sent.map_err(|reason| {
-            Error::new(Code::Unreachable, format!("a notification failed: {reason}"))
+            Error::new(Code::Unreachable, format!("cannot send a notification: {reason}"))
         })
     }
 }
@@ -67,8 +68,8 @@ impl RunSink for Notifier {
 pub fn approval_message(run: &RunId, path: &str, prompt: &str) -> Json {
     let command = format!("dagmar approve {}", shell_quote(&format!("{run}/{path}")));
     let text = match prompt {
-        "" => format!("{run} waits for an approval: {command}"),
-        prompt => format!("{run} asks: {prompt} ({command})"),
+        "" => format!("{run} is waiting for approval: {command}"),
+        prompt => format!("{run} is waiting for approval: {prompt} ({command})"),
     };
     json!({
         "event": "run.asks",

@@ -48,8 +48,10 @@ impl RunSink for TraceCollector {
         let headers = key_value_pairs("OTEL_EXPORTER_OTLP_HEADERS");
         for batch in spans(run)?.chunks(SPANS_PER_REQUEST) {
             webhook::send(&self.url, &headers, &export_request(batch)).map_err(|reason| {
-                let message = format!("the trace of {} was not taken: {reason}", run.record.run_id);
-                let help = format!("{ENDPOINT}=http://HOST:4318    the port for HTTP; or unset it");
+                let message = format!("cannot export the trace of {}: {reason}", run.record.run_id);
+                let help = format!(
+                    "{ENDPOINT}=http://HOST:4318    to use the HTTP port, or unset the variable"
+                );
                 Error::new(Code::Unreachable, message).at(self.url.clone()).with_help(help)
             })?;
         }

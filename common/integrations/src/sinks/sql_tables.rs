@@ -84,8 +84,8 @@ impl RunSink for Database {
         let id = &run.record.run_id;
         let rows = |table: &Table, emit: RowSink<'_>| emit_rows(run, table.name, emit);
         sql::replace(self, &TABLES, id.as_str(), &rows).map_err(|reason| {
-            Error::new(Code::Unreachable, format!("the database does not take the run: {reason}"))
-                .with_detail("its run log is complete all the same")
+            Error::new(Code::Unreachable, format!("cannot write the run to the database: {reason}"))
+                .with_detail("the run log is not affected")
                 .with_help(format!("dagmar show {id}"))
         })
     }

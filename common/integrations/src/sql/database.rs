@@ -20,7 +20,7 @@ pub enum Database {
 pub enum InvalidDatabase {
     #[error("{}", describe_error(.0))]
     Syntax(tokio_postgres::Error),
-    #[error("it names no file and no host")]
+    #[error("the URL has no file or host")]
     NoLocation,
 }
 

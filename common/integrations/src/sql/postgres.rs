@@ -60,11 +60,11 @@ impl Session {
 
     fn block_on<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
         if Instant::now() > self.deadline {
-            return Err(format!("not done within {} s", TOTAL_TIMEOUT.as_secs()));
+            return Err(format!("timed out after {} s", TOTAL_TIMEOUT.as_secs()));
         }
         match self.runtime.block_on(async { tokio::time::timeout(STATEMENT_TIMEOUT, work).await }) {
             Ok(result) => result.map_err(|error| describe_error(&error)),
-            Err(_) => Err(format!("no answer within {} s", STATEMENT_TIMEOUT.as_secs())),
+            Err(_) => Err(format!("no response within {} s", STATEMENT_TIMEOUT.as_secs())),
         }
     }
 }

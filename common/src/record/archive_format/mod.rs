@@ -37,9 +37,9 @@ pub struct SegmentInfo {
 pub enum ArchiveDecodeError {
     #[error(transparent)]
     Envelope(#[from] EnvelopeError),
-    #[error("has digest {found:.12}, but {expected:.12} was written")]
+    #[error("has digest {found:.12}, expected {expected:.12}")]
     DigestMismatch { expected: Digest, found: Digest },
-    #[error("does not decode: {0}")]
+    #[error("cannot be decoded: {0}")]
     Encoding(#[from] EncodingError),
     #[error("has {count} folded frames that are out of bounds")]
     FoldedFrames { count: u32 },

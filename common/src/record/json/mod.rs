@@ -125,7 +125,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
     fn close_until(&mut self, is_parent: impl Fn(Option<&OpenObject>) -> bool) -> io::Result<()> {
         while !is_parent(self.open.last()) {
             if !self.close_last()? {
-                let message = "the story of the run names a step whose frame did not come before";
+                let message = "the run log lists a step before its parent section";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         }

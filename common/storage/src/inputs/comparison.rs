@@ -17,7 +17,7 @@ use crate::inputs::references::{InputContext, InputReferences};
 use crate::inputs::upstream::{WrittenFiles, writes_file};
 
 /// The suffix for a file that was modified during a run, so that its content is uncertain.
-pub const MODIFIED_DURING_RUN: &str = ", which was written while that run went on";
+pub const MODIFIED_DURING_RUN: &str = " (modified during that run)";
 
 /// Code that contains one of these may read parameters without naming them.
 const READS_ALL_MARKERS: [&str; 5] =
@@ -43,7 +43,7 @@ impl InputChange {
     pub fn describe_sides(&self) -> [Option<String>; 2] {
         if self.path.is_none() {
             let [old, new] = self.fingerprints;
-            return [old.map(|_| "one value".to_owned()), new.map(|_| "another".to_owned())];
+            return [old.map(|_| "old value".to_owned()), new.map(|_| "new value".to_owned())];
         }
         let describers: [fn(&FileFingerprint) -> Option<String>; 4] = [
             |file| file.hash.map(|hash| format!("{hash:.12}")),
@@ -53,7 +53,7 @@ impl InputChange {
                     if is_executable { "executable" } else { "not executable" }.to_owned()
                 })
             },
-            |file| Some(format!("written {}", WallTime(file.changed_at / 1_000).rfc3339())),
+            |file| Some(format!("modified {}", WallTime(file.changed_at / 1_000).rfc3339())),
         ];
         let texts = describers.map(|describe| {
             self.fingerprints.map(|fingerprint| fingerprint.as_ref().and_then(describe))

@@ -138,7 +138,7 @@ impl InputFingerprints {
                 Ok(())
             };
             if let Err(error) = references.visit_files((root, working_dir), context, &mut add) {
-                tracing::warn!("some files of {} cannot be read: {error}", root.display());
+                tracing::warn!("cannot read some files in {}: {error}", root.display());
             }
             let environment = context.environment.iter().filter(|(input, _)| {
                 input
@@ -408,7 +408,7 @@ mod tests {
         fs::write(root.join("b.txt"), "changed").unwrap();
         assert_eq!(differing(&recorded, &read(), &task), ["file b.txt"]);
         let changed = at_start.merge_end_of_run(read(), [&task].into_iter());
-        let expected = "file b.txt, which was written while that run went on";
+        let expected = "file b.txt (modified during that run)";
         assert_eq!(differing(&changed, &read(), &task), [expected]);
         fs::write(root.join("c.txt"), "old").unwrap();
         let at_start = read();

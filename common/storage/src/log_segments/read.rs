@@ -20,18 +20,18 @@ const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Error)]
 pub enum LogSegmentError {
-    #[error("log segment {0} is no longer here")]
+    #[error("log segment {0} not found")]
     Missing(u32),
     #[error("cannot read a log segment: {0}")]
     Read(io::Error),
-    #[error("log segment {0} is damaged: it {1}")]
+    #[error("log segment {0} is corrupt: it {1}")]
     Damaged(u32, EnvelopeError),
-    #[error("log segment {0} is damaged: a chunk of {1} bytes exceeds the limit")]
+    #[error("log segment {0} is corrupt: a chunk of {1} bytes exceeds the limit")]
     TooLong(u32, usize),
 }
 
 impl LogSegmentError {
-    /// The damaged or missing file in `directory`; the directory itself if it is not known.
+    /// The corrupt or missing file in `directory`; the directory itself if it is not known.
     pub fn path(&self, directory: &Path) -> PathBuf {
         match self {
             LogSegmentError::Missing(number)

@@ -19,50 +19,49 @@ pub fn error(url: &str, operation: &str, error: &StoreError) -> Error {
     if reason.contains(CLOCK_SKEW) {
         return error_with(
             Code::Forbidden,
-            format!("{url} refuses this host, because its clock is off"),
+            format!("{url} rejected the request because this host's clock is wrong"),
         )
-        .with_help("timedatectl set-ntp true    then the same again");
+        .with_help("timedatectl set-ntp true    then run the command again");
     }
     if EXPIRED.iter().any(|marker| reason.contains(marker)) {
         return error_with(
             Code::Forbidden,
-            format!("the credentials of this host for {url} have expired"),
+            format!("this host's credentials for {url} have expired"),
         )
         .with_help(
-            "new values for AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, \
-                 then start the same program again",
+            "renew AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, then restart \
+             the process",
         );
     }
-    let denied_message = || format!("{url} denies {operation} to this host");
+    let denied_message = || format!("access denied while {operation} objects in {url}");
     match error {
         _ if os_error(error).is_some_and(|source| source.kind() == ErrorKind::PermissionDenied) => {
             error_with(Code::Forbidden, denied_message())
-                .with_help("chmod, or the same as the user who owns it")
+                .with_help("run the command as the store's owner, or change the permissions")
         }
         _ if os_error(error).is_some_and(|source| source.kind() == ErrorKind::StorageFull) => {
             error_with(Code::Unreachable, format!("{url} is full"))
-                .with_help("free some space there")
+                .with_help("free up space in the store")
         }
         StoreError::PermissionDenied { .. } => {
             error_with(Code::Forbidden, denied_message()).with_help(HELP_CREDENTIALS)
         }
-        StoreError::Unauthenticated { .. } => error_with(
-            Code::Forbidden,
-            format!("{url} does not accept the credentials of this host"),
-        )
-        .with_help(HELP_CREDENTIALS),
-        StoreError::NotFound { .. } => {
-            error_with(Code::NotFound, format!("{url} has no such object or bucket"))
-                .with_help("create the bucket, or name another one")
+        StoreError::Unauthenticated { .. } => {
+            error_with(Code::Forbidden, format!("{url} rejected this host's credentials"))
+                .with_help(HELP_CREDENTIALS)
         }
-        _ => error_with(Code::Unreachable, format!("{operation} fails in {url}"))
+        StoreError::NotFound { .. } => {
+            error_with(Code::NotFound, format!("object or bucket not found in {url}"))
+                .with_help("create the bucket, or use another one")
+        }
+        _ => error_with(Code::Unreachable, format!("error while {operation} objects in {url}"))
             .with_help(HELP_ENDPOINT),
     }
 }
 
 const HELP_CREDENTIALS: &str =
-    "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a role of this host";
-const HELP_ENDPOINT: &str = "AWS_ENDPOINT_URL and AWS_REGION, if they do not lead to the store";
+    "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or this host's IAM role";
+const HELP_ENDPOINT: &str = "check AWS_ENDPOINT_URL and AWS_REGION";
 
 fn chain(error: &StoreError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |source| {

@@ -287,7 +287,7 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
         let open = pending_approvals(&harness.state, run);
         assert_eq!(open.iter().map(|approval| &*approval.path).collect::<Vec<_>>(), ["b"]);
         let reported = |harness: &Harness| harness.state.run(run).unwrap().record().reason;
-        assert_eq!(reported(&harness), "waits for approval: b");
+        assert_eq!(reported(&harness), "waiting for approval: b");
         assert_eq!(harness.state.run(run).unwrap().record().state(), RunState::AwaitingApproval);
         match is_approved {
             Some(is_approved) => {

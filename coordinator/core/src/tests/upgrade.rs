@@ -79,10 +79,7 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
         let (new, new_effects) = submit_at_level(LEVEL, &bytes, is_staged);
         let (old, old_effects) = submit_at_level(LEVEL, &unknown, is_staged);
         let Reply::Refused(Refusal::InvalidGraph { reason }) = new else { panic!("{new:?}") };
-        assert!(
-            reason.contains("older version, which does not know `dagmar-test-level`"),
-            "{reason}"
-        );
+        assert!(reason.contains("too old to support `dagmar-test-level`"), "{reason}");
         assert!(matches!(old, Reply::Refused(Refusal::InvalidGraph { .. })), "{old:?}");
         assert!(new_effects == old_effects, "staged: {is_staged}");
         let (accepted, _) = submit_at_level(TEST_LEVEL, &bytes, is_staged);

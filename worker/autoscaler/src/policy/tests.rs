@@ -88,7 +88,7 @@ fn a_job_asks_for_what_its_steps_ask_for() {
     let demand = [Demand { placement, time_limit, ..queued(1, 1_500) }];
     let mut unlabelled = Harness::new(pool());
     assert_eq!(unlabelled.poll(&demand), [0; 0]);
-    assert_eq!(unlabelled.review.unsatisfiable, ["1.5 cpus, 2 gpus, 4.0 GB of memory and zone=a"]);
+    assert_eq!(unlabelled.review.unsatisfiable, ["1.5 CPUs, 2 GPUs, 4.0 GB of memory and zone=a"]);
     let labels = vec![("zone".to_owned(), "a".to_owned())];
     let mut harness = Harness::new(PoolConfig { labels, ..pool() });
     harness.poll(&demand);
