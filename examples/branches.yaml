@@ -1,4 +1,4 @@
-# Steps that hold other steps: branches side by side, a choice, a loop, and a section used twice.
+# Control flow: parallel branches, a conditional, a loop, and a reusable section.
 
 parameters:
   size: small
@@ -21,7 +21,7 @@ steps:
         steps:
           get: {command: 'echo "r=2" >> "$DAGMAR_OUTPUT"'}
 
-  # Runs the branch that is named like the value of `size`.
+  # Runs the branch whose name matches the value of `size`.
   choose:
     type: conditional
     needs: [load]
@@ -29,13 +29,13 @@ steps:
     branches:
       small:
         steps:
-          tell: {command: 'echo "small, $l and $r"'}
+          report: {command: 'echo "small, $l and $r"'}
     default:
       steps:
-        tell: {command: 'echo "something else"'}
+        report: {command: 'echo "something else"'}
 
   # Runs until `done` is true, at most ten times.
-  again:
+  repeat:
     type: loop
     needs: [load]
     max_iterations: 10

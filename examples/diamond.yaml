@@ -1,4 +1,4 @@
-# Two parallel steps between one that both need and one that needs both.
+# Fan-out and fan-in: two steps run in parallel, and a final step combines their outputs.
 
 steps:
   split:
@@ -14,7 +14,7 @@ steps:
     needs: [split]
     command: echo "right=$((right * 2))" >> "$DAGMAR_OUTPUT"
 
-  # This step sees the values of both.
+  # This step receives the outputs of both steps.
   add:
     needs: [double left, double right]
     command: echo "$left + $right = $((left + right))"

@@ -1,4 +1,4 @@
-# Conditions, and steps that run at the end whatever happens.
+# Conditional steps, and finalizers that run after all other steps.
 
 parameters:
   deep: false
@@ -10,7 +10,7 @@ steps:
       echo "rows=3" >> "$DAGMAR_OUTPUT"
     next: check
 
-  # Skipped unless you run this with `-p deep=true`; `train` runs all the same.
+  # Skipped unless you run this with `-p deep=true`; `train` runs either way.
   check:
     command: echo "checking every row"
     when: params.deep
@@ -19,12 +19,12 @@ steps:
   train:
     command: echo "training on $rows rows"
 
-  # Runs when all others have ended, also after a failure or a cancel.
+  # Runs after all other steps, even if the run fails or is cancelled.
   clean:
     command: rm -r /tmp/dagmar-example && echo "cleaned up after $rows rows"
     when: always()
 
-  # Runs only if something has failed.
-  tell:
+  # Runs only if a step failed.
+  notify:
     command: echo "something went wrong"
     when: failure()

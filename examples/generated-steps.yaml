@@ -1,4 +1,4 @@
-# A graph that one of its own steps writes: the number of steps is known only while the run goes on.
+# Dynamic steps: `plan` generates a section, so the number of steps is decided at run time.
 
 parameters:
   teams: 3

@@ -1,12 +1,12 @@
 # A first pipeline.
 #
 #   dagmar run examples/hello.yaml
-#   dagmar run examples/hello.yaml -p greeting=Moin -p 'people=["Alan", "Barbara"]'
+#   dagmar run examples/hello.yaml -p greeting=Hi -p 'people=["Alan", "Barbara"]'
 
 name: hello
-description: Greets a few people and counts the letters of their names.
+description: Greets a few people and counts the letters in their names.
 
-# The values that a run starts with. Every step sees them as environment variables.
+# Default parameters. Every step receives them as environment variables.
 parameters:
   greeting: Hello
   people: [Ada, Grace, Edsger]
@@ -16,7 +16,7 @@ steps:
   prepare:
     command: |
       echo "getting ready on $(uname -s)"
-      # Write values for later steps here, one name=value on each line.
+      # Write outputs for later steps to this file, one name=value per line.
       echo "opening=$greeting and welcome" >> "$DAGMAR_OUTPUT"
 
   # A map runs its branch once for each item of a list, in parallel.
@@ -32,7 +32,7 @@ steps:
             echo "$opening, $person!"
             echo "letters=${#person}" >> "$DAGMAR_OUTPUT"
 
-  # Each item wrote `letters`. After the map it is a list, in the order of the items.
+  # Each item wrote a `letters` output. After the map, `letters` is a list in item order.
   report:
     needs: [greet]
     command: |

@@ -1,4 +1,4 @@
-# The format of Magnus: everything under `dag`, steps linked by `next`, and explicit terminals.
+# The Magnus format: everything under `dag`, steps linked by `next`, and explicit terminals.
 
 dag:
   description: Cleans a file and loads it.
@@ -10,13 +10,13 @@ dag:
       type: task
       command_type: shell
       command: |
-        # A variable that you export under this name is a parameter of the steps that follow.
+        # Exported variables with this prefix become parameters of later steps.
         export MAGNUS_PRM_rows=42
         echo "cleaned"
       next: check data
 
     check data:
-      type: stub # nothing yet; it succeeds at once
+      type: stub # a placeholder that succeeds immediately
       next: load data
       on_failure: fail
 

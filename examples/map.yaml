@@ -1,4 +1,4 @@
-# A map inside a map: it computes every cell of a small table.
+# Nested maps: square every cell of a small table.
 
 parameters:
   table:
@@ -10,12 +10,12 @@ steps:
     type: map
     iterate_on: table
     iterate_as: row
-    index_as: y # counts from 0
+    index_as: y # starts at 0
     branch:
       steps:
         cells:
           type: map
-          iterate_on: row # the list that this row is
+          iterate_on: row # the current item of the outer map
           iterate_as: cell
           index_as: x
           max_parallel: 2 # at most two cells of a row at once

@@ -1,14 +1,14 @@
-# A step that fails, and a handler that lets the run succeed after all.
+# Failure handling: a step fails, and a fallback step recovers.
 #
-# `next` names the step after a success, `on_failure` the step after a failure. A failure with a
-# handler counts as handled, so this run succeeds.
+# `next` is the step to run on success, and `on_failure` the step to run on failure.
+# A handled failure does not fail the run.
 
 start_at: download
 
 steps:
   download:
     command: |
-      echo "the server does not answer" >&2
+      echo "the server is not responding" >&2
       exit 1
     next: publish
     on_failure: use yesterday's

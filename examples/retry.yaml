@@ -1,8 +1,8 @@
-# A step that fails once and then succeeds, and a step with a time limit.
+# Retries and timeouts: a step that succeeds on its second attempt, and a step with a timeout.
 
 steps:
-  unsteady:
-    # Up to three attempts: one second before the second, two before the third.
+  flaky:
+    # Up to three attempts, with exponential backoff: 1s, then 2s.
     retry: {max_attempts: 3, backoff: 1s}
     command: |
       # The first attempt creates the directory, and the second one finds it.
@@ -14,10 +14,10 @@ steps:
       echo "now it works"
 
   quick:
-    needs: [unsteady]
-    # The time limit of one attempt. At its end the attempt is stopped and has failed.
+    needs: [flaky]
+    # An attempt that exceeds the timeout is stopped and fails.
     timeout: 30s
-    # Half a cpu: two such steps can run on one free cpu.
+    # Request half a CPU, so that two such steps can share one.
     resources: {cpus: 0.5}
     # A list is a program with its arguments, run without a shell.
     command: [sleep, 0.1]

@@ -21,19 +21,19 @@ pub enum Exit {
 
 /// Text of `dagmar help exit-codes`.
 pub const EXIT_CODES_HELP: &str = "\
-Exit codes of dagmar
+Exit codes
 
-    0  success (an empty list too)
+    0  success, including an empty list
     1  the run failed, or the command failed for another reason
-    2  usage: a bad flag, a pipeline or a parameter with faults; nothing was submitted
+    2  invalid flag, pipeline or parameter; nothing was submitted
     3  the run was cancelled
-    4  not allowed
-    5  the process that should answer cannot be reached
-    6  the run still goes on
-    7  no such run or step, or more than one
-  130  interrupted from the keyboard before anything was submitted
+    4  permission denied
+    5  the coordinator or the run's process is unreachable
+    6  the run is still in progress
+    7  the run or step was not found, or the name is ambiguous
+  130  interrupted by Ctrl-C before anything was submitted
 
-A run that failed never exits 0.
+A failed run never exits with 0.
 ";
 
 impl Exit {

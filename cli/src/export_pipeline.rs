@@ -42,16 +42,14 @@ pub fn export(
             _ => "type: argo, image: python:3.12",
         };
         return Err(Error::new(Code::Usage, message)
-            .with_detail("a file for it needs to say where steps run")
-            .with_help(format!("executor: {{{settings}}}    in the file of `-c`"))
+            .with_detail("exporting requires an executor that specifies where steps run")
+            .with_help(format!("executor: {{{settings}}}    in the configuration file"))
             .into());
     };
     let Some(store) = compiled.configuration.shared_store() else {
-        return Err(Error::new(Code::Usage, "the configuration names no store for all steps")
-            .with_detail(
-                "each step runs in a container, and finds the results of others in a bucket",
-            )
-            .with_help("run_log_store: {type: s3, bucket: NAME}    in the same file")
+        return Err(Error::new(Code::Usage, "the configuration has no shared store")
+            .with_detail("steps run in separate containers and exchange results through a bucket")
+            .with_help("run_log_store: {type: s3, bucket: NAME}    in the configuration file")
             .into());
     };
     let decoded = graph::decode(&compiled.graph);
@@ -61,8 +59,10 @@ pub fn export(
     }
     let missing = decoded.parameters.iter().find(|parameter| parameter.default.is_none());
     if let Some(missing) = missing.filter(|_| compiled.schedule.is_some()) {
-        let message =
-            format!("a schedule gives the parameter `{}` no value", sanitize(&missing.name));
+        let message = format!(
+            "parameter `{}` needs a default because the pipeline has a schedule",
+            sanitize(&missing.name)
+        );
         return Err(Error::new(Code::Usage, message)
             .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
             .into());
@@ -170,10 +170,13 @@ fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Error> {
         let path = Path::new(file.trim_start_matches("./"));
         let entries = snapshot.manifest.entries();
         if path.is_relative() && !entries.iter().any(|entry| path.starts_with(&entry.path)) {
-            let message = format!("steps need secrets from `{}`, which stays here", sanitize(file));
+            let message =
+                format!("steps need secrets from `{}`, which is not uploaded", sanitize(file));
             return Err(Error::new(Code::Usage, message)
-                .with_help("secrets: {type: env}    in the file of `-c`: variables of containers")
-                .with_help("location: /etc/app.env    a file of the image, or of a volume"));
+                .with_help(
+                    "secrets: {type: env}    in the configuration file, to use container variables",
+                )
+                .with_help("location: /etc/app.env    for a file in the image or on a volume"));
         }
     }
     Ok(())

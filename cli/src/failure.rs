@@ -43,7 +43,7 @@ impl From<io::Error> for Failure {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Failure::StdoutClosed,
             io::ErrorKind::InvalidData => Error::new(Code::Damaged, error.to_string()).into(),
-            _ => Error::new(Code::Storage, format!("cannot write the answer: {error}")).into(),
+            _ => Error::new(Code::Storage, format!("cannot write to stdout: {error}")).into(),
         }
     }
 }

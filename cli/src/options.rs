@@ -18,50 +18,50 @@ pub enum ColorChoice {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
-    /// For people
+    /// Human-readable text
     #[default]
     Table,
-    /// For programs: nothing but JSON on stdout
+    /// Machine-readable JSON
     Json,
 }
 
 /// How much a command prints of a run that it follows.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct VerbosityArguments {
-    /// Print the run id and nothing else
+    /// Print only the run ID
     #[arg(short, long)]
     pub quiet: bool,
-    /// Print every change of every step
+    /// Print every state change of every step
     #[arg(short, long)]
     pub verbose: bool,
 }
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct ParameterArguments {
-    /// A parameter; a declared type decides how the value is read. Repeat the flag for more
+    /// Set a parameter. The value is parsed as its declared type. Can be repeated
     #[arg(short = 'p', long = "param", value_name = "NAME=VALUE")]
     pub param: Vec<String>,
-    /// A YAML or JSON file of parameters; -p wins over it
+    /// Read parameters from a YAML or JSON file. -p takes precedence
     #[arg(long, value_name = "FILE")]
     pub params: Option<PathBuf>,
-    /// A file that selects services, such as the stores of files and run logs
+    /// Configuration file for the executor, catalog, run log store and other services
     #[arg(short, long, value_name = "FILE")]
     pub config: Option<PathBuf>,
 }
 
-/// Conditions that all have to hold.
+/// Filters for runs. A run must match all of them.
 #[derive(Clone, Debug, Default, Args)]
 pub struct RunFilter {
-    /// Runs in this state; repeat the flag for more
+    /// Only runs in this state. Can be repeated
     #[arg(long, value_enum, value_name = "STATE")]
     pub state: Vec<StateChoice>,
-    /// Runs of this pipeline, such as night or night.yaml
+    /// Only runs of this pipeline, such as etl or etl.yaml
     #[arg(long, value_name = "NAME")]
     pub pipeline: Option<String>,
-    /// Runs with this tag
+    /// Only runs with this tag
     #[arg(long, value_name = "TAG")]
     pub tag: Option<String>,
-    /// Runs that began within this time (12h, 7d), or since a day (2026-12-24)
+    /// Only runs started within a duration (12h, 7d) or since a date (2026-12-24)
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<WallTime>,
 }
@@ -110,7 +110,7 @@ impl RunFilter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum StateChoice {
     Running,
-    /// The word of the API fits, too.
+    /// Also accepted as `succeeded`
     #[value(alias = "succeeded")]
     Done,
     Failed,
@@ -124,18 +124,19 @@ pub fn parse_since(text: &str) -> Result<WallTime, String> {
     let day = || text.parse::<jiff::civil::Date>().ok()?.to_zoned(now.time_zone().clone()).ok();
     let since = duration.or_else(day).map(|since| since.timestamp());
     let since = since.or_else(|| text.parse().ok());
-    let since = since.ok_or("a time is written 12h, 7d, 2026-12-24 or 2026-12-24T08:00:00Z")?;
+    let since = since
+        .ok_or("expected a duration or date such as 12h, 7d, 2026-12-24 or 2026-12-24T08:00:00Z")?;
     Ok(WallTime(since.as_microsecond()))
 }
 
 pub fn parse_duration(text: &str) -> Result<Span, String> {
     let duration = text.parse::<jiff::SignedDuration>().ok();
     let duration = duration.and_then(|duration| std::time::Duration::try_from(duration).ok());
-    duration.map(Span::from).ok_or_else(|| "a length of time is written 90s, 10m or 2h".to_owned())
+    duration.map(Span::from).ok_or_else(|| "expected a duration such as 90s, 10m or 2h".to_owned())
 }
 
 pub fn parse_size(text: &str) -> Result<u64, &'static str> {
-    parse_bytes(text).ok_or("a size is written 500MB, 20GB or 1.5TB")
+    parse_bytes(text).ok_or("expected a size such as 500MB, 20GB or 1.5TB")
 }
 
 #[cfg(test)]

@@ -20,14 +20,11 @@ impl Reference {
             None => (text, None),
         };
         let invalid = |reason: &str| {
-            Error::new(
-                Code::Usage,
-                format!("{text:?} is not a reference to a run or a step: {reason}"),
-            )
-            .with_help("RUN, RUN/STEP, RUN/MAP[ITEM], RUN/STEP:ATTEMPT, @latest or @failed")
+            Error::new(Code::Usage, format!("invalid run or step {text:?}: {reason}"))
+                .with_help("RUN, RUN/STEP, RUN/MAP[ITEM], RUN/STEP:ATTEMPT, @latest or @failed")
         };
         if run.is_empty() {
-            return Err(invalid("it names no run"));
+            return Err(invalid("the run ID is missing"));
         }
         let Some(rest) = rest.filter(|rest| !rest.is_empty()) else {
             return Ok(Reference { run: run.to_owned(), path: None, attempt: None });
@@ -41,7 +38,7 @@ impl Reference {
             None => (rest, None),
         };
         let path = parse_step_path(path)
-            .ok_or_else(|| invalid("an item is written [3], with a number"))?;
+            .ok_or_else(|| invalid("expected a numeric item index such as [3]"))?;
         Ok(Reference { run: run.to_owned(), path: Some(path), attempt })
     }
 
@@ -52,18 +49,15 @@ impl Reference {
             None => Ok(reference),
             Some(path) => {
                 let run = &reference.run;
-                Err(Error::new(
-                    Code::Usage,
-                    format!("this command takes a whole run, not a step: {path}"),
-                )
-                .with_help(format!("dagmar {verb} {run}")))
+                Err(Error::new(Code::Usage, format!("expected a run, found the step {path}"))
+                    .with_help(format!("dagmar {verb} {run}")))
             }
         }
     }
 }
 
 /// Finds a worker or a coordinator by its name, or else by a prefix of its id. `ambiguity` is the
-/// middle of the error for several matches, such as "workers are called".
+/// middle of the error for several matches, such as "workers match".
 pub fn find_by_name_or_id<'a, T>(
     members: &'a [T],
     query: &str,
@@ -80,7 +74,7 @@ pub fn find_by_name_or_id<'a, T>(
     }
     let ids: Vec<String> = found.iter().map(|member| id_text(member)[..8].to_owned()).collect();
     Err(Error::new(Code::Ambiguous, format!("{} {ambiguity} {}", ids.len(), sanitize(query)))
-        .with_detail(format!("name one by its id: {}", ids.join(", "))))
+        .with_detail(format!("specify one by ID: {}", ids.join(", "))))
 }
 
 #[cfg(test)]

@@ -82,16 +82,17 @@ fn find_pipeline_file(
     match file {
         Some(file) if file.extension().is_some_and(|it| it == "py") => {
             let name = file.display();
-            let message = format!("{name} is a Python program, and this command reads YAML");
+            let message =
+                format!("{name} is a Python program, but this command expects a YAML pipeline");
             let run = format!("python {}", shell_quote(&file.to_string_lossy()));
             Err(Error::new(Code::Usage, message)
-                .with_help(format!("{run}    if it runs a pipeline of its own"))
-                .with_help(format!("dagmar run -- {run}    runs it as the only step")))
+                .with_help(format!("{run}    if the program runs its own pipeline"))
+                .with_help(format!("dagmar run -- {run}    runs the program as a single step")))
         }
         Some(file) if root.join(file).exists() => Ok(file.to_owned()),
         Some(file) => {
             let name = file.display();
-            let error = Error::new(Code::NoPipelineFile, format!("there is no file {name}"));
+            let error = Error::new(Code::NoPipelineFile, format!("file {name} not found"));
             Err(match similar(root, file) {
                 Some(similar) => {
                     error.with_detail(format!("did you mean {}?", similar.display())).with_help(

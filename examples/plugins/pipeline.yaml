@@ -1,4 +1,4 @@
-# Uses five of the plugins in this folder; docs/extending.md explains them. From here, run:
+# Uses five of the plugins in this directory (see `dagmar help plugins`). Run it from here:
 #
 #     PATH=$PWD:$PATH dagmar run pipeline.yaml -c services.yaml
 steps:

@@ -1,6 +1,6 @@
 """A pipeline as a Python program: `python examples/python/report.py` runs it.
 
-It loads the sales of three cities at the same time, and reports the best one.
+It loads the sales of three cities in parallel, and reports the city with the highest sales.
 """
 
 from dagmar import Map, Pipeline, PythonTask, ShellTask
@@ -23,7 +23,7 @@ pipeline = Pipeline(
             branch=PythonTask("load", load, returns=["sales"]),
         ),
         PythonTask("best", best, returns=["winner"]),
-        ShellTask("tell", 'echo "most was sold in $winner"'),
+        ShellTask("report", 'echo "highest sales: $winner"'),
     ],
     parameters={"cities": ["Oslo", "Bergen", "Rome"]},
 )

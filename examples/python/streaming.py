@@ -1,4 +1,4 @@
-"""Events of a step while it runs: `python examples/python/streaming.py` prints each word."""
+"""Streams events from a running step: `python examples/python/streaming.py` prints each word."""
 
 import asyncio
 

@@ -1,5 +1,5 @@
-//! A pipeline whose steps are functions of this program: it squares numbers, each in a process of
-//! its own, and adds them up.
+//! A pipeline whose steps are Rust functions. It squares each number in a separate process, then
+//! sums the results.
 
 use std::process::ExitCode;
 
@@ -26,7 +26,7 @@ fn square(item: Item) -> Result<Squares<u64>, Failure> {
     Ok(Squares { square })
 }
 
-/// After a map there is a list of what its items have written.
+/// After a map, each output is a list with one value per item.
 fn add(all: Squares<Vec<u64>>) -> Result<Total, Failure> {
     Ok(Total { total: all.square.iter().sum() })
 }
@@ -40,7 +40,7 @@ fn main() -> Result<ExitCode, Failure> {
     let steps = Steps::default()
         .add("each", Step::map("numbers", "number", each))
         .add("add", functions.step("add")?.needs(["each"]))
-        .add("tell", Step::shell("echo \"$total\"").needs(["add"]));
+        .add("report", Step::shell("echo \"$total\"").needs(["add"]));
     let pipeline = Pipeline::new("squares", steps).parameter("numbers", vec![1, 2, 3, 4]);
     let run = pipeline.run()?;
     println!("{} in all: {}", run.id(), run.parameter::<u64>("total")?);

@@ -39,7 +39,7 @@ pub fn archive(
     )?);
     let extras = ArchiveExtras { pipeline: &pipeline, code, logs: Some(&segments), sources };
     let manifest = archive::write(&history, run_log, extras)?;
-    tracing::debug!(run = %live.run(), "its archive is durable");
+    tracing::debug!(run = %live.run(), "archived the run");
     let delivered = run_sinks::deliver(project, live.run());
     let summary = RunSummary::of(&manifest.record, &pipeline);
     index::append(&history, &summary)?;
@@ -47,16 +47,16 @@ pub fn archive(
     let has_output = manifest.logs.iter().any(is_written);
     let lost_output = lost_output.or_else(|| match lost.load(Ordering::Relaxed) {
         0 => None,
-        1 => Some("one attempt's output never reached the disk before its run stopped".to_owned()),
+        1 => Some("the run stopped before the log of 1 attempt was written to disk".to_owned()),
         count => Some(format!(
-            "{count} attempts' output never reached the disk before their run stopped"
+            "the run stopped before the logs of {count} attempts were written to disk"
         )),
     });
     let warnings = [
         delivered.err().map(|error| {
-            format!("the run has ended, but not all of its destinations have it: {error}")
+            format!("the run finished, but was not delivered to all destinations: {error}")
         }),
-        lost_output.map(|reason| format!("some output of its steps is lost: {reason}")),
+        lost_output.map(|reason| format!("some step logs were lost: {reason}")),
     ];
     let ran_in_place = context.code_snapshot.is_none();
     Ok(CompletedRun {
@@ -76,7 +76,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
         if presence != Ok(RunPresence::Interrupted) {
             continue;
         }
-        // A damaged archive is reported when that run is resumed; it must not block other runs.
+        // A corrupt archive is reported when that run is resumed; it must not block other runs.
         let Ok(Some(archive)) = Archive::newest(&history, &run) else { continue };
         let generation = archive.manifest.record.generation;
         // An archive of an earlier generation: the retry was interrupted, and can be resumed.

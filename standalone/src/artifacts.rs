@@ -106,11 +106,11 @@ pub fn check_single_step(
     let Some(((first, _), others)) = files.split_first() else { return Ok(()) };
     let more =
         if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    let message = format!("{}{more} would be replaced by the file of {from}", sanitize(first));
+    let message = format!("{}{more} would be overwritten by artifacts of {from}", sanitize(first));
     Err(Error::new(Code::Usage, message)
-        .with_detail("no run has stored the current content")
-        .with_help("the same with --isolated    runs the step in a copy of the project")
-        .with_help("the same without --from    runs it with the current files"))
+        .with_detail("the current content is not stored in any run")
+        .with_help("rerun with --isolated    runs the step in a copy of the project")
+        .with_help("rerun without --from    runs the step with the current files"))
 }
 
 /// The unsaved files that a task would overwrite with the artifacts among its parameters, each by
@@ -156,10 +156,12 @@ fn is_written_by_step(project: &Project, archive: &Archive, path: &Path) -> Resu
 
 fn edited_error(name: &str, run: &RunId) -> Error {
     let message =
-        format!("{} was edited, and the artifact of {run} would replace it", sanitize(name));
+        format!("{} has local changes that the artifact of {run} would overwrite", sanitize(name));
     let quoted = shell_quote(name);
     Error::new(Code::Usage, message)
-        .with_help(format!("mv {quoted} {quoted}.mine    keeps your version; then try again"))
+        .with_help(format!(
+            "mv {quoted} {quoted}.mine    keeps your version; then rerun the command"
+        ))
         .with_help("dagmar run FILE --step NAME    runs a step with the current files")
 }
 

@@ -103,7 +103,7 @@ impl StandaloneBackend {
         })
     }
 
-    /// Whether a run that still has a live directory has ended. A damaged archive does not count:
+    /// Whether a run that still has a live directory has ended. A corrupt archive does not count:
     /// the live directory can replace it.
     fn is_archived(&self, run: &RunId) -> bool {
         let archive = Archive::newest(&self.project.history(), run).ok().flatten();
@@ -361,7 +361,7 @@ impl WorkerRegistry for StandaloneBackend {
 }
 
 pub fn not_found(run: &RunId) -> Error {
-    Error::new(Code::NotFound, format!("no run {run} here")).with_help("dagmar ls --all")
+    Error::new(Code::NotFound, format!("run {run} not found")).with_help("dagmar ls --all")
 }
 
 pub fn taken_over_error(run: &RunId) -> Error {

@@ -75,7 +75,7 @@ fn ended_archive(directory: &StandaloneBackend, run: &RunId) -> Result<Archive, 
                 .with_help(format!("dagmar wait {run}")))
         }
         Some(RunPresence::Interrupted) => {
-            Err(interrupted_error(run).with_help(format!("dagmar cancel {run}    ends it there")))
+            Err(interrupted_error(run).with_help(format!("dagmar cancel {run}    ends the run")))
         }
         Some(RunPresence::Ended) | None => {
             Archive::newest(&directory.project.history(), run)?.ok_or_else(|| not_found(run))
@@ -101,7 +101,7 @@ fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> 
     ) {
         Ok((snapshot, _)) => snapshot,
         Err(error) => {
-            notices.warn(format!("the bundle lacks the files of the project: {error}"));
+            notices.warn(format!("cannot include the project files in the export: {error}"));
             return Ok(());
         }
     };
@@ -109,7 +109,7 @@ fn attach_working_tree(directory: &StandaloneBackend, archive: &mut Archive) -> 
     let changes =
         InputFiles::of_backend(directory)?.changed_since(archive.run_log()?, Some(snapshot))?;
     for change in changes.iter().take(LISTED_MAX) {
-        notices.info(format!("  changed since: {}", change.name));
+        notices.info(format!("  changed since the run: {}", change.name));
     }
     if let more @ 1.. = changes.len().saturating_sub(LISTED_MAX) {
         notices.info(format!("  and {}", display::format_count(more as u64, "more file")));
@@ -160,7 +160,7 @@ fn write(
         }
         if !missing.is_empty() {
             let count = display::format_count(missing.len() as u64, "file");
-            let mut lines = vec![format!("the export lacks {count} of {run}")];
+            let mut lines = vec![format!("the export is missing {count} of {run}")];
             lines.extend(lost_results(newest, &|blob| !store.contains(blob)));
             directory.notices.warn(lines.join("\n  "));
         }
@@ -210,7 +210,7 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
 pub(crate) fn read_only(file: &str) -> Error {
     let file = shell_quote(file);
     Error::new(Code::Usage, format!("the runs in {file} are read-only"))
-        .with_help(format!("dagmar import {file}    and then try again"))
+        .with_help(format!("dagmar import {file}    then rerun the command"))
 }
 
 fn install(
@@ -224,7 +224,7 @@ fn install(
     unpack(file, staging.path(), catalog)?;
     let runs = staging.path().join(RUNS);
     if !runs.is_dir() {
-        return Err(not_a_bundle(file, &format!("it has no directory `{RUNS}`")));
+        return Err(not_a_bundle(file, &format!("the `{RUNS}` directory is missing")));
     }
     let install = |name: &String| {
         let run = check_run_id(name)?;
@@ -246,7 +246,7 @@ fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<()
         let is_safe = path.components().all(|part| matches!(part, Component::Normal(_)))
             && matches!(entry.header().entry_type(), EntryType::Regular | EntryType::Directory);
         if !is_safe {
-            return Err(not_a_bundle(file, &format!("it has an entry {}", path.display())));
+            return Err(not_a_bundle(file, &format!("unsafe entry {}", path.display())));
         }
         if let Ok(name) = path.strip_prefix(BLOBS) {
             if let Some((writer, blob)) =
@@ -281,7 +281,7 @@ fn add_blob(
 }
 
 fn not_a_bundle(file: &Path, reason: &impl std::fmt::Display) -> Error {
-    Error::new(Code::Damaged, format!("{} holds no run", file.display()))
+    Error::new(Code::Damaged, format!("{} is not a valid run bundle", file.display()))
         .with_detail(reason.to_string())
         .with_help("dagmar export RUN    writes a bundle")
 }
@@ -291,15 +291,18 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
     let history = project.history();
     let run_directory = history.run_directory(run)?;
     if project.live_dir(run).is_dir() && live_directory::presence_of(project, run)?.is_some() {
-        return Err(Error::new(Code::RunIdTaken, format!("a run {run} is live in this directory"))
-            .with_help(format!("dagmar wait {run}    and then import it")));
+        return Err(Error::new(
+            Code::RunIdTaken,
+            format!("a run named {run} is live in this directory"),
+        )
+        .with_help(format!("dagmar wait {run}    then import again")));
     }
     let mut has_new = false;
     for generation in file_names(unpacked)? {
         let (from, to) = (unpacked.join(&generation), run_directory.join(&generation));
         let record = Archive::open_verified(&from)?.manifest.record;
         if record.run_id != *run {
-            return Err(not_a_bundle(&from, &format!("it is the record of {}", record.run_id)));
+            return Err(not_a_bundle(&from, &format!("the record belongs to {}", record.run_id)));
         }
         let to_error = |error| Error::storage("write", &to, &error);
         if !to.exists() {
@@ -332,8 +335,9 @@ fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), E
     if manifest(imported)? == manifest(existing)? {
         return Ok(());
     }
-    let help = format!("dagmar rm {}    and then import again", shell_quote(run.as_str()));
-    Err(Error::new(Code::RunIdTaken, format!("there is another run {run} here")).with_help(help))
+    let help = format!("dagmar rm {}    then import again", shell_quote(run.as_str()));
+    Err(Error::new(Code::RunIdTaken, format!("a different run named {run} already exists"))
+        .with_help(help))
 }
 
 /// The sorted names in a directory.

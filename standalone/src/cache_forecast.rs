@@ -40,7 +40,7 @@ pub(crate) fn cache_hits(
                             (changed, None)
                         }
                         Ok(_) => {
-                            (vec!["no earlier run has a result of this step".to_owned()], None)
+                            (vec!["no earlier run has a result for this step".to_owned()], None)
                         }
                         Err(_) => continue,
                     };

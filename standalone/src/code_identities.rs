@@ -34,7 +34,7 @@ pub fn append(live: &Path, code: &CodeIdentity) -> Result<(), Error> {
     written.map_err(|error| Error::storage("write", &path, &error))
 }
 
-/// Reads all recorded identities, oldest first. Damaged lines are skipped.
+/// Reads all recorded identities, oldest first. Corrupt lines are skipped.
 pub fn read(live: &Path) -> Result<Vec<CodeIdentity>, Error> {
     let bytes = files::read_if_exists(&file_in(live))?.unwrap_or_default();
     let parse = |line: &[u8]| from_json(&serde_json::from_slice(line).ok()?);

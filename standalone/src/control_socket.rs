@@ -38,7 +38,7 @@ impl OwnerSocket {
         let path = live.socket();
         let to_error = |error| Error::storage("listen on", &path, &error);
         let listener = bind(&path).map_err(to_error)?;
-        tracing::debug!(path = %path.display(), "other terminals can ask");
+        tracing::debug!(path = %path.display(), "listening on the control socket");
         let (stop, stopped) = oneshot::channel();
         let socket_path = path.clone();
         let serve = move || {
@@ -97,7 +97,7 @@ async fn accept(
                 }
                 // If the directory is missing, the run is unreachable until it is restored.
                 if let Ok(bound) = bind(&path).and_then(tokio::net::UnixListener::from_std) {
-                    tracing::warn!(path = %path.display(), "the socket was deleted; it is back");
+                    tracing::warn!(path = %path.display(), "recreated the deleted control socket");
                     listener = bound;
                 }
             }
@@ -134,7 +134,7 @@ fn serve(
         };
         tokio::select! {
             result = server => if let Err(error) = result {
-                tracing::warn!(%error, "the owner's socket ended");
+                tracing::warn!(%error, "the control socket failed");
             },
             () = drain_deadline => {}
         }

@@ -1,4 +1,4 @@
-//! Error messages for damaged or missing files of a local run.
+//! Error messages for corrupt or missing files of a local run.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -12,13 +12,13 @@ use dagmar_worker::trial_records::{DamagedWatermark, FILE, watermark_path};
 
 use super::live_directory::LOG;
 
-/// Error for a damaged log. `path` is the file in which the damage was found.
+/// Error for a corrupt log. `path` is the file in which the damage was found.
 pub fn log_error(live_dir: &Path, path: &Path, detail: impl Into<String>) -> Error {
     let run = run_name(live_dir);
-    Error::new(Code::Damaged, format!("the log of {run} is damaged"))
+    Error::new(Code::Damaged, format!("the log of {run} is corrupt"))
         .at(path.display().to_string())
         .with_detail(detail)
-        .with_detail("none of it is used; other runs here are not affected")
+        .with_detail("the log was not loaded; other runs are not affected")
         .with_help(format!(
             "restore {} from a backup, then dagmar resume {run}",
             live_dir.display()
@@ -47,7 +47,7 @@ fn store_error(live_dir: &Path, error: &StoreError) -> Error {
             let holder =
                 pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"));
             Error::new(Code::StillRunning, format!("{holder} has the log of {run} open"))
-                .with_help("try again in a moment")
+                .with_help("wait a moment, then rerun the command")
         }
         StoreError::Io { action, path, source } => Error::storage(action, path, source),
         StoreError::Exists { .. }
@@ -56,12 +56,12 @@ fn store_error(live_dir: &Path, error: &StoreError) -> Error {
     }
 }
 
-/// Error for a damaged store directory, if nothing else is known of the run.
+/// Error for a corrupt store directory, if nothing else is known of the run.
 pub fn store_directory_error(directory: &Path, detail: impl Into<String>) -> Error {
     log_error(directory.parent().unwrap_or(directory), directory, detail)
 }
 
-/// Error for damaged worker records. The run can continue from the log alone.
+/// Error for corrupt worker records. The run can continue from the log alone.
 pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
     let (run, path) = (run_name(live_dir), live_dir.join(FILE));
     if error.kind() != ErrorKind::InvalidData {
@@ -75,26 +75,29 @@ pub fn records_error(live_dir: &Path, error: &std::io::Error) -> Error {
         return newer_version_error(&format!("the worker's records of {run} were"), &path, newer);
     }
     let detail = cause.map_or_else(|| error.to_string(), |cause| format!("a record {cause}"));
-    let error = Error::new(Code::Damaged, format!("the worker's records of {run} are damaged"));
+    let error = Error::new(Code::Damaged, format!("the worker's records of {run} are corrupt"));
     let abandoned = abandoned_records_path(live_dir);
     let command = format!("mv {} {}", quoted_path(&path), quoted_path(&abandoned));
     suggest_abandoning_records(live_dir, error.with_detail(detail), &command)
 }
 
-/// Error for a damaged length file next to the records; the records themselves are intact.
+/// Error for a corrupt length file next to the records; the records themselves are intact.
 fn watermark_error(live_dir: &Path) -> Error {
     let (run, watermark) = (run_name(live_dir), watermark_path(&live_dir.join(FILE)));
-    Error::new(Code::Damaged, format!("a note on the worker's records of {run} is damaged"))
-        .at(watermark.display().to_string())
-        .with_detail("the note holds the length of the records; the records themselves are intact")
-        .with_help(format!("rm {}    then dagmar resume {run}", quoted_path(&watermark)))
+    Error::new(
+        Code::Damaged,
+        format!("the length file for the worker's records of {run} is corrupt"),
+    )
+    .at(watermark.display().to_string())
+    .with_detail("the records themselves are intact")
+    .with_help(format!("rm {}    then dagmar resume {run}", quoted_path(&watermark)))
 }
 
 /// Error for missing records, when the log shows leases of steps that must not run twice.
 pub fn lost_records_error(live_dir: &Path) -> Error {
     let run = run_name(live_dir);
-    let error = Error::new(Code::Damaged, format!("the worker's records of {run} are gone"))
-        .with_detail("steps that must not run twice were leased to it, and may have started");
+    let error = Error::new(Code::Damaged, format!("the worker's records of {run} are missing"))
+        .with_detail("non-idempotent steps were assigned to the worker and may have started");
     suggest_abandoning_records(
         live_dir,
         error,
@@ -111,10 +114,11 @@ pub fn are_records_abandoned(live_dir: &Path) -> bool {
 fn suggest_abandoning_records(live_dir: &Path, error: Error, command: &str) -> Error {
     error
         .at(live_dir.join(FILE).display().to_string())
-        .with_detail("they show which steps had started, and which had just ended")
+        .with_detail("the records track which steps had started or just finished")
         .with_help(format!("{command}    then dagmar resume {}", run_name(live_dir)))
         .with_help(
-            "steps then run again, except those that must not run twice: these fail as unknown",
+            "unfinished steps then rerun, except non-idempotent steps, which fail with an unknown \
+             outcome",
         )
 }
 
@@ -127,7 +131,7 @@ fn abandoned_records_path(live_dir: &Path) -> PathBuf {
 }
 
 fn newer_version_error(subject: &str, path: &Path, detail: &dyn std::fmt::Display) -> Error {
-    Error::new(Code::Newer, format!("{subject} written by a newer dagmar"))
+    Error::new(Code::Newer, format!("{subject} written by a newer version of dagmar"))
         .at(path.display().to_string())
         .with_detail(detail.to_string())
         .with_help("use the version that wrote it, or a newer one")
@@ -135,11 +139,11 @@ fn newer_version_error(subject: &str, path: &Path, detail: &dyn std::fmt::Displa
 
 /// Error for unreadable output of one attempt.
 pub fn output_error(path: &Path, code: Code, error: &dyn std::fmt::Display) -> Error {
-    let error = Error::new(code, "some output cannot be read")
+    let error = Error::new(code, "cannot read some step logs")
         .at(path.display().to_string())
         .with_detail(error.to_string())
         .with_detail(
-            "the output of other steps is on stdout; the state of each step: dagmar show RUN",
+            "the logs of other steps were printed to stdout; for step states, run dagmar show RUN",
         );
     match code {
         Code::Newer => error.with_help("use the version that wrote it, or a newer one"),

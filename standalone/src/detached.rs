@@ -84,7 +84,7 @@ pub(crate) fn spawn(project: &Project, request: Request) -> Result<StartedRun, E
     };
     let to_error = |cause: &dyn std::fmt::Display| {
         Error::new(Code::Internal, format!("the background process failed: {cause}"))
-            .with_help("dagmar run, without --detach, shows why")
+            .with_help("rerun without --detach to see the error")
     };
     match exchange().map_err(|error| to_error(&error))? {
         Response { error: Some(error), .. } => Err(error.into()),
@@ -112,7 +112,10 @@ pub fn accept(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
 
 fn start(directory: &StandaloneBackend) -> Result<StartedRun, Error> {
     let invalid = |cause: &dyn std::fmt::Display| {
-        Error::new(Code::Internal, format!("cannot read the request of the parent: {cause}"))
+        Error::new(
+            Code::Internal,
+            format!("cannot read the request from the parent process: {cause}"),
+        )
     };
     let mut bytes = Vec::new();
     io::stdin().read_to_end(&mut bytes).map_err(|error| invalid(&error))?;

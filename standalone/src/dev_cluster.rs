@@ -76,8 +76,8 @@ pub struct DevCluster(PathBuf);
 
 impl DevCluster {
     pub fn open(directory: &Path) -> Result<DevCluster, Error> {
-        fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
-        ignore_if_empty(directory).map_err(|e| Error::storage("write into", directory, &e))?;
+        fs::create_dir_all(directory).map_err(|e| Error::storage("create", directory, &e))?;
+        ignore_if_empty(directory).map_err(|e| Error::storage("write to", directory, &e))?;
         let absolute = directory.canonicalize();
         Ok(DevCluster(absolute.map_err(|error| Error::storage("find", directory, &error))?))
     }
@@ -89,7 +89,7 @@ impl DevCluster {
     /// The manifest of the last start.
     pub fn manifest(&self) -> Result<DevManifest, Error> {
         self.read_manifest()?.ok_or_else(|| {
-            Error::new(Code::NotFound, format!("there is no cluster in {}", self.0.display()))
+            Error::new(Code::NotFound, format!("no cluster found in {}", self.0.display()))
                 .with_help("dagmar dev --detach")
         })
     }
@@ -99,7 +99,7 @@ impl DevCluster {
         let _lock = self.lock()?;
         let previous = self.read_manifest()?.unwrap_or_default();
         if previous.processes().any(|process| self.is_running(process)) {
-            let message = format!("a cluster runs in {} already", self.0.display());
+            let message = format!("a cluster is already running in {}", self.0.display());
             return Err(Error::new(Code::StillRunning, message).with_help("dagmar dev stop"));
         }
         let mut started = StartedCluster {
@@ -145,7 +145,7 @@ impl DevCluster {
         let mut manifest = self.manifest()?;
         let process = manifest.process(name)?;
         if self.is_running(process) {
-            return Err(Error::new(Code::StillRunning, format!("{name} runs already")));
+            return Err(Error::new(Code::StillRunning, format!("{name} is already running")));
         }
         let (restarted, _) = if process.address.is_empty() {
             self.spawn_worker(name, &manifest.addresses())?
@@ -169,7 +169,7 @@ impl DevCluster {
         let path = self.0.join(MANIFEST);
         let Some(bytes) = files::read_if_exists(&path)? else { return Ok(None) };
         serde_json::from_slice(&bytes).map(Some).map_err(|error| {
-            Error::new(Code::Damaged, "the file of this cluster cannot be read")
+            Error::new(Code::Damaged, "cannot read cluster.json")
                 .at(path.display().to_string())
                 .with_detail(error.to_string())
         })
@@ -304,7 +304,7 @@ impl DevCluster {
         {
             processes.iter().for_each(|process| self.signal(process, signal));
             if let Some(DevProcess { name, .. }) = self.wait_for_exit(processes) {
-                return Err(Error::new(Code::Busy, format!("{name} does not stop"))
+                return Err(Error::new(Code::Busy, format!("{name} did not stop"))
                     .with_help(format!("dagmar dev kill {name}")));
             }
         }
@@ -335,7 +335,7 @@ impl DevCluster {
     fn start_failure(&self, name: &str) -> Error {
         let log = self.0.join(format!("{name}.log"));
         let text = fs::read_to_string(&log).unwrap_or_default();
-        let last = text.lines().last().unwrap_or("it said nothing").to_owned();
+        let last = text.lines().last().unwrap_or("the log is empty").to_owned();
         Error::new(Code::Unreachable, format!("{name} did not start"))
             .at(log.display().to_string())
             .with_detail(last)
@@ -395,7 +395,7 @@ impl DevManifest {
         self.processes().find(|process| process.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.processes().map(|process| &*process.name).collect();
             Error::new(Code::NotFound, format!("the cluster has no process {name:?}"))
-                .with_detail(format!("its processes: {}", names.join(", ")))
+                .with_detail(format!("available processes: {}", names.join(", ")))
         })
     }
 
@@ -414,7 +414,7 @@ fn allocate_addresses(previous: DevManifest, count: usize) -> Result<Vec<String>
     while all.len() < count {
         let free = TcpListener::bind("127.0.0.1:0").and_then(|it| Ok((it.local_addr()?, it)));
         let (address, listener) = free.map_err(|error| {
-            Error::new(Code::Unreachable, "there is no free port").with_detail(error.to_string())
+            Error::new(Code::Unreachable, "cannot find a free port").with_detail(error.to_string())
         })?;
         // Keep each port bound until all are allocated, or one could be returned twice.
         listeners.push(listener);
@@ -436,8 +436,11 @@ fn run_readiness_probe(manifest: &DevManifest) -> Result<(), Error> {
             Ok(_) => {}
         }
     }
-    Err(Error::new(Code::Unreachable, "the cluster started, and no worker ran its first task")
-        .with_detail("the logs of its processes lie beside cluster.json"))
+    Err(Error::new(
+        Code::Unreachable,
+        "the cluster started, but no worker completed the readiness check",
+    )
+    .with_detail("see the process logs next to cluster.json"))
 }
 
 /// A run with one no-op task, which a worker completes without starting a process.

@@ -40,7 +40,7 @@ pub fn ended_run(
     if record.status == RunStatus::Running {
         return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
             .with_help(format!("dagmar wait {run}"))
-            .with_help(format!("dagmar cancel {run}    ends it there")));
+            .with_help(format!("dagmar cancel {run}    ends the run")));
     }
     project.prepare()?;
     let (history, lost) = (project.history(), Arc::<AtomicU64>::default());
@@ -49,7 +49,7 @@ pub fn ended_run(
     if is_new {
         let staging = project.live().join(format!(".fetched-{}", std::process::id()));
         let segments = LogStore::open(&staging);
-        let segments = segments.map_err(|error| Error::storage("make", &staging, &error))?;
+        let segments = segments.map_err(|error| Error::storage("create", &staging, &error))?;
         let query = LogQuery::default();
         let output = OutputCopier {
             fragments: source.logs(run, query)?.into_iter().peekable(),
@@ -76,7 +76,8 @@ pub fn ended_run(
     if (local_record.generation, local_record.submitted_at)
         != (record.generation, record.submitted_at)
     {
-        let message = format!("there is another run {run} here, or it was retried here");
+        let message =
+            format!("a different run named {run} already exists, or {run} was retried locally");
         return Err(Error::new(Code::RunIdTaken, message).with_help(format!("dagmar show {run}")));
     }
     download_run_blobs(source, directory.catalog()?, &archive).map_err(|error| {
@@ -89,7 +90,7 @@ pub fn ended_run(
     }
     if let lost @ 1.. = lost.load(Ordering::Relaxed) {
         let attempts = display::format_count(lost, "attempt");
-        directory.notices.warn(format!("the output of {attempts} is not on the cluster any more"));
+        directory.notices.warn(format!("the logs of {attempts} are no longer on the cluster"));
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ const FLUSH_INTERVAL: Span = Span::from_secs(1);
 const WORKSPACES: &str = "workspaces";
 
 const SUPERVISOR_LOST: &str =
-    "the supervisor process died and its steps with it; steps that may run twice run again";
+    "the supervisor process died and its steps were killed; idempotent steps will run again";
 
 /// Directories of a local run.
 #[derive(Clone)]
@@ -144,7 +144,7 @@ impl EmbeddedCluster {
         log.starts_with_command |= mode == OpenMode::Cancel;
         let identity = identity(&log, live_directory::jobs(&settings.directory));
         let (cpus, incarnation) = (identity.cpu_millis / 1_000, identity.incarnation.number);
-        tracing::debug!(?mode, cpus, incarnation, "its cluster opens");
+        tracing::debug!(?mode, cpus, incarnation, "starting the embedded cluster");
         // The supervisor re-executes this binary, so it does not inherit this process's memory.
         let mut config =
             ExecutorConfig::in_place(settings.directory.clone(), settings.project.clone());
@@ -175,7 +175,7 @@ impl EmbeddedCluster {
         let driver = WorkerDriver::start(identity.clone(), config, stages, wake);
         let driver = driver.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => corruption::records_error(&settings.directory, &error),
-            _ => cannot_start("start its supervisor process", &error),
+            _ => cannot_start("start the supervisor process", &error),
         })?;
         let segments = driver.runner().logs().clone();
         let held = driver.held_fences();
@@ -379,7 +379,7 @@ impl WorkerTransport for InProcessWorker {
                 DriverOutput::Rejected => {}
                 DriverOutput::HostFault(fault) => {
                     let notice = match &fault {
-                        Some(reason) => format!("no step can start now: {reason}; trying again"),
+                        Some(reason) => format!("cannot start steps: {reason}; retrying"),
                         None => "steps can start again".to_owned(),
                     };
                     let _ = self.notices.send(notice);
@@ -445,16 +445,16 @@ impl LogReader for WorkerLogs {
     }
 }
 
-const PROCESS_LIMIT_HINT: &str = "fewer processes of this user, or a higher `ulimit -u`";
+const PROCESS_LIMIT_HINT: &str = "stop some of this user's processes, or raise `ulimit -u`";
 
 fn cannot_start(action: &str, cause: &io::Error) -> Error {
-    let error = Error::new(Code::Storage, format!("this process cannot {action}"))
-        .with_detail(cause.to_string());
+    let error =
+        Error::new(Code::Storage, format!("cannot {action}")).with_detail(cause.to_string());
     match cause.kind() {
         io::ErrorKind::WouldBlock => error.with_help(PROCESS_LIMIT_HINT),
         // The process exited before its first message.
         io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
-            error.with_detail("it ended at once").with_help(PROCESS_LIMIT_HINT)
+            error.with_detail("the process exited immediately").with_help(PROCESS_LIMIT_HINT)
         }
         _ => error,
     }

@@ -59,8 +59,8 @@ pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<LiveR
             return Ok(live);
         }
     }
-    Err(Error::new(Code::RunIdTaken, format!("there is already a run {run}"))
-        .with_help(format!("dagmar show {run}    or another --run-id, or none")))
+    Err(Error::new(Code::RunIdTaken, format!("run {run} already exists"))
+        .with_help(format!("dagmar show {run}    or change or omit --run-id")))
 }
 
 /// Claims the next generation of an archived run. It inherits the output of earlier attempts and
@@ -208,7 +208,9 @@ pub(crate) fn discard_unaccepted(live: LiveRun) -> Error {
         return error;
     }
     Error::new(Code::NotFound, format!("{subject} was never accepted, and none of its steps ran"))
-        .with_detail("its process ended before the graph was on disk; its files are removed now")
+        .with_detail(
+            "the process exited before the submission was saved; its files have been removed",
+        )
         .with_help(help)
 }
 
@@ -284,14 +286,14 @@ fn not_archived(live: &LiveRun, error: Error) -> Error {
     if !live.dir().exists() {
         return error
             .with_detail(format!(
-                "somebody removed that directory while {run} was running: its steps ended as \
-                 shown above, but no record of them is left"
+                "the directory was deleted while {run} was running; the steps finished as shown \
+                 above, but their records are lost"
             ))
-            .with_help("leave .dagmar where it is until its runs have ended");
+            .with_help("do not move or delete .dagmar while runs are in progress");
     }
     error
         .with_detail(format!(
             "{run} has ended and no result is lost, but its archive could not be written"
         ))
-        .with_help(format!("dagmar resume {run}    to write it; no step runs again"))
+        .with_help(format!("dagmar resume {run}    writes the archive without rerunning any step"))
 }

@@ -84,7 +84,7 @@ impl LiveRun {
         sent_marker::check_not_sent(project, run)?;
         let archive = project.history().runs_dir().join(run.as_str()).join(generation.to_string());
         let is_archived = archive.try_exists();
-        let is_archived = is_archived.map_err(|it| Error::storage("look for", &archive, &it))?;
+        let is_archived = is_archived.map_err(|it| Error::storage("access", &archive, &it))?;
         if is_archived || !create_live_dir(&dir)? {
             return Ok(None);
         }
@@ -215,7 +215,7 @@ fn move_dir(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
     let created = to.parent().map_or(Ok(()), fs::create_dir_all);
     if let Err(error) = created.and_then(|()| fs::rename(from, to)) {
-        tracing::warn!("{} is not kept: {error}", from.display());
+        tracing::warn!("cannot keep the checkpoints in {}: {error}", from.display());
     }
 }
 
@@ -224,13 +224,13 @@ fn create_live_dir(dir: &Path) -> Result<bool, Error> {
     match fs::create_dir(dir) {
         Ok(()) => return Ok(true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(Error::storage("make", dir, &error)),
+        Err(error) => return Err(Error::storage("create", dir, &error)),
     }
     if presence_in(dir)?.is_some() {
         return Ok(false);
     }
     remove_dir(dir)?;
-    fs::create_dir(dir).map_err(|error| Error::storage("make", dir, &error))?;
+    fs::create_dir(dir).map_err(|error| Error::storage("create", dir, &error))?;
     Ok(true)
 }
 
@@ -383,7 +383,7 @@ fn lock_run(project: &Project, run: &RunId) -> Result<Option<LiveRun>, Error> {
     }
     let (run, project) = (run.clone(), project.root().to_owned());
     let live = LiveRun { run, project, dir, _lock: lock };
-    tracing::debug!(run = %live.run, "this process owns it");
+    tracing::debug!(run = %live.run, "locked the run");
     let owner = serde_json::json!({
         "run": live.run.as_str(),
         "pid": std::process::id(),
@@ -441,7 +441,7 @@ pub fn remove_stale(project: &Project) -> Result<(), Error> {
 /// Leftovers that cannot be removed, perhaps another user's, must not block other runs.
 fn try_remove_dir(dir: &Path) {
     if let Err(error) = remove_dir(dir) {
-        tracing::warn!(%error, "a leftover stays");
+        tracing::warn!(%error, "cannot remove a stale directory");
     }
 }
 
@@ -471,9 +471,9 @@ fn presence_in(dir: &Path) -> Result<Option<RunPresence>, Error> {
 
 fn parse_owner(dir: &Path, json: &[u8]) -> Result<Owner, Error> {
     let owner: Owner = serde_json::from_slice(json).map_err(|_| {
-        let message = format!("{} does not say who owns the run", dir.join(OWNER).display());
+        let message = format!("{} is corrupt", dir.join(OWNER).display());
         Error::new(Code::Damaged, message)
-            .with_detail("its owner is alive, and cannot be reached without this file")
+            .with_detail("the run's process is alive, but is unreachable without this file")
             .with_help(format!("fuser {}    shows the process", dir.join(LOCK).display()))
     })?;
     Ok(Owner { socket: dir.join(owner.socket), ..owner })

@@ -61,7 +61,7 @@ pub fn with_locations(
         for attempt in nodes.iter_mut().flat_map(|node| &mut node.attempts) {
             if let Some(location) = attempt.log.filter(LogRange::is_truncated) {
                 let located = log_segments::locate(&directory, location.fence);
-                // Damaged segments are reported when the output is read.
+                // Corrupt segments are reported when the output is read.
                 attempt.log = located.unwrap_or(Some(location));
             }
             let Some(location) = &mut attempt.log else { continue };

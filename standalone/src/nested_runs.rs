@@ -10,10 +10,12 @@ use crate::Project;
 /// Refuses to detach a run from a step, whose end would kill it.
 pub fn check_detachable() -> Result<(), Error> {
     let Some(step) = enclosing_step() else { return Ok(()) };
-    let message = format!("--detach does not work inside a step, here {}", step.display_name());
+    let message = format!("--detach cannot be used inside a step ({})", step.display_name());
     Err(Error::new(Code::Usage, message)
-        .with_detail("when a step ends, all of its processes are killed, detached runs too")
-        .with_help("dagmar run, without --detach: the step then waits for the run"))
+        .with_detail(
+            "all processes of a step, including detached runs, are killed when the step ends",
+        )
+        .with_help("rerun without --detach, so that the step waits for the run"))
 }
 
 /// Refuses a run inside a cluster step that is local only by default: its record would be deleted
@@ -26,7 +28,7 @@ pub fn check_not_on_cluster() -> Result<(), Error> {
     Err(Error::new(Code::Usage, message)
         .with_detail("a local run would be deleted with the step's workspace, and leave no record")
         .with_help("`type: dag` runs another pipeline as a part of this run")
-        .with_help("dagmar run --on ADDRESS    submits a run of its own (Python: on=ADDRESS)")
+        .with_help("dagmar run --on ADDRESS    submits a separate run (Python: on=ADDRESS)")
         .with_help("dagmar run --local    runs in the workspace anyway (Python: local=True)"))
 }
 
@@ -70,8 +72,11 @@ pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Error> {
     };
     let mut required = graph.tasks.iter().filter_map(|task| task.mutex.as_deref());
     let Some(name) = required.find(is_held_by_enclosing) else { return Ok(()) };
-    let message = format!("this run would wait for ever for the mutex {}", sanitize(name));
+    let message = format!("this run would deadlock on the mutex {}", sanitize(name));
     Err(Error::new(Code::Usage, message)
-        .with_detail(format!("{} holds it, and waits for this run", enclosing.display_name()))
-        .with_help("another `mutex`, or none, for one of the two steps"))
+        .with_detail(format!(
+            "{} holds the mutex and is waiting for this run",
+            enclosing.display_name()
+        ))
+        .with_help("change or remove `mutex` in one of the two steps"))
 }

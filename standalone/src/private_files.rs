@@ -13,7 +13,7 @@ pub fn make_directory(path: &Path) -> Result<(), Error> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
         created => created,
     };
-    created.map_err(|error| Error::storage("make", path, &error))
+    created.map_err(|error| Error::storage("create", path, &error))
 }
 
 /// Opens a file to append to it, and creates it with mode 0600 if necessary.
@@ -30,7 +30,7 @@ pub fn check_owner(directory: &Path) -> Result<(), Error> {
         let metadata = match metadata {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(Error::storage("look at", directory, &error)),
+            Err(error) => return Err(Error::storage("inspect", directory, &error)),
         };
         let own_uid = rustix::process::geteuid().as_raw();
         if metadata.uid() != own_uid && sudo_caller() != Some(metadata.uid()) {
@@ -46,13 +46,13 @@ pub fn check_owner(directory: &Path) -> Result<(), Error> {
 
 fn foreign_directory(directory: &Path, owner: u32, own_uid: u32) -> Error {
     let message =
-        format!("{} belongs to user {owner}, and you are user {own_uid}", directory.display());
+        format!("{} belongs to user {owner}, but you are user {own_uid}", directory.display());
     Error::new(Code::Forbidden, message)
-        .with_detail("runs of another user are not read, and never continued")
+        .with_detail("Dagmar does not read or resume another user's runs")
         .with_help(format!("sudo -u '#{owner}' dagmar …    to use that user's runs"))
-        .with_help(format!("docker run --user {owner} …    the same in a container"))
+        .with_help(format!("docker run --user {owner} …    to do so in a container"))
         .with_help(format!(
-            "export DAGMAR_DIR=.dagmar-{own_uid}    for runs of your own in a shared directory"
+            "export DAGMAR_DIR=.dagmar-{own_uid}    for your own runs in a shared directory"
         ))
 }
 

@@ -30,7 +30,7 @@ pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
         let results = sinks.into_iter().chain([store_copies::write(project, archive, run)]);
         let errors: Vec<Error> = results.filter_map(Result::err).collect();
         for error in &errors {
-            tracing::warn!(run = %run.record.run_id, %error, "not delivered");
+            tracing::warn!(run = %run.record.run_id, %error, "cannot deliver the run");
         }
         errors.into_iter().next().map_or(Ok(()), Err)
     })
@@ -62,7 +62,7 @@ fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
         fs::create_dir_all(&undelivered)
             .and_then(|()| fs::write(undelivered.join(run.record.run_id.as_str()), ""))
             .map_err(|error| Error::storage("write", &undelivered, &error))?;
-        return Err(error.with_detail("the next run that reaches this store adds it"));
+        return Err(error.with_detail("delivery is retried when the next run reaches this store"));
     }
     for entry in fs::read_dir(&undelivered).into_iter().flatten().flatten() {
         let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else { continue };

@@ -123,9 +123,15 @@ impl Transfer<'_> {
         if generations.any(|local| identity(local) == identity(&remote)) {
             return Ok(());
         }
-        Err(Error::new(Code::RunIdTaken, format!("{cluster} has a run {run} that is not this one"))
-            .with_detail("it is another run, or this one has continued there")
-            .with_help(format!("dagmar show {run} --on {cluster}")))
+        Err(Error::new(
+            Code::RunIdTaken,
+            format!("a different run named {run} already exists on {cluster}"),
+        )
+        .with_detail(
+            "either the ID is taken by an unrelated run, or this run has already continued \
+             there",
+        )
+        .with_help(format!("dagmar show {run} --on {cluster}")))
     }
 }
 

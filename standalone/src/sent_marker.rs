@@ -18,12 +18,14 @@ pub fn check_not_sent(project: &Project, run: &RunId) -> Result<(), Error> {
     let Some(cluster) = cluster_of(project, run)? else { return Ok(()) };
     let marker = shell_quote(&marker_path(project, run).to_string_lossy());
     Err(Error::new(Code::RunIdTaken, format!("{run} was sent to {cluster}"))
-        .with_detail("steps that have run there would run a second time")
+        .with_detail("continuing locally would repeat steps that ran on the cluster")
         .with_help(format!("dagmar show {run} --on {cluster}"))
         .with_help(format!(
-            "dagmar import {run} --on {cluster}    brings the run back when it has ended"
+            "dagmar import {run} --on {cluster}    downloads the run once it has finished"
         ))
-        .with_help(format!("rm {marker}    if the run is lost there, and its steps may run again")))
+        .with_help(format!(
+            "rm {marker}    if the cluster lost the run and its steps are safe to repeat"
+        )))
 }
 
 /// The cluster that has a later generation of a run than this directory.

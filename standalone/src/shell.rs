@@ -88,9 +88,9 @@ impl StepShell {
             self.choose_snapshot(directory)?;
         }
         let live = foreground::claim(&directory.project, &run_names::generate(), true)?;
-        directory.notices.info(format!(
-            "type `{STEP_COMMAND}` to run the command of the step, and `exit` to leave"
-        ));
+        directory
+            .notices
+            .info(format!("type `{STEP_COMMAND}` to run the step's command, or `exit` to leave"));
         live.record_terminal(Some(&spawn_shell(&live, directory.notices.clone())?))?;
         let submission = Submission { run: live.run().clone(), ..self.submission };
         let command = FirstCommand::Launch(Box::new(RunLaunch { submission, import: None }));
@@ -102,15 +102,16 @@ impl StepShell {
         let Submission { run, context, graph, .. } = &mut self.submission;
         code_snapshots::use_recorded(directory, run, context)?;
         if context.code_snapshot.is_some() {
-            notices.info(format!("a copy of the project as {run} had it; it goes when you leave"));
+            notices.info(format!("using a temporary copy of the code snapshot of {run}"));
             return Ok(());
         }
         let step = shell_quote(&format!("{run}/{}", format_step_path(&self.path)));
-        let help = format!("dagmar shell --in-place {step}    starts it in this directory");
+        let help = format!("dagmar shell --in-place {step}    starts the shell in this directory");
         let uploaded = code_snapshot::upload(&*directory.service(), project.dir(), graph, notices);
         context.code_snapshot = Some(uploaded.map_err(|error| error.with_help(help))?.0);
         notices.info(format!(
-            "a copy of today's files, as {run} kept none; it goes when you leave (--in-place: no copy)"
+            "using a temporary copy of the current files, as {run} has no code snapshot \
+             (--in-place skips the copy)"
         ));
         Ok(())
     }
@@ -119,7 +120,7 @@ impl StepShell {
 /// Creates the directory to which the step writes its environment, then starts the shell.
 fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
     let dir = live.dir().join(SHELL_DIR);
-    let to_error = |error| Error::storage("make", &dir, &error);
+    let to_error = |error| Error::storage("create", &dir, &error);
     fs::create_dir(&dir).map_err(to_error)?;
     let shared = dir.clone();
     let wait = move || {
@@ -128,7 +129,7 @@ fn spawn_shell(live: &LiveRun, notices: Notices) -> Result<PathBuf, Error> {
             std::thread::sleep(POLL_INTERVAL);
         }
         if let Err(error) = run_shell(&shared) {
-            notices.warn(format!("no shell for this step: {error}"));
+            notices.warn(format!("cannot start a shell for this step: {error}"));
         }
         // If the directory is gone, nobody waits for this.
         let _ = fs::write(shared.join("end"), "");

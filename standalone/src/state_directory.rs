@@ -14,8 +14,11 @@ pub fn check(project: &Project) -> Result<(), Error> {
     let state = project.state_dir();
     let name = shell_quote(&state.file_name().unwrap_or_default().to_string_lossy());
     if git::tracks(project.root(), state) {
-        return Err(Error::new(Code::Forbidden, format!("git tracks {name}"))
-            .with_detail("Dagmar executes and deletes what it finds there, so it must be your own")
+        return Err(Error::new(Code::Forbidden, format!("{name} is tracked by git"))
+            .with_detail(
+                "Dagmar executes and deletes files in its state directory, so it must not come \
+                 from a repository",
+            )
             .with_help(format!("git rm -r {name}    if it came with the repository"))
             .with_help(format!("git rm -r --cached {name}    if you added it yourself")));
     }
@@ -25,7 +28,8 @@ pub fn check(project: &Project) -> Result<(), Error> {
     // Users may keep the whole directory on another disk.
     let is_empty = fs::read_dir(state).is_ok_and(|mut entries| entries.next().is_none());
     if !is_empty && !project.history().index_path().is_file() {
-        let message = format!("{name} is a symbolic link, and its target is no state directory");
+        let message =
+            format!("{name} is a symbolic link to something other than a state directory");
         return Err(Error::new(Code::Forbidden, message)
             .with_detail("Dagmar deletes files in its state directory")
             .with_help(format!("rm {name}    removes only the link"))

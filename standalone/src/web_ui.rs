@@ -50,7 +50,7 @@ impl UiServer {
         let listen_error = |error: std::io::Error| {
             Error::new(Code::Unreachable, format!("cannot listen on {address}"))
                 .with_detail(describe_io_error(&error))
-                .with_help("dagmar ui    without --port, on a free one")
+                .with_help("dagmar ui    without --port, uses a free port")
         };
         let listener = runtime.block_on(TcpListener::bind(address)).map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
@@ -97,10 +97,11 @@ impl UiBackend for Client {
                     Err(error) => Err(error),
                 };
                 response.map(|it| it.map(axum::body::Body::new)).unwrap_or_else(|error| {
-                    let error = Error::new(Code::Unreachable, "the coordinator does not answer")
+                    let error = Error::new(Code::Unreachable, "the coordinator is not responding")
                         .with_detail(error.to_string())
                         .with_detail(
-                            "its runs go on once it is back; the page tries again by itself",
+                            "runs continue when the coordinator is back; the web UI reconnects \
+                             automatically",
                         );
                     to_status(&error).into_http::<Body>().map(axum::body::Body::new).into_response()
                 })
@@ -131,10 +132,10 @@ async fn authorize(
     let error = if is_authenticated {
         Error::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", sanitize(path)))
             .with_detail("it serves only the methods that the web UI calls")
-            .with_help("the same call at a coordinator")
+            .with_help("send the request to a coordinator instead")
     } else {
-        Error::new(Code::Forbidden, "the call carries no valid token")
-            .with_help("the whole address that `dagmar ui` has printed")
+        Error::new(Code::Forbidden, "missing or invalid token")
+            .with_help("open the full URL printed by `dagmar ui`")
     };
     json::error_response(&error).map(axum::body::Body::new)
 }

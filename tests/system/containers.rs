@@ -153,7 +153,7 @@ fn check_retagged_image(engine: &Engine) {
     sh("docker tag tools:1 app");
     dagmar("run --run-id old");
     dagmar("run --run-id same");
-    assert_eq!(dagmar("why --cache same/a").out, "same/a  took the result of old/a\n");
+    assert_eq!(dagmar("why --cache same/a").out, "same/a  cache hit: reused the result of old/a\n");
     assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  keeps its result\n");
     sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
     assert_eq!(dagmar("run --dry-run --use-cached old").out, "a  runs: image app\n");

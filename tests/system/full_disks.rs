@@ -26,7 +26,7 @@ steps:
     project.remove(".dagmar/filler");
     let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{resumed:?}");
-    assert!(resumed.err.contains("some output of its steps is lost"), "{resumed:?}");
+    assert!(resumed.err.contains("some step logs were lost"), "{resumed:?}");
     let logs = project.dagmar(&["logs", "r"]);
     assert_eq!((logs.code, logs.err.as_str()), (Some(0), ""));
     assert!(logs.out.contains("of output dropped\n"), "the loss is reported");

@@ -20,7 +20,7 @@ fn write(project: &TestProject, name: &str, text: &str) {
 #[track_caller]
 fn assert_refused(output: &CommandOutput) {
     assert_eq!(output.code, Some(4), "{output:?}");
-    assert!(output.err.contains("git tracks .dagmar"), "{output:?}");
+    assert!(output.err.contains(".dagmar is tracked by git"), "{output:?}");
 }
 
 #[test]
@@ -60,13 +60,16 @@ fn untracked_credential_files_are_not_uploaded() {
     };
     let (files, warning) = uploaded("without-git");
     assert_eq!(files, "./pipeline.yaml\n");
-    assert!(warning.contains("left out: .aws, .env, .netrc, keys/id_rsa, test.env\n"), "{warning}");
+    assert!(
+        warning.contains("code snapshot: .aws, .env, .netrc, keys/id_rsa, test.env\n"),
+        "{warning}"
+    );
     git(project, &["init", "-q"]);
     git(project, &["add", "test.env"]);
     let (files, warning) = uploaded("with-git");
     assert_eq!(files, "./.env.example\n./pipeline.yaml\n./test.env\n");
     assert!(
-        warning.contains("left out: .aws/credentials, .env, .netrc, keys/id_rsa\n"),
+        warning.contains("code snapshot: .aws/credentials, .env, .netrc, keys/id_rsa\n"),
         "{warning}"
     );
 }

@@ -55,7 +55,7 @@ impl Cluster {
         let output =
             self.on_coordinator_host(&format!("dagmar token create {role} --token-file c/token"));
         assert_eq!(output.code, Some(0), "{output:?}");
-        assert!(output.err.contains("within the next hour; it works once"), "{output:?}");
+        assert!(output.err.contains("within the next hour; it can be used once"), "{output:?}");
         output.out.trim().to_owned()
     }
 
@@ -94,14 +94,14 @@ fn clients_without_a_certificate_are_rejected() {
     let ls = format!("dagmar ls --on {FIRST}");
     assert_fails_with(
         || cluster.on_other_host(&ls),
-        "there is no certificate for 10.77.0.1:7420",
+        "no certificate found for 10.77.0.1:7420",
         "dagmar token create",
     );
     // The token of the coordinator's machine is of no use elsewhere.
     let stolen = format!("{ls} --token-file c/token");
     assert_fails_with(
         || cluster.on_other_host(&stolen),
-        "there is no certificate",
+        "no certificate found",
         "dagmar token create",
     );
     // A plaintext request gets only an error message.
@@ -139,7 +139,7 @@ fn a_certificate_is_renewed_in_time_or_refused_with_a_message() {
     assert_eq!(ls().code, Some(0));
     assert!(valid_from().0 > before.0 + 39 * DAY, "renewed after a month");
     reissue_certificate(&cluster, |now| WallTime(now.0 - 400 * DAY));
-    assert_fails_with(ls, "the certificate ended at", "dagmar token create");
+    assert_fails_with(ls, "the certificate expired at", "dagmar token create");
     reissue_certificate(&cluster, |now| WallTime(now.0 + DAY));
     // The clock of the coordinator was ahead when it signed, or has gone back since.
     assert_eq!(ls().code, Some(0));
@@ -205,14 +205,14 @@ fn a_wrong_address_and_a_foreign_token_get_clear_errors() {
     let unreachable = line.replace(FIRST, "10.77.0.99");
     assert_fails_with(
         || cluster.on_other_host(&unreachable),
-        "no coordinator answers at 10.77.0.99:7420",
-        "serves",
+        "cannot connect to a coordinator at 10.77.0.99:7420",
+        "check the address",
     );
     let wrong = line.replace(":7420", ":7421");
     assert_fails_with(
         || cluster.on_other_host(&wrong),
-        "no coordinator answers at 10.77.0.1:7421",
-        "serves",
+        "cannot connect to a coordinator at 10.77.0.1:7421",
+        "check the address",
     );
     let other = CertificateAuthority::open(&cluster.project.path("")).expect("another cluster");
     let until = WallTime(clock::wall().0 + 60_000_000);

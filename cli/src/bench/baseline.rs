@@ -63,7 +63,7 @@ pub fn xargs(tasks: u32, threads: usize) -> anyhow::Result<Option<Timed>> {
     drop(input);
     let status = child.wait().context("waiting for xargs")?;
     if !status.success() {
-        bail!("xargs ended with {status}");
+        bail!("xargs failed: {status}");
     }
     Ok(Some(Timed { count: tasks, wall: started_at.elapsed(), cpu: cpu.elapsed() }))
 }

@@ -44,7 +44,7 @@ pub fn measure(session: &Session, arguments: &BenchArguments) -> anyhow::Result<
 
     let succeeded = cluster.summary(&run)?.counts.succeeded;
     if succeeded < nodes {
-        bail!("{succeeded} of {nodes} nodes succeeded");
+        bail!("{succeeded} of {nodes} steps succeeded");
     }
     let is_chain = arguments.shape == Shape::Chain;
     let hops = if is_chain { hops_of(cluster.run_log(&run)?)? } else { Vec::new() };
@@ -95,5 +95,5 @@ fn wait(cluster: &dyn RunService, run: &RunId) -> anyhow::Result<()> {
         }
     }
     let error = Error::new(Code::Unreachable, format!("lost the connection during {run}"));
-    Err(error.with_help(format!("dagmar cancel {run}    and measure again")).into())
+    Err(error.with_help(format!("dagmar cancel {run}    then rerun the benchmark")).into())
 }

@@ -38,19 +38,20 @@ const COMMITS: usize = 100;
 
 #[derive(Clone, Debug, Args)]
 pub struct BenchArguments {
-    /// The shape of the graph
+    /// Shape of the graph
     #[arg(long, value_enum, default_value_t = Shape::Wide)]
     pub shape: Shape,
-    /// The number of tasks
+    /// Number of tasks
     #[arg(long, default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=4_000_000))]
     pub tasks: u32,
-    /// The work of each task
+    /// What each task runs
     #[arg(long, value_enum, default_value_t = BenchFunction::Noop)]
     pub function: BenchFunction,
-    /// Submit a second run of this many stubs and time the hops of the chain meanwhile
+    /// Measure chain latency while a second run with this many stub steps executes
     #[arg(long, value_name = "STUBS", value_parser = clap::value_parser!(u32).range(1..=4_000_000))]
     pub beside: Option<u32>,
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
@@ -59,7 +60,7 @@ pub struct BenchArguments {
 pub enum Shape {
     /// All tasks at once
     Wide,
-    /// One task after the other
+    /// One task at a time
     Chain,
     /// Layers of 1,000, each task with 3 parents
     Layers,
@@ -69,13 +70,13 @@ pub enum Shape {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum BenchFunction {
-    /// No process: the worker itself answers
+    /// No process: the worker completes the task immediately
     Noop,
     /// A process: /bin/true
     True,
-    /// The same through a shell: sh -c /bin/true
+    /// A process started by a shell: sh -c /bin/true
     ShTrue,
-    /// No task: the node ends inside the state machine
+    /// No task: the coordinator completes the step
     Stub,
 }
 
@@ -99,7 +100,7 @@ fn print_report(
     measure: impl FnOnce() -> anyhow::Result<BenchReport>,
 ) -> Result<(), Error> {
     if arguments.beside.is_some() && arguments.shape != Shape::Chain {
-        let error = Error::new(Code::Usage, "a run beside it is timed by the hops of a chain");
+        let error = Error::new(Code::Usage, "--beside requires --shape chain");
         return Err(error.with_help("dagmar bench --shape chain --beside STUBS"));
     }
     let printed = measure().and_then(|report| {
@@ -107,7 +108,7 @@ fn print_report(
             OutputFormat::Json => format!("{}\n", serde_json::to_string_pretty(&report)?),
             OutputFormat::Table => report.to_text(),
         };
-        std::io::stdout().write_all(text.as_bytes()).context("writing the figures")
+        std::io::stdout().write_all(text.as_bytes()).context("cannot write the benchmark results")
     });
     printed.map_err(|error| {
         error.downcast().unwrap_or_else(|error: anyhow::Error| {
@@ -240,7 +241,7 @@ fn measure_embedded(
     let run = embedded.runs().submit(submission)?;
     let id = run.clone();
     let number = handle.read(move |state| state.find_run(&id).map(|view| view.number()))?;
-    let number = number.context("the bench's run is not there")?;
+    let number = number.context("benchmark run not found")?;
     wait_until_ready(&handle, number)?;
     let (submitted, (memory_ready, _)) = (started_at.elapsed(), resident());
     let runs = embedded.runs();
@@ -249,7 +250,7 @@ fn measure_embedded(
     let status = wait_for_end(&handle, &watched, number)?;
     let wall = started_at.elapsed();
     if status != RunStatus::Succeeded {
-        bail!("the bench's run ended {status:?}");
+        bail!("the benchmark run ended with status {status:?}");
     }
     check_succeeded(&handle, number, nodes)?;
     let (_, memory_peak) = resident();
@@ -257,7 +258,7 @@ fn measure_embedded(
     let hops = if is_chain { hops_of(runs.run_log(&run)?)? } else { Vec::new() };
     let concurrent_hops = match background.map(JoinHandle::join) {
         None => None,
-        Some(Err(_)) => bail!("the submission beside the chain broke"),
+        Some(Err(_)) => bail!("the second submission failed"),
         Some(Ok((started_at, run))) => {
             let other = runs.run_log(&run?)?.record;
             Some(concurrent_hops(&hops, started_at, &other)?)
@@ -265,7 +266,7 @@ fn measure_embedded(
     };
     embedded.stop();
     if let Some(reason) = embedded.failure() {
-        bail!("the engine broke: {reason}");
+        bail!("the engine failed: {reason}");
     }
     drop(embedded);
     Ok(Measured {
@@ -299,7 +300,7 @@ fn submission_of_stubs(stubs: u32) -> Submission {
 fn wait_until_ready(handle: &DriverHandle, number: RunNo) -> anyhow::Result<()> {
     loop {
         let counts = handle.read(move |state| state.run(number).map(|run| run.counts()))?;
-        let counts = counts.context("the bench's run has left the state")?;
+        let counts = counts.context("the benchmark run is no longer live")?;
         if counts.active + counts.ended() > 0 {
             return Ok(());
         }
@@ -309,9 +310,9 @@ fn wait_until_ready(handle: &DriverHandle, number: RunNo) -> anyhow::Result<()> 
 /// Fails unless at least `nodes` nodes succeeded.
 fn check_succeeded(handle: &DriverHandle, number: RunNo, nodes: u64) -> anyhow::Result<()> {
     let counts = handle.read(move |state| state.run(number).map(|run| run.counts()))?;
-    let counts = counts.context("the bench's run has left the state")?;
+    let counts = counts.context("the benchmark run is no longer live")?;
     if counts.succeeded < nodes {
-        bail!("{} of {nodes} nodes succeeded", counts.succeeded);
+        bail!("{} of {nodes} steps succeeded", counts.succeeded);
     }
     Ok(())
 }
@@ -322,7 +323,7 @@ fn wait_for_end(
     number: RunNo,
 ) -> anyhow::Result<RunStatus> {
     loop {
-        match watched.recv().context("the engine stopped during the bench")? {
+        match watched.recv().context("the engine stopped during the benchmark")? {
             WatchItem::Event(RunEvent::RunEnded { run, status, .. }) if run == number => {
                 return Ok(status);
             }
@@ -330,7 +331,7 @@ fn wait_for_end(
             WatchItem::Reset { .. } => {
                 // Events were dropped, perhaps the end of the run among them.
                 let status = handle.read(move |state| state.run(number).map(|run| run.status()));
-                match status?.context("the bench's run has left the state")? {
+                match status?.context("the benchmark run is no longer live")? {
                     RunStatus::Running => {}
                     status => return Ok(status),
                 }
@@ -360,15 +361,15 @@ fn concurrent_hops(
 ) -> anyhow::Result<ConcurrentHops> {
     let unmeasurable = |reason, help| Error::new(Code::Usage, reason).with_help(help);
     let ended = other.ended_at.ok_or_else(|| {
-        unmeasurable("the chain ended before the run beside it", "the same with more --tasks")
+        unmeasurable("the chain finished before the second run", "increase --tasks")
     })?;
     let during = hops.iter().filter(|(at, _)| (started_at..=ended).contains(at));
     let mut times: Vec<Duration> = during.map(|(_, duration)| *duration).collect();
     let mut hop = |quantile| {
         quantile_ms(&mut times, quantile).ok_or_else(|| {
             unmeasurable(
-                "the run beside the chain ended before one hop did",
-                "the same with a larger --beside",
+                "the second run finished before the first hop of the chain",
+                "increase --beside",
             )
         })
     };

@@ -119,30 +119,30 @@ impl BenchReport {
     /// Renders at most 80 columns.
     pub fn to_text(&self) -> String {
         let mut text = format!(
-            "{} of {} × {}, durable, on {} cpus\n",
+            "{} of {} × {}, durable, on {} CPUs\n",
             self.shape, self.tasks, self.function, self.cpus
         );
         let mut line = |name: &str, value: String| text.push_str(&format!("  {name:<18}{value}\n"));
-        line("trials", format!("{:.0}/s in {:.3} s", self.trials_per_s, self.wall_s));
+        line("attempts", format!("{:.0}/s in {:.3} s", self.trials_per_s, self.wall_s));
         if let Some(ClusterReport { workers, run_id }) = &self.cluster {
             line("cluster", format!("{}, run {run_id}", format_count(*workers as u64, "worker")));
         }
         let mut ready = format!("after {:.3} s", self.submitted_s);
         if let Some(local) = &self.local {
-            line("cpu a trial", format!("{:.1} µs, all processes", local.cpu_us_per_trial));
-            ready += &format!(", {:.0} bytes a node", local.bytes_per_node);
+            line("CPU per attempt", format!("{:.1} µs, all processes", local.cpu_us_per_trial));
+            ready += &format!(", {:.0} bytes per step", local.bytes_per_node);
         }
-        line("first trial ready", ready);
+        line("first step ready", ready);
         if let (Some(p50), Some(p99)) = (self.hop_p50_ms, self.hop_p99_ms) {
             line("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99"));
         }
         if let Some(beside) = &self.beside {
             let ConcurrentHops { took_s, hops, hop_p50_ms, hop_p99_ms, hop_most_ms } = beside;
-            line("stubs beside it", format!("submitted and ended in {took_s:.3} s"));
+            line("second run", format!("submitted and finished in {took_s:.3} s"));
             line(
-                "hop beside them",
+                "hop under load",
                 format!(
-                    "{hop_p50_ms:.2} ms p50, {hop_p99_ms:.2} p99, {hop_most_ms:.2} most of {hops}"
+                    "{hop_p50_ms:.2} ms p50, {hop_p99_ms:.2} p99, {hop_most_ms:.2} max of {hops}"
                 ),
             );
         }
@@ -152,7 +152,7 @@ impl BenchReport {
             format!("{:.2} ms p50, {:.2} ms p99", local.commit_p50_ms, local.commit_p99_ms),
         );
         line("bare append", format!("{:.2} ms p50", local.compared.append_p50_ms));
-        line("memory grew by", format!("{:.1} MiB", local.memory_growth_mib));
+        line("memory growth", format!("{:.1} MiB", local.memory_growth_mib));
         let baselines = [
             ("bare spawn loop", local.compared.spawn_loop, local.compared.to_spawn_loop),
             ("xargs", local.compared.xargs, local.compared.to_xargs),

@@ -31,38 +31,38 @@ pub struct TokenArguments {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum TokenAction {
-    /// Print the line with which one worker or one person joins the cluster, or a program's token
+    /// Create a join token for a worker or a user, or an API token
     Create {
-        /// worker, viewer, submitter, operator or admin
+        /// Role to grant: worker, viewer, submitter, operator or admin
         #[arg(value_parser = parse_role)]
         role: Role,
-        /// Make a token for this program, which shows it with each call as `authorization: Bearer`
+        /// Create an API token for this client, to be sent as `authorization: Bearer TOKEN`
         #[arg(long = "for", value_name = "PROGRAM")]
         program: Option<String>,
-        /// How long a program can use its token
+        /// Number of days until the API token expires
         #[arg(long, requires = "program", default_value_t = 90)]
         #[arg(value_parser = clap::value_parser!(u64).range(1..=366))]
         days: u64,
-        /// How long the token can be used to join
+        /// Number of hours until the join token expires
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=720))]
         #[arg(conflicts_with = "program")]
         hours: u64,
-        /// How many can join with it
+        /// Maximum number of times the join token can be used
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         #[arg(conflicts_with = "program")]
         uses: u32,
-        /// Print the token and nothing else
+        /// Print only the token
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Remove a member or a program: its certificates and tokens are void, its streams closed
+    /// Revoke the certificates and tokens of a worker, user or API client, and disconnect it
     Revoke {
-        /// The name in its certificate or its token, such as anna@laptop
+        /// Name in the certificate or token, such as anna@laptop
         name: String,
-        /// NAME is the name or the id of a worker
+        /// Treat NAME as a worker name or ID
         #[arg(long, conflicts_with = "client")]
         worker: bool,
-        /// NAME is a person or a program, although a worker has the same name
+        /// Treat NAME as a user or API client, even if a worker has the same name
         #[arg(long)]
         client: bool,
     },
@@ -76,26 +76,30 @@ pub struct ContextArguments {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ContextAction {
-    /// Join a cluster with the token in --token-file, and give it a name for `--on`
+    /// Join a cluster with the token in --token-file, and save it as a context for --on
     Add {
+        /// Name of the new context
         name: String,
-        /// A coordinator: HOST or HOST:PORT; several with commas between them
+        /// Coordinator addresses (HOST or HOST:PORT), separated by commas
         address: String,
-        /// Your name in the cluster; by default user and host
+        /// Your user name in the cluster [default: USER@HOST]
         #[arg(long = "as", value_name = "NAME")]
         member: Option<String>,
     },
-    /// List the clusters that you have joined
+    /// List saved contexts
     #[command(visible_alias = "list")]
     Ls,
-    /// Forget a cluster, and delete its certificate
+    /// Remove a context and delete its certificate
     #[command(visible_alias = "remove")]
-    Rm { name: String },
+    Rm {
+        /// Name of the context
+        name: String,
+    },
 }
 
 fn parse_role(text: &str) -> Result<Role, String> {
     let role = Role::parse(text).filter(|role| *role != Role::Peer);
-    role.ok_or_else(|| "one of worker, viewer, submitter, operator, admin".to_owned())
+    role.ok_or_else(|| "expected worker, viewer, submitter, operator or admin".to_owned())
 }
 
 /// Requests a token from the coordinator at `on`, or by default from the one on this machine.
@@ -114,9 +118,10 @@ pub fn token(
             print_line(created.token)?;
             if !quiet {
                 session.hint(&format!(
-                    "{program} shows it with each call for {days} days: authorization: Bearer TOKEN"
+                    "valid for {days} days; {program} must send it as `authorization: Bearer \
+                     TOKEN`"
                 ));
-                session.hint(&format!("dagmar token revoke {program} ends that"));
+                session.hint(&format!("to revoke it: dagmar token revoke {program}"));
             }
             return Ok(Exit::Success);
         }
@@ -125,10 +130,12 @@ pub fn token(
             let workers = if *is_client { Vec::new() } else { client.workers()? };
             let worker = worker_to_revoke(&workers, name, *worker)?;
             client.remove_member(worker.as_ref().unwrap_or(name))?;
-            print_line(format!("no certificate and no token of {name} is valid any more"))?;
+            print_line(format!("revoked all certificates and tokens of {name}"))?;
             if worker.is_none() {
-                session
-                    .hint("the cluster keeps no list of people, so check how the name is spelled");
+                session.hint(
+                    "check the spelling: the cluster has no list of users to verify the name \
+                     against",
+                );
             }
             return Ok(Exit::Success);
         }
@@ -141,9 +148,9 @@ pub fn token(
     // Unless it is loopback, an address that works from here also works from other hosts.
     let address = if address.is_loopback() { created.address } else { address.to_string() };
     if address.is_empty() {
-        return Err(Error::new(Code::Forbidden, "the coordinator serves its own machine only")
-            .with_detail("a token is for another machine; here, none is needed")
-            .with_help("coordinator --listen 0.0.0.0:7420    serves other machines, too")
+        return Err(Error::new(Code::Forbidden, "the coordinator only accepts local connections")
+            .with_detail("join tokens are only needed on other machines")
+            .with_help("coordinator --listen 0.0.0.0:7420    accepts remote connections")
             .into());
     }
     let join = match role {
@@ -154,7 +161,7 @@ pub fn token(
     let within = if *hours == 1 { "hour".to_owned() } else { format!("{hours} hours") };
     let times = if *uses == 1 { "once".to_owned() } else { format!("{uses} times") };
     session.hint(&format!(
-        "type this line on the other machine within the next {within}; it works {times}"
+        "run this command on the other machine within the next {within}; it can be used {times}"
     ));
     Ok(Exit::Success)
 }
@@ -174,10 +181,14 @@ fn worker_to_revoke(
         Err(error) if error.code == Code::NotFound => Ok(None),
         _ => {
             let name = shell_quote(name);
-            let message = format!("{name} names a worker, and may also be a person or a program");
+            let message = format!(
+                "{name} is ambiguous: it matches a worker, and may also be a user or API client"
+            );
             Err(Error::new(Code::Ambiguous, message)
                 .with_help(format!("dagmar token revoke --worker {name}"))
-                .with_help(format!("dagmar token revoke --client {name}    for the others")))
+                .with_help(format!(
+                    "dagmar token revoke --client {name}    for a user or API client"
+                )))
         }
     }
 }
@@ -214,13 +225,13 @@ fn add(
     let endpoints = AddressList::parse(address)?;
     let path = contexts::path_for(name)?;
     let no_token = || {
-        Error::new(Code::Forbidden, "a cluster is joined with a token")
+        Error::new(Code::Forbidden, "a join token is required to join a cluster")
             .with_help("dagmar token create submitter    on the coordinator's machine")
     };
     let file = connection::explicit_token_file(token_file).ok_or_else(no_token)?;
     let token = JoinToken::parse(&connection::read_token_text(&file)?).ok_or_else(no_token)??;
     if token.role() == Some(Role::Worker) {
-        return Err(Error::new(Code::Forbidden, "this token is for a worker, not for a person")
+        return Err(Error::new(Code::Forbidden, "this is a worker token, not a user token")
             .with_help(format!("dagmar worker --join {endpoints} --token-file FILE"))
             .with_help("dagmar token create submitter    on the coordinator's machine")
             .into());
@@ -231,7 +242,7 @@ fn add(
     discover_coordinators(&endpoints, &path);
     let role = MemberCertificate::read(&path)?.claims.member.map(|member| member.role);
     let role = role.map_or("member", Role::as_str);
-    print_line(format!("joined {endpoints} as {member}, {role}"))?;
+    print_line(format!("joined {endpoints} as {member} ({role})"))?;
     session.hint(&format!("try: dagmar ls --on {}", shell_quote(name)));
     Ok(Exit::Success)
 }
@@ -245,7 +256,7 @@ fn discover_coordinators(endpoints: &AddressList, path: &Path) {
         MemberCertificate::save_addresses(path, endpoints)
     });
     if let Err(error) = result {
-        tracing::warn!("the other coordinators are not known: {error}");
+        tracing::warn!("cannot discover the other coordinators: {error}");
     }
 }
 
@@ -269,6 +280,6 @@ fn list() -> CommandResult {
 }
 
 fn no_context(name: &str) -> Error {
-    Error::new(Code::NotFound, format!("you have joined no cluster \"{}\"", sanitize(name)))
+    Error::new(Code::NotFound, format!("context \"{}\" not found", sanitize(name)))
         .with_help("dagmar context ls")
 }

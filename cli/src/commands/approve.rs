@@ -10,13 +10,13 @@ use crate::session::{Session, print_line, user_name};
 
 #[derive(Clone, Debug, Args)]
 pub struct ApproveArguments {
-    /// The step, such as etl-42/deploy; only the run, if no other step of it waits for an approval
+    /// Step to approve, such as etl-42/deploy. RUN is enough if only one step is awaiting approval
     #[arg(value_name = "RUN/STEP", add = crate::completion::runs())]
     pub step: String,
-    /// Refuse: the step fails
+    /// Refuse the approval, which fails the step
     #[arg(long)]
     pub refuse: bool,
-    /// Kept in the run log, with your name
+    /// Comment to record in the run log with your user name
     #[arg(short, long, default_value_t, hide_default_value = true)]
     pub message: String,
 }
@@ -32,6 +32,6 @@ pub fn execute(session: &Session, arguments: &ApproveArguments) -> CommandResult
     };
     let path = session.service.approve(&run, &approval)?;
     let verdict = if arguments.refuse { "refused" } else { "approved" };
-    print_line(format!("{run}/{} is {verdict}", format_step_path(&path)))?;
+    print_line(format!("{verdict} {run}/{}", format_step_path(&path)))?;
     Ok(Exit::Success)
 }

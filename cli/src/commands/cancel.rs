@@ -11,10 +11,10 @@ use crate::session::{Session, default_cancel_reason, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct CancelArguments {
-    /// The run: a name, the beginning of one, or @latest
+    /// Run to cancel: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
     pub run: String,
-    /// Kept in the run log
+    /// Reason to record in the run log
     #[arg(long)]
     pub reason: Option<String>,
 }

@@ -26,26 +26,27 @@ const DAY: Span = Span(24 * 3_600 * 1_000_000);
 pub struct CatalogArguments {
     #[command(subcommand)]
     pub action: CatalogAction,
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum CatalogAction {
-    /// Show which steps produced a file, from which inputs, and which steps used it
+    /// Show the steps that produced and consumed an artifact, and its inputs
     Lineage {
-        /// A file in this directory, RUN:FILE, or a prefix of a SHA-256
+        /// Local file, RUN:FILE, or SHA-256 prefix
         file: String,
     },
-    /// Print the local paths of artifacts, after downloading those of a cluster
+    /// Print the local paths of artifacts, downloading them if necessary
     Path {
-        /// RUN:FILE, or a whole SHA-256
+        /// Artifacts, each as RUN:FILE or a full SHA-256
         #[arg(required = true)]
         files: Vec<String>,
     },
     /// Delete files that no run references
     Gc {
-        /// The grace period: newer files are kept
+        /// Only delete files older than this duration
         #[arg(long, value_name = "TIME", value_parser = parse_grace_period, default_value = "8d")]
         older_than: Span,
         /// Count the files without deleting them
@@ -55,7 +56,7 @@ pub enum CatalogAction {
 }
 
 fn parse_grace_period(text: &str) -> Result<Span, &'static str> {
-    Span::parse_with_unit(text).ok_or("a length of time is written 90s, 10m, 2h or 8d")
+    Span::parse_with_unit(text).ok_or("expected a duration such as 90s, 10m, 2h or 8d")
 }
 
 pub fn execute(session: &Session, arguments: &CatalogArguments) -> CommandResult {
@@ -85,8 +86,8 @@ fn lineage(session: &Session, file: &str, output: OutputFormat) -> Result<(), Fa
     runs.reverse();
     let first = runs.iter().find_map(|run| run.producers.first()?.artifact.as_ref());
     let artifact = first.ok_or_else(|| {
-        Error::new(Code::NotFound, format!("no run here has produced {file}"))
-            .with_detail("only files that steps store with `catalog: {put: …}` are known")
+        Error::new(Code::NotFound, format!("no run produced {file}"))
+            .with_detail("lineage is only recorded for artifacts stored with `catalog: {put: …}`")
     })?;
     if omitted > 0 {
         session.notices().warn(format!("{} not shown", format_count(omitted, "more step")));
@@ -103,7 +104,7 @@ fn lineage(session: &Session, file: &str, output: OutputFormat) -> Result<(), Fa
             let inputs = Vec::from_iter(BTreeSet::from_iter(inputs)).join(", ");
             let from = if inputs.is_empty() { "" } else { "  from " };
             let step = step_name(&producer.step);
-            writeln!(out, "  made by {}/{step}{from}{}", run.run_id, escaped(&inputs))?;
+            writeln!(out, "  produced by {}/{step}{from}{}", run.run_id, escaped(&inputs))?;
         }
     }
     for run in &runs {
@@ -144,8 +145,11 @@ fn sha256_of(session: &Session, argument: &str) -> Result<String, Error> {
 fn paths(session: &Session, files: &[String], output: OutputFormat) -> Result<(), Failure> {
     let digest = |file: &String| {
         Digest::from_hex(&sha256_of(session, file)?).ok_or_else(|| {
-            Error::new(Code::Usage, format!("{file} is neither RUN:FILE nor a SHA-256"))
-                .with_help("dagmar catalog path RUN:FILE")
+            Error::new(
+                Code::Usage,
+                format!("invalid artifact {file}: expected RUN:FILE or a SHA-256"),
+            )
+            .with_help("dagmar catalog path RUN:FILE")
         })
     };
     let blobs = files.iter().map(digest).collect::<Result<Vec<Digest>, Error>>()?;
@@ -172,7 +176,9 @@ fn collect_garbage(
         session.service.collect_garbage(request)?;
     if let added @ 1.. = span(&added_grace_period.unwrap_or_default()).0 {
         let days = format_count(added / DAY.0, "day");
-        session.hint(&format!("files stay {days} longer: a shared store does not record each use"));
+        session.hint(&format!(
+            "files are kept {days} longer because a shared store does not record every use"
+        ));
     }
     let verb = if dry_run { "would remove" } else { "removed" };
     match output {

@@ -32,41 +32,42 @@ pub struct ClusterArguments {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ClusterAction {
-    /// Say who leads, and how much there is to do
+    /// Show the leader and the number of workers, runs and steps
     Status,
     /// List the coordinators
     #[command(visible_alias = "ls")]
     Members {
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
         output: OutputFormat,
     },
-    /// Let another coordinator lead, before you stop the one that does
+    /// Transfer leadership to another coordinator
     Transfer {
-        /// Address of the coordinator, or the beginning of its id
+        /// Address or ID prefix of the coordinator
         to: String,
     },
-    /// Wait for the vote of a new coordinator; if it has not joined yet, say how to start it
+    /// Wait for a new coordinator to become a voter, or print how to start it
     Add {
-        /// Address of the new coordinator, HOST:PORT
+        /// Address of the new coordinator (HOST:PORT)
         new: String,
     },
-    /// Remove a coordinator that will not come back
+    /// Permanently remove a coordinator
     #[command(visible_alias = "rm")]
     Remove {
-        /// Address of the coordinator, or the beginning of its id
+        /// Address or ID prefix of the coordinator
         member: String,
     },
-    /// Replace a coordinator whose host is gone for good by another one
+    /// Replace a coordinator whose host is permanently lost
     Replace {
-        /// Address of the old coordinator, or the beginning of its id
+        /// Address or ID prefix of the old coordinator
         old: String,
-        /// Address of the new one; nothing changes until that one has joined
+        /// Address of the new coordinator, which must have joined already
         #[arg(long, value_name = "ADDRESS")]
         by: Option<String>,
     },
-    /// Write all live runs to a file, for `coordinator restore`
+    /// Back up all live runs to a file for `coordinator restore`
     Backup {
-        /// The new file
+        /// Backup file to create
         file: PathBuf,
     },
 }
@@ -87,7 +88,10 @@ pub fn execute(
             print_json(&members.iter().map(to_json).collect())?;
         }
         ClusterAction::Members { output: OutputFormat::Table } if members.is_empty() => {
-            session.hint("this coordinator is alone: dagmar help coordinator, --members");
+            session.hint(
+                "this cluster has a single coordinator; to add more, see `dagmar help \
+                 high-availability`",
+            );
         }
         ClusterAction::Members { output: OutputFormat::Table } => {
             print_lines(coordinators::table(&members, &session.out))?;
@@ -95,13 +99,13 @@ pub fn execute(
         ClusterAction::Transfer { to } => {
             let member = find_member(&members, to)?;
             client.transfer_leadership(member.replica_id)?;
-            print_line(format!("{} leads now", member.address))?;
+            print_line(format!("{} is now the leader", member.address))?;
         }
         ClusterAction::Add { new } => {
             let new = find_new_member(&members, members.iter().collect(), new)?;
             let new = wait_until_voter(&client, new)?
                 .ok_or_else(|| not_a_voter_error(format!("{} has joined", new.address)))?;
-            print_line(format!("{} is one of {} coordinators", new.address, members.len()))?;
+            print_line(format!("{} is now one of {} coordinators", new.address, members.len()))?;
         }
         ClusterAction::Remove { member: named } => {
             let member = find_member(&members, named)?;
@@ -112,7 +116,7 @@ pub fn execute(
             client.remove_coordinator(member.replica_id)?;
             // A coordinator that never answered has no address.
             let name = if member.address.is_empty() { named } else { &member.address };
-            print_line(format!("{name} is removed"))?;
+            print_line(format!("removed {name}"))?;
         }
         ClusterAction::Replace { old, by } => {
             print_line(replace(&client, &members, old, by.as_deref())?)?;
@@ -126,7 +130,7 @@ pub fn execute(
             let backup = client.backup(&mut |data| new.write_all(data));
             backup.inspect_err(|_| _ = std::fs::remove_file(file))?;
             new.sync_all().map_err(write_error)?;
-            print_line(format!("all live runs are in {}", file.display()))?;
+            print_line(format!("backed up all live runs to {}", file.display()))?;
         }
     }
 
@@ -142,28 +146,28 @@ fn replace(
 ) -> Result<String, Error> {
     let old = find_member(members, old)?;
     if old.is_reachable {
-        return Err(Error::new(Code::Busy, format!("{} still runs", old.address))
-            .with_help("stop it, then the same again"));
+        return Err(Error::new(Code::Busy, format!("{} is still running", old.address))
+            .with_help("stop that coordinator, then rerun the command"));
     }
     let remaining: Vec<_> =
         members.iter().filter(|member| member.replica_id != old.replica_id).collect();
     let named = by.map(|by| find_new_member(members, remaining.clone(), by)).transpose()?;
     client.remove_coordinator(old.replica_id)?;
-    let removed = format!("{} is removed", old.address);
+    let removed = format!("removed {}", old.address);
     let learner = remaining.iter().copied().find(|it| !it.is_voter && it.is_reachable);
     if let Some(new) = named.or(learner) {
         let new = wait_until_voter(client, new)?.ok_or_else(|| not_a_voter_error(removed))?;
         return Ok(format!("{} has replaced {}", new.address, old.address));
     }
     let all: Vec<&str> = remaining.iter().map(|member| &*member.address).collect();
-    let message = format!("{removed}; the coordinators are {}", all.join(", "));
+    let message = format!("{removed}; remaining coordinators: {}", all.join(", "));
     // With an odd number of members, the new one became a voter before this command.
     if remaining.len().is_multiple_of(2)
         && let Some(Coordinator { peer_address, .. }) = remaining.iter().find(|it| it.is_reachable)
     {
         return Ok(format!(
-            "{message}\ncopy the authority to the new host, and start there: coordinator join \
-             {peer_address} --data DIR --listen ADDRESS --store URL"
+            "{message}\ncopy the certificate authority to the new host, then run there: \
+             coordinator join {peer_address} --data DIR --listen ADDRESS --store URL"
         ));
     }
     Ok(message)
@@ -180,15 +184,15 @@ fn find_new_member<'a>(
             return error;
         }
         if members.is_empty() {
-            return Error::new(Code::Usage, "this coordinator is alone")
-                .with_detail("it needs --members and --store for others beside it")
-                .with_help("dagmar help cluster.md    says how one becomes three");
+            return Error::new(Code::Usage, "this coordinator is not configured for replication")
+                .with_detail("start it with --members and --store to add more coordinators")
+                .with_help("dagmar help high-availability");
         }
         let members = remaining.iter().map(|member| &*member.peer_address).chain([new]);
         let members = members.collect::<Vec<_>>().join(",");
         Error::new(Code::NotFound, format!("{new} has not joined yet")).with_help(format!(
-            "coordinator --members {members} …    on {new}, with an empty --data but for the \
-             authority of the others"
+            "coordinator --members {members} …    on {new}, with only the cluster's certificate \
+             authority in --data"
         ))
     })
 }
@@ -208,8 +212,8 @@ fn wait_until_voter(client: &Client, new: &Coordinator) -> Result<Option<Coordin
 }
 
 fn not_a_voter_error(progress: String) -> Error {
-    Error::new(Code::Busy, format!("{progress}, and the new coordinator has no vote yet"))
-        .with_detail("it gets one by itself when it has caught up")
+    Error::new(Code::Busy, format!("{progress}, but the new coordinator is not a voter yet"))
+        .with_detail("it becomes a voter automatically after catching up")
         .with_help("dagmar cluster members")
 }
 
@@ -217,17 +221,17 @@ fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>,
     let status = client.status()?;
     let leader = members.iter().find(|member| member.is_leader);
     let reachable = members.iter().filter(|member| member.is_reachable).count();
-    let mut lines = vec![format!("cluster {} with dagmar {}", status.cluster_id, status.version)];
+    let mut lines = vec![format!("cluster {} (dagmar {})", status.cluster_id, status.version)];
     if let Some(leader) = leader {
         lines.push(format!(
-            "{} leads; {reachable} of {} coordinators run",
+            "{} is the leader; {reachable} of {} coordinators reachable",
             leader.address,
             members.len()
         ));
     }
     let disconnected = match status.disconnected_worker_count {
         0 => String::new(),
-        disconnected => format!(", and {disconnected} away"),
+        disconnected => format!(", {disconnected} disconnected"),
     };
     lines.push(format!(
         "{} ready{disconnected}",
@@ -235,7 +239,7 @@ fn status_lines(client: &Client, members: &[Coordinator]) -> Result<Vec<String>,
     ));
     let (runs, steps) = (status.live_run_count, status.lease_count);
     lines.push(format!(
-        "{} live, {} with workers",
+        "{} live, {} assigned to workers",
         format_count(runs, "run"),
         format_count(steps, "step")
     ));
@@ -248,8 +252,8 @@ fn find_member<'a>(members: &'a [Coordinator], query: &str) -> Result<&'a Coordi
         let host = member.address.rsplit_once(':').map(|(host, _)| host);
         member.address == query || member.peer_address == query || host == Some(query)
     };
-    find_by_name_or_id(members, query, has_name, id_text, "coordinators are at")?.ok_or_else(|| {
-        Error::new(Code::NotFound, format!("there is no coordinator {}", sanitize(query)))
+    find_by_name_or_id(members, query, has_name, id_text, "coordinators match")?.ok_or_else(|| {
+        Error::new(Code::NotFound, format!("coordinator {} not found", sanitize(query)))
             .with_help("dagmar cluster members")
     })
 }

@@ -18,15 +18,15 @@ use crate::source;
 
 #[derive(Clone, Debug, Args)]
 pub struct CompileArguments {
-    /// The pipeline, or `-` for one on stdin; without it pipeline.yaml or pipeline.yml
+    /// Pipeline file, or `-` for stdin [default: pipeline.yaml or pipeline.yml]
     pub file: Option<PathBuf>,
-    /// The form of the file
-    #[arg(long, value_name = "FORM", value_enum, default_value_t = CompileTarget::Graph)]
+    /// Output format
+    #[arg(long, value_name = "FORMAT", value_enum, default_value_t = CompileTarget::Graph)]
     pub to: CompileTarget,
-    /// The file to write; for workflows, the configuration can name it
+    /// Output file. For Argo and Step Functions, defaults to the file set in the configuration
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
-    /// A file that selects services, such as the stores of files and run logs
+    /// Configuration file for the executor, catalog, run log store and other services
     #[arg(short, long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Print the JSON Schema of pipeline files, for editors
@@ -37,11 +37,11 @@ pub struct CompileArguments {
 /// The form in which a pipeline is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum CompileTarget {
-    /// The checked graph, which `dagmar run` runs
+    /// Compiled graph for `dagmar run`
     Graph,
-    /// A workflow for Argo, with the image and the store that a configuration names
+    /// Argo workflow, using the image and store from the configuration
     Argo,
-    /// A state machine for AWS Step Functions, likewise
+    /// AWS Step Functions state machine, using the settings from the configuration
     StepFunctions,
 }
 
@@ -66,7 +66,7 @@ pub fn execute(session: &Session, arguments: &CompileArguments) -> CommandResult
         }
         (CompileTarget::Graph, Some(output)) => output,
         (CompileTarget::Graph, None) => {
-            return Err(Error::new(Code::Usage, "`--to graph` needs a file to write")
+            return Err(Error::new(Code::Usage, "`--to graph` requires --output")
                 .with_help("dagmar compile FILE --output report.graph")
                 .into());
         }

@@ -17,6 +17,7 @@ const COMPLETE_VARIABLE: &str = "DAGMAR_COMPLETE";
 const NAME: &str = "dagmar";
 #[derive(Clone, Debug, Args)]
 pub struct CompletionArguments {
+    /// Shell to generate the script for
     #[arg(value_enum)]
     pub shell: ShellChoice,
 }
@@ -40,7 +41,7 @@ impl ShellChoice {
 
 #[derive(Clone, Debug, Args)]
 pub struct ManArguments {
-    /// The directory for the pages, such as ~/.local/share/man/man1
+    /// Output directory, such as ~/.local/share/man/man1
     pub directory: PathBuf,
 }
 
@@ -58,9 +59,9 @@ pub fn complete_if_requested() {
 pub fn execute(arguments: &CompletionArguments) -> CommandResult {
     let shells = Shells::builtins();
     let name = arguments.shell.name();
-    let shell = shells.completer(name).ok_or_else(|| {
-        Error::new(Code::Internal, format!("this program knows nothing about {name}"))
-    })?;
+    let shell = shells
+        .completer(name)
+        .ok_or_else(|| Error::new(Code::Internal, format!("unsupported shell {name}")))?;
     let mut out = stdout();
     shell.write_registration(COMPLETE_VARIABLE, NAME, NAME, NAME, &mut out)?;
     out.flush()?;
@@ -70,10 +71,12 @@ pub fn execute(arguments: &CompletionArguments) -> CommandResult {
 /// Writes the manual pages of all commands into a directory.
 pub fn man(session: &Session, arguments: &ManArguments) -> CommandResult {
     let directory = session.project.root().join(&arguments.directory);
-    let to_error = |error| Error::storage("write into", &directory, &error);
+    let to_error = |error| Error::storage("write to", &directory, &error);
     std::fs::create_dir_all(&directory).map_err(to_error)?;
     clap_mangen::generate_to(Arguments::command(), &directory).map_err(to_error)?;
-    session
-        .hint(&format!("man -M looks in DIR/man1; one page: man {}/dagmar.1", directory.display()));
+    session.hint(&format!(
+        "`man -M DIR` searches DIR/man1; to view a page directly: man {}/dagmar.1",
+        directory.display()
+    ));
     Ok(Exit::Success)
 }

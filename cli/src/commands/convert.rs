@@ -15,10 +15,10 @@ use crate::session::{Session, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct ConvertArguments {
-    /// Pipelines, configurations and Python programs
+    /// Pipelines, configuration files and Python programs to convert
     #[arg(required = true)]
     pub files: Vec<PathBuf>,
-    /// A directory for the new files; without it, the command only says what would change
+    /// Write the converted files to this directory. If omitted, only report the changes
     #[arg(short, long, value_name = "DIRECTORY")]
     pub output: Option<PathBuf>,
 }
@@ -56,7 +56,7 @@ pub fn execute(session: &Session, arguments: &ConvertArguments) -> CommandResult
     }
     out.flush()?;
     if arguments.output.is_none() {
-        session.hint("nothing is written; -o DIRECTORY writes the new files there");
+        session.hint("no files were written; use -o DIRECTORY to write the converted files");
     }
     Ok(exit)
 }
@@ -87,19 +87,19 @@ fn targets(dir: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
 
 fn directory_error(path: &Path) -> Error {
     let dir = shell_quote(&path.to_string_lossy());
-    Error::new(Code::Usage, format!("{dir} is a folder, and `convert` takes files"))
+    Error::new(Code::Usage, format!("{dir} is a directory, but `convert` expects files"))
         .with_help(format!("dagmar convert $(find {dir} -name '*.py' -o -name '*.y*ml')"))
 }
 
 fn exists_error(target: &Path) -> Error {
-    Error::new(Code::Storage, format!("{} is there already", target.display()))
+    Error::new(Code::Storage, format!("{} already exists", target.display()))
         .with_help("-o with a new directory")
 }
 
 /// Writes a new file; never overwrites.
 fn write(path: &Path, text: &str) -> Result<(), Error> {
     let dir = path.parent().unwrap_or(path);
-    std::fs::create_dir_all(dir).map_err(|error| Error::storage("make", dir, &error))?;
+    std::fs::create_dir_all(dir).map_err(|error| Error::storage("create", dir, &error))?;
     let new = OpenOptions::new().write(true).create_new(true).open(path);
     let written = new.and_then(|mut new| new.write_all(text.as_bytes()));
     written.map_err(|error| match error.kind() {

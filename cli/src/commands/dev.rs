@@ -16,16 +16,16 @@ use crate::session::{Session, print_line};
 #[derive(Clone, Debug, Args)]
 #[command(args_conflicts_with_subcommands = false)]
 pub struct DevArguments {
-    /// Coordinators; with three, one may die at any time
+    /// Number of coordinators. Three tolerate the failure of one
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
     pub nodes: u32,
-    /// Worker processes
+    /// Number of workers
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub workers: u32,
-    /// Directory of the cluster; .dagmar/dev unless given
+    /// Data directory of the cluster [default: .dagmar/dev]
     #[arg(long, global = true, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Return when the cluster is ready, and leave it running
+    /// Run the cluster in the background, and return once it is ready
     #[arg(long)]
     pub detach: bool,
     #[command(subcommand)]
@@ -36,16 +36,20 @@ pub struct DevArguments {
 pub enum DevAction {
     /// Send a signal to one process
     Kill {
-        /// A name from cluster.json, such as worker-1, or `leader`
+        /// Process name from cluster.json, such as worker-1, or `leader`
         name: String,
+        /// Signal to send: KILL, TERM, STOP, CONT, INT or HUP
         #[arg(long, default_value = "KILL", value_parser = signal)]
         signal: Signal,
     },
-    /// Start a process again that has ended
-    Start { name: String },
-    /// Stop all processes; their data is kept
+    /// Restart a stopped process
+    Start {
+        /// Process name from cluster.json, such as worker-1
+        name: String,
+    },
+    /// Stop all processes and keep their data
     Stop,
-    /// Print variables with which other commands find this cluster
+    /// Print the environment variables for connecting to this cluster
     Env,
 }
 
@@ -59,14 +63,14 @@ pub fn execute(session: &Session, arguments: &DevArguments) -> CommandResult {
     let Some(action) = &arguments.action else { return start(session, &cluster, arguments) };
     print_line(match action {
         DevAction::Kill { name, signal } => {
-            format!("{} got {}", cluster.kill(name, *signal)?.name, name_of(*signal))
+            format!("sent {} to {}", name_of(*signal), cluster.kill(name, *signal)?.name)
         }
         DevAction::Start { name } => {
-            format!("{name} runs as process {}", cluster.restart(name)?.pid)
+            format!("started {name} as process {}", cluster.restart(name)?.pid)
         }
         DevAction::Stop => {
             cluster.stop()?;
-            format!("stopped; its runs are kept in {}", cluster.path().display())
+            format!("stopped the cluster; its runs are kept in {}", cluster.path().display())
         }
         DevAction::Env => {
             let manifest = cluster.manifest()?;
@@ -86,12 +90,15 @@ fn start(session: &Session, cluster: &DevCluster, arguments: &DevArguments) -> C
     let workers = format_count(started.manifest.workers.len() as u64, "worker");
     let seconds = start.elapsed().as_secs_f64();
     print_line(format!("ready in {seconds:.1}s: {coordinators}, {workers}"))?;
-    session.hint(&format!("use it in another terminal: eval \"$({})\"", command("env", arguments)));
+    session.hint(&format!(
+        "to connect from another terminal: eval \"$({})\"",
+        command("env", arguments)
+    ));
     if arguments.detach {
-        session.hint(&format!("stop it: {}", command("stop", arguments)));
+        session.hint(&format!("to stop: {}", command("stop", arguments)));
         return Ok(Exit::Success);
     }
-    session.hint("stop it: Ctrl-C");
+    session.hint("to stop: Ctrl-C");
     started.run_until_interrupted()?;
     Ok(Exit::Success)
 }
@@ -126,6 +133,6 @@ pub fn signal(text: &str) -> Result<Signal, String> {
     let found = SIGNALS.iter().find(|(known, _)| *known == name);
     found.map(|(_, signal)| *signal).ok_or_else(|| {
         let names: Vec<&str> = SIGNALS.iter().map(|(name, _)| *name).collect();
-        format!("one of {}", names.join(", "))
+        format!("expected one of {}", names.join(", "))
     })
 }

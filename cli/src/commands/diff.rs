@@ -18,12 +18,13 @@ const STEPS_MAX: u32 = 20;
 
 #[derive(Clone, Debug, Args)]
 pub struct DiffArguments {
-    /// A run: its name, the beginning of one, or @latest
+    /// First run: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
     pub one: String,
-    /// The run to compare it with
+    /// Second run
     #[arg(add = crate::completion::runs())]
     pub other: String,
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
@@ -50,12 +51,12 @@ fn write_text(out: &mut impl Write, runs: &str, diff: &v1::DiffRunsResponse) -> 
         Some(first) => writeln!(out, "{runs} first differ in {}", step_name(&first.path))?,
     }
     if !diff.causes.is_empty() {
-        writeln!(out, "\nbefore any step ran")?;
+        writeln!(out, "\ndifferences before the first step")?;
         diff.causes.iter().try_for_each(|cause| writeln!(out, "{}", line(cause)))?;
     } else if !diff.steps.is_empty() {
         let reason =
-            "its result varies from run to run,\nor it read something that Dagmar does not see";
-        writeln!(out, "\nno difference is known before that step: {reason}")?;
+            "the step is not deterministic,\nor it read an input that Dagmar does not track";
+        writeln!(out, "\nno earlier difference found: {reason}")?;
     }
     for step in &diff.steps {
         writeln!(out, "\n{}", step_name(&step.path))?;

@@ -27,6 +27,7 @@ type Check = Result<String, Error>;
 
 #[derive(Clone, Debug, Args)]
 pub struct DoctorArguments {
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
@@ -34,7 +35,7 @@ pub struct DoctorArguments {
 /// Also checks a cluster if the command line or the environment names one.
 pub fn execute(session: &Session, cluster: Option<&Client>, output: OutputFormat) -> CommandResult {
     let mut checks = vec![
-        ("program", Ok(format!("dagmar {}", env!("CARGO_PKG_VERSION")))),
+        ("version", Ok(format!("dagmar {}", env!("CARGO_PKG_VERSION")))),
         ("directory", directory(session)),
         ("runs", runs(session)),
         ("open files", open_files()),
@@ -76,8 +77,8 @@ fn directory(session: &Session) -> Check {
     let summary = format!("{} free", format_bytes(free));
     if free < FREE_BYTES_MIN {
         return Err(Error::new(Code::Storage, format!("only {summary}"))
-            .with_detail("a run is interrupted when its disk is full")
-            .with_help("free some space on this disk"));
+            .with_detail("runs are interrupted when the disk is full")
+            .with_help("free up disk space"));
     }
     Ok(summary)
 }
@@ -88,7 +89,7 @@ fn runs(session: &Session) -> Check {
         let count = format_count(damage.len() as u64, "run");
         return Err(Error::new(Code::Damaged, format!("{count} cannot be read"))
             .with_detail(first)
-            .with_help("dagmar ls    lists all of them"));
+            .with_help("dagmar ls    lists the unreadable runs"));
     }
     let (runs, _) = list_runs(&*session.directory.service(), Default::default(), usize::MAX)?;
     let interrupted: Vec<_> =
@@ -105,8 +106,8 @@ fn open_files() -> Check {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     match limit {
         Some(limit) if limit < OPEN_FILES_MIN => {
-            Err(Error::new(Code::Busy, format!("at most {limit}"))
-                .with_detail("each running step needs some")
+            Err(Error::new(Code::Busy, format!("the limit of {limit} is too low"))
+                .with_detail("each running step needs several file descriptors")
                 .with_help(format!("ulimit -n {OPEN_FILES_MIN}")))
         }
         Some(limit) => Ok(format!("up to {limit}")),
@@ -120,7 +121,7 @@ fn python() -> Check {
     let version = output.ok().filter(|it| it.status.success()).map(|it| it.stdout);
     Ok(match version {
         Some(version) => String::from_utf8_lossy(&version).trim().to_owned(),
-        None => "no python3; only Python steps need it".to_owned(),
+        None => "python3 not found (only required for Python steps)".to_owned(),
     })
 }
 
@@ -128,17 +129,22 @@ fn cluster_status(cluster: &Client) -> Check {
     let status = cluster.status()?;
     let own_version = env!("CARGO_PKG_VERSION");
     if status.version != own_version {
-        let message =
-            format!("the coordinator has version {}, this program {own_version}", status.version);
-        return Err(Error::new(Code::Newer, message).with_help("update the older one"));
+        let message = format!(
+            "version mismatch: the coordinator is {}, this client is {own_version}",
+            status.version
+        );
+        return Err(Error::new(Code::Newer, message).with_help("upgrade the older of the two"));
     }
     let (ready, disconnected) = (status.ready_worker_count, status.disconnected_worker_count);
     let live_runs = status.live_run_count;
     if ready == 0 {
         return Err(Error::new(Code::Unreachable, "no worker is connected")
-            .with_detail(format!("{} wait", format_count(live_runs, "run")))
+            .with_detail(format!("{} waiting", format_count(live_runs, "run")))
             .with_help("dagmar worker --join ADDRESS"));
     }
     let workers = format_count(ready.into(), "worker");
-    Ok(format!("{workers} connected, {disconnected} away, {}", format_count(live_runs, "live run")))
+    Ok(format!(
+        "{workers} connected, {disconnected} disconnected, {}",
+        format_count(live_runs, "live run")
+    ))
 }

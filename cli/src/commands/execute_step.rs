@@ -20,34 +20,33 @@ use crate::session::Session;
 
 #[derive(Clone, Debug, Args)]
 pub struct ExecuteStepArguments {
-    /// The dot path of the step; without it, the run ends: closing steps run, and its archive is
-    /// written
+    /// Dot path of the step. If omitted, run the finalizers and archive the run
     pub step: Option<String>,
-    /// Run nothing, and write the numbers of the frames that run in this composite to a file
+    /// Write the indices of the step's items or branches to this file instead of running it
     #[arg(long, value_name = "FILE", requires = "step")]
     pub frames: Option<PathBuf>,
-    /// The same, to a new file in the store
+    /// Like --frames, but write to a new object in the store
     #[arg(long, value_name = "NAME", requires = "step", conflicts_with = "frames")]
     pub frames_name: Option<String>,
-    /// Exit with 0 also if the step has failed, for an engine that repeats after any other exit
+    /// Exit with 0 even if the step fails, for engines that retry on any other exit code
     #[arg(long, requires = "step")]
     pub repeated: bool,
-    /// The name of the run
+    /// Run ID
     #[arg(long, value_name = "ID")]
     pub run: String,
-    /// The store of records, files and archives
+    /// Object store for step records, artifacts and archives
     #[arg(long, value_name = "URL")]
     pub store: String,
-    /// A variable whose value is masked in all that steps write
+    /// Environment variable whose value is masked in step output
     #[arg(long, value_name = "NAME")]
     pub masked: Vec<String>,
-    /// The time from which the time limit of the pipeline counts, such as 2026-12-24T06:00:00Z
+    /// Start time for the pipeline's timeout, such as 2026-12-24T06:00:00Z
     #[arg(long, value_name = "TIME")]
     pub began: Option<jiff::Timestamp>,
-    /// A file that gets one line on how the step or the run has ended
+    /// Write a one-line termination message to this file
     #[arg(long, value_name = "FILE")]
     pub message: Option<PathBuf>,
-    /// The hash of the plan
+    /// Hash of the exported plan
     #[arg(long, value_name = "HASH")]
     pub plan: String,
 }
@@ -72,7 +71,7 @@ pub fn execute(session: &Session, arguments: &ExecuteStepArguments) -> CommandRe
         return Ok(Exit::Success);
     }
     if run.is_past_deadline() {
-        session.hint(&format!("{path} does not begin: the time limit of the run is over"));
+        session.hint(&format!("{path} was not started: the run timed out"));
         return Ok(if arguments.repeated { Exit::Success } else { Exit::Failed });
     }
     let node = run.execute_step(path, &print_output)?;
@@ -112,7 +111,7 @@ fn report(session: &Session, arguments: &ExecuteStepArguments, node: &NodeRecord
     let (path, reason) = (&node.path, &node.reason);
     let (outcome, exit) = match node.status {
         NodeStatus::Succeeded => ("succeeded", Exit::Success),
-        NodeStatus::Skipped => ("is skipped", Exit::Success),
+        NodeStatus::Skipped => ("was skipped", Exit::Success),
         NodeStatus::Cancelled => ("was cancelled", Exit::Failed),
         // This exit code makes the engine start another pod, unless the whole workflow is
         // ending.

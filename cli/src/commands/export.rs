@@ -11,13 +11,13 @@ use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct ExportArguments {
-    /// The ended run: an id, a unique prefix, or @latest
+    /// Finished run to export: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
     pub run: String,
-    /// The file to write; RUN.tar if not given
+    /// Output file [default: RUN.tar]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
-    /// Leave out the artifacts and the files of the project
+    /// Exclude artifacts and project files
     #[arg(long)]
     pub no_files: bool,
 }

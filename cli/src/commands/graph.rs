@@ -31,13 +31,13 @@ const INNER_ROWS_MAX: usize = 50;
 
 #[derive(Clone, Debug, Args)]
 pub struct GraphArguments {
-    /// A pipeline file, or a run, whose steps are drawn with their states
+    /// Pipeline file or run to draw. A run is drawn with the states of its steps
     #[arg(value_name = "FILE|RUN", add = crate::completion::runs_and_files())]
     pub target: String,
-    /// Draw when the steps of a run waited and ran; RUN/MAP draws the items of a map
+    /// Draw the timeline of a run, or of a map's items with RUN/MAP
     #[arg(long)]
     pub timeline: bool,
-    /// By default mermaid, or svg with --timeline
+    /// Output format [default: mermaid, or svg with --timeline]
     #[arg(short, long, value_enum)]
     pub output: Option<GraphFormat>,
     #[command(flatten)]
@@ -46,17 +46,17 @@ pub struct GraphArguments {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum GraphFormat {
-    /// An image
+    /// SVG image
     Svg,
-    /// A self-contained page; for a run also with its timeline, parameters and output
+    /// Self-contained HTML page. For a run, includes the timeline, parameters and logs
     Html,
-    /// Text that GitHub and GitLab render in Markdown
+    /// Mermaid diagram, which GitHub and GitLab render in Markdown
     Mermaid,
-    /// For Graphviz
+    /// Graphviz DOT
     Dot,
-    /// Nodes and edges
+    /// Nodes and edges as JSON
     Json,
-    /// The whole graph as the message dagmar.v1.Graph, for programs
+    /// The complete graph as a binary dagmar.v1.Graph message
     Proto,
 }
 
@@ -65,13 +65,15 @@ pub fn execute(session: &Session, arguments: &GraphArguments) -> CommandResult {
     let default = if arguments.timeline { GraphFormat::Svg } else { GraphFormat::Mermaid };
     let format = arguments.output.unwrap_or(default);
     if arguments.timeline && !matches!(format, GraphFormat::Svg | GraphFormat::Html) {
-        return Err(Error::new(Code::Usage, "a timeline is drawn as svg or html").into());
+        return Err(
+            Error::new(Code::Usage, "--timeline only supports `-o svg` and `-o html`").into()
+        );
     }
     if !arguments.timeline && session.project.root().join(file).is_file() {
         let mut source = source::collect(session, "graph", Some(file), &arguments.parameters)?;
         source.is_graph_only = true;
         let compiled = source.compile().map_err(Failure::Rejected)?;
-        let damaged = |error| Error::new(Code::Internal, format!("the graph is damaged: {error}"));
+        let damaged = |error| Error::new(Code::Internal, format!("the graph is corrupt: {error}"));
         let graph = decode(&compiled.graph).map_err(damaged)?;
         write(&mut out, &graph, Box::new(std::iter::empty()), format, &arguments.target)?;
     } else {
@@ -115,7 +117,7 @@ fn write(
             writeln!(out, "{:#}", json(graph, &StepStates::read(graph, entries)?))?
         }
         GraphFormat::Proto if std::io::stdout().is_terminal() => {
-            return Err(Error::new(Code::Usage, "binary output is not written to a terminal")
+            return Err(Error::new(Code::Usage, "cannot write binary output to a terminal")
                 .with_help("dagmar graph FILE -o proto > graph.pb")
                 .into());
         }
@@ -208,7 +210,7 @@ fn write_output(
     run: &RunId,
     out: &mut impl Write,
 ) -> Result<(), Failure> {
-    out.write_all(b"<h2>Output</h2>\n<pre>")?;
+    out.write_all(b"<h2>Logs</h2>\n<pre>")?;
     // Control characters other than colours are escaped, as on a terminal.
     let style = OutputStyle { is_terminal: true, ..OutputStyle::default() };
     let mut printer = OutputPrinter::new(HtmlText(&mut *out), style);

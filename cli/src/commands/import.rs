@@ -14,11 +14,11 @@ use crate::session::{Session, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct ImportArguments {
-    /// A file from `dagmar export`, a store such as s3://BUCKET/PREFIX, or with --on a run of that
-    /// cluster. By default, the store that the configuration names
+    /// File from `dagmar export`, store URL such as s3://BUCKET/PREFIX, or run on the cluster
+    /// selected by --on [default: the configured store]
     #[arg(value_name = "FILE|URL|RUN")]
     pub source: Option<String>,
-    /// The configuration with which the runs were started
+    /// Configuration file that specifies the store to import from
     #[arg(short, long, value_name = "FILE", conflicts_with = "source")]
     pub config: Option<PathBuf>,
 }
@@ -41,8 +41,9 @@ pub fn execute(
             vec![run]
         }
         (Some(_), Some(address)) => {
-            let message = format!("runs are imported into a directory, not into {address}");
-            let help = "dagmar import FILE --local    without --on, imports them here";
+            let message =
+                format!("cannot import into {address}: runs can only be imported into a directory");
+            let help = "dagmar import FILE --local    without --on, imports into this directory";
             return Err(Error::new(Code::Usage, message).with_help(help).into());
         }
     };
@@ -62,7 +63,7 @@ fn is_url(source: &str) -> bool {
 
 fn import_file(session: &Session, file: &str) -> Result<Vec<RunId>, Error> {
     if !Path::new(file).exists() {
-        return Err(with_usage(Error::new(Code::NotFound, format!("there is no file {file}"))));
+        return Err(with_usage(Error::new(Code::NotFound, format!("file {file} not found"))));
     }
     bundle::import(&session.directory, Path::new(file))
 }
@@ -70,7 +71,7 @@ fn import_file(session: &Session, file: &str) -> Result<Vec<RunId>, Error> {
 fn configured_store(session: &Session, arguments: &ImportArguments) -> Result<String, Error> {
     let files = source::configuration(session.project.dir(), arguments.config.as_deref());
     let store = files.read().0.shared_store().map(str::to_owned);
-    store.ok_or_else(|| with_usage(Error::new(Code::Usage, "no source is given")))
+    store.ok_or_else(|| with_usage(Error::new(Code::Usage, "no source to import from")))
 }
 
 fn with_usage(error: Error) -> Error {
@@ -78,5 +79,5 @@ fn with_usage(error: Error) -> Error {
         .with_help("dagmar import FILE    from a bundle")
         .with_help("dagmar import RUN --on ADDRESS    from a cluster")
         .with_help("dagmar import s3://BUCKET/PREFIX    from a store")
-        .with_help("dagmar import -c FILE    from the store that a configuration names")
+        .with_help("dagmar import -c FILE    from the store in a configuration file")
 }

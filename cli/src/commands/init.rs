@@ -20,7 +20,7 @@ const SCHEMA: &str = "schema.json";
 
 #[derive(Clone, Debug, Args)]
 pub struct InitArguments {
-    /// The new file
+    /// Pipeline file to create
     #[arg(default_value = "pipeline.yaml")]
     pub file: PathBuf,
 }
@@ -36,7 +36,7 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     let new = OpenOptions::new().write(true).create_new(true).open(&path);
     let mut new = new.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => {
-            Error::new(Code::Usage, format!("{} exists already", arguments.file.display()))
+            Error::new(Code::Usage, format!("{} already exists", arguments.file.display()))
                 .with_help(&command)
                 .with_help("dagmar init other.yaml")
         }
@@ -53,11 +53,11 @@ pub fn execute(session: &Session, arguments: &InitArguments) -> CommandResult {
     let text = format!(
         "# yaml-language-server: $schema={}\n#\n\
          #   {command}\n\
-         #   {command} -p greeting=Moin -p 'people=[\"Alan\", \"Barbara\"]'\n\n{example}",
+         #   {command} -p greeting=Hi -p 'people=[\"Alan\", \"Barbara\"]'\n\n{example}",
         schema_path.display(),
     );
     let written = new.write_all(text.as_bytes());
     written.map_err(|error| Error::storage("write", &path, &error))?;
-    print_line(format!("wrote {file}, a pipeline to run and to change\n  next   {command}"))?;
+    print_line(format!("created the example pipeline {file}\n  next   {command}"))?;
     Ok(Exit::Success)
 }

@@ -17,10 +17,11 @@ use crate::source;
 
 #[derive(Clone, Debug, Args)]
 pub struct LintArguments {
-    /// The pipeline; without it pipeline.yaml or pipeline.yml
+    /// Pipeline file [default: pipeline.yaml or pipeline.yml]
     pub file: Option<PathBuf>,
     #[command(flatten)]
     pub parameters: ParameterArguments,
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }

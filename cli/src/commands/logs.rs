@@ -16,13 +16,13 @@ use crate::session::{RunTarget, Session, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct LogsArguments {
-    /// A run, RUN/STEP, RUN/MAP[ITEM] or RUN/STEP:ATTEMPT
+    /// Run or step: RUN, RUN/STEP, RUN/MAP[ITEM] or RUN/STEP:ATTEMPT
     #[arg(add = crate::completion::runs())]
     pub run: String,
-    /// Keep printing until the run ends, or the step that is named
+    /// Stream new output until the run or step finishes
     #[arg(short, long)]
     pub follow: bool,
-    /// Begin each line with the time at which it was written
+    /// Prefix each line with a timestamp
     #[arg(short, long)]
     pub timestamps: bool,
 }

@@ -19,12 +19,13 @@ const DEFAULT_LIMIT: usize = 20;
 
 #[derive(Clone, Debug, Args)]
 pub struct LsArguments {
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
     /// Show all runs, not only the newest
     #[arg(long)]
     pub all: bool,
-    /// Print run ids and nothing else
+    /// Print only run IDs
     #[arg(short, long)]
     pub quiet: bool,
     #[command(flatten)]
@@ -38,9 +39,9 @@ pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
         OutputFormat::Json => print_runs_json(&runs)?,
         OutputFormat::Table if arguments.quiet => print_lines(runs.iter().map(|run| &run.run_id))?,
         OutputFormat::Table if runs.is_empty() && arguments.filter.is_empty() => {
-            session.hint("no runs here yet: dagmar run FILE");
+            session.hint("no runs yet; start one with `dagmar run FILE`");
         }
-        OutputFormat::Table if runs.is_empty() => session.hint("no run matches"),
+        OutputFormat::Table if runs.is_empty() => session.hint("no matching runs"),
         OutputFormat::Table => {
             print_lines(render::runs::table(&runs, clock::wall(), &session.out))?
         }
@@ -50,10 +51,10 @@ pub fn execute(session: &Session, arguments: &LsArguments) -> CommandResult {
         if let Some(run) =
             runs.iter().find(|run| run.state() == RunState::Interrupted && !arguments.quiet)
         {
-            session.hint(&format!("continue it: dagmar resume {}", run.run_id));
+            session.hint(&format!("to continue: dagmar resume {}", run.run_id));
         }
         if has_more {
-            session.hint("older runs: dagmar ls --all");
+            session.hint("to list older runs: dagmar ls --all");
         }
     }
     Ok(Exit::Success)

@@ -27,9 +27,10 @@ type Series = Vec<(i64, Json)>;
 
 #[derive(Clone, Debug, Args)]
 pub struct MetricsArguments {
-    /// The runs: names, the beginnings of names, or @latest; without any, the newest ones
+    /// Runs to compare: IDs, unique prefixes or @latest [default: the most recent runs]
     #[arg(add = crate::completion::runs())]
     pub runs: Vec<String>,
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = MetricsFormat::Table)]
     pub output: MetricsFormat,
     #[command(flatten)]
@@ -38,9 +39,11 @@ pub struct MetricsArguments {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum MetricsFormat {
+    /// Human-readable text
     Table,
+    /// Machine-readable JSON
     Json,
-    /// A chart with a curve for each run
+    /// SVG chart with one line per run
     Svg,
 }
 
@@ -55,9 +58,9 @@ pub fn execute(session: &Session, arguments: &MetricsArguments) -> CommandResult
     let runs = select(session, arguments)?.into_iter();
     let runs = runs.map(|run| load(session, run)).collect::<Result<Vec<_>, _>>()?;
     if runs.iter().all(|run| run.metrics.is_empty()) {
-        return Err(Error::new(Code::NotFound, "these runs have no metrics")
-            .with_help("export DAGMAR_TRACK_loss=0.25    in the command of a step")
-            .with_help("dagmar help python")
+        return Err(Error::new(Code::NotFound, "the selected runs have no metrics")
+            .with_help("export DAGMAR_TRACK_loss=0.25    in a step's command")
+            .with_help("dagmar help metrics")
             .into());
     }
     match arguments.output {

@@ -59,19 +59,19 @@ use crate::session::{Session, connect_or_local};
 #[command(name = "dagmar", version, max_term_width = 100)]
 #[command(disable_help_subcommand = true, help_template = help::template())]
 pub struct Arguments {
-    /// Colours: `auto` means on a terminal, unless NO_COLOR is set
+    /// When to use colours. `auto` uses them on a terminal, unless NO_COLOR is set
     #[arg(long, global = true, value_name = "WHEN")]
     #[arg(value_enum, default_value_t = ColorChoice::Auto)]
     pub color: ColorChoice,
 
-    /// Work with the runs of a coordinator (HOST, HOST:PORT, or a name from `dagmar context`)
-    /// instead of those in this directory; DAGMAR_ADDR does the same
+    /// Use a cluster instead of this directory: HOST, HOST:PORT or a context name [env:
+    /// DAGMAR_ADDR]
     #[arg(long, global = true, value_name = "ADDRESS")]
     pub on: Option<String>,
-    /// Work with the runs of this directory, even if DAGMAR_ADDR is set or inside a cluster step
+    /// Use this directory, even if DAGMAR_ADDR is set or inside a cluster step
     #[arg(long, global = true)]
     pub local: bool,
-    /// File with the coordinator's token; not needed on the coordinator's own machine
+    /// File containing the coordinator's token. Not needed on the coordinator's machine
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 
@@ -94,17 +94,17 @@ pub enum Command {
 
     /// Run a pipeline
     Run(run::RunArguments),
-    /// Follow runs until they end; the exit code says how they ended
+    /// Wait for runs to finish, and exit with their status
     Wait(wait::WaitArguments),
-    /// Cancel a run: its steps get SIGTERM, then SIGKILL
+    /// Cancel a run and terminate its steps
     Cancel(cancel::CancelArguments),
     /// Stop a run from starting new steps
     Pause(pause::PauseArguments),
     /// Continue a paused or interrupted run
     Resume(resume::ResumeArguments),
-    /// Continue a failed run with your fixes, and keep the results that are still valid
+    /// Retry a failed run with your fixes, reusing results that are still valid
     Retry(retry::RetryArguments),
-    /// Approve or refuse a step that waits for an approval
+    /// Approve or refuse a step that is awaiting approval
     Approve(approve::ApproveArguments),
 
     /// List runs, newest first
@@ -113,7 +113,7 @@ pub enum Command {
     /// Show a run or a step
     #[command(alias = "get", alias = "describe")]
     Show(show::ShowArguments),
-    /// Print the output of steps
+    /// Print the logs of a run or a step
     Logs(logs::LogsArguments),
     /// Explain the state of a run or a step
     Why(why::WhyArguments),
@@ -128,17 +128,17 @@ pub enum Command {
 
     /// Find artifacts, trace their lineage, and delete unused ones
     Catalog(catalog::CatalogArguments),
-    /// Run an old run again with its recorded code, and compare the results
+    /// Rerun a past run with its recorded code, and compare the results
     Reproduce(reproduce::ReproduceArguments),
     /// Open a shell with the parameters, files and environment of a step
     Shell(shell::ShellArguments),
-    /// Write a run with its output and artifacts to one file
+    /// Export a run with its logs and artifacts to a file
     Export(export::ExportArguments),
     /// Copy runs into this directory from a file, a cluster or a store
     Import(import::ImportArguments),
     /// Continue a stopped local run on a cluster
     Send(send::SendArguments),
-    /// Delete ended runs, with their output and artifacts
+    /// Delete finished runs, with their logs and artifacts
     Rm(rm::RemoveArguments),
 
     /// Run pipelines on a schedule
@@ -150,29 +150,29 @@ pub enum Command {
     Coordinator(CoordinatorArguments),
     /// Run a worker, or list, drain and scale workers
     Worker(worker::WorkerCommand),
-    /// Inspect and change the coordinators of a cluster
+    /// Manage the coordinators of a cluster
     Cluster(cluster::ClusterArguments),
-    /// Create and revoke access to a cluster
+    /// Create and revoke access tokens
     Token(access::TokenArguments),
-    /// Join clusters, and give them names for --on
+    /// Join clusters and manage the saved contexts for --on
     Context(access::ContextArguments),
 
     /// Show help on a command, a guide, an error code or a pipeline key
     Help(help::HelpArguments),
-    /// Check what runs need on this machine, and suggest fixes
+    /// Diagnose problems with this machine, and suggest fixes
     Doctor(doctor::DoctorArguments),
-    /// Print the script that enables shell completion
+    /// Generate a shell completion script
     Completion(completion::CompletionArguments),
     /// Print the version
     Version,
 
-    /// Write manual pages into a directory
+    /// Generate man pages
     #[command(hide = true)]
     Man(completion::ManArguments),
     /// Benchmark the engine with a graph of many small tasks
     #[command(hide = true)]
     Bench(BenchArguments),
-    /// Run one step of a workflow that `dagmar compile` has exported to another engine
+    /// Run one step of a workflow exported by `dagmar compile`
     #[command(hide = true)]
     ExecuteStep(execute_step::ExecuteStepArguments),
     /// The process that executes a detached run
@@ -196,8 +196,8 @@ enum CommandScope {
 
 pub fn execute(session: &Session, mut arguments: Arguments) -> CommandResult {
     if arguments.local && arguments.on.is_some() {
-        let error = Error::new(Code::Usage, "--local and --on contradict each other");
-        return Err(error.with_help("the same with only one of them").into());
+        let error = Error::new(Code::Usage, "--local cannot be used with --on");
+        return Err(error.with_help("remove one of the two flags").into());
     }
     let address = address(&arguments);
     let (on, token_file) = (address.as_deref(), arguments.token_file.as_deref());

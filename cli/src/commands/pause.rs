@@ -9,7 +9,7 @@ use crate::session::{Session, print_line, user_name};
 
 #[derive(Clone, Debug, Args)]
 pub struct PauseArguments {
-    /// The run: a name, the beginning of one, or @latest
+    /// Run to pause: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
     pub run: String,
 }
@@ -17,6 +17,8 @@ pub struct PauseArguments {
 pub fn execute(session: &Session, arguments: &PauseArguments) -> CommandResult {
     let run = session.resolve_run("pause", &arguments.run)?;
     session.service.pause(&run, new_request_id()?, Some(&user_name().unwrap_or_default()))?;
-    print_line(format!("{run} is paused; running steps finish. To continue: dagmar resume {run}"))?;
+    print_line(format!(
+        "{run} is paused; running steps will finish. To continue: dagmar resume {run}"
+    ))?;
     Ok(Exit::Success)
 }

@@ -21,10 +21,10 @@ use crate::session::{Session, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct ReproduceArguments {
-    /// The ended run: a name, the beginning of one, @latest or @failed
+    /// Finished run to reproduce: an ID, a unique prefix, @latest or @failed
     #[arg(add = crate::completion::runs())]
     pub run: String,
-    /// The name of the new run; by default one is generated
+    /// ID of the new run [default: generated]
     #[arg(long, value_name = "ID")]
     pub run_id: Option<String>,
     /// Print every output, not only those that differ
@@ -45,18 +45,18 @@ pub fn execute(session: &Session, arguments: &ReproduceArguments) -> CommandResu
     let follow_options = FollowOptions::new(Verbosity::Normal);
     let started = session.service.reproduce(request, follow_options.start_mode())?;
     let run = started.run.clone();
-    session.hint(&format!("{run}  reproduces {original}"));
+    session.hint(&format!("{run}  reproducing {original}"));
     follow::report_start(session, &started);
     follow::to_end(session, started, follow_options)?;
 
     let side = |run| diff::load_side(session.service.run_log(run)?);
     let sides = [side(&original)?, side(&run)?];
     if compare_outputs(&sides[0], &sides[1]).iter().all(|(_, with_state)| with_state.len() == 1) {
-        session.hint("only states are compared: no step has an output or an artifact");
+        session.hint("only step states are compared because no step has outputs or artifacts");
     }
     for difference in compare::compare(&sides[0], &sides[1]).environment {
         if difference.name.starts_with(compare::IMAGE_PREFIX) {
-            session.hint(&format!("not as it was:{}", line(&diff::to_message(difference))));
+            session.hint(&format!("environment changed:{}", line(&diff::to_message(difference))));
         }
     }
     print_comparison(&sides, arguments.verbose)
@@ -74,7 +74,7 @@ fn print_comparison([original, other]: &[ComparedRun; 2], is_verbose: bool) -> C
                 }
                 OutputComparison::Varies => {
                     varying += 1;
-                    is_verbose.then(|| "not compared: it varies".to_owned())
+                    is_verbose.then(|| "not compared: expected to vary".to_owned())
                 }
                 OutputComparison::Different(texts) => {
                     first.get_or_insert_with(|| path.clone());

@@ -11,7 +11,7 @@ use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct ResumeArguments {
-    /// The run: a name, the beginning of one, or @latest
+    /// Run to resume: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
     pub run: String,
     #[command(flatten)]
@@ -26,6 +26,6 @@ pub fn execute(session: &Session, arguments: &ResumeArguments) -> CommandResult 
     if started.foreground.is_some() {
         return follow::to_end(session, started, follow_options);
     }
-    print_line(format!("{run} is resumed"))?;
+    print_line(format!("resumed {run}"))?;
     Ok(Exit::Success)
 }

@@ -22,33 +22,33 @@ use crate::{render, source};
 
 #[derive(Clone, Debug, Args)]
 pub struct RetryArguments {
-    /// The run: a name, a prefix of one, @latest or @failed
+    /// Run to retry: an ID, a unique prefix, @latest or @failed
     #[arg(add = runs())]
     pub run: String,
-    /// The pipeline to continue with; by default the run's own file
+    /// Pipeline file to use [default: the run's pipeline file]
     pub file: Option<PathBuf>,
-    /// Run this step and its dependents instead of the failed steps, also in a live run. `MAP[3]`
-    /// is an item, `MAP[3].STEP` a step in it. Repeat the flag for more
+    /// Rerun this step and its dependents instead of the failed steps: NAME, `MAP[3]` or
+    /// `MAP[3].STEP`. Works on live runs. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub step: Vec<String>,
-    /// Run this item of a map again; with several maps, --step names the map
+    /// Rerun this map item. If there are several maps, select one with --step
     #[arg(long, value_name = "N")]
     pub item: Vec<u32>,
     /// Include failed steps whose failure was handled
     #[arg(long, conflicts_with_all = ["step", "item"])]
     pub all_failed: bool,
-    /// Keep the results of successful steps even if their files or other inputs have changed
+    /// Reuse the results of successful steps even if their inputs have changed
     #[arg(long)]
     pub keep_successful: bool,
     /// Use the recorded pipeline and code instead of the working tree
     #[arg(long, conflicts_with_all = ["file", "param", "params", "config"])]
     pub original: bool,
-    /// Print which steps would run and why, and run nothing
+    /// Show which steps would run and why, without running them
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
     pub parameters: ParameterArguments,
-    /// Print the run log as JSON when the run has ended, or the plan of a dry run
+    /// Output format. `json` prints the run log when the run finishes, or the plan of a dry run
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
@@ -90,11 +90,10 @@ pub fn execute(session: &Session, arguments: &RetryArguments) -> CommandResult {
 /// Steps that run again within a live run are not waited for.
 fn report_live_retry(record: &RunRecord, selection: &RetrySelection) -> CommandResult {
     let run = &record.run_id;
-    let files =
-        record.context.code_snapshot.map(|_| format!(" with the files that {run} began with"));
+    let files = record.context.code_snapshot.map(|_| format!(" with the original files of {run}"));
     for step in selection.named().into_iter().flatten() {
         print_line(format!(
-            "{run}/{} runs again{}",
+            "retrying {run}/{}{}",
             format_step_path(step),
             files.as_deref().unwrap_or("")
         ))?;
@@ -114,7 +113,7 @@ fn selection(
             (Some(map), true) => map,
             (None, _) => only_map(graph)?,
             (Some(_), false) => {
-                let message = "--item goes with one --step, which names its map";
+                let message = "--item requires a single --step that selects the map";
                 return Err(Error::new(Code::Usage, message)
                     .with_help(format!("dagmar retry {run} --step MAP --item 3"))
                     .with_help(format!("dagmar retry {run} --step 'MAP[3]' --step OTHER")));
@@ -131,12 +130,18 @@ fn only_map(graph: &Graph) -> Result<String, Error> {
     find_maps(graph, SectionNo(0), "", &mut maps);
     match &mut maps[..] {
         [map] => Ok(std::mem::take(map)),
-        [] => Err(Error::new(Code::Usage, "the pipeline has no map, so it has no items")
+        [] => Err(Error::new(Code::Usage, "cannot use --item: the pipeline has no map")
             .with_help("--step NAME instead of --item")),
         _ => {
             let names: Vec<String> = maps.iter().map(|map| format_step_path(map)).collect();
-            Err(Error::new(Code::Usage, format!("several maps have items: {}", names.join(", ")))
-                .with_help("--step MAP --item N"))
+            Err(Error::new(
+                Code::Usage,
+                format!(
+                    "--item is ambiguous: the pipeline has several maps ({})",
+                    names.join(", ")
+                ),
+            )
+            .with_help("--step MAP --item N"))
         }
     }
 }

@@ -14,17 +14,17 @@ use crate::session::{Session, print_json, print_line, print_lines};
 
 #[derive(Clone, Debug, Args)]
 pub struct RemoveArguments {
-    /// The runs: names, the beginnings of names, or @latest
+    /// Runs to delete: IDs, unique prefixes or @latest
     #[arg(conflicts_with_all = ["before", "keep", "keep_size", "state", "pipeline"])]
     #[arg(conflicts_with_all = ["tag", "since"])]
     pub runs: Vec<String>,
-    /// Runs that ended before this time (30d), or before a day (2026-12-24)
+    /// Only runs that finished more than a duration ago (30d) or before a date (2026-12-24)
     #[arg(long, value_name = "TIME", value_parser = crate::options::parse_since)]
     pub before: Option<WallTime>,
-    /// Keep the newest of the runs that fit all other conditions
+    /// Keep the newest N matching runs
     #[arg(long, value_name = "N")]
     pub keep: Option<u64>,
-    /// Keep the newest of these runs that fit in SIZE (20GB) with their files
+    /// Keep the newest matching runs up to this total size, including their files (20GB)
     #[arg(long, value_name = "SIZE", value_parser = crate::options::parse_size)]
     pub keep_size: Option<u64>,
     #[command(flatten)]
@@ -32,9 +32,10 @@ pub struct RemoveArguments {
     /// Print the selected runs without removing them
     #[arg(long)]
     pub dry_run: bool,
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
-    /// Print run ids and nothing else
+    /// Print only run IDs
     #[arg(short, long)]
     pub quiet: bool,
 }
@@ -49,10 +50,10 @@ pub fn execute(session: &Session, arguments: &RemoveArguments) -> CommandResult 
     removed.warnings.iter().for_each(|warning| session.notices().warn(warning));
     if let retained @ 1.. = removed.retained_blob_count {
         let (files, verb) =
-            (format_count(retained, "file"), if retained == 1 { "stays" } else { "stay" });
+            (format_count(retained, "file"), if retained == 1 { "was" } else { "were" });
         session.hint(&format!(
-            "{files} {verb} for now, since a live run may need the same content; when no run is \
-             live, `dagmar catalog gc --older-than 0s` deletes such files"
+            "{files} {verb} kept because a live run may need the same content; to delete unused \
+             files, run `dagmar catalog gc --older-than 0s` when no run is live"
         ));
     }
     match arguments.output {

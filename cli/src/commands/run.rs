@@ -25,58 +25,58 @@ use crate::source;
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct RunArguments {
-    /// The pipeline, `-` for one on stdin, or a Python function such as `report:load`; without it
-    /// pipeline.yaml or pipeline.yml
+    /// Pipeline file, `-` for stdin, or a Python function such as `report:load` [default:
+    /// pipeline.yaml or pipeline.yml]
     pub file: Option<PathBuf>,
-    /// The file that a pipeline on stdin stands for, in messages and in lists of runs
+    /// File name to display for a pipeline read from stdin
     #[arg(long, value_name = "FILE", hide = true)]
     pub stdin_filename: Option<PathBuf>,
-    /// The first line of stdin is a JSON object of parameters, which count like those of -p
+    /// Read parameters from a JSON object on the first line of stdin, with the precedence of -p
     #[arg(long, hide = true)]
     pub stdin_parameters: bool,
-    /// Print the run log as JSON on stdout when the run has ended
+    /// Output format. `json` prints the run log when the run finishes
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
-    /// A command to run as the only step, without a pipeline
+    /// Command to run as a single step instead of a pipeline
     #[arg(last = true, value_name = "COMMAND", conflicts_with = "file")]
     pub command: Vec<String>,
     #[command(flatten)]
     pub parameters: ParameterArguments,
-    /// Run this step alone: NAME, or MAP[ITEM].NAME
+    /// Run only this step: NAME or MAP[ITEM].NAME
     #[arg(long, value_name = "NAME", conflicts_with = "command")]
     pub step: Option<String>,
-    /// Take the parameters of this run; with --step, the values and files that the step got in it
+    /// Use the parameters of an earlier run. With --step, use the step's inputs from that run
     #[arg(long, value_name = "RUN", add = crate::completion::runs())]
     pub from: Option<String>,
-    /// Connect the step to this terminal, so that `breakpoint()` and other debuggers work
+    /// Attach the step to the terminal, for `breakpoint()` and other debuggers
     #[arg(long, conflicts_with_all = ["detach", "quiet", "logs"])]
     pub debug: bool,
-    /// Print which steps would run and why, and run nothing
+    /// Show which steps would run and why, without running them
     #[arg(long, conflicts_with_all = ["detach", "debug", "logs"])]
     pub dry_run: bool,
-    /// The name of the run; by default one is generated
+    /// ID of the run [default: generated]
     #[arg(long, value_name = "ID")]
     pub run_id: Option<String>,
-    /// A label that is kept in the run log
+    /// Tag to record in the run log
     #[arg(long, default_value = "", hide_default_value = true)]
     pub tag: String,
-    /// Reuse the results of this ended run where nothing has changed since
+    /// Reuse the results of a finished run for steps that have not changed
     #[arg(long, value_name = "RUN", conflicts_with_all = ["step", "command"])]
     #[arg(add = crate::completion::runs())]
     pub use_cached: Option<String>,
-    /// The cpus that steps may use at once, one each by default: `-j 1` runs one step after
-    /// another. All cpus if not given; a run that is resumed keeps it
+    /// Maximum number of CPUs to use. A step uses one by default, so `-j 1` runs steps one at a
+    /// time. Also applies after `resume` [default: all CPUs]
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub jobs: Option<u32>,
-    /// Run each step in a copy of the project, as a cluster does, and name the files that it did
-    /// not hand on
+    /// Run each step in a copy of the project, as on a cluster, and report files that were not
+    /// stored as artifacts
     #[arg(long)]
     pub isolated: bool,
-    /// Return once the submission is durable; the run continues in the background
+    /// Submit the run and let it continue in the background
     #[arg(long)]
     pub detach: bool,
-    /// Print what the steps write, while they run
+    /// Stream the logs of steps
     #[arg(long, conflicts_with_all = ["detach", "quiet"])]
     pub logs: bool,
     #[command(flatten)]
@@ -142,7 +142,7 @@ pub fn execute(session: &Session, arguments: &RunArguments, has_target: bool) ->
     let started = session.service.submit(SubmitRequest { submission, reuse, mode })?;
     if let (Some(earlier), Some(plan)) = (use_cached, &started.plan) {
         let reused = display::format_count(plan.reused_count, "result");
-        session.notices().info(format!("{}  takes {reused} of {earlier}", started.run));
+        session.notices().info(format!("{}  reusing {reused} from {earlier}", started.run));
     }
     follow::report_start(session, &started);
     if arguments.detach {
@@ -171,7 +171,7 @@ fn dry_run(
     let plan = session.service.plan_run(submission, use_cached)?;
     if !plan.forecast_run_id.is_empty() {
         session.notices().info(format!(
-            "compared with {}; a step also runs if its worker has other variables, secrets, \
+            "compared with {}; a step also runs if its worker has different variables, secrets, \
              packages or files",
             plan.forecast_run_id
         ));
@@ -202,9 +202,9 @@ fn terminal() -> Result<PathBuf, Error> {
     let name = rustix::termios::ttyname(std::io::stdin(), Vec::new());
     let name = name.ok().and_then(|name| name.into_string().ok());
     name.map(PathBuf::from).ok_or_else(|| {
-        Error::new(Code::Usage, "--debug needs a terminal")
-            .with_detail("the input of this command is something else")
-            .with_help("the same without --debug")
+        Error::new(Code::Usage, "--debug requires a terminal")
+            .with_detail("stdin is not a terminal")
+            .with_help("rerun without --debug")
     })
 }
 
@@ -253,7 +253,7 @@ fn from_program(
         let text = source.text.take().unwrap_or_default();
         let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));
         source.values = serde_json::from_str(first).map_err(|error| {
-            let message = "the first line of stdin is no JSON object of parameters";
+            let message = "the first line of stdin is not a JSON object of parameters";
             Error::new(Code::Usage, message).with_detail(error.to_string())
         })?;
         source.text = Some(pipeline.to_owned());

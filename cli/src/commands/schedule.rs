@@ -30,43 +30,44 @@ pub struct ScheduleArguments {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ScheduleAction {
-    /// Let systemd or cron run a pipeline at the times of its `schedule`
+    /// Schedule a pipeline on this machine with systemd or cron, using its `schedule` key
     Install {
-        /// The pipeline; without it pipeline.yaml or pipeline.yml
+        /// Pipeline file [default: pipeline.yaml or pipeline.yml]
         file: Option<PathBuf>,
         #[command(flatten)]
         parameters: ParameterArguments,
     },
-    /// Let a cluster run a pipeline at the times of its `schedule`: with --on
+    /// Schedule a pipeline on the cluster selected by --on, using its `schedule` key
     Add {
-        /// The pipeline; without it pipeline.yaml or pipeline.yml
+        /// Pipeline file [default: pipeline.yaml or pipeline.yml]
         file: Option<PathBuf>,
-        /// The beginning of the names of its runs; by default that of the file
+        /// Schedule name, also the prefix of its run IDs [default: the file name without its
+        /// extension]
         #[arg(long)]
         name: Option<String>,
-        /// Begin also while the run before still goes on; otherwise that time is left out
+        /// Start a run even if the previous one is still running, instead of skipping it
         #[arg(long)]
         overlap: bool,
-        /// Leave out times at which no coordinator was there, instead of a late run
+        /// Skip runs missed during a coordinator outage instead of starting one late
         #[arg(long)]
         skip_missed: bool,
         #[command(flatten)]
         parameters: ParameterArguments,
     },
-    /// List your schedules, with the next run of each and how the last one ended
+    /// List schedules with their next run time and last result
     #[command(visible_alias = "list")]
     Ls,
-    /// Run a pipeline by itself no more
+    /// Remove a schedule
     #[command(visible_alias = "rm")]
     Remove {
-        /// The pipeline file, or the name of the schedule
+        /// Schedule name or pipeline file
         schedule: PathBuf,
     },
-    /// Run a scheduled pipeline at once, with the same surroundings as at its times
+    /// Run a local schedule now, in the same environment as its scheduled runs
     Start {
-        /// The name of the schedule
+        /// Schedule name
         name: String,
-        /// Do nothing unless this is one of its times
+        /// Do nothing unless the schedule is due
         #[arg(long, hide = true)]
         if_due: bool,
     },
@@ -106,7 +107,7 @@ fn install(
         run_arguments: run_arguments(parameters),
         policy: SchedulePolicy::default(),
     };
-    set(session, request, &format!("{} runs by itself", quoted(&source.file)))
+    set(session, request, &format!("scheduled {}", quoted(&source.file)))
 }
 
 /// Schedules a snapshot of the pipeline and its project.
@@ -118,7 +119,7 @@ fn add(
     policy: SchedulePolicy,
 ) -> Result<(), Failure> {
     if session.service.shares_working_tree() {
-        return Err(Error::new(Code::Usage, "`schedule add` is for a cluster")
+        return Err(Error::new(Code::Usage, "`schedule add` requires a cluster")
             .with_help("dagmar schedule add FILE --on ADDRESS")
             .with_help("dagmar schedule install FILE    for this machine")
             .into());
@@ -140,12 +141,10 @@ fn add(
         run_arguments: run_arguments(parameters),
         policy,
     };
-    set(session, request, &format!("{name} runs by itself on the cluster"))?;
+    set(session, request, &format!("scheduled {name} on the cluster"))?;
     if let Some(replaced) = replaced {
         let (pipeline, times) = (escaped(&qualified_pipeline(&replaced)), render::times(&replaced));
-        print_line(format!(
-            "  replaces the schedule of this name, which ran {pipeline} at {times}"
-        ))?;
+        print_line(format!("  replaced the existing schedule, which ran {pipeline} at {times}"))?;
     }
     Ok(())
 }
@@ -153,10 +152,9 @@ fn add(
 fn compile(source: &PipelineSource) -> Result<(CompiledPipeline, Schedule), Failure> {
     let pipeline = source.compile().map_err(Failure::Rejected)?;
     let schedule = pipeline.schedule.clone().ok_or_else(|| {
-        let message = format!("{} does not say when it runs", quoted(&source.file));
-        Error::new(Code::Usage, message).with_help(
-            "schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days",
-        )
+        let message = format!("{} has no `schedule` key", quoted(&source.file));
+        Error::new(Code::Usage, message)
+            .with_help("schedule: 0 6 * * MON-FRI    in the pipeline file, for 06:00 on weekdays")
     })?;
     Ok((pipeline, schedule))
 }
@@ -171,7 +169,7 @@ fn set(session: &Session, request: ScheduleRequest, headline: &str) -> Result<()
     let time_zone = request.schedule.time_zone.clone().unwrap_or_default();
     let response = session.schedules.set_schedule(request)?;
     print_line(format!(
-        "{headline}, next on {}",
+        "{headline}, next run on {}",
         render::due_time(response.next_time, &time_zone)
     ))?;
     response.hints.iter().for_each(|hint| session.hint(&format!("  {hint}")));
@@ -182,7 +180,8 @@ fn ls(session: &Session) -> Result<(), Failure> {
     let schedules = session.schedules.list_schedules()?;
     if schedules.is_empty() {
         session.hint(
-            "nothing runs by itself yet: dagmar schedule install FILE, or `add` for a cluster",
+            "no schedules yet; create one with `dagmar schedule install FILE`, or `add` on a \
+             cluster",
         );
         return Ok(());
     }
@@ -197,7 +196,7 @@ fn remove(session: &Session, name_or_path: &Path) -> Result<(), Failure> {
         project: git::project_name(session.project.root()),
         pipeline_file: may_be_file.then(|| within_project(session, name_or_path)),
     })?;
-    Ok(print_line(format!("{name} runs by itself no more"))?)
+    Ok(print_line(format!("removed schedule {name}"))?)
 }
 
 /// Starts a schedule of this machine. This is the command that systemd and cron run.
@@ -206,12 +205,12 @@ fn start(session: &Session, name: &str, if_due: bool) -> Result<(), Error> {
         if !matches!(session.schedules.find_schedule(name), Ok(Some(_))) {
             return error;
         }
-        let message = format!("{name} is a schedule of the cluster, which keeps to its times");
+        let message = format!("cannot start {name} manually: it is a cluster schedule");
         Error::new(Code::Usage, message)
-            .with_detail("`schedule start` is for schedules of this machine")
+            .with_detail("`schedule start` only supports local schedules")
             .with_help("dagmar run FILE    runs a pipeline on the cluster now")
             .with_help(
-                "dagmar run --from RUN    starts a run with the parameters of a scheduled one",
+                "dagmar run --from RUN    starts a run with the parameters of a scheduled run",
             )
     })?;
     if if_due && !schedule.is_due(&Zoned::now()) {

@@ -13,15 +13,15 @@ use crate::session::Session;
 
 #[derive(Clone, Debug, Args)]
 pub struct SendArguments {
-    /// The run, which has stopped: a name, the beginning of one, or @latest
+    /// Stopped run to send: an ID, a unique prefix or @latest
     #[arg(add = crate::completion::runs())]
     pub run: String,
-    /// The cluster: a name from `dagmar context`, HOST or HOST:PORT
+    /// Destination cluster: a context name, HOST or HOST:PORT
     pub context: String,
-    /// Return once the cluster has the run
+    /// Return as soon as the cluster has accepted the run
     #[arg(long)]
     pub detach: bool,
-    /// Print the run log as JSON on stdout when the run has ended
+    /// Output format. `json` prints the run log when the run finishes
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,
@@ -45,8 +45,8 @@ pub fn execute(
 
     let reused = reused_steps(started.plan.as_ref().map_or(0, |plan| plan.reused_count));
     session.notices().info(format!(
-        "{run}  continues on {cluster_name}: {reused}\n  \
-         its earlier output stays in this directory: dagmar logs {run}"
+        "{run}  continues on {cluster_name}: {reused}\n  earlier logs remain in this directory: \
+         dagmar logs {run}"
     ));
     follow::report_start(session, &started);
     if arguments.detach {

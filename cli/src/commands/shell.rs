@@ -13,10 +13,10 @@ use crate::session::{RunTarget, Session};
 
 #[derive(Clone, Debug, Args)]
 pub struct ShellArguments {
-    /// RUN/STEP
+    /// Step to open a shell for (RUN/STEP)
     #[arg(add = runs())]
     pub step: String,
-    /// Start the shell in this directory with its current files, instead of in a copy
+    /// Start the shell in the working tree instead of a copy
     #[arg(long)]
     pub in_place: bool,
 }
@@ -24,7 +24,7 @@ pub struct ShellArguments {
 pub fn execute(session: &Session, arguments: &ShellArguments) -> CommandResult {
     let RunTarget { run, path, attempt } = session.resolve(&arguments.step)?;
     let Some(path) = path else {
-        let error = Error::new(Code::Usage, "a shell needs a step, and this is a whole run");
+        let error = Error::new(Code::Usage, "expected a step, found a run");
         return Err(error.with_help(format!("dagmar shell {run}/STEP")).into());
     };
     let shell = StepShell::prepare(&*session.service, &run, &path, attempt, arguments.in_place)?;

@@ -23,9 +23,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, Args)]
 pub struct ShowArguments {
-    /// RUN or RUN/STEP, where RUN is an id, a unique prefix, @latest, @failed or an exported file
+    /// RUN or RUN/STEP, where RUN is an ID, a unique prefix, @latest, @failed or an exported file
     #[arg(add = crate::completion::runs())]
     pub run: String,
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
@@ -81,7 +82,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         && state != RunState::Interrupted
         && let Some(eta) = session.service.eta(run)?
     {
-        lines.push(format!("  ends        {}", display::format_eta(eta, clock::wall())));
+        lines.push(format!("  eta         {}", display::format_eta(eta, clock::wall())));
     }
     lines.push(String::new());
     let graph = steps.has_composites().then(|| decode(&run_log.graph).ok()).flatten();

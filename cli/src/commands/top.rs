@@ -32,10 +32,10 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 #[derive(Clone, Debug, Args)]
 pub struct TopArguments {
-    /// Print the screen once
+    /// Print once and exit
     #[arg(long)]
     pub once: bool,
-    /// `json` prints the live runs, the workers and the queued steps once
+    /// Output format. `json` implies --once
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
@@ -104,7 +104,7 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
     let running =
         runs.iter().filter(|run| run.ended_at.is_none() && run.state() != RunState::Interrupted);
     let running = running.count() as u64;
-    let mut lines = vec![format!("{} under way", format_count(running, "run")), String::new()];
+    let mut lines = vec![format!("{} in progress", format_count(running, "run")), String::new()];
     lines.extend(render::runs::table(&runs, dagmar_daemon::clock::wall(), &session.out));
     let (workers, queue) = (session.workers.workers()?, session.workers.queue()?);
     if !workers.is_empty() {
@@ -112,7 +112,7 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
         lines.extend(workers::table(&workers, &session.out));
     }
     if !queue.is_empty() {
-        lines.extend([String::new(), "Steps that wait for a worker:".to_owned()]);
+        lines.extend([String::new(), "Queued steps:".to_owned()]);
         lines.extend(queue::table(&queue, &session.out));
     }
     Ok(lines)

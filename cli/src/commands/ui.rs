@@ -15,13 +15,13 @@ use crate::session::{Session, print_line};
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct UiArguments {
-    /// A run, or a file from `dagmar export`; by default the list of runs
+    /// Run or exported file to open [default: the list of runs]
     #[arg(value_name = "RUN|FILE", add = crate::completion::runs_and_files())]
     pub run: Option<String>,
-    /// The port of the page; a free one unless given
+    /// Port to listen on [default: any free port]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub port: u16,
-    /// Print the address, and open no browser
+    /// Print the URL without opening a browser
     #[arg(long)]
     pub no_browser: bool,
 }
@@ -36,9 +36,9 @@ pub fn execute(session: &Session, arguments: &UiArguments) -> CommandResult {
     let redirect =
         if arguments.no_browser { None } else { open_browser(&link, server.address.port()) };
     if redirect.is_none() {
-        session.hint("open this address in a browser of this machine");
+        session.hint("open this URL in a browser on this machine");
     }
-    session.hint("Ctrl-C ends the page; runs go on");
+    session.hint("press Ctrl-C to stop the web UI; runs are not affected");
     // An error means that no signal handler is installed; the default action then ends the process.
     let _ = interrupts.recv();
     server.shutdown();

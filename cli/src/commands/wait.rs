@@ -13,16 +13,16 @@ use crate::session::Session;
 
 #[derive(Clone, Debug, Args)]
 pub struct WaitArguments {
-    /// The runs: names, the beginnings of names, or @latest
+    /// Runs to wait for: IDs, unique prefixes or @latest
     #[arg(required = true, add = crate::completion::runs())]
     pub runs: Vec<String>,
-    /// Give up after this time, such as 90s, 10m or 2h; the runs continue
+    /// Stop waiting after this duration (90s, 10m, 2h). The runs continue
     #[arg(long, value_name = "TIME", value_parser = crate::options::parse_duration)]
     pub timeout: Option<Span>,
-    /// Print the output of steps while they run
+    /// Stream the logs of steps
     #[arg(long, conflicts_with = "quiet")]
     pub logs: bool,
-    /// Print the run log of each run as JSON when it has ended
+    /// Output format. `json` prints the run log of each run when it finishes
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     #[arg(hide_default_value = true)]
     pub output: OutputFormat,

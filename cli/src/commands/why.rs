@@ -17,12 +17,13 @@ use crate::session::{RunTarget, Session, stdout};
 
 #[derive(Clone, Debug, Args)]
 pub struct WhyArguments {
-    /// A run, or RUN/STEP
+    /// Run or step to explain: RUN or RUN/STEP
     #[arg(add = crate::completion::runs())]
     pub run: String,
     /// Explain the cache hit or miss of a step with `cache: true`
     #[arg(long)]
     pub cache: bool,
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
 }
@@ -63,7 +64,7 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
             }
         }
         if state == RunState::Interrupted {
-            writeln!(out, "{0} has no process; continue it: dagmar resume {0}", target.run)?;
+            writeln!(out, "{0} was interrupted; to continue: dagmar resume {0}", target.run)?;
         }
     }
     out.flush()?;
@@ -73,7 +74,7 @@ pub fn execute(session: &Session, arguments: &WhyArguments) -> CommandResult {
 /// Explains a cache hit or miss.
 fn explain_cache(session: &Session, target: &RunTarget) -> CommandResult {
     let Some(path) = &target.path else {
-        let message = "--cache explains one step";
+        let message = "--cache requires a step";
         let error = Error::new(Code::Usage, message);
         return Err(error.with_help(format!("dagmar why --cache {}/STEP", target.run)).into());
     };
@@ -93,17 +94,26 @@ fn explain_cache(session: &Session, target: &RunTarget) -> CommandResult {
     let text = |key: &str| escaped(status[key].as_str().unwrap_or_default());
     match (&status, status["changed"].as_array()) {
         (serde_json::Value::Null, _) => {
-            writeln!(out, "{step}  has no `cache: true`, or has not succeeded")?;
+            writeln!(
+                out,
+                "{step}  not cached: the step does not set `cache: true`, or has not succeeded"
+            )?;
         }
         _ if status["from"].is_string() => {
-            writeln!(out, "{step}  took the result of {}", text("from"))?;
+            writeln!(out, "{step}  cache hit: reused the result of {}", text("from"))?;
         }
-        (_, None) => writeln!(out, "{step}  ran: no earlier run has a result of this step")?,
+        (_, None) => {
+            writeln!(out, "{step}  cache miss: no earlier run has a result for this step")?
+        }
         (_, Some(changed)) if changed.is_empty() => {
-            writeln!(out, "{step}  ran: the files of {} are gone", text("since"))?;
+            writeln!(
+                out,
+                "{step}  cache miss: the artifacts of {} no longer exist",
+                text("since")
+            )?;
         }
         (_, Some(changed)) => {
-            writeln!(out, "{step}  ran: something has changed since {}", text("since"))?;
+            writeln!(out, "{step}  cache miss: inputs changed since {}", text("since"))?;
             for name in changed.iter().filter_map(|name| name.as_str()) {
                 writeln!(out, "  {}", escaped(name))?;
             }

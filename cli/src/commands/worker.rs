@@ -28,27 +28,28 @@ pub struct WorkerCommand {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum WorkerAction {
-    /// List the workers of a cluster, with what they have and what is in use
+    /// List workers with their resources and usage
     #[command(visible_alias = "list")]
     Ls {
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
         output: OutputFormat,
     },
-    /// Give a worker no more steps; those that run go on to their end
+    /// Stop assigning steps to a worker, and let its running steps finish
     Drain {
-        /// Name of the worker, or the beginning of its id
+        /// Worker name or ID prefix
         worker: String,
-        /// Give it steps again
+        /// Resume assigning steps to the worker
         #[arg(long)]
         undo: bool,
     },
-    /// Forget a worker that will not come back; its steps run again elsewhere
+    /// Permanently remove a worker and reschedule its steps
     #[command(visible_alias = "rm")]
     Remove {
-        /// Name of the worker, or the beginning of its id
+        /// Worker name or ID prefix
         worker: String,
     },
-    /// Start workers as jobs of Slurm, Nomad or Kubernetes, as many as queued steps need
+    /// Autoscale workers as Slurm, Nomad or Kubernetes jobs
     Scale(Box<scale::ScaleArguments>),
 }
 
@@ -88,7 +89,7 @@ pub fn execute(
             let (client, summaries) = connect()?;
             let found = find_worker(&summaries, worker)?;
             client.remove_worker(&found.worker_id)?;
-            print_line(format!("{} is removed; its steps run again elsewhere", found.name))?;
+            print_line(format!("removed {}; its steps will be rescheduled", found.name))?;
         }
     }
 
@@ -98,10 +99,10 @@ pub fn execute(
 fn drain_message(worker: &v1::WorkerSummary, undo: bool) -> String {
     let name = &worker.name;
     match (undo, worker.lease_count) {
-        (true, _) => format!("{name} gets steps again"),
-        (false, 0) => format!("{name} gets no more steps, and has none"),
-        (false, 1) => format!("{name} gets no more steps; one still runs"),
-        (false, count) => format!("{name} gets no more steps; {count} still run"),
+        (true, _) => format!("{name} is accepting steps again"),
+        (false, 0) => format!("{name} is drained"),
+        (false, 1) => format!("{name} is draining: 1 step still running"),
+        (false, count) => format!("{name} is draining: {count} steps still running"),
     }
 }
 
@@ -111,9 +112,9 @@ pub fn find_worker<'a>(
     query: &str,
 ) -> Result<&'a v1::WorkerSummary, Error> {
     let has_name = |worker: &v1::WorkerSummary| worker.name == query;
-    let found = find_by_name_or_id(summaries, query, has_name, id_text, "workers are called")?;
+    let found = find_by_name_or_id(summaries, query, has_name, id_text, "workers match")?;
     found.ok_or_else(|| {
-        Error::new(Code::NotFound, format!("there is no worker {}", sanitize(query)))
+        Error::new(Code::NotFound, format!("worker {} not found", sanitize(query)))
             .with_help("dagmar worker ls")
     })
 }

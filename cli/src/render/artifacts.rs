@@ -43,14 +43,17 @@ impl Files {
         if self.rows.is_empty() {
             return Vec::new();
         }
-        let mut table = Table::new(&["STEP", "PUT", "GOT", "NOT KEPT"], &[]);
+        let mut table = Table::new(&["STEP", "OUTPUTS", "INPUTS", "NOT STORED"], &[]);
         for row in self.rows {
             table.row(row.iter().map(|text| Cell::plain(text)).collect());
         }
         let mut lines = vec![String::new()];
         lines.extend(table.lines(screen));
         if self.omitted > 0 {
-            lines.push(format!("and {} more steps with files: -o json", self.omitted));
+            lines.push(format!(
+                "and {} more steps with files (use -o json to see all)",
+                self.omitted
+            ));
         }
         lines
     }

@@ -11,7 +11,7 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
     let mut table = Table::new(&["COORDINATOR", "STATE", "ROLE", "ID"], &["ID"]);
     for member in members {
         let address = match &*member.address {
-            "" => "not known",
+            "" => "unknown",
             address => address,
         };
         let state = if member.store_error.is_empty() { READY } else { NO_STORE };

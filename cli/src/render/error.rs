@@ -24,7 +24,7 @@ pub fn rejection_json(diagnostics: &Diagnostics) -> serde_json::Value {
     serde_json::json!({
         "code": code.to_string(),
         "reason": code.reason(),
-        "message": "the pipeline cannot run; nothing was submitted",
+        "message": "the pipeline is invalid; nothing was submitted",
         "place": "",
         "details": json_of_diagnostics(diagnostics),
         "help": [],

@@ -51,7 +51,7 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
     ];
     if let Some(ended) = run.ended_at {
         let duration = Span(u64::try_from(ended.0 - run.submitted_at.0).unwrap_or_default());
-        rows.push(("took".to_owned(), format_span_short(duration)));
+        rows.push(("duration".to_owned(), format_span_short(duration)));
     }
     let parameters = record.initial_parameters.iter();
     rows.extend(parameters.map(|(name, value)| (name.to_string(), value.raw_json().to_owned())));
@@ -65,7 +65,7 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
 
 /// Adds the explanation of the run's state.
 pub fn reasons(out: &mut impl Write, reasons: &[Explanation]) -> io::Result<()> {
-    out.write_all(b"<h2>Why</h2>\n<ul>\n")?;
+    out.write_all(b"<h2>Explanation</h2>\n<ul>\n")?;
     for Explanation { path, message, details, .. } in reasons {
         let prefix = if path.is_empty() { String::new() } else { format!("{path}: ") };
         let lines = std::iter::once(format!("{prefix}{message}")).chain(details.iter().cloned());
@@ -78,7 +78,10 @@ pub fn reasons(out: &mut impl Write, reasons: &[Explanation]) -> io::Result<()> 
 /// Refers to `dagmar logs` for the output that did not fit.
 pub fn more_output(out: &mut impl Write, run: &RunId) -> io::Result<()> {
     let run = escape_xml(run.as_str());
-    writeln!(out, "<p>There is more: <code>dagmar logs {run}</code></p>")
+    writeln!(
+        out,
+        "<p>Logs are truncated. For the full logs, run <code>dagmar logs {run}</code></p>"
+    )
 }
 
 /// Removes ANSI escape sequences.

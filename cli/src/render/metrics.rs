@@ -39,7 +39,7 @@ impl Metrics {
         }
         let column = self.rows.iter().map(|(step, _)| width(step)).max().unwrap_or(0);
         let rows = self.rows.iter().map(|(step, text)| format!("{}  {text}", padded(step, column)));
-        let rest = (self.omitted > 0).then(|| format!("… and {} steps more", self.omitted));
+        let rest = (self.omitted > 0).then(|| format!("… and {} more steps", self.omitted));
         [String::new(), "METRICS".to_owned()].into_iter().chain(rows).chain(rest).collect()
     }
 }

@@ -14,7 +14,7 @@ const LISTED_WORKERS_MAX: u32 = 3;
 pub fn lines(plan: &RunPlan) -> Vec<String> {
     let more = |count, noun| (count > 0).then(|| format!("and {}", format_count(count, noun)));
     let files = plan.changed_files.iter().map(super::diff::line);
-    let files = files.map(|line| format!("changed since: {}", line.trim()));
+    let files = files.map(|line| format!("changed: {}", line.trim()));
     let names: Vec<String> = plan.steps.iter().map(|step| task_path(&step.path)).collect();
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or_default();
     let steps = plan.steps.iter().zip(&names).map(|(step, name)| {
@@ -77,7 +77,7 @@ fn action(step: &PlannedStep) -> String {
 
 fn workers(step: &PlannedStep, total: u32) -> String {
     match step.eligible_worker_count {
-        0 => "no worker has what the step needs".to_owned(),
+        0 => "no worker meets the step's requirements".to_owned(),
         all if all == total && all > 1 => format!("on any of {all} workers"),
         few if few <= LISTED_WORKERS_MAX => format!("on {}", step.workers.join(" or ")),
         some => format!("on {some} of {total} workers"),

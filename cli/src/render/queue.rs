@@ -9,7 +9,7 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(groups: &[v1::QueuedSteps], screen: &Screen) -> Vec<String> {
-    let mut table = Table::new(&["STEPS", "EACH NEEDS", "WORKERS"], &["WORKERS"]);
+    let mut table = Table::new(&["STEPS", "REQUIREMENTS", "WORKERS"], &["WORKERS"]);
     for group in groups {
         table.row(vec![
             Cell::plain(&group.step_count.to_string()),
@@ -25,9 +25,9 @@ fn workers(group: &v1::QueuedSteps) -> String {
     let all = [
         (group.busy_worker_count, "busy"),
         (group.undersized_worker_count, "too small"),
-        (group.unlabeled_worker_count, "without its labels"),
+        (group.unlabeled_worker_count, "missing labels"),
         (group.draining_worker_count, "draining"),
-        (group.disconnected_worker_count, "away"),
+        (group.disconnected_worker_count, "disconnected"),
         (group.unhealthy_worker_count, "unhealthy"),
     ];
     let present = all.iter().filter(|(count, _)| *count > 0);
@@ -79,7 +79,7 @@ mod tests {
         };
         let simple = v1::QueuedSteps { step_count: 1, cpu_millis: 500, ..Default::default() };
         let expected = "\
-STEPS  EACH NEEDS                 WORKERS
+STEPS  REQUIREMENTS               WORKERS
 12     4 cpus, 2 gpus and zone=a  2 busy, 1 too small
 1      0.5 cpus                   0 workers";
         assert_eq!(

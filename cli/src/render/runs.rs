@@ -38,8 +38,8 @@ fn mark_of(run: &RunSummary) -> StatusMark {
 
 /// Renders the list of runs in the given order.
 pub fn table(runs: &[RunSummary], now: WallTime, screen: &Screen) -> Vec<String> {
-    let headers = ["RUN", "STATE", "STEPS", "AGE", "TOOK", "PIPELINE", "WHY"];
-    let mut table = Table::new(&headers, &["TOOK", "STEPS", "AGE", "WHY", "PIPELINE"]);
+    let headers = ["RUN", "STATE", "STEPS", "AGE", "DURATION", "PIPELINE", "REASON"];
+    let mut table = Table::new(&headers, &["DURATION", "STEPS", "AGE", "REASON", "PIPELINE"]);
     for summary in runs {
         let counts = &summary.counts;
         let duration = match (summary.ended_at, summary.state()) {
@@ -199,8 +199,8 @@ impl StepTable {
         }
         let in_order = self.rows.into_iter().map(|((_, position), row)| (position, row));
         let in_order: BTreeMap<_, _> = in_order.collect();
-        let headers = ["STEP", "STATE", "ATTEMPT", "TOOK", "WHY"];
-        let mut table = Table::new(&headers, &["TOOK", "ATTEMPT", "WHY"]);
+        let headers = ["STEP", "STATE", "ATTEMPT", "DURATION", "REASON"];
+        let mut table = Table::new(&headers, &["DURATION", "ATTEMPT", "REASON"]);
         for StepRow { mut cells, frames, count, is_summary } in in_order.into_values() {
             if is_summary {
                 cells[0].text += &format!(" ({count} more)");
@@ -215,7 +215,7 @@ impl StepTable {
         }
         let mut lines = table.lines(screen);
         if self.omitted > 0 {
-            lines.push(format!("and {} more; all of them: -o json", self.omitted));
+            lines.push(format!("and {} more (use -o json to see all)", self.omitted));
         }
         lines.extend(self.files.lines(screen));
         lines
@@ -261,7 +261,7 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     if node.attempts.len() < 2 {
         return Vec::new();
     }
-    let mut table = Table::new(&["ATTEMPT", "ENDED", "TOOK", "WORKER", "WHY"], &["WORKER"]);
+    let mut table = Table::new(&["ATTEMPT", "RESULT", "DURATION", "WORKER", "REASON"], &["WORKER"]);
     for attempt in &node.attempts {
         let duration = display::format_attempt_duration(attempt.status, attempt.duration);
         table.row(vec![
@@ -304,13 +304,13 @@ pub fn header(summary: &RunSummary, origin: &Origin<'_>, screen: &Screen) -> Vec
             ));
         }
     };
-    field("why", escaped(&summary.reason));
+    field("reason", escaped(&summary.reason));
     field("pipeline", format!("{}  graph {:.12}", escaped(&summary.pipeline), summary.graph));
     field("parameters", origin.parameters());
     field("code", origin.code());
     field("tag", escaped(&summary.tag));
     field("submitter", origin.submitter.map(|it| escaped(&it.to_string())).unwrap_or_default());
-    field("began", summary.submitted_at.rfc3339());
+    field("started", summary.submitted_at.rfc3339());
     if let Some(ended) = summary.ended_at {
         let duration = display::format_span_short(ended.since(summary.submitted_at));
         field("ended", format!("{}  after {duration}", ended.rfc3339()));

@@ -13,8 +13,8 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 
 pub fn table(schedules: &[v1::ScheduleSummary], screen: &Screen) -> Vec<String> {
-    let headers = ["SCHEDULE", "LAST", "RUN", "NEXT", "TIMES", "PIPELINE"];
-    let mut table = Table::new(&headers, &["TIMES", "RUN"]);
+    let headers = ["SCHEDULE", "LAST", "RUN", "NEXT", "CRON", "PIPELINE"];
+    let mut table = Table::new(&headers, &["CRON", "RUN"]);
     for schedule in schedules {
         let due = schedule.recent_ticks.first();
         let run = due.and_then(|due| RunSummary::try_from(due.run.clone()?).ok());

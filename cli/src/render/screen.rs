@@ -142,7 +142,7 @@ pub const MISSED: StatusMark = mark("!", "MISS", "missed", Some(AnsiColor::Red))
 /// States of workers.
 pub const READY: StatusMark = mark("✓", "ok", "ready", Some(AnsiColor::Green));
 pub const DRAINING: StatusMark = mark("◐", "drain", "draining", Some(AnsiColor::Yellow));
-pub const DISCONNECTED: StatusMark = mark("⏸", "away", "away", Some(AnsiColor::Yellow));
+pub const DISCONNECTED: StatusMark = mark("⏸", "disc", "disconnected", Some(AnsiColor::Yellow));
 pub const NO_STORE: StatusMark = mark("!", "STORE", "no store", Some(AnsiColor::Red));
 pub const UNHEALTHY: StatusMark = mark("!", "UNHEALTHY", "unhealthy", Some(AnsiColor::Red));
 pub const LOST: StatusMark = mark("✗", "LOST", "lost", Some(AnsiColor::Red));

@@ -58,7 +58,7 @@ impl<W: Write> OutputPrinter<W> {
         if fragment.omitted_bytes > 0 {
             self.end_line(&name, fragment.stream)?;
             let omitted = display::format_bytes(fragment.omitted_bytes);
-            self.warn(fragment, &format!("{omitted} of output left out here"), warn)?;
+            self.warn(fragment, &format!("{omitted} of output omitted"), warn)?;
         }
         if let Some(end) = &fragment.end {
             self.end_line(&name, LogStream::Stdout)?;
@@ -184,9 +184,9 @@ fn missing(end: &LogEnd) -> Option<String> {
         LogEnd { dropped_bytes: 1.., .. } => {
             Some(format!("{} of output dropped", display::format_bytes(end.dropped_bytes)))
         }
-        LogEnd { is_truncated: true, .. } => Some(
-            "cut off: its worker or its supervisor was lost, and the end may be missing".to_owned(),
-        ),
+        LogEnd { is_truncated: true, .. } => {
+            Some("log may be truncated: the worker or its supervisor was lost".to_owned())
+        }
         _ => None,
     }
 }
@@ -269,8 +269,7 @@ mod tests {
             ("a", 1, LogStream::Stdout, "the end\n"),
             ("a", 1, LogStream::Stderr, "or\n"),
         ];
-        let expected =
-            "a | cut he\na ! 70.0 MB of output left out here\na | the end\na | an error\n";
+        let expected = "a | cut he\na ! 70.0 MB of output omitted\na | the end\na | an error\n";
         assert_eq!(printed(None, &fragments), expected);
         assert_eq!(printed(Some("a"), &fragments), "an errcut hethe end\nor\n");
     }

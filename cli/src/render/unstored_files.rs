@@ -35,10 +35,10 @@ impl UnstoredFiles {
         if self.steps.is_empty() {
             return Vec::new();
         }
-        let steps = self.steps.iter().map(|step| format!("not kept: {step}"));
+        let steps = self.steps.iter().map(|step| format!("not stored: {step}"));
         let more =
-            (self.omitted > 0).then(|| format!("not kept: files of {} more steps", self.omitted));
-        let hint = "  keep   catalog: {put: [FILE]}    in the step that writes it".to_owned();
+            (self.omitted > 0).then(|| format!("not stored: files of {} more steps", self.omitted));
+        let hint = "  fix    catalog: {put: [FILE]}    in the step that writes the file".to_owned();
         steps.chain(more).chain([hint]).collect()
     }
 }

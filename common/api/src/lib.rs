@@ -229,7 +229,7 @@ pub fn list_runs(
 
 /// Determines why the change stream of a run in another process closed before the run ended.
 pub fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
-    let lost = Error::new(Code::Unreachable, format!("the connection broke; {run} continues"))
+    let lost = Error::new(Code::Unreachable, format!("lost the connection; {run} continues"))
         .with_help(format!("dagmar show {run}"));
     match service.summary(run) {
         Ok(summary) if summary.status != RunStatus::Running => Ok(()),
@@ -250,5 +250,5 @@ pub fn new_request_id() -> Result<RequestId, Error> {
 /// The error for a request that needs a process that executes the run.
 pub fn interrupted_error(run: &RunId) -> Error {
     Error::new(Code::Interrupted, format!("{run} was interrupted and has not ended yet"))
-        .with_help(format!("dagmar resume {run}    continues it where it stopped"))
+        .with_help(format!("dagmar resume {run}    continues from where the run stopped"))
 }

@@ -72,9 +72,12 @@ pub fn check_same_pipeline(
     }
     let (name, pipeline) = (&existing.name, qualified_pipeline(existing));
     let file = shell_quote(&context.pipeline_file);
-    Err(Error::new(Code::Usage, format!("the schedule {name} runs another pipeline: {pipeline}"))
-        .with_help(format!("dagmar schedule add {file} --name OTHER    keeps both"))
-        .with_help(format!("dagmar schedule add {file} --name {name}    replaces that schedule")))
+    Err(Error::new(
+        Code::Usage,
+        format!("schedule {name} already exists for another pipeline: {pipeline}"),
+    )
+    .with_help(format!("dagmar schedule add {file} --name OTHER    keeps both"))
+    .with_help(format!("dagmar schedule add {file} --name {name}    replaces that schedule")))
 }
 
 /// The pipeline of a schedule, with its project.

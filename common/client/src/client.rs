@@ -99,7 +99,7 @@ impl Client {
             if let Err(error) =
                 renewed.and_then(|()| MemberCertificate::save_addresses(path, addresses))
             {
-                tracing::warn!("the file of the certificate cannot be kept up to date: {error}");
+                tracing::warn!("cannot update the certificate file: {error}");
             }
         }
         let server = Server::Coordinator(addresses.clone(), credentials.clone());
@@ -133,12 +133,12 @@ impl Client {
     /// Connects to the process that executes a local run.
     pub fn connect_to_owner(run: &RunId, pid: u32, socket: &Path) -> Result<Self, Error> {
         if is_process_stopped(pid) {
-            let message = format!("process {pid} works on {run}, and is stopped (Ctrl-Z)");
+            let message = format!("process {pid}, which runs {run}, is suspended (Ctrl-Z)");
             return Err(Error::new(Code::Unreachable, message)
                 .with_help(format!("fg in its terminal, or kill -CONT {pid}")));
         }
         let runtime = runtime()?;
-        tracing::debug!(%run, pid, "its owner is asked");
+        tracing::debug!(%run, pid, "connecting to the run's owner");
         let started_at = Instant::now();
         loop {
             match runtime.block_on(connect_socket(socket.to_owned())) {
@@ -231,15 +231,17 @@ impl CallTarget {
             return error;
         }
         match &self.server {
-            Server::Owner { .. } => {
-                Error::new(Code::Unreachable, "the process that worked on the run is gone")
-                    .with_help("try again: the run has ended, or is interrupted")
-            }
-            Server::Coordinator(address, _) => {
-                Error::new(Code::Unreachable, format!("the coordinator at {address} is gone"))
-                    .with_detail("its runs go on once it is back; nothing that it accepted is lost")
-                    .with_help("try again in a moment")
-            }
+            Server::Owner { .. } => Error::new(Code::Unreachable, "the run's process has exited")
+                .with_help("rerun the command; the run has either finished or been interrupted"),
+            Server::Coordinator(address, _) => Error::new(
+                Code::Unreachable,
+                format!("lost the connection to the coordinator at {address}"),
+            )
+            .with_detail(
+                "runs continue when the coordinator is back, and no accepted request is \
+                         lost",
+            )
+            .with_help("wait a moment, then rerun the command"),
         }
     }
 
@@ -248,28 +250,25 @@ impl CallTarget {
         let (run, pid) = match &self.server {
             Server::Owner { run, pid } => (run, pid),
             Server::Coordinator(address, _) => {
-                let message = format!("the coordinator at {address} does not answer");
+                let message = format!("the coordinator at {address} is not responding");
                 return Error::new(Code::Unreachable, message)
-                    .with_detail(format!(
-                        "it accepted the request and did not answer for {seconds}"
-                    ))
-                    .with_help("try again if the machine is only slow");
+                    .with_detail(format!("the request timed out after {seconds}"))
+                    .with_help("rerun the command if the machine is under heavy load");
             }
         };
-        Error::new(Code::Unreachable, format!("process {pid} owns {run} and does not answer"))
-            .with_detail(format!("it accepted the request and did not answer for {seconds}"))
-            .with_help(format!("try again if the machine is only slow: dagmar show {run}"))
-            .with_help(format!(
-                "kill {pid} if it hangs, which interrupts the run: dagmar resume {run}"
-            ))
+        Error::new(Code::Unreachable, format!("process {pid}, which runs {run}, is not responding"))
+            .with_detail(format!("the request timed out after {seconds}"))
+            .with_help(format!("dagmar show {run}    if the machine is under heavy load"))
+            .with_help(format!("kill {pid}    if the process hangs, then dagmar resume {run}"))
     }
 }
 
 pub fn runtime() -> Result<Runtime, Error> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    runtime
-        .map_err(|error| Error::new(Code::Internal, format!("no thread to connect from: {error}")))
+    runtime.map_err(|error| {
+        Error::new(Code::Internal, format!("cannot start the async runtime: {error}"))
+    })
 }
 
 /// Whether the process is stopped (Ctrl-Z): its socket accepts requests but never responds. False
@@ -282,12 +281,16 @@ pub fn is_process_stopped(pid: u32) -> bool {
 
 fn connect_error(run: &RunId, pid: u32, socket: &Path, error: &str) -> Error {
     if !socket.exists() {
-        let message = format!("process {pid} is starting {run} and does not answer yet");
-        return Error::new(Code::Unreachable, message).with_help("try again in a moment");
+        let message = format!("process {pid} is still starting {run}");
+        return Error::new(Code::Unreachable, message)
+            .with_help("wait a moment, then rerun the command");
     }
-    Error::new(Code::Unreachable, format!("process {pid} owns {run} and does not answer: {error}"))
-        .at(socket.display().to_string())
-        .with_help(format!("kill {pid} if it hangs; then dagmar resume {run}"))
+    Error::new(
+        Code::Unreachable,
+        format!("cannot connect to process {pid}, which runs {run}: {error}"),
+    )
+    .at(socket.display().to_string())
+    .with_help(format!("kill {pid}    if the process hangs, then dagmar resume {run}"))
 }
 
 async fn connect_socket(socket: PathBuf) -> Result<Channel, String> {
@@ -586,8 +589,9 @@ impl RunAccess for Client {
 }
 
 fn malformed_error(error: MalformedMessage) -> Error {
-    Error::new(Code::Newer, format!("the owner's answer cannot be read: {error}"))
-        .with_detail("another version of dagmar may own the run; its owner.json names it")
+    Error::new(Code::Newer, format!("invalid response from the server: {error}")).with_detail(
+        "the server may run another version of dagmar; for a local run, see its owner.json",
+    )
 }
 
 #[cfg(test)]
@@ -609,7 +613,10 @@ mod tests {
         for error in [client.summary(&run).err(), client.run_log(&run).err()] {
             let error = error.unwrap();
             assert_eq!(error.code, Code::Unreachable);
-            assert_eq!(error.message, format!("process {pid} owns etl-7 and does not answer"));
+            assert_eq!(
+                error.message,
+                format!("process {pid}, which runs etl-7, is not responding")
+            );
             assert!(error.help[1].contains("dagmar resume etl-7"), "{:?}", error.help);
         }
     }

@@ -25,7 +25,7 @@ pub fn find(text: &str, token_file: Option<&Path>) -> Result<(AddressList, Crede
                 Some(addresses) => Ok((addresses, Credentials::Certificate(path))),
                 None => {
                     Err(Error::new(Code::Damaged, format!("{} has no address", path.display()))
-                        .with_help("its first line is `address: HOST:PORT`"))
+                        .with_help("add `address: HOST:PORT` as the first line of the file"))
                 }
             };
         }
@@ -53,13 +53,13 @@ pub fn find(text: &str, token_file: Option<&Path>) -> Result<(AddressList, Crede
 /// The path for the certificate of a new context.
 pub fn path_for(name: &str) -> Result<PathBuf, Error> {
     if !is_name(name) {
-        let message = format!("\"{}\" cannot be the name of a cluster", sanitize(name));
+        let message = format!("invalid context name \"{}\"", sanitize(name));
         return Err(Error::new(Code::Usage, message)
-            .with_help("letters, digits, `-`, `_`, `.` and `@`, such as production"));
+            .with_help("use letters, digits, `-`, `_`, `.` and `@`, such as production"));
     }
     let directory = directory()?;
     let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-    created.map_err(|error| Error::storage("make", &directory, &error))?;
+    created.map_err(|error| Error::storage("create", &directory, &error))?;
     Ok(file(&directory, name))
 }
 
@@ -81,7 +81,7 @@ pub fn configuration_home() -> Result<PathBuf, Error> {
     let home =
         variable("XDG_CONFIG_HOME").or_else(|| variable("HOME").map(|home| home.join(".config")));
     home.ok_or_else(|| {
-        Error::new(Code::Storage, "there is no place for your settings")
+        Error::new(Code::Storage, "cannot locate the user configuration directory")
             .with_detail("neither HOME nor XDG_CONFIG_HOME is set")
             .with_help("export HOME=DIR")
     })

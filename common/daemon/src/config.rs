@@ -81,12 +81,12 @@ impl Daemon {
             let Some(argument) = flags.find(|arg| arg.get_long() == Some(&long)) else {
                 let name = self.command.get_name();
                 let reason =
-                    format!("unknown key `{key}`; the keys are the flags in `{name} --help`");
+                    format!("unknown key `{key}`; valid keys are the flags in `{name} --help`");
                 return Err(invalid(path, reason));
             };
             let flag = format!("--{long}");
             let args = to_args(argument, &flag, &value).ok_or_else(|| {
-                invalid(path, format_args!("`{key}` takes {}", expected_type(argument)))
+                invalid(path, format_args!("`{key}` must be {}", expected_type(argument)))
             })?;
             let source = self.matches.value_source(argument.get_id().as_str());
             if source.is_none_or(|source| source == ValueSource::DefaultValue) {
@@ -126,7 +126,7 @@ fn scalar(value: &Value) -> Option<String> {
 fn expected_type(argument: &Arg) -> &'static str {
     match argument.get_action() {
         ArgAction::Append => "a list or a table of strings or numbers",
-        ArgAction::Set => "one string or number",
+        ArgAction::Set => "a string or a number",
         _ => "true or false",
     }
 }
@@ -139,7 +139,7 @@ fn attribute_to_file(error: Error, path: &Path, settings: &[Setting]) -> Error {
     let Some(setting) = settings.iter().find(is_source) else { return error };
     let reason = match (error.source(), error.get(ContextKind::ValidValue)) {
         (Some(source), _) => source.to_string(),
-        (None, Some(valid)) => format!("one of {valid}"),
+        (None, Some(valid)) => format!("expected one of {valid}"),
         (None, None) => error.kind().to_string(),
     };
     invalid(path, format_args!("invalid `{}`: {reason}", setting.key))

@@ -37,6 +37,6 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<
     thread.map(|_| ()).map_err(|error| {
         Error::new(Code::Busy, "cannot start a thread")
             .with_detail(error.to_string())
-            .with_help("fewer processes of this user, or a higher `ulimit -u`")
+            .with_help("stop some of this user's processes, or raise `ulimit -u`")
     })
 }

@@ -18,17 +18,17 @@ const LIBRARY_FILTER: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,towe
 /// The flags of a daemon's log.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct LogArguments {
-    /// Form of the log on stderr
+    /// Format of the log on stderr
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// Lines for people
+    /// Human-readable text
     #[default]
     Text,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
 }
 

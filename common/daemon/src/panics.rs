@@ -80,7 +80,7 @@ pub fn message(payload: &(dyn Any + Send)) -> &str {
 pub fn isolated<T>(work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
     isolate(work).unwrap_or_else(|panicked| {
         Err(Error::new(Code::Internal, panicked.to_string())
-            .with_help("report this text and `dagmar version`"))
+            .with_help("report this error with the output of `dagmar version`"))
     })
 }
 

@@ -25,9 +25,9 @@ pub enum SubprocessError {
     NotFound,
     #[error("cannot be run: {0}")]
     Io(io::Error),
-    #[error("did not answer within {} s", .0.as_secs())]
+    #[error("timed out after {} s", .0.as_secs())]
     TimedOut(Duration),
-    #[error("prints more than {} KiB", OUTPUT_BYTES_MAX >> 10)]
+    #[error("printed more than {} KiB", OUTPUT_BYTES_MAX >> 10)]
     TooMuchOutput,
     #[error("failed with {}", describe_failure(.0))]
     Failed(Output),
@@ -162,7 +162,7 @@ mod tests {
         let escapes = "setsid sh -c 'while echo; do sleep 0.1; done' &";
         for script in [escapes, "exec sleep 1000 >&- 2>&-", "exec sleep 1000"] {
             let result = shell(script, &vec![0; 500_000], Duration::from_millis(200));
-            assert_eq!(result, Err("did not answer within 0 s".to_owned()), "{script}");
+            assert_eq!(result, Err("timed out after 0 s".to_owned()), "{script}");
         }
     }
 }

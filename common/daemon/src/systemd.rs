@@ -20,6 +20,6 @@ pub fn stopping() {
 
 fn notify(states: &[NotifyState]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::warn!("the service manager cannot be reached: {error}");
+        tracing::warn!("cannot notify the service manager: {error}");
     }
 }

@@ -181,7 +181,7 @@ mod tests {
             (r#"echo '{"protocol": 1, "error": "sealed"}'"#, "reports: sealed"),
             (r#"echo '{"protocol": 1, "error": "sealed"}'; exit 1"#, "reports: sealed"),
             (r#"echo '{"protocol": 1, "result": {}}'; echo no >&2; exit 3"#, "with exit 3: no"),
-            ("yes canary", "prints more than 1024 KiB"),
+            ("yes canary", "printed more than 1024 KiB"),
         ] {
             let error = script(text).unwrap_err();
             assert!(error.contains(expected) && !error.contains("canary"), "{text}: {error}");

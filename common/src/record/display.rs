@@ -154,7 +154,7 @@ pub fn exit_reason(reason: ExitReason) -> String {
             None => format!("killed by signal {signal}"),
         },
         ExitReason::TimeLimit => "time limit".to_owned(),
-        ExitReason::NotStarted(ENOKEY) => "has not been started: a secret is missing".to_owned(),
+        ExitReason::NotStarted(ENOKEY) => "not started: cannot load a secret".to_owned(),
         ExitReason::NotStarted(errno) => {
             format!("cannot be started: {}", std::io::Error::from_raw_os_error(errno))
         }
@@ -163,7 +163,7 @@ pub fn exit_reason(reason: ExitReason) -> String {
     }
 }
 
-/// The errno of a step that fails because a secret is missing.
+/// The errno of a step that fails because a secret is missing or its provider failed.
 const ENOKEY: i32 = 126;
 
 /// The cause of a failure for programs: `exit=1`, `signal=9`, `reason=TIME_LIMIT`.

@@ -47,13 +47,13 @@ impl<'a> SubmissionBuilder<'a> {
     pub fn with_options(self, options: RunOptions) -> Result<Self, Error> {
         let is_cluster = !self.service.shares_working_tree();
         if is_cluster && options.is_interactive {
-            return Err(Error::new(Code::Usage, "--debug is for runs on this machine")
-                .with_help("the same without --on, and without DAGMAR_ADDR"));
+            return Err(Error::new(Code::Usage, "--debug only works for local runs")
+                .with_help("rerun with --local instead of --on or DAGMAR_ADDR"));
         }
         if is_cluster && options.jobs.is_some() {
-            return Err(Error::new(Code::Usage, "--jobs is for runs on this machine")
-                .with_detail("on a cluster, each worker has its own number of cpus")
-                .with_help("max_parallel: N on a step that holds others"));
+            return Err(Error::new(Code::Usage, "--jobs only works for local runs")
+                .with_detail("on a cluster, each worker has its own CPU limit")
+                .with_help("max_parallel: N    on a map or parallel step"));
         }
         Ok(SubmissionBuilder { options, ..self })
     }
@@ -93,7 +93,7 @@ impl<'a> SubmissionBuilder<'a> {
             match self.add_snapshot(&mut submission) {
                 // A viewer may not upload files, and gets the rest of the plan.
                 Err(error) if !reuses_run => {
-                    self.notices.info(format!("no results are compared: {error}"));
+                    self.notices.info(format!("cannot check for cache hits: {error}"));
                 }
                 uploaded => uploaded?,
             }

@@ -72,15 +72,15 @@ impl CodeSnapshot {
 
     /// One line about the excluded files other than credentials; None if there are none.
     pub fn exclusion_notice(&self) -> Option<String> {
-        list(&self.excluded).map(|names| format!("its steps get this project without {names}"))
+        list(&self.excluded).map(|names| format!("excluded from the code snapshot: {names}"))
     }
 
     /// A warning that lists the excluded credential files; None if there are none.
     pub fn credentials_warning(&self) -> Option<String> {
         list(&self.credentials).map(|names| {
             format!(
-                "credential files that git does not track are left out: {names}\n  \
-                 use `secrets` for credentials, or `git add` a file that holds none"
+                "untracked credential files are excluded from the code snapshot: {names}\n  use \
+                 `secrets` for credentials, or `git add` a file that contains none"
             )
         })
     }
@@ -117,8 +117,8 @@ pub fn store(catalog: &Path, root: &Path, manifest: &CodeManifest) -> Result<Dig
     for ManifestEntry { path, content } in manifest.entries() {
         let ManifestContent::File { blob, .. } = content else { continue };
         if !store.renew(*blob) && writer.add_file(&root.join(path))?.0 != *blob {
-            let message = format!("{} changed while it was copied", path.display());
-            return Err(Error::new(Code::BadProject, message).with_help("the same again"));
+            let message = format!("{} changed while it was being copied", path.display());
+            return Err(Error::new(Code::BadProject, message).with_help("rerun the command"));
         }
     }
     let bytes = manifest.encode();
@@ -178,11 +178,10 @@ pub fn check_modules(project: &ProjectDir, graph: &[u8]) -> Result<(), Error> {
         if let Some(dir) = first.filter(|dir| dir.is_absolute()) {
             let dir = dagmar_common::error::escape_invisible(&dir.to_string_lossy());
             let message = format!(
-                "the module `{module}` lies in {dir}, and steps get copies of this directory \
-                 alone"
+                "module `{module}` is in {dir}, but steps only get a copy of the current directory"
             );
             return Err(Error::new(Code::BadProject, message)
-                .with_help(format!("cd {}    and start the program there", shell_quote(&dir))));
+                .with_help(format!("cd {}    then run the program there", shell_quote(&dir))));
         }
     }
     Ok(())
@@ -204,7 +203,7 @@ fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
 }
 
 fn listing_error(error: &git2::Error) -> Error {
-    Error::new(Code::Storage, "git cannot list the files of this project")
+    Error::new(Code::Storage, "cannot list the project's files with git")
         .with_detail(error.message())
 }
 
@@ -341,7 +340,7 @@ mod tests {
             code.manifest.entries().iter().map(|entry| entry.path.to_str().unwrap()).collect();
         assert_eq!(paths, files);
         let notice = code.exclusion_notice().unwrap_or_default();
-        assert_eq!(notice.strip_prefix("its steps get this project without "), Some(excluded));
+        assert_eq!(notice.strip_prefix("excluded from the code snapshot: "), Some(excluded));
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl CodeLookup {
 
     /// Waits for the result, with a timeout. Call this when the run has ended.
     pub fn finish(self) -> CodeIdentity {
-        let timed_out = unknown(self.since, "the git status took too long");
+        let timed_out = unknown(self.since, "git status timed out");
         self.found.recv_timeout(LOOKUP_TIMEOUT).unwrap_or(timed_out)
     }
 }
@@ -110,7 +110,7 @@ fn read_identity(dir: &Path, since: WallTime) -> CodeIdentity {
     let (identifier, error) = match repository.head().and_then(|head| head.peel_to_commit()) {
         Ok(commit) => (commit.id().to_string(), None),
         Err(error) if error.code() == ErrorCode::UnbornBranch => {
-            (String::new(), Some("nothing is committed yet".to_owned()))
+            (String::new(), Some("no commits yet".to_owned()))
         }
         Err(error) => (String::new(), Some(error.message().to_owned())),
     };
@@ -208,7 +208,7 @@ mod tests {
         let repository = Repository::init(dir).unwrap();
         std::fs::write(dir.join("a.py"), "1\n").unwrap();
         let unborn = read_identity(dir, NOON);
-        assert_eq!((&*unborn.message, &*unborn.identifier), ("nothing is committed yet", ""));
+        assert_eq!((&*unborn.message, &*unborn.identifier), ("no commits yet", ""));
 
         commit(&repository, "a.py");
         std::fs::write(dir.join("result.csv"), "untracked").unwrap();

@@ -30,8 +30,8 @@ pub fn serialize_conflicting_frames(graph: &mut Graph) -> Vec<String> {
         let Some(name) = name.filter(|_| *limit != Some(1)) else { continue };
         *limit = Some(1);
         lines.push(format!(
-            "the {unit} of `{step}` run one at a time, because all write `{name}` in this \
-             directory; --isolated gives each a copy"
+            "the {unit} of `{step}` run one at a time, because they all write `{name}` in this \
+             directory; --isolated gives each its own copy"
         ));
     }
     lines

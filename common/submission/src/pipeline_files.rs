@@ -15,7 +15,12 @@ pub struct ChangedFile {
 
 impl fmt::Display for ChangedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.name, if self.is_missing { "is gone" } else { "has changed" })
+        write!(
+            f,
+            "{} {}",
+            self.name,
+            if self.is_missing { "no longer exists" } else { "has changed" }
+        )
     }
 }
 

@@ -25,7 +25,7 @@ impl ProjectDir {
     /// several users can work in one directory.
     pub fn current() -> Result<Self, Error> {
         let root = std::env::current_dir().map_err(|error| {
-            let message = format!("the working directory cannot be found: {error}");
+            let message = format!("cannot determine the working directory: {error}");
             Error::new(Code::Storage, message).with_help("cd to an existing directory")
         })?;
         let name = std::env::var_os("DAGMAR_DIR").filter(|name| !name.is_empty());
@@ -49,8 +49,10 @@ fn check_name(name: OsString) -> Result<OsString, Error> {
         Some(text) if text.starts_with(STATE_DIR) && !text.contains('/') => Ok(name),
         _ => {
             let name = sanitize(&name.to_string_lossy());
-            let message =
-                format!("DAGMAR_DIR is \"{name}\", not a name that begins with {STATE_DIR}");
+            let message = format!(
+                "DAGMAR_DIR must be a directory name that starts with {STATE_DIR} (got \
+                 \"{name}\")"
+            );
             Err(Error::new(Code::Usage, message).with_help("export DAGMAR_DIR=.dagmar-mine"))
         }
     }

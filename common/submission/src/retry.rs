@@ -83,27 +83,27 @@ impl SubmissionBuilder<'_> {
             Ok(RetrySource::Recorded)
         };
         if let Some(owner) = self.other_owner(context)? {
-            let help = format!("dagmar run FILE --use-cached {run}    starts a run of your own");
+            let help = format!("dagmar run FILE --use-cached {run}    starts your own run");
             return use_recorded(format!("{run} belongs to {owner}"), help);
         }
 
         let root = self.project.root();
-        let help = format!("dagmar retry {run} FILE    continues it with that pipeline");
+        let help = format!("dagmar retry {run} FILE    retries with that pipeline");
         let (file, is_from_file) = (&context.pipeline_file, context.pipeline_digest.is_some());
         let file = match &options.file {
             Some(file) => file.clone(),
             None if !is_in_project(root, context) => {
-                return use_recorded(format!("this is not the project of {run}"), help);
+                return use_recorded(format!("{run} is from another project"), help);
             }
             None if is_from_file && root.join(file).is_file() => PipelineFile::at(file),
             None if has_overrides => {
-                let message = format!("{run} has no pipeline file that could be compiled again");
+                let message = format!("{run} has no pipeline file to recompile");
                 return Err(Error::new(Code::Usage, message).with_help(help).into());
             }
             None => {
                 if is_from_file {
                     self.notices.info(format!(
-                        "{file} is gone; {run} continues with the submitted version"
+                        "{file} no longer exists; {run} continues with the submitted version"
                     ));
                 }
                 if context.code_snapshot.is_some() {

@@ -80,7 +80,7 @@ pub fn pipeline_of_run(
     let (run, context) = (&record.run_id, &record.context);
     let file = &context.pipeline_file;
     if context.pipeline_digest.is_none() || !project.root().join(file).is_file() {
-        let message = format!("the pipeline file of {run} is not here");
+        let message = format!("the pipeline file of {run} was not found in this directory");
         return Err(Error::new(Code::NoPipelineFile, message)
             .with_help(format!("dagmar run FILE --from {run}"))
             .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")));

@@ -1,4 +1,4 @@
-// Builds a graph, submits it to a coordinator, and prints the answer with the name of the run:
+// Builds a graph, submits it to a coordinator, and prints the response with the run ID:
 //
 //	DAGMAR_ADDR=127.0.0.1:7420 DAGMAR_TOKEN_FILE=coordinator/token go run submit.go
 package main
@@ -23,7 +23,7 @@ func main() {
 	}
 	graph, _ := json.Marshal(object{"steps": steps})
 
-	id := make([]byte, 16) // a retry with the same id gives the same run
+	id := make([]byte, 16) // a retry with the same id returns the same run
 	rand.Read(id)
 	body, _ := json.Marshal(object{"requestId": id, "pipeline": string(graph)})
 	token, _ := os.ReadFile(os.Getenv("DAGMAR_TOKEN_FILE"))
@@ -32,9 +32,9 @@ func main() {
 	request.Header.Set("Content-Type", "application/json")
 	request.Header.Set("Authorization", "Bearer "+string(bytes.TrimSpace(token)))
 
-	answer, err := http.DefaultClient.Do(request)
-	if err != nil || answer.StatusCode != http.StatusOK {
-		log.Fatal("the graph was not submitted: ", err, answer)
+	response, err := http.DefaultClient.Do(request)
+	if err != nil || response.StatusCode != http.StatusOK {
+		log.Fatal("the graph was not submitted: ", err, response)
 	}
-	io.Copy(os.Stdout, answer.Body)
+	io.Copy(os.Stdout, response.Body)
 }

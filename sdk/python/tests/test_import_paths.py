@@ -46,7 +46,7 @@ def test_program_outside_the_project_only_runs_in_place(
     message, hint = project.python(other / "job.py", "isolated", check=False).stderr.splitlines()[
         -2:
     ]
-    assert message.startswith("dagmar.Error: the module `job` ")
+    assert message.startswith("dagmar.Error: module `job` ")
     assert str(other.root) in message
     assert message.endswith(" [E0155]")
     assert hint.startswith(f"  try: cd {other.root} ")

@@ -38,7 +38,7 @@ impl ExportPlan {
 
     pub fn fetch(store: &ExportStore, name: &str) -> Result<ExportPlan, Error> {
         let invalid = || {
-            Error::new(Code::Usage, format!("{name} is no plan of an exported run"))
+            Error::new(Code::Usage, format!("{name} is not a valid export plan"))
                 .with_help("dagmar compile FILE --to argo    writes a workflow with a new plan")
         };
         let digest = Digest::from_hex(name).ok_or_else(invalid)?;

@@ -36,7 +36,8 @@ impl ExportedProcess {
     ) -> Result<ExportedProcess, Error> {
         let ExportedRun { project, store, secrets, .. } = run;
         let live = LiveRun::claim(project, &submission.run)?.ok_or_else(|| {
-            let message = format!("another process works on {} in this directory", submission.run);
+            let message =
+                format!("another process is running {} in this directory", submission.run);
             Error::new(Code::RunIdTaken, message)
         })?;
         live.record_jobs(Some(JOBS))?;

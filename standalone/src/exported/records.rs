@@ -54,11 +54,12 @@ pub fn claim_name(store: &ExportStore, run: &RunId, plan: &str) -> Result<(), Er
     if plans.iter().all(|other| other == plan) {
         return Ok(());
     }
-    Err(Error::new(Code::RunIdTaken, format!("{} has a run {run} already", store.shared.url()))
+    Err(Error::new(Code::RunIdTaken, format!("run {run} already exists in {}", store.shared.url()))
         .with_detail(
-            "that run comes from another `dagmar compile`, and its results are not for this one",
+            "the existing run is from a different `dagmar compile`, so its results cannot be \
+             reused",
         )
-        .with_help("start this run with another name")
+        .with_help("use a different run ID")
         .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
 }
 
@@ -163,7 +164,7 @@ impl StepRecords {
     /// to point there.
     pub fn download_logs(&mut self, store: &ExportStore, directory: &Path) -> Result<(), Error> {
         let created = fs::create_dir_all(directory);
-        created.map_err(|error| Error::storage("make", directory, &error))?;
+        created.map_err(|error| Error::storage("create", directory, &error))?;
         store.download(self.steps.values().filter_map(|step| step.log).collect())?;
         for (number, step) in (1..).zip(self.steps.values_mut()) {
             let Some(log) = step.log else { continue };

@@ -34,7 +34,7 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a signal that has ended a step may take to reach this process.
 const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(500);
 /// The reason given for steps that no process has started.
-const STOP_REASON: &str = "its workflow was stopped, or a pod could not start";
+const STOP_REASON: &str = "the workflow was stopped, or a pod could not start";
 /// The time limit for replaying a run that has exceeded its own limit.
 const REPLAY_TIME_LIMIT: Span = Span::from_secs(1);
 
@@ -184,7 +184,7 @@ impl ExportedRun {
             let process =
                 ExportedProcess::start(self, submission, &mut records, true, is_finalizer)?;
             if is_stopped && timed_out.is_none() {
-                let limit = self.graph.time_limit.map_or("", |_| "its time limit is over, ");
+                let limit = self.graph.time_limit.map_or("", |_| "the run timed out, ");
                 process.engine.runs().cancel(
                     run,
                     new_request_id()?,
@@ -437,13 +437,13 @@ fn strip_limits(graph: &mut Graph) {
 
 /// The record of a step in a composite that ended without it.
 fn skipped_record(path: &str, composite: &str) -> StepRecord {
-    let reason = format!("{composite} has ended without it");
+    let reason = format!("{composite} finished without running this step");
     StepRecord { node: empty_record(path, NodeStatus::Skipped, &reason), log: None }
 }
 
 fn no_such_step(path: &str) -> Error {
     Error::new(Code::NotFound, format!("the run has no step {path}"))
-        .with_help("dagmar compile FILE --to ENGINE    writes the steps as their plan has them")
+        .with_help("dagmar compile FILE --to ENGINE    regenerates the workflow to match its plan")
 }
 
 fn engine_stopped() -> Error {

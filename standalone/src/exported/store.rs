@@ -77,7 +77,7 @@ impl ExportStore {
         let store = self.clone();
         Arc::new(move |text| {
             let read = || store.download(vec![text]).and_then(|()| store.cache.text(text));
-            // The first read removes a damaged copy, so the second downloads it again.
+            // The first read removes a corrupt copy, so the second downloads it again.
             read().or_else(|_| read())
         })
     }

@@ -13,8 +13,8 @@ use super::capture_output;
 
 pub(super) fn install(name: &str, schedule: &Schedule, program: &Path) -> Result<(), Error> {
     let lines = read()?.ok_or_else(|| {
-        Error::new(Code::NotFound, "nothing here starts programs at set times")
-            .with_detail("neither systemd nor a program `crontab` answers")
+        Error::new(Code::NotFound, "no scheduler found on this machine")
+            .with_detail("neither systemd nor `crontab` is available")
             .with_help("install cron, and then: dagmar schedule install FILE")
     })?;
     let others = lines.into_iter().filter(|line| !is_entry_of(name, line));
@@ -70,8 +70,9 @@ fn read() -> Result<Option<Vec<String>>, Error> {
     if !output.status.success() && !is_missing {
         return Err(Error::new(Code::Storage, "cannot read your crontab").with_detail(stderr));
     }
-    let text = String::from_utf8(output.stdout)
-        .map_err(|error| Error::new(Code::Damaged, format!("your crontab is no text: {error}")))?;
+    let text = String::from_utf8(output.stdout).map_err(|error| {
+        Error::new(Code::Damaged, format!("your crontab is not valid UTF-8: {error}"))
+    })?;
     Ok(Some(text.lines().map(str::to_owned).collect()))
 }
 

@@ -71,14 +71,14 @@ impl ScheduleService for StandaloneBackend {
         let mut hints = if systemd::is_available() {
             systemd::install(&name, &local, &schedule, &program)?;
             vec![
-                "kept by    systemd, also without you after: loginctl enable-linger".to_owned(),
-                format!("messages   journalctl --user -u dagmar-{name}"),
+                "scheduler  systemd (to run while logged out: loginctl enable-linger)".to_owned(),
+                format!("logs       journalctl --user -u dagmar-{name}"),
             ]
         } else {
             crontab::install(&name, &schedule, &program)?;
-            vec!["kept by    cron: crontab -l".to_owned()]
+            vec!["scheduler  cron (crontab -l)".to_owned()]
         };
-        hints.push(format!("try it     dagmar schedule start {name}"));
+        hints.push(format!("run now    dagmar schedule start {name}"));
         Ok(ScheduleResponse { next_time: local.next_time(), hints })
     }
 
@@ -123,22 +123,20 @@ impl LocalSchedule {
     pub fn load(name: &str) -> Result<Self, Error> {
         let path = definition_path(name)?;
         let text = fs::read(&path).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => {
-                Error::new(Code::NotFound, format!("there is no schedule {name}"))
-                    .with_help("dagmar schedule ls")
-            }
+            ErrorKind::NotFound => Error::new(Code::NotFound, format!("schedule {name} not found"))
+                .with_help("dagmar schedule ls"),
             _ => Error::storage("read", &path, &error),
         })?;
         serde_json::from_slice(&text).map_err(|error| {
-            Error::new(Code::Damaged, format!("{} cannot be read: {error}", path.display()))
-                .with_help("dagmar schedule install FILE    writes it again")
+            Error::new(Code::Damaged, format!("cannot read {}: {error}", path.display()))
+                .with_help("dagmar schedule install FILE    recreates the schedule")
         })
     }
 
     fn save(&self, name: &str) -> Result<(), Error> {
         let directory = definitions_directory()?;
         fs::create_dir_all(&directory)
-            .map_err(|error| Error::storage("make", &directory, &error))?;
+            .map_err(|error| Error::storage("create", &directory, &error))?;
         let text = serde_json::to_string_pretty(self)
             .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         files::replace(&definition_path(name)?, format!("{text}\n").as_bytes())
@@ -211,8 +209,12 @@ fn definition_path(name: &str) -> Result<PathBuf, Error> {
 }
 
 fn current_exe() -> Result<PathBuf, Error> {
-    std::env::current_exe()
-        .map_err(|error| Error::new(Code::Internal, format!("cannot find itself: {error}")))
+    std::env::current_exe().map_err(|error| {
+        Error::new(
+            Code::Internal,
+            format!("cannot determine the path of the dagmar binary: {error}"),
+        )
+    })
 }
 
 /// Runs a program and captures its output.

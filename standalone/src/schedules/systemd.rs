@@ -23,7 +23,7 @@ pub(super) fn install(
     program: &Path,
 ) -> Result<(), Error> {
     let directory = unit_directory()?;
-    fs::create_dir_all(&directory).map_err(|error| Error::storage("make", &directory, &error))?;
+    fs::create_dir_all(&directory).map_err(|error| Error::storage("create", &directory, &error))?;
     let [timer, service] = units(name).map(|unit| directory.join(unit));
     files::replace(&service, service_text(name, local, program).as_bytes())?;
     files::replace(&timer, timer_text(local, schedule).as_bytes())?;

@@ -22,7 +22,7 @@ fn an_imported_run_can_be_continued() {
     assert_eq!((exported.code, exported.out), (Some(0), format!("{file}\n")), "{}", exported.err);
     let refused = other.dagmar(&["import", "r.tar", "--on", "127.0.0.1:1"]);
     assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.err.contains("not into 127.0.0.1:1"), "{refused:?}");
+    assert!(refused.err.contains("cannot import into 127.0.0.1:1"), "{refused:?}");
     for round in ["once", "twice"] {
         let imported = other.dagmar(&["import", "r.tar"]);
         assert_eq!((imported.code, &*imported.out), (Some(0), "r\n"), "{round}: {}", imported.err);
@@ -37,8 +37,8 @@ fn an_imported_run_can_be_continued() {
     assert_eq!(project.dagmar(&["rm", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let refused = project.dagmar(&["import", &file]);
-    assert!(refused.err.contains("there is another run r here"), "{refused:?}");
-    assert!(other.dagmar(&["import", "pipeline.yaml"]).err.contains("holds no run"));
+    assert!(refused.err.contains("a different run named r already exists"), "{refused:?}");
+    assert!(other.dagmar(&["import", "pipeline.yaml"]).err.contains("is not a valid run bundle"));
     assert_eq!((project.live_runs(), other.live_runs()), (Vec::new(), Vec::new()));
 }
 
@@ -60,7 +60,7 @@ steps:
     let (head, lines) = stdout.split_once('\n').expect("several lines");
     let hash = head.strip_prefix("clean.csv  ").expect("the name and the hash");
     let (producer, consumer) = lines.split_once('\n').expect("two more lines");
-    assert!(producer.starts_with("  made by r/clean  from raw.csv "), "{stdout}");
+    assert!(producer.starts_with("  produced by r/clean  from raw.csv "), "{stdout}");
     assert_eq!(consumer, "  used by r/fit\n");
     for name in ["r:clean.csv", &hash[..8]] {
         assert_eq!(project.dagmar(&["catalog", "lineage", name]).out, stdout, "{name}");
@@ -162,7 +162,7 @@ fn a_bundle_includes_the_project_files() {
 
     project.write("job.sh", "echo another job\n");
     let output = transfer("good");
-    assert!(output.contains("changed since: file job.sh"), "{output}");
+    assert!(output.contains("changed since the run: file job.sh"), "{output}");
     let refused = other.dagmar(&["reproduce", "good"]);
     assert!(refused.err.contains("file job.sh is not as good found it"), "{refused:?}");
     assert_eq!(other.list(""), ["r.tar"], "everything is in the state directory");

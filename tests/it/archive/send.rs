@@ -37,7 +37,7 @@ fn a_failed_local_run_continues_on_a_cluster() {
     let sent = project.dagmar(&["send", "r", on]);
     assert_eq!(sent.code, Some(1), "{sent:?}");
     assert!(sent.err.contains(&format!("r  continues on {on}: 2 steps keep their results")));
-    assert!(sent.err.contains("stays in this directory: dagmar logs r"), "{}", sent.err);
+    assert!(sent.err.contains("remain in this directory: dagmar logs r"), "{}", sent.err);
     let logs = |step: &str| cluster.dagmar(&["logs", step]).out;
     assert_eq!(logs("r/each"), "each[1].ask:2 | Bergen\n", "the other item keeps its result");
     assert_eq!(logs("r/tell"), "raw 7 20000\n");
@@ -46,7 +46,7 @@ fn a_failed_local_run_continues_on_a_cluster() {
 
     let rerun = project.dagmar(&["send", "r", on]);
     assert_eq!(rerun.code, Some(1));
-    assert!(rerun.err.contains("that is not this one"), "{rerun:?}");
+    assert!(rerun.err.contains("a different run named"), "{rerun:?}");
 
     for round in ["once", "twice"] {
         let imported = project.dagmar(&["import", "r", "--on", on]);
@@ -113,7 +113,7 @@ fn checkpoints_are_sent_with_their_run() {
     project.write(".gitignore", "ck\n");
     for (run, flags) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
         let failed = project.dagmar(&[&["run", "--run-id", run], flags].concat());
-        assert!(!failed.err.contains("not kept"), "{failed:?}");
+        assert!(!failed.err.contains("not stored"), "{failed:?}");
         let sent = project.dagmar(&["send", run, &cluster.address]);
         project.dagmar(&["retry", run, "--on", &cluster.address]);
         assert_eq!(cluster.dagmar(&["logs", &format!("{run}/t")]).out, "2\n3\n", "{sent:?}");

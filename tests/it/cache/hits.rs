@@ -31,13 +31,13 @@ fn a_step_runs_again_only_after_a_change() {
     let first = run(&project, "r1", &[]);
     assert_eq!(
         (first, &*why("r1")),
-        (1, "r1/clean  ran: no earlier run has a result of this step\n")
+        (1, "r1/clean  cache miss: no earlier run has a result for this step\n")
     );
 
     project.remove("clean.txt");
     assert_eq!(project.dagmar(&["run", "--dry-run"]).out, "clean  keeps its result\ncount  runs\n");
     assert_eq!(run(&project, "r2", &[]), 1);
-    assert_eq!(why("r2"), "r2/clean  took the result of r1/clean\n");
+    assert_eq!(why("r2"), "r2/clean  cache hit: reused the result of r1/clean\n");
     assert_eq!(project.dagmar(&["logs", "r2/count"]).out, "a\nb\n2\n", "its file is restored");
 
     project.write("raw.txt", "c\n");
@@ -46,7 +46,7 @@ fn a_step_runs_again_only_after_a_change() {
         "clean  runs: file raw.txt\ncount  runs\n"
     );
     assert_eq!(run(&project, "r4", &[]), 2);
-    let expected = "r4/clean  ran: something has changed since r1/clean\n  file raw.txt\n";
+    let expected = "r4/clean  cache miss: inputs changed since r1/clean\n  file raw.txt\n";
     assert_eq!(why("r4"), expected);
     assert_eq!(run(&project, "r5", &["-p", "n=2"]), 3);
     assert!(why("r5").ends_with("since r4/clean\n  parameter n\n"), "{}", why("r5"));
@@ -164,8 +164,8 @@ steps:
         cluster.dagmar(&["why", "--cache", &format!("{name}/clean")]).out
     };
     let first = run(&cluster, "r1");
-    assert_eq!(first, "r1/clean  ran: no earlier run has a result of this step\n");
-    assert_eq!(run(&cluster, "r2"), "r2/clean  took the result of r1/clean\n");
+    assert_eq!(first, "r1/clean  cache miss: no earlier run has a result for this step\n");
+    assert_eq!(run(&cluster, "r2"), "r2/clean  cache hit: reused the result of r1/clean\n");
     assert_eq!(cluster.dagmar(&["logs", "r2/clean"]).out, "", "it did not run");
     let plan = cluster.dagmar(&["run", "--dry-run"]);
     assert!(plan.out.starts_with("clean  keeps its result\ntell   runs  ("), "{plan:?}");
@@ -173,7 +173,7 @@ steps:
     Cluster::kill(&mut cluster.worker);
     cluster.settings.variables.push(("TZ".to_owned(), "CET".to_owned()));
     cluster.start_worker();
-    let changed = "r3/clean  ran: something has changed since r1/clean\n  variable TZ\n";
+    let changed = "r3/clean  cache miss: inputs changed since r1/clean\n  variable TZ\n";
     assert_eq!(run(&cluster, "r3"), changed);
     assert_eq!(cluster.dagmar(&["logs", "r3/clean"]).out, "stage CET\n");
 }
@@ -239,8 +239,8 @@ steps:
     install("one", 1);
     assert_eq!(run("one", "r1"), (1.into(), 1.into()));
     assert_eq!(run("one", "r2"), (1.into(), 1.into()));
-    assert!(why("r2/f").contains("took the result of r1/f"), "{}", why("r2/f"));
-    assert!(why("r2/g").contains("took the result of r1/g"), "{}", why("r2/g"));
+    assert!(why("r2/f").contains("cache hit: reused the result of r1/f"), "{}", why("r2/f"));
+    assert!(why("r2/g").contains("cache hit: reused the result of r1/g"), "{}", why("r2/g"));
     install("one", 2);
     let plan = dagmar("one", &["run", "--dry-run", "--use-cached", "r2"]).out;
     let named = "runs: package tiny of python3";
@@ -257,7 +257,10 @@ steps:
     assert_eq!(run("two", "r4").0, 3);
     assert!(why("r4/f").ends_with("since r3/f\n  version of python3\n"), "{}", why("r4/f"));
     let stdout = project.dagmar(&["diff", "r3", "r4"]).out;
-    assert!(stdout.contains("\nbefore any step ran\n  version of python3  "), "{stdout}");
+    assert!(
+        stdout.contains("\ndifferences before the first step\n  version of python3  "),
+        "{stdout}"
+    );
 }
 
 #[test]

@@ -137,7 +137,7 @@ fn an_edited_input_is_a_miss_in_a_copy_of_the_project() {
             for (run, raw, expected) in [
                 ("r1", "b\na\n", "no earlier run"),
                 ("r2", "d\nc\n", "changed since r1/s\n  file data/raw.csv\n"),
-                ("r3", "b\na\n", "took the result of r1/s"),
+                ("r3", "b\na\n", "cache hit: reused the result of r1/s"),
             ] {
                 cluster.project.write("data/raw.csv", raw);
                 let ended = dagmar(&["run", "--run-id", run]);

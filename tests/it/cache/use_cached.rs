@@ -42,11 +42,11 @@ fn only_changed_steps_run_again() {
     project.remove("sorted.txt");
     let second = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
     assert_eq!(second.code, Some(0), "{}", second.err);
-    assert!(second.err.contains("r2  takes 3 results of r1"), "{}", second.err);
+    assert!(second.err.contains("r2  reusing 3 results from r1"), "{}", second.err);
     assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is restored");
     assert_eq!(project.dagmar(&["logs", "r2"]).out, "each[1].ask | Bergen\n");
     let why = project.dagmar(&["why", "--cache", "r2/load"]).out;
-    assert_eq!(why, "r2/load  took the result of r1/load\n");
+    assert_eq!(why, "r2/load  cache hit: reused the result of r1/load\n");
     assert_eq!(project.run_log("r2").expect("a run log")["original_run_id"], "r1");
     assert_eq!(project.run_log("r2").expect("a run log")["use_cached"], true);
 
@@ -60,7 +60,7 @@ fn only_changed_steps_run_again() {
     let detached = ["run", "--run-id", "r4", "--use-cached", "r3", "--detach"];
     let fourth = project.dagmar(&detached);
     assert_eq!((fourth.code, &*fourth.out), (Some(0), "r4\n"), "{}", fourth.err);
-    assert!(fourth.err.contains("r4  takes 4 results of r3"), "{}", fourth.err);
+    assert!(fourth.err.contains("r4  reusing 4 results from r3"), "{}", fourth.err);
     assert_eq!(project.dagmar(&["wait", "r4"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r4"]).out, "");
     assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is restored");
@@ -214,7 +214,7 @@ steps:
     project.remove("gen.txt");
     let next = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
     assert_eq!(next.code, Some(0), "{next:?}");
-    assert!(next.err.contains("takes 1 result of r1"), "{next:?}");
+    assert!(next.err.contains("reusing 1 result from r1"), "{next:?}");
     assert!(next.err.contains("make  runs: file gen.txt, which it wrote"), "{next:?}");
     assert_eq!(project.dagmar(&["logs", "r2/read"]).out, "made\n");
 }
@@ -333,7 +333,7 @@ steps:
     };
     run("r1", ["one", "x"], &[]);
     let same = run("r2", ["one", "x"], &["--use-cached", "r1"]);
-    assert!(same.contains("r2  takes 2 results of r1"), "{same}");
+    assert!(same.contains("r2  reusing 2 results from r1"), "{same}");
     let changed = run("r3", ["two", "y"], &["--use-cached", "r1"]);
     assert!(changed.contains("runs: secret TOKEN"), "{changed}");
     assert!(changed.contains("runs: variable STAGE"), "{changed}");
@@ -373,7 +373,7 @@ steps:
     let run = ["run", "-p", &dir_param, "--run-id", "s", "--use-cached", "r"];
     let next = cluster.dagmar(&run);
     assert_eq!(next.code, Some(0), "{next:?}");
-    assert!(next.err.contains("s  takes 1 result of r"), "{next:?}");
+    assert!(next.err.contains("s  reusing 1 result from r"), "{next:?}");
     let detached = ["run", "-p", &dir_param, "--run-id", "t", "--use-cached", "s", "--detach"];
     assert_eq!(cluster.dagmar(&detached).out, "t\n");
     assert_eq!(cluster.dagmar(&["wait", "t"]).code, Some(0));

@@ -70,7 +70,7 @@ steps:
         cluster.dagmar(&["run", "--run-id", "r"]),
     ] {
         assert_eq!(output.code, Some(0), "{output:?}");
-        assert!(output.err.contains("not kept: make wrote gone (12 bytes)\n"), "{output:?}");
+        assert!(output.err.contains("not stored: make wrote gone (12 bytes)\n"), "{output:?}");
     }
     let shown = project.dagmar(&["show", "r"]);
     assert!(shown.out.contains("make  kept (6 bytes)  gone (12 bytes)"), "{shown:?}");

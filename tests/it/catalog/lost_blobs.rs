@@ -41,5 +41,9 @@ fn an_export_names_the_files_that_are_lost() {
     let project = TestProject::with(PIPELINE);
     assert_exit(project.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
     project.remove(&format!(".dagmar/catalog/{}", Digest::of(b"plain\n")));
-    assert_exit(project.dagmar(&["export", "r"]), 0, &["lacks 1 file", "step a: its result own"]);
+    assert_exit(
+        project.dagmar(&["export", "r"]),
+        0,
+        &["is missing 1 file", "step a: its result own"],
+    );
 }

@@ -62,8 +62,9 @@ fn a_python_program_is_rejected_as_a_pipeline_file() {
     let project = TestProject::new();
     project.write("report.py", "print('hello')\n");
     let refused = project.dagmar(&["run", "report.py"]);
-    let expected = "error[E0002]: report.py is a Python program, and this command reads YAML\n  \
-                    try: python report.py    if it runs a pipeline of its own\n";
+    let expected = "error[E0002]: report.py is a Python program, but this command expects a \
+                    YAML pipeline\n  try: python report.py    if the program runs its own \
+                    pipeline\n";
     assert_eq!((refused.code, refused.out.as_str()), (Some(2), ""));
     assert!(refused.err.starts_with(expected), "{}", refused.err);
 }

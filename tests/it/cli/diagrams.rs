@@ -142,7 +142,7 @@ fn top_doctor_and_man_print_the_expected_output() {
     let project = TestProject::with(MIXED);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let top = project.dagmar(&["top", "--once"]);
-    assert!(top.out.starts_with("0 runs under way") && top.out.contains("✗ failed"), "{top:?}");
+    assert!(top.out.starts_with("0 runs in progress") && top.out.contains("✗ failed"), "{top:?}");
     let doctor = project.dagmar(&["doctor"]);
     assert_eq!(doctor.code, Some(0), "{doctor:?}");
     assert!(doctor.out.contains("runs         1 run\n"), "{}", doctor.out);
@@ -171,6 +171,6 @@ fn ls_filters_runs() {
     assert_eq!(list(&["--since", "1h"]), "c b a ");
     assert_eq!(list(&["--since", "2199-01-01"]), "");
     let none = project.dagmar(&["ls", "--tag", "no"]);
-    assert!(none.err.contains("no run matches"), "{none:?}");
+    assert!(none.err.contains("no matching runs"), "{none:?}");
     assert_eq!(project.dagmar(&["ls", "--since", "soon"]).code, Some(2));
 }

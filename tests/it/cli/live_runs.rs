@@ -201,7 +201,7 @@ fn a_suspended_owner_blocks_no_other_command() {
     owner.signal(Signal::STOP);
     let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{}", ls.err);
-    assert!(ls.out.contains("s    ● running") && ls.err.contains("stopped"), "{ls:?}");
+    assert!(ls.out.contains("s    ● running") && ls.err.contains("suspended"), "{ls:?}");
     let show = project.dagmar(&["show", "s"]);
     assert_eq!((show.code, show.out.as_str()), (Some(5), ""), "{}", show.err);
     assert!(show.err.contains("kill -CONT"), "{}", show.err);
@@ -244,7 +244,7 @@ fn a_step_cannot_detach_a_run_with_an_empty_environment_either() {
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
     let logs = project.dagmar(&["logs", "r/out"]);
-    assert!((logs.out + &logs.err).contains("--detach does not work inside a step, here r/out:1"));
+    assert!((logs.out + &logs.err).contains("--detach cannot be used inside a step (r/out:1)"));
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn a_run_inside_a_step_does_not_wait_for_the_mutex_of_that_step() {
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
     let logs = project.dagmar(&["logs", "r/out"]);
-    assert!((logs.out + &logs.err).contains("r/out:1 holds it, and waits for this run"));
+    assert!((logs.out + &logs.err).contains("r/out:1 holds the mutex and is waiting for this run"));
 }
 
 #[test]

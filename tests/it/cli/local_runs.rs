@@ -12,15 +12,15 @@ const FAILURE_LINES_MAX: usize = 15;
 #[test]
 fn every_example_succeeds() {
     let examples = [
-        ("branches.yaml", "choose.small.tell", "small, 1 and 2\n"),
+        ("branches.yaml", "choose.small.report", "small, 1 and 2\n"),
         ("finalizers.yaml", "clean", "cleaned up after 3 rows\n"),
         ("diamond.yaml", "add", "34 + 50 = 84\n"),
         ("hello.yaml", "report", "letters in the names: [3, 5, 6]\n"),
         ("magnus.yaml", "load data", "loaded 42 rows\n"),
         ("map.yaml", "show", "squares [[1, 4, 9], [16, 25, 36]]\n"),
         ("on-failure.yaml", "publish", "published what came from yesterday\n"),
-        ("retry.yaml", "unsteady", "not yet\nnow it works\n"),
-        ("switches.yaml", "tell", "no full training\n"),
+        ("retry.yaml", "flaky", "not yet\nnow it works\n"),
+        ("switches.yaml", "notify", "no full training\n"),
         ("generated-steps.yaml", "letters.dag.team 3", "letter 3\n"),
     ];
     let entries = std::fs::read_dir(example("")).expect("there are examples").flatten();

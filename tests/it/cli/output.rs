@@ -96,7 +96,11 @@ fn output_of_a_lost_attempt_and_the_next_one_comes_in_order_and_once() {
     let supervisors = project.processes_of("__supervisor");
     supervisors.into_iter().for_each(|pid| signal(pid, Signal::KILL));
     wait_until("the loss is reported", || {
-        follower.lines().iter().any(|line| line.starts_with("talks ! cut off")).then_some(())
+        follower
+            .lines()
+            .iter()
+            .any(|line| line.starts_with("talks ! log may be truncated"))
+            .then_some(())
     });
     wait_for_lines(follower.lines().len() + 10);
     project.write("go", "");
@@ -147,7 +151,7 @@ fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
     project.wait_until_idle();
     let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!((logs.out.as_str(), logs.code), ("a begins\n", Some(0)));
-    assert!(logs.err.contains("warning: a: cut off"), "{}", logs.err);
+    assert!(logs.err.contains("warning: a: log may be truncated"), "{}", logs.err);
     let length = |record: &serde_json::Value| {
         record["steps"]["a"]["attempts"][0]["log"]["length"].as_u64().unwrap_or(0)
     };

@@ -35,7 +35,7 @@ fn a_paused_run_continues_on_resume() {
     let run = project.start(&["run", "--run-id", "r"]);
     pause(&project, &|arguments| project.dagmar(arguments));
     let resumed = project.dagmar(&["resume", "r"]);
-    assert_eq!((resumed.code, &*resumed.out), (Some(0), "r is resumed\n"), "{resumed:?}");
+    assert_eq!((resumed.code, &*resumed.out), (Some(0), "resumed r\n"), "{resumed:?}");
     assert_eq!(run.wait().code, Some(0));
     assert_eq!(project.read("ran"), "one\ntwo\n");
     let ended = project.dagmar(&["pause", "r"]);
@@ -105,7 +105,7 @@ fn a_run_on_a_cluster_is_paused_too() {
     let started = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
     assert_eq!(started.code, Some(0), "{started:?}");
     pause(&cluster.project, &|arguments| cluster.dagmar(arguments));
-    assert_eq!(cluster.dagmar(&["resume", "r"]).out, "r is resumed\n");
+    assert_eq!(cluster.dagmar(&["resume", "r"]).out, "resumed r\n");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.project.read("ran"), "one\ntwo\n");
     let refused = cluster.dagmar(&["resume", "r"]);

@@ -84,7 +84,7 @@ fn a_step_of_another_run_overwrites_no_unsaved_file() {
     project.write("city.txt", "written by hand\n");
     let refused = project.dagmar(&read);
     assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.err.contains("city.txt would be replaced"), "{}", refused.err);
+    assert!(refused.err.contains("city.txt would be overwritten"), "{}", refused.err);
     let isolated = project.dagmar(&[&read[..], &["--isolated"]].concat());
     assert!(isolated.code == Some(0) && isolated.out.contains("3 Oslo"), "{isolated:?}");
     assert_eq!(project.read("city.txt"), "written by hand\n");
@@ -102,10 +102,10 @@ fn a_step_that_cannot_run_alone_is_named() {
         assert_eq!((output.code, output.out.as_str()), (Some(code), ""), "{}", output.err);
         assert!(output.err.contains(expected), "{arguments:?}: {}", output.err);
     };
-    check(&["maker"], 7, "its steps are: make, read, each");
+    check(&["maker"], 7, "available steps: make, read, each");
     check(&["each"], 2, "--step 'each[0].say'");
     check(&["read", "--from", "r"], 7, "no run");
-    check(&["read", "--debug"], 2, "--debug needs a terminal");
+    check(&["read", "--debug"], 2, "--debug requires a terminal");
     assert_eq!(project.live_runs(), [""; 0]);
 }
 

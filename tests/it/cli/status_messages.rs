@@ -90,14 +90,14 @@ fn debug_output_is_printed_on_request() {
     assert_eq!(out, "open\n");
     assert!(!err.contains('\u{1b}'), "no colours in a pipe: {err}");
     let expected = [
-        "this process owns it",
+        "locked the run",
         "a supervisor is started",
         "a write is durable",
         "an entry is applied",
         "the supervisor is asked to start",
         "a process began",
         "a process ended",
-        "its archive is durable",
+        "archived the run",
     ];
     for part in expected {
         assert!(err.contains(part), "no {part:?} in {err}");

@@ -86,7 +86,7 @@ fn a_client_waits_for_a_killed_coordinator() {
     let output = client.wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(output.out.matches("said by one").count(), 1, "{output:?}");
-    assert!(output.err.contains("the coordinator is away; the run goes on"), "{output:?}");
+    assert!(output.err.contains("the coordinator is unreachable; the run continues"), "{output:?}");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_call_without_the_token_is_refused() {
     cluster.project.write("other", "0123456789\n");
     let refused = cluster.dagmar(&["ls", "--token-file", "other"]);
     assert_eq!(refused.code, Some(4), "{refused:?}");
-    assert!(refused.err.contains("the token is not that of"), "{refused:?}");
+    assert!(refused.err.contains("the token does not match"), "{refused:?}");
     assert_eq!(cluster.dagmar(&["ls", "--token-file", "c/token"]).code, Some(0));
 }
 

@@ -41,7 +41,7 @@ fn an_address_without_a_coordinator_is_reported() {
     let project = TestProject::with(ECHO);
     project.write("token", "0123456789\n");
     let ls = |address: &str| project.dagmar(&["ls", "--on", address, "--token-file", "token"]);
-    let no_coordinator = "no coordinator answers at 127.0.0.1:9";
+    let no_coordinator = "cannot connect to a coordinator at 127.0.0.1:9";
     assert_fails_with(
         || ls("127.0.0.1:9"),
         no_coordinator,
@@ -55,13 +55,13 @@ fn an_address_without_a_coordinator_is_reported() {
     let other = fake_server(Some("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"));
     assert_fails_with(
         || ls(&other),
-        &format!("the program at {other} is no coordinator"),
-        "`serves …`",
+        &format!("the server at {other} is not a coordinator"),
+        "check the port",
     );
     let other = fake_server(None);
     assert_fails_with(
         || ls(&other),
-        &format!("{other} accepts connections and does not answer"),
+        &format!("{other} accepts connections but does not respond"),
         "port",
     );
 }
@@ -85,10 +85,11 @@ fn a_worker_reports_why_it_cannot_join() {
     let cluster = Cluster::with(ECHO);
     let (project, address) = (&cluster.project, &*cluster.address);
     project.write("other", "0123456789\n");
-    let no_coordinator = ["no coordinator answers at 127.0.0.1:9", "coordinator --data DIR"];
+    let no_coordinator =
+        ["cannot connect to a coordinator at 127.0.0.1:9", "coordinator --data DIR"];
     assert_worker_reports(project, &["--join", "127.0.0.1:9", "--data", "x"], no_coordinator);
     let token = ["--token-file", "other"];
-    let refused = ["the token is not that of the program", "--token-file FILE"];
+    let refused = ["the token does not match the server", "--token-file FILE"];
     assert_worker_reports(
         project,
         &[&["--join", address, "--data", "y"], &token[..]].concat(),
@@ -98,7 +99,7 @@ fn a_worker_reports_why_it_cannot_join() {
     let with_api_token = ["ls", "--on", address, "--token-file", "program"];
     assert_fails_with(
         || project.dagmar(&with_api_token),
-        "is for programs that call by HTTP",
+        "is an API token for HTTP clients",
         "without `--for`",
     );
 }

@@ -35,7 +35,7 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
     // The watching client knows only the leader, and discovers the others.
     let client = cluster.start(&["run", "--run-id", "r", "--logs", "-p", &dir_param], &leader);
     wait_until("the second step runs", || (started_steps() == 2).then_some(()));
-    assert!(cluster.dev(&["kill", "leader"]).contains("coordinator-1 got KILL"));
+    assert!(cluster.dev(&["kill", "leader"]).contains("sent KILL to coordinator-1"));
     // A call that arrives before the next election waits for it.
     let (other, _) = cluster.coordinator("coordinator-2");
     let listed = cluster.dagmar(&["ls"], &other);
@@ -45,7 +45,7 @@ fn a_run_and_its_client_survive_the_loss_of_the_leader() {
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(output.out.matches("said by one").count(), 1, "{output:?}");
     assert_eq!(
-        output.err.matches("a coordinator is gone; the run goes on").count(),
+        output.err.matches("a coordinator is unreachable; the run continues").count(),
         1,
         "{output:?}"
     );
@@ -103,7 +103,7 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     assert_eq!(cluster.dagmar(&["logs", "a/one"], &third).out, "said\n");
     other.signal(Signal::INT);
     other.wait();
-    let join = "start there: coordinator join 127.0.0.1:";
+    let join = "run there: coordinator join 127.0.0.1:";
     wait_until("the first one is replaced", || {
         cluster.dagmar(&["cluster", "replace", &first], &third).out.find(join)
     });
@@ -131,15 +131,15 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
     cluster.wait_for_voters(&first);
     let is_leader = |on: &str, address: &str| {
         let output = cluster.dagmar(&["cluster", "status"], on);
-        output.out.contains(&format!("{address} leads; ")).then_some(())
+        output.out.contains(&format!("{address} is the leader; ")).then_some(())
     };
     let output = cluster.dagmar(&["cluster", "transfer", &second], &third);
-    assert_eq!(output.out, format!("{second} leads now\n"), "{output:?}");
+    assert_eq!(output.out, format!("{second} is now the leader\n"), "{output:?}");
     wait_until("all know the new leader", || {
         is_leader(&first, &second).and(is_leader(&third, &second))
     });
     assert!(
-        cluster.dev(&["kill", "leader", "--signal", "TERM"]).contains("coordinator-2 got TERM")
+        cluster.dev(&["kill", "leader", "--signal", "TERM"]).contains("sent TERM to coordinator-2")
     );
     let log = || cluster.project.read("d/coordinator-2.log");
     wait_until("it has handed over", || log().contains("hands the leadership over").then_some(()));
@@ -165,7 +165,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         (cluster.dagmar(&replace, &first).out == expected).then_some(())
     });
     let output = cluster.dagmar(&["cluster", "add", &fourth], &first);
-    assert_eq!(output.out, format!("{public} is one of 3 coordinators\n"), "{output:?}");
+    assert_eq!(output.out, format!("{public} is now one of 3 coordinators\n"), "{output:?}");
     assert_eq!(cluster.dagmar(&["cluster", "transfer", &public], &first).code, Some(0));
     cluster.project.remove("d/mount/dagmar-store");
     wait_until("another one leads", || is_leader(&first, &first).or(is_leader(&first, &third)));
@@ -186,8 +186,8 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
     cluster.dev(&["start", "coordinator-3"]);
     // A leader hands over before it is removed.
     let output = cluster.dagmar(&["cluster", "transfer", &public], &first);
-    assert_eq!(output.out, format!("{public} leads now\n"), "{output:?}");
-    let removed = format!("{public} is removed\n");
+    assert_eq!(output.out, format!("{public} is now the leader\n"), "{output:?}");
+    let removed = format!("removed {public}\n");
     wait_until("the third one is reachable again", || {
         (cluster.dagmar(&["cluster", "remove", &public], &first).out == removed).then_some(())
     });

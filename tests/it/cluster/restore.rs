@@ -35,7 +35,7 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     retry_until_ok(&run("stays"));
     retry_until_ok(&["worker", "drain", "worker-1"]);
     let output = dagmar(&["cluster", "backup", "file"]);
-    assert_eq!(output.out, "all live runs are in file\n", "{output:?}");
+    assert_eq!(output.out, "backed up all live runs to file\n", "{output:?}");
     // The backup knows nothing of this.
     retry_until_ok(&["worker", "drain", "worker-1", "--undo"]);
     retry_until_ok(&run("later"));

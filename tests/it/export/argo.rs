@@ -81,7 +81,7 @@ steps:
     let mut show = project.command(&["show", "r"]);
     let show = show.current_dir(project.path("pod-1")).output().expect("the program starts");
     let shown = String::from_utf8_lossy(&show.stdout).into_owned();
-    assert!(shown.contains("its workflow was stopped, or a pod could not start"), "{shown}");
+    assert!(shown.contains("the workflow was stopped, or a pod could not start"), "{shown}");
     let state = |step: &str| {
         shown.lines().find(|line| line.starts_with(step)).unwrap_or_default().to_owned()
     };
@@ -161,7 +161,7 @@ steps:
     let retried = retry.env("PLACE", "laptop").output().expect("the program starts");
     let stderr = String::from_utf8_lossy(&retried.stderr);
     assert!(retried.status.success(), "{stderr}");
-    assert!(stderr.contains("this is not the project of r"), "{stderr}");
+    assert!(stderr.contains("r is from another project"), "{stderr}");
     assert_eq!(laptop.dagmar(&["logs", "r/b:2"]).out, "1 on laptop\n");
 }
 

@@ -27,7 +27,7 @@ fn cron_runs_a_pipeline_if_systemd_is_unavailable() {
         let output = dagmar(&project, &["schedule", "install", "pipeline.yaml", "-p", city]);
         assert_eq!(output.code, Some(0), "{}", output.err);
         assert!(
-            output.out.contains("next on ") && output.out.contains(" 06:00 "),
+            output.out.contains("next run on ") && output.out.contains(" 06:00 "),
             "{}",
             output.out
         );
@@ -99,7 +99,7 @@ fn an_invalid_schedule_is_a_pipeline_error() {
 fn a_cluster_runs_a_scheduled_pipeline() {
     let mut cluster = Cluster::with("schedule: '* * * * *'\nsteps: {say: {command: echo hello}}\n");
     let added = cluster.dagmar(&["schedule", "add", "--name", "often"]);
-    assert!(added.out.starts_with("often runs by itself on the cluster, next on "), "{added:?}");
+    assert!(added.out.starts_with("scheduled often on the cluster, next run on "), "{added:?}");
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     // This takes at most a minute.
@@ -120,7 +120,7 @@ fn a_cluster_runs_a_scheduled_pipeline() {
     crate::support::project::wait_until("the run is removed", || {
         (cluster.dagmar(&["rm", run]).code == Some(0)).then_some(())
     });
-    assert!(cluster.dagmar(&["schedule", "add", "--name", "often"]).out.contains("replaces"));
+    assert!(cluster.dagmar(&["schedule", "add", "--name", "often"]).out.contains("replaced"));
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     let later = cluster.dagmar(&["schedule", "ls"]).out;
@@ -129,7 +129,7 @@ fn a_cluster_runs_a_scheduled_pipeline() {
 
     assert!(cluster.dagmar(&["schedule", "start", "often"]).err.contains("dagmar run --from"));
     assert_eq!(cluster.dagmar(&["schedule", "add"]).code, Some(0));
-    assert!(cluster.dagmar(&["schedule", "add"]).out.contains("replaces"));
+    assert!(cluster.dagmar(&["schedule", "add"]).out.contains("replaced"));
     let other = TestProject::with("schedule: 0 6 * * *\nsteps: {a: {type: stub}}");
     let mut add = cluster.project.command(&["schedule", "add", "--on", &cluster.address]);
     add.current_dir(other.path(""));
@@ -138,7 +138,9 @@ fn a_cluster_runs_a_scheduled_pipeline() {
     cluster
         .project
         .write("pipeline.yaml", "name: b\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}");
-    assert!(cluster.dagmar(&["schedule", "add"]).err.contains("runs another pipeline"));
+    assert!(
+        cluster.dagmar(&["schedule", "add"]).err.contains("already exists for another pipeline")
+    );
     assert_eq!(cluster.dagmar(&["schedule", "rm", "pipeline.yaml"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["schedule", "add", "--name", "often.eu"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["schedule", "rm", "often.eu"]).code, Some(0));
@@ -165,12 +167,16 @@ fn a_schedule_belongs_to_all_clones_of_its_project_and_to_no_other() {
         assert!(output.out.contains(expected) || output.err.contains(expected), "{output:?}");
     };
     let (ours, other) = ("https://example.org/o/a.git", "https://example.org/o/b.git");
-    check(ours, &["add"], "runs by itself");
-    check("git@example.org:o/a.git", &["add"], "replaces the schedule");
-    check("ssh://git@example.org:22/o/a/", &["add", "./pipeline.yaml"], "replaces the schedule");
-    check(other, &["add"], "runs another pipeline");
-    check(other, &["add", "--name", "b"], "runs by itself");
-    check(other, &["rm", "pipeline.yaml"], "b runs by itself no more");
+    check(ours, &["add"], "scheduled");
+    check("git@example.org:o/a.git", &["add"], "replaced the existing schedule");
+    check(
+        "ssh://git@example.org:22/o/a/",
+        &["add", "./pipeline.yaml"],
+        "replaced the existing schedule",
+    );
+    check(other, &["add"], "already exists for another pipeline");
+    check(other, &["add", "--name", "b"], "scheduled");
+    check(other, &["rm", "pipeline.yaml"], "removed schedule b");
     check(other, &["rm", "pipeline.yaml"], "no schedule runs");
-    check(ours, &["rm", &clone.path("pipeline.yaml").to_string_lossy()], "no more");
+    check(ours, &["rm", &clone.path("pipeline.yaml").to_string_lossy()], "removed schedule");
 }

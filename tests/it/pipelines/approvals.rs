@@ -39,7 +39,7 @@ fn a_run_continues_when_its_step_is_approved() {
     assert_eq!(wrong.code, Some(7), "{wrong:?}");
     assert!(wrong.err.contains("dagmar approve r/sure"), "{wrong:?}");
     let approved = project.dagmar(&["approve", "r", "-m", "looks good"]);
-    assert_eq!(approved.out, "r/sure is approved\n", "{approved:?}");
+    assert_eq!(approved.out, "approved r/sure\n", "{approved:?}");
     let ended = run.wait();
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.err.contains("WAITING"), "{ended:?}");
@@ -54,7 +54,7 @@ fn a_refused_step_fails() {
     let project = TestProject::with(DEPLOY);
     let run = start_run(&project, "r");
     let refused = project.dagmar(&["approve", "r/sure", "--refuse"]);
-    assert_eq!(refused.out, "r/sure is refused\n", "{refused:?}");
+    assert_eq!(refused.out, "refused r/sure\n", "{refused:?}");
     assert_eq!(run.wait().code, Some(1));
     assert_eq!(project.dagmar(&["logs", "r/back"]).out, "rolled back\n");
     assert!(project.dagmar(&["show", "r"]).out.contains("refused by "));

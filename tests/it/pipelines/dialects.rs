@@ -55,7 +55,7 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
     assert!(converted.out.contains("+ `as-is` is called `stub`"), "{converted:?}");
     assert!(converted.out.ends_with("steps.py\n  nothing to change\n"), "{converted:?}");
     assert!(!project.read("new/pipeline.yaml").contains("dag:"));
-    assert!(convert().err.contains("is there already"));
+    assert!(convert().err.contains("already exists"));
     let run = project.dagmar(&["run", "new/pipeline.yaml", "--run-id", "s"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(project.dagmar(&["logs", "s/tell"]).out.trim_end(), "4 8");
@@ -76,7 +76,7 @@ fn converted_files_keep_their_directory_layout() {
     // If one output file exists, none is written.
     project.remove("new/a/p.yaml");
     let output = convert(&["a/p.yaml", "b/p.yaml"]);
-    assert!(output.err.contains("new/b/p.yaml is there already"), "{output:?}");
+    assert!(output.err.contains("new/b/p.yaml already exists"), "{output:?}");
     assert_eq!(project.read("new/a/p.yaml"), "");
     let output = convert(&["broken.yaml"]);
     assert_eq!(

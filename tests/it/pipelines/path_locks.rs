@@ -104,7 +104,9 @@ fn a_get_and_a_cache_hit_wait_for_the_holder() {
         finish(&project, run, process);
     }
     assert_eq!(project.dagmar(&["logs", "getter/t"]).out, "own\n");
-    assert!(project.dagmar(&["why", "--cache", "hit/s"]).out.contains("took the result"));
+    assert!(
+        project.dagmar(&["why", "--cache", "hit/s"]).out.contains("cache hit: reused the result")
+    );
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn a_step_waits_while_its_host_cannot_start_it_and_why_says_so() {
     let output = owner.wait();
     assert_eq!(output.code, Some(0), "{}", output.err);
     assert_eq!(project.read("ran"), "one\ntwo\n");
-    assert!(output.err.contains("no step can start now: cannot write"), "{}", output.err);
+    assert!(output.err.contains("cannot start steps: cannot write"), "{}", output.err);
     assert!(output.err.contains("steps can start again"), "{}", output.err);
 }
 
@@ -61,6 +61,6 @@ fn output_that_cannot_be_written_is_reported_at_the_end() {
     project.write("two", "");
     let output = owner.wait();
     assert_eq!(output.code, Some(0), "{}", output.err);
-    let warning = "warning: some output of its steps is lost: cannot write to";
+    let warning = "warning: some step logs were lost: cannot write to";
     assert!(output.err.contains(warning), "{}", output.err);
 }

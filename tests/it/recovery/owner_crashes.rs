@@ -151,10 +151,7 @@ fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
     let output = owner.wait();
     assert_eq!(output.code, Some(1), "{output:?}");
     assert!(output.err.contains("r SUCCEEDED"), "{output:?}");
-    assert!(
-        output.err.contains("somebody removed that directory while r was running"),
-        "{output:?}"
-    );
+    assert!(output.err.contains("the directory was deleted while r was running"), "{output:?}");
     assert!(!output.err.contains("dagmar resume"), "{output:?}");
 }
 

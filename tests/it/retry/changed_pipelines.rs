@@ -73,7 +73,7 @@ fn a_reused_result_overwrites_no_edited_file() {
         .and_then(|it| it.set_modified(later))
         .expect("the file is writable");
     for command in ["retry r", "run --use-cached r", "run --use-cached r --detach"] {
-        assert!(run_expecting(&project, command, 2).err.contains("r.md was edited"));
+        assert!(run_expecting(&project, command, 2).err.contains("r.md has local changes"));
         assert_eq!((project.read("r.md"), project.live_runs()), ("mine".to_owned(), Vec::new()));
     }
 }

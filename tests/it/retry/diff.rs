@@ -25,7 +25,7 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
     assert_eq!(rerun.code, Some(0), "{rerun:?}");
     let diff = project.dagmar(&["diff", "one", "three"]).out;
     assert!(diff.starts_with("one and three first differ in load\n"), "{diff}");
-    assert!(diff.contains("\nbefore any step ran\n  file rows-eu  "), "{diff}");
+    assert!(diff.contains("\ndifferences before the first step\n  file rows-eu  "), "{diff}");
     assert!(diff.contains("value rows  120 → 130"), "{diff}");
 
     project.write("pipeline.yaml", &COUNTS.replace("-gt 100", "-gt 200"));

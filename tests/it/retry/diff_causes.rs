@@ -180,7 +180,7 @@ fn the_first_cause_of_each_difference_is_named() {
         };
         let second = run("two", stage);
         let diff = project.dagmar(&["diff", "one", "two"]);
-        let expected = format!("\nbefore any step ran\n  {cause}");
+        let expected = format!("\ndifferences before the first step\n  {cause}");
         if diff.code != Some(1) || !diff.out.contains(&expected) {
             failures.push(format!("{cause}: {diff:?}\n{first:?}\n{second:?}\n"));
         }
@@ -201,7 +201,10 @@ steps:
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
     let diff = project.dagmar(&["diff", "one", "two"]).out;
-    assert!(diff.starts_with("one and two first differ in b\n\nno difference is known"), "{diff}");
+    assert!(
+        diff.starts_with("one and two first differ in b\n\nno earlier difference found"),
+        "{diff}"
+    );
     assert!(!diff.contains("value now"), "{diff}");
 }
 
@@ -219,7 +222,7 @@ fn in_place_runs_and_cluster_runs_record_their_files_too() {
         }
     }
     let diff = local(&["diff", "one", "two"]).out;
-    assert!(diff.contains("\nbefore any step ran\n  file s.sh  "), "{diff}");
+    assert!(diff.contains("\ndifferences before the first step\n  file s.sh  "), "{diff}");
     let diff = remote(&["diff", "one", "two"]).out;
     assert!(diff.contains("\n  file s.sh, line 1  echo 1 → echo 2\n"), "{diff}");
 }
@@ -240,15 +243,15 @@ fn a_retry_names_and_uses_changed_files_locally_and_on_a_cluster() {
     );
     let same = remote(&["retry", "r"]);
     assert_eq!(same.code, Some(1));
-    assert!(!same.err.contains("changed since"), "{same:?}");
+    assert!(!same.err.contains("changed: "), "{same:?}");
 
     project.write("s.sh", "exit 0");
     for retried in [local(&["retry", "apart"]), remote(&["retry", "r"])] {
         assert_eq!(retried.code, Some(0), "{retried:?}");
-        let named = "  changed since: file s.sh, line 1  exit 1 → exit 0\n";
+        let named = "  changed: file s.sh, line 1  exit 1 → exit 0\n";
         assert!(retried.err.contains(named), "{retried:?}");
     }
     let retried = local(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{retried:?}");
-    assert!(retried.err.contains("  changed since: file s.sh"), "{retried:?}");
+    assert!(retried.err.contains("  changed: file s.sh"), "{retried:?}");
 }

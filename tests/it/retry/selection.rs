@@ -67,7 +67,7 @@ fn a_run_is_retried_until_it_succeeds() {
     let attempts = record["steps"]["tell"]["attempts"].as_array().map(Vec::len);
     assert_eq!(attempts, Some(3), "earlier attempts stay visible: {record:#}");
     let shown = project.dagmar(&["show", "r/tell"]).out;
-    let attempts = shown.split("ATTEMPT  ENDED").nth(1).map(|rows| {
+    let attempts = shown.split("ATTEMPT  RESULT").nth(1).map(|rows| {
         rows.lines().skip(1).filter_map(|row| row.split_whitespace().next()).collect::<String>()
     });
     assert!(attempts.as_deref().is_some_and(|all| all.starts_with("123")), "{shown}");
@@ -159,7 +159,7 @@ fn retry_live_item(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) 
     assert!(refused.err.contains("it has not ended"), "{refused:?}");
     project.write("ok", "");
     let retried = dagmar(&["retry", "r", "--item", "1"]);
-    let expected = format!("r/each[1] runs again{files}\n");
+    let expected = format!("retrying r/each[1]{files}\n");
     assert_eq!((retried.code, retried.out), (Some(0), expected), "{}", retried.err);
     let has_succeeded = || dagmar(&["show", "r/each[1].work"]).out.contains("✓ done").then_some(());
     wait_until("the item has succeeded", has_succeeded);
@@ -194,7 +194,7 @@ fn an_item_on_a_cluster_runs_again_while_others_still_run() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let started = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &dir_param]);
     assert_eq!(started.code, Some(0), "{started:?}");
-    retry_live_item(&cluster.project, " with the files that r began with", &|arguments| {
+    retry_live_item(&cluster.project, " with the original files of r", &|arguments| {
         cluster.dagmar(arguments)
     });
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
@@ -217,7 +217,7 @@ fn a_retry_replaces_no_file_that_was_edited_since() {
     project.write("data.txt", "by hand\n");
     let refused = project.dagmar(&["retry", "r"]);
     assert_eq!(refused.code, Some(2), "{refused:?}");
-    assert!(refused.err.contains("data.txt was edited"), "{}", refused.err);
+    assert!(refused.err.contains("data.txt has local changes"), "{}", refused.err);
     assert_eq!(project.read("data.txt"), "by hand\n");
     let moved = std::fs::rename(project.path("data.txt"), project.path("data.txt.mine"));
     moved.expect("the file exists");
@@ -266,7 +266,7 @@ steps:
     project.write("right", "");
     assert_eq!(run_and_list_steps(&project, &["retry", "r", "--step", "one"]).0, Some(0));
     let shown = project.dagmar(&["show", "r"]).out;
-    assert!(shown.contains("– skipped  -        -     not reached"), "{shown}");
+    assert!(shown.contains("– skipped  -        -         not reached"), "{shown}");
 }
 
 /// The first step fails; the closing step waits for a file `go`.
@@ -313,7 +313,7 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
     project.remove("pipeline.yaml");
     let output = project.dagmar(&["retry", "r"]);
     assert_eq!(output.code, Some(0), "{}", output.err);
-    let expected = "pipeline.yaml is gone; r continues with the submitted version";
+    let expected = "pipeline.yaml no longer exists; r continues with the submitted version";
     assert!(output.err.contains(expected), "{}", output.err);
 }
 

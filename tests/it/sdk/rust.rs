@@ -26,7 +26,7 @@ fn steps_call_functions_of_the_program() {
     let project = TestProject::new();
     let output = squares(&project, "[1, 2, 3, 4]", None);
     assert!(output.out.ends_with(" in all: 30\n"), "{output:?}");
-    assert_eq!(project.dagmar(&["logs", "@latest/tell"]).out, "30\n");
+    assert_eq!(project.dagmar(&["logs", "@latest/report"]).out, "30\n");
     let failed = squares(&project, "[99999999999]", None);
     assert_eq!(failed.code, Some(1), "{failed:?}");
     assert!(failed.err.contains("square: this number is too large"), "{failed:?}");
@@ -39,7 +39,7 @@ fn a_run_on_a_cluster_needs_no_binary() {
     let cluster = Cluster::in_project(TestProject::new());
     let output = squares(&cluster.project, "[1, 2, 3]", Some(&cluster.address));
     assert!(output.out.ends_with(" in all: 14\n"), "{output:?}");
-    assert_eq!(cluster.dagmar(&["logs", "@latest/tell"]).out, "14\n");
+    assert_eq!(cluster.dagmar(&["logs", "@latest/report"]).out, "14\n");
     let failed = squares(&cluster.project, "[99999999999]", Some(&cluster.address));
     assert_eq!(failed.code, Some(1), "{failed:?}");
     assert!(failed.err.contains("square: this number is too large"), "{failed:?}");

@@ -54,7 +54,7 @@ fn the_state_directory_itself_may_link_to_an_empty_directory() {
     let (project, disk) = (TestProject::with(ONE_STEP), TestProject::new());
     write(&disk.path("live/thesis/chapter.tex"), "precious");
     symlink(disk.path(""), project.path(".dagmar")).unwrap();
-    assert_refused(&project.dagmar(&["run"]), "its target is no state directory");
+    assert_refused(&project.dagmar(&["run"]), "other than a state directory");
     assert_eq!(disk.read("live/thesis/chapter.tex"), "precious");
     fs::remove_dir_all(disk.path("live")).unwrap();
     for run in ["first", "second"] {

@@ -58,7 +58,7 @@ fn a_name_shared_by_a_worker_and_a_client_is_ambiguous() {
     for name in ["ci", &id[..4]] {
         assert_refused(
             cluster.dagmar(&["token", "revoke", name]),
-            "may also be a person or a program",
+            "may also be a user or API client",
         );
     }
     assert_success(cluster.dagmar(&["token", "revoke", "--worker", "ci"]));

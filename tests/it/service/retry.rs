@@ -49,7 +49,7 @@ fn a_retry_runs_failed_and_changed_steps_and_says_why() {
         target.project.write("a.sh", "echo a2");
         target.project.write("b.sh", "echo b2");
         let plan = dagmar(target, "retry r --dry-run", 0).out;
-        let reasons = ["changed since: file a.sh", "a runs: file a.sh", "b runs: file b.sh"];
+        let reasons = ["changed: file a.sh", "a runs: file a.sh", "b runs: file b.sh"];
         assert_contains(&plan, &[&reasons[..], &["other keeps its result"]].concat());
         assert_eq!(target.service.summary(&RunId::new("r")).unwrap().generation, 0);
 
@@ -115,7 +115,7 @@ fn another_project_with_the_same_file_name_is_not_used() {
     let other = TestProject::with("steps: {a: {command: 'cat f'}}");
     other.write("f", "second\n");
     let retried = other.dagmar(&["retry", "r", "--on", &cluster.address]);
-    assert_contains(&retried.err, &["this is not the project of r"]);
+    assert_contains(&retried.err, &["r is from another project"]);
     let named = other.dagmar(&["retry", "r", "pipeline.yaml", "--on", &cluster.address]);
     assert_eq!(named.code, Some(0), "{named:?}");
     assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "first\nfirst\nsecond\n");

@@ -146,7 +146,7 @@ fn a_worker_is_drained_and_removed() {
     let table = cluster.dagmar(&["worker", "ls"]);
     assert!(table.out.contains("licences 0/3"), "{table:?}");
     let drained = cluster.dagmar(&["worker", "drain", "a"]);
-    assert_eq!(drained.out, "a gets no more steps, and has none\n", "{drained:?}");
+    assert_eq!(drained.out, "a is drained\n", "{drained:?}");
     assert_eq!(workers(&cluster)[0]["drains"], true);
     assert_eq!(cluster.dagmar(&["worker", "drain", "a", "--undo"]).code, Some(0));
     assert_eq!(workers(&cluster)[0]["drains"], false);
@@ -155,7 +155,7 @@ fn a_worker_is_drained_and_removed() {
     assert!(ended.err.contains("the coordinator takes this worker no more"), "{ended:?}");
     assert_eq!(workers(&cluster).len(), 1);
     let unknown = cluster.dagmar(&["worker", "drain", "a"]);
-    assert!(unknown.err.contains("there is no worker"), "{unknown:?}");
+    assert!(unknown.err.contains("not found"), "{unknown:?}");
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0), "the other one takes steps");
 }
 

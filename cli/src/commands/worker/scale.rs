@@ -17,62 +17,61 @@ use crate::session::{Session, connect_or_local, print_line};
 
 #[derive(Clone, Debug, Args)]
 pub struct ScaleArguments {
-    /// The scheduler that runs the workers: slurm, nomad, k8s, or exec:NAME for a program
-    /// `dagmar-NAME` of your own
+    /// Job scheduler: slurm, nomad, k8s, or exec:NAME for the plugin `dagmar-NAME`
     #[arg(long, value_name = "SCHEDULER")]
     pub with: JobScheduler,
-    /// Jobs at once, those that have not begun included
+    /// Maximum number of worker jobs, including pending ones
     #[arg(long, value_name = "N", default_value_t = 10)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub max_workers: u32,
-    /// Steps that one worker has room for, if so many wait
+    /// Maximum number of queued steps to size each worker for
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub steps_per_worker: u32,
-    /// Where workers find their token: a file on their hosts, or the name of a Secret of Kubernetes
-    #[arg(long, value_name = "PLACE")]
+    /// Location of the workers' token: a file on their hosts, or the name of a Kubernetes Secret
+    #[arg(long, value_name = "LOCATION")]
     pub worker_token: Option<String>,
-    /// The coordinator as workers reach it; that of --on unless given
+    /// Coordinator address that workers join [default: the address of --on]
     #[arg(long, value_name = "ADDRESS")]
     pub join: Option<String>,
-    /// A worker ends when it had nothing to do for this time
+    /// Stop a worker after it has been idle for this duration
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = resources::parse_duration)]
     pub idle: Span,
-    /// A worker takes no more steps after this time
+    /// Stop assigning steps to a worker after this duration
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = resources::parse_duration)]
     pub lifetime: Span,
-    /// Give back a job that has not started after this time, and submit another one later; unless
-    /// given, it may wait for ever
+    /// Cancel a job that has not started within this duration, and resubmit it later [default: no
+    /// timeout]
     #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub start_within: Option<Span>,
-    /// A label of these workers, which steps can require; may be repeated
+    /// Worker label that steps can require. Can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = resources::parse_label)]
     pub label: Vec<(String, String)>,
-    /// A secret that each of these workers has, as a variable or as a file; may be repeated
+    /// Secret available on each worker, as an environment variable or a file. Can be repeated
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
-    /// An amount that each of these workers has, besides cpus, memory and gpus; may be repeated
+    /// Custom resource of each worker, in addition to CPUs, memory and GPUs. Can be repeated
     #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::parse_resource)]
     pub resource: Vec<(String, u64)>,
-    /// The program `dagmar` on the hosts of workers; by default at the same place as here
+    /// Path of the `dagmar` binary on the worker hosts [default: the path of this binary]
     #[arg(long, value_name = "FILE")]
     pub program: Option<String>,
-    /// The image of workers, for Kubernetes
+    /// Container image for Kubernetes workers
     #[arg(long, value_name = "IMAGE", required_if_eq("with", "k8s"))]
     pub image: Option<String>,
-    /// Names of jobs and workers begin with this word
-    #[arg(long, value_name = "WORD", default_value = "dagmar", value_parser = pool_name)]
+    /// Prefix for job and worker names
+    #[arg(long, value_name = "PREFIX", default_value = "dagmar", value_parser = pool_name)]
     pub pool: String,
-    /// The time between two looks at the queue
+    /// Interval between polls of the queue
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = resources::parse_duration)]
     pub every: Span,
-    /// Look once, and return when the jobs are submitted
+    /// Poll the queue once, submit jobs and exit
     #[arg(long)]
     pub once: bool,
-    /// Print the jobs for what waits now, and submit none
+    /// Print the jobs for the current queue without submitting them
     #[arg(long)]
     pub dry_run: bool,
-    /// Arguments for the program that takes the jobs, such as --partition=gpu
+    /// Extra arguments for the scheduler's submit command, such as --partition=gpu
     #[arg(last = true, value_name = "ARGUMENT")]
     pub scheduler_arguments: Vec<String>,
 }
@@ -81,7 +80,7 @@ pub struct ScaleArguments {
 fn pool_name(text: &str) -> Result<String, String> {
     let is_allowed = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
     if !(1..=30).contains(&text.len()) || !text.chars().all(is_allowed) {
-        return Err("up to 30 small letters and digits".to_owned());
+        return Err("expected 1 to 30 lowercase letters or digits".to_owned());
     }
     Ok(text.to_owned())
 }
@@ -147,12 +146,17 @@ fn worker_template(
     }
     let join = arguments.join.clone().unwrap_or_else(|| coordinator.to_string());
     if Address::parse(&join).is_ok_and(|address| address.is_loopback()) {
-        session
-            .hint(&format!("only workers on this host reach {join}; --join names another address"));
+        session.hint(&format!(
+            "{join} is only reachable from this host; use --join to give workers another \
+             address"
+        ));
     }
     let current_exe = std::env::current_exe().map_err(|error| {
-        Error::new(Code::Internal, format!("this program has no path: {error}"))
-            .with_help("--program FILE")
+        Error::new(
+            Code::Internal,
+            format!("cannot determine the path of the dagmar binary: {error}"),
+        )
+        .with_help("--program FILE")
     });
     let program = match &arguments.program {
         Some(program) => program.clone(),

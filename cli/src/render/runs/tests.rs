@@ -15,7 +15,7 @@ fn rows() -> Vec<RunSummary> {
     cancelled.reason = "cancelled by anna, who had started it with the wrong data".to_owned();
     vec![
         running.clone(),
-        summary("greedy-yonath-1608", RunStatus::Failed),
+        summary("greedy-ada-1608", RunStatus::Failed),
         summary("etl-2041", RunStatus::Succeeded),
         cancelled,
         RunSummary { run_id: RunId::new("lost-1"), hold: Some(RunHold::Interrupted), ..running },
@@ -31,12 +31,12 @@ fn runs_fit_eighty_columns() {
     assert_eq!(
         table(&rows(), now(), &Screen::plain()).join("\n"),
         "\
-RUN                 STATE          STEPS  AGE  TOOK   PIPELINE    WHY
-train-881           ● running      37/55  3m   3m12s  hello.yaml
-greedy-yonath-1608  ✗ failed       4/4    3m   1.2s   hello.yaml  1 failed
-etl-2041            ✓ done         4/4    3m   1.2s   hello.yaml
-score-77            ⊘ cancelled    4/4    3m   1.2s   hello.yaml  cancelled by …
-lost-1              ⏸ interrupted  -      3m   -      hello.yaml"
+RUN              STATE          STEPS  AGE  DURATION  PIPELINE    REASON
+train-881        ● running      37/55  3m   3m12s     hello.yaml
+greedy-ada-1608  ✗ failed       4/4    3m   1.2s      hello.yaml  1 failed
+etl-2041         ✓ done         4/4    3m   1.2s      hello.yaml
+score-77         ⊘ cancelled    4/4    3m   1.2s      hello.yaml  cancelled by …
+lost-1           ⏸ interrupted  -      3m   -         hello.yaml"
     );
 }
 
@@ -58,7 +58,7 @@ fn ids_and_states_are_never_truncated() {
             let screen = Screen { width: columns, has_symbols, ..Screen::plain() };
             let lines = table(&rows(), now(), &screen);
             let text = lines.join("\n");
-            for expected in ["greedy-yonath-1608", "interrupted", "cancelled", "train-881"] {
+            for expected in ["greedy-ada-1608", "interrupted", "cancelled", "train-881"] {
                 assert!(text.contains(expected), "{columns}: {text}");
             }
             if columns >= 37 {
@@ -78,12 +78,12 @@ fn the_steps_of_a_run_are_a_table() {
     assert_eq!(
         steps.lines(Some(&StepIndex::of(&dagmar_fixtures::graph())), &Screen::plain()).join("\n"),
         "\
-STEP                STATE      ATTEMPT  TOOK  WHY
+STEP                STATE      ATTEMPT  DURATION  REASON
 extract             ✓ done     1        0.2s
 square (2 items)    ✗ failed   -        -
 square[0].work (1)  ✓ done     1        0.2s
-square[1].work (2)  ✗ failed   1        0.2s  exit 1
-total               – skipped  -        -     upstream failed: square"
+square[1].work (2)  ✗ failed   1        0.2s      exit 1
+total               – skipped  -        -         upstream failed: square"
     );
 }
 
@@ -98,7 +98,7 @@ fn many_steps_are_counted() {
     }
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), STEPS_MAX + 2);
-    assert_eq!(lines.last().map(String::as_str), Some("and 7 more; all of them: -o json"));
+    assert_eq!(lines.last().map(String::as_str), Some("and 7 more (use -o json to see all)"));
 }
 
 #[test]
@@ -122,7 +122,7 @@ etl-2041  ✗ failed
   code        ff60e7fa379c
   tag         weekly
   submitter   anna (operator)
-  began       2025-11-20T12:02:11.869Z
+  started     2025-11-20T12:02:11.869Z
   ended       2025-11-20T12:02:13.069Z  after 1.2s
   steps       3 done, 1 failed"
         )
@@ -145,7 +145,7 @@ fn a_long_table_keeps_failed_and_running_steps() {
     assert!(lines[1].starts_with("s0 "), "{}", lines[1]);
     assert!(lines[STEPS_MAX - 1].starts_with("s203"), "{}", lines[STEPS_MAX - 1]);
     assert!(lines[STEPS_MAX].starts_with("s204"), "{}", lines[STEPS_MAX]);
-    assert_eq!(lines[STEPS_MAX + 1], "and 5 more; all of them: -o json");
+    assert_eq!(lines[STEPS_MAX + 1], "and 5 more (use -o json to see all)");
 }
 
 #[test]

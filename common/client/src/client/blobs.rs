@@ -55,12 +55,11 @@ impl Client {
                     actual.ok() != Some(**blob)
                 });
                 let names = changed.map(|(_, (path, _))| path.display().to_string());
-                let message = "files of this project changed while they were sent";
+                let message = "project files changed during the upload";
                 let error = Error::new(Code::BadProject, message);
-                Err(names
-                    .take(LISTED_FILES_MAX)
-                    .fold(error, Error::with_detail)
-                    .with_help("name what no step needs in .gitignore, or the same again"))
+                Err(names.take(LISTED_FILES_MAX).fold(error, Error::with_detail).with_help(
+                    "add files that steps do not need to .gitignore, or rerun the command",
+                ))
             }
             sent => sent.map(|()| code),
         }

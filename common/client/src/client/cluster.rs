@@ -25,7 +25,7 @@ impl Client {
         loop {
             match self.runtime.block_on(chunks.message()) {
                 Ok(Some(chunk)) => visit(&chunk.data).map_err(|error| {
-                    Error::new(Code::Storage, "the backup cannot be written")
+                    Error::new(Code::Storage, "cannot write the backup")
                         .with_detail(error.to_string())
                 })?,
                 Ok(None) => return Ok(()),

@@ -120,7 +120,9 @@ impl Client {
         let spawned = std::thread::Builder::new().name("follow".to_owned()).spawn(pump);
         match spawned {
             Ok(_) => Ok(receiver),
-            Err(error) => Err(Error::new(Code::Internal, format!("no thread to read: {error}"))),
+            Err(error) => {
+                Err(Error::new(Code::Internal, format!("cannot start a thread: {error}")))
+            }
         }
     }
 
@@ -134,14 +136,14 @@ impl Client {
         let Server::Coordinator(addresses, _) = &self.target.server else { return Err(error) };
         let is_single_node = addresses.all().len() == 1;
         self.report_outage::<F>(if is_single_node {
-            "the coordinator is away; the run goes on, and this command waits"
+            "the coordinator is unreachable; the run continues, waiting to reconnect"
         } else {
-            "a coordinator is gone; the run goes on with the others"
+            "a coordinator is unreachable; the run continues on the others"
         });
         let stream =
             self.call_with_retries(usize::MAX, || self.call(|service| follower.open(service)))?;
         if is_single_node {
-            self.report_outage::<F>("the coordinator is back");
+            self.report_outage::<F>("reconnected to the coordinator");
         }
         Ok(stream)
     }

@@ -36,7 +36,7 @@ impl Address {
             Some(port) if !host.is_empty() && host.bytes().all(is_host) => {
                 Ok(Address { host: host.to_owned(), port })
             }
-            _ => Err(Error::new(Code::Usage, format!("\"{}\" is no address", sanitize(text)))
+            _ => Err(Error::new(Code::Usage, format!("invalid address \"{}\"", sanitize(text)))
                 .with_help(format!("HOST or HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}"))),
         }
     }

@@ -44,9 +44,12 @@ impl MemberCertificate {
     pub fn read(path: &Path) -> Result<MemberCertificate, Error> {
         let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
         MemberCertificate::parse(&text).ok_or_else(|| {
-            let message = format!("{} is no certificate with its key", path.display());
+            let message = format!("{} is not a valid certificate file", path.display());
             Error::new(Code::Damaged, message)
-                .with_detail("the file has the certificate, its authority and the key, in PEM")
+                .with_detail(
+                    "expected a certificate, its certificate authority and a private key in PEM \
+                     format",
+                )
                 .with_help("join again with a new token: dagmar token create ROLE")
         })
     }
@@ -76,7 +79,7 @@ impl MemberCertificate {
             addresses.to_comma_separated()
         );
         if MemberCertificate::parse(&text).is_none() {
-            let message = "the coordinator's answer is no certificate";
+            let message = "the coordinator returned an invalid certificate";
             return Err(Error::new(Code::Newer, message));
         }
         write_private_file(path, &text)
@@ -125,7 +128,7 @@ impl MemberCertificate {
 
     fn key_pair(&self) -> Result<KeyPair, Error> {
         KeyPair::try_from(&self.key).map_err(|error| {
-            let message = format!("the key of the certificate is not usable: {error}");
+            let message = format!("invalid private key in the certificate file: {error}");
             Error::new(Code::Damaged, message)
         })
     }
@@ -134,7 +137,7 @@ impl MemberCertificate {
 pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, Error> {
     let request = CertificateParams::default().serialize_request(key);
     let request = request.map_err(|error| {
-        Error::new(Code::Internal, format!("no certificate can be requested: {error}"))
+        Error::new(Code::Internal, format!("cannot create a certificate signing request: {error}"))
     })?;
     Ok(request.der().to_vec())
 }
@@ -165,9 +168,9 @@ impl CertificateClaims {
     /// not checked: it has been signed, so that time has passed.
     pub fn check_expiry(&self, now: WallTime) -> Result<(), Error> {
         if now > self.not_after {
-            let message = format!("the certificate ended at {}", self.not_after.rfc3339());
+            let message = format!("the certificate expired at {}", self.not_after.rfc3339());
             return Err(Error::new(Code::Forbidden, message)
-                .with_detail(format!("this machine's clock says {}", now.rfc3339()))
+                .with_detail(format!("the current time on this machine is {}", now.rfc3339()))
                 .with_help(
                     "dagmar token create ROLE    on the coordinator's machine, to join again",
                 ));
@@ -177,8 +180,8 @@ impl CertificateClaims {
 }
 
 pub(super) fn clock_skew_error(now: WallTime, expired_at: WallTime) -> Error {
-    let message = format!("the clock of this machine is off: it says {}", now.rfc3339());
+    let message = format!("this machine's clock appears to be wrong: {}", now.rfc3339());
     Error::new(Code::Forbidden, message)
-        .with_detail(format!("the coordinator's certificate ended at {}", expired_at.rfc3339()))
-        .with_help("timedatectl set-ntp true    then the same again")
+        .with_detail(format!("the coordinator's certificate expired at {}", expired_at.rfc3339()))
+        .with_help("timedatectl set-ntp true    then rerun the command")
 }

@@ -38,17 +38,20 @@ pub async fn verify_server(address: &Address, token: &LocalToken) -> Result<Sock
     match timeout(CHALLENGE_TIMEOUT, send_challenge(address, token)).await {
         Ok(Ok(ChallengeOutcome::Verified(resolved))) => Ok(resolved),
         Ok(Ok(ChallengeOutcome::WrongToken)) => {
-            let message = format!("the token is not that of the program at {address}");
+            let message = format!("the token does not match the server at {address}");
             Err(Error::new(Code::Forbidden, message)
-                .with_detail("another user may have started it, so it was not shown the token")
-                .with_help("--token-file FILE    with the file `token` of the coordinator's data")
-                .with_help("the same port at both ends, if a tunnel leads there"))
+                .with_detail("the server may belong to another user, so the token was not sent")
+                .with_help(
+                    "--token-file FILE    with the `token` file in the coordinator's data \
+                     directory",
+                )
+                .with_help("use the same port at both ends if you connect through a tunnel"))
         }
         Ok(Ok(ChallengeOutcome::NotACoordinator)) => Err(Error::new(
             Code::Unreachable,
-            format!("the program at {address} is no coordinator"),
+            format!("the server at {address} is not a coordinator"),
         )
-        .with_help("look for the port in the coordinator's first line of output, `serves …`")),
+        .with_help("check the port in the first line of the coordinator's output")),
         Ok(Err(error)) => Err(connect_error(address, &error)),
         Err(_) => Err(unresponsive_error(address)),
     }
@@ -56,7 +59,8 @@ pub async fn verify_server(address: &Address, token: &LocalToken) -> Result<Sock
 
 async fn send_challenge(address: &Address, token: &LocalToken) -> io::Result<ChallengeOutcome> {
     let mut random = [0; 16];
-    aws_lc_rs::rand::fill(&mut random).map_err(|_| io::Error::other("no random numbers"))?;
+    aws_lc_rs::rand::fill(&mut random)
+        .map_err(|_| io::Error::other("cannot generate random numbers"))?;
     let challenge = format!("{:032x}", u128::from_be_bytes(random));
     let mut stream = TcpStream::connect((&*address.host, address.port)).await?;
     let resolved = stream.peer_addr()?;

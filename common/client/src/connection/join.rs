@@ -33,7 +33,7 @@ impl JoinToken {
         text.starts_with(PREFIX).then(|| {
             let parts: Vec<&str> = text.split('.').collect();
             if parts.len() != PARTS || parts.iter().any(|part| part.is_empty()) {
-                return Err(Error::new(Code::Forbidden, "a part of the token is missing")
+                return Err(Error::new(Code::Forbidden, "the token is incomplete")
                     .with_help("copy the whole line that `dagmar token create` printed"));
             }
             Ok(JoinToken { text: text.to_owned(), authority_hash: parts[1].to_owned() })
@@ -62,7 +62,7 @@ pub struct MemberKey(KeyPair);
 impl MemberKey {
     pub fn generate() -> Result<MemberKey, Error> {
         KeyPair::generate().map(MemberKey).map_err(|error| {
-            Error::new(Code::Internal, format!("no key can be made here: {error}"))
+            Error::new(Code::Internal, format!("cannot generate a private key: {error}"))
         })
     }
 }

@@ -299,22 +299,26 @@ fn transport_error(address: &Address, error: &(dyn std::error::Error + 'static))
 
 /// The error for an address that cannot be connected to.
 fn connect_error(address: &Address, cause: &io::Error) -> Error {
-    let error = Error::new(Code::Unreachable, format!("no coordinator answers at {address}"));
+    let error =
+        Error::new(Code::Unreachable, format!("cannot connect to a coordinator at {address}"));
     let error = error.with_detail(describe_io_error(cause));
     if address.is_loopback() {
-        error.with_help(format!("coordinator --data DIR --listen {address}    to start one there"))
-    } else {
         error
-            .with_help("look for the address in the coordinator's first line of output, `serves …`")
+            .with_help(format!("coordinator --data DIR --listen {address}    starts a coordinator"))
+    } else {
+        error.with_help("check the address in the first line of the coordinator's output")
     }
 }
 
 /// The error for an address that accepts connections but does not respond.
 fn unresponsive_error(address: &Address) -> Error {
-    let message = format!("{address} accepts connections and does not answer");
+    let message = format!("{address} accepts connections but does not respond");
     Error::new(Code::Unreachable, message)
-        .with_detail("a coordinator that is stopped or overloaded does so, or another program")
-        .with_help("the same again, or another port")
+        .with_detail(
+            "the coordinator may be suspended or overloaded, or another program may be using the \
+             port",
+        )
+        .with_help("rerun the command, or check the port")
 }
 
 /// Atomically replaces a file that only its owner may read.

@@ -67,9 +67,8 @@ pub fn config(
         algorithms: provider.signature_verification_algorithms,
         provider: provider.clone(),
     };
-    let unusable = |error: TlsError| {
-        Error::new(Code::Damaged, format!("the certificate cannot be used: {error}"))
-    };
+    let unusable =
+        |error: TlsError| Error::new(Code::Damaged, format!("invalid certificate: {error}"));
     let config = ClientConfig::builder_with_provider(provider);
     let config = config.with_safe_default_protocol_versions().map_err(unusable)?;
     let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
@@ -108,21 +107,21 @@ fn handshake_error(address: &Address, error: &io::Error) -> Error {
             time: now,
             not_after,
         })) => clock_skew_error(time(now), time(not_after))
-            .with_help("start the coordinator again if the clock is right: it then has a new one"),
+            .with_help("if the clock is correct, restart the coordinator to renew its certificate"),
         Some(TlsError::InvalidCertificate(_)) => {
             let message = format!("the coordinator at {address} belongs to another cluster");
             Error::new(Code::Forbidden, message)
-                .with_detail("its certificate is not signed by the authority that is trusted here")
+                .with_detail("its certificate is not signed by the trusted certificate authority")
                 .with_help("dagmar token create ROLE    on that coordinator's machine")
         }
         Some(TlsError::InvalidMessage(_)) => {
-            Error::new(Code::Unreachable, format!("the program at {address} speaks no TLS"))
-                .with_detail("it is no coordinator, or one that serves its own machine only")
-                .with_help("coordinator --listen 0.0.0.0:7420    serves other machines")
+            Error::new(Code::Unreachable, format!("the server at {address} does not support TLS"))
+                .with_detail("it is not a coordinator, or it only accepts local connections")
+                .with_help("coordinator --listen 0.0.0.0:7420    accepts remote connections")
         }
-        _ => Error::new(Code::Unreachable, format!("{address} ended the connection"))
+        _ => Error::new(Code::Unreachable, format!("{address} closed the connection"))
             .with_detail(error.to_string())
-            .with_help("the same again; the coordinator's log may say more"),
+            .with_help("rerun the command, or check the coordinator's log"),
     }
 }
 

@@ -45,8 +45,8 @@ impl LocalToken {
 
     pub fn read(path: &Path) -> Result<LocalToken, Error> {
         LocalToken::new(&read_token_text(path)?).ok_or_else(|| {
-            Error::new(Code::Forbidden, format!("{} holds no token", path.display()))
-                .with_help("the file `token` in the coordinator's data directory")
+            Error::new(Code::Forbidden, format!("{} does not contain a token", path.display()))
+                .with_help("use the `token` file in the coordinator's data directory")
         })
     }
 
@@ -66,9 +66,11 @@ impl LocalToken {
         // Without a coordinator, a token would not help.
         TcpStream::connect((&*address.host, address.port))
             .map_err(|error| connect_error(address, &error))?;
-        Err(Error::new(Code::Forbidden, format!("there is no token for {address}"))
-            .with_detail("no coordinator of this user serves there, and no token file is named")
-            .with_help("--token-file FILE    with the file `token` of the coordinator's data")
+        Err(Error::new(Code::Forbidden, format!("no token found for {address}"))
+            .with_detail("the server was not started by this user, and no token file was specified")
+            .with_help(
+                "--token-file FILE    with the `token` file in the coordinator's data directory",
+            )
             .with_help(format!("{TOKEN_FILE_VARIABLE}=FILE    for all commands")))
     }
 
@@ -105,10 +107,11 @@ pub fn explicit_token_file(explicit: Option<&Path>) -> Option<PathBuf> {
 
 /// The error for a caller that has not joined a remote cluster.
 pub fn no_certificate_error(address: &Address) -> Error {
-    Error::new(Code::Forbidden, format!("there is no certificate for {address}"))
-        .with_detail("coordinators on other machines know their members by certificates")
+    Error::new(Code::Forbidden, format!("no certificate found for {address}"))
+        .with_detail("remote coordinators require a client certificate")
         .with_help(
-            "dagmar token create ROLE    on the coordinator's machine: it prints what to type here",
+            "dagmar token create ROLE    on the coordinator's machine, then run the printed \
+             command here",
         )
 }
 
@@ -122,9 +125,12 @@ pub fn read_token_text(path: &Path) -> Result<String, Error> {
     };
     read.map_err(|error| Error::storage("read", path, &error))?;
     if text.starts_with(API_TOKEN_PREFIX) {
-        let message = format!("the token in {} is for programs that call by HTTP", path.display());
+        let message = format!("the token in {} is an API token for HTTP clients", path.display());
         return Err(Error::new(Code::Forbidden, message)
-            .with_detail("`dagmar` calls for a person or a worker, with a certificate")
+            .with_detail(
+                "the `dagmar` command authenticates with a certificate, which requires a join \
+                 token",
+            )
             .with_help(
                 "dagmar token create ROLE    without `--for`, on the coordinator's machine",
             ));
@@ -157,18 +163,18 @@ fn make_private(dir: &Path, uid: u32) -> Result<(), Error> {
     match std::fs::DirBuilder::new().mode(0o700).create(dir) {
         Ok(()) => return Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(Error::storage("make", dir, &error)),
+        Err(error) => return Err(Error::storage("create", dir, &error)),
     }
     let metadata =
-        std::fs::symlink_metadata(dir).map_err(|e| Error::storage("look at", dir, &e))?;
+        std::fs::symlink_metadata(dir).map_err(|e| Error::storage("inspect", dir, &e))?;
     if metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0 {
         return Ok(());
     }
     let name = dir.display();
     Err(Error::new(Code::Forbidden, format!("{name} is not a private directory of this user"))
-        .with_detail("it holds sockets and tokens; other users could replace them")
+        .with_detail("other users could replace the sockets and tokens in it")
         .with_help("set XDG_RUNTIME_DIR to a private directory of this user")
-        .with_help(format!("chmod 700 {name}    if it is yours")))
+        .with_help(format!("chmod 700 {name}    if you own the directory")))
 }
 
 #[cfg(test)]

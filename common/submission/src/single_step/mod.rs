@@ -157,7 +157,10 @@ impl StepInputs {
                     format!("{} did not run in {run}", format_step_path(path)),
                 )
                 .with_help(format!("dagmar show {run}"))
-                .with_help("dagmar run FILE --step NAME -p NAME=VALUE    gives it other values")
+                .with_help(
+                    "dagmar run FILE --step NAME -p NAME=VALUE    runs the step with explicit \
+                     values",
+                )
             })?,
         };
         let context = &record.context;
@@ -236,8 +239,8 @@ fn frame_values(
             if let Some(items) = list.as_ref().and_then(|list| list.as_array()) {
                 let item = items.get(frame as usize).ok_or_else(|| {
                     let count = display::format_count(items.len() as u64, "item");
-                    let message = format!("there is no item {frame}: `{iterate_on}` has {count}");
-                    Error::new(Code::NotFound, message).with_help("items are counted from 0")
+                    let message = format!("item {frame} not found: `{iterate_on}` has {count}");
+                    Error::new(Code::NotFound, message).with_help("item indices start at 0")
                 })?;
                 values.push((iterate_as.as_str().into(), Value::from_json(item)));
             }
@@ -294,7 +297,7 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
                     format_step_path(&format!("{path}.{}.{inner}", composite.frame_key(0, number)));
                 return Err(Error::new(
                     Code::Usage,
-                    format!("{} holds other steps", sanitize(step)),
+                    format!("{} contains other steps and cannot run on its own", sanitize(step)),
                 )
                 .with_help(format!("--step '{inner}'    runs one of them")));
             }
@@ -305,7 +308,7 @@ fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
     let names: Vec<&str> =
         root.nodes().map(|node| root.name(node)).take(LISTED_STEPS_MAX).collect();
     Err(Error::new(Code::NotFound, format!("the pipeline has no task {}", sanitize(step)))
-        .with_detail(format!("its steps are: {}", names.join(", "))))
+        .with_detail(format!("available steps: {}", names.join(", "))))
 }
 
 fn only_task(graph: &Graph) -> Result<TaskLocation<'_>, Error> {
@@ -317,7 +320,7 @@ fn only_task(graph: &Graph) -> Result<TaskLocation<'_>, Error> {
             task: graph.task(task),
             frames: Vec::new(),
         }),
-        _ => Err(Error::new(Code::Usage, "--debug is for a single step")
+        _ => Err(Error::new(Code::Usage, "--debug requires a single step")
             .with_help("--step NAME --debug")),
     }
 }

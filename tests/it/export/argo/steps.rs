@@ -27,7 +27,10 @@ fn a_run_does_not_use_the_records_of_another_plan() {
     project.write("pipeline.yaml", "steps: {a: {command: 'exit 1'}}");
     export(&project);
     for output in [execute(&project, &["a"]), execute(&project, &[])] {
-        assert!(output.code == Some(1) && output.err.contains("has a run r already"), "{output:?}");
+        assert!(
+            output.code == Some(1) && output.err.contains("run r already exists"),
+            "{output:?}"
+        );
     }
     project.write("workflow.yaml", &first);
     assert_eq!(execute(&project, &[]).code, Some(0), "the first run continues");
