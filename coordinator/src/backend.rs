@@ -74,8 +74,8 @@ impl ClusterBackend {
                 _ => return Ok(()),
             }
         }
-        Err(Error::new(Code::Busy, format!("the record of {run} is still being written"))
-            .with_help("the same again in a moment"))
+        Err(Error::new(Code::Busy, format!("{run} is still being archived"))
+            .with_help("try again in a moment"))
     }
 
     fn merge(live: Vec<RunSummary>, history: &RunHistory) -> Result<Vec<RunSummary>, Error> {
@@ -167,8 +167,11 @@ impl RunBackend for ClusterBackend {
             && let Some(archive) = Archive::newest(&self.history()?, run)?
             && archive.manifest.record.generation >= import.generation
         {
-            return Err(Error::new(Code::RunIdTaken, format!("{run} has gone on here already"))
-                .with_help(format!("dagmar show {run} --on ADDRESS")));
+            return Err(Error::new(
+                Code::RunIdTaken,
+                format!("{run} has already been continued on this cluster"),
+            )
+            .with_help(format!("dagmar show {run} --on ADDRESS")));
         }
         let _guard = self.admit(&launch.submission)?;
         if launch.import.is_some() {
@@ -190,7 +193,7 @@ impl RunBackend for ClusterBackend {
     }
 
     fn store_snapshot(&self, _root: &Path, _manifest: &CodeManifest) -> Result<Digest, Error> {
-        Err(Error::new(Code::Forbidden, "a coordinator does not read its clients' directories")
+        Err(Error::new(Code::Forbidden, "a coordinator cannot read a client's directory")
             .with_help("upload the files through BlobService"))
     }
 

@@ -122,7 +122,7 @@ impl Coordinator {
         if let Some(driver) = self.driver.take()
             && driver.join().is_err()
         {
-            self.exit.get_or_init(|| Some("its driver panicked".to_owned()));
+            self.exit.get_or_init(|| Some("the Raft driver panicked".to_owned()));
         }
     }
 }

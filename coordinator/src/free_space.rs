@@ -45,11 +45,13 @@ pub fn check(directory: &Path) -> Result<(), Error> {
 
 fn disk_full_error(directory: &Path, space: DiskSpace) -> Error {
     let (free, total) = (format_bytes(space.free), format_bytes(space.total));
-    let message = "the coordinator takes no new runs, because its disk is nearly full";
+    let message = "the coordinator is not accepting new runs: its disk is nearly full";
     Error::new(Code::Busy, message)
         .with_detail(format!("{} has {free} free of {total}", directory.display()))
-        .with_detail(format!("below {FREE_PERCENT_MIN} % only runs that it has already go on"))
-        .with_help("make room on the disk, then submit again")
+        .with_detail(format!(
+            "with less than {FREE_PERCENT_MIN} % free, only existing runs continue"
+        ))
+        .with_help("free disk space, then submit again")
         .with_help("coordinator --keep-runs 30d    removes older runs")
 }
 

@@ -271,18 +271,19 @@ pub(crate) fn check_reply(reply: Reply) -> Result<(), Error> {
 /// The error for a call interrupted by a change of leader. Clients retry it, and the new leader
 /// determines whether it took effect.
 pub(crate) fn leader_changed_error() -> Error {
-    Error::new(Code::Unreachable, "another coordinator leads now").with_help("the same again")
+    Error::new(Code::Unreachable, "another coordinator has become the leader")
+        .with_help("try again")
 }
 
 pub(crate) fn no_such_run(run: &RunId) -> Error {
-    Error::new(Code::NotFound, format!("there is no run {run} here")).with_help("dagmar ls")
+    Error::new(Code::NotFound, format!("run {run} not found")).with_help("dagmar ls")
 }
 
 pub(crate) fn refusal_error(refusal: Refusal) -> Error {
     match refusal {
         Refusal::RunIdTaken { run } => {
-            Error::new(Code::RunIdTaken, format!("the run id {run} is taken by another request"))
-                .with_help("leave --run-id out, or choose another")
+            Error::new(Code::RunIdTaken, format!("run id {run} is already in use"))
+                .with_help("choose another --run-id, or omit it")
         }
         Refusal::NoSuchRun { run } => no_such_run(&run),
         Refusal::RunEnded { run, status } => {
@@ -291,31 +292,32 @@ pub(crate) fn refusal_error(refusal: Refusal) -> Error {
                 .with_help(format!("dagmar show {run}"))
         }
         Refusal::InvalidGraph { reason } => {
-            Error::new(Code::BadGraph, "the graph is not one that runs").with_detail(reason)
+            Error::new(Code::BadGraph, "the graph is invalid").with_detail(reason)
         }
         Refusal::InvalidParameters { reason } => {
-            Error::new(Code::BadPipeline, "the parameters cannot be read").with_detail(reason)
+            Error::new(Code::BadPipeline, "the parameters are invalid").with_detail(reason)
         }
         Refusal::InvalidSteps { reason } => {
-            Error::new(Code::Internal, "the steps of the earlier run cannot be read")
+            Error::new(Code::Internal, "cannot read the steps of the earlier run")
                 .with_detail(reason)
         }
         Refusal::StepNotRetryable { path, reason } => {
-            let message = format!("{path} cannot run again while its run goes on");
+            let message = format!("cannot retry {path} while the run is in progress");
             Error::new(Code::StillRunning, message)
                 .with_detail(reason)
-                .with_help("the same again when the run has ended")
+                .with_help("try again when the run has ended")
         }
         Refusal::NotStaged | Refusal::StagingFull => {
-            Error::new(Code::Busy, "too much is being submitted at once; submit again later")
+            Error::new(Code::Busy, "too many concurrent submissions; try again later")
         }
         Refusal::UnsupportedByReplicas => {
-            Error::new(Code::Newer, "a coordinator of this cluster has an older version")
-                .with_detail("it does not know this request")
-                .with_help("the same again when all coordinators have the new version")
+            Error::new(Code::Newer, "a coordinator in this cluster runs an older version")
+                .with_detail("that version does not support this request")
+                .with_help("upgrade all coordinators, then try again")
         }
-        Refusal::RequestReused => {
-            Error::new(Code::RequestReused, "this request id was used before, for something else")
-        }
+        Refusal::RequestReused => Error::new(
+            Code::RequestReused,
+            "this request id was already used for a different request",
+        ),
     }
 }

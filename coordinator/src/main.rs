@@ -6,7 +6,7 @@ use clap::Parser;
 use dagmar_coordinator::daemon::{self, CoordinatorArguments};
 use dagmar_daemon::config;
 
-/// Holds the runs of a cluster and leases their steps to workers
+/// Start a coordinator, which stores a cluster's runs and assigns their steps to workers
 #[derive(Parser)]
 #[command(name = "coordinator", version)]
 struct Arguments {

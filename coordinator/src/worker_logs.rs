@@ -110,7 +110,7 @@ impl WorkerLogs {
             complete_chunks(bytes).map_err(|error| damaged_upload_error(&error.to_string()))?;
         let is_late = parsed.iter().any(|(fence, _)| inner.redacted.contains(fence));
         if parsed.last().map_or(0, |(_, range)| range.end) != bytes.len() {
-            return Err(damaged_upload_error("it ends within a chunk"));
+            return Err(damaged_upload_error("the last chunk is truncated"));
         }
         write_at(&path, offset, bytes).map_err(|e| Error::storage("write", &path, &e))?;
         if is_late {
@@ -411,18 +411,18 @@ fn write_at(path: &Path, offset: u64, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 fn output_missing_error(location: &LogRange) -> Error {
-    let message = format!("{} bytes of output are not here", location.length);
+    let message = format!("{} bytes of output are unavailable", location.length);
     Error::new(Code::Unreachable, message)
-        .with_detail("their worker left before it had sent them")
-        .with_help("the same again, once that worker is back")
+        .with_detail("the worker disconnected before uploading them")
+        .with_help("try again when the worker has reconnected")
 }
 
 fn damaged_upload_error(reason: &str) -> Error {
-    Error::new(Code::Damaged, "output of a worker was damaged on its way").with_detail(reason)
+    Error::new(Code::Damaged, "a worker's log upload is corrupt").with_detail(reason)
 }
 
 fn read_error(directory: &Path, error: &LogSegmentError) -> Error {
-    Error::new(Code::Damaged, "the output of this step cannot be read")
+    Error::new(Code::Damaged, "cannot read the log of this step")
         .at(error.path(directory).display().to_string())
         .with_detail(error.to_string())
 }

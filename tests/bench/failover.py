@@ -170,8 +170,8 @@ def disks(load):
     store = f"file://{os.path.realpath('cluster/store')}"
     restored = load.dagmar("coordinator", "restore", store, "--data", f"cluster/{names[0]}")
     print((restored.stdout + restored.stderr).strip())
-    # It says `lost is only what happened after TIME`.
-    since = seconds(restored.stdout.split("happened after ")[1].split()[0])
+    # It prints `only changes made after TIME are lost`.
+    since = seconds(restored.stdout.split("changes made after ")[1].split()[0])
     for name in names:
         dev("start", name)
     while load.dagmar("cluster", "members").stdout.count("✓ ready") < len(names):

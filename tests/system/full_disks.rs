@@ -79,7 +79,7 @@ fn a_coordinator_reports_a_full_disk_and_continues_later() {
     fill(&cluster.project.path("c"));
     cluster.project.write("go", "");
     let output = cluster.coordinator.take().expect("it runs").wait();
-    for part in ["No space left on device", "make room"] {
+    for part in ["No space left on device", "free disk space"] {
         assert!(output.err.contains(part), "no {part:?} in {output:?}");
     }
     cluster.project.remove("c/filler");

@@ -42,5 +42,5 @@ fn a_removal_deletes_nothing_from_uploads_in_progress() {
     let local = ["run", "--isolated", "--run-id", "four", "-p", "text=held-result", "-p", "code=1"];
     assert_exit(project.dagmar(&local), 1, &[]);
     let (sent, _) = remove_during("three", &["send", "four", on]);
-    assert!(sent.err.contains("have just been removed"), "{sent:?}");
+    assert!(sent.err.contains("were deleted during the upload"), "{sent:?}");
 }

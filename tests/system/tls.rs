@@ -83,7 +83,7 @@ fn a_remote_worker_and_user_join_with_one_command_each() {
     assert!(cluster.on_other_host("dagmar context ls").out.contains("cluster"));
     assert_fails_with(
         || cluster.on_other_host(&line),
-        "the token was used before",
+        "the token has already been used",
         "dagmar token create",
     );
 }
@@ -107,7 +107,7 @@ fn clients_without_a_certificate_are_rejected() {
     // A plaintext request gets only an error message.
     let plain = "exec 3<>/dev/tcp/10.77.0.1/7420; echo GET / >&3; cat <&3";
     let plain = cluster.on_other_host(&format!("bash -c '{plain}'"));
-    assert!(plain.out.contains("This port speaks TLS"), "{plain:?}");
+    assert!(plain.out.contains("This port requires TLS"), "{plain:?}");
 }
 
 /// Gives the user on the other machine a certificate as if it had been signed at `signed_at`.

@@ -40,7 +40,7 @@ fn a_local_run_is_followed_in_the_web_ui() {
     browser.click("one");
     browser.wait_for_text("first line");
     browser.click("after");
-    browser.wait_for_text("it waits for talk");
+    browser.wait_for_text("waiting for talk");
     project.write("go", "");
     assert_eq!(run.wait().code, Some(1));
     // The web UI updates on its own when the run ends.
@@ -77,7 +77,7 @@ fn a_coordinator_serves_the_web_ui_and_asks_for_a_token() {
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
     browser.navigate(&format!("http://{}/", cluster.address));
-    browser.wait_for_text("the call carries no valid token");
+    browser.wait_for_text("the request has no valid token");
     let token = cluster.project.read("c/token");
     browser.navigate(&format!("http://{}/#token={}/run/r", cluster.address, token.trim()));
     browser.wait_for_text("said by one");

@@ -46,7 +46,8 @@ impl<T, L> Member<T, L> {
                 {
                     let (needed, supported) = (command.level(), self.levels.own);
                     let reason = format!(
-                        "it needs rules of level {needed}, and this program has {supported}"
+                        "the entry requires rule level {needed}, but this version supports only \
+                         {supported}"
                     );
                     self.halt(HaltReason::UnreadableEntry { index, reason });
                     return true;

@@ -77,15 +77,16 @@ pub struct AppliedEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum HaltReason {
     /// The result of the write is unknown, and retrying would not reveal it.
-    #[error("a write to the log has not come back for 30 s; the disk hangs")]
+    #[error("the disk is not responding: a log write has not completed in 30 s")]
     DiskHung,
-    #[error("entry {index} of the log cannot be read: {reason}")]
+    #[error("cannot read log entry {index}: {reason}")]
     UnreadableEntry { index: LogIndex, reason: String },
     #[error("{0}")]
     LostData(ReceiveError),
     #[error(
-        "its state differs from that of most coordinators, at or before entry {index}; if that \
-         happens again, empty its --data but for the authority, and it gets theirs"
+        "this coordinator's state diverged from the majority at or before entry {index}. If this \
+         happens again, delete everything in --data except the authority.* files to \
+         resynchronise"
     )]
     Diverged { index: LogIndex },
 }

@@ -456,5 +456,5 @@ fn a_member_halts_at_an_unsupported_level() {
             output => assert!(output.is_some(), "the member did not halt"),
         }
     };
-    assert!(halted.contains("needs rules of level"), "{halted}");
+    assert!(halted.contains("requires rule level"), "{halted}");
 }

@@ -87,7 +87,7 @@ pub struct RecoveredLog {
 
 /// Inconsistent durable state: corruption, or files from different logs.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the log does not hold together: {reason}")]
+#[error("the log is inconsistent: {reason}")]
 pub struct InconsistentLog {
     pub reason: String,
 }
@@ -130,12 +130,18 @@ impl RecoveredLog {
         let base = &self.base;
         if self.entries.first().is_some_and(|entry| entry.index.0 > base.index.0 + 1) {
             let first = self.entries[0].index;
-            return refuse(format!("it begins at {first}, its snapshot ends at {}", base.index));
+            return refuse(format!(
+                "the log starts at {first}, but the snapshot ends at {}",
+                base.index
+            ));
         }
         let at_base = self.entries.iter().find(|entry| entry.index == base.index);
         if let Some(entry) = at_base.filter(|entry| entry.term > base.term) {
             let (term, index) = (entry.term, entry.index);
-            return refuse(format!("entry {index} has term {term}, its snapshot {}", base.term));
+            return refuse(format!(
+                "entry {index} has term {term}, but the snapshot has term {}",
+                base.term
+            ));
         }
         // The process crashed after a leader's snapshot became durable but before it replaced the
         // log. The log ends before the snapshot, or continues with uncommitted entries.
@@ -154,7 +160,8 @@ impl RecoveredLog {
         if hard_state.commit > last || hard_state.term < last_term {
             let HardState { term, commit, .. } = hard_state;
             return refuse(format!(
-                "term {term} and commit {commit} do not fit its end {last} of term {last_term}"
+                "term {term} and commit index {commit} do not match the last entry {last} of term \
+                 {last_term}"
             ));
         }
         Ok(self)

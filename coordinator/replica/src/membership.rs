@@ -25,26 +25,26 @@ pub enum MembershipChange {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum MembershipChangeError {
-    #[error("this replica does not lead{}", hint_text(*.hint))]
+    #[error("this replica is not the leader{}", hint_text(*.hint))]
     NotLeader { hint: Option<ReplicaId> },
-    #[error("another change of the membership is under way; try again when it is applied")]
+    #[error("another membership change is in progress; try again later")]
     Pending,
-    #[error("replica {0} is not a learner; add it as one first")]
+    #[error("replica {0} is not a learner; add it as a learner first")]
     NotLearner(ReplicaId),
-    #[error("replica {0} is a member already")]
+    #[error("replica {0} is already a member")]
     AlreadyMember(ReplicaId),
-    #[error("replica {0} is no member")]
+    #[error("replica {0} is not a member")]
     NotMember(ReplicaId),
     #[error("learner {learner} is {entries} entries behind; promote it when it has caught up")]
     LearnerLagging { learner: ReplicaId, entries: u64 },
-    #[error("replica {0} leads; transfer the leadership before you remove it")]
+    #[error("replica {0} is the leader; transfer leadership before removing it")]
     IsLeader(ReplicaId),
-    #[error("too much is uncommitted; try again")]
+    #[error("too many uncommitted entries; try again")]
     Full,
 }
 
 pub(crate) fn hint_text(hint: Option<ReplicaId>) -> String {
-    hint.map_or_else(|| " and knows no leader".into(), |id| format!("; replica {id} does"))
+    hint.map_or_else(|| " (leader unknown)".into(), |id| format!(" (the leader is replica {id})"))
 }
 
 impl Membership {

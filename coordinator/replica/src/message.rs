@@ -23,13 +23,13 @@ const CONTEXT_BYTES_MAX: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ReceiveError {
     /// Drop the message and count it.
-    #[error("a message that says it is from replica {from} is refused: {reason}")]
+    #[error("rejected a message from replica {from}: {reason}")]
     Refused { from: ReplicaId, reason: &'static str },
     /// Halt: continuing would violate this replica's acknowledgements.
     #[error(
-        "this replica lost data it had acknowledged: its log ends at {last}, and the leader was \
-         told that {acknowledged} was durable here; remove replica {id} from the cluster and add \
-         a new one with an empty directory"
+        "this replica lost data that it had acknowledged: the log ends at {last}, but entry \
+         {acknowledged} was reported as durable. Remove replica {id} from the cluster and add a \
+         new one with an empty directory"
     )]
     LostData { id: ReplicaId, last: LogIndex, acknowledged: LogIndex },
 }
@@ -59,7 +59,7 @@ pub(crate) fn parse(from: ReplicaId, to: ReplicaId, bytes: &[u8]) -> Result<Mess
         return refuse("larger than 8 MiB");
     }
     let Ok(message) = Message::parse_from_bytes(bytes) else {
-        return refuse("not a message");
+        return refuse("not a Raft message");
     };
     match validate(from, to, &message) {
         Some(reason) => refuse(reason),
@@ -70,33 +70,33 @@ pub(crate) fn parse(from: ReplicaId, to: ReplicaId, bytes: &[u8]) -> Result<Mess
 fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'static str> {
     let kind = message.get_msg_type();
     if message.from != from.0 || message.to != to.0 || from == to {
-        return Some("its sender or receiver is another replica");
+        return Some("wrong sender or receiver");
     }
     if is_local_msg(kind) {
-        return Some("of a kind that a replica says only to itself");
+        return Some("local-only message type");
     }
     // Followers never forward proposals: the answer would be lost on the way back.
     if matches!(kind, MessageType::MsgPropose | MessageType::MsgTransferLeader) {
-        return Some("a forwarded proposal");
+        return Some("forwarded proposal");
     }
     let is_read_index = kind == MessageType::MsgReadIndex;
     if message.term > TERM_MAX || (message.term == 0) != is_read_index {
-        return Some("its term cannot be");
+        return Some("invalid term");
     }
     let numbers = [message.index, message.commit, message.reject_hint];
     if numbers.into_iter().any(|number| number > INDEX_MAX) {
-        return Some("its index cannot be");
+        return Some("invalid index");
     }
     match kind {
         MessageType::MsgAppend => validate_entries(message),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => validate_read(message),
         MessageType::MsgSnapshot if snapshot_meta(message).is_none() => {
-            Some("its snapshot has no head")
+            Some("snapshot without metadata")
         }
         MessageType::MsgSnapshot if message.get_snapshot().get_metadata().term > message.term => {
-            Some("its snapshot is of a later term")
+            Some("snapshot from a later term")
         }
-        _ if !message.entries.is_empty() => Some("entries where none belong"),
+        _ if !message.entries.is_empty() => Some("unexpected entries"),
         _ => None,
     }
 }
@@ -105,11 +105,11 @@ fn validate_entries(message: &Message) -> Option<&'static str> {
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in message.get_entries() {
         if entry.index != index + 1 || entry.term < term.max(1) || entry.term > message.term {
-            return Some("its entries are not in order");
+            return Some("entries out of order");
         }
         (index, term) = (entry.index, entry.term);
         if !is_supported_entry(entry) {
-            return Some("an entry of a kind that we do not write");
+            return Some("unsupported entry type");
         }
     }
     None
@@ -117,9 +117,9 @@ fn validate_entries(message: &Message) -> Option<&'static str> {
 
 fn validate_read(message: &Message) -> Option<&'static str> {
     let [entry] = message.get_entries() else {
-        return Some("a read without its context");
+        return Some("read request without a context");
     };
-    (entry.data.len() > CONTEXT_BYTES_MAX).then_some("a read with a large context")
+    (entry.data.len() > CONTEXT_BYTES_MAX).then_some("read context too large")
 }
 
 fn is_supported_entry(entry: &Entry) -> bool {
@@ -163,19 +163,19 @@ mod tests {
     #[test]
     fn invalid_messages_are_refused() {
         check(&append(&[(11, 2), (12, 3)]), None);
-        check(&append(&[(12, 2)]), Some("not in order"));
-        check(&append(&[(11, 1)]), Some("not in order"));
-        check(&append(&[(11, 4)]), Some("not in order"));
-        check(&Message { to: 3, ..append(&[]) }, Some("another replica"));
-        check(&Message { from: 3, ..append(&[]) }, Some("another replica"));
+        check(&append(&[(12, 2)]), Some("out of order"));
+        check(&append(&[(11, 1)]), Some("out of order"));
+        check(&append(&[(11, 4)]), Some("out of order"));
+        check(&Message { to: 3, ..append(&[]) }, Some("wrong sender or receiver"));
+        check(&Message { from: 3, ..append(&[]) }, Some("wrong sender or receiver"));
         check(&Message { term: 0, ..append(&[]) }, Some("term"));
         check(&Message { term: 1 << 40, ..append(&[]) }, Some("term"));
         check(&Message { index: u64::MAX, ..append(&[]) }, Some("index"));
         for (kind, reason) in [
-            (MessageType::MsgHup, "itself"),
+            (MessageType::MsgHup, "local-only"),
             (MessageType::MsgPropose, "forwarded"),
             (MessageType::MsgReadIndexResp, "context"),
-            (MessageType::MsgSnapshot, "head"),
+            (MessageType::MsgSnapshot, "metadata"),
         ] {
             let mut message = append(&[]);
             message.set_msg_type(kind);
@@ -183,10 +183,10 @@ mod tests {
         }
         let mut message = append(&[(11, 2)]);
         message.set_msg_type(MessageType::MsgHeartbeat);
-        check(&message, Some("none belong"));
+        check(&message, Some("unexpected entries"));
         let mut joint = append(&[(11, 2)]);
         joint.mut_entries()[0].set_entry_type(EntryType::EntryConfChangeV2);
-        check(&joint, Some("do not write"));
+        check(&joint, Some("unsupported entry"));
     }
 
     #[test]

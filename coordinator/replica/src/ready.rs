@@ -157,7 +157,7 @@ impl Replica {
     /// it is checked against the membership alone, which is the same everywhere at this index.
     fn apply_membership_change(&mut self, entry: &Entry) -> EntryBody {
         let Ok(change) = ConfChange::parse_from_bytes(&entry.data) else {
-            panic!("entry {} is committed and is no change of the membership", entry.index);
+            panic!("committed entry {} is not a valid membership change", entry.index);
         };
         if self.node.apply_conf_change(&change).is_err() {
             return EntryBody::Empty;

@@ -59,10 +59,10 @@ pub struct ProposalId {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ThisError)]
 pub enum ProposeError {
-    #[error("this replica does not lead{}", hint_text(*.hint))]
+    #[error("this replica is not the leader{}", hint_text(*.hint))]
     NotLeader { hint: Option<ReplicaId> },
     /// Too many proposed bytes are not committed yet.
-    #[error("too much is uncommitted; try again")]
+    #[error("too many uncommitted entries; try again")]
     Full,
 }
 
@@ -150,7 +150,7 @@ impl Replica {
     ) -> Result<(), ReceiveError> {
         let message = message::parse(from, self.id, bytes)?;
         if message::snapshot_meta(&message).as_ref() != local_snapshot {
-            let reason = "it announces another snapshot than the one that is here";
+            let reason = "the announced snapshot differs from the one received";
             return Err(ReceiveError::Refused { from, reason });
         }
         self.detect_data_loss(&message)?;
@@ -161,7 +161,7 @@ impl Replica {
             // The sender is no longer a member, or not yet.
             Ok(()) | Err(Error::StepPeerNotFound) => {}
             Err(_) => {
-                let reason = "it makes no sense to this replica";
+                let reason = "not valid in the current Raft state";
                 return Err(ReceiveError::Refused { from, reason });
             }
         }

@@ -234,7 +234,7 @@ fn a_heartbeat_detects_data_loss() {
     let bytes = peer_message(MessageType::MsgHeartbeat, 2, |message| message.commit = 7);
     let error = replica.receive(ReplicaId(2), &bytes).unwrap_err();
     assert!(matches!(error, ReceiveError::LostData { acknowledged: LogIndex(7), .. }));
-    assert!(error.to_string().contains("remove replica 1 from the cluster"), "{error}");
+    assert!(error.to_string().contains("Remove replica 1 from the cluster"), "{error}");
 }
 
 #[test]

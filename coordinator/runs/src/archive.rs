@@ -99,7 +99,7 @@ pub fn write(
     files::sync_all(&written)?;
 
     Archive::open_verified(&staging)?;
-    fs::rename(&staging, &target).map_err(|error| Error::storage("name", &target, &error))?;
+    fs::rename(&staging, &target).map_err(|error| Error::storage("create", &target, &error))?;
     files::sync_all(&[run_directory, history.runs_dir()])?;
     Ok(manifest)
 }
@@ -109,7 +109,7 @@ fn move_damaged(target: &Path) -> Result<(), Error> {
     let mut names = (0..).map(|number| target.with_extension(format!("damaged-{number}")));
     let unused = names.find(|name| !name.exists());
     let renamed = unused.map_or(Ok(()), |name| fs::rename(target, name));
-    renamed.map_err(|error| Error::storage("set aside", target, &error))
+    renamed.map_err(|error| Error::storage("rename", target, &error))
 }
 
 /// Writes entries as segments, equal frames folded into one; holds one segment in memory.
@@ -128,7 +128,7 @@ fn write_segments(dir: &Path, entries: RunLogEntries) -> Result<Vec<SegmentInfo>
             let limit = ARCHIVE_SEGMENTS_MAX;
             return Err(Error::new(
                 Code::Storage,
-                format!("the run is too long for an archive: more than {limit} segments"),
+                format!("the run is too large to archive: more than {limit} segments"),
             ));
         }
         Ok(())
@@ -167,7 +167,7 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
             fs::hard_link(&source, &target).or_else(|_| fs::copy(&source, &target).map(|_| ()));
         linked
             .and_then(|()| fs::File::open(&target)?.sync_all())
-            .map_err(|error| Error::storage("keep", &source, &error))?;
+            .map_err(|error| Error::storage("archive", &source, &error))?;
         names.push(name.to_string_lossy().into_owned());
     }
     names.sort();
@@ -380,7 +380,7 @@ impl Archive {
             None => Ok(()),
             Some(name) => {
                 let path = self.logs().join(name);
-                Err(Error::new(Code::Damaged, format!("{} is not there", path.display())))
+                Err(Error::new(Code::Damaged, format!("{} not found", path.display())))
             }
         }
     }
@@ -404,10 +404,12 @@ fn damaged(path: &Path, error: &ArchiveDecodeError) -> Error {
     let run_directory = path.ancestors().find(is_generation).and_then(Path::parent);
     match (code, run_directory) {
         (Code::Newer, _) => error
-            .with_detail("a newer dagmar wrote it; it is not changed")
+            .with_detail(
+                "the archive was written by a newer version of dagmar and was left unchanged",
+            )
             .with_help("use the version that wrote it, or a newer one"),
         (_, Some(run_directory)) => error
-            .with_detail("none of it is used; other runs here are not affected")
+            .with_detail("this run is ignored; other runs are not affected")
             .with_help(format!("restore {} from a backup", run_directory.display()))
             .with_help(deletion_hint(run_directory)),
         (_, None) => error,

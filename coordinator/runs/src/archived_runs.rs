@@ -148,7 +148,7 @@ impl RunAccess for ArchivedRuns {
     }
 
     fn approve(&self, run: &RunId, _approval: &ApprovalRequest) -> Result<Arc<str>, Error> {
-        Err(Error::new(Code::NotFound, format!("{run} waits for no approval"))
+        Err(Error::new(Code::NotFound, format!("{run} is not waiting for approval"))
             .with_help(format!("dagmar why {run}")))
     }
 

@@ -64,9 +64,11 @@ pub fn use_recorded(
 }
 
 pub(crate) fn missing_snapshot_error(run: &RunId) -> Error {
-    Error::new(Code::FilesMissing, format!("the files of the project of {run} are not here"))
-        .with_detail("it was imported without its files")
-        .with_help(format!("dagmar export {run}    where it ran; then import that file here"))
+    Error::new(Code::FilesMissing, format!("the code snapshot of {run} is not available"))
+        .with_detail("the run was imported without its files")
+        .with_help(format!(
+            "dagmar export {run}    on the original machine, then import the file here"
+        ))
 }
 
 /// Gives each step of a new run the snapshot in which it last ran according to `run_log`. Returns

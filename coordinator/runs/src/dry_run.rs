@@ -23,7 +23,7 @@ use crate::{RunBackend, use_cached};
 /// task that is absent cannot be predicted.
 pub type CacheForecast = BTreeMap<String, Vec<String>>;
 
-const UNLESS_CACHED: &str = "unless an earlier run had the same files and values (`cache: true`)";
+const UNLESS_CACHED: &str = "unless there is a cache hit (`cache: true`)";
 const LISTED_WORKERS_MAX: usize = 100;
 
 pub(crate) fn plan(
@@ -162,7 +162,7 @@ fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, Str
         let reason = match &condition.when {
             None => "`enabled: false`",
             Some(when) if !depends_on_states(condition) && is_false(when) => {
-                "`when` is false, unless an earlier step writes other values"
+                "`when` is false, unless an earlier step changes the parameters"
             }
             Some(_) => continue,
         };
@@ -178,13 +178,13 @@ fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, Str
         for (kind, next) in section.edges(node).iter() {
             let is_independent = graph.condition(number, next).is_some_and(depends_on_states);
             if kind == EdgeKind::Needs && !is_independent {
-                pending.push((number, next, format!("it needs {name}")));
+                pending.push((number, next, format!("depends on {name}")));
             }
         }
         let NodeKind::Composite(composite) = section.kind(node) else { continue };
         for body in graph.composite(composite).sections() {
             let inner = graph.section(body).nodes();
-            pending.extend(inner.map(|inner| (body, inner, format!("it is a part of {name}"))));
+            pending.extend(inner.map(|inner| (body, inner, format!("part of {name}"))));
         }
     }
     skipped

@@ -63,18 +63,18 @@ fn explain_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Explanation {
     // An attempt that was lost with its worker has the number of the next one.
     let attempts = node.attempts.last().map_or(0, |last| last.number);
     let message = match node.status {
-        NodeStatus::Succeeded if attempts > 1 => format!("succeeded at attempt {attempts}"),
+        NodeStatus::Succeeded if attempts > 1 => format!("succeeded on attempt {attempts}"),
         NodeStatus::Succeeded => "succeeded".to_owned(),
         NodeStatus::Failed => match node.attempts.last().and_then(|last| last.reason) {
             Some(reason) => format!("failed: {}", display::exit_reason(reason)),
             None if node.reason.is_empty() => "failed".to_owned(),
             None => format!("failed: {}", node.reason),
         },
-        NodeStatus::Skipped if node.reason.is_empty() => "skipped: nothing led to it".to_owned(),
+        NodeStatus::Skipped if node.reason.is_empty() => "skipped: not reached".to_owned(),
         NodeStatus::Skipped => format!("skipped: {}", node.reason),
         NodeStatus::Cancelled => "cancelled".to_owned(),
         NodeStatus::Waiting | NodeStatus::Ready | NodeStatus::Leased => {
-            "had not ended when the run did".to_owned()
+            "unfinished when the run ended".to_owned()
         }
     };
     let details = node.attempts.iter().map(|attempt| {

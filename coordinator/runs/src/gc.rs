@@ -24,7 +24,7 @@ pub(crate) fn collect(
     backend.prepare_deletion()?;
     let (now, runs) = (clock::wall(), backend.all_runs()?);
     if let Some(damage) = backend.unreadable_runs()?.into_iter().next() {
-        return Err(Error::new(Code::Damaged, "nothing is removed: a run cannot be read")
+        return Err(Error::new(Code::Damaged, "nothing was removed: a run cannot be read")
             .with_detail(damage)
             .with_detail("its files would appear to be unreferenced")
             .with_help("dagmar ls --all    lists the runs that cannot be read"));

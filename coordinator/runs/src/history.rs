@@ -45,7 +45,7 @@ impl RunHistory {
     /// Whether a run has an archive, readable or not.
     pub fn contains(&self, run: &RunId) -> Result<bool, Error> {
         let directory = self.runs_dir().join(run.as_str());
-        directory.try_exists().map_err(|error| Error::storage("look for", &directory, &error))
+        directory.try_exists().map_err(|error| Error::storage("access", &directory, &error))
     }
 
     /// The size of all archives of a run.
@@ -59,7 +59,7 @@ impl RunHistory {
         let trash = self.directory.join("removed");
         for run in runs {
             // Renamed first, so that a crash leaves no partial run.
-            fs::create_dir_all(&trash).map_err(|error| Error::storage("make", &trash, &error))?;
+            fs::create_dir_all(&trash).map_err(|error| Error::storage("create", &trash, &error))?;
             let directory = self.runs_dir().join(run.as_str());
             match fs::rename(&directory, trash.join(run.as_str())) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -159,5 +159,5 @@ fn size_of(directory: &Path) -> io::Result<u64> {
 /// The shell command that deletes a run by hand.
 pub fn deletion_hint(directory: &Path) -> String {
     let quoted = shell_quote(&directory.display().to_string());
-    format!("rm -r {quoted}    to delete the run and free its name")
+    format!("rm -r {quoted}    deletes the run and frees its id")
 }

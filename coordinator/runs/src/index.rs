@@ -90,9 +90,7 @@ pub fn newest(history: &RunHistory, limit: usize) -> Result<(RunIndex, HashSet<R
         let read = file.read_exact_at(&mut line, offset).map_err(|error| error.to_string());
         match read.and_then(|()| parse(&line)) {
             Ok(summary) => runs.push(summary),
-            Err(reason) => {
-                damage.push(format!("the line of {run} in the index is damaged: {reason}"))
-            }
+            Err(reason) => damage.push(format!("the index entry of {run} is corrupt: {reason}")),
         }
     }
     Ok((RunIndex { runs, damage }, names))
@@ -137,7 +135,7 @@ fn parse_lines<T>(
                 damage.push(format!("the last line of {path} is incomplete"));
                 break;
             }
-            Err(reason) => damage.push(format!("line {number} of {path} is damaged: {reason}")),
+            Err(reason) => damage.push(format!("line {number} of {path} is corrupt: {reason}")),
         }
         (offset, number) = (offset + buffer.len() as u64, number + 1);
         buffer.clear();
@@ -227,12 +225,12 @@ fn parse(line: &[u8]) -> Result<RunSummary, String> {
 
 /// Verifies the checksum of a line and returns its payload.
 fn verify_checksum(line: &[u8]) -> Result<&[u8], String> {
-    let (checksum, text) = line.split_at_checked(9).ok_or("it is too short")?;
+    let (checksum, text) = line.split_at_checked(9).ok_or("too short")?;
     let checksum = str::from_utf8(checksum).ok().and_then(|checksum| checksum.strip_suffix(' '));
     if checksum.and_then(|checksum| u32::from_str_radix(checksum, 16).ok())
         != Some(crc32c::crc32c(text))
     {
-        return Err("its checksum does not fit".to_owned());
+        return Err("checksum mismatch".to_owned());
     }
     Ok(text)
 }
@@ -240,14 +238,12 @@ fn verify_checksum(line: &[u8]) -> Result<&[u8], String> {
 fn summary(text: &[u8]) -> Result<RunSummary, String> {
     let describe = |error: serde_json::Error| error.to_string();
     match serde_json::from_slice::<LineV1<'_>>(text) {
-        Ok(line) if line.v == VERSION => {
-            line.summary().ok_or_else(|| "its graph is no hash".into())
-        }
+        Ok(line) if line.v == VERSION => line.summary().ok_or_else(|| "invalid graph hash".into()),
         read => {
             let Version { v } = serde_json::from_slice(text).map_err(describe)?;
             match read {
                 Err(error) if v == VERSION => Err(describe(error)),
-                _ => Err(format!("version {v} is not known; a newer dagmar wrote it")),
+                _ => Err(format!("unknown version {v}, written by a newer dagmar")),
             }
         }
     }

@@ -39,13 +39,14 @@ pub fn resume(
     backend.with_run(run, |access| {
         let summary = access.summary(run)?;
         if summary.status != RunStatus::Running {
-            let message = format!("{run} has ended; only paused and interrupted runs can resume");
+            let message =
+                format!("{run} has ended; only paused and interrupted runs can be resumed");
             return Err(Error::new(Code::RunEnded, message).with_help(format!("dagmar show {run}")));
         }
         if summary.state() != RunState::Paused {
             let message = format!("{run} is neither paused nor interrupted");
             return Err(Error::new(Code::StillRunning, message)
-                .with_help(format!("dagmar why {run}    shows what it waits for")));
+                .with_help(format!("dagmar why {run}    shows what the run is waiting for")));
         }
         access.pause(run, request, None)
     })?;

@@ -84,7 +84,7 @@ fn check_prefix(prefix: &str) -> Result<String, Error> {
         return Ok(prefix.to_lowercase());
     }
     Err(Error::new(Code::NotFound, format!("{} is neither a file nor a hash", sanitize(prefix)))
-        .with_detail(format!("a hash prefix has at least {PREFIX_DIGITS_MIN} hexadecimal digits"))
+        .with_detail(format!("a hash prefix needs at least {PREFIX_DIGITS_MIN} hexadecimal digits"))
         .with_help("dagmar catalog lineage RUN:FILE"))
 }
 

@@ -60,7 +60,7 @@ fn retain_page(
 }
 
 fn invalid_token(text: &str) -> Error {
-    Error::new(Code::Usage, format!("\"{}\" is not a page token", sanitize(text)))
+    Error::new(Code::Usage, format!("invalid page token \"{}\"", sanitize(text)))
 }
 
 /// A page of all runs, newest first; `live` are those in the state.

@@ -27,7 +27,7 @@ pub(crate) fn remove(
         ([], policy) => select(backend, &policy.clone().unwrap_or_default())?,
         (ids, None) => ids.iter().map(|id| check_run_id(id)).collect::<Result<_, _>>()?,
         (_, Some(_)) => {
-            return Err(Error::new(Code::Usage, "both run ids and a policy are given"));
+            return Err(Error::new(Code::Usage, "specify either run ids or a policy, not both"));
         }
     };
     runs.iter().try_for_each(|run| backend.await_archive(run).map(drop))?;
@@ -52,7 +52,9 @@ pub(crate) fn remove(
     match delete_blobs_of(backend, &runs, footprint.blobs.clone(), &mut deleted) {
         Ok(retained) => response.retained_blob_count = retained as u64,
         // Garbage collection deletes them later.
-        Err(error) => response.warnings.push(format!("files of these runs remain: {error}")),
+        Err(error) => {
+            response.warnings.push(format!("cannot delete the files of these runs: {error}"))
+        }
     }
     response.deleted_blob_count = deleted.len() as u64;
     backend.finish_removal(&runs, footprint, &deleted)?;
@@ -125,11 +127,11 @@ fn select(
     policy: &v1::RetentionPolicy,
 ) -> Result<BTreeSet<RunId>, Error> {
     if *policy == v1::RetentionPolicy::default() {
-        return Err(Error::new(Code::Usage, "no runs are selected")
+        return Err(Error::new(Code::Usage, "no runs selected")
             .with_help("dagmar rm RUN")
             .with_help("dagmar rm --before 30d    removes runs that ended over 30 days ago")
             .with_help("dagmar rm --pipeline night --keep 30    keeps its newest 30 runs")
-            .with_help("dagmar rm --keep-size 20GB    keeps the newest that fit in 20 GB"));
+            .with_help("dagmar rm --keep-size 20GB    keeps the newest runs that fit in 20 GB"));
     }
     let all = backend.all_runs()?;
     let newest_first: Vec<_> = all.iter().rev().filter(|run| matches(policy, run)).collect();
@@ -138,7 +140,7 @@ fn select(
     if let (Some(0), None, Some(newest)) = (fitting, policy.keep_count, newest_first.first()) {
         let run = &newest.run_id;
         let message =
-            format!("nothing is removed: the newest run, {run}, is larger than --keep-size");
+            format!("nothing was removed: the newest run, {run}, is larger than --keep-size");
         return Err(Error::new(Code::Usage, message)
             .with_detail("all runs would be removed")
             .with_help(format!("dagmar rm {run}    removes only that run"))
@@ -193,5 +195,5 @@ fn matches(policy: &v1::RetentionPolicy, run: &RunSummary) -> bool {
 /// The error for an attempt to remove a live or interrupted run.
 pub fn not_ended_error(run: &RunId) -> Error {
     Error::new(Code::StillRunning, format!("{run} has not ended"))
-        .with_help(format!("dagmar cancel {run}    and then remove it"))
+        .with_help(format!("dagmar cancel {run}    cancels the run so that it can be removed"))
 }

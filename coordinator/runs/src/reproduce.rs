@@ -35,9 +35,11 @@ pub(crate) fn reproduce(
 
     let mut warnings = Vec::new();
     if code_snapshots::pin_steps(&mut submission.context, archive.run_log()?)? {
-        warnings.push(format!("{original} was retried: each step gets the files that it had"));
+        warnings.push(format!(
+            "{original} was retried: each step uses the code that it originally ran with"
+        ));
     } else if record.generation > 0 {
-        warnings.push(format!("{original} was retried: all steps get the files of its last retry"));
+        warnings.push(format!("{original} was retried: all steps use the code of the last retry"));
     }
     code_snapshots::use_recorded(backend, &original, &mut submission.context)?;
     if record.context.exported_snapshot.is_some() && submission.context.code_snapshot.is_none() {
@@ -86,13 +88,15 @@ fn check_inputs(
         } else if input.starts_with(PACKAGE_PREFIX) || input.starts_with(PYTHON_PREFIX) {
             tolerated.push(format!("  changed since: {input}"));
         } else if let Some(file) = input.strip_suffix(MODIFIED_DURING_RUN) {
-            tolerated.push(format!("  taken as it is now: {file}, which changed during that run"));
+            tolerated.push(format!(
+                "  using the current version of {file}, which changed during that run"
+            ));
         } else {
-            let message = format!("{input} is not as {} found it", record.run_id);
+            let message = format!("{input} has changed since {} ran", record.run_id);
             return Err(Error::new(Code::BadProject, message)
-                .with_detail("the run used the files of this directory, and has no code snapshot")
-                .with_help("restore what has changed, for example with git")
-                .with_help("dagmar run --isolated    records a snapshot of a new run"));
+                .with_detail("the run used the files in this directory and has no code snapshot")
+                .with_help("revert the changes, for example with git")
+                .with_help("dagmar run --isolated    starts a new run with a code snapshot"));
         }
     }
     Ok(tolerated)

@@ -28,12 +28,12 @@ pub fn resolve(backend: &impl RunBackend, reference: &str) -> Result<RunId, Erro
 fn choose(reference: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
     match reference {
         "@latest" => runs.last().map(|run| run.run_id.clone()).ok_or_else(|| {
-            Error::new(Code::NotFound, "there is no run here yet").with_help("dagmar run FILE")
+            Error::new(Code::NotFound, "no runs found").with_help("dagmar run FILE")
         }),
         "@failed" => {
             let failed = runs.iter().rfind(|run| run.status == RunStatus::Failed);
             failed.map(|run| run.run_id.clone()).ok_or_else(|| {
-                Error::new(Code::NotFound, "no run here has failed").with_help("dagmar ls")
+                Error::new(Code::NotFound, "no failed runs found").with_help("dagmar ls")
             })
         }
         name => by_name(name, runs),
@@ -53,7 +53,7 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
                 let distance = strsim::damerau_levenshtein(run, name);
                 (distance <= 1 + name.len() / 4).then_some((distance, run))
             });
-            let error = Error::new(Code::NotFound, format!("no run \"{}\" here", sanitize(name)));
+            let error = Error::new(Code::NotFound, format!("run \"{}\" not found", sanitize(name)));
             Err(match similar.min() {
                 Some((_, run)) => error.with_detail(format!("did you mean {run}?")),
                 None => error,
@@ -66,7 +66,7 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
             let more = if candidates.len() > LISTED_MATCHES_MAX { ", …" } else { "" };
             let count = candidates.len();
             let message = format!("{name:?} matches {count} runs: {}{more}", names.join(", "));
-            Err(Error::new(Code::Ambiguous, message).with_help("add characters, or use @latest"))
+            Err(Error::new(Code::Ambiguous, message).with_help("use a longer prefix, or @latest"))
         }
     }
 }

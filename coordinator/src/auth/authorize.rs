@@ -79,7 +79,7 @@ async fn auth_middleware(
             let path = request.uri().path();
             match error.code {
                 Code::Unreachable | Code::Busy => {
-                    tracing::debug!(?address, path, "not yet: {error}")
+                    tracing::debug!(?address, path, "request temporarily rejected: {error}")
                 }
                 _ => tracing::info!(?address, path, "refused: {error}"),
             }
@@ -113,7 +113,7 @@ async fn serve_anonymous(request: Request, next: Next) -> Response {
     let (head, body) = limit_body(request).into_parts();
     let body = timeout(ANONYMOUS_REQUEST_TIMEOUT, to_bytes(body, usize::MAX)).await;
     let Ok(Ok(body)) = body else {
-        let error = Error::new(Code::Usage, "the request is too large, or came too slowly");
+        let error = Error::new(Code::Usage, "the request is too large or timed out");
         return error_response(&Request::from_parts(head, axum::body::Body::empty()), &error);
     };
     next.run(Request::from_parts(head, body.into())).await
@@ -218,8 +218,8 @@ impl Authorizer {
         let path = request.uri().path();
         let Some(access) = roles::required_access(path) else {
             let version = env!("CARGO_PKG_VERSION");
-            return Err(Error::new(Code::Newer, format!("there is no method {}", sanitize(path)))
-                .with_detail(format!("this coordinator has version {version}")));
+            return Err(Error::new(Code::Newer, format!("unknown method {}", sanitize(path)))
+                .with_detail(format!("this coordinator runs version {version}")));
         };
         let caller = match self.authenticate(request) {
             Ok(caller) => caller,
@@ -235,7 +235,7 @@ impl Authorizer {
                 let method = path.rsplit('/').next().unwrap_or_default();
                 let message = format!("{} has the role {}", member.name, member.role);
                 Err(Error::new(Code::Forbidden, message)
-                    .with_detail(format!("{method} needs the role {min_role}"))
+                    .with_detail(format!("{method} requires the role {min_role}"))
                     .with_help(format!("dagmar token create {min_role}    as an admin")))
             }
             Caller::Anonymous => Err(unauthenticated_error(request)),
@@ -275,22 +275,22 @@ impl Authorizer {
     ) -> Result<Caller, Error> {
         let clock_error = |message: String| {
             Error::new(Code::Forbidden, message)
-                .with_detail(format!("the coordinator's clock says {}", now.rfc3339()))
+                .with_detail(format!("the coordinator's current time is {}", now.rfc3339()))
                 .with_help(
-                    "dagmar token create ROLE    on the coordinator's machine, for a new token",
+                    "dagmar token create ROLE    on the coordinator's machine creates a new token",
                 )
-                .with_help("timedatectl set-ntp true    on the machine whose clock is off")
+                .with_help("timedatectl set-ntp true    on the machine whose clock is wrong")
         };
         if now > claims.not_after {
             return Err(clock_error(format!(
-                "your access ended at {}",
+                "your credentials expired at {}",
                 claims.not_after.rfc3339()
             )));
         }
         let is_peer = claims.member.as_ref().is_some_and(|member| member.role == Role::Peer);
         if !is_peer && !self.revocations.is_loaded() {
-            return Err(Error::new(Code::Unreachable, "the coordinators have no leader yet")
-                .with_help("the same again in a moment"));
+            return Err(Error::new(Code::Unreachable, "the cluster has no leader yet")
+                .with_help("try again in a moment"));
         }
         if self.revocations.is_revoked(claims) {
             return Err(Error::new(Code::Forbidden, "you were removed from this cluster")
@@ -305,10 +305,14 @@ impl Authorizer {
                 }
                 Ok(Caller::Member(member.clone()))
             }
-            _ => {
-                Err(Error::new(Code::Forbidden, "your certificate names no member of this cluster")
-                    .with_detail(format!("it needs the URI dagmar://{}/ROLE/NAME", self.cluster)))
-            }
+            _ => Err(Error::new(
+                Code::Forbidden,
+                "your certificate does not identify a member of this cluster",
+            )
+            .with_detail(format!(
+                "the certificate must contain the URI dagmar://{}/ROLE/NAME",
+                self.cluster
+            ))),
         }
     }
 }
@@ -317,17 +321,21 @@ fn unauthenticated_error(request: &Request) -> Error {
     let is_local =
         request.extensions().get::<ConnectionInfo>().is_some_and(|connection| connection.is_local);
     if is_local {
-        return Error::new(Code::Forbidden, "the call carries no valid token")
-            .with_help("--token-file FILE    with the file `token` of the coordinator's data");
+        return Error::new(Code::Forbidden, "the request has no valid token").with_help(
+            "--token-file FILE    with the file `token` in the coordinator's data directory",
+        );
     }
     let error = if request.headers().contains_key(header::AUTHORIZATION) {
-        Error::new(Code::Forbidden, "the call shows a token that is not for programs")
+        Error::new(Code::Forbidden, "the bearer token is not a valid API token")
     } else {
-        Error::new(Code::Forbidden, "the call comes without a certificate or a token")
+        Error::new(Code::Forbidden, "the request has no certificate or token")
     };
     error
-        .with_help("dagmar token create ROLE    on the coordinator's machine; it says how to join")
-        .with_help("dagmar token create ROLE --for PROGRAM    there, for `authorization: Bearer`")
+        .with_help("dagmar token create ROLE    on the coordinator's machine shows how to join")
+        .with_help(
+            "dagmar token create ROLE --for PROGRAM    creates an API token for `authorization: \
+             Bearer`",
+        )
 }
 
 /// An error response in the caller's protocol.

@@ -36,7 +36,9 @@ impl PublishedToken {
         if let Err(error) = write_private_file(&copy_path, text.trim()) {
             // Another coordinator may be writing a copy for the same port elsewhere.
             let file = path.display();
-            tracing::warn!("other programs here have to name the token, {file}: {error}");
+            tracing::warn!(
+                "cannot share the token, so local clients need --token-file {file}: {error}"
+            );
         }
         Ok(PublishedToken { token, copy_path })
     }

@@ -14,7 +14,7 @@ use dagmar_common::error::{Code, Error};
 fn random_hex<const N: usize>() -> Result<String, Error> {
     let mut bytes = [0_u8; N];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))
+        Error::new(Code::Internal, format!("cannot generate random bytes: {error}"))
     })?;
     Ok(hex(&bytes))
 }

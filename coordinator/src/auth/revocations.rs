@@ -47,7 +47,8 @@ impl Revocations {
             }
         };
         let thread = std::thread::Builder::new().name("revocations".to_owned()).spawn(work);
-        thread.map_err(|error| Error::new(Code::Busy, format!("no thread: {error}")))?;
+        thread
+            .map_err(|error| Error::new(Code::Busy, format!("cannot start a thread: {error}")))?;
         Ok(revocations)
     }
 

@@ -29,7 +29,7 @@ pub fn acceptor(
 ) -> Result<TlsAcceptor, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let to_error = |error: &dyn fmt::Display| {
-        Error::new(Code::Damaged, format!("the authority of this cluster is not usable: {error}"))
+        Error::new(Code::Damaged, format!("invalid certificate authority: {error}"))
     };
     let mut roots = RootCertStore::empty();
     roots.add(authority.certificate().clone()).map_err(|error| to_error(&error))?;
@@ -91,9 +91,9 @@ impl OwnCertificate {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
     ) -> Result<Arc<CertifiedKey>, Error> {
-        CertifiedKey::from_der(chain, key, &self.provider).map(Arc::new).map_err(|error| {
-            Error::new(Code::Damaged, format!("the certificate is not usable: {error}"))
-        })
+        CertifiedKey::from_der(chain, key, &self.provider)
+            .map(Arc::new)
+            .map_err(|error| Error::new(Code::Damaged, format!("invalid certificate: {error}")))
     }
 }
 

@@ -66,8 +66,7 @@ impl Retention for ClusterBackend {
         if self.history.contains(run)? {
             return Ok(true);
         }
-        Err(Error::new(Code::NotFound, format!("there is no run {run}"))
-            .with_help("dagmar ls --all"))
+        Err(Error::new(Code::NotFound, format!("run {run} not found")).with_help("dagmar ls --all"))
     }
 
     fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
@@ -237,7 +236,7 @@ impl ClusterBackend {
             isolated(|| footprint.add(run_log, second_pass.entries, self))
         });
         if let Err(error) = added {
-            tracing::warn!(%run, "output and files of the run remain: {error}");
+            tracing::warn!(%run, "cannot delete the logs and files of the run: {error}");
         }
         Ok(())
     }

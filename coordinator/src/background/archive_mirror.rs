@@ -107,7 +107,7 @@ impl ArchiveMirror {
                 isolated(|| mirror.history.complete_index().and_then(|()| mirror.upload_missing()));
             loop {
                 if let Err(error) = uploaded.and_then(|()| mirror.fetch_missing()) {
-                    tracing::warn!("ended runs cannot be exchanged: {error}; tries again");
+                    tracing::warn!("cannot sync archived runs with the store, will retry: {error}");
                 }
                 std::thread::sleep(POLL_INTERVAL);
                 uploaded = Ok(());
@@ -236,7 +236,7 @@ impl ArchiveMirror {
         files::sync_all(&written)?;
         let summary = Archive::open_verified(&staging)?.summary();
         let target = run_dir.join(marker.generation.to_string());
-        fs::rename(&staging, &target).map_err(|error| Error::storage("name", &target, &error))?;
+        fs::rename(&staging, &target).map_err(|error| Error::storage("create", &target, &error))?;
         files::sync_all(&[run_dir, self.history.runs_dir()])?;
         self.enqueue_output(&marker.run);
         index::append(&self.history, &summary)

@@ -138,7 +138,7 @@ impl ArchiverThread {
         let Some(id) = self.driver.read(read_id)? else { return Ok(ArchiveOutcome::Done) };
         if !self.written.contains(&run) {
             if let Err(error) = isolated(|| self.write(&id)) {
-                tracing::error!(run = %id, %error, "a run cannot be archived; trying again");
+                tracing::error!(run = %id, %error, "cannot archive the run, will retry");
                 return Ok(ArchiveOutcome::Failed);
             }
             self.written.insert(run);

@@ -122,7 +122,7 @@ impl EvaluatorThread {
         let driver = self.driver.clone();
         self.run_sinks.notify(&record.run_id, notifiers, message, move || {
             if let Err(error) = leader_state::write(&driver, &key, &Json::Null) {
-                tracing::debug!("the next leader tells of {path} again: {error}");
+                tracing::debug!("the next leader may repeat the notification for {path}: {error}");
             }
         });
         Ok(())
@@ -144,7 +144,11 @@ impl EvaluatorThread {
             match stage(&self.driver, StagedPart::List, &list)? {
                 Ok(payload) => break NodeDecision::List(payload),
                 Err(Refusal::NotStaged) => {}
-                Err(refusal) => break NodeDecision::Error(format!("its list: {refusal:?}").into()),
+                Err(refusal) => {
+                    break NodeDecision::Error(
+                        format!("cannot store the list: {refusal:?}").into(),
+                    );
+                }
             }
         };
         Ok(Some(Command::Decided { run, node, ticket, decision }))
@@ -206,7 +210,9 @@ fn section_decision(graph: &Graph) -> Result<NodeDecision, String> {
     let graph = graph::encode(graph);
     match graph.len() {
         ..=DYNAMIC_SECTION_BYTES_MAX => Ok(NodeDecision::Section(graph)),
-        bytes => Err(format!("it takes {bytes} bytes; limit {DYNAMIC_SECTION_BYTES_MAX}")),
+        bytes => Err(format!(
+            "the section must be at most {DYNAMIC_SECTION_BYTES_MAX} bytes (got {bytes})"
+        )),
     }
 }
 

@@ -81,7 +81,9 @@ pub fn parse_schedule(message: &v1::Schedule) -> Result<Schedule, Error> {
     let schedule = Schedule { cron, time_zone };
     match next_fire_time(&schedule, clock::wall()) {
         Some(_) => Ok(schedule),
-        None => Err(Error::new(Code::Usage, "the schedule has no next time: is its zone known?")),
+        None => {
+            Err(Error::new(Code::Usage, "the schedule has no next run time; check its time zone"))
+        }
     }
 }
 
@@ -135,7 +137,9 @@ fn process_due_times(
             .copied()
             .filter(|due_time| *due_time > now)
             .filter_map(with_run_id);
-        let text = |run| format!("{run} began by a clock that was ahead, and does not begin again");
+        let text = |run| {
+            format!("{run} started early because a clock was ahead, and will not start again")
+        };
         return Ok(early.map(|(_, run)| ("schedule.early", text(run))).collect());
     }
     let Some((due_time, run)) = history.unhandled(schedule, now).next().and_then(with_run_id)
@@ -152,11 +156,11 @@ fn process_due_times(
     let skip_reason = if unhandled.is_empty() {
         None
     } else if now.since(due_time) > max_delay {
-        Some(format!("{run} was missed: it could not begin in time"))
+        Some(format!("{run} was missed: it could not start in time"))
     } else if let Some(earlier) = start_run(&run)? {
-        Some(format!("{run} is left out: {earlier} goes on; try: dagmar why {earlier}"))
+        Some(format!("{run} was skipped: {earlier} is still running; try: dagmar why {earlier}"))
     } else {
-        let late = ("schedule.late", format!("{run} begins late: it could not begin in time"));
+        let late = ("schedule.late", format!("{run} started late"));
         events.extend((now.since(due_time) > LATE_THRESHOLD).then_some(late));
         None
     };
@@ -179,7 +183,10 @@ fn missed_event(runs: &[RunId]) -> Option<ScheduleEvent> {
             format!("{count}{more} were missed, {first} to {last}")
         }
     };
-    Some(("schedule.missed", format!("{summary}: no coordinator led, or no run could begin")))
+    Some((
+        "schedule.missed",
+        format!("{summary}: the cluster had no leader or could not start runs"),
+    ))
 }
 
 struct SchedulerThread {
@@ -217,7 +224,7 @@ impl SchedulerThread {
     fn serve(&mut self, stopped: &Receiver<()>) {
         loop {
             if let Err(error) = self.tick() {
-                tracing::debug!("schedules cannot be read now: {error}");
+                tracing::debug!("cannot read schedules: {error}");
             }
             if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;
@@ -237,7 +244,10 @@ impl SchedulerThread {
             let (now, context) = (trusted_time(clock::wall(), agreed), &self.context);
             let start_run = |encoded: &[u8]| isolated(|| context.start_latest(encoded, now));
             if let Err(error) = self.cache.poll((name.clone(), encoded), now, start_run) {
-                context.notify("schedule.failed", &format!("{name} made no run: {error}"));
+                context.notify(
+                    "schedule.failed",
+                    &format!("schedule {name} failed to start a run: {error}"),
+                );
             }
         }
         Ok(())
@@ -252,8 +262,9 @@ fn trusted_time(local: WallTime, agreed: Option<WallTime>) -> WallTime {
 impl SchedulerContext {
     /// Starts the latest due run, reports missed ones, and returns the next due time.
     fn start_latest(&self, encoded: &[u8], now: WallTime) -> Result<WallTime, Error> {
-        let message = v1::Schedule::decode(encoded)
-            .map_err(|error| Error::new(Code::Damaged, format!("it cannot be read: {error}")))?;
+        let message = v1::Schedule::decode(encoded).map_err(|error| {
+            Error::new(Code::Damaged, format!("cannot decode the schedule: {error}"))
+        })?;
         let schedule = parse_schedule(&message)?;
         let mut history = ScheduleHistory::read(&self.driver, &message)?;
         let previous = history.handled_until;
@@ -264,7 +275,11 @@ impl SchedulerContext {
         if history.handled_until != previous
             && let Err(error) = history.write(&self.driver, &message.name)
         {
-            tracing::warn!("the next leader decides again about {}: {error}", message.name);
+            tracing::warn!(
+                "cannot record the history of schedule {}, so the next leader will evaluate it \
+                 again: {error}",
+                message.name
+            );
         }
         for (event, text) in events {
             self.notify(event, &text);
@@ -289,10 +304,10 @@ impl SchedulerContext {
             ..request
         };
         let mut submission = submission(request)
-            .map_err(|error| Error::new(Code::Damaged, format!("its run: {error}")))?;
+            .map_err(|error| Error::new(Code::Damaged, format!("invalid submission: {error}")))?;
         submission.context.schedule = Some(message.name.clone());
         self.runs.submit(submission.into())?;
-        tracing::info!(%run, "begins by itself");
+        tracing::info!(%run, "started scheduled run");
         Ok(None)
     }
 
@@ -353,19 +368,19 @@ mod tests {
 
     #[test]
     fn runs_missed_in_an_outage_are_reported_once_however_old() {
-        let monday = "04; 2 runs were missed, 02 to 03; 04 begins late";
+        let monday = "04; 2 runs were missed, 02 to 03; 04 started late";
         assert_eq!(poll_at("0 6 * * *", &[6, 81, 82], 0), ["01", monday, ""]);
         assert_eq!(poll_at("0 6 * * FRI", &[6, 81, 82], 0), ["", "02 was missed", ""]);
     }
 
     #[test]
     fn a_skipped_due_time_stays_skipped() {
-        assert_eq!(poll_at("0 6 * * *", &[6, 15, 30], 6), ["01 is left out", "", "02"]);
+        assert_eq!(poll_at("0 6 * * *", &[6, 15, 30], 6), ["01 was skipped", "", "02"]);
     }
 
     #[test]
     fn schedules_continue_after_a_fast_clock_is_corrected() {
-        let early = "02 began by a clock that was ahead, and does not begin again";
+        let early = "02 started early because a clock was ahead, and will not start again";
         let actions = poll_at("0 6 * * *", &[30, 1, 6, 30, 54], 0);
         assert_eq!(actions, ["02; 01 was missed", early, "01", "", "03"]);
     }

@@ -37,7 +37,9 @@ pub fn start(
             match panics::isolate(|| announcer.announce(run)) {
                 Ok(Ok(())) => {}
                 Ok(Err(DriverStopped)) => return,
-                Err(panicked) => tracing::error!("the end of a run was not announced: {panicked}"),
+                Err(panicked) => {
+                    tracing::error!("cannot send notifications for a finished run: {panicked}")
+                }
             }
             // The archiver ends only with the driver.
             let _ = archiver.send(run);
@@ -111,7 +113,7 @@ fn mark_announced(driver: &DriverHandle, run: RunNo) {
     if driver.read(move |state| state.run(run).is_some()).unwrap_or(false)
         && let Err(error) = leader_state::write(driver, &note_key(run), &Json::Null)
     {
-        tracing::debug!("the next leader may announce a run again: {error}");
+        tracing::debug!("the next leader may repeat the notifications for a run: {error}");
     }
 }
 

@@ -30,7 +30,7 @@ pub struct RunSinks {
 impl RunSinks {
     pub fn new(destinations: Destinations, quarantine: Quarantine) -> RunSinks {
         let locate_blob =
-            Arc::new(|_| Err(Error::new(Code::NotFound, "there is no store of artifacts")));
+            Arc::new(|_| Err(Error::new(Code::NotFound, "no artifact store is configured")));
         let (destinations, queues) = (Arc::new(destinations), DeliveryQueues::default());
         RunSinks { destinations, quarantine, locate_blob, queues }
     }

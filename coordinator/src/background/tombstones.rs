@@ -76,7 +76,7 @@ impl Tombstones {
         let text = fs::read_to_string(&path);
         let text = text.map_err(|error| Error::storage("read", &path, &error))?;
         let tombstone = Tombstone::decode(&text).ok_or_else(|| {
-            Error::new(Code::Damaged, "a notice for workers cannot be read")
+            Error::new(Code::Damaged, "cannot read a removal record for workers")
                 .at(path.display().to_string())
         })?;
         Ok(Some((next, tombstone)))

@@ -15,52 +15,65 @@ use dagmar_replica::ELECTION_TIMEOUT_RANGE;
 /// How a coordinator daemon is started.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CoordinatorArguments {
-    /// TOML file with any of these flags as keys; the command line wins
+    /// Read options from a TOML file
+    ///
+    /// The keys are the names of these flags. Flags on the command line take precedence.
     #[arg(id = dagmar_daemon::config::ARGUMENT, long = "config", value_name = "FILE")]
     #[arg(global = true)]
     pub config: Option<PathBuf>,
-    /// Directory of the log, the runs and the token; created if it is not there
+    /// Data directory for the Raft log, archived runs and the local token; created if missing
     #[arg(long, global = true, value_name = "DIR", default_value = "dagmar-coordinator")]
     pub data: PathBuf,
-    /// Address on which clients and workers are served; 0.0.0.0:7420 serves other machines, too
+    /// Address to listen on for clients and workers
+    ///
+    /// Use 0.0.0.0:7420 to accept connections from other machines.
     #[arg(long, value_name = "ADDRESS", default_value_t = SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT)))]
     #[arg(value_parser = parse_listen_address, global = true)]
     pub listen: SocketAddr,
-    /// Address at which clients and workers reach this coordinator, HOST:PORT, if it is not one of
-    /// this machine
+    /// Address (HOST:PORT) that clients and workers use to reach this coordinator
+    ///
+    /// Set it if that address does not belong to this machine, for example behind NAT.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_address, global = true)]
     pub advertise: Option<Address>,
-    /// Time after which ended runs are removed with their output, such as 30d; never unless given
+    /// Remove finished runs and their logs after this time, such as 30d [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, global = true)]
     pub keep_runs: Option<Span>,
-    /// Store for the files of projects and steps: file:///DIRECTORY, s3://BUCKET/PREFIX or memory:;
-    /// a directory in --data unless given
+    /// Store for code snapshots and artifacts [default: a directory in --data]
+    ///
+    /// One of file:///DIRECTORY, s3://BUCKET/PREFIX or memory:
     #[arg(long, value_name = "URL", global = true)]
     pub store: Option<String>,
     #[command(flatten)]
     pub destinations: Destinations,
-    /// All coordinators of the cluster, the same list on each of their hosts: HOST:PORT,HOST:PORT,…
-    /// Without it, this one is alone
+    /// Comma-separated addresses (HOST:PORT) of all coordinators in the cluster
+    ///
+    /// Use the same list on every host. Omit it to run a single coordinator.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = parse_address)]
     pub members: Vec<Address>,
-    /// Silence of the leader after which the others elect a new one, the same on each host; 300ms
-    /// suits a network and disks that answer within 50 ms
+    /// Elect a new leader after this time without contact with the current leader
+    ///
+    /// Use the same value on every host. 300ms suits networks and disks that respond within 50 ms.
     #[arg(long, value_name = "TIME", env = "DAGMAR_ELECT_AFTER", default_value = "1s")]
     #[arg(value_parser = parse_election_timeout, global = true)]
     pub elect_after: Span,
-    /// Time after which a call is ended if its client neither sends nor reads; idle streams stay
+    /// Close a request whose client stops sending and reading for this long
+    ///
+    /// Idle streams stay open.
     #[arg(long, value_name = "TIME", env = "DAGMAR_STALL_TIMEOUT", default_value = "60s")]
     #[arg(value_parser = parse_stall_timeout, global = true)]
     pub stall_timeout: Span,
-    /// A run that crashes coordinators: do not evaluate its conditions or sections, notify about it
-    /// or archive it. May be repeated; give it to every coordinator
+    /// Quarantine a run that crashes coordinators; can be repeated
+    ///
+    /// The conditions and sections of the run are not evaluated, and the run sends no notifications
+    /// and is not archived. Pass the flag to every coordinator.
     #[arg(long, value_name = "RUN", value_parser = parse_run_id, global = true)]
     pub quarantine: Vec<RunId>,
-    /// Time without contact after which the steps of a worker run elsewhere; at least 60s, and 5m
-    /// unless given. A worker's own --lost-after overrides it
+    /// Reassign a worker's steps after this time without contact [default: 5m]
+    ///
+    /// The minimum is 60s. A worker's own --lost-after takes precedence.
     #[arg(long, value_name = "TIME", value_parser = parse_lost_after, global = true)]
     pub lost_after: Option<Span>,
-    /// The highest rule level to support; tests of upgrades raise it to the test level
+    /// Highest rule level to support; upgrade tests raise it to the test level
     #[arg(long, hide = true, env = "DAGMAR_LEVEL", default_value_t = LEVEL)]
     pub level: u32,
     #[command(flatten)]
@@ -71,27 +84,27 @@ pub struct CoordinatorArguments {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum CoordinatorAction {
-    /// Make the authority that signs the certificates of a new cluster, and start nothing
+    /// Create the certificate authority for a new cluster and exit
     Init,
-    /// Serve as one more coordinator of a cluster that runs, without a list in --members
+    /// Join a running cluster as an additional coordinator, without --members
     Join {
-        /// A coordinator of that cluster, as the others reach it: HOST or HOST:PORT
+        /// Address of an existing coordinator, as the other coordinators reach it (HOST or
+        /// HOST:PORT)
         #[arg(value_name = "ADDRESS", value_parser = parse_address)]
         through: Address,
-        /// Address at which the others reach this one; that of this machine unless given
+        /// Address that other coordinators use to reach this one [default: this machine's address]
         #[arg(long = "as", value_name = "ADDRESS", value_parser = parse_address)]
         own: Option<Address>,
     },
-    /// Begin a new cluster in an empty --data with the last backup of another one
+    /// Restore the latest backup of a cluster into an empty --data, as a new cluster
     Restore {
-        /// The store of the old cluster, such as s3://BUCKET/PREFIX, or the file of a backup
+        /// Store of the old cluster, such as s3://BUCKET/PREFIX, or a backup file
         #[arg(value_name = "FROM")]
         from: String,
     },
-    /// Begin a new cluster with what this coordinator has on its disk, because most others are gone
-    /// for good
+    /// Create a new cluster from this coordinator's data after the permanent loss of a majority
     Recover {
-        /// Do it; else only say what may be lost
+        /// Perform the recovery; without this flag, only report what may be lost
         #[arg(long)]
         force: bool,
     },
@@ -99,7 +112,7 @@ pub enum CoordinatorAction {
 
 fn parse_duration(text: &str) -> Result<Span, String> {
     let span = Span::parse_with_unit(text);
-    span.ok_or_else(|| "a length of time is written 30d, 12h or 90s".to_owned())
+    span.ok_or_else(|| "expected a duration such as 30d, 12h or 90s".to_owned())
 }
 
 fn parse_run_id(text: &str) -> Result<RunId, String> {
@@ -108,12 +121,12 @@ fn parse_run_id(text: &str) -> Result<RunId, String> {
 
 fn parse_election_timeout(text: &str) -> Result<Span, String> {
     let span = Span::parse_with_unit(text).filter(|span| ELECTION_TIMEOUT_RANGE.contains(span));
-    span.ok_or_else(|| "from 300ms to 10s".to_owned())
+    span.ok_or_else(|| "expected a duration from 300ms to 10s".to_owned())
 }
 
 fn parse_stall_timeout(text: &str) -> Result<Span, String> {
     let span = Span::parse_with_unit(text).filter(|span| *span >= Span::from_secs(1));
-    span.ok_or_else(|| "at least 1s, such as 60s or 5m".to_owned())
+    span.ok_or_else(|| "expected a duration of at least 1s, such as 60s or 5m".to_owned())
 }
 
 /// Parses a listen address. The port defaults to the standard one, the host to all interfaces.
@@ -125,7 +138,9 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     };
     let resolved = text.to_socket_addrs().or_else(|_| (&*text, DEFAULT_PORT).to_socket_addrs());
     let resolved = resolved.ok().and_then(|mut resolved| resolved.next());
-    resolved.ok_or_else(|| "such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420".to_owned())
+    resolved.ok_or_else(|| {
+        "expected an address such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420".to_owned()
+    })
 }
 
 fn parse_address(text: &str) -> Result<Address, String> {

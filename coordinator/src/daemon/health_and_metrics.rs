@@ -30,14 +30,32 @@ const QUEUE_SERIES_MAX: usize = 100;
 /// The text format of Prometheus.
 const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+const GAUGE_HELP: [(&str, &str); 10] = [
+    ("dagmar_ready", "1 if this coordinator can read the cluster's state, otherwise 0"),
+    ("dagmar_runs", "Number of runs that have not ended"),
+    ("dagmar_steps", "Number of steps that are waiting for a worker or leased to one"),
+    ("dagmar_workers", "Number of workers, by connection state"),
+    ("dagmar_cpus", "Number of CPUs on connected workers"),
+    ("dagmar_cpus_used", "Number of CPUs allocated to steps on connected workers"),
+    ("dagmar_disk_free_bytes", "Free space on the file system of the data directory"),
+    ("dagmar_disk_bytes", "Size of the file system of the data directory"),
+    ("process_open_fds", "Number of open file descriptors"),
+    ("process_resident_memory_bytes", "Resident memory size"),
+];
+
 /// Installs the global metrics recorder.
 pub fn install_recorder() -> Result<PrometheusHandle, Error> {
     let writes = Matcher::Full(WRITE_SECONDS.to_owned());
     let builder = PrometheusBuilder::new().set_buckets_for_metric(writes, &WRITE_BUCKETS);
     let installed = builder.and_then(PrometheusBuilder::install_recorder);
-    installed.map_err(|error| {
-        Error::new(Code::Internal, format!("the figures cannot be recorded: {error}"))
-    })
+    let handle = installed.map_err(|error| {
+        Error::new(Code::Internal, format!("cannot install the metrics recorder: {error}"))
+    })?;
+    metrics::describe_histogram!(WRITE_SECONDS, "Duration of writes to the Raft log");
+    for (name, help) in GAUGE_HELP {
+        metrics::describe_gauge!(name, help);
+    }
+    Ok(handle)
 }
 
 #[derive(Clone)]
@@ -80,8 +98,8 @@ async fn readiness(State(monitoring): State<MonitoringState>) -> impl IntoRespon
     match monitoring.read(|_| ()).await {
         // A successful read proves that this coordinator has caught up with the leader.
         Some(_) if monitoring.is_voter() => (StatusCode::OK, "ok\n"),
-        Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "this coordinator has no vote yet\n"),
-        None => (StatusCode::SERVICE_UNAVAILABLE, "the log does not answer\n"),
+        Some(_) => (StatusCode::SERVICE_UNAVAILABLE, "this coordinator is not a voter yet\n"),
+        None => (StatusCode::SERVICE_UNAVAILABLE, "the replicated log is unavailable\n"),
     }
 }
 
@@ -100,7 +118,10 @@ async fn render_metrics(State(monitoring): State<MonitoringState>) -> impl IntoR
 /// The steps waiting for workers, one line per kind of requirement. Rendered by hand, because a
 /// recorder would keep reporting kinds that no step has any more.
 fn render_queue_metrics(demand: &[WorkerDemand]) -> String {
-    let mut text = String::from("# TYPE dagmar_queue_steps gauge\n");
+    let mut text = String::from(
+        "# HELP dagmar_queue_steps Number of steps waiting for a worker, by requirements\n\
+         # TYPE dagmar_queue_steps gauge\n",
+    );
     let joined = |values: Vec<String>| values.join(",");
     for kind in demand.iter().take(QUEUE_SERIES_MAX) {
         let Placement { amounts, requires, .. } = &kind.placement;

@@ -66,7 +66,9 @@ impl ClusterMember {
             let message = format!("this log belongs to a cluster of {members} coordinators");
             return Err(Error::new(Code::Usage, message)
                 .at(data_dir.display().to_string())
-                .with_help("--members HOST:PORT,HOST:PORT,…    with all of them"));
+                .with_help(
+                    "--members HOST:PORT,HOST:PORT,…    with the addresses of all coordinators",
+                ));
         }
         Ok((None, InitialLog::Open(Box::new(log))))
     }
@@ -142,7 +144,7 @@ impl ClusterMember {
         let Some(next) = next.filter(|_| self.roster.leader() == LeaderLocation::Local) else {
             return;
         };
-        tracing::info!(to = next.address.map(tracing::field::display), "hands the leadership over");
+        tracing::info!(to = next.address.map(tracing::field::display), "transferring leadership");
         // A stopped driver has no leadership to transfer.
         let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
         while self.roster.leader() == LeaderLocation::Local
@@ -193,8 +195,11 @@ pub fn resolve_member_list(
         let local =
             local.clone().map_or_else(|| local_address_towards(seed, arguments.listen), Ok)?;
         if local == *seed {
-            return Err(Error::new(Code::Usage, format!("{local} is this coordinator itself"))
-                .with_help("coordinator join ADDRESS    with that of another one"));
+            return Err(Error::new(
+                Code::Usage,
+                format!("{local} is this coordinator's own address"),
+            )
+            .with_help("coordinator join ADDRESS    with the address of another coordinator"));
         }
         resolved.members.extend([seed.clone(), local]);
     }
@@ -208,9 +213,12 @@ fn local_address_towards(peer: &Address, listen: SocketAddr) -> Result<Address, 
     let local = socket
         .and_then(|socket| socket.connect(peer.to_string()).and_then(|()| socket.local_addr()));
     let local = local.map_err(|error| {
-        Error::new(Code::Unreachable, format!("there is no way from {listen} to {peer}"))
+        Error::new(Code::Unreachable, format!("no route from {listen} to {peer}"))
             .with_detail(error.to_string())
-            .with_help(format!("--listen 0.0.0.0:{}    serves other machines, too", listen.port()))
+            .with_help(format!(
+                "--listen 0.0.0.0:{}    accepts connections from other machines",
+                listen.port()
+            ))
     })?;
     Address::parse(&SocketAddr::new(local.ip().to_canonical(), listen.port()).to_string())
 }
@@ -222,17 +230,20 @@ pub fn check_arguments(arguments: &CoordinatorArguments) -> Result<(), Error> {
     }
     let data_dir = arguments.data.display();
     if !CertificateAuthority::exists_in(&arguments.data) {
-        return Err(Error::new(Code::Usage, format!("there is no authority in {data_dir}"))
-            .with_detail("the coordinators of one cluster have the same one")
-            .with_help(format!(
-                "copy authority.pem and authority.key of another one into {data_dir}"
-            ))
-            .with_help("coordinator init --data DIR    only if the cluster is new, on one host"));
+        return Err(Error::new(
+            Code::Usage,
+            format!("no certificate authority found in {data_dir}"),
+        )
+        .with_detail("all coordinators of a cluster share one certificate authority")
+        .with_help(format!(
+            "copy authority.pem and authority.key from another coordinator into {data_dir}"
+        ))
+        .with_help("coordinator init --data DIR    for a new cluster, on one host only"));
     }
     match arguments.store.as_deref() {
         None | Some("memory:") => {
-            Err(Error::new(Code::Usage, "several coordinators need a store that all can reach")
-                .with_detail("each of them may have to serve the files of projects and steps")
+            Err(Error::new(Code::Usage, "a cluster with several coordinators needs a shared store")
+                .with_detail("every coordinator must be able to serve code snapshots and artifacts")
                 .with_help("--store s3://BUCKET/PREFIX    or file:///DIRECTORY on a shared mount"))
         }
         Some(_) => Ok(()),

@@ -97,7 +97,7 @@ fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> 
     match &arguments.action {
         Some(CoordinatorAction::Init) => {
             let (cluster, data) = (authority.cluster(), data.display());
-            tracing::info!(cluster, %data, "has an authority");
+            tracing::info!(cluster, %data, "certificate authority is ready");
             Ok(())
         }
         Some(CoordinatorAction::Restore { from }) => recovery::restore(from, data),
@@ -109,9 +109,9 @@ fn dispatch(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> 
 /// Reports readiness. A coordinator with peers is only listening: it cannot serve without them.
 fn report_ready(address: SocketAddr, data_dir: &Path, is_single_node: bool) {
     let status = if is_single_node {
-        "serves clients and workers"
+        "serving clients and workers"
     } else {
-        "listens for the other coordinators, clients and workers"
+        "listening for coordinators, clients and workers"
     };
     tracing::info!(%address, data = %data_dir.display(), "{status}");
     systemd::ready(format_args!("{status} on {address}"));
@@ -275,9 +275,11 @@ async fn serve(
 }
 
 fn driver_failure_error(reason: String) -> Error {
-    Error::new(Code::Storage, "the coordinator had to stop")
+    Error::new(Code::Storage, "the coordinator stopped after a fatal error")
         .with_detail(reason)
-        .with_help("make room if its disk is full, and start it again: every run goes on")
+        .with_help(
+            "free disk space if necessary and restart the coordinator; all runs will continue",
+        )
 }
 
 /// Opens and probes the shared store, if there is one. A store that was used before may be
@@ -304,21 +306,23 @@ async fn open_store(
         (Ok(name), Some((_, previous))) if name == previous => name,
         (Ok(_), Some(_)) => return Err(store_mismatch_error(url, &record_path)),
         (Err(error), Some((_, name))) => {
-            tracing::error!("{error}; steps with files wait until it works again");
+            tracing::error!(
+                "{error}; steps that need files will wait until the store is available"
+            );
             name.to_owned()
         }
         (Err(error), None) => return Err(error),
     };
-    tracing::info!(store = url, "keeps files in a shared store");
+    tracing::info!(store = url, "using shared store");
     Ok(Some(NamedStore { store, id: name }))
 }
 
 /// The error for a different store at the same URL, typically an empty mount point.
 fn store_mismatch_error(url: &str, record_path: &Path) -> Error {
-    Error::new(Code::Storage, format!("{url} is not the store that was there before"))
-        .with_detail("the files of earlier runs are not in it")
-        .with_help("mount it, and start this coordinator again")
-        .with_help(format!("rm {}    begins with what is there now", record_path.display()))
+    Error::new(Code::Storage, format!("{url} is not the store that this coordinator used before"))
+        .with_detail("the store does not contain the files of earlier runs")
+        .with_help("mount the original store and restart this coordinator")
+        .with_help(format!("rm {}    accepts the current store instead", record_path.display()))
 }
 
 /// A server with the per-connection limits.
@@ -334,7 +338,7 @@ fn server() -> Server {
 
 fn open_log(data_dir: &Path) -> Result<OpenLog, Error> {
     OpenLog::open_or_create(&data_dir.join("log")).map_err(|error| {
-        Error::new(Code::Storage, "the log of this coordinator cannot be opened")
+        Error::new(Code::Storage, "cannot open the coordinator's log")
             .at(data_dir.display().to_string())
             .with_detail(error.to_string())
     })
@@ -361,7 +365,7 @@ async fn driver_exit(coordinator: &Coordinator) {
 /// Adds gRPC reflection and health checks, for clients without our `.proto` files.
 fn add_reflection_and_health(routes: Routes) -> Result<Routes, Error> {
     let to_error = |error: tonic_reflection::server::Error| {
-        Error::new(Code::Internal, format!("the methods cannot be described: {error}"))
+        Error::new(Code::Internal, format!("cannot set up gRPC reflection: {error}"))
     };
     let describe = || {
         tonic_reflection::server::Builder::configure()
@@ -416,10 +420,12 @@ fn listen_error(address: SocketAddr, cause: &io::Error) -> Error {
     let error = Error::new(Code::Unreachable, format!("cannot listen on {address}"))
         .with_detail(describe_io_error(cause));
     match cause.kind() {
-        io::ErrorKind::AddrInUse => error.with_help("--listen with another port"),
-        io::ErrorKind::PermissionDenied => error.with_help("--listen with a port above 1023"),
+        io::ErrorKind::AddrInUse => error.with_help("choose another port with --listen"),
+        io::ErrorKind::PermissionDenied => {
+            error.with_help("choose a port above 1023 with --listen")
+        }
         io::ErrorKind::AddrNotAvailable => error.with_help(format!(
-            "--listen 0.0.0.0:{}    serves on every address of this machine",
+            "--listen 0.0.0.0:{}    listens on all addresses of this machine",
             address.port()
         )),
         _ => error,
@@ -428,7 +434,7 @@ fn listen_error(address: SocketAddr, cause: &io::Error) -> Error {
 
 /// Makes an existing directory private. Refuses if it contains unrelated files.
 fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
-    let to_error = |error| Error::storage("close", data_dir, &error);
+    let to_error = |error| Error::storage("set the permissions of", data_dir, &error);
     if fs::metadata(data_dir).map_err(to_error)?.permissions().mode() & 0o077 == 0 {
         return Ok(());
     }
@@ -439,19 +445,19 @@ fn restrict_permissions(data_dir: &Path) -> Result<(), Error> {
         && entries.any(|entry| is_foreign(&entry.file_name()))
     {
         let display = data_dir.display();
-        let message = format!("{display} has other files in it, and other users can enter it");
+        let message = format!("{display} contains other files and is accessible to other users");
         return Err(Error::new(Code::Usage, message)
             .with_detail("a coordinator keeps secrets in its data directory")
-            .with_help("--data with a new directory")
+            .with_help("choose a new directory with --data")
             .with_help(format!("chmod 700 {display}    if only the coordinator needs it")));
     }
     fs::set_permissions(data_dir, Permissions::from_mode(0o700)).map_err(to_error)
 }
 
 fn spawn_error(error: &io::Error) -> Error {
-    Error::new(Code::Busy, "this process cannot start its threads")
+    Error::new(Code::Busy, "cannot start threads")
         .with_detail(error.to_string())
-        .with_help("fewer processes of this user, or a higher `ulimit -u`")
+        .with_help("stop other processes of this user, or raise `ulimit -u`")
 }
 
 /// Creates the private data directory, and returns its canonical path.
@@ -459,8 +465,8 @@ fn prepare_data_dir(arguments: &CoordinatorArguments) -> Result<PathBuf, Error> 
     members::check_arguments(arguments)?;
     let data_dir = &arguments.data;
     let created = DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
-    created.map_err(|error| Error::storage("make", data_dir, &error))?;
+    created.map_err(|error| Error::storage("create", data_dir, &error))?;
     restrict_permissions(data_dir)?;
-    ignore_if_empty(data_dir).map_err(|error| Error::storage("write into", data_dir, &error))?;
-    data_dir.canonicalize().map_err(|error| Error::storage("find", data_dir, &error))
+    ignore_if_empty(data_dir).map_err(|error| Error::storage("write to", data_dir, &error))?;
+    data_dir.canonicalize().map_err(|error| Error::storage("resolve", data_dir, &error))
 }

@@ -29,19 +29,21 @@ pub fn require_authority(data_dir: &Path) -> Result<(), Error> {
         return Ok(());
     }
     let display = data_dir.display();
-    Err(Error::new(Code::Usage, format!("there is no authority in {display}"))
-        .with_detail("workers and people have certificates of the old one")
+    Err(Error::new(Code::Usage, format!("no certificate authority found in {display}"))
+        .with_detail("workers and users hold certificates from the original certificate authority")
         .with_help(format!("copy your authority.pem and authority.key into {display}"))
-        .with_help("coordinator init --data DIR    makes a new one; then all have to join again"))
+        .with_help(
+            "coordinator init --data DIR    creates a new one; all workers and users must rejoin",
+        ))
 }
 
 /// Creates a new cluster from a backup in a file or a store.
 pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
     let log = data_dir.join("log");
     if !LocalLogStore::is_uninitialized(&log) {
-        return Err(Error::new(Code::Usage, "this coordinator has a log already")
+        return Err(Error::new(Code::Usage, "this coordinator already has a log")
             .at(data_dir.display().to_string())
-            .with_help("--data with another, empty directory"));
+            .with_help("choose an empty directory with --data"));
     }
     let (restored, created_at) = if source.contains("://") {
         let file = data_dir.join(DOWNLOADED_BACKUP_FILE);
@@ -63,8 +65,8 @@ pub fn restore(source: &str, data_dir: &Path) -> Result<(), Error> {
         defer_reconciliation(data_dir)?;
         (restored, None)
     };
-    let since = created_at.map_or("after the backup was made".to_owned(), format_after);
-    print_summary(&restored, &format!("lost is only what happened {since}"))
+    let since = created_at.map_or("after the backup was taken".to_owned(), format_after);
+    print_summary(&restored, &format!("only changes made {since} are lost"))
 }
 
 /// Fetches the ended runs of a store.
@@ -103,7 +105,10 @@ pub fn reconcile_with_store(
             &old_log,
             &fetch_finished_runs(store, data_dir, runtime)?,
         )?;
-        tracing::info!(live_runs = restored.live_runs, "knows the runs that ended in the store");
+        tracing::info!(
+            live_runs = restored.live_runs,
+            "reconciled the backup with the archived runs in the store"
+        );
         // The contents are in the log now.
         let _ = std::fs::remove_dir_all(old_log);
     }
@@ -123,37 +128,42 @@ pub fn protect_backups(
     let Some((_, created_at)) = runtime.block_on(backup::newest(store))? else { return Ok(()) };
     let (url, data_dir) = (store.url(), data_dir.display());
     let message =
-        format!("{url} has a backup of another cluster, made at {}", created_at.rfc3339());
+        format!("{url} contains a backup of another cluster, taken at {}", created_at.rfc3339());
     Err(Error::new(Code::Usage, message)
         .with_detail(format!(
             "{data_dir} has no log, and a new cluster would overwrite that backup"
         ))
-        .with_help(format!("coordinator restore {url} --data {data_dir}    with the old authority"))
-        .with_help("--store with another place    for a new cluster"))
+        .with_help(format!(
+            "coordinator restore {url} --data {data_dir}    with the original certificate \
+             authority"
+        ))
+        .with_help("--store URL    with another location, for a new cluster"))
 }
 
 fn no_backup_error(store: &str) -> Error {
-    Error::new(Code::NotFound, format!("there is no backup in {store}"))
-        .with_detail("a coordinator with --store puts one there every few seconds")
+    Error::new(Code::NotFound, format!("no backup found in {store}"))
+        .with_detail("a coordinator started with --store writes a backup every few seconds")
 }
 
 /// Creates a new cluster from the log of a surviving coordinator.
 pub fn recover(force: bool, data_dir: &Path) -> Result<(), Error> {
     let log = data_dir.join("log");
     if !force {
-        return Err(Error::new(Code::Usage, "this gives up the other coordinators for good")
-            .with_detail(
-                "what they had acknowledged and this one had not received yet will be lost",
-            )
-            .with_detail("if they start again with their old --data, there are two clusters")
-            .with_help("coordinator recover --force    when they are gone for good")
-            .with_help("start them: two of three are enough, and nothing is lost"));
+        return Err(Error::new(
+            Code::Usage,
+            "recovery permanently abandons the other coordinators",
+        )
+        .with_detail("changes that were not yet replicated to this coordinator will be lost")
+        .with_detail("if the others restart with their old --data, there will be two clusters")
+        .with_help("coordinator recover --force    if the others are permanently lost")
+        .with_help("restart the others if you can: two of three are enough, and nothing is lost"));
     }
     let old_log = data_dir.join(format!("log-until-{}", clock::wall().0 / 1_000_000));
     let restored = restore::from_survivor(&log, &old_log, &FinishedRuns::default())?;
     defer_reconciliation(data_dir)?;
     let until = restored.last_time.map_or("after its last entry".to_owned(), format_after);
-    let lost = format!("what the others did {until} may be lost; the old log is in");
+    let lost =
+        format!("changes made by the other coordinators {until} may be lost; the old log is in");
     print_summary(&restored, &format!("{lost} {}", old_log.display()))
 }
 
@@ -165,15 +175,17 @@ fn print_summary(restored: &RestoreSummary, lost: &str) -> Result<(), Error> {
     let runs = format_count(restored.live_runs as u64, "live run");
     let paused = restored.paused.iter().map(|(run, steps)| {
         format!(
-            "{run} is paused: {} may have run since, with `idempotent: false`; \
-             if not, type: dagmar resume {run}\n",
+            "{run} is paused: {} has `idempotent: false` and may have run since. If it has not, \
+             run: dagmar resume {run}\n",
             steps.join(", ")
         )
     });
     let paused = paused.collect::<String>();
     let mut out = std::io::stdout().lock();
-    writeln!(out, "a new cluster begins at entry {}, with {runs}", restored.last_index)
+    writeln!(out, "created a new cluster at entry {}, with {runs}", restored.last_index)
         .and_then(|()| write!(out, "{lost}\n{paused}"))
-        .and_then(|()| writeln!(out, "start this coordinator, then the others with empty --data"))
+        .and_then(|()| {
+            writeln!(out, "start this coordinator, then start the others with an empty --data")
+        })
         .map_err(|error| Error::new(Code::Storage, error.to_string()))
 }

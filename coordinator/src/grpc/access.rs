@@ -60,14 +60,17 @@ impl AccessGrpc {
     ) -> Result<String, Error> {
         // `@` is not allowed in an HTTP bearer token.
         if !is_name(&name) || name.contains('@') {
-            let message = format!("\"{}\" cannot be a program's name", sanitize(&name));
+            let message = format!("invalid API client name \"{}\"", sanitize(&name));
             return Err(Error::new(Code::Usage, message)
-                .with_detail("it has up to 64 letters, digits, dots, - and _"));
+                .with_detail("a name consists of up to 64 letters, digits, `.`, `-` and `_`"));
         }
         check_client_name(&name)?;
         if role == Role::Worker {
-            return Err(Error::new(Code::Usage, "a worker needs a certificate")
-                .with_help("dagmar token create worker    without --for"));
+            return Err(Error::new(
+                Code::Usage,
+                "workers need a certificate and cannot use an API token",
+            )
+            .with_help("dagmar token create worker    without --for"));
         }
         let client = MemberName { cluster: self.authority.cluster().to_owned(), role, name };
         let issued_at = clock::wall();
@@ -139,15 +142,18 @@ impl AccessService for AccessGrpc {
     ) -> Result<Response<v1::RemoveMemberResponse>, Status> {
         let name = request.into_inner().name;
         if !is_name(&name) {
-            let message = format!("\"{}\" cannot be a member's name", sanitize(&name));
+            let message = format!("invalid member name \"{}\"", sanitize(&name));
             return Err(to_status(&Error::new(Code::Usage, message)));
         }
         if is_coordinator_name(&name) {
             let error = Error::new(Code::Usage, "coordinators cannot be revoked")
                 .with_detail(format!(
-                    "the name {name} is theirs, and each has the key of the authority"
+                    "the name {name} belongs to the coordinators, which hold the certificate \
+                     authority's key"
                 ))
-                .with_help("dagmar cluster remove ADDRESS    takes one out of the cluster");
+                .with_help(
+                    "dagmar cluster remove ADDRESS    removes a coordinator from the cluster",
+                );
             return Err(to_status(&error));
         }
         blocking(&self.revocations, move |revocations| revocations.revoke(&name)).await?;
@@ -161,7 +167,7 @@ impl AccessService for AccessGrpc {
         let request = request.into_inner();
         let role = role_from_wire(request.role).map_err(malformed_status)?;
         if role == Role::Peer {
-            let error = Error::new(Code::Usage, "a coordinator does not join with a token")
+            let error = Error::new(Code::Usage, "a coordinator cannot join with a token")
                 .with_help("copy authority.pem and authority.key into its data directory");
             return Err(to_status(&error));
         }

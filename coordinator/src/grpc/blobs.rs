@@ -212,7 +212,7 @@ impl ClusterBlobs {
         let created = std::fs::create_dir_all(cache.path(""));
         let fetched = store.get_file(&format!("{RESULTS_DIR}/{name}"), &path).await;
         if let (Ok(()), Err(error)) = (created, fetched) {
-            tracing::debug!("no result {name}: {error}");
+            tracing::debug!("cannot fetch cache entry {name}: {error}");
             let _ = std::fs::remove_file(path);
         }
     }
@@ -241,7 +241,7 @@ fn migrate_to_shared_store(
     let store = BlobStore::open(directory)?;
     let blobs = store.older_than(SystemTime::now() + BLOB_RETENTION)?;
     if !blobs.is_empty() {
-        tracing::info!(files = blobs.len(), "sends its files to the shared store");
+        tracing::info!(files = blobs.len(), "uploading local files to the shared store");
         runtime.block_on(shared.store.upload(&store, &blobs))?;
     }
     files::replace(&marker, shared.id.as_bytes())
@@ -250,7 +250,7 @@ fn migrate_to_shared_store(
 /// Adds the host name to a store error, since `this host` would mislead a remote reader.
 fn status_with_host(error: Error) -> Status {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    to_status(&error.with_detail(format!("this has happened to the coordinator on {host}")))
+    to_status(&error.with_detail(format!("reported by the coordinator on {host}")))
 }
 
 #[tonic::async_trait]

@@ -58,7 +58,7 @@ impl ClusterGrpc {
     fn member(&self, id: u64) -> Result<MemberStatus, Status> {
         let members = self.roster.iter().flat_map(|roster| roster.members());
         members.into_iter().find(|member| member.replica.0 == id).ok_or_else(|| {
-            let error = Error::new(Code::NotFound, "there is no such coordinator");
+            let error = Error::new(Code::NotFound, "coordinator not found");
             to_status(&error.with_help("dagmar cluster members"))
         })
     }
@@ -76,12 +76,14 @@ impl ClusterGrpc {
         if reachable > remaining.len() / 2 {
             return Ok(());
         }
-        let message =
-            format!("without it, {reachable} of {} coordinators would be left", remaining.len());
+        let message = format!(
+            "removing this coordinator would leave only {reachable} of {} reachable",
+            remaining.len()
+        );
         Err(to_status(
             &Error::new(Code::Busy, message)
-                .with_detail("that is no majority, and nothing would go on")
-                .with_help("start the others first: dagmar cluster members"),
+                .with_detail("without a majority, the cluster would be unavailable")
+                .with_help("start the other coordinators first: dagmar cluster members"),
         ))
     }
 }
@@ -133,7 +135,7 @@ impl ClusterService for ClusterGrpc {
             Err(to_status(&Error::new(Code::Busy, message).with_help("dagmar cluster members")))
         };
         if !member.is_voter || !member.is_reachable {
-            return refused("this coordinator has no vote yet, or cannot be reached");
+            return refused("the target coordinator is unreachable or not a voter yet");
         }
         if !member.is_leader {
             // A stopped driver has no leadership to transfer.
@@ -143,7 +145,7 @@ impl ClusterService for ClusterGrpc {
         let started_at = Instant::now();
         while !self.member(member.replica.0)?.is_leader {
             if started_at.elapsed() > TRANSFER_TIMEOUT {
-                return refused("it did not take over; the leadership stays where it was");
+                return refused("the leadership transfer timed out; the leader is unchanged");
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

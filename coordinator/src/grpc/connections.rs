@@ -39,7 +39,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 /// For people who open the port with a browser or with curl.
 const PLAINTEXT_REJECTION: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\n\
-    connection: close\r\n\r\nThis port speaks TLS: https://\n";
+    connection: close\r\n\r\nThis port requires TLS: use https://\n";
 
 /// What is known about a connection before its first request.
 #[derive(Clone, Debug)]
@@ -120,7 +120,7 @@ impl ConnectionAcceptor {
             let permit = self.permits.clone().try_acquire_owned();
             let (Ok(permit), Ok(socket)) = (permit, stream.as_fd().try_clone_to_owned()) else {
                 // Dropping the stream closes it.
-                tracing::debug!(%address, "too many connections; this one is closed");
+                tracing::debug!(%address, "connection rejected: too many connections");
                 continue;
             };
             let slot = self.limiter.acquire(address.ip(), socket);
@@ -130,8 +130,8 @@ impl ConnectionAcceptor {
                 match timeout(HANDSHAKE_TIMEOUT, handshake).await {
                     // The server may have stopped.
                     Ok(Ok(connection)) => drop(acceptor.accepted.send(Ok(connection)).await),
-                    Ok(Err(error)) => tracing::debug!(%address, %error, "the handshake failed"),
-                    Err(_) => tracing::debug!(%address, "the handshake timed out"),
+                    Ok(Err(error)) => tracing::debug!(%address, %error, "handshake failed"),
+                    Err(_) => tracing::debug!(%address, "handshake timed out"),
                 }
             });
         }
@@ -170,7 +170,10 @@ impl ConnectionAcceptor {
         }
         stream.write_all(PLAINTEXT_REJECTION).await?;
         stream.shutdown().await?;
-        Err(io::Error::new(io::ErrorKind::InvalidData, "plain text from another machine"))
+        Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "unencrypted connection from another machine",
+        ))
     }
 }
 

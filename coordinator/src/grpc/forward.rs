@@ -128,14 +128,14 @@ async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Resp
 }
 
 fn leader_unreachable_error(cause: &dyn std::fmt::Display) -> Error {
-    Error::new(Code::Unreachable, "the leader of the coordinators does not answer")
+    Error::new(Code::Unreachable, "the cluster's leader is not responding")
         .with_detail(cause.to_string())
-        .with_help("the same again: the others elect a new leader")
+        .with_help("try again once the other coordinators have elected a new leader")
 }
 
 fn no_leader_error() -> Error {
-    Error::new(Code::Unreachable, "the coordinators have no leader at the moment")
-        .with_detail("more than half of them have to run and to reach each other")
+    Error::new(Code::Unreachable, "the cluster has no leader")
+        .with_detail("a majority of the coordinators must be running and able to reach each other")
         .with_help("dagmar cluster members")
 }
 

@@ -14,7 +14,7 @@ pub(super) async fn blocking<S: ?Sized + Send + Sync + 'static, T: Send + 'stati
     let state = state.clone();
     match tokio::task::spawn_blocking(move || work(&state)).await {
         Ok(result) => result.map_err(|error| to_status(&error)),
-        Err(_) => Err(to_status(&Error::new(Code::Internal, "the call ended in a panic"))),
+        Err(_) => Err(to_status(&Error::new(Code::Internal, "the request handler panicked"))),
     }
 }
 
@@ -22,8 +22,8 @@ pub(super) fn malformed_error(malformed: MalformedMessage) -> Error {
     let error = Error::new(Code::Usage, malformed.to_string());
     match malformed.0 {
         "request_id" => error
-            .with_detail("16 random bytes tell a repeated request from a new one")
-            .with_help("head -c 16 /dev/urandom | base64    makes a `requestId` for JSON"),
+            .with_detail("the request id is an idempotency key of 16 random bytes")
+            .with_help("head -c 16 /dev/urandom | base64    generates a `requestId` for JSON"),
         _ => error,
     }
 }

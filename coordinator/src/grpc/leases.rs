@@ -61,7 +61,7 @@ impl WorkerTransport for WorkerStreams {
     fn send(&mut self, stream: StreamNo, message: Sequenced<ToWorker>) {
         let Some(outgoing) = self.outgoing.get(&stream) else { return };
         if outgoing.try_send(message).is_err() {
-            tracing::warn!(stream = stream.0, "a worker reads too slowly; its stream is closed");
+            tracing::warn!(stream = stream.0, "closing worker stream: the worker reads too slowly");
             self.outgoing.remove(&stream);
             self.closed.push(stream);
         }
@@ -130,7 +130,7 @@ impl LeaseGrpc {
             let this = self.clone();
             tokio::spawn(async move {
                 if let Err(error) = this.read(stream, &caller, requests).await {
-                    tracing::warn!(?caller, "a worker's stream is closed: {error}");
+                    tracing::warn!(?caller, "worker stream closed: {error}");
                     // Sent before the stream is closed, or the reason would be lost.
                     let _ = refusal.send(Err(to_status(&error))).await;
                 }
@@ -195,16 +195,16 @@ fn responses(
 fn check_hello(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
     if hello.protocol_version != PROTOCOL_VERSION {
         let (theirs, ours) = (sanitize(&hello.binary_version), env!("CARGO_PKG_VERSION"));
-        let message = format!("a worker of version {theirs} cannot work for this coordinator");
+        let message = format!("a worker of version {theirs} is incompatible with this coordinator");
         return Err(Error::new(Code::Newer, message)
-            .with_detail(format!("the coordinator has version {ours}"))
+            .with_detail(format!("the coordinator runs version {ours}"))
             .with_help(format!("install dagmar {ours} on the worker's machine")));
     }
     match worker_id(&hello.worker_id) {
         Ok(worker) if !caller.is_worker(worker) => {
             Err(Error::new(Code::Forbidden, "the certificate belongs to another worker")
-                .with_detail("a copied data directory has the certificate of its original")
-                .with_help("worker --data DIR    with an empty directory, and a new token"))
+                .with_detail("a copied data directory contains the original worker's certificate")
+                .with_help("worker --data DIR    with an empty directory and a new token"))
         }
         // A malformed id is refused with the rest of the message.
         _ => Ok(()),

@@ -58,7 +58,10 @@ impl PeerGrpc {
             {
                 Ok(ReplicaId(header.from))
             }
-            _ => Err(to_status(&Error::new(Code::NotFound, "another member serves here now"))),
+            _ => Err(to_status(&Error::new(
+                Code::NotFound,
+                "this address now belongs to another coordinator",
+            ))),
         }
     }
 }
@@ -105,7 +108,9 @@ impl PeerService for PeerGrpc {
                 Ok(Response::new(v1::AddLearnerResponse {}))
             }
             Some(Err(refused)) => Err(to_status(&Error::new(Code::Busy, refused.to_string()))),
-            None => Err(to_status(&Error::new(Code::Interrupted, "the coordinator stops"))),
+            None => {
+                Err(to_status(&Error::new(Code::Interrupted, "the coordinator is shutting down")))
+            }
         }
     }
 
@@ -133,7 +138,7 @@ impl PeerService for PeerGrpc {
         let first = chunks.message().await?.unwrap_or_default();
         self.check_recipient(first.header.as_ref())?;
         let Ok(guard) = self.snapshot_lock.clone().try_lock_owned() else {
-            let error = Error::new(Code::Busy, "another snapshot is on its way");
+            let error = Error::new(Code::Busy, "another snapshot transfer is in progress");
             return Err(to_status(&error));
         };
         let (sender, responses) = mpsc::channel(RESPONSES_MAX);

@@ -48,9 +48,9 @@ impl Quotas {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key.clone()).or_default();
         if *count >= limit {
-            let message = format!("{} has {limit} {noun} open, which is the limit", member.name);
+            let message = format!("{} has reached the limit of {limit} open {noun}", member.name);
             return Err(Error::new(Code::Busy, message)
-                .with_help("the same again when some of them have ended")
+                .with_help("try again when some of them have finished")
                 .with_help(
                     "dagmar token create ROLE --for PROGRAM    gives a program its own limit",
                 ));

@@ -329,7 +329,9 @@ impl run_service_server::RunService for RunGrpc {
         };
         if user.len() + comment.len() > APPROVAL_BYTES_MAX {
             let error = Error::new(Code::Usage, "the comment is too long");
-            return Err(to_status(&error.with_detail(format!("limit {APPROVAL_BYTES_MAX} bytes"))));
+            return Err(to_status(
+                &error.with_detail(format!("the limit is {APPROVAL_BYTES_MAX} bytes")),
+            ));
         }
         let run = parse_run_id(&run_id)?;
         let path = (!path.is_empty()).then_some(path);

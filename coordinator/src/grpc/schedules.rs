@@ -63,12 +63,13 @@ impl ScheduleStore {
         let times = parse_schedule(&requested)?;
         check_run_id(&requested.name)?;
         if requested.name.len() > NAME_BYTES_MAX {
-            let message = format!("the name of a schedule has at most {NAME_BYTES_MAX} bytes");
+            let message = format!("a schedule name must be at most {NAME_BYTES_MAX} bytes");
             return Err(Error::new(Code::Usage, message));
         }
         let request =
             submit_yaml::compile_request(requested.submission.unwrap_or_default(), submitter)?;
-        let malformed = |reason: String| Error::new(Code::Usage, format!("its run: {reason}"));
+        let malformed =
+            |reason: String| Error::new(Code::Usage, format!("invalid submission: {reason}"));
         let run = submission(request.clone()).map_err(|error| malformed(error.to_string()))?;
         self.destinations.check(&run.context)?;
         graph::decode(&request.graph).map_err(|error| malformed(error.to_string()))?;
@@ -85,11 +86,12 @@ impl ScheduleStore {
         if encoded.len() > SUBMIT_INLINE_BYTES_MAX {
             let max_kib = SUBMIT_INLINE_BYTES_MAX >> 10;
             let message = format!(
-                "the pipeline takes {} KiB, and a schedule has {max_kib}",
+                "a scheduled pipeline must be at most {max_kib} KiB (got {} KiB)",
                 encoded.len() >> 10
             );
-            return Err(Error::new(Code::Usage, message)
-                .with_help("dagmar schedule install FILE    on a machine that submits it"));
+            return Err(Error::new(Code::Usage, message).with_help(
+                "dagmar schedule install FILE    submits it from a client machine instead",
+            ));
         }
         propose_durably(&self.driver, &Command::PutSchedule { name, definition: Some(encoded) })?;
         Ok(next_fire_time(&times, now).unwrap_or(now))
@@ -181,7 +183,7 @@ impl ScheduleService for ScheduleGrpc {
         let name = request.into_inner().name;
         let remove = move |schedules: &ScheduleStore| {
             if !schedules.list()?.iter().any(|schedule| schedule.name == name) {
-                let message = format!("the cluster has no schedule {name}");
+                let message = format!("schedule {name} not found");
                 return Err(Error::new(Code::NotFound, message).with_help("dagmar schedule ls"));
             }
             let history = leader_state::delete_command(&ScheduleHistory::note_key(&name));

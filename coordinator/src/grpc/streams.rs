@@ -44,7 +44,7 @@ pub(crate) fn stream_blocking<M: Send + 'static>(
                 }
                 Ok((None, _)) => return,
                 Ok((Some(Err(error)), _)) => error,
-                Err(_) => Error::new(Code::Internal, "the response ended in a panic"),
+                Err(_) => Error::new(Code::Internal, "the response stream panicked"),
             };
             return slot.send(Err(to_status(&error)));
         }

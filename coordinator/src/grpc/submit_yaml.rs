@@ -30,7 +30,7 @@ pub fn compile_request(
     if request.pipeline.is_empty() {
         return if request.graph.is_empty() {
             Err(Error::new(Code::Usage, "the request has neither a pipeline nor a graph")
-                .with_help("`pipeline`: the text of a pipeline in YAML"))
+                .with_help("set `pipeline` to the YAML text of a pipeline"))
         } else {
             check_graph(&request.graph)?;
             request.context = context.to_bytes();
@@ -89,7 +89,7 @@ fn check_graph(graph: &[u8]) -> Result<(), Error> {
 
 /// All errors at once, one line each.
 fn rejection_error(diagnostics: &Diagnostics) -> Error {
-    let error = Error::new(Code::BadPipeline, "the pipeline cannot run; nothing was submitted");
+    let error = Error::new(Code::BadPipeline, "the pipeline is invalid; nothing was submitted");
     let errors = diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error);
     errors.fold(error, |error, diagnostic| {
         let location = diagnostic.location.as_ref().map_or_else(String::new, |location| {

@@ -130,7 +130,7 @@ impl Watchdog {
         // Like a broken connection, so that a client that follows a run resumes by itself.
         (has_stalled(&call.request) || has_stalled(&call.response)).then(|| {
             let timeout = self.stall_timeout;
-            Status::unavailable(format!("the client has neither sent nor read for {timeout:?}"))
+            Status::unavailable(format!("the client sent and read nothing for {timeout:?}"))
         })
     }
 }

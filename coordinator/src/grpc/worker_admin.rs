@@ -45,8 +45,8 @@ impl WorkerAdminGrpc {
             if live.read_workers(exists)? {
                 live.propose(&command(worker)).map(|()| worker)
             } else {
-                Err(Error::new(Code::NotFound, "there is no such worker")
-                    .with_help("dagmar worker ls    lists all"))
+                Err(Error::new(Code::NotFound, "worker not found")
+                    .with_help("dagmar worker ls    lists all workers"))
             }
         };
         blocking(&self.live, propose).await

@@ -135,7 +135,7 @@ impl LiveRuns {
                 Reply::Refused(Refusal::NotStaged) => {}
                 reply => {
                     check_reply(reply)?;
-                    let message = "a submission was answered with nothing";
+                    let message = "unexpected reply to a submission";
                     return Err(Error::new(Code::Internal, message));
                 }
             }
@@ -257,16 +257,16 @@ impl RunAccess for LiveRuns {
     ) -> Result<(), Error> {
         let RetrySelection::Named(steps) = selection else {
             return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
-                .with_help(format!(
-                    "dagmar retry {run} --step NAME    runs one failed step again now"
-                ))
+                .with_help(format!("dagmar retry {run} --step NAME    retries a failed step now"))
                 .with_help(format!("dagmar why {run}")));
         };
         // Each step is a separate request, whose id is stable if the client retries the call.
         for (index, path) in (0..).zip(steps) {
             let request = RequestId(request.0.wrapping_add(index));
-            let help =
-                format!("dagmar retry {run} --step {}    when it has ended", shell_quote(&path));
+            let help = format!(
+                "dagmar retry {run} --step {}    after the run has ended",
+                shell_quote(&path)
+            );
             self.propose(&Command::RetryStep(RetryStep { request, run: run.clone(), path }))
                 .map_err(|error| match error.code {
                     Code::StillRunning => error.with_help(help),
@@ -339,9 +339,9 @@ fn approval_mismatch_error(
     pending: &[query::PendingApproval],
 ) -> Error {
     let message = match (&decision.path, pending) {
-        (Some(path), _) => format!("{run}/{path} waits for no approval"),
-        (None, []) => format!("{run} waits for no approval"),
-        (None, all) => format!("{} steps of {run} wait for an approval", all.len()),
+        (Some(path), _) => format!("{run}/{path} is not waiting for approval"),
+        (None, []) => format!("{run} is not waiting for approval"),
+        (None, all) => format!("{} steps of {run} are waiting for approval", all.len()),
     };
     let error = Error::new(Code::NotFound, message);
     match pending {

@@ -52,7 +52,7 @@ pub fn render_reasons(
             // While the run is paused, neither workers nor queues are what blocks a ready step.
             WaitReason::BehindSteps { .. } | WaitReason::BehindRuns { .. } if is_paused => None,
             WaitReason::Unschedulable { .. } if is_paused => {
-                Some(Explanation::new(path, "it is ready, and waits for the end of the pause"))
+                Some(Explanation::new(path, "ready, waiting for the run to be resumed"))
             }
             reason => Some(render_reason(path, reason, now, liveness, holders)),
         }
@@ -63,9 +63,9 @@ pub fn render_reasons(
 /// The message for a cluster without connected workers.
 pub fn no_workers_message(has_any_joined: bool) -> String {
     if has_any_joined {
-        "no worker is connected now; the run waits until one is back"
+        "no worker is connected; the run will wait until one reconnects"
     } else {
-        "no worker has joined yet; the run waits for one: dagmar worker --join ADDRESS"
+        "no worker has joined yet; start one with: dagmar worker --join ADDRESS"
     }
     .to_owned()
 }
@@ -75,7 +75,10 @@ pub fn unschedulable_messages(steps: Vec<(Arc<str>, WaitReason)>) -> Vec<String>
     let line = |(step, reason)| match reason {
         WaitReason::Unschedulable { cpu_millis, placement, .. } => {
             let needs = format_requirements(cpu_millis, &placement);
-            format!("no worker can run {step} now: it needs {needs}; it waits until one can")
+            format!(
+                "no worker can run {step} (needs {needs}); the step will wait for a suitable \
+                 worker"
+            )
         }
         reason => format!("{step}: {}", reason_message(reason, LogTime::default())),
     };
@@ -93,7 +96,7 @@ fn render_reason(
     | WaitReason::Mutex { attempt, .. } = &reason
         && let Some((holder, pattern)) = (holders.of_paths)(&path)
     {
-        let message = format!("attempt {attempt} waits for files that another run uses");
+        let message = format!("attempt {attempt} is waiting for files in use by another run");
         let details = vec![format!("{holder} holds `{pattern}`")];
         return Explanation { path, message, details, awaiting_approval: false };
     }
@@ -113,7 +116,10 @@ fn render_reason(
             let is_unfixable =
                 |obstacle: &UnschedulableReason| obstacle.is_permanent() && !lacks_secret(obstacle);
             if !workers.is_empty() && workers.iter().all(|(_, obstacle)| is_unfixable(obstacle)) {
-                details.push("ask for less and run it anew; till then it waits".to_owned());
+                details.push(
+                    "add a suitable worker, or lower the requirements and start a new run"
+                        .to_owned(),
+                );
             }
             details
         }
@@ -121,17 +127,20 @@ fn render_reason(
             // The lock's file knows the trials of other coordinators too.
             let holder =
                 (holders.of_mutex)(name).or_else(|| known_holder.as_deref().map(str::to_owned));
-            holder.map(|holder| format!("{holder} holds it")).into_iter().collect()
+            holder.map(|holder| format!("held by {holder}")).into_iter().collect()
         }
         WaitReason::Running { worker, suspended_since: Some(since), .. }
             if liveness == Liveness::Live =>
         {
-            vec![format!("{worker} was not heard of for {}", format_seconds_between(now, *since))]
+            vec![format!("no contact with {worker} for {}", format_seconds_between(now, *since))]
         }
         WaitReason::Running { worker, local_input_bytes: bytes @ 1.., .. }
             if liveness == Liveness::Live =>
         {
-            vec![format!("{worker} had {} of its files already", display::format_bytes(*bytes))]
+            vec![format!(
+                "{worker} already had {} of the input files",
+                display::format_bytes(*bytes)
+            )]
         }
         _ => Vec::new(),
     };
@@ -141,24 +150,24 @@ fn render_reason(
             if liveness == Liveness::Interrupted =>
         {
             format!(
-                "attempt {attempt} was interrupted and may not be started twice; it fails when \
-                 the run goes on"
+                "attempt {attempt} was interrupted and must not run twice; it will fail when the \
+                 run resumes"
             )
         }
         WaitReason::Running { attempt, has_started: true, .. }
             if liveness == Liveness::Interrupted =>
         {
-            format!("attempt {attempt} was interrupted; it begins again when the run goes on")
+            format!("attempt {attempt} was interrupted; it will restart when the run resumes")
         }
         WaitReason::Upstream { step, status: NodeStatus::Leased }
             if liveness == Liveness::Interrupted =>
         {
-            format!("it waits for {step}, which was interrupted")
+            format!("waiting for {step} (interrupted)")
         }
         WaitReason::Running { attempt, .. } | WaitReason::Mutex { attempt, .. }
             if liveness == Liveness::Interrupted =>
         {
-            format!("attempt {attempt} had not begun; it begins when the run goes on")
+            format!("attempt {attempt} will start when the run resumes")
         }
         reason => reason_message(reason, now),
     };
@@ -167,94 +176,95 @@ fn render_reason(
 
 fn reason_message(reason: WaitReason, now: LogTime) -> String {
     match reason {
-        WaitReason::NoSuchRun => "there is no such run".to_owned(),
-        WaitReason::NoSuchStep => "there is no such step in this run".to_owned(),
+        WaitReason::NoSuchRun => "run not found".to_owned(),
+        WaitReason::NoSuchStep => "step not found in this run".to_owned(),
         WaitReason::RunEnded { status } => {
             format!("the run has ended: {}", display::run_status_label(status))
         }
         WaitReason::RunPaused { by } => {
-            format!("the run is {}: steps that run end, and no other begins", display::paused(&by))
+            format!(
+                "the run is {}: running steps finish, and no new steps start",
+                display::paused(&by)
+            )
         }
-        WaitReason::RunStopping { reason } => format!("the run is being stopped: {reason}"),
+        WaitReason::RunStopping { reason } => format!("the run is stopping: {reason}"),
         WaitReason::Ended { status } => {
-            format!("it has ended: {}", display::node_status_label(status))
+            format!("the step has ended: {}", display::node_status_label(status))
         }
         WaitReason::Upstream { step, status } => {
-            format!("it waits for {step}, which is {}", display::node_status_label(status))
+            format!("waiting for {step} ({})", display::node_status_label(status))
         }
         WaitReason::ItemPending { noun, open, next } => {
             let open = format_count(u64::from(open), noun);
-            format!("its {noun} waits for a place: {open} at work, {noun} {next} is next")
+            format!("waiting for a free slot: {open} in progress, {noun} {next} is next")
         }
         WaitReason::Backoff { until, attempt } => {
-            format!("attempt {attempt} begins in {}", format_seconds_between(until, now))
+            format!("attempt {attempt} starts in {}", format_seconds_between(until, now))
         }
         WaitReason::Running { worker, attempt, has_started: false, .. } => {
-            format!("attempt {attempt} waits on worker {worker} for its turn")
+            format!("attempt {attempt} is queued on worker {worker}")
         }
         WaitReason::Running { worker, attempt, .. } => {
-            format!("attempt {attempt} runs on worker {worker}")
+            format!("attempt {attempt} is running on worker {worker}")
         }
         WaitReason::Approval { prompt } => format!("it {prompt}"),
         WaitReason::Mutex { name, attempt, .. } => {
-            format!("attempt {attempt} waits for the mutex `{name}`")
+            format!("attempt {attempt} is waiting for the mutex `{name}`")
         }
         WaitReason::Items { noun, open, ended, failed, count } => {
             let items = format_count(u64::from(count), noun);
-            let have = if ended == 1 { "has" } else { "have" };
-            let are = if open == 1 { "is" } else { "are" };
-            format!("{ended} of {items} {have} ended, {failed} of them failed; {open} {are} open")
+            format!("{ended} of {items} finished ({failed} failed), {open} in progress")
         }
         WaitReason::Unschedulable { cpu_millis, placement, workers } if workers.is_empty() => {
             format!(
-                "it needs {}, and there is no worker",
+                "needs {}, but the cluster has no workers",
                 format_requirements(cpu_millis, &placement)
             )
         }
         WaitReason::Unschedulable { cpu_millis, placement, workers } => {
             let needs = format_requirements(cpu_millis, &placement);
             if workers.iter().any(|(_, obstacle)| !obstacle.is_permanent()) {
-                format!("it needs {needs} on one worker")
+                format!("waiting for a worker with {needs}")
             } else {
-                format!("no worker can run it: it needs {needs} on one (E0217)")
+                format!("no worker has {needs} (E0217)")
             }
         }
         WaitReason::BehindSteps { ready } => {
             let steps = format_count(u64::from(ready), "step");
-            format!("{steps} of this run became ready before it")
+            format!("queued behind {steps} of this run")
         }
-        WaitReason::BehindRuns { runs: 1 } => "1 other run is served first".to_owned(),
-        WaitReason::BehindRuns { runs } => format!("{runs} other runs are served first"),
-        WaitReason::Agenda => "its turn on the agenda has not come yet".to_owned(),
+        WaitReason::BehindRuns { runs: 1 } => "queued behind 1 other run".to_owned(),
+        WaitReason::BehindRuns { runs } => format!("queued behind {runs} other runs"),
+        WaitReason::Agenda => "waiting to be scheduled".to_owned(),
         WaitReason::Step { .. } => String::new(),
-        WaitReason::MoreSteps { count: 1 } => "1 more step waits".to_owned(),
-        WaitReason::MoreSteps { count } => format!("{count} more steps wait"),
+        WaitReason::MoreSteps { count: 1 } => "1 more step is waiting".to_owned(),
+        WaitReason::MoreSteps { count } => format!("{count} more steps are waiting"),
     }
 }
 
 fn unschedulable_message(obstacle: &UnschedulableReason, now: LogTime) -> String {
     match obstacle {
         UnschedulableReason::Suspended { since } => {
-            format!("not heard of for {}", format_seconds_between(now, *since))
+            format!("no contact for {}", format_seconds_between(now, *since))
         }
         UnschedulableReason::Lost => "lost".to_owned(),
-        UnschedulableReason::Draining => "gets no more work: it is being drained".to_owned(),
+        UnschedulableReason::Draining => "draining".to_owned(),
         UnschedulableReason::Unhealthy { reason } => {
             format!("unhealthy: {}", escape_invisible(reason))
         }
         UnschedulableReason::Avoided { until } => {
             format!(
-                "the step failed there; it waits up to {} for another",
+                "the step failed here; waiting up to {} for another worker",
                 format_seconds_between(*until, now)
             )
         }
         UnschedulableReason::InsufficientCpu { cpu_millis } => {
-            format!("has {} in all", format_cpus(u64::from(*cpu_millis)))
+            format!("has only {}", format_cpus(u64::from(*cpu_millis)))
         }
         UnschedulableReason::Busy { free } => format!("has {} free", format_cpus(*free)),
         UnschedulableReason::InsufficientResource { name, amount: 0 } => format!("has no {name}"),
         UnschedulableReason::InsufficientResource { name, amount } => {
-            format!("has {} in all", format_amount(name, *amount))
+            format!("has only {}", format_amount(name, *amount))
         }
         UnschedulableReason::ResourceInUse { name, free } => {
             format!("has {} free", format_amount(name, *free))
@@ -263,24 +273,25 @@ fn unschedulable_message(obstacle: &UnschedulableReason, now: LogTime) -> String
             match SecretLocation::from_label(key) {
                 Some((SecretLocation::Variable, name)) => {
                     format!(
-                        "has no secret `{name}`: start it with this variable and `--secret {name}`"
+                        "has no secret `{name}`: set this variable and restart the worker with \
+                         `--secret {name}`"
                     )
                 }
                 Some((SecretLocation::File, name)) => format!(
-                    "has no secret `{name}`: put a file of this name into its folder of secrets, and \
-                 start it again"
+                    "has no secret `{name}`: add a file with this name to the secrets directory \
+                     and restart the worker"
                 ),
                 None => format!("has no label `{key}`"),
             }
         }
         UnschedulableReason::LabelMismatch { key, value: Some(value) } => {
-            format!("is {key}={value}")
+            format!("has label {key}={value}")
         }
         UnschedulableReason::Terminating { remaining } => {
-            format!("ends in {}", display::format_span_short(*remaining))
+            format!("shuts down in {}", display::format_span_short(*remaining))
         }
-        UnschedulableReason::Reserved => "kept for a step that has waited longer".to_owned(),
-        UnschedulableReason::Schedulable => "takes it with the next entry".to_owned(),
+        UnschedulableReason::Reserved => "reserved for a step that has waited longer".to_owned(),
+        UnschedulableReason::Schedulable => "about to start the step".to_owned(),
     }
 }
 
@@ -308,26 +319,18 @@ mod tests {
 
     #[test]
     fn messages_distinguish_singular_and_plural() {
-        check(
-            WaitReason::BehindSteps { ready: 1 },
-            "1 step of this run became ready before it",
-            &[],
-        );
-        check(
-            WaitReason::BehindSteps { ready: 2 },
-            "2 steps of this run became ready before it",
-            &[],
-        );
-        check(WaitReason::BehindRuns { runs: 1 }, "1 other run is served first", &[]);
-        check(WaitReason::MoreSteps { count: 1 }, "1 more step waits", &[]);
+        check(WaitReason::BehindSteps { ready: 1 }, "queued behind 1 step of this run", &[]);
+        check(WaitReason::BehindSteps { ready: 2 }, "queued behind 2 steps of this run", &[]);
+        check(WaitReason::BehindRuns { runs: 1 }, "queued behind 1 other run", &[]);
+        check(WaitReason::MoreSteps { count: 1 }, "1 more step is waiting", &[]);
         check(
             WaitReason::Items { noun: "item", open: 1, ended: 1, failed: 0, count: 2 },
-            "1 of 2 items has ended, 0 of them failed; 1 is open",
+            "1 of 2 items finished (0 failed), 1 in progress",
             &[],
         );
         check(
             WaitReason::Items { noun: "branch", open: 2, ended: 0, failed: 0, count: 2 },
-            "0 of 2 branches have ended, 0 of them failed; 2 are open",
+            "0 of 2 branches finished (0 failed), 2 in progress",
             &[],
         );
     }
@@ -336,8 +339,8 @@ mod tests {
     fn the_holder_of_a_mutex_is_named() {
         check(
             WaitReason::Mutex { name: "db".into(), attempt: 1, holder: None },
-            "attempt 1 waits for the mutex `db`",
-            &["other-run/load holds it"],
+            "attempt 1 is waiting for the mutex `db`",
+            &["held by other-run/load"],
         );
     }
 
@@ -351,8 +354,8 @@ mod tests {
         let placement = Placement::default();
         check(
             WaitReason::Unschedulable { cpu_millis: 1_500, placement: placement.clone(), workers },
-            "it needs 1.5 cpus on one worker",
-            &["a: has 0.5 cpus free", "b: has 1 cpu in all", "c: not heard of for 3.0 s"],
+            "waiting for a worker with 1.5 cpus",
+            &["a: has 0.5 cpus free", "b: has only 1 cpu", "c: no contact for 3.0 s"],
         );
         check(
             WaitReason::Unschedulable {
@@ -363,8 +366,11 @@ mod tests {
                     UnschedulableReason::InsufficientCpu { cpu_millis: 2_000 },
                 )],
             },
-            "no worker can run it: it needs 16 cpus on one (E0217)",
-            &["a: has 2 cpus in all", "ask for less and run it anew; till then it waits"],
+            "no worker has 16 cpus (E0217)",
+            &[
+                "a: has only 2 cpus",
+                "add a suitable worker, or lower the requirements and start a new run",
+            ],
         );
         let placement = Placement {
             amounts: vec![("gpus".to_owned(), 2), ("memory".to_owned(), 4_000_000_000)],
@@ -394,16 +400,16 @@ mod tests {
         ];
         check(
             WaitReason::Unschedulable { cpu_millis: 1_000, placement, workers },
-            "it needs 1 cpu, 2 gpus, 4.0 GB of memory and zone=a on one worker",
+            "waiting for a worker with 1 cpu, 2 gpus, 4.0 GB of memory and zone=a",
             &[
                 "a: has no gpus",
                 "b: has 500.0 MB of memory free",
-                "c: is zone=b",
+                "c: has label zone=b",
                 "d: has no label `zone`",
             ],
         );
         let until = LogTime(7_250_000);
-        check(WaitReason::Backoff { until, attempt: 2 }, "attempt 2 begins in 2.2 s", &[]);
+        check(WaitReason::Backoff { until, attempt: 2 }, "attempt 2 starts in 2.2 s", &[]);
         let mut running = WaitReason::Running {
             worker: "a".into(),
             attempt: 1,
@@ -413,10 +419,10 @@ mod tests {
             local_input_bytes: 3 << 30,
             suspended_since: None,
         };
-        let files = "a had 3.2 GB of its files already";
-        check(running.clone(), "attempt 1 runs on worker a", &[files]);
+        let files = "a already had 3.2 GB of the input files";
+        check(running.clone(), "attempt 1 is running on worker a", &[files]);
         let WaitReason::Running { suspended_since: away_since, .. } = &mut running else { return };
         *away_since = Some(LogTime(3_000_000));
-        check(running, "attempt 1 runs on worker a", &["a was not heard of for 2.0 s"]);
+        check(running, "attempt 1 is running on worker a", &["no contact with a for 2.0 s"]);
     }
 }

@@ -46,8 +46,7 @@ impl InterruptedRuns {
         let mut applied = ApplyOutput::default();
         for (position, batch) in replay::decode_batches(&log, state.last_applied()) {
             let batch = batch.map_err(|error| {
-                let message =
-                    format!("entry {} of the log cannot be read: {error}", position.index);
+                let message = format!("cannot read log entry {}: {error}", position.index);
                 Error::new(Code::Damaged, message)
             })?;
             let _guard = panic_context::applying(position.index);

@@ -35,7 +35,7 @@ pub fn write_backup(driver: &DriverHandle, directory: &Path) -> Result<(LogIndex
     let snapshots = LocalSnapshots::new(directory, ClusterId::default());
     let path = snapshots.file(&meta);
     snapshotting::write(frozen, meta, Box::new(snapshots)).map_err(|error| {
-        Error::new(Code::Storage, "the backup cannot be written").with_detail(error.to_string())
+        Error::new(Code::Storage, "cannot write the backup").with_detail(error.to_string())
     })?;
     Ok((index, path))
 }
@@ -69,7 +69,7 @@ impl Backups {
                     Ok(index) => (last, was_healthy) = (index, true),
                     Err(error) => {
                         if was_healthy {
-                            tracing::warn!("no backup can be stored: {error}; tries again");
+                            tracing::warn!("cannot upload the backup, will retry: {error}");
                         }
                         was_healthy = false;
                     }
@@ -84,7 +84,7 @@ impl Backups {
     pub fn replace_all(&self) -> Result<(), Error> {
         if !(self.is_leader)() {
             return Err(Error::new(Code::Busy, "another coordinator has become the leader")
-                .with_help("the same again"));
+                .with_help("try again"));
         }
         self.store_one(1).map(drop)
     }
@@ -133,7 +133,9 @@ pub async fn check_format(store: &SharedStore) -> Result<(), Error> {
     // The leader of a running cluster may have deleted this backup since.
     if store.get_bytes(&name).await.is_ok_and(|bytes| prerelease::is_prerelease(&bytes)) {
         let error = prerelease::error(&format!("the store {}", store.url()));
-        return Err(error.at(name).with_help("--store with an empty place    for a new cluster"));
+        return Err(error
+            .at(name)
+            .with_help("--store URL    with an empty location, for a new cluster"));
     }
     Ok(())
 }

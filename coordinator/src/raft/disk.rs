@@ -100,7 +100,7 @@ fn serve(
                     store = Some(create(&persist)?);
                 }
                 histogram!(WRITE_SECONDS).record(started_at.elapsed());
-                tracing::debug!(token = ?persist.token, "a write is durable");
+                tracing::debug!(token = ?persist.token, "log write is durable");
                 unsynced_since.get_or_insert_with(Instant::now);
                 report_persisted(driver, persist.token);
             }

@@ -34,9 +34,9 @@ pub struct OpenLog {
 pub enum OpenError {
     #[error("{0}")]
     Store(#[from] StoreError),
-    #[error("the snapshot at entry {at} cannot be read: {error}")]
+    #[error("cannot read the snapshot at entry {at}: {error}")]
     Snapshot { at: LogIndex, error: RestoreError },
-    #[error("this process cannot draw a random number: {0}")]
+    #[error("cannot generate a random number: {0}")]
     Random(io::Error),
 }
 

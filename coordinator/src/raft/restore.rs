@@ -22,7 +22,7 @@ use crate::raft::replay;
 use crate::raft::store::{LocalLogStore, LocalSnapshots, LogOwner};
 
 /// The name in `paused by …`.
-const PAUSED_BY: &str = "a restore, since a step with `idempotent: false` may have run";
+const PAUSED_BY: &str = "a restore, because a step with `idempotent: false` may have run";
 
 /// The runs that the old cluster is known to have finished, including those after its backup.
 #[derive(Default)]
@@ -53,7 +53,7 @@ pub fn from_backup(
         return Err(prerelease::error(&format!("the backup {}", file.display())));
     }
     let state = replay::restore_file(file).map_err(|error| {
-        Error::new(Code::Damaged, "the backup cannot be read")
+        Error::new(Code::Damaged, "cannot read the backup")
             .at(file.display().to_string())
             .with_detail(error.to_string())
     })?;
@@ -166,5 +166,5 @@ impl FinishedRuns {
 }
 
 fn restore_error(error: &dyn std::fmt::Display) -> Error {
-    Error::new(Code::Storage, "the log cannot be made anew").with_detail(error.to_string())
+    Error::new(Code::Storage, "cannot recreate the log").with_detail(error.to_string())
 }

@@ -179,5 +179,5 @@ fn a_flipped_commit_selector_bit_is_detected() {
     let bytes = fs::read(killed.join("log.redb")).unwrap();
     fs::write(killed.join("log.redb"), flipped(&bytes, 9, 0)).unwrap();
     let error = contents(&killed).unwrap_err();
-    assert!(error.contains("the log went back"), "{error}");
+    assert!(error.contains("the log was rolled back"), "{error}");
 }

@@ -170,8 +170,8 @@ fn a_stale_or_foreign_log_is_refused() {
     copy(&live, &intact);
     fs::write(live.join("log.redb"), old).unwrap();
     let error = contents(&live).unwrap_err();
-    assert!(error.contains("the log went back"), "{error}");
-    assert!(error.contains("restore it from a backup"), "{error}");
+    assert!(error.contains("the log was rolled back"), "{error}");
+    assert!(error.contains("restore from a backup"), "{error}");
     let other = temp.path().join("other");
     let owner = LogOwner { storage: StorageId(10), ..OWNER };
     let base = RecoveredLog::bootstrap(&[OWNER.replica]).base;

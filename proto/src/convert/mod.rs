@@ -30,5 +30,5 @@ pub use worker::{
 
 /// A message with a missing or invalid field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the message has no valid {0}")]
+#[error("missing or invalid field: {0}")]
 pub struct MalformedMessage(pub &'static str);

@@ -55,7 +55,7 @@ pub fn submission(message: v1::SubmitRunRequest) -> Result<Submission, Malformed
     let mut parameters = values_from_wire(message.parameters)?;
     parameters.sort_by(|(a, _), (b, _)| a.cmp(b));
     if parameters.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-        return Err(MalformedMessage("parameters (a name stands twice)"));
+        return Err(MalformedMessage("parameters (duplicate name)"));
     }
     Ok(Submission {
         request: request_id(&message.request_id)?,
@@ -200,7 +200,7 @@ fn repeated_frames_from_wire(
         status: node_status_from_wire(message.status)?,
         nodes: message.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
     };
-    if repeated.is_valid() { Ok(repeated) } else { Err(MalformedMessage("count of equal items")) }
+    if repeated.is_valid() { Ok(repeated) } else { Err(MalformedMessage("repeated frame count")) }
 }
 
 impl From<&NodeRecord> for v1::NodeRecord {

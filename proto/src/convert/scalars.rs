@@ -168,7 +168,7 @@ wire_enum! {
 }
 
 wire_enum! {
-    LeaseState <=> LeaseState, lease_state_to_wire, lease_state_from_wire, "held state":
+    LeaseState <=> LeaseState, lease_state_to_wire, lease_state_from_wire, "lease state":
     Queued, Running, Finished, Gone
 }
 
@@ -178,7 +178,7 @@ wire_enum! {
 }
 
 wire_enum! {
-    OutputSource <=> OutputSource, output_source_to_wire, output_source_from_wire, "output way":
+    OutputSource <=> OutputSource, output_source_to_wire, output_source_from_wire, "output source":
     File, Variable
 }
 

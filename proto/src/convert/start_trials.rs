@@ -198,7 +198,7 @@ impl StartDecoder {
         let (task, kinds) =
             self.tasks.get(trial.task as usize).ok_or(MalformedMessage("task slot"))?.clone();
         if trial.items.len() != trial.lists.len() {
-            return Err(MalformedMessage("names of maps"));
+            return Err(MalformedMessage("map names"));
         }
         let names = trial.lists.into_iter().zip(trial.items);
         let maps = names.map(|(list, item)| MapNames { list: list.into(), item: item.into() });

@@ -175,7 +175,7 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
 
 fn hello_from_wire(hello: v1::Hello) -> Result<Hello, MalformedMessage> {
     if hello.protocol_version != PROTOCOL_VERSION {
-        return Err(MalformedMessage("protocol version that this coordinator speaks"));
+        return Err(MalformedMessage("protocol_version"));
     }
     let held = hello.held.into_iter().map(|held| {
         Ok(HeldFence { fence: Fence(held.fence), state: lease_state_from_wire(held.state)? })
@@ -254,7 +254,7 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
     }
     outputs.sort_by(|a, b| a.key.cmp(&b.key));
     if outputs.windows(2).any(|pair| pair[0].key == pair[1].key) {
-        return Err(MalformedMessage("outputs (a name stands twice)"));
+        return Err(MalformedMessage("outputs (duplicate name)"));
     }
     Ok(Outcome {
         fence: Fence(message.fence),

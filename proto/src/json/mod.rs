@@ -84,19 +84,22 @@ where
     let (head, body) = request.into_parts();
     let path = head.uri.path();
     let method = find_method(path).ok_or_else(|| {
-        to_status(&Error::new(Code::Newer, format!("there is no method {}", sanitize(path))))
+        to_status(&Error::new(Code::Newer, format!("unknown method {}", sanitize(path))))
     })?;
     // Prevents CSRF: browsers send other content types cross-origin without a preflight.
     if !has_content_type(&head.headers, JSON) {
-        let error = Error::new(Code::Usage, format!("the request is not said to be {JSON}"));
+        let error = Error::new(Code::Usage, format!("the content type must be {JSON}"));
         return Err(to_status(&error.with_help(format!("curl -H 'content-type: {JSON}'"))));
     }
     let usage_error = |message: String| to_status(&Error::new(Code::Usage, message));
     let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| usage_error(format!("the request cannot be read: {error}")))?;
+    let body = body.map_err(|error| usage_error(format!("cannot read the request: {error}")))?;
     let message = value::parse_message(method.input(), &body.to_bytes());
     let message = message.map_err(|error| {
-        usage_error(format!("the request is no {} in JSON: {error}", method.input().name()))
+        usage_error(format!(
+            "the request is not a valid {} in JSON: {error}",
+            method.input().name()
+        ))
     })?;
     let mut request = tonic::Request::new(message);
     *request.extensions_mut() = head.extensions;
@@ -118,7 +121,7 @@ where
     }
     match messages.message().await? {
         Some(message) => Ok(respond(JSON, Body::new(Full::from(json_line(&message))))),
-        None => Err(Status::internal("the method gave no answer")),
+        None => Err(Status::internal("the method returned no response")),
     }
 }
 

@@ -37,9 +37,9 @@ pub fn describe(pool: &DescriptorPool) -> Value {
 fn operation(schemas: &mut Schemas, method: &MethodDescriptor) -> Value {
     let service = method.parent_service();
     let (content_type, note) = if method.is_server_streaming() {
-        ("application/x-ndjson", "One message on each line.")
+        ("application/x-ndjson", "A stream of messages, one per line.")
     } else {
-        ("application/json", "The answer.")
+        ("application/json", "The response.")
     };
     let request = schemas.reference(&method.input());
     let response = schemas.reference(&method.output());
@@ -51,7 +51,7 @@ fn operation(schemas: &mut Schemas, method: &MethodDescriptor) -> Value {
         "responses": {
             "200": { "description": note, "content": { content_type: { "schema": response } } },
             "default": {
-                "description": "A problem: its code, its message, and what to do.",
+                "description": "An error, with its code, message and suggested next steps.",
                 "content": { "application/json": { "schema": error_schema() } },
             },
         },

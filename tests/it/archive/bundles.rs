@@ -119,13 +119,16 @@ steps:
     }
     let plan = other.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
     for name in ["words", "out.txt"] {
-        assert!(plan.out.contains(&format!("its result {name} is not in the catalog")), "{plan:?}");
+        assert!(
+            plan.out.contains(&format!("result {name} is missing from the catalog")),
+            "{plan:?}"
+        );
     }
     assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "copied"]).code, Some(1));
     assert_eq!(project.dagmar(&["export", "copied", "-o", &bare, "--no-files"]).code, Some(0));
     assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
     let refused = other.dagmar(&["reproduce", "copied"]);
-    assert!(refused.err.contains("the files of the project of copied"), "{refused:?}");
+    assert!(refused.err.contains("the code snapshot of copied"), "{refused:?}");
     assert_eq!(other.live_runs(), Vec::<String>::new());
     assert_eq!(other.dagmar(&["ls", "-q"]).out, "copied\nr\n", "no run was started");
     assert_eq!(project.dagmar(&["export", "r", "-o", &full]).code, Some(0));
@@ -164,6 +167,6 @@ fn a_bundle_includes_the_project_files() {
     let output = transfer("good");
     assert!(output.contains("changed since: file job.sh"), "{output}");
     let refused = other.dagmar(&["reproduce", "good"]);
-    assert!(refused.err.contains("file job.sh is not as good found it"), "{refused:?}");
+    assert!(refused.err.contains("file job.sh has changed since good ran"), "{refused:?}");
     assert_eq!(other.list(""), ["r.tar"], "everything is in the state directory");
 }

@@ -67,7 +67,7 @@ fn a_plan_follows_cache_hits_down_the_graph() {
     project.write("raw.txt", "a\n");
     assert_eq!(plan(), "clean  keeps its result\ncount  keeps its result\n", "those of r1");
     project.write("raw.txt", "new\n");
-    assert!(plan().contains("count  runs: unless an earlier run"), "{}", plan());
+    assert!(plan().contains("count  runs: unless there is a cache hit"), "{}", plan());
     project.write("raw.txt", "b\nc\n");
     project.remove("clean.txt");
     project.write("pipeline.yaml", &steps.replace("cat ", "sort "));
@@ -274,8 +274,8 @@ steps:
 ",
     );
     let expected = "a  is skipped: `enabled: false`
-b  is skipped: it needs a
-c  is skipped: `when` is false, unless an earlier step writes other values
+b  is skipped: depends on a
+c  is skipped: `when` is false, unless an earlier step changes the parameters
 d  runs
 e  runs
 ";

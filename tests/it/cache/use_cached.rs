@@ -35,7 +35,7 @@ fn only_changed_steps_run_again() {
     std::fs::create_dir(project.path("Oslo")).expect("it is new");
     assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
     std::fs::create_dir(project.path("Bergen")).expect("it is new");
-    let same = "load: keeps its result; each[*].ask: keeps 1 result, runs 1 time: it failed; \
+    let same = "load: keeps its result; each[*].ask: keeps 1 result, runs 1 time: failed before; \
                 tell: keeps its result";
     assert_eq!(plan(&project, &[]), same);
 
@@ -191,7 +191,7 @@ fn a_changed_file_is_detected_under_any_name_and_path() {
         assert!(output.contains(&line), "{line}, not: {output}");
     }
     let refused = project.dagmar(&["reproduce", "r1"]);
-    assert!(refused.err.contains("is not as r1 found it"), "{refused:?}");
+    assert!(refused.err.contains("has changed since r1 ran"), "{refused:?}");
 
     project.write("pipeline.yaml", &steps.replace("exit 1", "exit 0"));
     let retried = project.dagmar(&["retry", "r1"]);
@@ -215,7 +215,7 @@ steps:
     let next = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
     assert_eq!(next.code, Some(0), "{next:?}");
     assert!(next.err.contains("takes 1 result of r1"), "{next:?}");
-    assert!(next.err.contains("make  runs: file gen.txt, which it wrote"), "{next:?}");
+    assert!(next.err.contains("make  runs: output file gen.txt"), "{next:?}");
     assert_eq!(project.dagmar(&["logs", "r2/read"]).out, "made\n");
 }
 
@@ -380,10 +380,10 @@ steps:
     assert_eq!(project.read("ran"), "load\n");
     project.remove(&format!("c/blobs/{}", dagmar_common::ids::Digest::of(b"one\n")));
     let rerun = cluster.dagmar(&["run", "-p", &dir_param, "--use-cached", "s"]);
-    assert!(rerun.err.contains("runs: its result out.txt is not in the catalog"), "{rerun:?}");
+    assert!(rerun.err.contains("runs: result out.txt is missing from the catalog"), "{rerun:?}");
     assert_eq!((rerun.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{rerun:?}");
     project.write("load.sh", "echo two > out.txt");
     let plan = cluster.dagmar(&["run", "--dry-run", "-p", &dir_param, "--use-cached", "s"]);
-    let expected = ["load  runs: file load.sh", "tell  runs: it comes after load"];
+    let expected = ["load  runs: file load.sh", "tell  runs: depends on load"];
     assert_eq!(verdicts(&plan), expected, "{plan:?}");
 }

@@ -25,10 +25,7 @@ fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
     shared.write(&object, "plaiN\n");
     for message in ["the damaged object is removed", "has no blob"] {
         let output = cluster.dagmar(&["export", "r"]);
-        assert!(
-            output.err.contains(message) && output.err.contains("its result own"),
-            "{output:?}"
-        );
+        assert!(output.err.contains(message) && output.err.contains("result own"), "{output:?}");
     }
     let refused = cluster.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar retry r --step a"), "{refused:?}");
@@ -41,5 +38,5 @@ fn an_export_names_the_files_that_are_lost() {
     let project = TestProject::with(PIPELINE);
     assert_exit(project.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
     project.remove(&format!(".dagmar/catalog/{}", Digest::of(b"plain\n")));
-    assert_exit(project.dagmar(&["export", "r"]), 0, &["lacks 1 file", "step a: its result own"]);
+    assert_exit(project.dagmar(&["export", "r"]), 0, &["lacks 1 file", "step a: result own"]);
 }

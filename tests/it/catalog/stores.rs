@@ -20,7 +20,10 @@ fn artifacts_are_stored_in_a_shared_directory() {
     std::fs::create_dir(shared.path("mounted")).expect("the directory is writable");
     let start = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &store];
     let output = cluster.project.dagmar(&start);
-    assert!(output.err.contains("is not the store that was there before"), "{output:?}");
+    assert!(
+        output.err.contains("is not the store that this coordinator used before"),
+        "{output:?}"
+    );
     assert!(shared.list("mounted").iter().all(|name| name == "dagmar-probe"), "{output:?}");
 }
 

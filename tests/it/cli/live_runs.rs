@@ -157,7 +157,7 @@ fn an_interrupted_run_is_reported_with_a_resume_hint() {
     check(&["logs", "i"], 0, &["talk | first line\n"]);
     check(&["logs", "i/talk"], 0, &["first line\n"]);
     check(&["why", "i"], 0, &["attempt 1 was interrupted", "dagmar resume i"]);
-    check(&["why", "i/after"], 0, &["it waits for talk, which was interrupted"]);
+    check(&["why", "i/after"], 0, &["waiting for talk (interrupted)"]);
     check(&["logs", "i/nobody"], 7, &["i has no step nobody", "try: dagmar show i"]);
     check(&["why", "i/nobody"], 7, &["i has no step nobody"]);
     check(&["show", "i/talk:7"], 7, &["i/talk has no attempt 7"]);

@@ -24,7 +24,7 @@ fn pause(project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
     });
     let why = dagmar(&["why", "r"]).out;
     assert!(why.contains("the run is paused"), "{why}");
-    assert!(why.contains("r/two  it is ready, and waits for the end of the pause"), "{why}");
+    assert!(why.contains("r/two  ready, waiting for the run to be resumed"), "{why}");
     assert!(dagmar(&["ls"]).out.contains("paused"));
     assert_eq!(project.read("ran"), "one\n");
 }

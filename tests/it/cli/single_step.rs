@@ -104,7 +104,7 @@ fn a_step_that_cannot_run_alone_is_named() {
     };
     check(&["maker"], 7, "its steps are: make, read, each");
     check(&["each"], 2, "--step 'each[0].say'");
-    check(&["read", "--from", "r"], 7, "no run");
+    check(&["read", "--from", "r"], 7, "run \"r\" not found");
     check(&["read", "--debug"], 2, "--debug needs a terminal");
     assert_eq!(project.live_runs(), [""; 0]);
 }

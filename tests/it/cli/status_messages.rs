@@ -68,7 +68,7 @@ fn a_step_that_no_worker_can_run_is_reported_at_once() {
         assert!(run.err.contains(part), "no {part:?} in {}", run.err);
     }
     let why = project.dagmar(&["why", "r/fit"]);
-    for part in ["r/fit  no worker can run it: it needs 4000 cpus on one (E0217)", "local: has "] {
+    for part in ["r/fit  no worker has 4000 cpus (E0217)", "local: has "] {
         assert!(why.out.contains(part), "no {part:?} in {}", why.out);
     }
     let cancel = project.dagmar(&["cancel", "r"]);
@@ -92,8 +92,8 @@ fn debug_output_is_printed_on_request() {
     let expected = [
         "this process owns it",
         "a supervisor is started",
-        "a write is durable",
-        "an entry is applied",
+        "log write is durable",
+        "applied entry",
         "the supervisor is asked to start",
         "a process began",
         "a process ended",

@@ -46,7 +46,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
     // A service that starts automatically must not overwrite the backups.
     let output =
         project.dagmar(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &url]);
-    assert!(output.err.contains("has a backup of another cluster"), "{output:?}");
+    assert!(output.err.contains("contains a backup of another cluster"), "{output:?}");
     let output = project.dagmar(&["coordinator", "restore", &url, "--data", "c"]);
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");
     cluster.start_coordinator();

@@ -53,7 +53,7 @@ fn output_lost_with_a_worker_is_reported_as_missing() {
     cluster.start_coordinator();
     let output = cluster.dagmar(&["logs", "r/one"]);
     assert_eq!((output.code, output.out.as_str()), (Some(5), ""), "{output:?}");
-    assert!(output.err.contains("their worker left before it had sent them"), "{output:?}");
+    assert!(output.err.contains("the worker disconnected before uploading them"), "{output:?}");
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
     }
     wait_until("the second step waits", || {
         let why = cluster.dagmar(&["why", "two/load"]);
-        why.out.contains("one/load holds it").then_some(())
+        why.out.contains("held by one/load").then_some(())
     });
     cluster.project.write("go-two", "");
     cluster.project.write("go-one", "");

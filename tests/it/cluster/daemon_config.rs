@@ -41,7 +41,7 @@ fn errors_name_the_file_and_the_key() {
     for (daemon, text, error) in [
         ("coordinator", "lisen = ':1'", "d.toml: unknown key `lisen`"),
         ("coordinator", "config = 'other.toml'", "d.toml: unknown key `config`"),
-        ("coordinator", "keep_runs = 'soon'", "d.toml: invalid `keep_runs`: a length of time"),
+        ("coordinator", "keep_runs = 'soon'", "d.toml: invalid `keep_runs`: expected a duration"),
         ("coordinator", "log-format = 'xml'", "d.toml: invalid `log-format`: one of text, json"),
         ("coordinator", "data = ['a', 'b']", "d.toml: `data` takes one string or number"),
         ("coordinator", "allow-any-url = 'no'", "d.toml: `allow-any-url` takes true or false"),

@@ -129,7 +129,7 @@ fn a_worker_of_another_version_is_rejected_with_the_required_version() {
     });
     let error = from_status(&refused);
     assert_eq!(error.code, Code::Newer, "{error:?}");
-    assert_eq!(error.message, "a worker of version 0.0.1 cannot work for this coordinator");
+    assert_eq!(error.message, "a worker of version 0.0.1 is incompatible with this coordinator");
     assert!(error.help[0].starts_with("install dagmar "), "{error:?}");
 }
 

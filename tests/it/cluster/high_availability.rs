@@ -89,7 +89,7 @@ fn a_wiped_coordinator_rejoins_as_a_new_member() {
     fs::remove_dir_all(cluster.project.path("d/coordinator-3/log")).expect("it is ours");
     cluster.wipe("coordinator-3");
     let log = cluster.project.read("d/coordinator-3.log");
-    assert!(log.contains("was deleted while the coordinator ran"), "{log}");
+    assert!(log.contains("was deleted while the coordinator was running"), "{log}");
     cluster.dev(&["start", "coordinator-3"]);
     wait_until("a new member has the address", || (id(&third) != old).then_some(()));
     cluster.wait_for_voters(&first);
@@ -142,7 +142,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         cluster.dev(&["kill", "leader", "--signal", "TERM"]).contains("coordinator-2 got TERM")
     );
     let log = || cluster.project.read("d/coordinator-2.log");
-    wait_until("it has handed over", || log().contains("hands the leadership over").then_some(()));
+    wait_until("it has handed over", || log().contains("transferring leadership").then_some(()));
     assert_eq!(cluster.dagmar(&["run", "--run-id", "a"], &first).code, Some(0));
     let fourth = free_address();
     let replace = ["cluster", "replace", &second, "--by", &fourth];
@@ -182,7 +182,7 @@ fn leadership_transfers_on_request_and_when_the_leader_stops() {
         members.iter().any(|it| it["reachable"] == false).then_some(())
     });
     let output = cluster.dagmar(&["cluster", "remove", &public], &first);
-    assert!(output.err.contains("1 of 2 coordinators would be left"), "{output:?}");
+    assert!(output.err.contains("would leave only 1 of 2 reachable"), "{output:?}");
     cluster.dev(&["start", "coordinator-3"]);
     // A leader hands over before it is removed.
     let output = cluster.dagmar(&["cluster", "transfer", &public], &first);

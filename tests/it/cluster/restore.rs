@@ -55,7 +55,7 @@ fn a_backup_file_restores_a_cluster_with_the_same_certificate_authority() {
     assert!(output.out.contains("with 2 live runs\n"), "{output:?}");
     assert!(output.out.contains("stays is paused: pay may have run"), "{output:?}");
     let refused = restore("d/coordinator-1");
-    assert!(refused.err.contains("has a log already"), "{refused:?}");
+    assert!(refused.err.contains("already has a log"), "{refused:?}");
     cluster.dev(&["start", "coordinator-1"]);
     wait_until("the worker is back, and gets no steps", || {
         let is_back = dagmar(&["cluster", "status"]).out.contains("1 worker ready\n");
@@ -103,14 +103,14 @@ fn runs_are_restored_from_the_store_after_all_disks_are_lost() {
     all.iter().for_each(|name| _ = cluster.dev(&["start", name]));
     let log = || cluster.project.read("d/coordinator-1.log");
     wait_until("they are warned", || {
-        log().contains("has a backup of another cluster").then_some(())
+        log().contains("contains a backup of another cluster").then_some(())
     });
     all.iter().for_each(|name| cluster.destroy(name));
     let store = format!("file://{}", cluster.project.path("d/store").display());
     let restore = ["coordinator", "restore", &store, "--data", "d/coordinator-1"];
     let output = cluster.project.dagmar(&restore);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.out.contains("lost is only what happened after 20"), "{output:?}");
+    assert!(output.out.contains("only changes made after 20"), "{output:?}");
     all.iter().for_each(|name| _ = cluster.dev(&["start", name]));
     wait_until("the second step runs again", || markers().contains("b two").then_some(()));
     cluster.project.write("go", "");
@@ -137,12 +137,12 @@ fn a_survivor_can_be_forced_to_continue_without_a_quorum() {
     // A call that reaches a leader before it notices that the others are gone does not wait for
     // them.
     let output = cluster.dagmar(&["cluster", "status"], &third);
-    assert!(output.err.contains("have no leader"), "{output:?}");
+    assert!(output.err.contains("has no leader"), "{output:?}");
     signal(pid, Signal::KILL);
     wait_until("it is gone", || std::net::TcpStream::connect(&third).is_err().then_some(()));
     let recover = ["coordinator", "recover", "--data", "d/coordinator-3"];
     let output = cluster.project.dagmar(&recover);
-    assert!(output.err.contains("had acknowledged"), "{output:?}");
+    assert!(output.err.contains("not yet replicated"), "{output:?}");
     assert_ne!(output.code, Some(0));
     let output = cluster.project.dagmar(&[&recover[..], &["--force"]].concat());
     assert!(output.out.contains("with 1 live run\n"), "{output:?}");

@@ -205,7 +205,7 @@ fn stalled_streams_time_out_and_idle_ones_do_not() {
     over_http.read_exact(&mut status).expect("it starts");
     assert_eq!(&status, b"HTTP/1.1 200");
     let refused = grpc.block_on(stalled_upload(connection)).expect_err("the upload is ended");
-    assert!(refused.message().contains("neither sent nor read"), "{refused:?}");
+    assert!(refused.message().contains("sent and read nothing"), "{refused:?}");
     assert_eq!(uploads(&cluster.project), 0);
     // A write fails once the coordinator has closed the connection.
     wait_until("the unread connection is closed", || over_http.write_all(b"\r\n").err());

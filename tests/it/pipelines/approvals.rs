@@ -22,7 +22,7 @@ fn start_run(project: &TestProject, run: &str) -> RunningCommand {
     let process = RunningCommand::start(command);
     wait_until("the run waits", || {
         let why = project.dagmar(&["why", run]).out;
-        why.contains("waits for `dagmar approve r/sure`: Deploy to production?").then_some(())
+        why.contains("waiting for `dagmar approve r/sure`: Deploy to production?").then_some(())
     });
     process
 }

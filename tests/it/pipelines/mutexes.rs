@@ -25,7 +25,7 @@ fn contended() -> (TestProject, [crate::support::project::RunningCommand; 2]) {
     wait_until("the second step waits", || {
         let why = project.dagmar(&["why", "two/load"]);
         assert_eq!(why.code, Some(0), "{}", why.err);
-        let expected = "two/load  attempt 1 waits for the mutex `db`\n  one/load holds it\n";
+        let expected = "two/load  attempt 1 is waiting for the mutex `db`\n  held by one/load\n";
         (why.out == expected).then_some(())
     });
     (project, [one, two])

@@ -61,7 +61,7 @@ fn contended(second: &str) -> (TestProject, RunningCommand, RunningCommand) {
     wait_for_reason(
         &project,
         "two",
-        "waits for files that another run uses\n  one/s holds `model`\n",
+        "waiting for files in use by another run\n  one/s holds `model`\n",
     );
     (project, one, two)
 }
@@ -206,7 +206,7 @@ fn a_step_holds_no_paths_while_it_waits_for_others_or_for_a_mutex() {
     let two = start(&project, "two", &train("catalog: {put: [other, model]}"));
     let three = start(&project, "three", &step(WAIT, "mutex: db, catalog: {put: [other]}"));
     wait_for_reason(&project, "two", "one/s holds `model`");
-    wait_for_reason(&project, "three", "waits for the mutex `db`\n  one/s holds it");
+    wait_for_reason(&project, "three", "waiting for the mutex `db`\n  held by one/s");
     finish(&project, "four", start(&project, "four", &step("true", "catalog: {put: [other]}")));
     project.write("go-three", "");
     for (run, process) in [("one", one), ("two", two), ("three", three)] {

@@ -122,7 +122,7 @@ steps:
     );
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{run:?}");
-    let expected = "`size` is longer than 16 KiB, too long for the name of a branch";
+    let expected = "`size` is too long for a branch name (maximum 16 KiB)";
     assert!(run.err.contains(expected), "{run:?}");
 }
 

@@ -206,7 +206,7 @@ fn damaged_records_are_reported_by_every_command() {
         // The step may have started, so it must not start again.
         let output = project.dagmar(&["resume", "r"]);
         assert_eq!(output.code, Some(1), "{corruption:?}: {output:?}");
-        assert!(output.err.contains("may not be started twice"), "{corruption:?}: {output:?}");
+        assert!(output.err.contains("must not run twice"), "{corruption:?}: {output:?}");
         assert_eq!(project.read("ran"), "two\n", "{corruption:?}");
         fs::remove_dir_all(&dagmar).expect("it can be removed");
         copy(&backup, &dagmar);
@@ -218,7 +218,7 @@ fn damaged_records_are_reported_by_every_command() {
     assert!(output.err.contains("E0901") && output.err.contains("records.synced"), "{output:?}");
     fs::remove_file(&note).expect("as the help says");
     let why = project.dagmar(&["why", "r/two"]);
-    assert!(why.out.contains("may not be started twice"), "{why:?}");
+    assert!(why.out.contains("must not run twice"), "{why:?}");
     // After the repair, no step runs twice.
     assert_eq!(project.dagmar(&["resume", "r"]).code, Some(1));
     assert_eq!(project.read("ran"), "two\n");

@@ -46,7 +46,7 @@ fn the_first_step_with_a_different_result_is_reported() {
 
     project.write("load.sh", "echo c");
     let refused = project.dagmar(&["reproduce", "r"]);
-    assert!(refused.err.contains("load.sh is not as r found it"), "{refused:?}");
+    assert!(refused.err.contains("load.sh has changed since r ran"), "{refused:?}");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_run_fixed_by_a_retry_is_reproduced() {
     assert_eq!(project.dagmar(&["retry", "r", "--keep-successful"]).code, Some(0));
     let reproduced = project.dagmar(&["reproduce", "r"]);
     assert_eq!(reproduced.code, Some(0), "{reproduced:?}");
-    assert!(reproduced.err.contains("taken as it is now: file f.sh"), "{reproduced:?}");
+    assert!(reproduced.err.contains("using the current version of file f.sh"), "{reproduced:?}");
 }
 
 #[test]

@@ -156,7 +156,7 @@ fn retry_live_item(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) 
     let refused = dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar retry r --step NAME"), "{refused:?}");
     let refused = dagmar(&["retry", "r", "--item", "2"]);
-    assert!(refused.err.contains("it has not ended"), "{refused:?}");
+    assert!(refused.err.contains("the step has not ended"), "{refused:?}");
     project.write("ok", "");
     let retried = dagmar(&["retry", "r", "--item", "1"]);
     let expected = format!("r/each[1] runs again{files}\n");

@@ -134,7 +134,7 @@ steps:
         let fixed = pipeline.replace("echo 1", "echo 2").replace("'false'", "'true'");
         target.project.write("pipeline.yaml", &fixed);
         let retried = dagmar(target, "retry r", 0).err;
-        assert_contains(&retried, &["pay keeps its result: it is not idempotent"]);
+        assert_contains(&retried, &["pay keeps its result: not idempotent"]);
         assert_eq!(output_of(target, "pay"), "paid\n");
         dagmar(target, "retry r --step pay", 0);
         assert_eq!(output_of(target, "pay"), "paid\npaid\n");
@@ -156,7 +156,7 @@ steps:
         dagmar(target, "run --run-id r", 1);
         assert_contains(&dagmar(target, "retry r", 1).err, &["2 steps keep their results"]);
         target.project.write("pipeline.yaml", &pipeline.replace("sh last.sh", "'true'"));
-        assert_contains(&dagmar(target, "retry r", 1).err, &["would run made.dag.pay again"]);
+        assert_contains(&dagmar(target, "retry r", 1).err, &["would rerun made.dag.pay"]);
         assert_eq!(output_of(target, "made.dag.pay"), "paid\n");
     });
 }

@@ -49,7 +49,7 @@ fn a_step_runs_where_its_large_files_are() {
     assert_eq!(output.code, Some(0), "{output:?}");
     wait_until("the second step runs", || cluster.project.path("began").exists().then_some(()));
     let why = cluster.dagmar(&["why", "r/use"]);
-    assert!(why.out.contains("second had 3.0 MB of its files already"), "{why:?}");
+    assert!(why.out.contains("second already had 3.0 MB of the input files"), "{why:?}");
     cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/use"]).out, "3000000\n");
@@ -69,10 +69,7 @@ fn each_step_is_placed_on_a_worker_that_meets_its_requirements() {
     let dir_param = format!("dir={}", cluster.project.path("").display());
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir_param]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(
-        output.err.contains("no worker can run one now: it needs 0.1 cpus and 1 gpu"),
-        "{output:?}"
-    );
+    assert!(output.err.contains("no worker can run one (needs 0.1 cpus and 1 gpu"), "{output:?}");
     let why = cluster.dagmar(&["why", "r/four"]);
     assert!(why.out.contains("has no label `zone`"), "{why:?}");
     let _worker = cluster.spawn_worker(&[
@@ -116,9 +113,9 @@ fn a_step_runs_where_its_secrets_are() {
         cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
     });
     let output = cluster.dagmar(&["run", "--run-id", "r", "--detach"]);
-    assert!(output.err.contains("it needs 1 cpu and the secret `API_TOKEN`"), "{output:?}");
+    assert!(output.err.contains("needs 1 cpu and the secret `API_TOKEN`"), "{output:?}");
     let why = cluster.dagmar(&["why", "r"]);
-    assert!(why.out.contains("and `--secret API_TOKEN`"), "{why:?}");
+    assert!(why.out.contains("with `--secret API_TOKEN`"), "{why:?}");
     let _second =
         cluster.spawn_worker(&["--data", "v", "--name", "second", "--secret", "API_TOKEN"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));

@@ -94,7 +94,7 @@ fn a_step_on_a_silent_worker_is_shown_as_running_by_a_new_coordinator() {
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     let why = cluster.dagmar(&["why", "r/long"]);
-    assert!(why.out.contains("attempt 1 runs on worker"), "{why:?}");
+    assert!(why.out.contains("attempt 1 is running on worker"), "{why:?}");
     cluster.worker.as_ref().expect("it exists").signal(Signal::CONT);
     cluster.project.write("go", "");
     assert_completes_once(&cluster);

@@ -93,7 +93,7 @@ def main(address: str, certificate: str):
     stranger = Server(grpc.secure_channel(address, grpc.ssl_channel_credentials(pem), name))
     stranger.pool = server.pool
     said = refused(denied, lambda: stranger.runs("ListRuns"))
-    assert "no valid token" in said or "without a certificate" in said, said
+    assert "no valid token" in said or "no certificate or token" in said, said
     print("all is well")
 
 

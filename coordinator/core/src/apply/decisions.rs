@@ -39,7 +39,7 @@ impl State {
                         run.lists.insert(digest, Value::from_raw_json(text));
                         NodeDecision::True
                     }
-                    Err(_) => NodeDecision::Error("its list is no text".into()),
+                    Err(_) => NodeDecision::Error("the list is not valid UTF-8".into()),
                 }
             }
             NodeDecision::Section(bytes) => match self.add_section(entry, slot, row, &bytes) {
@@ -65,7 +65,7 @@ impl State {
             graph::decode_at_level(self.ruleset.level, bytes).map_err(|error| error.to_string())?;
         let run = self.runs.get(slot);
         let source = run.section_source(row).map(|value| Digest::of(value.raw_json().as_bytes()));
-        let source = source.ok_or("no section is wanted here")?;
+        let source = source.ok_or("this step does not expect a section")?;
         if run.dynamic_frame(row, source).is_some() {
             // Another item has asked for the same section.
             return Ok(());

@@ -61,10 +61,10 @@ impl State {
         let entries = run.records_of(self, target);
         entries.iter().for_each(|entry| planner.push(entry));
         let mut plan = planner.finish().map_err(|reason| match reason {
-            RetryError::NoSuchStep { .. } => "the run has no such step".to_owned(),
-            RetryError::NothingToRun => "nothing in it would run again".to_owned(),
+            RetryError::NoSuchStep { .. } => "step not found in this run".to_owned(),
+            RetryError::NothingToRun => "no step would run again".to_owned(),
             RetryError::NotIdempotent { path } => {
-                format!("{path} has `idempotent: false`, and may have run")
+                format!("{path} has `idempotent: false` and may have run")
             }
         })?;
         for entry in entries {

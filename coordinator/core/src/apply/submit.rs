@@ -104,7 +104,7 @@ impl State {
         let steps = steps.map(|bytes| stored::decode_steps(&bytes)).transpose();
         let steps = steps.map_err(|error| Refusal::InvalidSteps { reason: error.to_string() })?;
         let context = StoredContext::decode(&submit.context).map_err(|error| {
-            Refusal::InvalidParameters { reason: format!("the run context: {error}") }
+            Refusal::InvalidParameters { reason: format!("invalid run context: {error}") }
         })?;
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
@@ -136,7 +136,7 @@ impl State {
         let requested = &submit.run;
         let bytes_max = self.ruleset.run_id_bytes;
         if requested.as_str().len() > bytes_max as usize {
-            let reason = format!("a run id has at most {bytes_max} bytes");
+            let reason = format!("a run id must be at most {bytes_max} bytes");
             return Err(Refusal::InvalidParameters { reason });
         }
         let is_free = match self.runs.by_id.get(requested) {

@@ -65,7 +65,7 @@ impl RunRow {
         let Some(message) = self.approval_message(row) else { return String::new() };
         let message = if message.is_empty() { "" } else { &format!(": {}", sanitize(message)) };
         let step = shell_quote(&format!("{}/{}", self.id, self.path(row)));
-        format!("waits for `dagmar approve {step}`{message}")
+        format!("waiting for `dagmar approve {step}`{message}")
     }
 
     /// The prompt of the approval for which the node at `row` waits.

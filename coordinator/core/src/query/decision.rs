@@ -46,7 +46,7 @@ pub enum DecisionKind {
         value: Value,
         /// Where the secrets of the section are looked up.
         secrets: SecretSource,
-        /// The folder to which the names of files in the section are relative.
+        /// The directory to which the names of files in the section are relative.
         data_folder: Option<String>,
         executor: Option<Plugin>,
     },

@@ -52,7 +52,7 @@ impl RunRow {
                 None => String::new(),
             },
             EndReason::RunStopped => "the run was stopped".into(),
-            EndReason::CancelUnconfirmed => "cancel unconfirmed".into(),
+            EndReason::CancelUnconfirmed => "cancellation not confirmed".into(),
             EndReason::ItemsFailed => {
                 group().map(|group| self.describe_nested_failure(group)).unwrap_or_default()
             }
@@ -60,26 +60,24 @@ impl RunRow {
                 Some(group) if large_value::as_reference(&group.items).is_some() => {
                     let name = self.parameter_of(rows.kind(no)).unwrap_or_default();
                     let max_kib = LARGE_VALUE_BYTES >> 10;
-                    format!(
-                        "`{name}` is longer than {max_kib} KiB, too long for the name of a branch"
-                    )
+                    format!("`{name}` is too long for a branch name (maximum {max_kib} KiB)")
                 }
                 Some(group) => format!("no branch for {}", sanitize(group.items.raw_json())),
                 None => String::new(),
             },
             EndReason::FailFast => "stopped by `fail_fast`".into(),
-            EndReason::Disabled => "switched off: `enabled` is false".into(),
-            EndReason::Bypassed | EndReason::ConditionFalse => "its condition is false".into(),
+            EndReason::Disabled => "disabled: `enabled` is false".into(),
+            EndReason::Bypassed | EndReason::ConditionFalse => "condition is false".into(),
             EndReason::ApprovalDecided => self
                 .approval_decision(section, no, indices)
                 .map(ToString::to_string)
                 .unwrap_or_default(),
-            EndReason::ConditionError => format!("its condition has no value: {}", error()),
-            EndReason::SectionError => format!("its section cannot run: {}", error()),
-            EndReason::FinalizerTimeout => "it had no time left after the stop".into(),
+            EndReason::ConditionError => format!("cannot evaluate condition: {}", error()),
+            EndReason::SectionError => format!("cannot run section: {}", error()),
+            EndReason::FinalizerTimeout => "timed out after the run was stopped".into(),
             // The reason is in the imported record.
             EndReason::Reused => String::new(),
-            EndReason::OutcomeUnknown => "it may have run, and may not be started twice".into(),
+            EndReason::OutcomeUnknown => "may have run, and must not run twice".into(),
         }
     }
 
@@ -107,25 +105,25 @@ impl RunRow {
         let NodeKind::Composite(composite) = kind else { return String::new() };
         match &self.graph.graph.composite(composite).mode {
             CompositeMode::Map { iterate_on, .. } => {
-                format!("no parameter `{iterate_on}` to iterate on")
+                format!("parameter `{iterate_on}` not found (needed to iterate)")
             }
             CompositeMode::Conditional { parameter, .. } => {
-                format!("no parameter `{parameter}` to choose a branch by")
+                format!("parameter `{parameter}` not found (needed to choose a branch)")
             }
             CompositeMode::Nested { arguments: with, .. } => {
                 format!(
-                    "not every parameter of `with` exists: {}",
+                    "a parameter in `with` was not found (needs {})",
                     referenced_parameters(with).join(", ")
                 )
             }
             CompositeMode::Dynamic { parameter, arguments: with, .. }
                 if referenced_parameters(with).is_empty() =>
             {
-                format!("no parameter `{parameter}` with a section")
+                format!("parameter `{parameter}` not found (needed to generate the section)")
             }
             CompositeMode::Dynamic { parameter, arguments: with, .. } => {
                 let names = referenced_parameters(with).join(", ");
-                format!("not all of these parameters exist: `{parameter}`, {names}")
+                format!("a parameter was not found (needs `{parameter}`, {names})")
             }
             CompositeMode::Parallel { .. } | CompositeMode::Loop { .. } => String::new(),
         }
@@ -142,12 +140,12 @@ impl RunRow {
             CompositeMode::Loop { .. } => format!("iteration {} failed", group.count - 1),
             CompositeMode::Conditional { .. } => {
                 format!(
-                    "the branch {} failed",
+                    "branch {} failed",
                     self.composite(group).frame_key(group.first, group.body)
                 )
             }
             CompositeMode::Nested { .. } | CompositeMode::Dynamic { .. } => {
-                "a step inside failed".into()
+                "a nested step failed".into()
             }
         }
     }

@@ -101,7 +101,7 @@ impl GraphChanges {
         changes
     }
 
-    /// Why a task runs again: its own reasons, or those of an enfinalizer.
+    /// Why a task runs again: its own reasons, or those of an enclosing step.
     pub(super) fn reasons_for(&self, path: &str) -> Vec<String> {
         let mut reasons = self_and_ancestors(path).filter_map(|step| self.reasons.get(step));
         reasons.find(|reasons| !reasons.is_empty()).cloned().unwrap_or_default()
@@ -143,7 +143,7 @@ impl GraphChanges {
             .is_some_and(|(_, edit)| edit.changed.contains(&index))
     }
 
-    /// The edited list in whose items a step lies.
+    /// The edited list whose items contain a step.
     pub(super) fn enclosing_list(&self, pattern: &str) -> Option<&(Arc<str>, ListEdit)> {
         self.lists.get(pattern.split_once(".*.")?.0)
     }
@@ -190,19 +190,19 @@ impl Comparison<'_> {
                 Some(previous) => self.compare_nodes(&path, [previous.kind, section.kind(node)]),
                 None => {
                     self.compare_nodes(&path, [NodeKind::Stub, section.kind(node)]);
-                    vec!["it is new".to_owned()]
+                    vec!["new step".to_owned()]
                 }
             };
             if let (Some(previous), Some(current)) = (earlier_steps.get(name), current.get(name)) {
                 step_reasons
-                    .extend((previous.needs != current.needs).then(|| "what it needs".to_owned()));
+                    .extend((previous.needs != current.needs).then(|| "dependencies".to_owned()));
                 step_reasons.extend(
-                    (previous.condition != current.condition).then(|| "its condition".to_owned()),
+                    (previous.condition != current.condition).then(|| "condition".to_owned()),
                 );
             }
             let reordered = reordered.get(name);
             step_reasons
-                .extend(reordered.map(|value| format!("the order of steps that write {value}")));
+                .extend(reordered.map(|value| format!("order of the steps that write {value}")));
             reasons.insert(node, step_reasons);
         }
         let is_partly = |node: &NodeNo| {
@@ -269,11 +269,11 @@ impl Comparison<'_> {
             [NodeKind::Approval(earlier), NodeKind::Approval(approval)] => {
                 let [graph, changed] = self.graphs;
                 let differs = graph.approval_message(earlier) != changed.approval_message(approval);
-                differs.then(|| "another message".to_owned()).into_iter().collect()
+                differs.then(|| "approval message".to_owned()).into_iter().collect()
             }
             [_, NodeKind::Composite(composite)] => {
                 self.compare_composites(path, None, composite);
-                vec!["another kind of step".to_owned()]
+                vec!["step type".to_owned()]
             }
             [NodeKind::Task(_), NodeKind::Stub] if self.external.has_stand_ins => {
                 self.changes.tasks.push(path.to_owned());
@@ -283,7 +283,7 @@ impl Comparison<'_> {
                 if matches!(kind, NodeKind::Task(_)) {
                     self.changes.tasks.push(path.to_owned());
                 }
-                (earlier != kind).then(|| "another kind of step".to_owned()).into_iter().collect()
+                (earlier != kind).then(|| "step type".to_owned()).into_iter().collect()
             }
         }
     }
@@ -295,8 +295,8 @@ impl Comparison<'_> {
             (previous.container != current.container, "image"),
             (previous.python != current.python, "Python environment"),
             (previous.working_dir != current.working_dir, "directory"),
-            (earlier.catalog != task.catalog, "files that it gets or hands on"),
-            (earlier.returns != task.returns, "what it returns"),
+            (earlier.catalog != task.catalog, "declared artifacts"),
+            (earlier.returns != task.returns, "declared outputs"),
             (earlier.secrets.declared() != task.secrets.declared(), "secrets"),
         ];
         let mut differences: Vec<String> = fields
@@ -374,12 +374,12 @@ impl Comparison<'_> {
             normalized_mode(&earlier.mode) == normalized_mode(&composite.mode)
         });
         if composite.is_dynamic() && earlier_bodies != bodies.len() {
-            vec!["a step writes the steps in it".to_owned()]
+            vec!["section is generated at run time".to_owned()]
         } else if !is_same {
-            vec!["how it runs its steps".to_owned()]
+            vec!["control flow settings".to_owned()]
         } else if differs && composite.is_loop() {
             // Each iteration starts with the values of the one before.
-            vec!["the steps in it".to_owned()]
+            vec!["loop body".to_owned()]
         } else {
             if differs {
                 self.changes.partly_changed.insert(path.to_owned());
@@ -404,7 +404,7 @@ fn propagate_downstream(
         if let Some(step_reasons) =
             reasons.get_mut(&node).filter(|step_reasons| step_reasons.is_empty())
         {
-            step_reasons.push("it comes after all others".to_owned());
+            step_reasons.push("follows all other steps".to_owned());
             sources.push(node);
         }
     }
@@ -413,7 +413,7 @@ fn propagate_downstream(
             if let Some(step_reasons) =
                 reasons.get_mut(target).filter(|step_reasons| step_reasons.is_empty())
             {
-                step_reasons.push(format!("it comes after {}", section.name(node)));
+                step_reasons.push(format!("depends on {}", section.name(node)));
                 sources.push(*target);
             }
         }

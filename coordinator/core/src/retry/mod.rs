@@ -41,7 +41,7 @@ pub enum RetryError {
 }
 
 /// Why a cancelled step is not retried automatically.
-const MAY_HAVE_RUN: &str = "cancelled while it ran, and must not run twice";
+const MAY_HAVE_RUN: &str = "cancelled while running, and must not run twice";
 
 /// The first pass over the run log of an ended run, which finds how its steps ended.
 #[derive(Debug)]

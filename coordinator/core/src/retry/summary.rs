@@ -8,8 +8,8 @@ use dagmar_common::record::{NodeRecord, NodeStatus};
 use super::RerunSet;
 use super::changes::{GraphChanges, enclosing};
 
-const NEW_ITEM: &str = "its item is new";
-const NOT_REACHED: &str = "the earlier run did not reach it";
+const NEW_ITEM: &str = "new item";
+const NOT_REACHED: &str = "not reached in the earlier run";
 
 /// The plan for one task, over all items and iterations around it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,11 +59,11 @@ impl PlanSummary {
             (NodeStatus::Succeeded, false) => return instances.reused += 1,
             (NodeStatus::Skipped, false) => return instances.skipped += 1,
             (NodeStatus::Failed, false) => return instances.failed += 1,
-            (NodeStatus::Succeeded, true) if is_selected => "it is selected",
-            (NodeStatus::Succeeded | NodeStatus::Skipped, true) => "a step before it runs again",
-            (NodeStatus::Failed, true) => "it failed",
+            (NodeStatus::Succeeded, true) if is_selected => "selected",
+            (NodeStatus::Succeeded | NodeStatus::Skipped, true) => "an upstream step runs again",
+            (NodeStatus::Failed, true) => "failed before",
             _ if node.attempts.is_empty() => NOT_REACHED,
-            (_, true) => "it was cancelled",
+            (_, true) => "cancelled before",
             (_, false) => return instances.failed += 1,
         };
         instances.rerun += 1;
@@ -83,12 +83,12 @@ impl PlanSummary {
         let (action, reasons) = match (rerun > 0, reused + instances.failed > 0) {
             (false, true) if !changed.is_empty() => {
                 let changed = changed.join(", ");
-                (TaskAction::Reuse, vec![format!("it is not idempotent (changed: {changed})")])
+                (TaskAction::Reuse, vec![format!("not idempotent (changed: {changed})")])
             }
             _ if !changed.is_empty() => (TaskAction::Run, changed),
             (true, _) => (TaskAction::Run, because(instances.reason.unwrap_or(NEW_ITEM))),
             (false, true) if instances.failed > 0 => {
-                (TaskAction::Reuse, because("it failed, but is not selected"))
+                (TaskAction::Reuse, because("failed, but not selected"))
             }
             (false, true) => (TaskAction::Reuse, Vec::new()),
             (false, false) if instances.skipped > 0 => {
@@ -102,7 +102,7 @@ impl PlanSummary {
         TaskPlan { path: path.to_owned(), action, reused, rerun, reasons }
     }
 
-    /// Whether the nearest enfinalizer that the earlier run reached ends as it did then, like a
+    /// Whether the nearest enclosing step that the earlier run reached ends as it did then, like a
     /// conditional that took another branch.
     fn is_in_settled_step(&self, path: &str) -> bool {
         let nearest = enclosing(path).filter_map(|step| self.steps.get(step)).last();

@@ -28,11 +28,11 @@ pub(crate) enum RestartTarget {
 impl RunRow {
     /// The part to restart in order to retry the step or item at `path`, or why there is none.
     pub fn restart_target(&self, path: &str) -> Result<RestartTarget, &'static str> {
-        const NOT_FOUND: &str = "the run has no such step, or has not come to it";
+        const NOT_FOUND: &str = "the step does not exist or has not been reached";
         let (mut section, mut first) = (SectionNo(0), self.frames.get(0).first_row);
         let mut segments = path.split('.');
         loop {
-            let name = segments.next().ok_or("it has not ended")?;
+            let name = segments.next().ok_or("the step has not ended")?;
             let no = self.graph.graph.section(section).find(name).ok_or(NOT_FOUND)?;
             let node = self.nodes.get(first + no.0);
             let Some(key) = segments.next().filter(|_| !node.status.has_ended()) else {
@@ -58,7 +58,7 @@ impl RunRow {
     /// Checks that a part with at most `max_steps` steps can be restarted.
     pub fn check_restartable(&self, target: RestartTarget, max_steps: u32) -> Result<(), String> {
         if self.stop.is_some() {
-            return Err("the run is being stopped".to_owned());
+            return Err("the run is stopping".to_owned());
         }
         if self.graph.has_fail_fast {
             return Err("the pipeline has `fail_fast`, which stops other steps".to_owned());
@@ -70,13 +70,13 @@ impl RunRow {
         // A cancel opens all items but not the composites in them, whose results would be lost.
         if counts.succeeded > 0 && self.has_nested_composites(target) {
             return Err(
-                "a map, branch or section in it has results, which would run again".to_owned()
+                "a nested map, branch or section has results that would be discarded".to_owned()
             );
         }
         let steps = counts.total();
         if steps > u64::from(max_steps) {
             return Err(format!(
-                "it has {steps} steps, and this is possible with up to {max_steps}"
+                "at most {max_steps} steps can be retried in a live run (got {steps})"
             ));
         }
         Ok(())
@@ -99,14 +99,14 @@ impl RunRow {
     fn check_step(&self, row: u32) -> Result<NodeCounts, String> {
         let node = self.nodes.get(row);
         if !node.status.has_ended() {
-            return Err("it has not ended".to_owned());
+            return Err("the step has not ended".to_owned());
         }
         if node.status != NodeStatus::Failed {
-            return Err("it has not failed".to_owned());
+            return Err("the step has not failed".to_owned());
         }
         let frame = self.frames.get(node.frame);
         if frame.remaining_steps == 0 && self.graph.finalizers.contains_key(&frame.section) {
-            return Err("the steps that close its section have begun".to_owned());
+            return Err("the final steps of its section have already started".to_owned());
         }
         let started = self
             .downstream(row)
@@ -114,13 +114,13 @@ impl RunRow {
             .find(|other| *other != row && self.has_started(*other));
         if let Some(started) = started {
             let path = self.graph.graph.path(frame.section, frame.node(started), &frame.indices);
-            return Err(format!("{path} has begun because it failed"));
+            return Err(format!("the failure has already started {path}"));
         }
         let has_frames = matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
         let group = has_frames.then(|| self.groups.get(node.link));
         match group {
             Some(group) if !group.outputs.is_empty() => {
-                Err("steps after it may have seen its values".to_owned())
+                Err("downstream steps may have read its outputs".to_owned())
             }
             group => Ok(group.map_or_else(NodeCounts::default, |group| group.counts)),
         }
@@ -131,11 +131,11 @@ impl RunRow {
         let has_own_record =
             row.range_starting_at(item).is_some_and(|range| range.is_distinct && range.count == 1);
         if self.composite(row).is_loop() {
-            Err("a later iteration has begun".to_owned())
+            Err("a later iteration has already started".to_owned())
         } else if row.is_reducing || row.phase != Phase::Running {
-            Err("the results of all items are being put together".to_owned())
+            Err("the results of the items are already being combined".to_owned())
         } else if !has_own_record {
-            Err("no step of it has run".to_owned())
+            Err("no step of this item has run".to_owned())
         } else {
             Ok(self.counts_in(group, item))
         }

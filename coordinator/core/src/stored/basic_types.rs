@@ -163,7 +163,7 @@ impl Pack for Digest {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let bytes = reader.bytes()?.try_into();
-        bytes.map(Digest).map_err(|_| RestoreError::Malformed("a digest of another length"))
+        bytes.map(Digest).map_err(|_| RestoreError::Malformed("a digest of the wrong length"))
     }
 }
 
@@ -174,7 +174,7 @@ impl Pack for String {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         String::from_utf8(reader.bytes()?)
-            .map_err(|_| RestoreError::Malformed("a text that is none"))
+            .map_err(|_| RestoreError::Malformed("a string that is not valid UTF-8"))
     }
 }
 

@@ -190,7 +190,7 @@ impl<'a> Reader<'a> {
             return Err(RestoreError::Malformed("chunks of several versions"));
         }
         let Some((&[a, b, c, d, is_last], rest)) = body.split_first_chunk() else {
-            return Err(RestoreError::Malformed("a chunk without its head"));
+            return Err(RestoreError::Malformed("a chunk without a header"));
         };
         let found = u32::from_le_bytes([a, b, c, d]);
         if found != self.chunks {
@@ -221,7 +221,7 @@ impl<'a> Reader<'a> {
                 return Ok(number);
             }
         }
-        Err(RestoreError::Malformed("a number without end"))
+        Err(RestoreError::Malformed("an unterminated number"))
     }
 
     pub fn signed_varint(&mut self) -> Result<i64, RestoreError> {
@@ -257,10 +257,10 @@ impl<'a> Reader<'a> {
         let Some(length) = self.varint()?.checked_sub(1) else {
             let id = self.varint()?;
             let text = self.texts.get(id as usize).cloned();
-            return text.ok_or(RestoreError::Malformed("a text that was not written before"));
+            return text.ok_or(RestoreError::Malformed("a reference to an undefined string"));
         };
         let text: Arc<str> = String::from_utf8(self.read_exact(length)?)
-            .map_err(|_| RestoreError::Malformed("a text that is none"))?
+            .map_err(|_| RestoreError::Malformed("a string that is not valid UTF-8"))?
             .into();
         if text.len() >= SHARED_TEXT_BYTES_MIN {
             self.texts.push(text.clone());
@@ -276,7 +276,7 @@ impl<'a> Reader<'a> {
         if self.position == self.chunk.len() && (self.source)().is_none() {
             Ok(())
         } else {
-            Err(RestoreError::Malformed("bytes are left over"))
+            Err(RestoreError::Malformed("trailing bytes"))
         }
     }
 }
@@ -312,8 +312,9 @@ fn unpack_view(reader: &mut Reader<'_>, depth: u32) -> Result<ValueView, Restore
     match reader.varint()? {
         0 => Ok(ValueView::default()),
         1 => {
-            let depth =
-                depth.checked_sub(1).ok_or(RestoreError::Malformed("a view deeper than any"))?;
+            let depth = depth
+                .checked_sub(1)
+                .ok_or(RestoreError::Malformed("a view that is nested too deeply"))?;
             let (name, rank) = (reader.text()?, reader.varint_as()?);
             let value = Value::unpack(reader)?;
             let left = unpack_view(reader, depth)?;
@@ -324,7 +325,7 @@ fn unpack_view(reader: &mut Reader<'_>, depth: u32) -> Result<ValueView, Restore
         }
         id => {
             let view = reader.views.get(id as usize - 2).cloned();
-            view.ok_or(RestoreError::Malformed("a view that was not written before"))
+            view.ok_or(RestoreError::Malformed("a reference to an undefined view"))
         }
     }
 }
@@ -352,13 +353,15 @@ impl Pack for Arc<str> {
 impl std::fmt::Display for RestoreError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            RestoreError::Envelope(error) => write!(f, "a chunk of the snapshot {error}"),
+            RestoreError::Envelope(error) => write!(f, "a snapshot chunk {error}"),
             RestoreError::OutOfOrder { expected, found } => {
-                write!(f, "chunk {found} of the snapshot stands where chunk {expected} belongs")
+                write!(f, "expected snapshot chunk {expected}, found chunk {found}")
             }
-            RestoreError::Truncated => f.write_str("the snapshot ends too early"),
-            RestoreError::Malformed(description) => write!(f, "the snapshot holds {description}"),
-            RestoreError::Graph(reason) => write!(f, "a graph in the snapshot: {reason}"),
+            RestoreError::Truncated => f.write_str("the snapshot is truncated"),
+            RestoreError::Malformed(description) => {
+                write!(f, "the snapshot contains {description}")
+            }
+            RestoreError::Graph(reason) => write!(f, "invalid graph in the snapshot: {reason}"),
         }
     }
 }

@@ -210,7 +210,7 @@ impl Pack for StoredContext {
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         StoredContext::decode(&reader.bytes()?)
-            .map_err(|_| RestoreError::Malformed("a run context"))
+            .map_err(|_| RestoreError::Malformed("an invalid run context"))
     }
 }
 
@@ -296,7 +296,7 @@ impl Pack for StagingPhase {
             1 => Ok(StagingPhase::Validating { done: Pack::unpack(reader)? }),
             2 => Ok(StagingPhase::Complete),
             3 => Ok(StagingPhase::Invalid { reason: Pack::unpack(reader)? }),
-            _ => Err(RestoreError::Malformed("an unknown phase of what is staged")),
+            _ => Err(RestoreError::Malformed("an unknown staging phase")),
         }
     }
 }
@@ -406,7 +406,7 @@ impl Pack for StopReason {
         match reader.varint()? {
             0 => Ok(StopReason::TimeLimit),
             1 => Ok(StopReason::Cancelled { reason: Pack::unpack(reader)? }),
-            _ => Err(RestoreError::Malformed("an unknown stop")),
+            _ => Err(RestoreError::Malformed("an unknown stop reason")),
         }
     }
 }
@@ -430,7 +430,7 @@ impl Pack for Readiness {
             1 => Ok(Readiness::Lost),
             2 => Ok(Readiness::Suspended { since: Pack::unpack(reader)? }),
             3 => Ok(Readiness::Removed),
-            _ => Err(RestoreError::Malformed("an unknown readiness")),
+            _ => Err(RestoreError::Malformed("an unknown worker state")),
         }
     }
 }
@@ -518,7 +518,7 @@ impl Pack for AgendaItem {
             7 => AgendaItem::HaltFrames { group: first, frame: second },
             8 => AgendaItem::HaltNodes { frame: first, from: second },
             9 => AgendaItem::StartFinalizers { frame: first, from: second },
-            _ => return Err(RestoreError::Malformed("unknown work")),
+            _ => return Err(RestoreError::Malformed("an unknown agenda item")),
         })
     }
 }

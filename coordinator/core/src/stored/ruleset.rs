@@ -8,7 +8,7 @@ use bincode::{Decode, Encode};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::ruleset::Ruleset;
 
-const UNKNOWN_RULESET: &str = "a rule set that no release wrote";
+const UNKNOWN_RULESET: &str = "an unknown rule set";
 
 /// The level, and the constants that differ from their baseline, by their numbers.
 impl Encode for Ruleset {

@@ -85,7 +85,7 @@ impl State {
         let mut state = State::unpack(&mut reader)?;
         reader.finish()?;
         if !state.has_valid_classes() {
-            return Err(RestoreError::Malformed("a class that was not written"));
+            return Err(RestoreError::Malformed("a reference to an undefined scheduling class"));
         }
         state.rebuild_indexes();
         Ok(state)
@@ -194,7 +194,7 @@ impl Pack for Arc<SharedGraph> {
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let digest = Digest::unpack(reader)?;
         let graph = reader.graphs.get(&digest).cloned();
-        graph.ok_or(RestoreError::Malformed("a run of a graph that was not written"))
+        graph.ok_or(RestoreError::Malformed("a run whose graph is missing"))
     }
 }
 
@@ -217,7 +217,7 @@ fn unpack_graphs(reader: &mut Reader<'_>) -> Result<(), RestoreError> {
         assembler.push(&reader.bytes()?).map_err(graph_error)?;
         let (graph, actual) = assembler.finish().map_err(graph_error)?;
         if actual != digest {
-            return Err(RestoreError::Malformed("a graph under another's name"));
+            return Err(RestoreError::Malformed("a graph that does not match its hash"));
         }
         reader.graphs.insert(digest, Arc::new(SharedGraph::new(graph, digest)));
     }

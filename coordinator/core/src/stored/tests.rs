@@ -289,7 +289,7 @@ fn a_field_of_a_later_version_is_left_out_of_earlier_ones() {
 fn a_snapshot_that_lacks_the_class_of_a_lease_is_refused() {
     let mut state = busy_harness().state;
     state.scheduler.classes.clear();
-    let refused = RestoreError::Malformed("a class that was not written");
+    let refused = RestoreError::Malformed("a reference to an undefined scheduling class");
     assert_eq!(State::restore([snapshot(&mut state)]).err(), Some(refused));
 }
 
@@ -372,5 +372,5 @@ fn an_excessively_deep_view_is_refused() {
         <ValueView as pack::Pack>::unpack(&mut pack::Reader::new(&mut next)).map(|_| ())
     };
     assert_eq!(read(100), Ok(()));
-    assert_eq!(read(100_000), Err(RestoreError::Malformed("a view deeper than any")));
+    assert_eq!(read(100_000), Err(RestoreError::Malformed("a view that is nested too deeply")));
 }

@@ -109,7 +109,7 @@ fn a_conditional_runs_the_branch_that_matches_the_value() {
     );
     let harness = check(&[conditional("nope", &["one", "default"])], &[], "c✗, run ✗");
     let reason = &records(&harness, dagmar_common::ids::RunNo(1))[0].reason;
-    assert_eq!(&**reason, "no parameter `nope` to choose a branch by");
+    assert_eq!(&**reason, "parameter `nope` not found (needed to choose a branch)");
 }
 
 fn loop_steps(max_iterations: u32) -> [Step; 2] {

@@ -49,7 +49,7 @@ fn a_false_condition_skips_its_step() {
     check(&needs("no"), &[], "a✓ b– c–, run ✓");
     let harness = check(&[task("b").when("nope")], &[], "b✗, run ✗");
     let reason = &records(&harness, RunNo(1))[0].reason;
-    assert_eq!(&**reason, "its condition has no value: there is no such parameter");
+    assert_eq!(&**reason, "cannot evaluate condition: there is no such parameter");
 }
 
 #[test]

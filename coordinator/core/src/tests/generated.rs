@@ -62,7 +62,7 @@ fn an_invalid_generated_section_fails_its_step() {
     assert_eq!(harness.status_line(run), "hl s✗");
     let failure = harness.state.node_records(run).and_then(|mut records| records.next());
     let failure = format!("{failure:?}");
-    assert!(failure.contains("its section cannot run: this is no section"), "{failure}");
+    assert!(failure.contains("cannot run section: this is no section"), "{failure}");
 }
 
 /// Another file of the pipeline can have another source.

@@ -89,12 +89,12 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
         reported.collect::<Vec<_>>(),
         [
             "load 1/0 ",
-            "clean 0/1 it failed",
+            "clean 0/1 failed before",
             "each.*.ask 0/3 command",
-            "each.*.keep 2/1 it failed",
-            "tell 0/1 it comes after each",
+            "each.*.keep 2/1 failed before",
+            "tell 0/1 depends on each",
             "other 1/0 ",
-            "more 0/0 it is new",
+            "more 0/0 new step",
         ]
     );
     let mut next = start_run(&plan, &changed);

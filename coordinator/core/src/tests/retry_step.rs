@@ -52,7 +52,7 @@ fn a_retried_item_respects_max_parallel() {
     harness.fail("m.0.s");
     assert_eq!(harness.retry(RUN, "m.0.s"), Ok(()));
     assert_eq!(harness.running_paths(), ["m.1.s"]);
-    assert_refused(&mut harness, "m.0", "the run has no such step, or has not come to it");
+    assert_refused(&mut harness, "m.0", "the step does not exist or has not been reached");
     harness.succeed("m.1.s", &[]);
     assert_eq!(harness.running_paths(), ["m.0.s"], "before the next item");
     harness.run_to_end(&[], &[]);
@@ -177,34 +177,34 @@ fn nested_composites_with_results_cannot_be_retried() {
     assert_refused(
         &mut harness,
         "m.0.t",
-        "a map, branch or section in it has results, which would run again",
+        "a nested map, branch or section has results that would be discarded",
     );
 }
 
 #[test]
 fn a_failure_with_consequences_cannot_be_retried() {
-    let handler_started = "h has begun because it failed";
+    let handler_started = "the failure has already started h";
     let mut harness = setup(&[task("a").on_failure("h"), task("h"), task("o")], 2);
-    assert_refused(&mut harness, "a", "it has not ended");
-    assert_refused(&mut harness, "x", "the run has no such step, or has not come to it");
+    assert_refused(&mut harness, "a", "the step has not ended");
+    assert_refused(&mut harness, "x", "the step does not exist or has not been reached");
     harness.fail("a");
     assert_refused(&mut harness, "a", handler_started);
     harness.succeed("h", &[]);
     assert_refused(&mut harness, "a", handler_started);
-    assert_refused(&mut harness, "h", "it has not failed");
+    assert_refused(&mut harness, "h", "the step has not failed");
 
     let mode = Mode::Loop { max_iterations: 3, break_on: "out".into() };
     let looping = composite("l", mode, &[("", &[task("s").on_failure("t"), stub("t")])]);
     let mut harness = setup(&[looping, task("o")], 2);
     harness.fail("l.0.s");
-    assert_refused(&mut harness, "l.0", "a later iteration has begun");
+    assert_refused(&mut harness, "l.0", "a later iteration has already started");
 
     let with_finalizer = [task("a"), task("clean").when("always()")];
     let mut harness = setup(&with_finalizer, 2);
     harness.fail("a");
-    assert_refused(&mut harness, "a", "the steps that close its section have begun");
+    assert_refused(&mut harness, "a", "the final steps of its section have already started");
     harness.cancel(RUN);
-    assert_refused(&mut harness, "a", "the run is being stopped");
+    assert_refused(&mut harness, "a", "the run is stopping");
 
     let mut harness = setup(&[map("m", "xs", &[task("s")]).with_fail_fast(), task("o")], 1);
     harness.fail("m.0.s");

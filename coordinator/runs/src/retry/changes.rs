@@ -104,7 +104,7 @@ pub(crate) fn find(
         reasons.extend(images.rerun_reason(path, task));
         for file in writers.get(path).into_iter().flatten() {
             if !reasons.iter().any(|reason| reason.ends_with(file)) {
-                reasons.push(format!("file {file}, which it wrote"));
+                reasons.push(format!("output file {file}"));
             }
         }
         reasons.extend(lost_results.get(path).cloned());

@@ -214,7 +214,7 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
     let run_log = backend.with_run(run, |access| {
         if access.summary(run)?.state() != RunState::Paused {
             return Err(not_ended_error(run).with_help(format!(
-                "dagmar retry {run} --step NAME    runs a failed step again now"
+                "dagmar retry {run} --step NAME    retries a failed step now"
             )));
         }
         access.run_log(run)
@@ -230,8 +230,8 @@ fn draft_of_paused(backend: &impl RunBackend, run: &RunId) -> Result<Archive, Er
         {
             let message = format!("{run}/{} is still running", format_step_path(&node.path));
             return Err(Error::new(Code::StillRunning, message)
-                .with_help(format!("dagmar why {run}    shows when it has ended"))
-                .with_help(format!("dagmar cancel {run}    ends it now")));
+                .with_help(format!("dagmar why {run}    shows which steps are still running"))
+                .with_help(format!("dagmar cancel {run}    cancels the run now")));
         }
     }
     Ok(draft)
@@ -252,5 +252,5 @@ fn no_original_code_error(run: &RunId, changed: &[Difference]) -> Error {
     details
         .fold(error, Error::with_detail)
         .with_help(format!("dagmar retry {run}    uses the current files"))
-        .with_help("dagmar run --isolated    records a snapshot of a new run")
+        .with_help("dagmar run --isolated    starts a new run with a code snapshot")
 }

@@ -122,11 +122,13 @@ pub fn check_results_exist(
     let steps = results.iter().map(|(path, _)| path.split('.').next().unwrap_or(path));
     let flags: BTreeSet<_> = steps.map(|step| format!(" --step {}", shell_quote(step))).collect();
     let flags: String = flags.into_iter().collect();
-    let message = format!("{run} has results that are not here: {}", listed.join(", "));
+    let message = format!("results of {run} are missing: {}", listed.join(", "));
     Err(Error::new(Code::FilesMissing, message)
-        .with_detail("it was imported without its files, or a damaged one was removed")
-        .with_help(format!("dagmar export {run}    where it ran; then import that file here"))
-        .with_help(format!("dagmar retry {run}{flags}    creates them again")))
+        .with_detail("the run was imported without its files, or a corrupt file was removed")
+        .with_help(format!(
+            "dagmar export {run}    on the original machine, then import the file here"
+        ))
+        .with_help(format!("dagmar retry {run}{flags}    recreates the results")))
 }
 
 pub(crate) fn missing_blobs(
@@ -157,7 +159,7 @@ pub(crate) fn tasks_with_lost_results(
     let lost = results.iter().filter(|(blob, ..)| missing.contains(blob));
     let lost = lost.map(|(_, path, name)| {
         let name = OutputId::from_key(name).name;
-        (wildcard_path(path), format!("its result {name} is not in the catalog"))
+        (wildcard_path(path), format!("result {name} is missing from the catalog"))
     });
     Ok(lost.collect())
 }
@@ -176,15 +178,18 @@ pub fn lost_results(archive: &Archive, is_lost: &dyn Fn(Digest) -> bool) -> Vec<
 
 pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
     let run = &record.run_id;
-    let select = format!("dagmar retry {run} --step NAME    runs that step and what depends on it");
+    let select =
+        format!("dagmar retry {run} --step NAME    reruns a step and its downstream steps");
     match error {
         RetryError::NoSuchStep { path } => no_such_step(run, &path),
         RetryError::NotIdempotent { path } => {
             let (outermost, _) = path.split_once('.').unwrap_or((&path, ""));
-            let message = format!("{run} would run {path} again, which must not run twice");
+            let message = format!("retrying {run} would rerun {path}, which must not run twice");
             Error::new(Code::NothingToRetry, message)
-                .with_detail("it has `idempotent: false`, and the step around it starts over")
-                .with_help(format!("add --step {} if it may run again", shell_quote(outermost)))
+                .with_detail(
+                    "the step has `idempotent: false`, and its enclosing step would restart",
+                )
+                .with_help(format!("add --step {} to rerun it anyway", shell_quote(outermost)))
                 .with_help("add --keep-successful to ignore changed inputs of successful steps")
         }
         RetryError::NothingToRun if record.status == RunStatus::Succeeded => {
@@ -196,7 +201,8 @@ pub(super) fn retry_error(record: &RunRecord, error: RetryError) -> Error {
         RetryError::NothingToRun => {
             Error::new(Code::NothingToRetry, format!("no step of {run} would run again"))
                 .with_detail(
-                    "a step led to `fail` without a failure, or may have run and is not idempotent",
+                    "either the run reached `fail` without a failed step, or a non-idempotent \
+                     step may have run",
                 )
                 .with_help(select)
         }

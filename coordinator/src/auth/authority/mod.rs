@@ -83,9 +83,9 @@ impl CertificateAuthority {
         };
         let (pem, key_pem) = (read(&certificate)?, read(&key)?);
         let damaged = || {
-            Error::new(Code::Damaged, "the authority of this cluster cannot be read")
+            Error::new(Code::Damaged, "cannot read the cluster's certificate authority")
                 .at(certificate.display().to_string())
-                .with_help("restore authority.pem and authority.key from a copy")
+                .with_help("restore authority.pem and authority.key from a backup")
         };
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| damaged())?;
         let member = CertificateClaims::from_der(&der)
@@ -155,8 +155,8 @@ impl CertificateAuthority {
         let request = verify_signing_request(request)?;
         let member = MemberName { cluster: self.cluster.clone(), role, name: name.to_owned() };
         if MemberName::parse(&member.to_string()).is_none() {
-            return Err(Error::new(Code::Usage, format!("{name:?} cannot be a member's name"))
-                .with_help("letters, digits, `-`, `_`, `.` and `@`"));
+            return Err(Error::new(Code::Usage, format!("invalid member name {name:?}"))
+                .with_help("use only letters, digits, `-`, `_`, `.` and `@`"));
         }
         let not_before = backdated(now)
             .max(revoked_until.map_or(WallTime(0), |revoked_until| revoked_until.plus(SECOND)));
@@ -188,10 +188,10 @@ const REVOCATION_WAIT_MAX: Span = Span::from_secs(2);
 fn wait_past_revocation(revoked_at: WallTime, now: WallTime) -> Result<(), Error> {
     let wait = revoked_at.plus(SECOND).since(now);
     if wait > REVOCATION_WAIT_MAX {
-        let message = format!("a member of this name was removed at {}", revoked_at.rfc3339());
+        let message = format!("a member with this name was removed at {}", revoked_at.rfc3339());
         return Err(Error::new(Code::Forbidden, message)
-            .with_detail(format!("the coordinator's clock says {}", now.rfc3339()))
-            .with_help("another name, or the same again after that time"));
+            .with_detail(format!("the coordinator's current time is {}", now.rfc3339()))
+            .with_help("choose another name, or try again after that time"));
     }
     std::thread::sleep(wait.as_std());
     Ok(())
@@ -250,7 +250,7 @@ fn certificate_params(
 /// with a hash that is not the default for that key type.
 fn verify_signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
     let invalid = |error: rcgen::Error| {
-        Error::new(Code::Usage, format!("the request for a certificate is not valid: {error}"))
+        Error::new(Code::Usage, format!("invalid certificate signing request: {error}"))
     };
     CertificateSigningRequestParams::from_der(&der.into()).map_err(invalid)?;
     let (_, request) = X509CertificationRequest::from_der(der)
@@ -260,7 +260,7 @@ fn verify_signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
 }
 
 fn signing_error(error: rcgen::Error) -> Error {
-    Error::new(Code::Internal, format!("the certificate cannot be signed: {error}"))
+    Error::new(Code::Internal, format!("cannot sign the certificate: {error}"))
 }
 
 #[cfg(test)]

@@ -13,16 +13,16 @@ const WORKER_ID_DIGITS: usize = 32;
 /// Rejects an invalid or reserved name for a user or an API client.
 pub fn check_client_name(name: &str) -> Result<(), Error> {
     let reason = if !is_name(name) {
-        "a name has up to 64 letters, digits, `-`, `_`, `.` and `@`"
+        "a name consists of up to 64 letters, digits, `-`, `_`, `.` and `@`"
     } else if is_coordinator_name(name) {
-        "it is reserved for the coordinators"
+        "this name is reserved for coordinators"
     } else if name.len() == WORKER_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         "names of 32 hexadecimal digits are reserved for workers"
     } else {
         return Ok(());
     };
-    let message = format!("\"{}\" cannot be the name of a person or a program", sanitize(name));
-    Err(Error::new(Code::Usage, message).with_detail(reason).with_help("another name"))
+    let message = format!("invalid user or client name \"{}\"", sanitize(name));
+    Err(Error::new(Code::Usage, message).with_detail(reason).with_help("choose another name"))
 }
 
 pub fn is_coordinator_name(name: &str) -> bool {

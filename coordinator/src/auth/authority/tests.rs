@@ -112,7 +112,7 @@ fn a_token_admits_one_member() {
     assert_eq!(join(&authority, &join_token, &first, NOW), Ok(joined));
     for authority in [&authority, &CertificateAuthority::open(dir.path()).unwrap()] {
         let error = join(authority, &join_token, &request(), NOW).unwrap_err();
-        assert!(error.contains("used before"), "{error}");
+        assert!(error.contains("already been used"), "{error}");
     }
 }
 
@@ -171,6 +171,6 @@ fn expired_forged_and_foreign_tokens_are_refused() {
     let escalated = join_token.replace("viewer", "admin");
     let foreign = token(&CertificateAuthority::open(other_dir.path()).unwrap(), Role::Viewer, 1);
     for invalid in [&*escalated, &*foreign, &join_token[..join_token.len() - 1], "", "dagmar1"] {
-        assert!(refusal(invalid, NOW).contains("not one of this cluster"), "{invalid}");
+        assert!(refusal(invalid, NOW).contains("not valid for this cluster"), "{invalid}");
     }
 }

@@ -123,10 +123,10 @@ impl TokenIssuer {
         let (token, name) = (attempt.token, attempt.name);
         let refused = |message: &str| {
             Error::new(Code::Forbidden, message).with_help(
-                "dagmar token create ROLE    on the coordinator's machine, for a new one",
+                "dagmar token create ROLE    on the coordinator's machine creates a new token",
             )
         };
-        let unknown = || refused("the token is not one of this cluster");
+        let unknown = || refused("the token is not valid for this cluster");
         let claims = self.verify(token).ok_or_else(unknown)?;
         let parts: Vec<&str> = claims.split('.').collect();
         let [JOIN_TOKEN_PREFIX, _, role, expires_at, uses, nonce] = parts[..] else {
@@ -138,7 +138,7 @@ impl TokenIssuer {
         );
         if expires_at < now {
             return Err(refused(&format!("the token expired at {}", expires_at.rfc3339()))
-                .with_detail(format!("the coordinator's clock says {}", now.rfc3339())));
+                .with_detail(format!("the coordinator's current time is {}", now.rfc3339())));
         }
         let (name, key) = match role {
             // Workers are named by their keys, so that a repeated request gets the same name.
@@ -158,7 +158,7 @@ impl TokenIssuer {
             return Ok(admitted);
         }
         if holders.len() >= uses.parse().unwrap_or(1) {
-            return Err(refused("the token was used before, and lets nobody else in"));
+            return Err(refused("the token has already been used"));
         }
         // Durable before the certificate exists.
         self.append_use(&format!("{nonce} {key}\n"))?;

@@ -271,10 +271,10 @@ async fn an_api_token_works_from_other_machines() {
     let escalated = viewer.replace("viewer", "admin");
     for (path, token, expected) in [
         (submit, &viewer, "my.grafana has the role viewer"),
-        (list, &escalated, "a token that is not for programs"),
+        (list, &escalated, "not a valid API token"),
         (list, &token(Role::Viewer, "bob", tomorrow), "you were removed"),
-        (list, &token(Role::Viewer, "anna", WallTime(now.0 - 1)), "your access ended at"),
-        (roles::RENEW, &viewer, "a token that is not for programs"),
+        (list, &token(Role::Viewer, "anna", WallTime(now.0 - 1)), "your credentials expired at"),
+        (roles::RENEW, &viewer, "not a valid API token"),
     ] {
         let error = call(path, None, Some(token)).await.unwrap();
         assert!(error.message.contains(expected), "{error}");
@@ -287,8 +287,8 @@ async fn a_certificate_is_valid_only_until_expiry_and_in_its_cluster() {
     let now = clock::wall();
     let yesterday = WallTime(now.0 - 2 * DAY.0 as i64);
     for (certificate, expected) in [
-        (claims(Role::Admin, "c", yesterday), "your access ended at"),
-        (claims(Role::Admin, "d", now), "names no member of this cluster"),
+        (claims(Role::Admin, "c", yesterday), "your credentials expired at"),
+        (claims(Role::Admin, "d", now), "does not identify a member of this cluster"),
         (for_revoked_member(claims(Role::Admin, "c", now)), "you were removed from this cluster"),
     ] {
         let error = call(list, Some(certificate), None).await.unwrap();

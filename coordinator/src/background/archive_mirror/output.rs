@@ -105,7 +105,7 @@ impl SharedOutput {
                     continue;
                 }
                 let is_complete = isolated(|| self.upload(&run)).unwrap_or_else(|error| {
-                    tracing::warn!(%run, "output cannot be stored: {error}; tries again");
+                    tracing::warn!(%run, "cannot upload step logs, will retry: {error}");
                     false
                 });
                 if !is_complete {
@@ -268,14 +268,14 @@ impl RunOutputReader {
             .last()
             .is_none_or(|(last, range)| last != fences.end() || range.end != bytes.len())
         {
-            return Err(self.damaged(fences, &"is cut short"));
+            return Err(self.damaged(fences, &"is truncated"));
         }
         cache.push_back(Arc::new(Pack { fences: fences.clone(), bytes, chunks }));
         Ok(cache.back().cloned())
     }
 
     fn damaged(&self, pack: &FenceRange, reason: &dyn std::fmt::Display) -> Error {
-        Error::new(Code::Damaged, "the output of this step cannot be read")
+        Error::new(Code::Damaged, "cannot read the log of this step")
             .at(self.shared.store.url().to_owned())
             .with_detail(format!("{} {reason}", pack_key(&self.run, pack)))
     }

@@ -62,14 +62,17 @@ impl DeliveryQueues {
             let work = move || queues.serve(&queue_name, &deliveries);
             if let Err(error) = std::thread::Builder::new().name("delivery".to_owned()).spawn(work)
             {
-                tracing::warn!(run, %error, "not delivered: a thread cannot be started");
+                tracing::warn!(run, %error, "not delivered: cannot start a thread");
                 return;
             }
             by_name.insert(name.clone(), Queue { sender, pending: 0 });
         }
         let Some(queue) = by_name.get_mut(&name).filter(|queue| queue.pending < QUEUE_CAPACITY)
         else {
-            tracing::warn!(run, "not delivered: {QUEUE_CAPACITY} others wait for its destination");
+            tracing::warn!(
+                run,
+                "not delivered: the queue for this destination is full ({QUEUE_CAPACITY} entries)"
+            );
             return;
         };
         queue.pending += 1;

@@ -48,9 +48,9 @@ impl ClusterBlobs {
         if self.sizes(&maybe_removed)?.len() == maybe_removed.len() {
             return Ok(guard);
         }
-        Err(Error::new(Code::FilesMissing, "files of this project have just been removed")
+        Err(Error::new(Code::FilesMissing, "files of this project were deleted during the upload")
             .with_detail("a removed run had the same files")
-            .with_help("the same again    sends the files again"))
+            .with_help("submit again to upload the files again"))
     }
 
     /// Blocks runs from starting, and returns how many have started so far. Call it outside the

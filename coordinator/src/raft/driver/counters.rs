@@ -22,8 +22,11 @@ struct StatusCounters {
 
 impl Default for EndCounters {
     fn default() -> Self {
-        metrics::describe_counter!(STEPS_METRIC, "Steps that have ended, items of maps one by one");
-        metrics::describe_counter!(RUNS_METRIC, "Runs that have ended");
+        metrics::describe_counter!(
+            STEPS_METRIC,
+            "Number of steps that have ended, counting each map item separately"
+        );
+        metrics::describe_counter!(RUNS_METRIC, "Number of runs that have ended");
         let counters = |state: &'static str| StatusCounters {
             steps: counter!(STEPS_METRIC, "state" => state),
             runs: counter!(RUNS_METRIC, "state" => state),

@@ -38,9 +38,9 @@ pub type DriverMember = Member<Sender<Reply>, StateRead>;
 pub enum DriverError {
     #[error("{0}")]
     Disk(String),
-    #[error("the worker in this process cannot go on: {0}")]
+    #[error("the embedded worker failed: {0}")]
     Transport(std::io::Error),
-    #[error("a thread cannot be started: {0}")]
+    #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
     #[error("{0}")]
     Halted(HaltReason),
@@ -197,7 +197,7 @@ impl<L: WorkerTransport> Driver<L> {
                 member.on_snapshot_saved(meta, bytes);
             }
             DriverInput::Stop => {
-                tracing::debug!("the driver is asked to stop");
+                tracing::debug!("stopping the driver");
                 self.is_stopping = true;
             }
             DriverInput::DiskFailed(reason) => return Err(DriverError::Disk(reason)),
@@ -216,12 +216,12 @@ impl<L: WorkerTransport> Driver<L> {
             &mut self.parts;
         match output {
             MemberOutput::Persist(persist) => {
-                tracing::debug!(token = ?persist.token, "a write goes to the disk");
+                tracing::debug!(token = ?persist.token, "writing to the log");
                 disk.persist(persist);
             }
             MemberOutput::Applied(entry) => {
                 let effects = member.effects().len();
-                tracing::debug!(index = %entry.position.index, effects, "an entry is applied");
+                tracing::debug!(index = %entry.position.index, effects, "applied entry");
                 for effect in member.effects() {
                     if let Effect::Event(event) = effect {
                         self.watchers.publish(event);
@@ -232,27 +232,27 @@ impl<L: WorkerTransport> Driver<L> {
             MemberOutput::Reply { ticket, reply } => reply_to(&ticket, reply),
             MemberOutput::ReadReady(read) => read(member.state(), &|| member.running_trials()),
             MemberOutput::LocalWorkerReady { stream, session } => {
-                tracing::debug!(stream = stream.0, session = session.0, "its worker is ready");
+                tracing::debug!(stream = stream.0, session = session.0, "embedded worker is ready");
                 transport.on_local_worker_ready(stream, session);
             }
             MemberOutput::ToWorker { stream, message } => {
                 let (sequence, kind) = (message.sequence, message.message.name());
-                tracing::debug!(stream = stream.0, sequence, kind, "to a worker");
+                tracing::debug!(stream = stream.0, sequence, kind, "sending to worker");
                 transport.send(stream, message);
             }
             MemberOutput::CloseWorker { stream, reason } => {
-                tracing::info!(stream = stream.0, ?reason, "a worker's stream is closed");
+                tracing::info!(stream = stream.0, ?reason, "worker stream closed");
                 transport.close(stream);
             }
             MemberOutput::PollWorkers => {
                 transport.exchange(&mut self.worker_events).map_err(DriverError::Transport)?;
                 for (stream, event) in self.worker_events.drain(..) {
-                    tracing::debug!(stream = stream.0, kind = event.name(), "from a worker");
+                    tracing::debug!(stream = stream.0, kind = event.name(), "received from worker");
                     member.on_stream_event(stream, event);
                 }
             }
             MemberOutput::SnapshotDue(meta) => {
-                tracing::debug!(index = %meta.index, "a snapshot begins");
+                tracing::debug!(index = %meta.index, "starting snapshot");
                 snapshots.start(member.freeze(), meta);
             }
             MemberOutput::TruncateBefore(index) => disk.truncate_before(index),
@@ -266,14 +266,14 @@ impl<L: WorkerTransport> Driver<L> {
                 evaluator.enqueue(request).map_err(DriverError::Thread)?;
             }
             MemberOutput::RoleChanged(role_state) => {
-                tracing::debug!(?role_state, "the role has changed");
+                tracing::debug!(?role_state, "role changed");
                 if role_state.role != RaftRole::Leader {
                     transport.close_all();
                 }
             }
             MemberOutput::ToPeer(message) => self.send(message),
             MemberOutput::Installed(meta) => {
-                tracing::info!(index = %meta.index, "the state is that of the leader's snapshot");
+                tracing::info!(index = %meta.index, "installed the leader's snapshot");
                 self.watchers.reset_all();
             }
             MemberOutput::Refused(reason) => tracing::warn!("{reason}"),

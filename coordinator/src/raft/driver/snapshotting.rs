@@ -30,9 +30,7 @@ impl SnapshotWriter {
         let work = move || {
             let input = match write(frozen, meta, store) {
                 Ok(saved) => DriverInput::SnapshotSaved(saved),
-                Err(error) => {
-                    DriverInput::DiskFailed(format!("no snapshot could be written: {error}"))
-                }
+                Err(error) => DriverInput::DiskFailed(format!("cannot write a snapshot: {error}")),
             };
             // A driver that stopped meanwhile finds the snapshot at its next start.
             let _ = driver.send(input);
@@ -40,7 +38,7 @@ impl SnapshotWriter {
         if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work) {
             // The store was dropped with the closure, so this process takes no more snapshots and
             // its log grows until the next start.
-            tracing::error!("no thread for a snapshot: {error}");
+            tracing::error!("cannot start the snapshot thread: {error}");
         }
     }
 
@@ -88,7 +86,7 @@ impl Iterator for Chunks {
             }
             Ok(None) => None,
             // A partial snapshot must never be mistaken for a complete one.
-            Err(_) => panic!("a snapshot could not be packed to its end"),
+            Err(_) => panic!("cannot serialise the snapshot"),
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::raft::store::LogOwner;
 /// new member, because the old one may have voted.
 const IDENTITY_FILE: &str = "identity";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const NOT_LISTED: &str = "no address in --members leads to this coordinator";
+const NOT_LISTED: &str = "--members does not include this coordinator's address";
 /// Waiting is logged only after this delay, since hosts that start together wait briefly.
 const LOG_DELAY: Duration = Duration::from_secs(2);
 
@@ -88,17 +88,17 @@ impl JoiningMember {
             let reason = match self.protect_backups(step) {
                 BootstrapStep::Bootstrap(voters) => {
                     let cluster = ClusterId(random_u128()?);
-                    tracing::info!(members = voters.len(), "founds a cluster");
+                    tracing::info!(members = voters.len(), "bootstrapping a new cluster");
                     return Ok(Some(create_log(cluster, RecoveredLog::bootstrap(&voters))));
                 }
                 BootstrapStep::Join(cluster) => {
-                    tracing::info!("joins the cluster of the others");
+                    tracing::info!("joining the existing cluster");
                     return Ok(Some(create_log(cluster, RecoveredLog::joining())));
                 }
                 BootstrapStep::RequestAdmission(address) => {
                     match self.network.request_admission(&address, local_id) {
-                        Ok(()) => format!("waits until the cluster of {address} has let it in"),
-                        Err(error) => format!("is not let in by {address}: {error}"),
+                        Ok(()) => format!("waiting to be admitted to the cluster of {address}"),
+                        Err(error) => format!("not admitted by {address}: {error}"),
                     }
                 }
                 BootstrapStep::Wait(reason) => reason,
@@ -121,12 +121,12 @@ impl JoiningMember {
         match self.network.runtime().block_on(backup::newest(store)) {
             Ok(None) => step,
             Ok(Some((_, created_at))) => BootstrapStep::Wait(format!(
-                "{url} has a backup of another cluster, made at {created_at}; type `coordinator restore \
-                 {url} --data DIR` on one host, or give this cluster another --store",
+                "{url} contains a backup of another cluster, taken at {created_at}; run \
+                 `coordinator restore {url} --data DIR` on one host, or use another --store",
                 url = store.url(),
                 created_at = created_at.rfc3339(),
             )),
-            Err(error) => BootstrapStep::Wait(format!("cannot look for backups: {error}")),
+            Err(error) => BootstrapStep::Wait(format!("cannot check for backups: {error}")),
         }
     }
 }
@@ -162,7 +162,7 @@ fn next_step(
     }
     // A member that has just joined knows nobody yet.
     if let Some((address, ..)) = clustered.clone().next() {
-        return BootstrapStep::Wait(format!("waits for the cluster that {address} joins"));
+        return BootstrapStep::Wait(format!("waiting for {address} to finish joining its cluster"));
     }
     let response =
         |address| handshakes.iter().find(|(source, _)| source == address).map(|(_, reply)| reply);
@@ -171,16 +171,16 @@ fn next_step(
         match response(address) {
             Some(Ok(handshake)) => replicas.push((handshake.instance_id, handshake.replica)),
             Some(Err(reason)) => {
-                return BootstrapStep::Wait(format!("waits for {address}: {reason}"));
+                return BootstrapStep::Wait(format!("waiting for {address}: {reason}"));
             }
-            None => return BootstrapStep::Wait(format!("waits for {address}")),
+            None => return BootstrapStep::Wait(format!("waiting for {address}")),
         }
     }
     let local_position = replicas.iter().position(|(process, _)| *process == local.instance_id);
     let (first, voters) = (&addresses[0], replicas.iter().map(|(_, replica)| *replica));
     match local_position {
         Some(0) => BootstrapStep::Bootstrap(voters.collect()),
-        Some(_) => BootstrapStep::Wait(format!("waits for {first}, which founds the cluster")),
+        Some(_) => BootstrapStep::Wait(format!("waiting for {first} to bootstrap the cluster")),
         None => BootstrapStep::Wait(NOT_LISTED.to_owned()),
     }
 }
@@ -223,9 +223,9 @@ mod tests {
         let empty = |number| Some(handshake(number, None, &[]));
         let voters = [empty(1), empty(2), empty(3)];
         check(1, &voters, BootstrapStep::Bootstrap([1, 2, 3].map(ReplicaId).to_vec()));
-        let message = "waits for c1:7420, which founds the cluster";
+        let message = "waiting for c1:7420 to bootstrap the cluster";
         check(2, &voters, BootstrapStep::Wait(message.to_owned()));
-        let message = "waits for c3:7420: nobody answers";
+        let message = "waiting for c3:7420: nobody answers";
         check(1, &[empty(1), empty(2), None], BootstrapStep::Wait(message.to_owned()));
         check(4, &voters, BootstrapStep::Wait(NOT_LISTED.to_owned()));
     }
@@ -244,7 +244,7 @@ mod tests {
             BootstrapStep::RequestAdmission(address("c3")),
         );
         check(4, &[None, joining.clone(), member], BootstrapStep::Wait(NOT_LISTED.to_owned()));
-        let message = "waits for the cluster that c2:7420 joins";
+        let message = "waiting for c2:7420 to finish joining its cluster";
         for third in [None, Some(handshake(3, None, &[]))] {
             check(
                 4,

@@ -37,8 +37,8 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         if !log_dir.exists() {
             // A driver that has stopped needs no report.
             let _ = driver.send(DriverInput::DiskFailed(format!(
-                "{} was deleted while the coordinator ran; start the coordinator again, and it \
-                 joins the others with an empty log",
+                "{} was deleted while the coordinator was running; restart the coordinator to \
+                 rejoin the cluster with an empty log",
                 log_dir.display()
             )));
             return;
@@ -49,8 +49,8 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         }
         if roster.is_removed() && !was_removed {
             tracing::warn!(
-                "the other coordinators have removed this one; stop it, or start it with an empty \
-                 --data to join again"
+                "this coordinator was removed from the cluster; stop it, or restart it with an \
+                 empty --data to rejoin"
             );
         }
         was_removed = roster.is_removed();
@@ -60,7 +60,7 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         let members = roster.members();
         if let Some((next, reason)) = better_leader(&members) {
             let to = next.address.as_ref().map(tracing::field::display);
-            tracing::warn!(to, "hands the leadership over, since {reason}");
+            tracing::warn!(to, "transferring leadership: {reason}");
             // A stopped driver has no leadership to transfer.
             let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
             continue;
@@ -73,7 +73,7 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
                 .find(|member| !member.is_leader && member.is_voter && member.is_reachable);
             if let Some(next) = next {
                 tracing::info!(
-                    "all coordinators have this version; the next leader uses its rules"
+                    "all coordinators are upgraded; the next leader will use the new rules"
                 );
                 let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
                 continue;
@@ -82,8 +82,10 @@ pub async fn maintain_membership(roster: Arc<Roster>, driver: DriverHandle, log_
         // Whatever remains is retried in the next iteration.
         for change in pending_changes(&members) {
             match Peers::change_membership(&driver, change).await {
-                Some(Ok(())) => tracing::info!(?change, "the membership changes"),
-                Some(Err(refused)) => tracing::debug!(?change, %refused, "not yet"),
+                Some(Ok(())) => tracing::info!(?change, "changing membership"),
+                Some(Err(refused)) => {
+                    tracing::debug!(?change, %refused, "membership change deferred")
+                }
                 None => return,
             }
         }
@@ -115,8 +117,8 @@ fn report_divergence(comparison: StateComparison, driver: &DriverHandle) {
     match comparison {
         StateComparison::Equal => {}
         StateComparison::Undecided(index) => tracing::error!(
-            "the states of two coordinators differ at or before entry {index}; a third one decides \
-             which of them stops"
+            "the states of two coordinators diverged at or before entry {index}; a third \
+             coordinator is needed to decide which one stops"
         ),
         StateComparison::LocalDiverged(index) => {
             // A driver that has stopped needs no report.
@@ -144,7 +146,7 @@ fn better_leader(members: &[MemberStatus]) -> Option<(&MemberStatus, &str)> {
 }
 
 fn impairment(member: &MemberStatus) -> Option<&str> {
-    let is_full = member.report.is_disk_low.then_some("its disk is nearly full");
+    let is_full = member.report.is_disk_low.then_some("the disk is nearly full");
     is_full.or(member.report.store_error.as_deref())
 }
 
@@ -158,7 +160,7 @@ pub async fn monitor_store(store: SharedStore, roster: Arc<Roster>) {
         };
         match (&failure, roster.store_error()) {
             (Some(error), None) => tracing::error!("{}", error.report()),
-            (None, Some(_)) => tracing::info!("can use the store again"),
+            (None, Some(_)) => tracing::info!("the store is available again"),
             _ => {}
         }
         roster.set_store_error(failure.map(|error| error.message));

@@ -134,7 +134,7 @@ impl Peers {
             self.network.runtime().spawn(async move {
                 let sent = transfer.send().await;
                 if let Err(error) = &sent {
-                    tracing::warn!(member = to.0, %error, "a snapshot was not sent");
+                    tracing::warn!(member = to.0, %error, "cannot send snapshot");
                 }
                 // A driver that has stopped needs no report.
                 let _ = driver.send(DriverInput::Peer(PeerInput::SnapshotSent(to, sent.is_ok())));
@@ -208,7 +208,7 @@ impl PeerStream {
         tokio::select! {
             result = call => {
                 let reason = result.err().map(|status| status.message().to_owned());
-                tracing::debug!(member = self.to.0, ?reason, "the stream to a member ended");
+                tracing::debug!(member = self.to.0, ?reason, "peer stream closed");
             }
             () = feed => {}
         }

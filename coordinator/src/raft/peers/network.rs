@@ -61,7 +61,7 @@ impl PeerNetwork {
         let call = service.handshake(v1::HandshakeRequest::default());
         match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
             Ok(response) => response.map(|_| channel).map_err(|status| from_status(&status)),
-            Err(_) => Err(Error::new(Code::Unreachable, "it does not answer")),
+            Err(_) => Err(Error::new(Code::Unreachable, "no response")),
         }
     }
 
@@ -84,7 +84,8 @@ impl PeerNetwork {
         connection::peer_channel(address, move || {
             let identity = authority.server_identity(clock::wall())?;
             let claims = identity.chain.first().and_then(|leaf| CertificateClaims::from_der(leaf));
-            let unreadable = || Error::new(Code::Internal, "our own certificate is not readable");
+            let unreadable =
+                || Error::new(Code::Internal, "cannot read this coordinator's certificate");
             let claims = claims.ok_or_else(unreadable)?;
             Ok(MemberCertificate {
                 addresses: None,
@@ -104,8 +105,8 @@ impl PeerNetwork {
             Ok(response) => response.map(|_| ()).map_err(|status| from_status(&status)),
             Err(_) => Err(Error::new(
                 Code::Unreachable,
-                "no leader answers there; start most of the old coordinators, or, if these are \
-                 gone for good, type `coordinator recover` on one that is left",
+                "no leader is responding; start a majority of the existing coordinators or, if \
+                 they are permanently lost, run `coordinator recover` on a surviving one",
             )),
         }
     }
@@ -139,7 +140,7 @@ impl PeerNetwork {
     ) -> Result<PeerHandshake, Error> {
         let mut service = PeerServiceClient::new(self.pooled_channel(peer, 0)?);
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, service.handshake(request)).await;
-        let timeout_error = || Error::new(Code::Unreachable, format!("{peer} does not answer"));
+        let timeout_error = || Error::new(Code::Unreachable, format!("{peer} is not responding"));
         let response =
             response.map_err(|_| timeout_error())?.map_err(|status| from_status(&status))?;
         let response = response.into_inner();
@@ -148,7 +149,7 @@ impl PeerNetwork {
                 .with_help("start all coordinators with this build and empty data directories"));
         }
         decode_handshake(response)
-            .ok_or_else(|| Error::new(Code::Newer, format!("the answer of {peer} cannot be read")))
+            .ok_or_else(|| Error::new(Code::Newer, format!("invalid response from {peer}")))
     }
 }
 
@@ -182,8 +183,8 @@ fn decode_handshake(handshake: v1::HandshakeResponse) -> Option<PeerHandshake> {
 fn failure_message(error: &Error) -> String {
     match error.code {
         Code::Forbidden => format!(
-            "{}; all coordinators of a cluster have the same authority: copy authority.pem and \
-             authority.key from there into --data, and start this one again",
+            "{}; all coordinators must share one certificate authority: copy authority.pem and \
+             authority.key from that coordinator into --data and restart",
             error.message
         ),
         _ => error.message.clone(),

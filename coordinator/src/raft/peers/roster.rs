@@ -77,7 +77,7 @@ struct RosterState {
 impl RosterState {
     fn add_address(&mut self, replica: ReplicaId, address: &Address) {
         self.addresses.entry(replica).or_insert_with(|| address.clone());
-        let pending = || Err("not asked yet".to_owned());
+        let pending = || Err("not contacted yet".to_owned());
         self.handshakes.entry(address.clone()).or_insert_with(pending);
     }
 }
@@ -120,7 +120,7 @@ impl Roster {
         level: u32,
         addresses: Vec<Address>,
     ) -> Roster {
-        let pending = |address| (address, Err("not asked yet".to_owned()));
+        let pending = |address| (address, Err("not contacted yet".to_owned()));
         let handshakes = addresses.into_iter().map(pending).collect();
         let state = Mutex::new(RosterState { handshakes, ..RosterState::default() });
         Roster {

@@ -42,7 +42,7 @@ impl SnapshotTransfer {
     /// Returns when the snapshot is durable at its receiver.
     pub async fn send(self) -> Result<(), Error> {
         let address = self.roster.address(ReplicaId(self.header.to));
-        let unknown = || Error::new(Code::Unreachable, "its address is not known yet");
+        let unknown = || Error::new(Code::Unreachable, "the receiver's address is not known yet");
         let channel = self.network.dedicated_channel(&address.ok_or_else(unknown)?)?;
         let (requests, stream) = mpsc::channel(CHUNKS_AHEAD_MAX);
         let first = v1::InstallSnapshotRequest {
@@ -57,13 +57,14 @@ impl SnapshotTransfer {
         let mut responses = responses.map_err(|status| from_status(&status))?.into_inner();
         let mut next = async || match responses.message().await {
             Ok(Some(response)) => Ok(response),
-            Ok(None) => Err(Error::new(Code::Unreachable, "its receiver has gone")),
+            Ok(None) => Err(Error::new(Code::Unreachable, "the receiver disconnected")),
             Err(status) => Err(from_status(&status)),
         };
         let received = next().await?.received_chunk_count;
         let read = tokio::task::spawn_blocking(move || self.send_chunks(received, &requests));
-        let read_error =
-            |reason: String| Error::new(Code::Storage, "it cannot be read").with_detail(reason);
+        let read_error = |reason: String| {
+            Error::new(Code::Storage, "cannot read the snapshot").with_detail(reason)
+        };
         let stored = next().await;
         read.await.map_err(|error| read_error(error.to_string()))?.map_err(read_error)?;
         stored.map(|_| ())
@@ -79,7 +80,7 @@ impl SnapshotTransfer {
         let send = |chunk: &[u8], is_last| {
             let request =
                 v1::InstallSnapshotRequest { chunk: chunk.to_vec(), is_last, ..<_>::default() };
-            requests.blocking_send(request).map_err(|_| "the receiver has gone".to_owned())
+            requests.blocking_send(request).map_err(|_| "the receiver disconnected".to_owned())
         };
         let mut to_skip = received;
         let mut visit = |chunk: &[u8]| match to_skip {
@@ -118,7 +119,7 @@ pub fn receive(
     runtime: &Handle,
     responses: &ResponseSender,
 ) -> Result<ReceivedSnapshot, Error> {
-    let unreadable = || Error::new(Code::Usage, "the message announces no snapshot");
+    let unreadable = || Error::new(Code::Usage, "the message does not describe a snapshot");
     let header = first.header.as_ref().ok_or_else(unreadable)?;
     let (from, cluster) = (ReplicaId(header.from), cluster_of(header).ok_or_else(unreadable)?);
     let meta = announced_snapshot(&first.raft_message).ok_or_else(unreadable)?;
@@ -141,7 +142,7 @@ pub fn receive(
         }
     });
     let unusable = |reason: String| {
-        Error::new(Code::Storage, "the snapshot of the leader cannot be kept").with_detail(reason)
+        Error::new(Code::Storage, "cannot store the leader's snapshot").with_detail(reason)
     };
     let snapshots = LocalSnapshots::new(log_dir, cluster);
     let partial = snapshots.begin(&meta, true).map_err(|error| unusable(error.to_string()))?;

@@ -8,29 +8,29 @@ use thiserror::Error;
 
 #[derive(Debug, Error)]
 pub enum StoreError {
-    #[error("{}: another process{} has this log open; end it, or wait for it", .path.display(),
+    #[error("{}: another process{} has this log open; stop it, or wait", .path.display(),
         .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
     Locked { path: PathBuf, pid: Option<u32> },
-    #[error("{}: no log here; name the directory of one, or begin a new one", .path.display())]
+    #[error("{}: no log found; choose another directory, or create a log", .path.display())]
     NoLog { path: PathBuf },
-    #[error("{}: a log is here already; name another directory", .path.display())]
+    #[error("{}: a log already exists; choose another directory", .path.display())]
     Exists { path: PathBuf },
     #[error("{}: {reason}; {}", .path.display(), RESTORE_HELP)]
     Corrupt { reason: String, path: PathBuf },
-    #[error("{}: {reason}; start the program that wrote it, or a newer one", .path.display())]
+    #[error("{}: {reason}; use the version that wrote it, or a newer one", .path.display())]
     Newer { reason: String, path: PathBuf },
     #[error("{}: cannot {action}: {source}", .path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
-    #[error("the store refuses to go on after its first error ({first}); start the process anew")]
+    #[error("the log store is unusable after an earlier error ({first}); restart the process")]
     Poisoned { first: String },
-    #[error("entries up to {asked} cannot go: snapshots hold only up to {held}; take one first")]
+    #[error("cannot compact the log up to entry {asked}: the latest snapshot ends at {held}")]
     NotSnapshotted { asked: u64, held: u64 },
 }
 
 /// The advice for a damaged log. A partial repair is unsafe: the replica would forget what it has
 /// acknowledged.
-const RESTORE_HELP: &str = "keep a copy of the directory; then restore it from a backup, or, where \
-    other replicas are alive, remove this one and add a new one with an empty directory";
+const RESTORE_HELP: &str = "keep a copy of the directory, then restore from a backup or, if \
+    other replicas are running, replace this one with a new replica that has an empty directory";
 
 impl StoreError {
     pub(super) fn corrupt(path: &Path, reason: impl Into<String>) -> Self {

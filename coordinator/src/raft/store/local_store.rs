@@ -195,8 +195,8 @@ fn check_no_rollback(
     }
     if state.sequence < highest.sequence {
         let message = format!(
-            "the log went back: write {} (up to entry {}) was durable, and it ends with write {} \
-             (entry {})",
+            "the log was rolled back: write {} (up to entry {}) was durable, but the log ends \
+             with write {} (entry {})",
             highest.sequence, highest.last, state.sequence, state.last
         );
         return Err(StoreError::corrupt(directory, message));

@@ -265,7 +265,7 @@ fn open_database(backend: impl StorageBackend, path: &Path) -> Result<Database, 
 
 /// Rejects an empty file, in which redb would create a new database.
 fn refuse_empty_file(path: &Path, length: u64) -> Result<(), StoreError> {
-    if length == 0 { Err(StoreError::corrupt(path, "it is empty")) } else { Ok(()) }
+    if length == 0 { Err(StoreError::corrupt(path, "the file is empty")) } else { Ok(()) }
 }
 
 fn read_verified(
@@ -283,7 +283,9 @@ fn read_verified(
     let guard = panic_context::opening(directory);
     let read = std::panic::catch_unwind(AssertUnwindSafe(read));
     drop(guard);
-    read.unwrap_or_else(|_| Err(StoreError::corrupt(path, "the engine cannot make sense of it")))
+    read.unwrap_or_else(|_| {
+        Err(StoreError::corrupt(path, "the storage engine cannot parse the file"))
+    })
 }
 
 fn read_all(database: &Database, path: &Path) -> Result<LogContents, StoreError> {
@@ -324,14 +326,14 @@ fn read_entries(
         let entry = format::open_entry(value.value())
             .map_err(|error| StoreError::decode(path, &format!("entry {expected}"), error))?;
         if key.value() != expected || entry.index.0 != expected {
-            let message = format!("entry {} stands where entry {expected} belongs", entry.index);
+            let message = format!("expected entry {expected}, found entry {}", entry.index);
             return Err(StoreError::corrupt(path, message));
         }
         entries.push(entry);
     }
     let last = state.first.0 + entries.len() as u64 - 1;
     if last != state.last.0 {
-        let message = format!("it ends at entry {last}, and entry {} was written", state.last);
+        let message = format!("the log ends at entry {last}, but entry {} was written", state.last);
         return Err(StoreError::corrupt(path, message));
     }
     Ok(entries)
@@ -341,7 +343,7 @@ fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
     use std::io::ErrorKind;
     match error.into() {
         redb::Error::Io(source) if source.kind() == ErrorKind::UnexpectedEof => {
-            StoreError::corrupt(path, "it is shorter than it says")
+            StoreError::corrupt(path, "the file is truncated")
         }
         redb::Error::Io(source) if source.kind() != ErrorKind::InvalidData => {
             StoreError::Io { action: "read or write", path: path.into(), source }

@@ -135,7 +135,10 @@ impl LocalSnapshots {
     ) -> Result<(SnapshotFooter, u64), StoreError> {
         let (footer, chunks_end) = read_footer(file, path)?;
         if footer.cluster != self.cluster || (footer.meta.index, footer.meta.term) != key {
-            return Err(StoreError::corrupt(path, "it is the snapshot of another log or place"));
+            return Err(StoreError::corrupt(
+                path,
+                "the snapshot belongs to another log or position",
+            ));
         }
         Ok((footer, chunks_end))
     }
@@ -288,7 +291,7 @@ fn read_chunks(
         visit(chunk).map_err(|reason| StoreError::corrupt(path, reason))?;
     }
     if actual != footer || file.limit() != 0 {
-        return Err(StoreError::corrupt(path, "its chunks are not those its head names"));
+        return Err(StoreError::corrupt(path, "the chunks do not match the snapshot's footer"));
     }
     Ok(())
 }
@@ -299,13 +302,12 @@ fn read_footer(file: &File, path: &Path) -> Result<(SnapshotFooter, u64), StoreE
     let length = file.metadata().map_err(io)?.len();
     let mut trailer = [0; TRAILER_BYTES as usize];
     let trailer_offset = length.checked_sub(TRAILER_BYTES);
-    let trailer_offset =
-        trailer_offset.ok_or_else(|| StoreError::corrupt(path, "it is too short"))?;
+    let trailer_offset = trailer_offset.ok_or_else(|| StoreError::corrupt(path, "too short"))?;
     file.read_exact_at(&mut trailer, trailer_offset).map_err(io)?;
     let footer_bytes = u64::from_le_bytes(trailer);
     let start =
         trailer_offset.checked_sub(footer_bytes).filter(|_| footer_bytes <= FOOTER_BYTES_MAX);
-    let start = start.ok_or_else(|| StoreError::corrupt(path, "its end is damaged"))?;
+    let start = start.ok_or_else(|| StoreError::corrupt(path, "the footer is corrupt"))?;
     let mut sealed = vec![0; footer_bytes as usize];
     file.read_exact_at(&mut sealed, start).map_err(io)?;
     let footer =

@@ -72,7 +72,7 @@ impl WatermarkFile {
         let highest = slots.iter().flatten().max_by_key(|slot| slot.sequence).copied();
         match highest {
             Some(highest) => Ok((WatermarkFile { file, path }, highest)),
-            None => Err(StoreError::corrupt(&path, "neither of its two slots can be read")),
+            None => Err(StoreError::corrupt(&path, "both slots are unreadable")),
         }
     }
 
