@@ -25,10 +25,7 @@ fn a_damaged_file_is_removed_from_a_shared_store_and_recreated() {
     shared.write(&object, "plaiN\n");
     for message in ["the corrupt object was deleted", "not found in file:"] {
         let output = cluster.dagmar(&["export", "r"]);
-        assert!(
-            output.err.contains(message) && output.err.contains("its result own"),
-            "{output:?}"
-        );
+        assert!(output.err.contains(message) && output.err.contains("result own"), "{output:?}");
     }
     let refused = cluster.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar retry r --step a"), "{refused:?}");
@@ -44,6 +41,6 @@ fn an_export_names_the_files_that_are_lost() {
     assert_exit(
         project.dagmar(&["export", "r"]),
         0,
-        &["is missing 1 file", "step a: its result own"],
+        &["is missing 1 file", "step a: result own"],
     );
 }
