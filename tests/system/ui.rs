@@ -58,7 +58,7 @@ fn a_local_run_is_followed_in_the_web_ui() {
     browser.click("✗ each");
     browser.wait_for_text("1 of 2 items failed");
     browser.click("pipeline.yaml");
-    browser.wait_for_text("1 run, the newest on the right");
+    browser.wait_for_text("1 run, newest on the right");
     browser.check_accessibility();
     assert_eq!(browser.errors(), [""; 0]);
     // The step reads a value that no retry changes, so it fails again.
@@ -88,8 +88,8 @@ fn a_coordinator_serves_the_web_ui_and_asks_for_a_token() {
     wait_until("no fault is left", || (!browser.text().contains("E0501")).then_some(()));
     browser.wait_for_text("said by one");
     browser.click("Cancel");
-    browser.click("Cancel the run");
-    browser.wait_for_text("cancelled on the page");
+    browser.click("Cancel run");
+    browser.wait_for_text("cancelled from the web UI");
 }
 
 #[test]
@@ -125,22 +125,22 @@ fn the_web_ui_shows_the_queue_and_the_schedules() {
     let address = format!("http://{}/", cluster.address);
     browser
         .navigate(&format!("{address}#token={}/workers", cluster.project.read("c/token").trim()));
-    browser.wait_for_text("1\t999 cpus\t1 too small\tno worker can run them");
+    browser.wait_for_text("1\t999 CPUs\t1 too small\tunschedulable");
     browser.check_accessibility();
     browser.click("Schedules");
     browser.wait_for_text("nightly\t");
     browser.check_accessibility();
     browser.click("Remove");
     browser.click("Remove nightly");
-    browser.wait_for_text("Nothing begins by itself yet");
+    browser.wait_for_text("No schedules yet");
     browser.navigate(&format!("{address}#/?since=2020-01-01&until=2020-01-02"));
-    browser.wait_for_text("No run is like that.");
-    browser.click("all runs");
+    browser.wait_for_text("No runs match these filters.");
+    browser.click("Clear filters");
     browser.click("r");
     browser.click("Pause");
     browser.wait_for_text("paused");
     browser.check_accessibility();
-    browser.click("Continue");
+    browser.click("Resume");
     browser.wait_for_text("Pause");
     assert_eq!(browser.errors(), [""; 0]);
 }
@@ -239,7 +239,7 @@ steps:
     project.write("fixed", "");
     assert_eq!(project.dagmar(&["retry", "one"]).code, Some(0));
     browser.wait_for_text("b\n✓ done");
-    browser.wait_for_text("raw.csv of a\n8 bytes");
+    browser.wait_for_text("raw.csv from a\n8 bytes");
     browser.click("pipeline.yaml");
     browser.wait_for_text("1 run,");
     project.write("go", "100");
@@ -286,7 +286,7 @@ steps:
     browser.wait_for_text("s\n✗ failed");
     browser.navigate(&format!("{address}/run/one/talk"));
     browser.wait_for_text("18001 earlier lines");
-    browser.fill("search in the output", "needle");
+    browser.fill("search logs", "needle");
     browser.wait_for_text("1 of 20001 lines");
     browser.wait_for_text("needle");
     // Large values are stored in the catalog.
@@ -314,9 +314,9 @@ fn the_web_ui_links_to_other_coordinators_when_its_own_has_died() {
     let (_ui, link) = start_ui(&cluster.project, &DevCluster::arguments(&["r"], &leader_last));
     signal(process, Signal::KILL);
     browser.click("Schedules");
-    browser.wait_for_text("Other coordinators have the same page");
+    browser.wait_for_text("Open this page on another coordinator");
     browser.click(&other);
-    browser.wait_for_text("Nothing begins");
+    browser.wait_for_text("No schedules yet");
     browser.click("Runs");
     browser.click("r");
     browser.wait_for_text("said by one");
@@ -341,7 +341,7 @@ fn viewers_have_no_buttons_that_would_be_refused() {
     };
     open_run(&viewer.out);
     browser.click("Workers");
-    browser.wait_for_text("1 run under way");
+    browser.wait_for_text("1 active run,");
     browser.click("Runs");
     browser.click("r");
     browser.wait_for_text("said by one");

@@ -48,7 +48,7 @@ export class ApiError extends Error {
 }
 
 const unavailable = () =>
-  new ApiError({ code: UNAVAILABLE, message: "the server does not answer" });
+  new ApiError({ code: UNAVAILABLE, message: "cannot reach the server" });
 
 async function post(method, message, signal) {
   const request = {

@@ -25,15 +25,15 @@ export function Cluster({ setError }) {
   if (!cluster) return html`<h1>Workers</h1>`;
   if (cluster.isUnsupported) {
     return html`<h1>Workers</h1>
-      <p>The steps of this directory's runs work on this machine.</p>`;
+      <p>Local runs execute on this machine and do not use cluster workers.</p>`;
   }
   const { workers, groups, members, status } = cluster;
   return html`
     <h1>Workers</h1>
-    <p>${plural(status.liveRunCount ?? 0, "run")} under way,
-      ${" "}${plural(status.leaseCount ?? 0, "step")} with workers.</p>
+    <p>${plural(status.liveRunCount ?? 0, "active run")},
+      ${" "}${plural(status.leaseCount ?? 0, "step")} assigned to workers.</p>
     <${Workers} workers=${workers} />
-    <h2>Waiting steps</h2>
+    <h2>Queued steps</h2>
     <${Queue} groups=${groups} />
     <h2>Coordinators</h2>
     <${Members} members=${members} status=${status} />`;
@@ -41,11 +41,11 @@ export function Cluster({ setError }) {
 
 function Workers({ workers }) {
   if (workers.length === 0) {
-    return html`<p class="muted">None has joined. On a terminal:
+    return html`<p class="muted">No workers have joined. To add one, run
       <code>dagmar worker --join ADDRESS</code></p>`;
   }
   return html`<${ScrollBox}><table>
-    <thead><tr><th>Worker</th><th>State</th><th>Steps</th><th>Cpus</th><th>Resources</th>
+    <thead><tr><th>Worker</th><th>State</th><th>Steps</th><th>CPUs</th><th>Resources</th>
       <th>Labels</th></tr></thead>
     <tbody>${workers.map((worker) => html`<${Worker} key=${worker.workerId} worker=${worker} />`)}
     </tbody></table><//>`;
@@ -56,10 +56,10 @@ const formatAmount = (name, amount = 0) =>
 const formatLabels = (labels = []) => labels.map(({ key, value }) => `${key}=${value}`);
 
 function Worker({ worker }) {
-  const away = formatDuration(parseDuration(worker.timeSinceContact));
+  const silence = formatDuration(parseDuration(worker.timeSinceContact));
   const state = {
     WORKER_STATUS_READY: ["done", "✓ connected"],
-    WORKER_STATUS_DISCONNECTED: ["cancelled", `◌ away for ${away}`],
+    WORKER_STATUS_DISCONNECTED: ["cancelled", `◌ disconnected for ${silence}`],
     WORKER_STATUS_UNHEALTHY: ["failed", `! unhealthy: ${worker.unhealthyReason}`],
     WORKER_STATUS_LOST: ["failed", "✗ lost"],
   }[worker.status] ?? ["", ""];
@@ -68,7 +68,7 @@ function Worker({ worker }) {
     `${name} ${formatAmount(name, used.get(name))} of ${formatAmount(name, amount)}`;
   return html`<tr>
     <th scope="row">${worker.name}</th>
-    <td><span class="state ${state[0]}">${state[1]}</span>${worker.draining && " (drains)"}</td>
+    <td><span class="state ${state[0]}">${state[1]}</span>${worker.draining && " (draining)"}</td>
     <td class="number">${worker.leaseCount ?? 0}</td>
     <td>${(worker.cpuMillisUsed ?? 0) / 1000} of ${(worker.cpuMillis ?? 0) / 1000}</td>
     <td>${(worker.resources ?? []).map(formatUsage).join(", ")}</td>
@@ -80,42 +80,42 @@ function Worker({ worker }) {
 const BLOCKERS = [
   ["busyWorkerCount", "busy"],
   ["undersizedWorkerCount", "too small"],
-  ["unlabeledWorkerCount", "without its labels"],
+  ["unlabeledWorkerCount", "missing labels"],
   ["drainingWorkerCount", "draining"],
-  ["disconnectedWorkerCount", "away"],
+  ["disconnectedWorkerCount", "disconnected"],
   ["unhealthyWorkerCount", "unhealthy"],
 ];
 
 function Queue({ groups }) {
-  if (groups.length === 0) return html`<p class="muted">No step waits for a worker.</p>`;
+  if (groups.length === 0) return html`<p class="muted">No steps are waiting for a worker.</p>`;
   const row = (group, index) => {
     const amounts = (group.resources ?? [])
       .map(({ name, amount }) => `${name} ${formatAmount(name, amount)}`);
-    const cpus = plural((group.cpuMillis ?? 0) / 1000, "cpu");
+    const cpus = plural((group.cpuMillis ?? 0) / 1000, "CPU");
     const needs = [cpus, ...amounts, ...formatLabels(group.labels)];
     const blockers = BLOCKERS.filter(([name]) => group[name])
       .map(([name, label]) => `${group[name]} ${label}`);
     const isUnschedulable =
       !group.busyWorkerCount && !group.drainingWorkerCount && !group.disconnectedWorkerCount;
     return html`<tr key=${index}><td class="number">${group.stepCount}</td>
-      <td>${needs.join(", ")}</td><td>${blockers.join(", ") || "none has joined"}</td>
-      <td>${isUnschedulable && html`<span class="state failed">no worker can run them</span>`}</td>
+      <td>${needs.join(", ")}</td><td>${blockers.join(", ") || "no workers"}</td>
+      <td>${isUnschedulable && html`<span class="state failed">unschedulable</span>`}</td>
     </tr>`;
   };
   return html`<${ScrollBox}><table>
-    <thead><tr><th class="number">Steps</th><th>Each needs</th><th>Workers</th>
+    <thead><tr><th class="number">Steps</th><th>Requirements</th><th>Workers</th>
       <td></td></tr></thead>
     <tbody>${groups.map(row)}</tbody></table><//>`;
 }
 
 function Members({ members, status }) {
   const footer = html`<p class="muted">Version ${status.version}, cluster ${status.clusterId}</p>`;
-  if (members.length === 0) return html`<p>One, without others to take over.</p>${footer}`;
+  if (members.length === 0) return html`<p>Single coordinator, without failover.</p>${footer}`;
   const row = (member) => html`<tr key=${member.replicaId}><th scope="row">${member.address}</th>
     <td>${member.isReachable
       ? html`<span class="state done">✓ ready</span>`
-      : html`<span class="state failed">✗ away</span>`}</td>
-    <td>${member.isLeader ? "leader" : member.isVoter ? "follower" : "catches up"}</td></tr>`;
+      : html`<span class="state failed">✗ unreachable</span>`}</td>
+    <td>${member.isLeader ? "leader" : member.isVoter ? "follower" : "catching up"}</td></tr>`;
   return html`<${ScrollBox}><table>
     <thead><tr><th>Coordinator</th><th>State</th><th>Role</th></tr></thead>
     <tbody>${members.map(row)}</tbody></table><//>${footer}`;

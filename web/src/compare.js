@@ -49,12 +49,12 @@ export function Compare({ leftId, rightId, setError }) {
   const choose = (event) => (location.hash = routeUrl("compare", leftId, event.target.value));
   return html`
     <h1>Compare <a href=${routeUrl("run", leftId)}>${leftId}</a> with ${" "}
-      <select aria-label="the other run" value=${right?.run.runId} onChange=${choose}>
+      <select aria-label="run to compare with" value=${right?.run.runId} onChange=${choose}>
         ${choices.map((run) => html`<option value=${run.runId}>
           ${run.runId} (${formatDateTime(parseTime(run.submitTime))})</option>`)}
       </select></h1>
     ${right ? html`<${Differences} left=${left} right=${right} />`
-      : html`<p class="muted">There is no other run of this pipeline.</p>`}`;
+      : html`<p class="muted">This pipeline has no other runs.</p>`}`;
 }
 
 function Differences({ left, right }) {
@@ -65,9 +65,9 @@ function Differences({ left, right }) {
     </thead>`;
   return html`
     ${left.run.graphDigest !== right.run.graphDigest &&
-      html`<p>The pipeline itself has changed between these runs.</p>`}
+      html`<p>The pipeline definition changed between these runs.</p>`}
     <h2>Parameters</h2>
-    ${parameters.length === 0 ? html`<p class="muted">The same.</p>` : html`
+    ${parameters.length === 0 ? html`<p class="muted">No differences.</p>` : html`
       <${ScrollBox}><table>${head}<tbody>${parameters.map((name) => html`
         <tr key=${name}><th scope="row">${name}</th>
           <td><code>${left.parameters.get(name) ?? "–"}</code></td>
@@ -89,14 +89,14 @@ function StepRow({ path, sides }) {
     .filter((name) => outputs[0].get(name) !== outputs[1].get(name));
   const value = (name, text = "–") => html`<div key=${name}>
     <code>${name} = ${text.slice(0, MAX_CHARS)}${text.length > MAX_CHARS && "…"}</code></div>`;
-  const mark = statusDiffers ? "other result"
-    : changed.length ? "other values" : isSlower && "slower";
+  const mark = statusDiffers ? "different state"
+    : changed.length ? "different outputs" : isSlower && "slower";
   const cell = (row, index) => html`<td key=${index}>${row
     ? html`<a href=${routeUrl("run", sides[index].run.runId, path)}>
         <${Status} status=${row.status} /></a>
         ${" "}${times[index] > 0 && formatDuration(times[index])}
         ${changed.map((name) => value(name, outputs[index].get(name)))}`
-    : html`<span class="muted">not there</span>`}</td>`;
+    : html`<span class="muted">not in this run</span>`}</td>`;
   return html`<tr class=${mark ? "differs" : ""}>
     <th scope="row">${path}</th>${rows.map(cell)}
     <td>${mark && `◀ ${mark}`}</td></tr>`;

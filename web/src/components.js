@@ -52,7 +52,7 @@ export function IfAuthorized({ children }) {
 
 export function RunState({ run }) {
   return isInterrupted(run)
-    ? html`<${Status} status="INTERRUPTED" reason=${`go on: dagmar resume ${run.runId}`} />`
+    ? html`<${Status} status="INTERRUPTED" reason=${`to continue: dagmar resume ${run.runId}`} />`
     : html`<${Status} status=${run.status} reason=${run.reason} />`;
 }
 
@@ -84,7 +84,7 @@ export function ErrorAlert({ error }) {
 }
 
 // Parameters under `title`, then metrics and files.
-export function Values({ title, filesTitle = "Files", values = [] }) {
+export function Values({ title, filesTitle = "Artifacts", values = [] }) {
   const described = values.map(describeValue);
   const ofKind = (expected) => described.filter(({ kind }) => kind === expected);
   const metrics = ofKind("metric");
@@ -127,5 +127,5 @@ function TruncatedText({ text }) {
   if (text.length <= MAX_CHARS || isExpanded) return html`<code>${text}</code>`;
   return html`<code>${text.slice(0, MAX_CHARS)}…</code>
     <button class="small" onClick=${() => setExpanded(true)}>
-      all ${text.length} characters</button>`;
+      Show all ${text.length} characters</button>`;
 }

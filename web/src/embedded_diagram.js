@@ -26,6 +26,6 @@ export function Graph({ runId, revision }) {
   return html`
     ${error && html`<${ErrorAlert} error=${error} />`}
     ${overflows && html`<button class="small" aria-pressed=${isFitted}
-      onClick=${() => setFitted(!isFitted)}>Show all of it</button>`}
+      onClick=${() => setFitted(!isFitted)}>Fit to width</button>`}
     <div class=${isFitted ? "scroll-box fit" : "scroll-box"} ref=${box} tabindex="0"></div>`;
 }

@@ -19,7 +19,7 @@ const STATUS_STYLES = {
   ATTEMPT_STATUS_CANCELLED: ["cancelled", "⊘", "cancelled"],
   INTERRUPTED: ["cancelled", "⏸", "interrupted"],
   ATTEMPT_STATUS_LOST: ["failed", "✗", "worker lost"],
-  ATTEMPT_STATUS_UNKNOWN: ["failed", "?", "end unknown"],
+  ATTEMPT_STATUS_UNKNOWN: ["failed", "?", "outcome unknown"],
 };
 
 export const isInterrupted = (run) => run.state === "RUN_STATE_INTERRUPTED";
@@ -80,9 +80,9 @@ export function formatExit(attempt) {
   if (!reason) return "";
   if (reason.code !== undefined) return `exit ${reason.code}`;
   if (reason.signal !== undefined) return `killed by signal ${reason.signal}`;
-  if (reason.timeLimit) return "time limit";
-  if (reason.invalidOutput) return "its outputs cannot be used";
-  return "cannot be started";
+  if (reason.timeLimit) return "timed out";
+  if (reason.invalidOutput) return "invalid outputs";
+  return "failed to start";
 }
 
 export function plural(count, noun) {

@@ -35,7 +35,7 @@ export function History({ pipeline, setError }) {
   return html`
     <h1>${pipeline}</h1>
     ${entries && (entries.length ? html`<${Grid} entries=${entries} />`
-      : html`<p class="muted">No run of this pipeline.</p>`)}`;
+      : html`<p class="muted">This pipeline has no runs.</p>`)}`;
 }
 
 function Grid({ entries }) {
@@ -43,7 +43,7 @@ function Grid({ entries }) {
   const names = [...new Set(entries.flatMap(({ steps }) => [...steps.keys()]))];
   const columns = [...entries].reverse();
   return html`
-    <p class="muted">${plural(entries.length, "run")}, the newest on the right.</p>
+    <p class="muted">${plural(entries.length, "run")}, newest on the right.</p>
     <${ScrollBox} startAtEnd=${true}><table class="history">
       <thead><tr><td></td>${columns.map(({ run }) => html`
         <th scope="col" key=${run.runId}><${ColumnHeader} run=${run} /></th>`)}</tr></thead>

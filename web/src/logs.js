@@ -61,20 +61,20 @@ export function Logs({ runId, path, attempt, run }) {
   return html`
     <div class="logs">
       <div class="toolbar">
-        <h3>Output</h3>
-        <input type="search" placeholder="search" aria-label="search in the output"
+        <h3>Logs</h3>
+        <input type="search" placeholder="Search" aria-label="search logs"
           value=${search} onInput=${(event) => setSearch(event.target.value)} />
         <span class="muted" role="status">
           ${search && `${matching} of ${plural(count, "line")}`}</span>
       </div>
       ${error && html`<${ErrorAlert} error=${error} />`}
-      ${count === 0 && !error && html`<p class="muted">nothing written</p>`}
+      ${count === 0 && !error && html`<p class="muted">No log output.</p>`}
       ${dropped > 0 && html`<p class="muted">
-        The first ${plural(dropped, "line")} are too many for this
-        page: <code>dagmar logs ${runId}${path && `/${path}`}</code></p>`}
+        The first ${plural(dropped, "line")} are not shown. For the full log,
+        run <code>dagmar logs ${runId}${path && `/${path}`}</code></p>`}
       ${earlier > 0 && html`<button class="small" onClick=${() => view.current.showMore()}>
-        ${plural(earlier, "earlier line")}</button>`}
-      <pre ref=${box} tabindex="0" aria-label="output" hidden=${matching === 0}></pre>
+        Show ${plural(earlier, "earlier line")}</button>`}
+      <pre ref=${box} tabindex="0" aria-label="log output" hidden=${matching === 0}></pre>
     </div>`;
 }
 
@@ -96,7 +96,7 @@ class LineSplitter {
     const buffer = this.buffers.get(key)
       ?? { path, isStderr, partial: "", decoder: new TextDecoder() };
     this.buffers.set(key, buffer);
-    if (omittedBytes) this.view.add({ ...buffer, text: `… ${omittedBytes} bytes left out …` });
+    if (omittedBytes) this.view.add({ ...buffer, text: `… ${omittedBytes} bytes omitted …` });
     const decoded = buffer.decoder.decode(decodeBase64(data), { stream: true });
     const lines = (buffer.partial + decoded).split("\n");
     buffer.partial = afterLastReturn(lines.pop());

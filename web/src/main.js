@@ -57,7 +57,7 @@ function OtherCoordinators({ addresses }) {
     const scheme = /^(127\.|localhost|\[::1\])/.test(address) ? "http" : "https";
     return `${scheme}://${address}/#${portableTokenFragment()}${location.hash.slice(1)}`;
   };
-  return html`<p>Other coordinators have the same page:
+  return html`<p>Open this page on another coordinator:
     ${addresses.map((address) =>
       html` <a key=${address} href=${urlAt(address)}>${address}</a>`)}</p>`;
 }
@@ -112,9 +112,9 @@ function TokenForm() {
     location.reload();
   };
   return html`<form class="filters" onSubmit=${onSubmit}>
-    <p>On a terminal, <code>dagmar ui</code> opens this page with your rights.</p>
+    <p>Enter a token, or run <code>dagmar ui</code> to open the web UI with your credentials.</p>
     <label>Token <input name="token" type="password" autocomplete="off" required /></label>
-    <button>Use it</button>
+    <button>Sign in</button>
   </form>`;
 }
 

@@ -35,13 +35,13 @@ export function Run({ runId, path, setError }) {
     <header class="run">
       <h1><a href=${routeUrl("run", runId)}>${runId}</a></h1>
       <${RunState} run=${run} />
-      <a href=${routeUrl("pipeline", run.pipeline)} title="its last runs">${run.pipeline}</a>
+      <a href=${routeUrl("pipeline", run.pipeline)} title="Run history">${run.pipeline}</a>
       ${run.tag && html`<span class="tag">${run.tag}</span>`}
       <${Elapsed} run=${run} />
       <span class="muted">${formatDateTime(parseTime(run.submitTime))}</span>
       ${isLive(run) && html`<${Eta} run=${run} />`}
       <span class="muted">${formatCounts(run.counts)}</span>
-      <a href=${routeUrl("compare", runId)}>compare</a>
+      <a href=${routeUrl("compare", runId)}>Compare</a>
       <${IfAuthorized}>${isRunning(run) ? html`<${PauseButton} ...${{ run, setError, refresh }} />
           <${CancelButton} runId=${runId} setError=${setError} />`
         : html`<${RetryButton} ...${{ run, setError, refresh }}>Retry<//>`}<//>
@@ -75,14 +75,14 @@ function Eta({ run }) {
   const { value } = useQuery(load, [run.runId, revisionOf(run)]);
   const now = useNow(true);
   if (!value?.runCount) return null;
-  const title = `judged by ${value.runCount} earlier runs of ${run.pipeline}`;
+  const title = `Estimated from ${value.runCount} earlier runs of ${run.pipeline}`;
   const earliest = parseTime(value.earliestTime) - now;
   const latest = parseTime(value.latestTime) - now;
-  let text = "takes longer than usual";
+  let text = "taking longer than usual";
   if (latest > 0) {
     text = earliest > 0
-      ? `ends in ${formatDuration(earliest)} to ${formatDuration(latest)}`
-      : `ends within ${formatDuration(latest)}`;
+      ? `${formatDuration(earliest)} to ${formatDuration(latest)} remaining`
+      : `up to ${formatDuration(latest)} remaining`;
   }
   return html`<span title=${title}>${text}</span>`;
 }
@@ -116,14 +116,14 @@ function PauseButton({ run, setError, refresh }) {
     const request = { requestId: requestId(), runId: run.runId, resume };
     return call("RunService/PauseRun", request).then(refresh, setError);
   };
-  const title = resume ? "Steps begin again" : "Steps that run go on, and no other begins";
-  return html`<button title=${title} onClick=${toggle}>${resume ? "Continue" : "Pause"}</button>`;
+  const title = resume ? "Allow new steps to start" : "Let running steps finish, but start no more";
+  return html`<button title=${title} onClick=${toggle}>${resume ? "Resume" : "Pause"}</button>`;
 }
 
 function CancelButton({ runId, setError }) {
   const [isConfirming, setConfirming] = useState(false);
   const cancel = async () => {
-    const request = { requestId: requestId(), runId, reason: "cancelled on the page" };
+    const request = { requestId: requestId(), runId, reason: "cancelled from the web UI" };
     try {
       await call("RunService/CancelRun", request);
     } catch (error) {
@@ -132,9 +132,9 @@ function CancelButton({ runId, setError }) {
     setConfirming(false);
   };
   if (!isConfirming) return html`<button onClick=${() => setConfirming(true)}>Cancel</button>`;
-  return html`<span role="group">End this run and its steps?
-    <button class="danger" onClick=${cancel}>Cancel the run</button>
-    <button onClick=${() => setConfirming(false)}>No</button></span>`;
+  return html`<span role="group">Cancel this run and stop its steps?
+    <button class="danger" onClick=${cancel}>Cancel run</button>
+    <button onClick=${() => setConfirming(false)}>Keep running</button></span>`;
 }
 
 // Calls `load` whenever `deps` change.
@@ -167,13 +167,13 @@ function ApprovalButtons({ runId, path }) {
   const decide = (reject) => async () => {
     setResult("…");
     const pending = call("RunService/ApproveStep", { runId, path, reject });
-    const decision = reject ? "refused" : "approved";
+    const decision = reject ? "rejected" : "approved";
     setResult(await pending.then(() => decision, (error) => error.message));
   };
   if (result) return html`<span role="status">${result}</span>`;
-  return html`<span role="group" aria-label="answer">
+  return html`<span role="group" aria-label="approval">
     <button class="small" onClick=${decide(false)}>Approve</button>${" "}
-    <button class="small danger" onClick=${decide(true)}>Refuse</button></span>`;
+    <button class="small danger" onClick=${decide(true)}>Reject</button></span>`;
 }
 
 function RunDetails({ runId, run }) {
@@ -183,15 +183,16 @@ function RunDetails({ runId, run }) {
   const [initial, final] = [record?.initialParameters, record?.finalParameters];
   const files = nodes.flatMap(({ path, outputs = [] }) => outputs
     .filter((output) => describeValue(output).kind === "file")
-    .map((output) => ({ ...output, name: `${output.name} of ${path}` })));
-  const filesTitle = isComplete && files.length <= PAGE_SIZE ? "Files" : "The first files";
+    .map((output) => ({ ...output, name: `${output.name} from ${path}` })));
+  const filesTitle =
+    isComplete && files.length <= PAGE_SIZE ? "Artifacts" : "Artifacts (truncated)";
   const hasChanged = !isRunning(run) && JSON.stringify(initial) !== JSON.stringify(final);
   return html`
-    <h2>Why</h2>
+    <h2>Summary</h2>
     <${Explanations} runId=${runId} path="" revision=${revisionOf(run)} />
     <${Logs} runId=${runId} path="" run=${run} />
     <${Values} title="Parameters" values=${initial} />
-    ${hasChanged && html`<${Values} title="Parameters at the end" values=${final} />`}
+    ${hasChanged && html`<${Values} title="Final parameters" values=${final} />`}
     ${!isRunning(run) &&
       html`<${Values} filesTitle=${filesTitle} values=${files.slice(0, PAGE_SIZE)} />`}`;
 }
@@ -208,14 +209,14 @@ function StepDetails({ runId, path, run, setError, refresh }) {
   return html`
     <h2>${path}</h2>
     ${canRetry && html`<${IfAuthorized}><p><${RetryButton} ...${{ run, path, setError, refresh }}>
-      Run this step again, and what follows<//></p><//>`}
+      Retry from this step<//></p><//>`}
     <${Explanations} runId=${runId} path=${path} revision=${deps.join()} />
     ${attempts.length === 0 && row?.reason && html`<p>${row.reason}</p>`}
     ${attempts.length > 0 && html`<${Attempts} ...${{ attempts, attempt, setAttempt }} />`}
     <${Logs} ...${{ runId, path, attempt, run }} />
-    <${Values} title="Parameters of the step" filesTitle="Files of earlier steps"
+    <${Values} title="Input parameters" filesTitle="Upstream artifacts"
       values=${parameters} />
-    <${Values} title="Results" values=${row?.outputs} />`;
+    <${Values} title="Outputs" values=${row?.outputs} />`;
 }
 
 function Attempts({ attempts, attempt, setAttempt }) {

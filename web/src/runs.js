@@ -60,7 +60,7 @@ export function Runs({ filter, setFilter, setError }) {
       </label>
       ${textField("Pipeline", "pipeline")} ${textField("Tag", "tag")}
       ${dateField("From", "since")} ${dateField("To", "until")}
-      ${key !== "{}" && html`<a href=${routeUrl()}>all runs</a>`}
+      ${key !== "{}" && html`<a href=${routeUrl()}>Clear filters</a>`}
     </form>
     ${pages && html`<${RunTable} runs=${pages.runs} isFiltered=${key !== "{}"} />`}
     ${pages?.next && html`<button onClick=${() => setPageCount(pageCount + 1)}>Older runs</button>`}
@@ -86,14 +86,14 @@ async function loadRuns(filter, pageCount, signal) {
 
 function RunTable({ runs, isFiltered }) {
   if (runs.length === 0) {
-    const hint = isFiltered ? "No run is like that." : "No runs yet. On a terminal: ";
+    const hint = isFiltered ? "No runs match these filters." : "No runs yet. To start one, run ";
     return html`<p class="muted">${hint}${!isFiltered && html`<code>dagmar run FILE</code>`}</p>`;
   }
   const row = (run) => html`
     <tr key=${run.runId}>
       <th scope="row"><a href=${routeUrl("run", run.runId)}>${run.runId}</a></th>
       <td><${RunState} run=${run} /></td>
-      <td><a href=${routeUrl("pipeline", run.pipeline)} title="its last runs">
+      <td><a href=${routeUrl("pipeline", run.pipeline)} title="Run history">
         ${run.pipeline}</a></td>
       <td>${run.tag}</td>
       <td>${formatCounts(run.counts)}</td>
@@ -106,7 +106,7 @@ function RunTable({ runs, isFiltered }) {
     <${ScrollBox}><table class="runs">
       <thead><tr>
         <th>Run</th><th>State</th><th>Pipeline</th><th>Tag</th><th>Steps</th>
-        <th class="number">Took</th><th>Started</th>
+        <th class="number">Duration</th><th>Started</th>
       </tr></thead>
       <tbody>${runs.map(row)}</tbody>
     </table><//>`;

@@ -16,12 +16,12 @@ export function Schedules({ setError }) {
 
 function ScheduleTable({ response, setError, refresh }) {
   if (response.isUnsupported) {
-    return html`<p>Pipelines of this directory begin by systemd or cron of this machine.
-      On a terminal: <code>dagmar schedule ls</code></p>`;
+    return html`<p>Local schedules are managed by systemd or cron on this machine.
+      To list them, run <code>dagmar schedule ls</code></p>`;
   }
   const { schedules = [] } = response;
   if (schedules.length === 0) {
-    return html`<p class="muted">Nothing begins by itself yet. On a terminal:
+    return html`<p class="muted">No schedules yet. To add one, run
       <code>dagmar schedule add FILE</code></p>`;
   }
   const row = (schedule) => html`<tr key=${schedule.name}>
@@ -29,23 +29,23 @@ function ScheduleTable({ response, setError, refresh }) {
     <td>${schedule.nextRunTime ? formatDateTime(parseTime(schedule.nextRunTime)) : "never"}</td>
     <td><${RecentTicks} ticks=${schedule.recentTicks?.filter(({ isRemoved }) => !isRemoved)} /></td>
     <td><code>${schedule.cron}</code> ${schedule.timeZone}
-      ${schedule.allowOverlap && html`<br /><small>begins also while the last run goes on</small>`}
-      ${schedule.skipMissed && html`<br /><small>leaves out missed times</small>`}</td>
-    <td><a href=${routeUrl("pipeline", schedule.pipeline)} title="its last runs">
+      ${schedule.allowOverlap && html`<br /><small>allows overlapping runs</small>`}
+      ${schedule.skipMissed && html`<br /><small>skips missed runs</small>`}</td>
+    <td><a href=${routeUrl("pipeline", schedule.pipeline)} title="Run history">
       ${schedule.pipeline}</a></td>
     <td><${IfAuthorized}>
       <${RemoveButton} ...${{ name: schedule.name, setError, refresh }} /><//></td>
   </tr>`;
   return html`<${ScrollBox}><table class="runs">
-    <thead><tr><th>Schedule</th><th>Next run</th><th>Last runs, the newest on the right</th>
-      <th>Times</th><th>Pipeline</th><td></td></tr></thead>
+    <thead><tr><th>Schedule</th><th>Next run</th><th>Recent runs (newest on the right)</th>
+      <th>Cron</th><th>Pipeline</th><td></td></tr></thead>
     <tbody>${schedules.map(row)}</tbody></table><//>`;
 }
 
 function RecentTicks({ ticks = [] }) {
   const cell = ({ time, run }) => {
     if (!run) {
-      const title = `no run began at ${formatDateTime(parseTime(time))}`;
+      const title = `missed run at ${formatDateTime(parseTime(time))}`;
       return html`<span key=${time} class="cell missed" role="img" title=${title}
         aria-label=${title}>!</span>`;
     }
@@ -68,7 +68,7 @@ function RemoveButton({ name, setError, refresh }) {
   if (!isConfirming) {
     return html`<button class="small" onClick=${() => setConfirming(true)}>Remove</button>`;
   }
-  return html`<span role="group" aria-label=${`remove ${name}`}>No more runs by itself?
+  return html`<span role="group" aria-label=${`remove ${name}`}>Remove this schedule?
     <button class="small danger" onClick=${remove}>${`Remove ${name}`}</button>
-    <button class="small" onClick=${() => setConfirming(false)}>No</button></span>`;
+    <button class="small" onClick=${() => setConfirming(false)}>Keep</button></span>`;
 }

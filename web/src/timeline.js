@@ -209,7 +209,8 @@ export function Timeline({ timeline, selected, expanded, setExpanded }) {
     const remaining = group.total - group.rows.length;
     if (remaining > 0) {
       rows.push(html`<li key="${path} more" class="more">
-        <button onClick=${() => showMore(path)}>${plural(remaining, "more row")}</button></li>`);
+        <button onClick=${() => showMore(path)}>
+          Show ${plural(remaining, "more row")}</button></li>`);
     }
     addRows(pinned, depth);
   };
@@ -228,9 +229,9 @@ export function Timeline({ timeline, selected, expanded, setExpanded }) {
     <div class="timeline" onKeyDown=${moveFocus}>
       <${Axis} length=${scale.length} />
       <ol>${rows}</ol>
-      <p class="muted">A bar is an attempt. A thin grey line: the step could run and waited.
+      <p class="muted">Bars show attempts. Thin grey lines show time spent waiting to start.
         ${timeline.run.generation
-          ? " A frame at the left: attempts before the run was retried." : ""}
+          ? " An outlined box on the left marks attempts from before the retry." : ""}
       </p>
     </div>`;
 }
@@ -321,7 +322,7 @@ function bars(row, { start, since, now }) {
   // Among waiting steps, only those that await approval have a ready time.
   const isWaiting = ["NODE_STATUS_READY", "NODE_STATUS_WAITING"].includes(row.status);
   if (isWaiting && lastEnd !== undefined) {
-    const title = `waits for ${formatDuration(now - lastEnd)}`;
+    const title = `waiting for ${formatDuration(now - lastEnd)}`;
     result.push({ kind: "ready", from: lastEnd, to: now, title });
   }
   return result;
