@@ -107,7 +107,7 @@ def test_traceback_shows_only_user_code(project: Project) -> None:
     ("keys", "message"),
     [
         ("command: stebs.load", "cannot find the module `stebs` of `stebs.load` in /"),
-        ("command: steps.laod", "cannot run `steps.laod`: there is no `laod` in /"),
+        ("command: steps.laod", "cannot run `steps.laod`: `laod` not found in /"),
         (
             "command: steps.load",
             "`steps.load` needs the parameter `day`; available parameters: limits, total",

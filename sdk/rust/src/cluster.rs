@@ -20,7 +20,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Connects to a cluster that is named as for `dagmar --on`: by a context, or by addresses.
+    /// Connects to a cluster. `target` is a context name or addresses, as for `dagmar --on`.
     pub fn connect(target: &str) -> Result<Cluster, Error> {
         connection::install_crypto_provider();
         let (addresses, credentials) = contexts::find(target, None)?;
@@ -72,7 +72,7 @@ impl Pipeline {
         notices.info(pipeline.warnings.render(false));
         let started = service.submit(builder.build(pipeline)?.into())?;
         let run = &started.run;
-        notices.info(format!("{run}  submitted; follow it: dagmar logs -f {run}"));
+        notices.info(format!("{run}  submitted; follow it with: dagmar logs -f {run}"));
         started.warnings.iter().for_each(|warning| notices.info(warning));
         cluster.wait(run, &notices)?;
         let has_succeeded = service.summary(run)?.status == RunStatus::Succeeded;

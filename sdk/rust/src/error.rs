@@ -4,8 +4,9 @@ use std::{fmt, io};
 
 use crate::{Diagnostics, Run, ServiceError};
 
+/// An error from building, compiling or running a pipeline.
 pub enum Error {
-    /// The program has no function with this name.
+    /// No function is registered under this name.
     NoFunction(String),
     /// The pipeline, its parameters or its configuration have errors.
     Invalid(Diagnostics),
@@ -13,9 +14,9 @@ pub enum Error {
     Service(Box<ServiceError>),
     /// The `dagmar` binary cannot be started. Set DAGMAR_BIN to use one that is not in PATH.
     Program(io::Error),
-    /// The `dagmar` binary reported this error instead of a local run.
+    /// The `dagmar` binary reported this error instead of starting a local run.
     Refused(String),
-    /// The run has failed, or was cancelled.
+    /// The run failed or was cancelled.
     Failed(Box<Run>),
     /// The parameter does not exist or has a different type.
     Parameter(String),
@@ -36,15 +37,17 @@ impl From<ServiceError> for Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::NoFunction(name) => write!(f, "there is no function `{name}`; add it first"),
+            Error::NoFunction(name) => {
+                write!(f, "unknown function `{name}`; register it with `Functions::add`")
+            }
             Error::Invalid(diagnostics) => f.write_str(diagnostics.render(false).trim_end()),
             Error::Service(error) => f.write_str(&error.report()),
             Error::Program(error) => {
-                write!(f, "cannot start `dagmar`: {error}; install it, or name it in DAGMAR_BIN")
+                write!(f, "cannot start `dagmar`: {error}; install it, or set DAGMAR_BIN")
             }
             Error::Refused(reason) => f.write_str(reason),
-            Error::Failed(run) => write!(f, "the run {} did not succeed", run.id()),
-            Error::Parameter(name) => write!(f, "no such parameter: {name}"),
+            Error::Failed(run) => write!(f, "run {} did not succeed", run.id()),
+            Error::Parameter(name) => write!(f, "cannot read parameter {name}"),
         }
     }
 }

@@ -25,8 +25,8 @@ const CALL_ARGUMENT: &str = "dagmar-call";
 pub struct Functions(BTreeMap<String, Function>);
 
 impl Functions {
-    /// Adds a function. Its argument is a struct with the parameters that it needs, and the fields
-    /// of its result are the parameters that its step writes. `()` stands for none.
+    /// Registers a function. It takes a struct of input parameters and returns a struct of outputs.
+    /// Use `()` for no inputs or no outputs.
     #[must_use]
     pub fn add<I: DeserializeOwned, O: Serialize>(
         mut self,
@@ -44,7 +44,7 @@ impl Functions {
         self
     }
 
-    /// A step that calls the function.
+    /// Returns a step that calls the function registered as `name`.
     pub fn step(&self, name: &str) -> Result<Step, Error> {
         if !self.0.contains_key(name) {
             return Err(Error::NoFunction(name.to_owned()));
@@ -53,8 +53,8 @@ impl Functions {
         Ok(Step::program([&*program.to_string_lossy(), CALL_ARGUMENT, name]))
     }
 
-    /// If this process was started for a step, calls its function and returns the code to exit
-    /// with. Call it first in `main`.
+    /// If this process was started for a step, calls the step's function and returns the exit
+    /// code. Call this at the start of `main`.
     pub fn dispatch(&self) -> Option<ExitCode> {
         let mut arguments = env::args().skip(1);
         let name = arguments
@@ -63,7 +63,7 @@ impl Functions {
             .and_then(|_| arguments.next())?;
         let result = match self.0.get(&name) {
             Some(function) => call(function),
-            None => Err(format!("this program has no function `{name}`").into()),
+            None => Err(format!("function `{name}` is not registered in this program").into()),
         };
         Some(match result {
             Ok(()) => ExitCode::SUCCESS,
@@ -84,7 +84,9 @@ fn call(function: &Function) -> Result<(), Failure> {
     let written = match function(Json::Object(parameters))? {
         Json::Object(written) => written,
         Json::Null => return Ok(()),
-        other => return Err(format!("a function returns a struct or (), not {other}").into()),
+        other => {
+            return Err(format!("a step function must return a struct or (), found {other}").into());
+        }
     };
     let mut output = OpenOptions::new();
     let mut output = output.create(true).append(true).open(env::var("DAGMAR_OUTPUT")?)?;
@@ -95,6 +97,7 @@ fn call(function: &Function) -> Result<(), Failure> {
 
 /// Reads the JSON file that an environment variable points to.
 fn read(variable: &str) -> Result<Map<String, Json>, Failure> {
-    let path = env::var(variable).map_err(|_| "Dagmar starts this; run the program without it")?;
+    let path = env::var(variable)
+        .map_err(|_| format!("{variable} is not set; `{CALL_ARGUMENT}` is for internal use"))?;
     Ok(serde_json::from_str(&fs::read_to_string(path)?)?)
 }

@@ -13,7 +13,7 @@ pub struct Pipeline {
 #[derive(Clone, Debug, Default)]
 pub struct Steps(Keys);
 
-/// A step: keys of the pipeline file.
+/// A step definition, with the same keys as in a pipeline file.
 #[derive(Clone, Debug)]
 pub struct Step(Keys);
 
@@ -35,11 +35,13 @@ impl Keys {
 }
 
 impl Pipeline {
+    /// Creates a pipeline from its steps.
     pub fn new(name: &str, steps: Steps) -> Self {
         let keys = Keys::default().set("name", json!(name).to_string());
         Pipeline { keys: keys.set("steps", steps.0.to_json()), parameters: Keys::default() }
     }
 
+    /// Declares a parameter with its value.
     #[must_use]
     pub fn parameter(mut self, name: &str, value: impl Into<Json>) -> Self {
         self.parameters = self.parameters.set(name, value.into().to_string());
@@ -72,17 +74,17 @@ impl Steps {
 }
 
 impl Step {
-    /// A shell script.
+    /// Runs a shell script.
     pub fn shell(script: &str) -> Self {
         Step(Keys::default()).with("command", script)
     }
 
-    /// A program with its arguments.
+    /// Runs a program with the given arguments.
     pub fn program<'a>(argv: impl IntoIterator<Item = &'a str>) -> Self {
         Step(Keys::default()).with("command", argv.into_iter().collect::<Vec<_>>())
     }
 
-    /// Runs these steps once for each item of a list, which they receive as the parameter `item`.
+    /// Runs `steps` once for each element of the parameter `list`, passed as the parameter `item`.
     pub fn map(list: &str, item: &str, steps: Steps) -> Self {
         let step = Step(Keys::default()).with("type", "map").with("iterate_on", list);
         step.with("iterate_as", item).with_raw("branch", steps.branch())
@@ -96,7 +98,7 @@ impl Step {
         Step(Keys::default()).with("type", "parallel").with_raw("branches", keys.to_json())
     }
 
-    /// Starts the step when all of these have succeeded.
+    /// Starts the step after all of `steps` have succeeded.
     #[must_use]
     pub fn needs<'a>(self, steps: impl IntoIterator<Item = &'a str>) -> Self {
         self.with("needs", steps.into_iter().collect::<Vec<_>>())

@@ -35,8 +35,8 @@ impl Pipeline {
         }
     }
 
-    /// Writes the checked graph to a file, which `dagmar run FILE` runs on any machine that has the
-    /// programs of its steps.
+    /// Validates the pipeline and writes the compiled graph to a file. `dagmar run FILE` can run it
+    /// on any machine where the steps' programs are installed.
     pub fn compile(&self, file: &Path) -> Result<(), Error> {
         let project = ProjectDir::current()?;
         // Parameter values are supplied when the graph is run.
@@ -79,6 +79,7 @@ impl Run {
         if has_succeeded { Ok(self) } else { Err(Error::Failed(Box::new(self))) }
     }
 
+    /// The run ID.
     pub fn id(&self) -> &str {
         self.log["run_id"].as_str().unwrap_or_default()
     }
@@ -92,7 +93,7 @@ impl Run {
 
 /// Formats an error response: the message, then one detail per line.
 fn error_text(response: &Json) -> String {
-    let message = response["message"].as_str().unwrap_or("dagmar gave no answer");
+    let message = response["message"].as_str().unwrap_or("`dagmar` exited without a response");
     let details = response["details"].as_array().into_iter().flatten();
     let details = details.map(|detail| match &detail["message"] {
         Json::String(message) => message.clone(),

@@ -242,7 +242,7 @@ def _attribute_not_found(owner: object, name: str, target: str) -> StepError:
     location = getattr(owner, "__file__", None) or getattr(owner, "__name__", owner)
     matches = difflib.get_close_matches(name, dir(owner), 1)
     suggestion = f"; did you mean `{matches[0]}`?" if matches else ""
-    return StepError(f"cannot run `{target}`: there is no `{name}` in {location}{suggestion}")
+    return StepError(f"cannot run `{target}`: `{name}` not found in {location}{suggestion}")
 
 
 def _resolve_reducer(target: str) -> tuple[Any, bool]:

@@ -128,7 +128,7 @@ class Run:
         return _load_objects(value, dict(zip(pickles, self._download(list(pickles.values())))))
 
     def output(self, step: str = "") -> str:
-        """Returns the output of one step, or of all steps."""
+        """Returns the log of one step, or of all steps."""
         return self._query("logs", f"{self.id}/{step}" if step else self.id)
 
     def watch(self) -> Run:

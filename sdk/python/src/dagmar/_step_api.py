@@ -17,7 +17,7 @@ _SESSION: dict[str, str] = {}
 
 
 class NotFound(LookupError):
-    """The step has no such parameter, secret, file or object."""
+    """The requested parameter, secret, file or object was not found."""
 
 
 def get_parameter(key: str | None = None, cast_as: Any = None) -> Any:
@@ -37,7 +37,7 @@ def get_parameter(key: str | None = None, cast_as: Any = None) -> Any:
         stored, literal = INPUTS.get(key), lambda: INPUTS.literal(key)
     else:
         available = ", ".join(sorted({*INPUTS.all(), *assigned})[:20]) or "none"
-        raise NotFound(f"no parameter {key!r}; available parameters: {available}")
+        raise NotFound(f"parameter {key!r} not found; available parameters: {available}")
     value = _objects.load(stored)
     if cast_as is None or value is not stored:
         return value
@@ -65,11 +65,11 @@ def put_in_catalog(filepath: str) -> None:
     `filepath` can also be a directory or a pattern such as `data/*.csv`.
     """
     if not _catalog.put(filepath):
-        raise NotFound(f"no file {filepath!r} in the working directory of this step")
+        raise NotFound(f"file {filepath!r} not found in the step's working directory")
 
 
 def get_from_catalog(name: str, destination_folder: str = "") -> Any:
-    """Returns the path of a file that this step declares with `catalog: {get: [name]}`.
+    """Returns the path of an artifact that this step declares with `catalog: {get: [name]}`.
 
     For a pattern such as `data/*.csv` it returns a list of paths. With `destination_folder`, the
     files are copied there first. Code written for Magnus can also get undeclared files.
@@ -77,8 +77,8 @@ def get_from_catalog(name: str, destination_folder: str = "") -> Any:
     paths = _catalog.get(name, destination_folder)
     if not paths:
         raise NotFound(
-            f"no file {name!r}; an earlier step must put it in the catalog, and this step must"
-            f" declare it: `catalog: {{get: [{name!r}]}}`"
+            f"artifact {name!r} not found; an earlier step must put it in the catalog, and this"
+            f" step must declare it: `catalog: {{get: [{name!r}]}}`"
         )
     return paths if _catalog.is_pattern(name) else _catalog.destination(name, destination_folder)
 
@@ -174,8 +174,8 @@ def get_secret(secret_name: str) -> str:
     """
     if secret_name not in os.environ:
         raise NotFound(
-            f"no secret {secret_name!r}: either the provider does not have it, or the step does not"
-            f" declare it: `secrets: [{secret_name}]`"
+            f"secret {secret_name!r} not found; check that the provider has it and that the step"
+            f" declares it: `secrets: [{secret_name}]`"
         )
     return os.environ[secret_name]
 
