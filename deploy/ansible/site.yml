@@ -1,6 +1,6 @@
 # Installs a Dagmar cluster: ansible-playbook -i inventory deploy/ansible/site.yml
-# Hosts are in the groups `coordinators` (one or three) and `workers`. docs/deploy.md explains the
-# variables.
+# Hosts are in the groups `coordinators` (one or three) and `workers`. For the variables, see
+# `dagmar help deploy`.
 - name: Coordinators
   hosts: coordinators
   become: true

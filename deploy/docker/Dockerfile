@@ -1,4 +1,4 @@
-# Two images of Dagmar from one file. docs/deploy.md says where the binary comes from.
+# The coordinator and worker images. See `dagmar help deploy` for how to get the binary.
 FROM debian:12-slim AS system
 # CA certificates, for TLS connections to object stores.
 RUN [ -e /etc/ssl/certs/ca-certificates.crt ] || { \
@@ -26,7 +26,7 @@ EXPOSE 7420
 ENTRYPOINT ["/usr/bin/dagmar"]
 CMD ["coordinator", "--data", "/data", "--listen", "0.0.0.0:7420"]
 
-# Steps need a shell at least. Build on this image to add what yours need.
+# Steps need at least a shell. Extend this image with the tools that your steps use.
 FROM system AS worker
 COPY --from=system --chown=1000:1000 /mnt /data
 # Where the Compose file mounts the token for workers.

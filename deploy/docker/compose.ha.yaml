@@ -48,7 +48,7 @@ services:
     ports: ["7422:7420"]
     volumes: ["c3:/data", "store:/store"]
 
-  # Writes a token with which workers join, enrolls the client, and exits.
+  # Writes a join token for the workers, enrolls the client, and exits.
   invitation:
     image: dagmar-worker
     network_mode: "service:c2"

@@ -1,7 +1,7 @@
 # A cluster on one machine: docker compose up --detach --scale worker=2
 version: "3.8"
 
-x-from-the-coordinators-side: &beside
+x-local-client: &local-client
   image: dagmar-worker
   network_mode: "service:coordinator"
   environment:
@@ -19,10 +19,10 @@ services:
       test: [CMD, /usr/bin/dagmar, ls, --on, 127.0.0.1]
       interval: 2s
 
-  # Writes a token with which workers join, and exits.
+  # Writes a join token for the workers, and exits.
   invitation:
-    <<: *beside
-    # The first service with this image builds it; else Compose would ask a registry.
+    <<: *local-client
+    # The first service with this image builds it; otherwise Compose would try to pull it.
     build: {context: ., target: worker}
     entrypoint: [sh, -c]
     command: ["umask 077 && dagmar token create worker --uses 100 --quiet >/invitation/token"]
@@ -42,7 +42,7 @@ services:
 
   # The CLI: PROJECT=~/reports docker compose run --rm client run report.yaml
   client:
-    <<: *beside
+    <<: *local-client
     profiles: [client]
     working_dir: /project
     volumes: ["coordinator:/coordinator:ro", "${PROJECT:-.}:/project"]

@@ -1,4 +1,4 @@
-# The coordinator of a Dagmar cluster, or three of them. docs/deploy.md says what they need.
+# One or three Dagmar coordinators. See `dagmar help deploy` for the prerequisites.
 variable "datacenters" {
   type    = list(string)
   default = ["dc1"]
@@ -6,19 +6,19 @@ variable "datacenters" {
 
 variable "image" {
   type        = string
-  description = "The image that deploy/docker/Dockerfile makes as `coordinator`"
+  description = "Image built from the `coordinator` target of deploy/docker/Dockerfile"
 }
 
 variable "members" {
   type        = list(string)
   default     = []
-  description = "HOST:PORT of three coordinators; empty for one alone"
+  description = "HOST:PORT of each of three coordinators; empty for a single coordinator"
 }
 
 variable "store" {
   type        = string
   default     = ""
-  description = "The store for files, such as s3://BUCKET/PREFIX; three coordinators need one"
+  description = "Object store URL, such as s3://BUCKET/PREFIX; required with three coordinators"
 }
 
 locals {
@@ -67,8 +67,8 @@ job "dagmar-coordinator" {
       }
     }
 
-    # One after another, and the next when the last one has a vote and has caught up. An old one has
-    # to let go of its log before a new one can open it.
+    # Update one at a time, and wait until each is a voter and has caught up. No canaries: the old
+    # process must release its log before the new one can open it.
     update {
       max_parallel      = 1
       canary            = 0

@@ -1,4 +1,4 @@
-# A Dagmar worker on every client of Nomad. docs/deploy.md says what it needs.
+# A Dagmar worker on every Nomad client. See `dagmar help deploy` for the prerequisites.
 variable "datacenters" {
   type    = list(string)
   default = ["dc1"]
@@ -12,14 +12,14 @@ variable "coordinator" {
 variable "task_user" {
   type        = string
   default     = "nobody"
-  description = "The user of steps, who cannot read the worker's key"
+  description = "User that steps run as; it cannot read the worker's key"
 }
 
 job "dagmar-workers" {
   type        = "system"
   datacenters = var.datacenters
 
-  # The steps of a worker that is stopped run again on others, so one is replaced at a time.
+  # A stopped worker's steps are rescheduled on other workers, so replace one at a time.
   update {
     max_parallel = 1
     stagger      = "30s"

@@ -1,4 +1,4 @@
-"""A Python wheel that carries the program, so that `pip install` puts `dagmar` on the path.
+"""Builds a wheel that includes the binary, so that `pip install` puts `dagmar` on the path.
 
     python3 deploy/packages/wheel.py PROGRAM DIR
 
@@ -13,18 +13,18 @@ import sys
 import zipfile
 from pathlib import Path
 
-SUMMARY = "Runs graphs of work, and remembers exactly what it ran"
+SUMMARY = "A workflow engine for ML and data teams"
 PYTHON = ">=3.9"
 REPOSITORY = Path(__file__).resolve().parents[2]
-# The Python side of Dagmar, which the wheel brings along.
+# The Python SDK, which the wheel includes.
 SDK = REPOSITORY / "sdk" / "python" / "src"
-# The same files give the same wheel.
+# A fixed timestamp makes the wheel reproducible.
 TIME = (2026, 1, 1, 0, 0, 0)
 
 
 def main(program: Path, into: Path) -> None:
-    said = subprocess.run([program, "version"], capture_output=True, text=True, check=True)
-    version = said.stdout.split()[1]
+    result = subprocess.run([program, "version"], capture_output=True, text=True, check=True)
+    version = result.stdout.split()[1]
     machine = platform.machine()
     platforms = [f"manylinux_{'_'.join(library(program))}_{machine}"]
     info = f"dagmar-{version}.dist-info"

@@ -10,11 +10,11 @@ dagmar_addresses: >-
   {{ hostvars[host].ansible_host | default(host) }}:{{ dagmar_port }}{{ '' if loop.last else ',' }}
   {%- endfor -%}
 
-# The object store, which three coordinators need: s3://BUCKET/PREFIX. Its credentials are
-# variables of the services, such as AWS_ACCESS_KEY_ID.
+# The object store, required with three coordinators: s3://BUCKET/PREFIX. Put its credentials,
+# such as AWS_ACCESS_KEY_ID, in dagmar_environment.
 dagmar_store: ""
 dagmar_environment: {}
 
-# More flags for `dagmar coordinator` and `dagmar worker`.
+# Extra flags for `dagmar coordinator` and `dagmar worker`.
 dagmar_coordinator_options: ""
 dagmar_worker_options: ""

@@ -1,26 +1,26 @@
 argument_specs:
   coordinator: &options
-    short_description: A service of a Dagmar cluster
+    short_description: Install a Dagmar coordinator or worker
     options:
       dagmar_program:
-        description: The program `dagmar` on the machine where Ansible runs.
+        description: Path of the `dagmar` binary on the control node.
         type: path
       dagmar_port:
-        description: The port of the coordinators.
+        description: Port that the coordinators listen on.
         type: int
       dagmar_addresses:
-        description: All coordinators as workers reach them, HOST:PORT,HOST:PORT.
+        description: Addresses at which workers reach the coordinators, as HOST:PORT,HOST:PORT.
         type: str
       dagmar_store:
-        description: The store for files, which three coordinators need.
+        description: URL of the object store. Required with three coordinators.
         type: str
       dagmar_environment:
-        description: Variables of the services, such as the credentials of the store.
+        description: Environment variables for the services, such as object store credentials.
         type: dict
       dagmar_coordinator_options:
-        description: More flags for `dagmar coordinator`.
+        description: Extra flags for `dagmar coordinator`.
         type: str
       dagmar_worker_options:
-        description: More flags for `dagmar worker`.
+        description: Extra flags for `dagmar worker`.
         type: str
   worker: *options

@@ -2,7 +2,7 @@ galaxy_info:
   role_name: dagmar
   namespace: dagmar
   author: The Dagmar authors
-  description: Coordinator and workers of a Dagmar cluster
+  description: Installs the coordinators and workers of a Dagmar cluster
   license: Apache-2.0
   min_ansible_version: "2.14"
   platforms:

@@ -17,7 +17,7 @@
   register: dagmar_authority
   ignore_unreachable: true
 
-- name: List the hosts that have it, and the unreachable ones
+- name: List the hosts that have the CA and the unreachable hosts
   ansible.builtin.set_fact:
     dagmar_have: >-
       {{ dagmar_authority.results | selectattr('stat', 'defined') | selectattr('stat.exists')
@@ -29,11 +29,12 @@
   ansible.builtin.assert:
     that: dagmar_have != [] or dagmar_silent == []
     fail_msg: >-
-      The authority of this cluster may be on {{ dagmar_silent | join(', ') }}, which Ansible does
-      not reach. Start these hosts, or remove them from the inventory if they are gone for good.
+      The cluster's certificate authority may be on an unreachable host:
+      {{ dagmar_silent | join(', ') }}. Start these hosts, or remove them from the inventory if they
+      no longer exist.
     quiet: true
 
-- name: Choose a host that has it, or else the first
+- name: Choose the host to copy the CA from
   ansible.builtin.set_fact:
     dagmar_authority_host: "{{ (dagmar_have + ansible_play_hosts) | first }}"
 
@@ -43,7 +44,7 @@
     creates: /var/lib/dagmar/authority.pem
   when: inventory_hostname == dagmar_authority_host
 
-- name: Copy it to the others
+- name: Copy the CA to the other coordinators
   when: >-
     inventory_hostname not in dagmar_have + [dagmar_authority_host] and not ansible_check_mode
   block:

@@ -4,7 +4,7 @@
     dagmar_service: coordinator
     dagmar_start_marker: /var/lib/dagmar/address
 
-- name: Wait until the coordinator has a vote and has caught up
+- name: Wait until the coordinator is a voter and has caught up
   ansible.builtin.uri:
     url: "http://127.0.0.1:{{ dagmar_port }}/readyz"
   register: dagmar_ready

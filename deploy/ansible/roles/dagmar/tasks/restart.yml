@@ -1,12 +1,12 @@
 # Restarts a service whose binary, unit or options are newer than its last start, at which it writes
 # the file `dagmar_start_marker`. The playbook thus also catches up after an interrupted run. The
 # file is missing if somebody has removed the data of a running service.
-- name: Look for the last start of the service
+- name: Check when the service last started
   ansible.builtin.stat:
     path: "{{ dagmar_start_marker }}"
   register: dagmar_start
 
-- name: Look for files that are newer than the service
+- name: Find files that changed since the service started
   ansible.builtin.command:
     argv:
       - find

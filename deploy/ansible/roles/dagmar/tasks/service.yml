@@ -7,7 +7,7 @@
     group: root
     mode: "0755"
 
-- name: Create the user of the service
+- name: Create the service user
   ansible.builtin.user:
     name: "{{ dagmar_user }}"
     system: true
@@ -36,7 +36,7 @@
     group: root
     mode: "0600"
 
-- name: Write the unit
+- name: Write the systemd unit
   ansible.builtin.copy:
     content: |
       {{ lookup('file', role_path + '/../../../systemd/dagmar-' + dagmar_service + '.service') }}
