@@ -39,5 +39,5 @@ fn secrets_are_read_from_aws_secrets_manager() {
     });
     let run = run.wait();
     assert_eq!(run.code, Some(1));
-    assert!(run.err.contains("its secret `GONE` is missing: "), "{}", run.err);
+    assert!(run.err.contains("cannot read secret `GONE`: "), "{}", run.err);
 }

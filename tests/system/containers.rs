@@ -138,7 +138,7 @@ fn a_step_runs_in_the_container_that_it_names() {
 
     let missing = TestProject::with("steps: {a: {container: 'localhost:1/none', command: x}}\n");
     let run = engine.dagmar(&missing, &["run"]).wait();
-    assert!(run.err.contains("the image `localhost:1/none` cannot be pulled"), "{}", run.err);
+    assert!(run.err.contains("cannot pull image `localhost:1/none`"), "{}", run.err);
 }
 
 fn check_retagged_image(engine: &Engine) {

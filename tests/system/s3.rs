@@ -69,7 +69,7 @@ fn the_results_of_a_step_survive_expired_credentials() {
     cluster.project.write("go", "");
     let tries = || bucket.proxy.expired.load(Ordering::Relaxed);
     wait_until("its file was refused", || (tries() > 10).then_some(()));
-    let message = "cannot store files of steps";
+    let message = "cannot upload artifacts";
     wait_until("`why` names the store", || {
         cluster.dagmar(&["why", "r/one"]).out.contains(message).then_some(())
     });

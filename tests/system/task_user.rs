@@ -102,5 +102,5 @@ fn a_root_worker_writes_no_files_into_the_store_directory_of_another_user() {
     let worker = cluster.worker.take().expect("it runs");
     worker.signal(rustix::process::Signal::INT);
     let log = worker.wait().err;
-    assert!(log.contains("files go through the coordinator instead"), "{log}");
+    assert!(log.contains("files through the coordinator instead"), "{log}");
 }

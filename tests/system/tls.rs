@@ -177,7 +177,7 @@ fn a_removed_worker_rejoins_with_a_new_token() {
     let line = format!("echo {token} | dagmar worker --join {FIRST}:7420 --data w --token-file -");
     assert_fails_with(
         || cluster.on_other_host(&line),
-        "the token lets in no worker",
+        "the token is not a worker token",
         "dagmar token create worker",
     );
     let worker = cluster.start_worker();

@@ -165,7 +165,7 @@ steps:
         |mode| fs::set_permissions(cluster.project.path(""), Permissions::from_mode(mode));
     set_mode(0o700).expect("the directory is writable");
     let closed = cluster.project.dagmar(&["worker", "--join", "here", "--data", "theirs"]);
-    assert!(closed.err.contains("`nobody` of steps cannot enter"), "{closed:?}");
+    assert!(closed.err.contains("`nobody`, who cannot access"), "{closed:?}");
     set_mode(0o755).expect("the directory is writable");
     Cluster::kill(&mut cluster.worker);
     cluster.settings.variables.push(("SECRET".to_owned(), "of the worker".to_owned()));
@@ -180,7 +180,7 @@ steps:
     cluster.project.write("pipeline.yaml", &format!("{source}\n{pipeline}"));
     let output = cluster.dagmar(&["run", "--run-id", "s"]);
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.err.contains("theirs/worker that steps can read"), "{output:?}");
+    assert!(output.err.contains("theirs/worker not found or not readable by steps"), "{output:?}");
     worker.signal(rustix::process::Signal::KILL);
     worker.wait();
 }

@@ -92,7 +92,7 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     assert!(other.err.contains("tiny==2.0"), "{}", other.err);
     project.remove("requirements.txt");
     let missing = run(&project, "missing");
-    assert!(missing.err.contains("its packages cannot be read from"), "{}", missing.err);
+    assert!(missing.err.contains("cannot read the requirements in"), "{}", missing.err);
 }
 
 /// Builds the package in its directory, so that no build tool is needed from an index.

@@ -27,7 +27,7 @@ use crate::trial_records::{OpenTrial, RecordedTrial};
 /// The delay before restarting a supervisor that exited during startup.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 const NO_SUPERVISOR: &str =
-    "the supervisor process ends at its start; may this user have more processes (`ulimit -u`)?";
+    "the supervisor process exits on startup; check the process limit (`ulimit -u`)";
 
 /// An output of the driver, for the owner of its streams.
 #[derive(Debug)]
@@ -283,9 +283,7 @@ impl WorkerDriver {
                 }
                 if let TrialReport::SupervisorLost { was_ready } = report {
                     if was_ready {
-                        tracing::error!(
-                            "the supervisor died; its trials are returned and run again"
-                        );
+                        tracing::error!("the supervisor died; returning its steps to the queue");
                         out.push(DriverOutput::SupervisorLost);
                     } else {
                         self.set_fault(Some(NO_SUPERVISOR.to_owned()), out);
@@ -334,13 +332,13 @@ impl WorkerDriver {
                 }
                 StagedTrial::Prepared(StartTrial { fence, .. }, Err(error)) => {
                     if is_staging_failure(&error) {
-                        let reason = error_text("cannot bring the files of steps", &error);
+                        let reason = error_text("cannot fetch input files", &error);
                         let reason = reason.replace('\n', "; ");
                         self.set_fault(Some(reason.clone()), out);
                         self.inputs.push(AgentInput::StagingFailed { fence, reason });
                         continue;
                     }
-                    let text = error_text("cannot bring the files of this step", &error);
+                    let text = error_text("cannot fetch the input files of this step", &error);
                     let outcome = spawn_failure_outcome(fence, &text, Errno::NOENT.raw_os_error());
                     self.inputs.push(AgentInput::ProcessEnded(outcome));
                 }

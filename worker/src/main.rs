@@ -6,7 +6,7 @@ use clap::Parser;
 use dagmar_daemon::config;
 use dagmar_worker::daemon::{self, WorkerArguments};
 
-/// Joins a coordinator and runs the steps that it leases
+/// Join a cluster and run its steps
 #[derive(Parser)]
 #[command(name = "worker", version)]
 struct Arguments {

@@ -266,6 +266,8 @@ fn declared_patterns(start: &StartTrial) -> impl Iterator<Item = &String> {
 
 fn deadlock_error(step: &str, holder: &str) -> Error {
     Error::new(Code::Usage, format!("deadlock: {step} waits for {holder}"))
-        .with_detail(format!("{holder} cannot end before the step that started this run does"))
-        .with_help("the paths of the nested run in the `catalog` of the step that starts it")
+        .with_detail(format!(
+            "{holder} cannot finish until the step that started this run finishes"
+        ))
+        .with_help("listing the nested run's paths in the `catalog` of the step that starts it")
 }

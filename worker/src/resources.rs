@@ -44,7 +44,7 @@ pub fn with_overrides(overrides: Vec<(String, u64)>) -> (Vec<String>, Vec<(Strin
 
 /// Parses a duration such as `5m`.
 pub fn parse_duration(text: &str) -> Result<Span, String> {
-    Span::parse(text).ok_or_else(|| "a length of time is written 5m, 4h or 90s".to_owned())
+    Span::parse(text).ok_or_else(|| "expected a duration such as 90s, 5m or 4h".to_owned())
 }
 
 /// Reads `KEY=VALUE`.
@@ -54,23 +54,23 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
             Ok((key.to_owned(), value.to_owned()))
         }
         Some(_) => Err(RESOURCE_NAME_RULE.to_owned()),
-        _ => Err("a label is KEY=VALUE".to_owned()),
+        _ => Err("expected KEY=VALUE".to_owned()),
     }
 }
 
 /// Reads `NAME=AMOUNT`.
 pub fn parse_resource(text: &str) -> Result<(String, u64), String> {
-    let (name, amount) = text.split_once('=').ok_or("a resource is NAME=AMOUNT")?;
+    let (name, amount) = text.split_once('=').ok_or("expected NAME=AMOUNT")?;
     if !is_resource_name(name) || name == "cpus" {
         return Err(match name {
-            "cpus" => "write --cpus N".to_owned(),
+            "cpus" => "use --cpus N instead".to_owned(),
             _ => RESOURCE_NAME_RULE.to_owned(),
         });
     }
     let number = if name == MEMORY { parse_bytes(amount) } else { amount.parse().ok() };
     let number = number.ok_or_else(|| match name {
-        MEMORY => "memory has a unit: memory=8GB".to_owned(),
-        _ => "an amount is a whole number".to_owned(),
+        MEMORY => "memory needs a unit, such as memory=8GB".to_owned(),
+        _ => "the amount must be an integer".to_owned(),
     })?;
     Ok((name.to_owned(), number))
 }
@@ -138,9 +138,9 @@ mod tests {
         };
         check("memory=1GB", Ok(1_000_000_000));
         check("licences=3", Ok(3));
-        check("memory=1", Err("memory has a unit: memory=8GB"));
-        check("licences=many", Err("an amount is a whole number"));
-        check("cpus=3", Err("write --cpus N"));
+        check("memory=1", Err("memory needs a unit, such as memory=8GB"));
+        check("licences=many", Err("the amount must be an integer"));
+        check("cpus=3", Err("use --cpus N instead"));
         let overrides =
             ["gpus=2", "licences=3", "memory=1GB"].map(|text| parse_resource(text).unwrap());
         let (gpus, all) = with_overrides(overrides.to_vec());

@@ -54,7 +54,8 @@ pub fn helper_command(program: impl AsRef<OsStr>) -> Command {
 /// that steps cannot open themselves. Calls may be nested. Starting a process inside fails.
 pub fn impersonate<T>(work: impl FnOnce() -> T) -> T {
     let run_as = current().filter(|_| rustix::process::geteuid().is_root());
-    let _restore = run_as.map(|run_as| run_as.assume().expect("`install` has tried the same"));
+    let _restore =
+        run_as.map(|run_as| run_as.assume().expect("`install` has switched to this user before"));
     work()
 }
 
@@ -89,7 +90,7 @@ impl RunAs {
             let uid = requested.parse().ok()?;
             Some(RunAs::new(uid, uid, requested))
         };
-        found.or_else(by_number).ok_or_else(|| format!("there is no user `{requested}`"))
+        found.or_else(by_number).ok_or_else(|| format!("user `{requested}` not found"))
     }
 
     fn new(uid: u32, gid: u32, name: &str) -> RunAs {
@@ -116,19 +117,21 @@ impl RunAs {
             return Ok(None);
         }
         if !worker_uid.is_root() {
-            let message = "only root can start steps as another user";
-            return Err(Error::new(Code::Usage, message).with_help("no --task-user, or sudo"));
+            let message = "only root can run steps as another user";
+            return Err(Error::new(Code::Usage, message).with_help("sudo, or omit --task-user"));
         }
         let Some(inaccessible) = run_as.inaccessible_ancestor(data_dir) else {
             return Ok(Some(run_as));
         };
         let (name, inaccessible) = (&run_as.name, inaccessible.display());
-        let message = format!("the user `{name}` of steps cannot enter {inaccessible}");
+        let message = format!("steps run as user `{name}`, who cannot access {inaccessible}");
         let error = Error::new(Code::Usage, message);
         Err(error
-            .with_detail("a worker that runs as root starts steps as a user without rights")
-            .with_help("--data /var/lib/dagmar-worker    or another directory that all can enter")
-            .with_help("--task-user root    lets steps read and change all files of this machine"))
+            .with_detail("a worker started as root runs steps as an unprivileged user")
+            .with_help(
+                "--data /var/lib/dagmar-worker    or another directory that all users can access",
+            )
+            .with_help("--task-user root    lets steps read and modify all files on this host"))
     }
 
     /// The first directory above `path` that the user cannot enter.
@@ -311,6 +314,6 @@ mod tests {
         let root = RunAs::new(0, 0, "root");
         assert_eq!((RunAs::find("root"), RunAs::find("0")), (Ok(root.clone()), Ok(root)));
         assert_eq!(RunAs::find("61999").map(|user| (user.uid, user.gid)), Ok((61_999, 61_999)));
-        assert_eq!(RunAs::find("no such"), Err("there is no user `no such`".to_owned()));
+        assert_eq!(RunAs::find("no such"), Err("user `no such` not found".to_owned()));
     }
 }

@@ -125,7 +125,7 @@ impl SupervisorClient {
             .stdout(on_disconnect.listener()?)
             .stderr(on_disconnect.unread_file()?);
         let child = command.spawn()?;
-        debug!(pid = child.id(), "a supervisor is started");
+        debug!(pid = child.id(), "started a supervisor");
         let hello = on_disconnect.hello(&mark, cpu_millis);
         let outlives_daemon = matches!(on_disconnect, OnDisconnect::Keep { .. });
         let (frames, pid) = (FrameReader::default(), child.id());
@@ -153,7 +153,7 @@ impl SupervisorClient {
         let OnDisconnect::Keep { socket, .. } = on_disconnect else {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                "no supervisor outlives its daemon",
+                "the supervisor does not persist across restarts",
             ));
         };
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
@@ -166,7 +166,7 @@ impl SupervisorClient {
         let mut frames = FrameReader::default();
         let (pid, tasks) = await_list(&socket_end, &mut frames)?;
         socket_end.set_read_timeout(None)?;
-        debug!(pid, tasks = tasks.len(), "found the supervisor of an earlier daemon");
+        debug!(pid, tasks = tasks.len(), "found the supervisor of the previous worker");
         Ok(AdoptableSupervisor { socket: socket_end, frames, pid, mark, tasks })
     }
 
@@ -253,7 +253,7 @@ impl SupervisorClient {
             && reader.thread().id() != std::thread::current().id()
             && reader.join().is_err()
         {
-            warn!("the listener of the supervisor panicked");
+            warn!("the supervisor listener thread panicked");
         }
         let child = lock(&self.child).take();
         // After a clean exit no process is left, and a search of /proc takes milliseconds.
@@ -355,7 +355,9 @@ fn await_list(socket: &UnixStream, frames: &mut FrameReader) -> io::Result<(u32,
                 supervisor_pid = pid;
                 continue;
             }
-            Ok(Some(Ok(other))) => return Err(no_supervisor(format!("{other:?} before its list"))),
+            Ok(Some(Ok(other))) => {
+                return Err(no_supervisor(format!("expected a task list, found {other:?}")));
+            }
             Ok(Some(Err(malformed))) | Err(malformed) => {
                 return Err(no_supervisor(malformed.to_string()));
             }
@@ -411,12 +413,12 @@ impl Reader {
         // Once the supervisor is gone, its orphans are children of this process.
         let is_running = !expected && self.is_alive();
         if is_running && self.outlives_daemon {
-            warn!("another daemon took over the supervisor");
+            warn!("another worker took over the supervisor");
             listen(SupervisorMessage::Detached);
             return;
         }
         if !expected {
-            warn!("the supervisor ended; killing what it ran");
+            warn!("the supervisor exited; killing its processes");
             // A supervisor that sends nonsense may still be running; closing the stream ends it.
             let _ = self.socket.shutdown(Shutdown::Both);
         }

@@ -102,7 +102,7 @@ impl VirtualEnvironment {
         let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
         if let Some(file) = &file {
             add_text(file, &mut text, 0, &mut 0)
-                .map_err(|error| format!("its packages cannot be read from {name}: {error}"))?;
+                .map_err(|error| format!("cannot read the requirements in {name}: {error}"))?;
         }
         let local = text
             .lines()
@@ -110,7 +110,7 @@ impl VirtualEnvironment {
         let local: Vec<LocalPackage> = local.collect();
         for package in &local {
             text += &package.fingerprint().map_err(|error| {
-                format!("its package {} cannot be read: {error}", package.path.display())
+                format!("cannot read the local package {}: {error}", package.path.display())
             })?;
         }
         let copied = local.into_iter().filter(|it| !it.is_linked && it.path.is_dir());
@@ -209,12 +209,12 @@ impl VirtualEnvironment {
             (false, "") => command("python3", &["-m", "venv"]),
             (false, version) => command(&format!("python{version}"), &["-m", "venv"]),
         };
-        run("the environment", make.arg(&self.dir).env_remove(VIRTUAL_ENV))?;
+        run("create the virtual environment", make.arg(&self.dir).env_remove(VIRTUAL_ENV))?;
         if self.file.is_some() || !self.packages.is_empty() {
             let mut pip = self.installer(has_uv);
             pip.args(self.is_locked.then_some("--no-deps")).args(&self.packages);
             pip.args(self.file.iter().flat_map(|file| [OsStr::new("-r"), file.as_os_str()]));
-            run("its packages", &mut pip)?;
+            run("install the packages", &mut pip)?;
         }
         // Replaces the links of `-e`, and what was built from older sources: uv has a cache, and
         // setuptools trusts the directory `build` of a package unless it is given another one.
@@ -224,7 +224,7 @@ impl VirtualEnvironment {
             fs::write(&settings, text).map_err(to_message)?;
             let mut pip = self.installer(has_uv);
             pip.args(["--no-deps", "--force-reinstall"]).env("DIST_EXTRA_CONFIG", settings);
-            run("its packages", pip.arg(package))?;
+            run("install the packages", pip.arg(package))?;
         }
         // uv installs no pip, and steps would find the one of another Python.
         for pip in ["bin/pip", "bin/pip3"].map(|name| self.dir.join(name)) {
@@ -295,7 +295,7 @@ pub fn installed_packages(identity: &str) -> Option<String> {
 fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> io::Result<()> {
     *files += 1;
     if *files > INCLUDES_MAX || text.len() as u64 > LIST_BYTES_MAX {
-        return Err(io::Error::other("it includes too many other files; does it include itself?"));
+        return Err(io::Error::other("too many included files; check for a circular include"));
     }
     let content = untrusted_files::read(file, LIST_BYTES_MAX)
         .and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other))
@@ -321,14 +321,14 @@ fn command(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
-fn run(subject: &str, command: &mut Command) -> Result<(), String> {
+fn run(action: &str, command: &mut Command) -> Result<(), String> {
     let program = command.get_program().to_string_lossy().into_owned();
     // The build logs to stderr, so that stdout holds only the step's own output.
     let result = command.stdin(Stdio::null()).stdout(io::stderr()).status();
     match result {
         Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(format!("{subject} could not be installed; the lines above say why")),
-        Err(error) => Err(format!("{program} cannot start: {error}; is it installed?")),
+        Ok(_) => Err(format!("failed to {action}; see the output above")),
+        Err(error) => Err(format!("cannot start {program}: {error}; check that it is installed")),
     }
 }
 
@@ -336,13 +336,13 @@ fn run(subject: &str, command: &mut Command) -> Result<(), String> {
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let description = arguments.next().unwrap_or_default();
     let built = serde_json::from_str::<VirtualEnvironment>(&description.to_string_lossy())
-        .map_err(|error| format!("its description cannot be read: {error}"))
+        .map_err(|error| format!("invalid environment specification: {error}"))
         .and_then(|environment| environment.build());
     let reason = match (built, arguments.next()) {
         (Err(reason), _) => reason,
-        (Ok(()), None) => "there is no step".to_owned(),
+        (Ok(()), None) => "no command to run".to_owned(),
         (Ok(()), Some(program)) => run_as::command(program).args(arguments).exec().to_string(),
     };
-    eprintln!("dagmar: no Python environment for this step: {reason}");
+    eprintln!("dagmar: cannot set up the Python environment for this step: {reason}");
     ExitCode::from(BUILD_FAILED_EXIT_CODE)
 }

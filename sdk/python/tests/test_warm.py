@@ -179,7 +179,7 @@ def test_steps_start_cold_if_a_package_cannot_be_shared(
     project: Project, monkeypatch: pytest.MonkeyPatch, hazard: str
 ) -> None:
     source, expected = HAZARDS[hazard]
-    marker = " a fork: "
+    marker = "warm starts are disabled for Python steps: "
     project.write("site-packages/library.py", source)
     project.write(
         "probe.py",

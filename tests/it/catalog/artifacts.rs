@@ -101,10 +101,10 @@ steps:
     for output in [project.dagmar(&run), cluster.dagmar(&run)] {
         assert_eq!(output.code, Some(1), "{output:?}");
         let texts = [
-            "no earlier step has put `b`",
-            "there are: a",
-            "has not written `c`",
-            "`d` is no file",
+            "artifact `b` not found",
+            "artifacts of earlier steps: a",
+            "did not write `c`",
+            "`d` is a pipe, socket or device",
         ];
         for text in texts {
             assert!(output.err.contains(text), "{text}: {output:?}");

@@ -91,12 +91,12 @@ fn debug_output_is_printed_on_request() {
     assert!(!err.contains('\u{1b}'), "no colours in a pipe: {err}");
     let expected = [
         "this process owns it",
-        "a supervisor is started",
+        "started a supervisor",
         "a write is durable",
         "an entry is applied",
-        "the supervisor is asked to start",
-        "a process began",
-        "a process ended",
+        "sending start requests to the supervisor",
+        "process started",
+        "process exited",
         "its archive is durable",
     ];
     for part in expected {

@@ -40,7 +40,7 @@ fn systemd_is_notified_when_a_daemon_is_ready_and_when_it_stops() {
     let token = ["--token-file", "c/token"];
     let join = ["worker", "--data", "w", "--join", address.trim()];
     let mut worker = start("under", &[&join[..], &token].concat());
-    wait_for_notification(&worker_socket, &format!("STATUS=works for {}", address.trim()));
+    wait_for_notification(&worker_socket, &format!("STATUS=connected to {}", address.trim()));
     for (daemon, manager) in
         [(&mut worker, &worker_socket), (&mut coordinator, &coordinator_socket)]
     {

@@ -133,7 +133,7 @@ steps:
     controller.secrets = [("s/k".to_owned(), "canary-12345".to_owned())].into();
     assert_eq!(controller.run(), Phase::Succeeded);
     assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "r\n");
-    let warning = "dagmar: `x` holds a secret; later steps get *** in its place\n";
+    let warning = "dagmar: `x` contains a secret, which later steps will see as ***\n";
     let greeting = "Hello {{workflow.name}} with ***\n";
     assert_eq!(project.dagmar(&["logs", "r/a"]).out, [greeting, warning].concat());
     assert_eq!(project.run_log("r").expect("it exists")["parameters"]["x"], "***");

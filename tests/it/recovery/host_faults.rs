@@ -37,7 +37,8 @@ fn a_step_waits_while_its_host_cannot_start_it_and_why_says_so() {
     project.write("one", "");
     wait_until("`why` names the fault", || {
         let why = project.dagmar(&["why", "r"]).out;
-        why.contains("no step can start on this host: cannot write the parameters").then_some(())
+        why.contains("no step can start on this host: cannot write the parameter files")
+            .then_some(())
     });
     unblock(&project, &parameters);
     project.write("two", "");

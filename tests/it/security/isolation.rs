@@ -129,7 +129,10 @@ fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
     cluster.project.write("requirements.txt", &"-r requirements.txt\n".repeat(100));
     let pipeline = "python: {requirements: requirements.txt}\nsteps: {a: {command: 'true'}}";
     let output = run(&cluster, pipeline, &[]);
-    assert!(output.code == Some(1) && output.err.contains("does it include itself?"), "{output:?}");
+    assert!(
+        output.code == Some(1) && output.err.contains("check for a circular include"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -184,7 +187,7 @@ fn a_dotenv_file_cannot_expand_without_limit() {
         TestProject::with("secrets: {type: dotenv}\nsteps: {a: {secrets: [A], command: 'true'}}");
     project.write(".env", &format!("A=0123456789\n{}", "A=${A}${A}\n".repeat(22)));
     let output = project.dagmar(&["run"]);
-    assert!(output.code == Some(1) && output.err.contains("too much text"), "{output:?}");
+    assert!(output.code == Some(1) && output.err.contains("exceeds the size limit"), "{output:?}");
 }
 
 #[test]

@@ -170,7 +170,7 @@ fn a_step_without_its_secret_does_not_start() {
         TestProject::with("steps: {a: {secrets: [NO_SUCH_TOKEN], command: 'echo > ran'}}\n");
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
-    let expected = "its secret `NO_SUCH_TOKEN` is missing: set `NO_SUCH_TOKEN` in the environment";
+    let expected = "cannot read secret `NO_SUCH_TOKEN`: `NO_SUCH_TOKEN` is not set";
     assert!(run.err.contains(expected), "{}", run.err);
     assert!(!project.path("ran").exists());
 }
@@ -218,10 +218,10 @@ steps:
     );
     project.write(".env", QUOTED);
     let run = project.dagmar(&["run", "--run-id", "r"]);
-    assert!(run.err.contains("the value in `.env` begins with a quote"), "{}", run.err);
+    assert!(run.err.contains("the value in `.env` has an unmatched quote"), "{}", run.err);
     let expected = "ab\"cd\nef|-----BEGIN\nA=inside\n-----END|canary/81x=Kp77|${PART}\\n|";
     assert_eq!(project.read("got"), expected);
     let logs = project.dagmar(&["logs", "r/a"]);
-    assert!(logs.out.contains("dagmar: `url` holds a secret"), "{logs:?}");
+    assert!(logs.out.contains("dagmar: `url` contains a secret"), "{logs:?}");
     assert_not_stored(&project.path(".dagmar"), &["canary/81x", "Kp77"]);
 }

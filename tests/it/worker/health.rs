@@ -28,7 +28,10 @@ fn a_worker_low_on_disk_space_accepts_no_steps_and_reports_why() {
     wait_for_status(&cluster, "full", "unhealthy");
     let reason = worker_entry(&cluster, "full")["unhealthy_reason"].clone();
     let reason = reason.as_str().expect("there is a reason");
-    assert!(reason.contains("has less than") && reason.contains("--min-free-space"), "{reason}");
+    assert!(
+        reason.contains("free on the disk of") && reason.contains("--min-free-space"),
+        "{reason}"
+    );
     let table = cluster.dagmar(&["worker", "ls"]).out;
     assert!(table.contains("! unhealthy") && table.contains(reason), "{table}");
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
@@ -65,10 +68,7 @@ fn a_step_that_can_never_be_staged_fails_with_the_reason() {
 fn an_artifact_that_was_never_stored_is_not_a_staging_failure() {
     let cluster = Cluster::with("steps: {a: {command: 'true', retry: 2, catalog: {get: [x]}}}");
     let output = cluster.dagmar(&["run", "--run-id", "r"]);
-    assert!(
-        output.code == Some(1) && output.err.contains("no earlier step has put `x`"),
-        "{output:?}"
-    );
+    assert!(output.code == Some(1) && output.err.contains("artifact `x` not found"), "{output:?}");
     assert_eq!(attempts(&cluster, "r").len(), 2);
 }
 

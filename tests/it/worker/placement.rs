@@ -152,7 +152,7 @@ fn a_worker_is_drained_and_removed() {
     assert_eq!(workers(&cluster)[0]["drains"], false);
     assert_eq!(cluster.dagmar(&["worker", "remove", "a"]).code, Some(0));
     let ended = other.wait();
-    assert!(ended.err.contains("the coordinator takes this worker no more"), "{ended:?}");
+    assert!(ended.err.contains("the coordinator rejected this worker"), "{ended:?}");
     assert_eq!(workers(&cluster).len(), 1);
     let unknown = cluster.dagmar(&["worker", "drain", "a"]);
     assert!(unknown.err.contains("there is no worker"), "{unknown:?}");

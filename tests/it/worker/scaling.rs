@@ -64,16 +64,13 @@ fn a_job_that_does_not_start_is_cancelled() {
     let full =
         ["--with", r#"exec:here {"full": true}"#, "--every", "100ms", "--start-within", "300ms"];
     let scaler = scale(&cluster, &full);
-    wait_until("the job is given back", || {
+    wait_until("the job is cancelled", || {
         (cluster.project.read("ended").lines().count() == 1).then_some(())
     });
     wait_until("its process has ended", || (!has_jobs(&cluster.project)).then_some(()));
     scaler.signal(Signal::TERM);
     let output = scaler.wait();
-    assert!(
-        output.err.contains("is given back, since it has not started within 0.3s"),
-        "{output:?}"
-    );
+    assert!(output.err.contains("because it did not start within 0.3s"), "{output:?}");
 }
 
 #[test]
@@ -143,11 +140,11 @@ fn a_rejected_job_blocks_no_other_and_an_unusable_worker_is_not_duplicated() {
         "./noted",
     ];
     let output = scale(&cluster, &once).wait();
-    assert!(output.err.contains("a job with 1 cpu for 10h02m is refused"), "{output:?}");
+    assert!(output.err.contains("cannot submit a job with 1 cpu for 10h02m"), "{output:?}");
     assert_ne!(output.code, Some(0));
     wait_until("the scaler reports what the worker lacks", || {
         let output = scale(&cluster, &once).wait();
-        output.err.contains("cannot take its steps: the job ends in").then_some(())
+        output.err.contains("it was started for: the job ends in").then_some(())
     });
     let worker = cluster.project.read("pid").trim().parse().ok().and_then(Pid::from_raw);
     kill_process(worker.expect("the worker has started"), Signal::TERM)

@@ -83,11 +83,11 @@ impl Autoscaler {
             let submitted = self.scheduler.submit(job, &self.template, &self.scheduler_arguments);
             let size = job.describe_size();
             let Err(mut error) = submitted else {
-                self.notices.info(format!("{} is submitted: {size}", job.name));
+                self.notices.info(format!("submitted job {}: {size}", job.name));
                 return true;
             };
-            error.message = format!("a job with {size} is refused: {}", error.message);
-            errors.push(error.with_help("dagmar top --once    lists what waits"));
+            error.message = format!("cannot submit a job with {size}: {}", error.message);
+            errors.push(error.with_help("dagmar top --once    lists the queued steps"));
             false
         });
         let last = errors.pop();
@@ -111,16 +111,19 @@ impl Autoscaler {
     fn review(&mut self, observed: &Observation) -> PoolReview {
         let review = self.policy.review(clock::boot(), observed);
         for job in &review.failed_jobs {
-            self.notices.info(format!("{job} has ended, and its worker never joined; see its log"));
+            self.notices
+                .info(format!("job {job} ended before its worker joined; check the job's log"));
         }
         for (job, reason) in &review.unusable_workers {
-            self.notices.info(format!("{job} has joined, and cannot take its steps: {reason}"));
+            self.notices.info(format!(
+                "worker {job} joined but cannot run the steps it was started for: {reason}"
+            ));
         }
         for requirements in &review.unsatisfiable {
             if self.reported_requirements.insert(requirements.clone()) {
                 self.notices.info(format!(
-                    "no worker is started for steps that need {requirements}; say what these \
-                     workers have with --label, --secret and --resource"
+                    "cannot start workers for steps that need {requirements}; declare what the \
+                     workers provide with --label, --secret and --resource"
                 ));
             }
         }
@@ -135,8 +138,8 @@ impl Autoscaler {
         }
         let timeout = self.policy.pool().start_timeout.map(format_span_short).unwrap_or_default();
         self.notices.info(match reason {
-            Some(reason) => format!("{job} is given back, since it can never start: {reason}"),
-            None => format!("{job} is given back, since it has not started within {timeout}"),
+            Some(reason) => format!("cancelled job {job} because it can never start: {reason}"),
+            None => format!("cancelled job {job} because it did not start within {timeout}"),
         });
         Ok(())
     }

@@ -35,7 +35,7 @@ impl FromStr for JobScheduler {
             _ if text.starts_with(Plugin::PREFIX) => {
                 text.parse::<Plugin>().map(JobScheduler::Plugin).map_err(|error| error.to_string())
             }
-            _ => Err("one of slurm, nomad, k8s, exec:NAME".to_owned()),
+            _ => Err("expected slurm, nomad, k8s or exec:NAME".to_owned()),
         }
     }
 }

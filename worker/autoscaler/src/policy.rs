@@ -274,7 +274,7 @@ impl JoinedWorker {
         if let Some((location, name)) = missing.find_map(|(key, _)| SecretLocation::from_label(key))
         {
             return Some(match location {
-                SecretLocation::Variable => format!("the job has no variable `{name}`"),
+                SecretLocation::Variable => format!("the variable `{name}` is not set in the job"),
                 SecretLocation::File => format!("the host has no file for the secret `{name}`"),
             });
         }

@@ -489,7 +489,7 @@ fn enforce_size_limit(outcome: Outcome) -> Outcome {
         return outcome;
     }
     let bytes: usize = outcome.outputs.iter().map(|output| output.value.raw_json().len()).sum();
-    let reason = format!("outputs of {bytes} bytes; all that a step writes may have 64 KiB");
+    let reason = format!("the outputs of this step are {bytes} bytes, but the limit is 64 KiB");
     let ending = match outcome.status {
         TrialStatus::Succeeded => TrialStatus::Failed(ExitReason::InvalidOutput),
         other => other,

@@ -50,14 +50,15 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
     let name = format!("dagmar-{mark}-{}", variable(FENCE_VARIABLE));
 
     // Handle SIGTERM from here on, so that a started container gets time to exit.
-    let signal_error = |error| format!("no signal handler: {error}");
+    let signal_error = |error| format!("cannot install a signal handler: {error}");
     let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
     let parent = rustix::process::getppid();
-    let reaper = Reaper::start(&name).map_err(|error| format!("no keeper for it: {error}"))?;
+    let reaper = Reaper::start(&name)
+        .map_err(|error| format!("cannot start the cleanup process: {error}"))?;
     let attach_stdin = spec.tools.is_some();
     let terminal = attach_stdin.then(|| TerminalGuard::change(Termios::make_raw)).flatten();
-    let body =
-        create_body(spec, &id, &user, argv).map_err(|error| format!("its files: {error}"))?;
+    let body = create_body(spec, &id, &user, argv)
+        .map_err(|error| format!("cannot prepare the mounts: {error}"))?;
     let body = ContainerCreateBody { tty: Some(terminal.is_some()), ..body };
     let to_message = |error| engine_message(&error);
     engine.create(&name, body).await.map_err(to_message)?;
@@ -78,16 +79,14 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
             _ = sigterm.recv() => engine.terminate(&name).await,
             // Without a supervisor the trial has no outcome; the reaper removes the container.
             () = tokio::time::sleep(POLL_INTERVAL) => if rustix::process::getppid() != parent {
-                return Err("its supervisor is gone".to_owned());
+                return Err("the supervisor process has exited".to_owned());
             }
         }
     };
     let was_oom_killed = code != 0 && engine.was_oom_killed(&name).await;
     if was_oom_killed {
         let limit_mib = spec.memory >> 20;
-        eprintln!(
-            "dagmar: the container used more memory than its step asks for ({limit_mib} MiB)"
-        );
+        eprintln!("dagmar: the container exceeded the step's memory limit ({limit_mib} MiB)");
     }
     engine.remove(&name).await;
     reaper.release();
@@ -95,7 +94,7 @@ pub async fn run(spec: &ContainerSpec, argv: Vec<String>) -> Result<u8, String> 
     let record = |kind, identifier: &str| {
         let identity = code_identity::output(kind, identifier);
         outputs::append_identity(Path::new(&variable(OUTPUT)), &identity)
-            .map_err(|error| format!("cannot note its image: {error}"))
+            .map_err(|error| format!("cannot record the image digest: {error}"))
     };
     record(code_identity::IMAGE, &digest)?;
     if was_oom_killed {

@@ -29,8 +29,8 @@ impl Engine {
             let host = std::env::var("DOCKER_HOST");
             let host = host.map_or_else(|_| String::new(), |host| format!(" at {host}"));
             format!(
-                "no container engine answers{host}: {}; start Docker or Podman, or name its \
-                 socket in DOCKER_HOST",
+                "cannot connect to a container engine{host}: {}; start Docker or Podman, or set \
+                 DOCKER_HOST to its socket",
                 engine_message(&error)
             )
         })
@@ -52,7 +52,7 @@ impl Engine {
     }
 
     async fn pull(&self, name: &str) -> Result<(), String> {
-        eprintln!("pulling the image {name}");
+        eprintln!("pulling image {name}");
         // Without a tag the engine would pull all of them.
         let last = name.rsplit('/').next().unwrap_or(name);
         let tag = if last.contains([':', '@']) { "" } else { "latest" };
@@ -62,7 +62,7 @@ impl Engine {
         let mut last_report = Instant::now();
         while let Some(progress) = pulling.next().await {
             let progress = progress.map_err(|error| {
-                format!("the image `{name}` cannot be pulled: {}", engine_message(&error))
+                format!("cannot pull image `{name}`: {}", engine_message(&error))
             })?;
             let detail = progress.progress_detail.unwrap_or_default();
             if let (Some(layer), Some(done), Some(total)) =

@@ -25,7 +25,10 @@ pub(super) async fn resolve(engine: &Engine, spec: &ContainerSpec) -> Result<Ima
         };
         match found {
             Some(image) => return Ok(image),
-            None => eprintln!("dagmar: the image {recorded} is gone; takes today's {}", spec.image),
+            None => eprintln!(
+                "dagmar: image {recorded} is unavailable; using the current {}",
+                spec.image
+            ),
         }
     }
     engine.ensure_image(&spec.image).await

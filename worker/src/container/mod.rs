@@ -49,7 +49,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&format!("cannot start: {error}")),
+        Err(error) => return fail(&format!("cannot start the async runtime: {error}")),
     };
     if first == reaper::REAPER_ARGUMENT {
         let name = arguments.next().unwrap_or_default();
@@ -59,7 +59,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let argv = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
     let result = match serde_json::from_str(&first) {
         Ok(spec) => runtime.block_on(client::run(&spec, argv)),
-        Err(error) => Err(format!("its order cannot be read: {error}")),
+        Err(error) => Err(format!("invalid container specification: {error}")),
     };
     match result {
         Ok(code) => ExitCode::from(code),
@@ -68,6 +68,6 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn fail(reason: &str) -> ExitCode {
-    eprintln!("dagmar: no container for this step: {reason}");
+    eprintln!("dagmar: cannot run the container for this step: {reason}");
     ExitCode::from(LAUNCH_FAILED_EXIT_CODE)
 }

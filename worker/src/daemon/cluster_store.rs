@@ -111,7 +111,7 @@ impl ClusterStore {
 
 fn warn_fallback(error: &Error) {
     let details = error.details.join("; ");
-    tracing::warn!("{error} ({details}); files go through the coordinator instead");
+    tracing::warn!("{error} ({details}); transferring files through the coordinator instead");
 }
 
 /// Opens the cluster's store, and verifies that its URL leads to the same store on this host.
@@ -130,9 +130,9 @@ async fn open(description: &v1::GetStoreResponse) -> Result<SharedStore, Error> 
     if store.probe(None).await? == description.store_id {
         return Ok(store);
     }
-    let message = format!("{} leads to another place on this host", description.url);
+    let message = format!("{} points to a different store on this host", description.url);
     Err(Error::new(Code::Storage, message)
-        .with_detail("it does not hold what the coordinator wrote"))
+        .with_detail("its store ID does not match the coordinator's"))
 }
 
 impl RemoteStore for ClusterStore {

@@ -33,7 +33,7 @@ pub fn load_or_join(
         return Ok(match token {
             Ok(Some(token)) if is_new(&token, &path)? => match join(endpoints, &token, &path) {
                 Err(error) if error.code == Code::Forbidden => {
-                    tracing::warn!("{}\nthe certificate from before stays", error.report());
+                    tracing::warn!("{}\nkeeping the existing certificate", error.report());
                     Credentials::Certificate(path)
                 }
                 joined => joined?,
@@ -45,8 +45,10 @@ pub fn load_or_join(
         (Some(token), _) => join(endpoints, &token, &path),
         (None, Some(text)) if endpoints.first().is_loopback() => match LocalToken::new(&text) {
             Some(token) => Ok(Credentials::Token(token)),
-            None => Err(Error::new(Code::Forbidden, "the token file holds no token")
-                .with_help("dagmar token create worker    on the coordinator's machine")),
+            None => {
+                Err(Error::new(Code::Forbidden, "the token file does not contain a valid token")
+                    .with_help("dagmar token create worker    on the coordinator's host"))
+            }
         },
         _ => retry_while_unreachable(endpoints, || LocalToken::find(&endpoints.first(), None))
             .map(Credentials::Token),
@@ -70,15 +72,16 @@ fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
 /// Exchanges the token for a certificate.
 fn join(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Credentials, Error> {
     if token.role() != Some(Role::Worker) {
-        return Err(Error::new(Code::Forbidden, "the token lets in no worker")
+        return Err(Error::new(Code::Forbidden, "the token is not a worker token")
             .with_detail(
-                token.role().map_or_else(String::new, |role| format!("it is for the role {role}")),
+                token.role().map_or_else(String::new, |role| format!("the token's role is {role}")),
             )
-            .with_help("dagmar token create worker    on the coordinator's machine"));
+            .with_help("dagmar token create worker    on the coordinator's host"));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime
-        .map_err(|error| Error::new(Code::Internal, format!("cannot connect to join: {error}")))?;
+    let runtime = runtime.map_err(|error| {
+        Error::new(Code::Internal, format!("cannot start the async runtime: {error}"))
+    })?;
     let key = MemberKey::generate()?;
     let attempt = || runtime.block_on(connection::join(endpoints, token, &key, "worker", path));
     retry_while_unreachable(endpoints, attempt)?;
@@ -86,7 +89,7 @@ fn join(endpoints: &AddressList, token: &JoinToken, path: &Path) -> Result<Crede
         &path.with_extension(TOKEN_HASH_EXTENSION),
         &token.hash().to_string(),
     )?;
-    tracing::info!(coordinator = %endpoints, certificate = %path.display(), "has joined the cluster");
+    tracing::info!(coordinator = %endpoints, certificate = %path.display(), "joined the cluster");
     Ok(Credentials::Certificate(path.to_owned()))
 }
 
@@ -101,9 +104,9 @@ fn retry_while_unreachable<T>(
             Err(error) if error.code == Code::Unreachable => {
                 let description = error.to_string();
                 if description != last_message {
-                    tracing::warn!("{}\ntries again", error.report());
+                    tracing::warn!("{}\nretrying", error.report());
                     // Otherwise systemd would restart a service that waits for its coordinator.
-                    systemd::ready(format_args!("looks for {endpoints}"));
+                    systemd::ready(format_args!("connecting to {endpoints}"));
                     last_message = description;
                 }
                 std::thread::sleep(RETRY_DELAY);
@@ -120,7 +123,7 @@ pub fn certified_worker_id(credentials: &Credentials) -> Result<Option<WorkerId>
     let id = member.filter(|member| member.role == Role::Worker);
     let id = id.and_then(|member| u128::from_str_radix(&member.name, 16).ok());
     id.map(|id| Some(WorkerId(id))).ok_or_else(|| {
-        Error::new(Code::Forbidden, format!("{} is not that of a worker", path.display()))
-            .with_help("dagmar token create worker    on the coordinator's machine")
+        Error::new(Code::Forbidden, format!("{} is not a worker certificate", path.display()))
+            .with_help("dagmar token create worker    on the coordinator's host")
     })
 }

@@ -45,8 +45,10 @@ impl HealthCheck {
                 tracing::warn!("{error}");
             }
             match &fault {
-                Some(reason) => tracing::error!("unhealthy, takes no steps: {reason}"),
-                None => tracing::info!("the disk has space again"),
+                Some(reason) => {
+                    tracing::error!("worker is unhealthy and not accepting steps: {reason}")
+                }
+                None => tracing::info!("worker is healthy again: the disk has free space"),
             }
             self.last_fault.clone_from(&fault);
         }
@@ -64,7 +66,7 @@ impl HealthCheck {
 /// Reads the value of `--min-free-space`.
 pub fn parse_min_free_space(text: &str) -> Result<u64, &'static str> {
     let bytes = if text == "0" { Some(0) } else { parse_bytes(text) };
-    bytes.ok_or("a size has a unit, such as 500MB or 10GB; 0 turns the floor off")
+    bytes.ok_or("expected a size such as 500MB or 10GB, or 0 for no minimum")
 }
 
 fn measure(directory: &Path) -> Option<FileSystemStats> {
@@ -82,12 +84,11 @@ fn describe(directory: &Path, fault: DiskShortage) -> String {
     let directory = directory.display();
     let reason = match fault {
         DiskShortage::LowSpace { min_free_bytes } => format!(
-            "the disk of {directory} has less than {} free; free some space, or lower \
-             --min-free-space",
+            "less than {} free on the disk of {directory}; free up space or lower --min-free-space",
             format_bytes(min_free_bytes)
         ),
         DiskShortage::NoInodes => {
-            format!("the disk of {directory} has no free inodes; remove files")
+            format!("no free inodes on the disk of {directory}; remove some files")
         }
         DiskShortage::ReadOnly => format!("the disk of {directory} is read-only"),
     };

@@ -38,7 +38,7 @@ pub fn next_incarnation(
     envelope::seal_into(EnvelopeKind::WorkerIdentity, VERSION, &body, &mut bytes);
     files::replace_durably(&path, &bytes)?;
     let epoch = records_epoch(data_dir, lock, id);
-    let epoch = epoch.map_err(|error| Error::storage("write into", data_dir, &error))?;
+    let epoch = epoch.map_err(|error| Error::storage("write to", data_dir, &error))?;
     let nonce = u64::from(epoch) << 32 | u64::from(random()? as u32);
     Ok((WorkerId(id), Incarnation { number, nonce }))
 }
@@ -67,25 +67,24 @@ fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> 
 
 fn decode(bytes: &[u8]) -> Result<(u128, u64), String> {
     let (_, body) = envelope::open(EnvelopeKind::WorkerIdentity, VERSION, bytes)
-        .map_err(|error| format!("it {error}"))?;
-    let wrong_length = || "it has another length".to_owned();
+        .map_err(|error| format!("the file {error}"))?;
+    let wrong_length = || "the file has the wrong length".to_owned();
     let (id, number) = body.split_first_chunk::<ID_BYTES>().ok_or_else(wrong_length)?;
     let number = number.try_into().map_err(|_| wrong_length())?;
     Ok((u128::from_be_bytes(*id), u64::from_be_bytes(number)))
 }
 
 fn damaged(path: &Path, reason: &str) -> Error {
-    Error::new(Code::Damaged, "the identity of this worker cannot be read")
+    Error::new(Code::Damaged, "cannot read the worker's identity file")
         .at(path.display().to_string())
         .with_detail(reason)
-        .with_help("another, empty --data: the worker then joins as a new one")
+        .with_help("an empty --data directory, to join as a new worker")
 }
 
 fn random() -> Result<u128, Error> {
     let mut bytes = [0; ID_BYTES];
-    getrandom::fill(&mut bytes).map_err(|error| {
-        Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))
-    })?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Error::new(Code::Internal, format!("cannot get random bytes: {error}")))?;
     Ok(u128::from_be_bytes(bytes))
 }
 

@@ -42,7 +42,10 @@ impl KnownCoordinators {
         if !std::fs::read_to_string(&self.path).is_ok_and(|known| known == text)
             && let Err(error) = connection::write_private_file(&self.path, &text)
         {
-            tracing::warn!("the next start knows only the coordinators in --join: {error}");
+            tracing::warn!(
+                "cannot save the list of coordinators; the next start will use only --join: \
+                 {error}"
+            );
         }
     }
 }

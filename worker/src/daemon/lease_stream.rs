@@ -114,8 +114,8 @@ async fn stay_connected(join: JoinConfig, events: Sender<DaemonEvent>) {
                 // Log a repeated error only once.
                 let description = single_line(&error);
                 if description != last_message {
-                    tracing::warn!("{description}; tries again");
-                    systemd::status(format_args!("{description}; tries again"));
+                    tracing::warn!("{description}; retrying");
+                    systemd::status(format_args!("{description}; retrying"));
                     last_message = description;
                 }
             }
@@ -144,7 +144,7 @@ async fn run_stream(
     let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
     let responses = responses.map_err(|status| from_status(&status))?;
     tracing::info!(coordinator = %join.endpoints, name = join.name, "joined");
-    systemd::status(format_args!("works for {}", join.endpoints));
+    systemd::status(format_args!("connected to {}", join.endpoints));
     let _ = send_event(events, DaemonEvent::Opened(stream, LeaseSender { messages, _open: open }));
     let mut background = JoinSet::new();
     if responses.metadata().contains_key(FORWARDED_HEADER) {
@@ -169,7 +169,7 @@ async fn renew(join: JoinConfig, connection: Connection) {
         if let Err(error) =
             connection::renew_if_due(&join.endpoints, path, connection.clone()).await
         {
-            tracing::warn!("the certificate cannot be renewed: {error}; tries again");
+            tracing::warn!("cannot renew the certificate: {error}; retrying");
         }
         tokio::time::sleep(RENEWAL_INTERVAL).await;
     }
@@ -188,14 +188,14 @@ async fn read_responses(
             // Details mean that the coordinator sent the error; otherwise the connection broke.
             Err(status) if !status.details().is_empty() => return Err(from_status(&status)),
             Err(status) => {
-                tracing::debug!(%status, "the lease stream broke");
+                tracing::debug!(%status, "lease stream interrupted");
                 return Ok(());
             }
         };
         let message = match to_worker(response, &mut starts) {
             Ok(message) => message,
             Err(malformed) => {
-                tracing::warn!(%malformed, "the coordinator sent what this program cannot read");
+                tracing::warn!(%malformed, "received a malformed message from the coordinator");
                 return Ok(());
             }
         };

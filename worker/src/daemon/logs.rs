@@ -53,7 +53,7 @@ async fn upload_to(join: JoinConfig, address: Address, events: Sender<DaemonEven
             }
             // With a single coordinator, the lease stream already logs the failure.
             Err(error) if !has_warned && join.endpoints.all().len() > 1 => {
-                tracing::warn!("cannot reach the coordinator at {address}: {error}; tries again");
+                tracing::warn!("cannot reach the coordinator at {address}: {error}; retrying");
                 has_warned = true;
             }
             Err(_) => {}
@@ -80,10 +80,10 @@ async fn upload(
         match Upload::open(&connection, join.worker, target.is_none()).await {
             Ok(upload) => {
                 if let Err(error) = upload.run(join, &mut removals).await {
-                    tracing::warn!(%error, "{address} gets no output at the moment; tries again");
+                    tracing::warn!(%error, "cannot upload step logs to {address}; retrying");
                 }
             }
-            Err(status) => tracing::debug!(%status, "the upload of output did not begin"),
+            Err(status) => tracing::debug!(%status, "cannot start uploading step logs"),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

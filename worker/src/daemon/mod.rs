@@ -57,58 +57,58 @@ const SOCKET: &str = "supervisor";
 /// How long tasks keep running without a daemon before they are killed.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-/// How a worker daemon is started.
+/// The flags of the worker daemon.
 #[derive(Clone, Debug, clap::Args)]
 pub struct WorkerArguments {
-    /// TOML file with any of these flags as keys; the command line wins
+    /// Read flags from a TOML file; command-line flags take precedence
     #[arg(id = dagmar_daemon::config::ARGUMENT, long = "config", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// The coordinator: HOST or HOST:PORT. Of several, one is enough, and HOST,HOST,… names more
+    /// Coordinator address, as HOST or HOST:PORT. One is enough; separate several with commas
     #[arg(long, value_name = "ADDRESS", required = true)]
     pub join: Option<String>,
-    /// Directory of this worker: its identity, its tasks' files and their output
+    /// Data directory for the worker's identity, workspaces and step logs
     #[arg(long, value_name = "DIR", default_value = "dagmar-worker")]
     pub data: PathBuf,
-    /// Name for people; the host's name unless given
+    /// Display name of the worker [default: the hostname]
     #[arg(long)]
     pub name: Option<String>,
-    /// Processors that tasks may use; all unless given
+    /// Number of CPUs available to steps [default: all]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub cpus: Option<u32>,
-    /// A label that steps can require; may be repeated
+    /// Label that steps can require (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = resources::parse_label)]
     pub label: Vec<(String, String)>,
-    /// An amount that steps can ask for, such as `licences=3` or `memory=8GB`; may be repeated.
-    /// Memory and gpus are found unless given
+    /// Resource that steps can request, such as `licences=3` or `memory=8GB` (repeatable).
+    /// Memory and GPUs are detected by default
     #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::parse_resource)]
     pub resource: Vec<(String, u64)>,
-    /// File with a token: one from `dagmar token create worker`, which is needed once, or that of a
-    /// coordinator on this machine; `-` reads it from standard input
+    /// Read the token from this file, or from stdin if `-`. Use a join token from
+    /// `dagmar token create worker` (needed only once), or the token of a coordinator on this host
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// The user as which steps run, by name or number. Only root can name another than itself; its
-    /// steps run as `nobody` unless given
+    /// Run steps as this user (name or UID). Switching users requires root [default: `nobody` if
+    /// the worker runs as root]
     #[arg(long, value_name = "USER", overrides_with = "task_user")]
     pub task_user: Option<String>,
-    /// End when there was nothing to do for this time, such as 5m
+    /// Exit after being idle for this long, such as 5m
     #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub exit_when_idle: Option<Span>,
-    /// Take no more steps after this time, such as 4h, and end when the last one has ended
+    /// Stop accepting steps after this long, such as 4h, and exit when running steps finish
     #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub max_lifetime: Option<Span>,
-    /// The time after which the scheduler of this host ends the worker. It gets only steps whose
-    /// `timeout` fits into what is left, and those without one
+    /// Time until the host's job scheduler terminates the worker. Steps whose `timeout` exceeds the
+    /// remaining time are not assigned to it
     #[arg(long, value_name = "TIME", value_parser = resources::parse_duration)]
     pub ends_in: Option<Span>,
-    /// Time without contact after which the steps of this worker run elsewhere, such as 60s for a
-    /// spot instance; at least 60s, and that of the coordinator unless given
+    /// Reschedule this worker's steps after this long without contact. The minimum is 60s, which
+    /// suits spot instances [default: the coordinator's setting]
     #[arg(long, value_name = "TIME", value_parser = parse_lost_after)]
     pub lost_after: Option<Span>,
-    /// Take no steps while less is free on the disk of --data; 250MB unless given, or 5 % of a
-    /// smaller disk. 0 turns the floor off
+    /// Minimum free disk space in --data for accepting steps, or 0 for no minimum [default: 250MB,
+    /// or 5% of a small disk]
     #[arg(long, value_name = "SIZE", value_parser = health::parse_min_free_space)]
     pub min_free_space: Option<u64>,
-    /// A variable of this daemon that steps can name in `secrets`; may be repeated
+    /// Environment variable of the worker that steps can list in `secrets` (repeatable)
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
     #[command(flatten)]
@@ -154,7 +154,9 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let secrets = variables(names.chain([secrets::SYSTEMD_CREDENTIALS_VARIABLE]));
     for name in &arguments.secret {
         if !secrets.iter().any(|(known, _)| known == name.as_str()) {
-            tracing::warn!("`--secret {name}`: this worker has no variable of this name");
+            tracing::warn!(
+                "`--secret {name}`: the variable is not set in the worker's environment"
+            );
         }
     }
     let labels = secrets::labels(&secrets).into_iter().chain(arguments.label);
@@ -197,7 +199,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     }
     let runtime = lease_stream::start(join_config, eviction, events)?;
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
-    systemd::ready(format_args!("looks for {join}"));
+    systemd::ready(format_args!("connecting to {join}"));
     let retirement =
         Retirement::new(clock::boot(), arguments.exit_when_idle, arguments.max_lifetime);
     let (health, next_flush) = (HealthCheck::new(&data_dir, arguments.min_free_space), BootTime(0));
@@ -257,7 +259,9 @@ impl Daemon {
                     DaemonEvent::Detach => {
                         systemd::stopping();
                         self.return_unstarted(events, &mut outputs)?;
-                        tracing::info!("stops; its tasks go on for the next worker in --data");
+                        tracing::info!(
+                            "stopping; the next worker with this --data will adopt running steps"
+                        );
                         self.driver.detach();
                         return Ok(());
                     }
@@ -272,13 +276,15 @@ impl Daemon {
             match self.retirement.next_action(now.boot, self.driver.is_idle()) {
                 RetirementAction::Continue => {}
                 RetirementAction::Retire => {
-                    tracing::info!("takes no more steps, and ends when the last one has ended");
+                    tracing::info!(
+                        "draining: accepting no new steps, and exiting when running steps finish"
+                    );
                     self.driver.retire();
                 }
                 RetirementAction::Exit => {
                     systemd::stopping();
                     self.return_unstarted(events, &mut outputs)?;
-                    tracing::info!("stops, since it has nothing to do");
+                    tracing::info!("exiting: no steps left to run");
                     self.driver.runner().shut_down();
                     return Ok(());
                 }
@@ -288,7 +294,7 @@ impl Daemon {
 
     fn purge(&self, blobs: &[Digest], reply: oneshot::Sender<bool>) {
         let is_purged = self.driver.purge(blobs).unwrap_or_else(|error| {
-            tracing::warn!("files of removed runs stay here: {error}; tries again");
+            tracing::warn!("cannot delete the files of removed runs: {error}; retrying");
             false
         });
         // Without a reader the connection has ended, and the next one asks again.
@@ -322,7 +328,7 @@ impl Daemon {
             self.report_faults();
         }
         self.driver.tick(now, outputs).map_err(|error| {
-            Error::new(Code::Internal, format!("no process can be started here: {error}"))
+            Error::new(Code::Internal, format!("cannot start processes on this host: {error}"))
         })?;
         for output in outputs.drain(..) {
             match output {
@@ -332,21 +338,24 @@ impl Daemon {
                     self.lease_stream.take_if(|(current, _)| *current == stream);
                 }
                 DriverOutput::HostFault(Some(reason)) => {
-                    tracing::error!("no task can start here: {reason}; trying again");
+                    tracing::error!("cannot start steps: {reason}; retrying");
                     self.fault = Some(format!("cannot start steps: {reason}"));
                 }
                 DriverOutput::HostFault(None) => {
-                    tracing::info!("tasks can start again");
+                    tracing::info!("steps can start again");
                     self.fault = None;
                 }
                 DriverOutput::Rejected => {
-                    let message = "the coordinator takes this worker no more";
+                    let message = "the coordinator rejected this worker";
                     return Err(Error::new(Code::Forbidden, message)
-                        .with_detail("it was removed, or a newer copy of its --data is in use")
-                        .with_help("another, empty --data: the worker then joins as a new one"));
+                        .with_detail(
+                            "the worker was removed, or a newer copy of its --data directory \
+                             is in use",
+                        )
+                        .with_help("an empty --data directory, to join as a new worker"));
                 }
                 DriverOutput::SupervisorLost => {
-                    tracing::error!("the supervisor process died; its tasks are given back");
+                    tracing::error!("the supervisor process died; its steps will be rescheduled");
                 }
             }
         }
@@ -378,7 +387,7 @@ fn set_up_task_user(requested: Option<&str>, data_dir: &Path) -> Result<Option<R
     let result = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     result.map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
     let Some(mut run_as) = RunAs::choose(requested, rustix::process::geteuid(), data_dir)? else {
-        tracing::warn!("steps run as the user of this worker, and can read its files");
+        tracing::warn!("steps run as the same user as the worker and can read its files");
         return Ok(None);
     };
     let home = data_dir.join("work");
@@ -387,8 +396,8 @@ fn set_up_task_user(requested: Option<&str>, data_dir: &Path) -> Result<Option<R
     granted.map_err(|error| Error::storage("open", data_dir, &error))?;
     run_as.set_environment(inherited_variables(), &home);
     run_as.clone().install().map_err(|error| {
-        Error::new(Code::Usage, format!("cannot act as the user `{}`: {error}", run_as.name))
-            .with_help("giving this worker the capabilities CAP_SETUID and CAP_SETGID")
+        Error::new(Code::Usage, format!("cannot switch to user `{}`: {error}", run_as.name))
+            .with_help("granting the worker the capabilities CAP_SETUID and CAP_SETGID")
     })?;
     Ok(Some(run_as))
 }
@@ -445,7 +454,7 @@ fn executor_config(
     };
     let on_disconnect =
         OnDisconnect::Keep { socket: data_dir.join(SOCKET), wait: ADOPTION_TIMEOUT };
-    // A step that asks for no GPU sees none, so that nobody's GPU is shared by accident.
+    // A step that asks for no GPU sees none, so that no GPU is shared by accident.
     let default_visible = (!gpus.is_empty()).then(String::new);
     let gpus = GpuOffer { names: gpus, default_visible };
     Ok(ExecutorConfig {
@@ -479,7 +488,7 @@ pub fn stop_tasks(data_dir: &Path) -> Result<(), Error> {
 /// Creates the data directory, private to this user, and returns its canonical path.
 fn prepare_data_dir(data_dir: &Path) -> Result<PathBuf, Error> {
     create_private_dir(data_dir)?;
-    ignore_if_empty(data_dir).map_err(|error| Error::storage("write into", data_dir, &error))?;
+    ignore_if_empty(data_dir).map_err(|error| Error::storage("write to", data_dir, &error))?;
     data_dir.canonicalize().map_err(|error| Error::storage("find", data_dir, &error))
 }
 
@@ -491,8 +500,9 @@ fn lock_data_dir(data_dir: &Path) -> Result<File, Error> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {
-            let message = format!("another worker uses {}", data_dir.display());
-            Err(Error::new(Code::Busy, message).with_help("--data with a directory of its own"))
+            let message = format!("{} is in use by another worker", data_dir.display());
+            Err(Error::new(Code::Busy, message)
+                .with_help("a separate --data directory for each worker"))
         }
         Err(std::fs::TryLockError::Error(error)) => Err(Error::storage("lock", &path, &error)),
     }

@@ -51,7 +51,7 @@ impl Removals {
     /// Applies all removals that are new to this worker.
     pub async fn sync(&mut self) {
         let is_done = self.apply_pending().await.unwrap_or_else(|error| {
-            tracing::debug!("what removed runs have left stays here: {error}; tries again");
+            tracing::debug!("cannot delete the data of removed runs: {error}; retrying");
             false
         });
         self.failed_at = (!is_done).then(Instant::now);
@@ -93,7 +93,7 @@ impl Removals {
 
 fn purge_output(segments: &LogStore, removal: &v1::Removal) -> Result<(), Error> {
     let to_error = |detail: String| {
-        Error::new(Code::Storage, "cannot remove output")
+        Error::new(Code::Storage, "cannot remove step logs")
             .at(segments.directory().display().to_string())
             .with_detail(detail)
     };

@@ -56,7 +56,7 @@ pub(super) fn command_line(
     if let Some(environment) = environment.as_ref().filter(|it| !it.is_built) {
         line = line.and_then(|line| line.prefixed_with(&environment.argv_prefix()));
     }
-    let line = line.ok_or("its command is empty or holds a NUL character")?;
+    let line = line.ok_or("the command is empty or contains a NUL character")?;
     Ok(CommandLine { virtual_env: environment, ..line })
 }
 

@@ -58,7 +58,7 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
                 // The daemon died during this write, before it requested these processes.
                 Err(EnvelopeError::Torn { .. }) => break,
                 Err(error) => {
-                    warn!("the journal of running trials {error}");
+                    warn!("the journal of running steps {error}");
                     break;
                 }
             };
@@ -70,7 +70,7 @@ pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
                 (fence, JournalEntry { start, segment, gpus })
             })),
             Err(error) => {
-                warn!("the journal of running trials cannot be read: {error}");
+                warn!("cannot read the journal of running steps: {error}");
                 break;
             }
         }

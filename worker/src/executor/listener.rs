@@ -82,7 +82,7 @@ impl Listener {
                 }
             }
             // After a crash only the files have the outputs.
-            Err(error) => error!("cannot record finished steps yet: {error}"),
+            Err(error) => error!("cannot record finished steps: {error}; retrying"),
         }
         std::mem::take(&mut self.reports)
     }
@@ -105,12 +105,12 @@ impl Listener {
             }
             Event::Dequeued { fence } => self.return_trial(Fence(fence), false),
             Event::Rejected { fence, started } => {
-                warn!("the supervisor refused to start trial {fence}; given back");
+                warn!("the supervisor rejected lease {fence}; returning the step to the queue");
                 self.return_trial(Fence(fence), started);
             }
             Event::TaskList(tasks) => self.on_task_list(&tasks),
             Event::ForkUnavailable { reason } => {
-                info!("Python functions start without a fork: {reason}")
+                info!("warm starts are disabled for Python steps: {reason}")
             }
             Event::Welcome { .. } => {}
         }
@@ -130,7 +130,7 @@ impl Listener {
         let (fence, at) = (Fence(started.fence), WallTime(started.wall_us));
         let mut trials = self.shared.trials();
         let Some(running) = trials.running.get_mut(&fence) else { return };
-        debug!(%fence, pid = started.pid, "a process began");
+        debug!(%fence, pid = started.pid, "process started");
         running.started_at = Some(at);
         let process = RecordedProcess { fence, pid: started.pid, boot_us: started.boot_us };
         trials.records.started(process);
@@ -139,7 +139,7 @@ impl Listener {
 
     fn on_exited(&mut self, exited: &Exited) {
         let fence = Fence(exited.fence);
-        debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "a process ended");
+        debug!(%fence, exit = ?exited.exit, cause = ?exited.cause, "process exited");
         let Some(running) = self.shared.trials().remove(fence) else { return };
         let (status, mut outputs, message) = match status_of(exited) {
             None => {
@@ -217,39 +217,37 @@ impl Listener {
         let (program, error) = (&running.program, Errno::from_raw_os_error(errno));
         let text = match (stage, error) {
             (SpawnStage::Program, Errno::NOENT) => format!(
-                "cannot start `{program}`: there is no such program; \
-                 is it installed, and is its directory in PATH?"
+                "cannot start `{program}`: program not found; check that it is installed and in \
+                 PATH"
             ),
             (SpawnStage::Program, Errno::ACCESS) => {
-                format!(
-                    "cannot start `{program}`: it is a directory or may not be executed; \
-                     try chmod +x on a file"
-                )
+                format!("cannot start `{program}`: not an executable file; try `chmod +x`")
             }
             (SpawnStage::Program, Errno::TOOBIG) => format!(
-                "cannot start `{program}`: its command and its environment are larger than the \
-                 system allows; put a long script into a file"
+                "cannot start `{program}`: the command and its environment exceed the system's \
+                 size limit; move long scripts to a file"
             ),
             (SpawnStage::Program, _) => format!("cannot start `{program}`: {error}"),
             (SpawnStage::Directory, _) => {
                 let directory = running.task_and_dir.1.display();
                 format!(
-                    "cannot start `{program}`: its directory {directory} cannot be entered: {error}"
+                    "cannot start `{program}`: cannot enter the working directory {directory}: \
+                     {error}"
                 )
             }
             (SpawnStage::Guard, _) => {
-                format!("cannot start `{program}`: nothing could guard it: {error}")
+                format!("cannot start `{program}`: cannot start its guard process: {error}")
             }
             (SpawnStage::Lock, _) => {
-                format!("cannot start `{program}`: its mutex cannot be locked: {error}")
+                format!("cannot start `{program}`: cannot lock the step's mutex: {error}")
             }
             (SpawnStage::Pipes, _) => {
-                format!("cannot start `{program}`: no pipes for what it writes: {error}")
+                format!("cannot start `{program}`: cannot create pipes for its output: {error}")
             }
         };
         if is_host_fault(error) {
             running.remove_outputs();
-            warn!("{text}; the step is tried again");
+            warn!("{text}; retrying the step");
             self.reports.push(TrialReport::Returned { fence, started: false });
         } else {
             self.reports.push(TrialReport::Finished(spawn_failure_outcome(fence, &text, errno)));
@@ -257,7 +255,7 @@ impl Listener {
     }
 
     fn return_trial(&mut self, fence: Fence, started: bool) {
-        debug!(%fence, started, "a trial is given back");
+        debug!(%fence, started, "returning a step to the queue");
         let was_running = self.shared.trials().remove(fence).is_some();
         self.shared.logs.finish(fence, 0, false);
         self.reports.extend(was_running.then_some(TrialReport::Returned { fence, started }));

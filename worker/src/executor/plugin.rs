@@ -43,7 +43,7 @@ impl Executor for Plugin {
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<_> = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
     let Err(error) = launch(&arguments);
-    eprintln!("dagmar: this step cannot start: {error}");
+    eprintln!("dagmar: cannot start this step: {error}");
     ExitCode::from(LAUNCH_FAILED_EXIT_CODE)
 }
 
@@ -70,6 +70,6 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
         return Err(call.invalid_result("a list of strings in `result.command`").into());
     };
     let error = run_as::command(program).args(rest).exec();
-    Err(format!("`{program}`, which `{}` chose, cannot be run: {error}", plugin.binary_name())
+    Err(format!("cannot run `{program}`, the command from `{}`: {error}", plugin.binary_name())
         .into())
 }

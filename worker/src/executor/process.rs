@@ -96,7 +96,7 @@ impl TrialRunner {
         let mut leftovers = Leftovers::read(&records_path).map_err(with_path(&records_path))?;
         let killed = leftovers.sweep();
         if killed > 0 {
-            warn!("killed {killed} processes that an earlier worker had left");
+            warn!("killed {killed} processes left by a previous worker");
         }
         let mark = SupervisorMark::random()?;
         let mut hello = RequestBatch::default();
@@ -139,7 +139,10 @@ impl TrialRunner {
     ) -> io::Result<Self> {
         let mut directory = PackedStrings::new();
         if !directory.push(config.directory.as_os_str().as_bytes()) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a directory with a NUL"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the directory name contains NUL",
+            ));
         }
         let project = config.directory.clone();
         let python = config.install_python()?;
@@ -211,7 +214,7 @@ impl TrialRunner {
         let records = &mut self.shared.trials().records;
         records.finished(outcome);
         if let Err(error) = records.write() {
-            warn!("cannot record a finished step, which runs again after a crash: {error}");
+            warn!("cannot record a finished step, so it would run again after a crash: {error}");
         }
         outputs::remove(&ended.output, true);
     }
@@ -240,7 +243,7 @@ impl TrialRunner {
         let recorded = trials.records.write().and_then(|()| trials.records.sync(is_durable));
         if let Err(error) = journaled.and(recorded) {
             // Lease rule L10: without a start record no start.
-            let reason = format!("cannot record the start of steps: {error}");
+            let reason = format!("cannot record step starts: {error}");
             for fence in requested {
                 if let Some(running) = trials.remove(fence) {
                     running.remove_outputs();
@@ -251,7 +254,7 @@ impl TrialRunner {
         } else {
             requested.iter().for_each(|fence| self.shared.logs.start(*fence));
         }
-        debug!(trials = requested_count, "the supervisor is asked to start");
+        debug!(trials = requested_count, "sending start requests to the supervisor");
         // Sent under the lock, so that no spawn overtakes the environment that it names. This
         // does not block for long, because the supervisor never stops reading.
         let mut batch = std::mem::take(&mut trials.pending_requests);
@@ -271,7 +274,7 @@ impl TrialRunner {
         let fence = start.fence;
         let workspace = trials.workspaces.remove(&fence);
         let Function::Process(command) = &start.task.function else {
-            warn!("trial {fence} is no process; returned");
+            warn!("lease {fence} is not for a process; returning the step to the queue");
             return Err(StartRefusal::Returned(None));
         };
         if trials.supervisor_lost || trials.running.contains_key(&fence) {
@@ -386,7 +389,7 @@ impl TrialRunner {
             // While this file exists, an unread exit is not an outcome: the artifacts are not
             // stored.
             exported_variables::recreate(output)
-                .map_err(|error| StartRefusal::write_failed("the outputs", &error))?;
+                .map_err(|error| StartRefusal::write_failed("the output files", &error))?;
             return Ok(true);
         }
         let gets_objects = start.task.catalog.get.iter().any(|pattern| is_object(pattern));
@@ -399,7 +402,7 @@ impl TrialRunner {
         let (Some(directory), Some(name)) = (&self.mutexes, &start.task.mutex) else {
             return Ok(None);
         };
-        let write_failed = |error| StartRefusal::write_failed("the mutexes", &error);
+        let write_failed = |error| StartRefusal::write_failed("the mutex files", &error);
         let file = mutexes::file(directory, name).map_err(write_failed)?;
         let holder = format!("{}/{}", start.name.run_id, start.name.path);
         let mut lock = PackedStrings::new();
@@ -414,7 +417,7 @@ impl TrialRunner {
     /// Sends TERM, then KILL after the grace period. The trials are reported as cancelled, or as
     /// returned if they never started.
     pub fn cancel(&self, fences: &[Fence]) {
-        debug!(trials = fences.len(), "the supervisor is asked to stop");
+        debug!(trials = fences.len(), "sending stop requests to the supervisor");
         let grace_us = self.grace_us;
         self.send_all(fences.iter().map(|fence| Request::Stop { fence: fence.0, grace_us }));
         self.supervisor.resume();
@@ -422,7 +425,7 @@ impl TrialRunner {
 
     /// Sends KILL at once. The trials are reported as returned.
     pub fn kill(&self, fences: &[Fence]) {
-        debug!(trials = fences.len(), "the supervisor is asked to kill");
+        debug!(trials = fences.len(), "sending kill requests to the supervisor");
         self.send_all(fences.iter().map(|fence| Request::Kill { fence: fence.0 }));
     }
 

@@ -347,7 +347,7 @@ impl Inner {
     fn record_error(&mut self, error: &io::Error) {
         let fault = format!("cannot write to {}: {error}", self.directory.display());
         if self.fault.is_none() {
-            error!("output of steps: {fault}; kept in memory while there is room");
+            error!("step logs: {fault}; buffering in memory until the buffer is full");
         }
         self.fault = Some(fault);
     }

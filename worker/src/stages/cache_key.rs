@@ -40,9 +40,9 @@ pub fn cache_key(
     }
     add("Python environment".to_owned(), &format!("{:?}", environment.python));
     add("directory".to_owned(), &format!("{:?}", environment.working_dir));
-    add("what it returns".to_owned(), &format!("{returns:?}"));
+    add("declared return values".to_owned(), &format!("{returns:?}"));
     let put = (&catalog.put, catalog.is_hash_only, catalog.is_optional);
-    add("files that it hands on".to_owned(), &format!("{put:?}"));
+    add("declared artifacts".to_owned(), &format!("{put:?}"));
     for (name, value) in &environment.env {
         add(format!("variable {name}"), value);
     }
@@ -62,7 +62,7 @@ pub fn cache_key(
     let working_dir = environment.working_dir.as_deref().unwrap_or_default();
     references.visit_files((base, working_dir), &context, &mut |path, name| {
         if cache_key.len() >= FILES_MAX {
-            return Err(io::Error::other(format!("it reads more than {FILES_MAX} files")));
+            return Err(io::Error::other(format!("the step reads more than {FILES_MAX} files")));
         }
         let file = untrusted_files::open(path)?;
         let is_executable = file.metadata()?.mode() & 0o111 != 0;
@@ -72,7 +72,8 @@ pub fn cache_key(
     let host_parts = host_hashes.into_iter().chain(trial_variables(start));
     let host_parts = host_parts.filter(|(part, _)| depends_on(&start.task, &references, part));
     for (part, hash) in host_parts {
-        let hash = hash.ok_or_else(|| io::Error::other(format!("its {part} is not known")))?;
+        let hash =
+            hash.ok_or_else(|| io::Error::other(format!("cannot determine the step's {part}")))?;
         cache_key.insert(part, hash.to_string());
     }
     Ok(cache_key)

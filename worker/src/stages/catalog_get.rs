@@ -83,10 +83,10 @@ pub fn on_demand_files(
 }
 
 fn not_found(pattern: &str, available: &BTreeMap<Arc<str>, ArtifactFile>) -> Error {
-    let error = Error::new(Code::NotFound, format!("no earlier step has put `{pattern}`"));
+    let error = Error::new(Code::NotFound, format!("artifact `{pattern}` not found"));
     if available.is_empty() {
         return error
-            .with_detail("no earlier step has put any file")
+            .with_detail("no earlier step has stored any artifacts")
             .with_help("`catalog: {put: [NAME]}` in the step that writes the file");
     }
     let names: Vec<&str> = available.keys().take(LISTED_MAX).map(|path| &**path).collect();
@@ -94,7 +94,7 @@ fn not_found(pattern: &str, available: &BTreeMap<Arc<str>, ArtifactFile>) -> Err
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    error.with_detail(format!("there are: {}{more}", names.join(", ")))
+    error.with_detail(format!("artifacts of earlier steps: {}{more}", names.join(", ")))
 }
 
 /// Copies a file to its path in `directory`, unless it is there already.
@@ -104,16 +104,17 @@ pub fn copy_into(store: &BlobStore, file: &ArtifactFile, directory: &Path) -> Re
         return Ok(());
     }
     if !file.is_stored {
-        let message = format!("`{}` is not here", file.path);
+        let message = format!("artifact `{}` is unavailable", file.path);
         return Err(Error::new(Code::NotFound, message).with_detail(
-            "the step that put it has `store_copy: false`, so only its hash is known",
+            "the step that produced it has `store_copy: false`, so only its hash was recorded",
         ));
     }
     if let Some(obstacle) = find_obstacle(directory, &file.path) {
-        let message = format!("`{}` has no place: {} is in its way", file.path, obstacle.display());
+        let message =
+            format!("cannot write `{}`: it conflicts with {}", file.path, obstacle.display());
         return Err(Error::new(Code::BadProject, message)
-            .with_detail("one is a file and the other a folder")
-            .with_help("another name for one of them, or remove what is in the way"));
+            .with_detail("one is a file and the other is a directory")
+            .with_help("renaming one of them, or removing the existing path"));
     }
     make_parent(directory, &file.path)?;
     let to_error = |error| Error::storage("write", &path, &error);
@@ -187,6 +188,6 @@ fn is_up_to_date(file: &ArtifactFile, path: &Path) -> bool {
 }
 
 pub fn escapes_directory(path: &str) -> Error {
-    let message = format!("`{path}` lies outside of the directory of the step");
-    Error::new(Code::BadProject, message).with_detail("a symbolic link leads there")
+    let message = format!("`{path}` is outside the step's working directory");
+    Error::new(Code::BadProject, message).with_detail("the path follows a symbolic link")
 }

@@ -201,8 +201,8 @@ fn search(text: &str, directory: &Path) -> Result<Matches, Error> {
             }
         } else if metadata.is_file() && pattern.matches(&path) {
             if !is_artifact_path(&path) {
-                let message = format!("`{}` cannot be handed on", path.escape_debug());
-                let reason = "its name holds a control character";
+                let message = format!("invalid artifact name `{}`", path.escape_debug());
+                let reason = "the name contains a control character";
                 return Err(Error::new(Code::BadProject, message).with_detail(reason));
             }
             if !location.canonicalize().map_err(to_error)?.starts_with(&root) {
@@ -213,9 +213,9 @@ fn search(text: &str, directory: &Path) -> Result<Matches, Error> {
             }
             search.files.insert(path, entry.into_path());
         } else if !metadata.is_file() && entry.depth() == 0 {
-            let message = format!("`{path}` is no file, but a pipe, a socket or a device");
+            let message = format!("`{path}` is a pipe, socket or device, not a regular file");
             return Err(Error::new(Code::BadProject, message)
-                .with_help("a file with the data, to be handed on"));
+                .with_help("writing the data to a regular file"));
         }
     }
     Ok(search)
@@ -230,11 +230,14 @@ struct Matches {
 
 pub fn too_many_files_error(files: usize) -> Error {
     let message = match files {
-        0 => "this step hands on more values than its record can name".to_owned(),
-        _ => format!("this step puts {files} files or more, and one step can put some 500"),
+        0 => "the step has too many outputs to record".to_owned(),
+        _ => format!(
+            "too many artifacts: found at least {files}, but the limit is about 500 per step"
+        ),
     };
-    Error::new(Code::BadProject, message)
-        .with_help("one archive with all files, made by `tar`, and one JSON object with all values")
+    Error::new(Code::BadProject, message).with_help(
+        "combining the files into one `tar` archive, and the values into one JSON object",
+    )
 }
 
 fn no_match_error(pattern: &str, directory: &Path) -> Error {
@@ -243,7 +246,7 @@ fn no_match_error(pattern: &str, directory: &Path) -> Error {
         names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort();
     names.truncate(10);
-    Error::new(Code::NotFound, format!("the step has not written `{pattern}`"))
-        .with_detail(format!("its directory has: {}", names.join(", ")))
-        .with_help("`optional: true` in its `catalog`, if the file may be missing")
+    Error::new(Code::NotFound, format!("the step did not write `{pattern}`"))
+        .with_detail(format!("its working directory contains: {}", names.join(", ")))
+        .with_help("`optional: true` in the step's `catalog`, if the file may be missing")
 }

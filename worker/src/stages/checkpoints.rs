@@ -56,7 +56,10 @@ impl Workspaces {
             .and_then(|()| self.unpack_checkpoint(key, &directory))
         {
             Err(error) if is_staging_failure(&error) => return Err(error),
-            Err(error) => warn!("{} starts anew: {error}", start.name.path),
+            Err(error) => warn!(
+                "cannot restore the checkpoint of {}; starting without it: {error}",
+                start.name.path
+            ),
             Ok(()) => {}
         }
         let (key, patterns) = (key.to_string(), start.task.keep.clone());
@@ -216,7 +219,7 @@ impl Workspaces {
         });
         for fence in names {
             if let Err(error) = self.store_checkpoint(fence, false) {
-                warn!("the folders of trial {fence} are not kept yet: {error}");
+                warn!("cannot save the checkpoint of lease {fence}: {error}; retrying");
             }
         }
     }

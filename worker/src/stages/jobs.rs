@@ -110,14 +110,17 @@ pub(super) fn run_job(workspaces: &Workspaces, job: Job) -> Option<JobResult> {
         Job::Publish { outcome, mut ended, is_awaited, lock } => {
             let has_succeeded = outcome.status == TrialStatus::Succeeded;
             if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
-                warn!("the folders of trial {} are not kept: {error}", outcome.fence);
+                warn!("cannot save the checkpoint of lease {}: {error}", outcome.fence);
             }
             let mut outcome = workspaces.publish(outcome, &ended, &is_awaited);
             let run = ended.workspace.as_ref().and_then(|workspace| workspace.run.as_ref());
             if let Some(run) = run.filter(|_| !has_succeeded)
                 && let Err(error) = workspaces.register_failed_files(run, &outcome)
             {
-                warn!("the files of trial {} may outlive {run}: {error}", outcome.fence);
+                warn!(
+                    "cannot register the files of lease {} for removal with {run}: {error}",
+                    outcome.fence
+                );
             }
             workspaces.cache_result(&mut outcome, &ended);
             drop(lock);

@@ -260,7 +260,7 @@ impl Stages {
             .publishing
             .values()
             .any(|publishing| publishing.started_at.elapsed() > SLOW_PUBLISH_AFTER);
-        let default_reason = || "stores files of steps that have ended".to_owned();
+        let default_reason = || "is still storing the artifacts of finished steps".to_owned();
         is_slow.then(|| self.workspaces.stall_reason().unwrap_or_else(default_reason))
     }
 

@@ -133,7 +133,7 @@ impl Workspaces {
             return None;
         }
         let found = self.find(start, workspace.unwrap_or(&self.root)).inspect_err(|error| {
-            warn!("{} has no result to take: {error}", start.name.path);
+            warn!("cache lookup for {} failed: {error}", start.name.path);
         });
         let outputs = found.ok().flatten()?;
         Some(Outcome {
@@ -288,7 +288,7 @@ impl Workspaces {
             )
         });
         if let Err(error) = stored_result {
-            warn!("the result of {} is not kept: {error}", start.name.path);
+            warn!("cannot cache the result of {}: {error}", start.name.path);
         }
         insert_sorted(&mut outcome.outputs, annotation);
     }

@@ -291,12 +291,12 @@ fn a_missing_artifact_is_reported_with_the_available_ones() {
     let mut fixture = Fixture::in_place();
     fs::write(fixture.directory.path().join("b.csv"), TEXT).unwrap();
     let error = fixture.prepare(start(1, &["a.csv"], &[], &[])).unwrap_err();
-    assert_eq!(error.details, ["no earlier step has put any file"]);
+    assert_eq!(error.details, ["no earlier step has stored any artifacts"]);
     let writer = start(2, &[], &["b.csv"], &[]);
     let put = fixture.publish(&writer, None, TrialStatus::Succeeded);
     let error = fixture.prepare(start(3, &["a.csv"], &[], &put.outputs)).unwrap_err();
-    assert_eq!(error.message, "no earlier step has put `a.csv`");
-    assert_eq!(error.details, ["there are: b.csv"]);
+    assert_eq!(error.message, "artifact `a.csv` not found");
+    assert_eq!(error.details, ["artifacts of earlier steps: b.csv"]);
     // In place the file comes back as it was put, whatever happened to it since.
     fs::write(fixture.directory.path().join("b.csv"), "newer").unwrap();
     fixture.prepare(start(4, &["*.csv"], &[], &put.outputs)).unwrap();
@@ -310,7 +310,7 @@ fn a_step_that_did_not_write_its_files_fails() {
     let writer = start(1, &[], &["a.csv", "b.csv"], &[]);
     let ended = fixture.publish(&writer, None, TrialStatus::Succeeded);
     assert_eq!(ended.status, TrialStatus::Failed(ExitReason::InvalidOutput));
-    assert!(ended.last_lines.contains("the step has not written `a.csv`"), "{ended:?}");
+    assert!(ended.last_lines.contains("the step did not write `a.csv`"), "{ended:?}");
     assert!(ended.last_lines.contains("b.csv"), "{ended:?}");
     // A step that failed publishes what it wrote, and a missing file is no second error.
     let failed = TrialStatus::Failed(ExitReason::Code(3));
@@ -330,7 +330,7 @@ fn symlinks_cannot_escape_the_step_directory() {
     symlink(outside.path(), root.join("link")).unwrap();
     let ended =
         fixture.publish(&start(1, &[], &["link/secret"], &[]), None, TrialStatus::Succeeded);
-    assert!(ended.last_lines.contains("`link/secret` lies outside"), "{ended:?}");
+    assert!(ended.last_lines.contains("`link/secret` is outside"), "{ended:?}");
     let file = ArtifactFile {
         path: "link/secret".into(),
         blob: Digest::of(TEXT),
@@ -339,7 +339,7 @@ fn symlinks_cannot_escape_the_step_directory() {
         is_stored: true,
     };
     let error = fixture.prepare(start(2, &["link"], &[], &[file.to_output()])).unwrap_err();
-    assert!(error.message.contains("lies outside"), "{error}");
+    assert!(error.message.contains("is outside"), "{error}");
     assert_eq!(fs::read(outside.path().join("secret")).unwrap(), b"x");
 }
 

@@ -194,9 +194,9 @@ impl Workspaces {
         if let Some(working_dir) = &start.task.environment.working_dir
             && !stays_inside(Path::new(""), Path::new(working_dir))
         {
-            let message = format!("`working_dir: {working_dir}` leads out of the project");
+            let message = format!("`working_dir: {working_dir}` is outside the project");
             return Err(Error::new(Code::BadProject, message)
-                .with_detail("each step runs in a copy of the project, and stays in it"));
+                .with_detail("each step runs in a copy of the project and cannot leave it"));
         }
         let created = match start.code_snapshot {
             Some(code) => self.copy_to(code, &path).map(|copy| Some(Box::new(copy))),
@@ -340,7 +340,7 @@ impl Workspaces {
             Err(error) => Outcome {
                 status: TrialStatus::Failed(ExitReason::InvalidOutput),
                 outputs: Vec::new(),
-                last_lines: error_text("cannot hand on files", &error).into(),
+                last_lines: error_text("cannot store artifacts", &error).into(),
                 ..outcome
             },
         }
@@ -356,8 +356,8 @@ impl Workspaces {
             match remote.send(store, blobs) {
                 // The step has done its work, so its files wait like its outcome.
                 Err(error) if is_transient(&error) && is_awaited.load(Ordering::Relaxed) => {
-                    let reason = error_text("cannot store files of steps", &error);
-                    warn!("{reason}; tries again");
+                    let reason = error_text("cannot upload artifacts", &error);
+                    warn!("{reason}; retrying");
                     *lock(&self.stall_reason) = Some(reason);
                     blobs.iter().for_each(|blob| store.touch(*blob));
                     std::thread::sleep(RESEND_DELAY);

@@ -36,7 +36,7 @@ pub fn parse(text: &str, lookup_env: &dyn Fn(&str) -> Option<String>) -> Values 
         let (value, remainder) = match quote.map(|quote| parse_quoted(&raw[1..], quote)) {
             None => (Ok(without_comment(plain).to_owned()), next),
             Some(Some((value, remainder))) => (Ok(value), remainder),
-            Some(None) => (Err("begins with a quote and does not end with that quote"), next),
+            Some(None) => (Err("has an unmatched quote"), next),
         };
         let lookup =
             |name: &str| values.get(name).map_or_else(|| lookup_env(name), |it| it.clone().ok());
@@ -93,14 +93,15 @@ fn expand(
         && let Some((inside, remainder)) = inside.split_once('}')
     {
         if *budget == 0 {
-            return Err("has a `${…}`, and those before it stand for too much text");
+            return Err("exceeds the size limit for `${…}` expansions");
         }
         let replacement = match inside.split_once(":-") {
             Some((name, default)) => lookup(name).or_else(|| Some(default.to_owned())),
             None => lookup(inside),
         };
-        let replacement =
-            replacement.ok_or("has a `${…}` that is not set; single quotes keep such a text")?;
+        let replacement = replacement.ok_or(
+            "refers to an unset `${…}` variable; use single quotes to keep the text literal",
+        )?;
         *budget = budget.saturating_sub(replacement.len());
         value.extend([prefix, &replacement]);
         rest = remainder;

@@ -397,8 +397,8 @@ impl Environments {
                 Code::Damaged | Code::NotFound => {
                     let help = format!("dagmar retry {run} --step NAME");
                     let message = format!(
-                        "its parameter `{name}` is lost: {error}; try: {help}    with the step \
-                         that has made it"
+                        "the value of parameter `{name}` is lost: {error}; try: {help}    where \
+                         NAME is the step that produced it"
                     );
                     io::Error::new(io::ErrorKind::InvalidData, message)
                 }

@@ -140,7 +140,7 @@ pub fn outputs(
     kinds: &ParameterKinds,
 ) -> Result<BTreeMap<String, OutputValue>, BadOutput> {
     if exports.is_empty() {
-        let reason = "could not be written; is the disk full?".to_owned();
+        let reason = "write failed; the disk may be full".to_owned();
         return Err(BadOutput { location: OutputLocation::Exports, reason });
     }
     let mut changed = BTreeMap::new();
@@ -158,13 +158,10 @@ pub fn outputs(
                 reason: reason.to_owned(),
             };
             if !parameter::is_name(&name) {
-                return Err(error(&format!(
-                    "cannot be the name of a parameter: {}",
-                    parameter::NAME_RULE
-                )));
+                return Err(error(&format!("invalid parameter name: {}", parameter::NAME_RULE)));
             }
             let Ok(text) = std::str::from_utf8(text) else {
-                return Err(error("is not UTF-8; a parameter is text or JSON"));
+                return Err(error("invalid UTF-8; a parameter must be text or JSON"));
             };
             let value = kinds.parse_variable(&name, text);
             let output = OutputValue {
@@ -178,7 +175,7 @@ pub fn outputs(
     for Return { name, .. } in returns {
         let Some(text) = exported.get(name) else { continue };
         let Ok(text) = std::str::from_utf8(text) else {
-            let reason = "is not UTF-8; a parameter is text or JSON".to_owned();
+            let reason = "invalid UTF-8; a parameter must be text or JSON".to_owned();
             return Err(BadOutput { location: OutputLocation::Variable(name.clone()), reason });
         };
         let value = kinds.parse(name, text);
@@ -216,7 +213,7 @@ fn parse_variables(
     let mut exported = BTreeMap::new();
     for command in Commands::new(exports) {
         let Ok(words) = command else {
-            let reason = "cannot be read; write its outputs to $DAGMAR_OUTPUT".to_owned();
+            let reason = "cannot be parsed; write outputs to $DAGMAR_OUTPUT instead".to_owned();
             return Err(BadOutput { location: OutputLocation::Exports, reason });
         };
         // `export name=text`, `declare -x name=text`; without `=` it has no value. `declare -ax`
@@ -232,8 +229,8 @@ fn parse_variables(
         let is_reserved = parameter::is_variable(name) || step_metrics::is_variable(name);
         if is_reserved || returns.iter().any(|entry| entry.name == name) {
             if is_list {
-                let reason = "is an array of the shell; write JSON to $DAGMAR_OUTPUT, such as \
-                              `echo \"names=[1, 2]\" >> \"$DAGMAR_OUTPUT\"`";
+                let reason = "shell arrays are not supported; write JSON to $DAGMAR_OUTPUT, \
+                              such as `echo \"names=[1, 2]\" >> \"$DAGMAR_OUTPUT\"`";
                 let location = OutputLocation::Variable(name.to_owned());
                 return Err(BadOutput { location, reason: reason.to_owned() });
             }
@@ -311,7 +308,7 @@ mod tests {
     fn a_shell_array_is_rejected() {
         let array = b"declare -ax v=([0]=\"1\" [1]=\"2\")\n";
         let error = outputs(array, &test_parameters(), &[Return::json("v")], &kinds()).unwrap_err();
-        assert!(error.to_string().starts_with("variable v: is an array"), "{error}");
+        assert!(error.to_string().starts_with("variable v: shell arrays"), "{error}");
         check(array, &[]);
     }
 
@@ -325,7 +322,7 @@ mod tests {
     #[test]
     fn an_empty_file_means_that_the_exports_could_not_be_written() {
         check(UNTOUCHED.as_bytes(), &[]);
-        assert_rejected(b"", "what this script exports: could not be written");
+        assert_rejected(b"", "exported variables: write failed");
     }
 
     #[test]
@@ -346,10 +343,10 @@ mod tests {
 
     #[test]
     fn an_invalid_export_is_named() {
-        assert_rejected(b"export MAGNUS_PRM_x=\xff\n", "variable MAGNUS_PRM_x: is not UTF-8");
+        assert_rejected(b"export MAGNUS_PRM_x=\xff\n", "variable MAGNUS_PRM_x: invalid UTF-8");
         let long = format!("export DAGMAR_PRM_{}=1\n", "y".repeat(300));
         assert_rejected(long.as_bytes(), "variable DAGMAR_PRM_yyyy");
-        assert_rejected(b"export MAGNUS_PRM_x='1", "what this script exports: cannot be read");
+        assert_rejected(b"export MAGNUS_PRM_x='1", "exported variables: cannot be parsed");
     }
 
     #[test]

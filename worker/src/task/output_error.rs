@@ -27,8 +27,8 @@ impl fmt::Display for BadOutput {
             OutputLocation::Line(line) => write!(f, "$DAGMAR_OUTPUT line {line}: "),
             OutputLocation::File => write!(f, "$DAGMAR_OUTPUT: "),
             OutputLocation::Variable(name) => write!(f, "variable {}: ", sanitize(name)),
-            OutputLocation::Exports => write!(f, "what this script exports: "),
-            OutputLocation::All => write!(f, "the outputs of this step: "),
+            OutputLocation::Exports => write!(f, "exported variables: "),
+            OutputLocation::All => write!(f, "step outputs: "),
         }?;
         f.write_str(&self.reason)
     }

@@ -51,7 +51,9 @@ pub fn collect(
     };
     let deleted = || BadOutput {
         location: OutputLocation::Exports,
-        reason: "was deleted before the script ended; keep the directory of $DAGMAR_OUTPUT".into(),
+        reason: "their file was deleted before the script ended; do not delete the directory of \
+                 $DAGMAR_OUTPUT"
+            .into(),
     };
     let exported = exported.ok_or_else(deleted)?;
     let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
@@ -61,7 +63,7 @@ pub fn collect(
     let size: usize =
         merged.iter().map(|output| output.key.len() + output.value.raw_json().len()).sum();
     if size > VALUES_BYTES_MAX {
-        Err(too_large(OutputLocation::All, "hold more", VALUES_BYTES_MAX))
+        Err(too_large(OutputLocation::All, "the total size", VALUES_BYTES_MAX))
     } else {
         Ok(merged)
     }
@@ -87,20 +89,24 @@ fn read(
     let file = match run_as::impersonate(|| rustix::fs::open(path, flags, Mode::empty())) {
         Ok(file) => fs::File::from(file),
         Err(Errno::NOENT) => return Ok(None),
-        Err(Errno::LOOP) => return Err(error_at("is a symbolic link; write a plain file".into())),
-        Err(errno) => return Err(error_at(format!("cannot be read: {errno}"))),
+        Err(Errno::LOOP) => {
+            return Err(error_at("expected a regular file, found a symbolic link".into()));
+        }
+        Err(errno) => return Err(error_at(format!("cannot read the file: {errno}"))),
     };
     match file.metadata() {
         Ok(metadata) if metadata.is_file() => {}
-        Ok(_) => return Err(error_at("is no plain file; write lines such as `name=value`".into())),
-        Err(error) => return Err(error_at(format!("cannot be read: {error}"))),
+        Ok(_) => {
+            return Err(error_at("not a regular file; write lines such as `name=value`".into()));
+        }
+        Err(error) => return Err(error_at(format!("cannot read the file: {error}"))),
     }
     let mut bytes = Vec::new();
     if let Err(error) = file.take(max_bytes as u64 + 1).read_to_end(&mut bytes) {
-        return Err(error_at(format!("cannot be read: {error}")));
+        return Err(error_at(format!("cannot read the file: {error}")));
     }
     if bytes.len() > max_bytes {
-        Err(too_large(location, "holds more", max_bytes))
+        Err(too_large(location, "the file size", max_bytes))
     } else {
         Ok(Some(bytes))
     }
@@ -177,12 +183,12 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             reason: reason.to_owned(),
         };
         if let Some(other) = parse_other(line) {
-            others.push(other.ok_or_else(|| bad("names no file"))?);
+            others.push(other.ok_or_else(|| bad("invalid file record"))?);
             continue;
         }
         if let Some(typed) = line.strip_prefix(MARK) {
             let Some((name, way, value)) = parse_typed(typed, kinds) else {
-                return Err(bad("is no typed value; write `name=value`"));
+                return Err(bad("invalid typed value; expected `name=value`"));
             };
             match way {
                 Some(precedence) => add(name, precedence, value),
@@ -194,18 +200,15 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             (Some(equals), Some(marker)) if marker < equals => (marker, true),
             (None, Some(marker)) => (marker, true),
             (Some(equals), _) => (equals, false),
-            (None, None) => return Err(bad("has no `=`; write `name=value`")),
+            (None, None) => return Err(bad("missing `=`; expected `name=value`")),
         };
         let name = line[..split_at].trim();
         if name.is_empty() {
-            return Err(bad("has no name before its value; write `name=value`"));
+            return Err(bad("missing name; expected `name=value`"));
         }
         if !parameter::is_name(name) {
             let rule = parameter::NAME_RULE;
-            return Err(bad(&format!(
-                "`{}` cannot be the name of a parameter: {rule}",
-                sanitize(name)
-            )));
+            return Err(bad(&format!("invalid parameter name `{}`: {rule}", sanitize(name))));
         }
         let value = if heredoc {
             let text = lines.read_heredoc(line[split_at + 2..].trim(), number)?;
@@ -218,11 +221,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
     let size: usize =
         values.iter().map(|(name, (_, value))| name.len() + value.raw_json().len()).sum();
     if size > VALUES_BYTES_MAX {
-        return Err(too_large(
-            OutputLocation::File,
-            "spelled as JSON holds more",
-            VALUES_BYTES_MAX,
-        ));
+        return Err(too_large(OutputLocation::File, "the size as JSON", VALUES_BYTES_MAX));
     }
     Ok(by_name(others, values))
 }
@@ -275,7 +274,8 @@ fn parse_typed<'a>(
 
 fn too_large(location: OutputLocation, subject: &str, max_bytes: usize) -> BadOutput {
     let max_bytes = max_bytes >> 20;
-    let reason = format!("{subject} than {max_bytes} MiB; hand on a file of the catalog instead");
+    let reason =
+        format!("{subject} exceeds {max_bytes} MiB; store large data as an artifact instead");
     BadOutput { location, reason }
 }
 
@@ -301,7 +301,7 @@ impl<'a> Lines<'a> {
             Ok(line) => Ok(Some(line)),
             Err(_) => Err(BadOutput {
                 location: OutputLocation::Line(self.number),
-                reason: "is not UTF-8; outputs are text, such as `name=value`".to_owned(),
+                reason: "invalid UTF-8; outputs must be text, such as `name=value`".to_owned(),
             }),
         }
     }
@@ -310,7 +310,7 @@ impl<'a> Lines<'a> {
     fn read_heredoc(&mut self, end: &str, start_line: usize) -> Result<String, BadOutput> {
         let bad = |reason| BadOutput { location: OutputLocation::Line(start_line), reason };
         if end.is_empty() {
-            return Err(bad("names no end after `<<`; write `name<<END`".to_owned()));
+            return Err(bad("missing delimiter after `<<`; expected `name<<END`".to_owned()));
         }
         let mut text = String::new();
         let mut first = true;
@@ -323,7 +323,7 @@ impl<'a> Lines<'a> {
             }
             text.push_str(line);
         }
-        Err(bad(format!("opens a value that no line `{end}` ends")))
+        Err(bad(format!("unterminated multi-line value; expected a line `{end}`")))
     }
 }
 
@@ -392,33 +392,34 @@ mod tests {
         check(b"a<<EOF\r\n{\r\n\"x\": 1}\r\nEOF", &[("a", "{\"x\": 1}")]);
         check(b"a<<E\nE\n", &[("a", "\"\"")]);
         check(b"a=1<<2\n", &[("a", "\"1<<2\"")]);
-        assert_rejected(b"x=1\na<<EOF\none\nEOF2\n", OutputLocation::Line(2), "no line `EOF`");
-        assert_rejected(b"a<<\none\n", OutputLocation::Line(1), "names no end");
+        assert_rejected(
+            b"x=1\na<<EOF\none\nEOF2\n",
+            OutputLocation::Line(2),
+            "expected a line `EOF`",
+        );
+        assert_rejected(b"a<<\none\n", OutputLocation::Line(1), "missing delimiter");
     }
 
     #[test]
     fn a_bad_line_is_named() {
-        assert_rejected(b"a=1\nno value\n", OutputLocation::Line(2), "no `=`");
-        assert_rejected(b"\n\n=1\n", OutputLocation::Line(3), "no name");
-        assert_rejected(b"  =1\n", OutputLocation::Line(1), "no name");
-        assert_rejected(b"a=1\nb=\xff\n", OutputLocation::Line(2), "not UTF-8");
-        let rule = "cannot be the name of a parameter: a name has no spaces";
-        assert_rejected(b"a\x07b=1\n", OutputLocation::Line(1), &format!("`a\\u{{7}}b` {rule}"));
-        assert_rejected(b"a b=1\n", OutputLocation::Line(1), &format!("`a b` {rule}"));
-        assert_rejected(
-            b"ok=1\r\na\0=1\r\n",
-            OutputLocation::Line(2),
-            &format!("`a\\u{{0}}` {rule}"),
-        );
-        assert_rejected(b"x y<<END\nEND\n", OutputLocation::Line(1), &format!("`x y` {rule}"));
+        assert_rejected(b"a=1\nno value\n", OutputLocation::Line(2), "missing `=`");
+        assert_rejected(b"\n\n=1\n", OutputLocation::Line(3), "missing name");
+        assert_rejected(b"  =1\n", OutputLocation::Line(1), "missing name");
+        assert_rejected(b"a=1\nb=\xff\n", OutputLocation::Line(2), "invalid UTF-8");
+        let invalid =
+            |name: &str| format!("invalid parameter name `{name}`: {}", parameter::NAME_RULE);
+        assert_rejected(b"a\x07b=1\n", OutputLocation::Line(1), &invalid("a\\u{7}b"));
+        assert_rejected(b"a b=1\n", OutputLocation::Line(1), &invalid("a b"));
+        assert_rejected(b"ok=1\r\na\0=1\r\n", OutputLocation::Line(2), &invalid("a\\u{0}"));
+        assert_rejected(b"x y<<END\nEND\n", OutputLocation::Line(1), &invalid("x y"));
         let long = "n".repeat(300);
         let short = "n".repeat(60);
         assert_rejected(
             format!("{long}=1").as_bytes(),
             OutputLocation::Line(1),
-            &format!("`{short}…` {rule}"),
+            &invalid(&format!("{short}…")),
         );
-        assert_rejected(b"\x7fELF\x02\x01\x00=\xd0", OutputLocation::Line(1), "not UTF-8");
+        assert_rejected(b"\x7fELF\x02\x01\x00=\xd0", OutputLocation::Line(1), "invalid UTF-8");
     }
 
     #[test]
@@ -455,7 +456,7 @@ mod tests {
             assert_rejected(
                 format!("\u{1e}{bad}\n").as_bytes(),
                 OutputLocation::Line(1),
-                "no typed value",
+                "invalid typed value",
             );
         }
     }
@@ -484,10 +485,10 @@ mod tests {
         };
         check_output_file(|_| (), Ok(0));
         check_output_file(|path| fs::write(path, "a=1").unwrap(), Ok(1));
-        check_output_file(fifo, Err("no plain file"));
+        check_output_file(fifo, Err("not a regular file"));
         check_output_file(
             |path| fs::create_dir_all(path.join("a/b")).unwrap(),
-            Err("no plain file"),
+            Err("not a regular file"),
         );
         let link = |path: &Path| std::os::unix::fs::symlink("/dev/zero", path).unwrap();
         check_output_file(link, Err("symbolic link"));
@@ -518,16 +519,16 @@ mod tests {
         let exports = format!("export DAGMAR_PRM_b={}", "x".repeat(1_000));
         let much = "x".repeat(VALUES_BYTES_MAX - 100);
         let bad = create(&format!("a={much}\n"), &exports).unwrap_err().to_string();
-        assert!(bad.starts_with("the outputs of this step: hold more than 64 MiB; "), "{bad}");
+        assert!(bad.starts_with("step outputs: the total size exceeds 64 MiB; "), "{bad}");
         let refused = || {
             let collected =
                 collect(&path, Some(&Scope::default()), &[], &ParameterKinds::default());
             collected.unwrap_err().to_string()
         };
         let bad = refused();
-        assert!(bad.starts_with("what this script exports: was deleted"), "{bad}");
+        assert!(bad.starts_with("exported variables: their file was deleted"), "{bad}");
         fs::create_dir(exported_variables::exports_path(&path)).unwrap();
         let bad = refused();
-        assert!(bad.starts_with("what this script exports: is no plain file"), "{bad}");
+        assert!(bad.starts_with("exported variables: not a regular file"), "{bad}");
     }
 }

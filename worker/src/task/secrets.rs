@@ -89,7 +89,7 @@ fn host_secrets_dir(variables: &[(OsString, OsString)]) -> PathBuf {
 }
 
 /// Looks up the secrets of a task. Their files are in its copy of the project, or else in the
-/// project itself: these are the `roots`. The error says which secret is missing.
+/// project itself: these are the `roots`. The error names the unreadable secret.
 pub fn look_up(
     task: &Task,
     environment: &[(OsString, OsString)],
@@ -103,10 +103,10 @@ pub fn look_up(
     let source = OpenSource::open(&secrets.source, environment, secret_cache, roots);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
-            return Err(format!("its secret `{name}` is missing: {}", source.missing_reason(name)));
+            return Err(format!("cannot read secret `{name}`: {}", source.missing_reason(name)));
         };
         if !resolved.mask(&value) {
-            return Err(format!("its secret `{name}` holds a NUL character"));
+            return Err(format!("secret `{name}` contains a NUL character"));
         }
         resolved.variables.push((name.clone(), value));
     }
@@ -161,7 +161,7 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
         if *output != original && !kind.is_log_only() {
             let name = OutputId::from_key(&output.key).name;
             warnings +=
-                &format!("dagmar: `{name}` holds a secret; later steps get *** in its place\n");
+                &format!("dagmar: `{name}` contains a secret, which later steps will see as ***\n");
         }
     }
     warnings
@@ -178,7 +178,7 @@ pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
 pub fn mask_path(masks: &Masks, file: &mut artifact::ArtifactFile) {
     let masked = masks.mask_str(&file.path);
     if masked != *file.path {
-        tracing::warn!("the name of a file holds a secret; later steps get the file as `{masked}`");
+        tracing::warn!("a file name contains a secret; later steps will see it as `{masked}`");
         file.path = masked.into();
     }
 }
@@ -260,8 +260,9 @@ impl<'a> OpenSource<'a> {
             OpenSource::Environment { prefix, suffix, .. } => {
                 let variable = format!("{prefix}{name}{suffix}");
                 format!(
-                    "set `{variable}` in the environment of this command; on a cluster, set it in \
-                     that of the worker and start it with `--secret {variable}`"
+                    "`{variable}` is not set; export it before running dagmar, or, on a cluster, \
+                     set it in the worker's environment and start the worker with \
+                     `--secret {variable}`"
                 )
             }
             OpenSource::Dotenv(path, None) => missing_file_reason(path),
@@ -269,13 +270,13 @@ impl<'a> OpenSource<'a> {
                 Some(Err(error)) => format!("the value in `{path}` {error}"),
                 _ => format!("`{path}` has no line `{name}=…`"),
             },
-            OpenSource::HostFiles(dir) => format!("there is no file {}", dir.join(name).display()),
+            OpenSource::HostFiles(dir) => format!("file {} not found", dir.join(name).display()),
             OpenSource::NamedFiles(dir) => {
-                format!("there is no file {} that steps can read", dir.join(name).display())
+                format!("file {} not found or not readable by steps", dir.join(name).display())
             }
             OpenSource::Fetched(secret_cache, source) => match secret_cache.find(source, name) {
                 Some(Err(reason)) => reason,
-                _ => "its source was not asked".to_owned(),
+                _ => "the secret provider was not queried".to_owned(),
             },
         }
     }
@@ -285,12 +286,12 @@ impl<'a> OpenSource<'a> {
 /// such a file is not.
 fn missing_file_reason(path: &str) -> String {
     if Path::new(path).is_absolute() {
-        return format!("`{path}` cannot be read; on a cluster, each worker needs this file");
+        return format!("cannot read `{path}`; on a cluster, each worker needs this file");
     }
     format!(
-        "`{path}` cannot be read; on a cluster, files of secrets that git does not track do not \
-         travel with the project: put the file on each worker, and name it there, such as \
-         `location: /etc/app.env`, or look secrets up elsewhere, such as `secrets: {{type: env}}`"
+        "cannot read `{path}`; secret files that git does not track are not uploaded to a \
+         cluster, so copy the file to each worker and set its absolute path \
+         (`location: /etc/app.env`), or use another provider (`secrets: {{type: env}}`)"
     )
 }
 
@@ -343,11 +344,11 @@ mod tests {
         };
         check(environment(""), &["TOKEN"], Ok(&["other"]));
         check(environment("APP_"), &["TOKEN"], Ok(&["from env"]));
-        check(environment("APP_"), &["KEY"], Err("`KEY` is missing: set `APP_KEY`"));
+        check(environment("APP_"), &["KEY"], Err("secret `KEY`: `APP_KEY` is not set"));
         let dotenv = |file: &str| SecretSource::Dotenv { file: file.to_owned() };
         check(dotenv(".env"), &["TOKEN", "PLAIN", "TWICE"], Ok(&["a b#c", "x=y", "2"]));
         check(dotenv(".env"), &["KEY"], Err("has no line `KEY=…`"));
-        check(dotenv("gone"), &["KEY"], Err("`gone` cannot be read; on a cluster, files of"));
+        check(dotenv("gone"), &["KEY"], Err("cannot read `gone`; secret files that git"));
         check(dotenv("/gone"), &["KEY"], Err("each worker needs this file"));
         let files = SecretSource::Files { folder: "secrets".to_owned() };
         check(files.clone(), &["TOKEN"], Ok(&["from file"]));

@@ -70,12 +70,12 @@ impl Leftovers {
                 };
             rest = remainder;
             let Some(record) = Record::decode(body) else {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "an unknown record"));
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "unknown record type"));
             };
             if !leftovers.has_records && !matches!(record, Record::Opened { .. }) {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    "their first record is missing",
+                    "the first record is missing",
                 ));
             }
             match record {

@@ -18,7 +18,7 @@ pub struct DamagedWatermark;
 
 impl fmt::Display for DamagedWatermark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the note of how long the records are is damaged")
+        f.write_str("the watermark file is corrupt")
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) fn check(
     let (mark, length) = decode(body).ok_or_else(damaged)?;
     if mark == file_mark.0.as_bytes() && intact_length < length {
         let message =
-            format!("they were cut: {length} bytes were written, {intact_length} are left");
+            format!("the file is truncated: expected {length} bytes, found {intact_length}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     Ok(())

@@ -283,7 +283,7 @@ impl ForkServer {
         let mut line = [0; 512];
         match recv(&self.control, &mut line, RecvFlags::DONTWAIT) {
             Ok((length @ 1.., _)) => String::from_utf8_lossy(&line[..length]).trim_end().to_owned(),
-            _ => "the process that imported modules for them has died".to_owned(),
+            _ => "the fork server died".to_owned(),
         }
     }
 

@@ -66,8 +66,8 @@ pub fn main() -> ExitCode {
         }
         Err(error) => {
             eprintln!(
-                "supervisor: cannot start: {error}; `{ARGUMENT}` is for internal use: dagmar \
-                 starts itself with it, with a socket as stdin"
+                "supervisor: cannot start: {error}; `{ARGUMENT}` is for internal use and needs a \
+                 socket as stdin"
             );
             ExitCode::from(2)
         }

@@ -265,13 +265,13 @@ pub enum MalformedFrame {
 impl std::fmt::Display for MalformedFrame {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            MalformedFrame::TooLong { bytes } => write!(f, "a frame of {bytes} bytes"),
+            MalformedFrame::TooLong { bytes } => write!(f, "an oversized frame of {bytes} bytes"),
             MalformedFrame::Version { found } => {
-                write!(f, "version {found}; this program speaks {VERSION_MIN} to {VERSION}")
+                write!(f, "protocol version {found}, expected {VERSION_MIN} to {VERSION}")
             }
             MalformedFrame::Kind { found } => write!(f, "an unknown message of kind {found}"),
             MalformedFrame::Fields { kind } => {
-                write!(f, "a message of kind {kind} with other fields")
+                write!(f, "a message of kind {kind} with invalid fields")
             }
         }
     }

@@ -49,9 +49,7 @@ impl Supervisor {
 
     fn handle_request(&mut self, request: Request<'_>, now: u64) -> Result<(), ()> {
         if self.hello_received == matches!(request, Request::Hello { .. }) {
-            eprintln!(
-                "supervisor: hello must be the first request, and only that; killing all tasks"
-            );
+            eprintln!("supervisor: expected one hello, as the first request; killing all tasks");
             return Err(());
         }
         match request {

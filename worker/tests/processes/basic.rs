@@ -97,10 +97,10 @@ pub fn outputs_come_from_their_file() {
 pub fn bad_outputs_fail_the_trial() {
     let mut fixture = Fixture::new();
     for (fence, text, message) in [
-        (1, "printf 'a=1\\nnonsense\\n'", "$DAGMAR_OUTPUT line 2: has no `=`"),
-        (2, "printf '=1\\n'", "$DAGMAR_OUTPUT line 1: has no name"),
-        (3, "printf 'a=\\377\\n'", "$DAGMAR_OUTPUT line 1: is not UTF-8"),
-        (4, "head -c 70000000 /dev/zero", "$DAGMAR_OUTPUT: holds more than 64 MiB"),
+        (1, "printf 'a=1\\nnonsense\\n'", "$DAGMAR_OUTPUT line 2: missing `=`"),
+        (2, "printf '=1\\n'", "$DAGMAR_OUTPUT line 1: missing name"),
+        (3, "printf 'a=\\377\\n'", "$DAGMAR_OUTPUT line 1: invalid UTF-8"),
+        (4, "head -c 70000000 /dev/zero", "$DAGMAR_OUTPUT: the file size exceeds 64 MiB"),
     ] {
         let outcome = fixture.script(fence, &format!("echo working\n{text} > \"$DAGMAR_OUTPUT\""));
         assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::InvalidOutput), "{text}");
@@ -116,11 +116,11 @@ pub fn a_failed_start_reports_its_reason() {
     std::fs::write(fixture.file("plain"), "echo hello\n").unwrap();
     let huge = "x".repeat(200 << 10);
     for (fence, command, errno, reason) in [
-        (1, vec!["no-such-program"], 2, "no such program"),
+        (1, vec!["no-such-program"], 2, "program not found"),
         (2, vec!["./plain"], 13, "chmod +x"),
-        (3, vec!["echo", &huge], 7, "larger than the system allows"),
-        (4, vec![], 22, "empty or holds a NUL"),
-        (5, vec!["echo", "a\0b"], 22, "empty or holds a NUL"),
+        (3, vec!["echo", &huge], 7, "exceed the system's size limit"),
+        (4, vec![], 22, "empty or contains a NUL"),
+        (5, vec!["echo", "a\0b"], 22, "empty or contains a NUL"),
     ] {
         fixture.run(&[exec(fence, &command)]);
         let outcome = fixture.outcome(fence);

@@ -84,7 +84,7 @@ pub fn exported_variables_become_outputs() {
         "MAGNUS_PRM_x=$(printf '\\033[1m\\t\\001é')",
         Ok(&[("x", r#""\u001b[1m\t\u0001\u00e9""#)]),
     );
-    check("export MAGNUS_PRM_x=$(printf '\\377')", Err("variable MAGNUS_PRM_x: is not UTF-8"));
+    check("export MAGNUS_PRM_x=$(printf '\\377')", Err("variable MAGNUS_PRM_x: invalid UTF-8"));
     check(
         "export MAGNUS_PRM_x=2 MAGNUS_PRM_y=3; echo x=4 > \"$DAGMAR_OUTPUT\"",
         Ok(&[("x", "4"), ("y", "3")]),
@@ -159,7 +159,7 @@ pub fn the_preamble_changes_neither_output_nor_exit_status() {
 pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
     check(
         "export MAGNUS_PRM_x=2; mkdir -p \"$DAGMAR_OUTPUT.exports\"; : > \"$DAGMAR_OUTPUT\"",
-        Err("what this script exports: is no plain file"),
+        Err("exported variables: not a regular file"),
     );
     check("export MAGNUS_PRM_x=2; DAGMAR_EXPORTS=/no/such/place", Ok(&[]));
     check("export MAGNUS_PRM_x=2; DAGMAR_EXPORTS=/dev/full", Ok(&[]));
@@ -176,7 +176,7 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
     let full = "trap '' XFSZ\nulimit -f 0\nexport MAGNUS_PRM_x=2";
     let outcome = fixture.script(4, full);
     assert_eq!(outcome.status, TrialStatus::Failed(ExitReason::InvalidOutput));
-    let message = "what this script exports: could not be written; is the disk full?";
+    let message = "exported variables: write failed; the disk may be full";
     assert_eq!(&*outcome.last_lines, message);
     let outcome = fixture.script(5, "export MAGNUS_PRM_x=2; exec true");
     assert_eq!((outcome.status, outcome.outputs), (TrialStatus::Succeeded, vec![]));

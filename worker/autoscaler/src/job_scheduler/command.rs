@@ -36,7 +36,7 @@ impl SchedulerCommand {
 
     pub(super) fn run_json(&self) -> Result<Json, Error> {
         serde_json::from_str(&self.run()?).map_err(|error| {
-            Error::new(Code::Internal, format!("`{}` prints no JSON: {error}", self.argv[0]))
+            Error::new(Code::Internal, format!("`{}` printed invalid JSON: {error}", self.argv[0]))
         })
     }
 }

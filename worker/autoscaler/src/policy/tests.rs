@@ -186,7 +186,7 @@ fn workers_that_cannot_take_their_steps_are_reported_and_tried_one_by_one() {
     let good = JoinedWorker { labels: labels.clone(), ends_in: None, is_idle: true };
     let bare = JoinedWorker { labels: Vec::new(), ..good.clone() };
     let brief = JoinedWorker { ends_in: Some(Span::from_secs(30)), ..good.clone() };
-    for (worker, reason) in [(bare, "no variable `KEY`"), (brief, "ends in 30")] {
+    for (worker, reason) in [(bare, "`KEY` is not set"), (brief, "ends in 30")] {
         let mut harness = Harness::new(PoolConfig { labels: labels.clone(), ..pool() });
         assert_eq!(harness.poll(&demand), [1, 1]);
         harness.join(&worker);

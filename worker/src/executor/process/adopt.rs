@@ -81,7 +81,7 @@ fn adopt(
         .map(|(fence, _)| (*fence, listed.get(fence).copied().unwrap_or(ExitCause::Natural)))
         .collect();
     starts.retain(|fence, _| adopted.contains_key(fence));
-    info!(trials = adopted.len(), "goes on with the trials of the daemon before it");
+    info!(trials = adopted.len(), "adopting running steps from the previous worker");
 
     let mut hello = RequestBatch::default();
     let python = config.install_python()?;
@@ -91,7 +91,7 @@ fn adopt(
     for fence in adopted.keys() {
         let (trial, entry) = (&leftovers.open[fence], starts.get(fence));
         if entry.is_none() {
-            warn!("the start of trial {fence} is not in the journal, so it is killed");
+            warn!("killing the step with lease {fence}: its start is not in the journal");
             hello.push(&Request::Kill { fence: fence.0 });
         }
         let output = environments.output_path(trial.trial.run, *fence);

@@ -19,7 +19,7 @@ pub enum StartRefusal {
 impl StartRefusal {
     /// The host cannot write a file that the trial needs.
     pub fn write_failed(subject: &str, error: &io::Error) -> StartRefusal {
-        StartRefusal::Returned(Some(format!("cannot write {subject} of steps: {error}")))
+        StartRefusal::Returned(Some(format!("cannot write {subject} for steps: {error}")))
     }
 
     /// The parameters cannot be written. `InvalidData` means that one of them is lost.
@@ -28,7 +28,7 @@ impl StartRefusal {
             io::ErrorKind::InvalidData => {
                 StartRefusal::permanent(fence, &error.to_string(), Errno::IO)
             }
-            _ => StartRefusal::write_failed("the parameters", error),
+            _ => StartRefusal::write_failed("the parameter files", error),
         }
     }
 

@@ -2,7 +2,7 @@
   ansible.builtin.import_tasks: service.yml
   vars: &service
     dagmar_service: worker
-    # The user of steps. The daemon is root, and keeps its key from them.
+    # Steps run as this user. The daemon runs as root, so they cannot read its key.
     dagmar_user: dagmar-task
     dagmar_home: /var/lib/dagmar-worker/work
     dagmar_start_marker: /var/lib/dagmar-worker/worker
@@ -17,20 +17,20 @@
 - name: Check whether the cluster accepts this worker
   ansible.builtin.command: systemctl show --property StatusText --value dagmar-worker
   register: dagmar_status
-  until: dagmar_status.stdout is search('works for|removed from this cluster|another cluster')
+  until: dagmar_status.stdout is search('^connected to|removed from this cluster|another cluster')
   retries: 15
   delay: 1
   changed_when: false
   ignore_errors: true
   when: dagmar_certificate.stat.exists and not ansible_check_mode
 
-# Also one that was removed, or whose cluster was recreated.
+# This includes workers that were removed, or whose cluster was recreated.
 - name: Enroll a new worker
   when: >-
     not ansible_check_mode and (not dagmar_certificate.stat.exists
     or dagmar_status.stdout | default('') is search('removed from this cluster|another cluster'))
   block:
-    - name: Ask the coordinator for a token
+    - name: Create a join token
       ansible.builtin.command:
         argv:
           - dagmar
@@ -47,7 +47,7 @@
       changed_when: true
       no_log: true
 
-    - name: Write the token, which only this worker can use, and only once
+    - name: Write the single-use join token
       ansible.builtin.copy:
         content: "{{ dagmar_token.stdout }}\n"
         dest: /etc/dagmar/token
@@ -68,7 +68,7 @@
 - name: Wait until the worker has joined
   ansible.builtin.command: systemctl show --property StatusText --value dagmar-worker
   register: dagmar_status
-  until: dagmar_status.stdout is match('works for')
+  until: dagmar_status.stdout is match('connected to')
   retries: 30
   delay: 1
   changed_when: false
