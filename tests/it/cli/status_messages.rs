@@ -93,12 +93,12 @@ fn debug_output_is_printed_on_request() {
     assert!(!err.contains('\u{1b}'), "no colours in a pipe: {err}");
     let expected = [
         "locked the run",
-        "a supervisor is started",
+        "started a supervisor",
         "log write is durable",
         "applied entry",
-        "the supervisor is asked to start",
-        "a process began",
-        "a process ended",
+        "sending start requests to the supervisor",
+        "process started",
+        "process exited",
         "archived the run",
     ];
     for part in expected {

@@ -81,8 +81,7 @@ fn the_guide_starts_with_a_working_plugin() {
     let dagmar = project.command(&[]).get_program().to_owned();
     std::os::unix::fs::symlink(dagmar, project.path("bin/dagmar"))
         .expect("the project is writable");
-    let script = block("plugin-run")
-        + &block("plugin-request");
+    let script = block("plugin-run") + &block("plugin-request");
     let output = output_of(&project, Command::new("sh").args(["-ec", &script]));
     assert!(output.contains("run.ended first done after "), "{output}");
     assert!(output.ends_with(r#"{"protocol": 1, "result": {}}"#), "{output}");
@@ -126,8 +125,7 @@ if __name__ == "__main__":
 #[test]
 fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
     let project = example_project();
-    let (path, definitions) =
-        (search_path(&project), block("plugin-definitions"));
+    let (path, definitions) = (search_path(&project), block("plugin-definitions"));
     let cluster = cluster_with_config(project, &definitions, &[("PATH", &path)]);
     let services = example_file("services.yaml");
     let services: Vec<&str> = services.lines().collect();
